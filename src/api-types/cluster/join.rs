@@ -58,7 +58,6 @@ pub struct Candidate {
 
 /// Which node of which cluster a machine is.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "NodePlace")]
 pub struct Place {
     /// The node's id.
     pub id: u64,

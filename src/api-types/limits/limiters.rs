@@ -107,7 +107,6 @@ pub struct LimitDecision {
 
 /// The decision of one of several limits on a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-#[schemars(rename = "NamedRuling")] // Generated clients take a type's name from the schema.
 pub struct NamedLimitDecision {
     /// The limit's name; null if it has none.
     pub name: Option<String>,

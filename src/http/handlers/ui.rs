@@ -108,10 +108,7 @@ pub(crate) async fn redirect_trailing_slash() -> Response {
 /// `GET /ui/…`.
 pub(crate) async fn file(headers: HeaderMap, uri: Uri) -> Response {
     let name = uri.path().strip_prefix("/ui/").unwrap_or_default();
-    match answer(name, &headers) {
-        Some(response) => response,
-        None => error::no_route(&uri).into_response(),
-    }
+    answer(name, &headers).unwrap_or_else(|| error::no_route(&uri).into_response())
 }
 
 fn answer(name: &str, headers: &HeaderMap) -> Option<Response> {

@@ -168,12 +168,8 @@ fn operation(route: &Route, doc: &Doc, by: Option<By>, operation: Operation<'_>)
 /// Describes the parts of a path that names an object.
 fn object<'a>(operation: Operation<'a>, by: By, named: &Named) -> Operation<'a> {
     let binding = named.bindings.first().map_or("", String::as_str);
-    let operation = operation.path(
-        "binding",
-        "A binding of this node's configuration.",
-        named.schema(),
-        binding,
-    );
+    let description = "A binding of this node's configuration.";
+    let operation = operation.path("binding", description, named.schema(), binding);
     match by {
         By::Id => {
             let id = json!({"type": "string", "pattern": "^[0-9a-fA-F]{64}$"});

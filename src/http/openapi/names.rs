@@ -47,11 +47,6 @@ impl Names {
         }
     }
 
-    /// The names for limiters.
-    pub(super) fn limiters(&self) -> &Named {
-        &self.limiters
-    }
-
     /// The names for all classes together. The object belongs to the first binding.
     pub(super) fn any(&self) -> Named {
         let first = if self.limiters.bindings.is_empty() { &self.logs } else { &self.limiters };

@@ -11,6 +11,7 @@ use tallykeep_primitives::bounds::{
 };
 
 use super::operation::Operation;
+use crate::bindings::Class;
 use crate::bounds::EXCEPTIONS_LIMIT_MAX;
 
 fn limit(max: usize) -> Value {
@@ -58,21 +59,13 @@ pub(crate) fn reservation(operation: Operation<'_>) -> Operation<'_> {
 
 /// Adds the answers to a request that is admitted or refused.
 fn decided<T: JsonSchema>(operation: Operation<'_>) -> Operation<'_> {
-    let both = operation.answers::<T>().answers_as::<T>(429).header(
-        429,
-        "Retry-After",
-        "Seconds to wait.",
-        "integer",
-    );
+    let remaining = "Requests that the window still allows.";
+    let both = operation.answers::<T>().answers_as::<T>(429);
+    let both = both.header(429, "Retry-After", "Seconds to wait.", "integer");
     [200, 429].into_iter().fold(both, |operation, status| {
         operation
             .header(status, "X-RateLimit-Limit", "The limit that was applied.", "integer")
-            .header(
-                status,
-                "X-RateLimit-Remaining",
-                "Requests that the window still admits.",
-                "integer",
-            )
+            .header(status, "X-RateLimit-Remaining", remaining, "integer")
             .header(status, "X-RateLimit-Reset", "When the window ends, as in RFC 3339.", "string")
     })
 }
@@ -163,11 +156,7 @@ pub(crate) fn object(operation: Operation<'_>) -> Operation<'_> {
 pub(crate) fn limiter(operation: Operation<'_>) -> Operation<'_> {
     operation
         .query("identifier", "Whose count; the one in the object's name if it is left out.", name())
-        .query(
-            "type",
-            "Whose policy is the limit; the type in the object's name if it is left out.",
-            name(),
-        )
+        .query("type", "The policy's type; by default the one in the object's name.", name())
         .answers::<api::Limiter>()
 }
 
@@ -188,7 +177,7 @@ pub(crate) fn usage(operation: Operation<'_>) -> Operation<'_> {
 }
 
 pub(crate) fn top(operation: Operation<'_>) -> Operation<'_> {
-    let binding = operation.names.limiters().schema();
+    let binding = operation.names.class(Class::RateLimiter).schema();
     operation
         .note("Of the last five to ten minutes. Other nodes have counts of their own.")
         .query("binding", "Only limiters of this binding.", binding)
@@ -222,12 +211,9 @@ pub(crate) fn tail(operation: Operation<'_>) -> Operation<'_> {
 
 /// Adds the parameter of all routes for policies.
 pub(crate) fn policies(operation: Operation<'_>) -> Operation<'_> {
-    let binding = operation.names.limiters().schema();
-    operation.query(
-        "binding",
-        "Policies of this binding; of the one that `/check` uses, or of all.",
-        binding,
-    )
+    let binding = operation.names.class(Class::RateLimiter).schema();
+    let description = "The binding. By default the one that `/check` uses, or all in a list.";
+    operation.query("binding", description, binding)
 }
 
 /// Adds the parameters of the routes for one policy.
@@ -250,24 +236,16 @@ pub(crate) fn changed_policy(operation: Operation<'_>) -> Operation<'_> {
 /// Adds the parameter and the answer of `GET /admin/redactions`.
 pub(crate) fn erasure(operation: Operation<'_>) -> Operation<'_> {
     let number = json!({"type": "integer", "format": "int64", "minimum": 0, "maximum": i64::MAX});
-    operation
-        .query(
-            "erasure",
-            "The `erasure` in the answer to a redaction; by default the newest.",
-            number,
-        )
-        .answers::<api::Erasure>()
+    let description = "The `erasure` in the response to a redaction; by default the newest.";
+    operation.query("erasure", description, number).answers::<api::Erasure>()
 }
 
 /// Adds the parameters and the answer of the routes that store limits.
 pub(crate) fn new_limits(operation: Operation<'_>) -> Operation<'_> {
+    let confirm = "Proceed even if a limit replaces a similar one and starts from zero.";
     operation
         .query("dryRun", "Change nothing.", flag())
-        .query(
-            "confirm",
-            "Go on even if a limit gets a new count in place of a similar one.",
-            flag(),
-        )
+        .query("confirm", confirm, flag())
         .answers::<api::Stored>()
         .problems(&[409])
 }

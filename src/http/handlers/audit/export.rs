@@ -36,6 +36,9 @@ const CSV_ESCAPE: HeaderName = HeaderName::from_static("x-csv-escape");
 /// `X-Archived-Until`: entries up to this time, in ms since the Unix epoch, may be only in the archive.
 const ARCHIVED_UNTIL: HeaderName = HeaderName::from_static("x-archived-until");
 
+/// The result of reading the next entries of an export: `None` after the last entry.
+type Chunk = io::Result<Option<Vec<Bytes>>>;
+
 /// `GET /export`: exports the path's shard, or all shards in the time range.
 pub(crate) async fn export(
     State(api): State<Arc<Api>>,
@@ -129,7 +132,7 @@ pub(crate) async fn bundle(
 fn stream(
     claim: Arc<Claim>,
     format: Format,
-    next: impl FnMut() -> io::Result<Option<Vec<Bytes>>> + Send + 'static,
+    next: impl FnMut() -> Chunk + Send + 'static,
 ) -> Response {
     let body = stream::body(move |pieces| {
         let _claim = claim;
@@ -158,10 +161,7 @@ fn respond(format: Format, body: Body) -> Response {
 }
 
 /// Writes the chunks that `next` returns, until there are no more or the client has disconnected. Blocks.
-fn write<N>(format: Format, next: N, pieces: Pieces)
-where
-    N: FnMut() -> io::Result<Option<Vec<Bytes>>>,
-{
+fn write(format: Format, next: impl FnMut() -> Chunk, pieces: Pieces) {
     let Err(error) = try_write(format, next, pieces) else { return };
     match ClientError::of(&error) {
         // A client may disconnect early. That is not an error.
@@ -171,10 +171,11 @@ where
     }
 }
 
-fn try_write<N>(format: Format, mut next: N, mut pieces: Pieces) -> io::Result<()>
-where
-    N: FnMut() -> io::Result<Option<Vec<Bytes>>>,
-{
+fn try_write(
+    format: Format,
+    mut next: impl FnMut() -> Chunk,
+    mut pieces: Pieces,
+) -> io::Result<()> {
     let mut out = match format {
         Format::Json => br#"{"entries":["#.to_vec(),
         Format::Ndjson => Vec::new(),

@@ -71,12 +71,9 @@ pub(crate) async fn import(
 }
 
 fn progress(cursor: &str, dry_run: bool) -> Result<Progress> {
-    opaque::from_text(cursor, IMPORT_CURSOR_CHARS_MAX).filter(|_| dry_run).ok_or_else(|| {
-        Error::new(
-            Code::BadCursor,
-            "cursor must come from a dry run, and is only allowed in a dry run",
-        )
-    })
+    let progress = opaque::from_text(cursor, IMPORT_CURSOR_CHARS_MAX).filter(|_| dry_run);
+    let message = "cursor must come from a dry run, and is only allowed in a dry run";
+    progress.ok_or_else(|| Error::new(Code::BadCursor, message))
 }
 
 /// The entry with the shard of its day.

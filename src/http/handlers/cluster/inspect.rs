@@ -120,11 +120,10 @@ pub(crate) async fn show(
 
 /// The value as it is stored, so that numbers and the order of members stay as the client sent them.
 fn row((key, value): (String, Bytes)) -> Result<Row> {
-    let value = String::from_utf8(value.into()).map_err(|error| error.to_string());
-    let value =
-        value.and_then(|text| RawValue::from_string(text).map_err(|error| error.to_string()));
-    let value = value
-        .map_err(|why| Error::internal(format!("{key} is not stored as valid JSON: {why}")))?;
+    let invalid =
+        |why: String| Error::internal(format!("{key} is not stored as valid JSON: {why}"));
+    let text = String::from_utf8(value.into()).map_err(|error| invalid(error.to_string()))?;
+    let value = RawValue::from_string(text).map_err(|error| invalid(error.to_string()))?;
     Ok(Row { key, value })
 }
 

@@ -169,10 +169,8 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
         return Err(Error::new(Code::AlreadyMember, message));
     }
     if members.iter().filter(|it| Some(it.id) != own).count() >= NODES_MAX {
-        return Err(Error::new(
-            Code::TooManyNodes,
-            format!("a cluster has at most {NODES_MAX} nodes"),
-        ));
+        let message = format!("a cluster has at most {NODES_MAX} nodes");
+        return Err(Error::new(Code::TooManyNodes, message));
     }
     // Nodes that were added by hand and removed again have left their keys.
     let enrolled = api.cluster.read(signers).await?.nodes.into_keys();
@@ -193,13 +191,12 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
 }
 
 fn check_member(members: &[Member], id: Option<u64>) -> Result<()> {
-    match id.filter(|id| members.iter().all(|member| member.id != *id)) {
-        Some(id) => Err(Error::new(
-            Code::NotAMember,
-            format!("node {id} is not a member, so it cannot be replaced"),
-        )),
-        None => Ok(()),
-    }
+    let is_unknown = |id: &u64| members.iter().all(|member| member.id != *id);
+    let Some(id) = id.filter(is_unknown) else { return Ok(()) };
+    Err(Error::new(
+        Code::NotAMember,
+        format!("node {id} is not a member, so it cannot be replaced"),
+    ))
 }
 
 fn check(Candidate { secret, place, http, peer }: &Candidate) -> std::result::Result<(), String> {

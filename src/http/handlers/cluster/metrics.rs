@@ -62,13 +62,9 @@ fn observe_objects(api: &Api) -> Result<()> {
     let usage = quota::usage(api.cluster.state()).map_err(Error::unreadable)?;
     for binding in api.bindings.iter() {
         let used = usage.get(&binding.namespace.id()).copied().unwrap_or_default();
-        for (gauge, number) in
-            [(&gauges().objects, used.objects), (&gauges().objects_bytes, used.bytes)]
-        {
-            gauge
-                .with_label_values(&[&binding.name])
-                .set(i64::try_from(number).unwrap_or(i64::MAX));
-        }
+        let gauge_value = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+        gauges().objects.with_label_values(&[&binding.name]).set(gauge_value(used.objects));
+        gauges().objects_bytes.with_label_values(&[&binding.name]).set(gauge_value(used.bytes));
     }
     Ok(())
 }

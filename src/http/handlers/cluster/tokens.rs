@@ -99,16 +99,8 @@ pub(crate) async fn revoke(State(api): State<Arc<Api>>, uri: Uri) -> Result<Resp
 }
 
 /// The requested token, without its secret.
-fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
-    let api::NewToken {
-        name,
-        scopes,
-        bindings,
-        name_prefixes,
-        tenant,
-        ttl_ms,
-        requests_per_second,
-    } = wanted;
+fn token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> {
+    let api::NewToken { name, scopes, bindings, name_prefixes, tenant, ttl_ms, .. } = request;
     if scopes == Scopes::default() {
         return Err(invalid("scopes must not be empty"));
     }
@@ -144,7 +136,7 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
         bindings,
         name_prefixes,
         expires_ms: ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms.get())),
-        requests_per_second: requests_per_second.map(|rate| rate.get() as u32),
+        requests_per_second: request.requests_per_second.map(|rate| rate.get() as u32),
         ..Token::default()
     })
 }

@@ -150,16 +150,14 @@ async fn set(
     let changed = json!({"kind": "policy", "binding": binding.name, "type": type_});
     let revision = expected_revision(headers)?;
     let set = SetPolicy { namespace: binding.namespace.id(), type_, policy, revision };
-    let existed = match api.proposer.execute(None, Operation::SetPolicy(set)).await?.outcome {
-        Outcome::PolicySet { before } => {
-            let before = before.map(|old| NewPolicy { limits: old.limits, shadow: old.is_shadow });
-            what["before"] = json!(before);
-            before.is_some()
-        }
+    let before = match api.proposer.execute(None, Operation::SetPolicy(set)).await?.outcome {
+        Outcome::PolicySet { before } => before,
         other => return Err(error::unexpected(&other)),
     };
+    let before = before.map(|old| NewPolicy { limits: old.limits, shadow: old.is_shadow });
+    what["before"] = json!(before);
     what["changed"] = changed;
-    Ok(existed)
+    Ok(before.is_some())
 }
 
 /// `GET /admin/policies/{type}/identifiers`: a page of the identifiers that have exceptions.
@@ -224,17 +222,9 @@ pub(crate) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
         Some(mismatch) => format!("{explanation}; but {}", mismatch.why),
         None => explanation,
     };
-    let binding = binding.name.clone();
-    Ok(json_response(&Rule {
-        binding,
-        r#type: type_,
-        identifier,
-        source,
-        explanation,
-        shadow,
-        revision,
-        rule,
-    }))
+    let (binding, r#type) = (binding.name.clone(), type_);
+    let rule = Rule { binding, r#type, identifier, source, explanation, shadow, revision, rule };
+    Ok(json_response(&rule))
 }
 
 /// `PUT /admin/policies/{type}/identifiers/{identifier}`: `{"limits":…}`, `{"unlimited":true}`, or
@@ -291,17 +281,15 @@ async fn set_exception(
     let changed = json!({"kind": "exception", "binding": binding.name, "type": type_, "identifier": identifier});
     let (namespace, revision) = (binding.namespace.id(), expected_revision(headers)?);
     let set = SetException { namespace, type_, identifier, exception, until_ms, revision };
-    let existed = match api.proposer.execute(None, Operation::SetException(set)).await?.outcome {
-        Outcome::ExceptionSet { before } => {
-            let before = before.map(|(exception, until_ms)| shown_until(exception, until_ms));
-            what["before"] = json!(before);
-            before.is_some()
-        }
+    let before = match api.proposer.execute(None, Operation::SetException(set)).await?.outcome {
+        Outcome::ExceptionSet { before } => before,
         Outcome::Refused(Refusal::NoPolicy) => return Err(missing),
         other => return Err(error::unexpected(&other)),
     };
+    let before = before.map(|(exception, until_ms)| shown_until(exception, until_ms));
+    what["before"] = json!(before);
     what["changed"] = changed;
-    Ok(existed)
+    Ok(before.is_some())
 }
 
 fn no_policy(type_: &str, binding: &Binding) -> Error {

@@ -128,10 +128,8 @@ pub(crate) async fn together(
         }),
     };
     let response = json_response(&shown);
-    Ok(mark(
-        check::with_headers(api.standard_headers, response, deciding, &shown.decision)?,
-        replayed,
-    ))
+    let response = check::with_headers(api.standard_headers, response, deciding, &shown.decision)?;
+    Ok(mark(response, replayed))
 }
 
 /// `GET /reservations/{reservation}`.

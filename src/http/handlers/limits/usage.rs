@@ -133,31 +133,19 @@ fn csv(header: Option<[&str; 12]>, periods: &[UsagePeriod]) -> Vec<u8> {
 }
 
 fn shown(period: Period) -> UsagePeriod {
-    let Period {
-        type_,
-        identifier,
-        limit,
-        start_ms,
-        end_ms,
-        quota,
-        granted,
-        refunded,
-        reset,
-        late,
-        entries,
-    } = period;
+    let Period { start_ms, end_ms, granted, refunded, reset, late, entries, .. } = period;
     let receipts = entries.iter().map(|id| {
         let day = shard_of(&Namespace::new(usage_log::NAME), end_ms).0.name.unwrap_or_default();
         format!("/do/{}/name/{day}/proof?id={id}", usage_log::NAME)
     });
     UsagePeriod {
-        r#type: type_,
-        identifier,
-        limit,
+        r#type: period.type_,
+        identifier: period.identifier,
+        limit: period.limit,
         start_time: start_ms,
         end_time: end_ms,
         status: if entries.is_empty() { UsageStatus::Open } else { UsageStatus::Closed },
-        quota,
+        quota: period.quota,
         granted,
         refunded,
         reset,

@@ -1,5 +1,7 @@
 //! Which requests a tail client wants.
 
+use std::ops::RangeInclusive;
+
 use tallykeep_api_types::TailedRequest;
 use tallykeep_primitives::error::Result;
 
@@ -10,23 +12,11 @@ pub(super) struct Filter {
     binding: Option<String>,
     name: Option<String>,
     endpoint: Option<String>,
-    statuses: Vec<Status>,
-    /// The part of the remaining events that is sent.
-    sample: Sample,
-}
-
-/// One status, or all statuses with the same first digit.
-#[derive(Clone, Copy)]
-enum Status {
-    One(u16),
-    Class(u16),
-}
-
-/// An evenly spread part of the events.
-struct Sample {
-    part: f64,
-    /// Grows by `part` with each event. At 1, an event is sent.
-    due: f64,
+    statuses: Vec<RangeInclusive<u16>>,
+    /// The fraction of the matching events that is sent, evenly spread.
+    sample_rate: f64,
+    /// Grows by `sample_rate` with each matching event. At 1, an event is sent.
+    sample_credit: f64,
 }
 
 impl Filter {
@@ -36,7 +26,7 @@ impl Filter {
         let [binding, name, endpoint, statuses, part] = named(query, names)?;
         let statuses = match &statuses {
             None => Vec::new(),
-            Some(list) => list.split(',').map(status).collect::<Result<_>>()?,
+            Some(list) => list.split(',').map(parse_status).collect::<Result<_>>()?,
         };
         let part = match part {
             None => 1.0,
@@ -46,7 +36,7 @@ impl Filter {
                 .filter(|part| *part > 0.0 && *part <= 1.0)
                 .ok_or_else(|| invalid("sample must be a number above 0, and at most 1"))?,
         };
-        Ok(Self { binding, name, endpoint, statuses, sample: Sample { part, due: 0.0 } })
+        Ok(Self { binding, name, endpoint, statuses, sample_rate: part, sample_credit: 0.0 })
     }
 
     /// The binding in the filter.
@@ -66,36 +56,28 @@ impl Filter {
                 event.name.as_deref().is_some_and(|name| matches(pattern, name))
             })
             && (self.statuses.is_empty()
-                || self.statuses.iter().any(|status| status.is(event.status)))
-            && self.sample.takes()
+                || self.statuses.iter().any(|status| status.contains(&event.status)))
+            && self.next_is_sampled()
     }
-}
 
-impl Status {
-    fn is(self, status: u16) -> bool {
-        match self {
-            Self::One(one) => status == one,
-            Self::Class(class) => status / 100 == class,
-        }
-    }
-}
-
-impl Sample {
-    fn takes(&mut self) -> bool {
-        self.due += self.part;
-        let is_due = self.due >= 1.0;
+    fn next_is_sampled(&mut self) -> bool {
+        self.sample_credit += self.sample_rate;
+        let is_due = self.sample_credit >= 1.0;
         if is_due {
-            self.due -= 1.0;
+            self.sample_credit -= 1.0;
         }
         is_due
     }
 }
 
-/// `429`, or `4xx`.
-fn status(text: &str) -> Result<Status> {
+/// Parses a status such as `429`, or a class of statuses such as `4xx`.
+fn parse_status(text: &str) -> Result<RangeInclusive<u16>> {
     let status = match *text.as_bytes() {
-        [class @ b'1'..=b'5', b'x', b'x'] => Some(Status::Class(u16::from(class - b'0'))),
-        [b'1'..=b'5', b'0'..=b'9', b'0'..=b'9'] => text.parse().ok().map(Status::One),
+        [class @ b'1'..=b'5', b'x', b'x'] => {
+            let first = u16::from(class - b'0') * 100;
+            Some(first..=first + 99)
+        }
+        [b'1'..=b'5', b'0'..=b'9', b'0'..=b'9'] => text.parse().ok().map(|code| code..=code),
         _ => None,
     };
     status.ok_or_else(|| invalid("status must be a list of codes or classes, such as 429 or 4xx"))
