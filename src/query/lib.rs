@@ -54,6 +54,11 @@ fn scan(
     }
 }
 
+/// Returns the smallest key that is greater than `key`.
+fn key_after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
 /// The error for an inconsistent state: a fault of the store, not of the query.
 fn inconsistent(message: impl Into<String>) -> io::Error {
     Corruption::error(message)

@@ -74,13 +74,8 @@ pub(super) fn page(
 }
 
 /// A value for each shard, with a lock of its own.
+#[derive(Default)]
 pub(super) struct PerShard<T>(Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<T>>>>);
-
-impl<T> Default for PerShard<T> {
-    fn default() -> Self {
-        Self(Mutex::default())
-    }
-}
 
 impl<T: Default> PerShard<T> {
     /// The value of a shard. Values that nobody uses are forgotten when there are too many.

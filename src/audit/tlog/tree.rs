@@ -237,12 +237,8 @@ impl<H: Hashes> Tree<H> {
         let mut roots =
             hashes.get(within..within + count).ok_or(io::ErrorKind::InvalidData)?.to_vec();
         while roots.len() > 1 {
-            roots = roots
-                .as_chunks::<2>()
-                .0
-                .iter()
-                .map(|[left, right]| node_hash(left, right))
-                .collect();
+            let (pairs, _) = roots.as_chunks::<2>();
+            roots = pairs.iter().map(|[left, right]| node_hash(left, right)).collect();
         }
         Ok(roots[0])
     }

@@ -127,7 +127,7 @@ impl<'a> Checker<'a> {
         }
         let trust = trust?;
         let checkpoint = &input.signed().checkpoint;
-        self.compare(checkpoint, checkpoint.size, || Some(checkpoint.root))?;
+        self.check_root(&checkpoint.origin, None, checkpoint.size, || checkpoint.root)?;
         let ledger = self.ledger_of(input.origin()).filter(|_| input.origin().is_ledger());
         if self.period.until_ms.is_none()
             && ledger.is_some_and(|ledger| ledger.size < checkpoint.size)
@@ -229,40 +229,27 @@ impl<'a> Checker<'a> {
         .to_owned())
     }
 
-    /// Compares the root of a file's first `size` entries with that in the ledger, and in the other files.
-    fn compare(
+    /// Compares the root hash of a log's first `size` entries with the head of that size in `log`, if any, and with the
+    /// checkpoints of the other files.
+    fn check_root(
         &self,
-        of: &Checkpoint,
-        size: u64,
-        root: impl Fn() -> Option<Hash>,
-    ) -> Result<(), String> {
-        let mut others = self.roots.get(&(of.origin.as_str(), size)).into_iter().flatten();
-        match others.find(|(other, _)| Some(*other) != root()) {
-            Some((_, path)) => Err(format!(
-                "fork: {} has a different history of {}, by entry {size}",
-                path.display(),
-                of.origin
-            )),
-            None => Ok(()),
-        }
-    }
-
-    /// The same, and with the ledger's head of that size, if it has one.
-    fn compare_all(
-        &self,
-        of: &Checkpoint,
+        origin: &str,
         log: Option<&Log>,
         size: u64,
-        root: impl Fn() -> Option<Hash>,
+        root: impl Fn() -> Hash,
     ) -> Result<(), String> {
+        let fork = |source: &str| {
+            Err(format!("fork: {source} has a different history of {origin}, by entry {size}"))
+        };
         let head = log.and_then(|log| log.first_with(size));
-        if head.is_some_and(|head| head.size == size && Some(head.root) != root()) {
-            return Err(format!(
-                "fork: the ledger has a different history of {}, by entry {size}",
-                of.origin
-            ));
+        if head.is_some_and(|head| head.size == size && head.root != root()) {
+            return fork("the ledger");
         }
-        self.compare(of, size, root)
+        let mut others = self.roots.get(&(origin, size)).into_iter().flatten();
+        match others.find(|(other, _)| *other != root()) {
+            Some((_, path)) => fork(&path.display().to_string()),
+            None => Ok(()),
+        }
     }
 
     fn receipt(
@@ -315,11 +302,11 @@ impl<'a> Checker<'a> {
         let (mut reader, mut missing) = (input.entries(header)?, Missing::default());
         // A fork is reported only of a file that is intact.
         let mut linked = Vec::new();
-        let mut compared = self.compare_all(checkpoint, log, header.from, || Some(reader.root()));
+        let mut compared = self.check_root(&checkpoint.origin, log, header.from, || reader.root());
         while let Some(item) = reader.next_entry().map_err(|error| error.to_string())? {
             let (index, leaf) = (item.index, item.leaf);
             compared = compared.and_then(|()| {
-                self.compare_all(checkpoint, log, index + 1, || Some(reader.root()))
+                self.check_root(&checkpoint.origin, log, index + 1, || reader.root())
             });
             if matches!(trust, Trust::Ledger)
                 && self.linked.contains_key(&(origin.shard, index + 1))

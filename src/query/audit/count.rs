@@ -140,7 +140,7 @@ pub(crate) fn count_within(
         true => counter.count_sequence_numbers(snapshot)?,
         false => counter.count_entries(snapshot)?,
     };
-    let cursor = position.map(|at| Cursor::of_count(scope, filter, grouping, at).to_text());
+    let cursor = position.map(|at| Cursor::new(scope, filter, Some(grouping), at).to_text());
     Ok(Counts { groups: counter.groups, cursor })
 }
 

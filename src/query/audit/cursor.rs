@@ -35,19 +35,14 @@ pub(crate) struct Position {
 tallykeep_primitives::records! { Cursor = Format::new("a cursor of entries"); }
 
 impl Cursor {
-    /// The cursor for the rest of a query.
-    pub(crate) fn new(scope: &Scope, filter: &Filter, position: Position) -> Self {
-        Self { query: fingerprint(scope, filter, None), position }
-    }
-
-    /// The cursor for the rest of a count.
-    pub(crate) fn of_count(
+    /// Creates a cursor that resumes a query, or a count with this `grouping`, at `position`.
+    pub(crate) fn new(
         scope: &Scope,
         filter: &Filter,
-        grouping: &Grouping,
+        grouping: Option<&Grouping>,
         position: Position,
     ) -> Self {
-        Self { query: fingerprint(scope, filter, Some(grouping)), position }
+        Self { query: fingerprint(scope, filter, grouping), position }
     }
 
     /// Parses a cursor from a page of the same query. Only `limit` may differ.
@@ -126,7 +121,7 @@ mod tests {
     fn is_for_its_own_query_alone() {
         let filter = Filter::default().with(Field::Type, "a");
         let position = Position { day: None, shard: 7, boundary: u64::MAX };
-        let text = Cursor::new(&object(None), &filter, position).to_text();
+        let text = Cursor::new(&object(None), &filter, None, position).to_text();
         // By name or by id, it is the same shard.
         let cursor = Cursor::parse(&text, &object(Some("2024-01-15")), &filter).unwrap();
         assert_eq!(cursor.position, position);
@@ -147,7 +142,7 @@ mod tests {
     fn every_changed_character_is_noticed() {
         let filter = Filter::default();
         let position = Position { day: None, shard: 1, boundary: 2 };
-        let text = Cursor::new(&object(None), &filter, position).to_text();
+        let text = Cursor::new(&object(None), &filter, None, position).to_text();
         for at in 0..text.len() {
             let mut changed = text.clone();
             let digit = if changed.as_bytes()[at] == b'0' { "1" } else { "0" };
@@ -164,7 +159,7 @@ mod tests {
     fn a_position_must_suit_its_scope() {
         let (scope, filter) = (Scope::Namespace(NamespaceId([1; 8])), Filter::default());
         let position = Position { day: None, shard: 1, boundary: 2 };
-        let text = Cursor::new(&scope, &filter, position).to_text();
+        let text = Cursor::new(&scope, &filter, None, position).to_text();
         assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, Code::BadCursor);
     }
 }

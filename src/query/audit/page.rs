@@ -91,6 +91,6 @@ pub(crate) fn page_within(
             break walk.position();
         }
     };
-    let cursor = position.map(|position| Cursor::new(scope, filter, position).to_text());
+    let cursor = position.map(|position| Cursor::new(scope, filter, None, position).to_text());
     Ok(Page { entries, cursor })
 }

@@ -7,105 +7,72 @@ use tallykeep_machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, keys
 use tallykeep_primitives::bounds::READ_ROWS_FIRST;
 use tallykeep_primitives::codec;
 
-use super::cursor::Position;
 use super::filter::{Filter, Order, Scope};
-use crate::{Snapshot, inconsistent, scan};
+use crate::{Snapshot, inconsistent, key_after, scan};
 
 /// The shards of a scope that overlap a time range, in the order of the query.
 ///
 /// Most entries of a shard by date have a time of its day. But if a client sends an entry to yesterday's shard by name,
 /// the entry gets today's time. So the shard's first and last times decide whether a range overlaps it, not its day.
-pub(crate) enum Shards {
-    /// Shards by date.
-    Days(Days),
-    /// One shard; `None` once it was returned.
-    One(Option<ObjectRef>),
-}
-
-/// The remaining days of a namespace.
-pub(crate) struct Days {
-    /// The unread keys of [`Table::Day`]: `from` (inclusive) to `to` (exclusive).
+pub(crate) struct Shards {
+    /// The unread keys of [`Table::Day`]: `from` (inclusive) to `to` (exclusive). Empty if the scope is one object.
     from: Vec<u8>,
     to: Vec<u8>,
-    /// Days that have been read but not returned.
-    ahead: VecDeque<(u32, ObjectRef)>,
+    /// Objects that have not been returned yet, each with its day if the scope is a namespace.
+    ahead: VecDeque<(Option<u32>, ObjectRef)>,
 }
 
 impl Shards {
-    /// The shards of `scope`, starting with the shard of `position`.
-    pub fn new(scope: &Scope, order: Order, position: Option<&Position>) -> Self {
-        match scope {
-            Scope::Object(object) => Self::One(Some(object.clone())),
-            Scope::Namespace(namespace) => {
-                Self::from_day(*namespace, order, position.and_then(|position| position.day))
+    /// Iterates over the shards of `scope`. In a namespace, starts with the shard of `day`.
+    pub fn new(scope: &Scope, order: Order, day: Option<u32>) -> Self {
+        let namespace = match scope {
+            Scope::Namespace(namespace) => *namespace,
+            Scope::Object(object) => {
+                let ahead = VecDeque::from([(None, object.clone())]);
+                return Self { from: Vec::new(), to: Vec::new(), ahead };
             }
-        }
+        };
+        let (first, last) = match order {
+            Order::Asc => (day.unwrap_or(0), u32::MAX),
+            Order::Desc => (0, day.unwrap_or(u32::MAX)),
+        };
+        let (from, to) = (keys::day(namespace, first), key_after(&keys::day(namespace, last)));
+        Self { from, to, ahead: VecDeque::new() }
     }
 
-    /// The shards of a namespace's days, starting with `day`.
-    pub fn from_day(
-        namespace: tallykeep_machine::NamespaceId,
-        order: Order,
-        day: Option<u32>,
-    ) -> Self {
-        let mut from = keys::day(namespace, 0);
-        let mut to = behind(keys::day(namespace, u32::MAX));
-        if let Some(day) = day {
-            match order {
-                Order::Asc => from = keys::day(namespace, day),
-                Order::Desc => to = behind(keys::day(namespace, day)),
-            }
-        }
-        Self::Days(Days { from, to, ahead: VecDeque::new() })
-    }
-
-    /// The next shard with its object, and its day if the scope is a namespace.
+    /// Returns the next shard that overlaps the filter's time range, with its object and, in a namespace, its day.
     pub fn next(
         &mut self,
         snapshot: &dyn Snapshot,
         filter: &Filter,
     ) -> io::Result<Option<(Option<u32>, ObjectRef, Shard)>> {
         loop {
-            let (day, object) = match self {
-                Self::One(object) => (None, object.take()),
-                Self::Days(days) => match days.next(snapshot, filter.order)? {
-                    Some((day, object)) => (Some(day), Some(object)),
-                    None => (None, None),
-                },
-            };
-            let Some(object) = object else { return Ok(None) };
-            match shard(snapshot, &object)? {
-                Some(shard) if shard.runs().any(|run| filter.touches(&run)) => {
-                    return Ok(Some((day, object, shard)));
-                }
-                _ => {}
+            if self.ahead.is_empty() && self.from < self.to {
+                self.read_days(snapshot, filter.order)?;
+            }
+            let Some((day, object)) = self.ahead.pop_front() else { return Ok(None) };
+            if let Some(shard) = shard(snapshot, &object)?
+                && shard.runs().any(|run| filter.touches(&run))
+            {
+                return Ok(Some((day, object, shard)));
             }
         }
     }
-}
 
-impl Days {
-    fn next(
-        &mut self,
-        snapshot: &dyn Snapshot,
-        order: Order,
-    ) -> io::Result<Option<(u32, ObjectRef)>> {
-        if self.ahead.is_empty() {
-            let range = (&self.from[..], &self.to[..]);
-            let rows = scan(snapshot, order, Table::Day, range, READ_ROWS_FIRST)?;
-            if let Some((key, _)) = rows.last() {
-                match order {
-                    Order::Asc => self.from = behind(key.clone()),
-                    Order::Desc => self.to = key.clone(),
-                }
-            }
-            for (key, id) in rows {
-                let day = keys::split_day(&key, &id);
-                let day = day.ok_or_else(|| inconsistent("invalid day index key"))?;
-                self.ahead.push_back(day);
+    /// Reads the next rows of the day index into `ahead`.
+    fn read_days(&mut self, snapshot: &dyn Snapshot, order: Order) -> io::Result<()> {
+        let range = (&self.from[..], &self.to[..]);
+        let rows = scan(snapshot, order, Table::Day, range, READ_ROWS_FIRST)?;
+        for (key, id) in rows {
+            let day = keys::split_day(&key, &id);
+            let (day, object) = day.ok_or_else(|| inconsistent("invalid day index key"))?;
+            self.ahead.push_back((Some(day), object));
+            match order {
+                Order::Asc => self.from = key_after(&key),
+                Order::Desc => self.to = key,
             }
         }
-        Ok(self.ahead.pop_front())
+        Ok(())
     }
 }
 
@@ -121,10 +88,4 @@ pub fn shard(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<S
         ObjectState::Shard(shard) => Ok(Some(shard)),
         ObjectState::Limiter(_) => Ok(None),
     }
-}
-
-/// The next possible key after `key`.
-fn behind(mut key: Vec<u8>) -> Vec<u8> {
-    key.push(0);
-    key
 }

@@ -36,7 +36,7 @@ impl Walk {
     /// A walk that continues from `cursor`.
     pub(crate) fn starting_at(scope: &Scope, filter: Filter, cursor: Option<&Cursor>) -> Self {
         let start = cursor.map(|cursor| cursor.position);
-        let shards = Shards::new(scope, filter.order, start.as_ref());
+        let shards = Shards::new(scope, filter.order, start.and_then(|start| start.day));
         Self { filter, shards, start, current: None, looked_at: 0 }
     }
 

@@ -14,7 +14,7 @@ use tallykeep_tlog::usage::{Action, LATE_CORRECTION, STATEMENT, UsageEntry};
 use crate::audit::reader::{Match, Reader};
 use crate::audit::shards::Shards;
 use crate::bounds::{OBJECT_CURSOR_CHARS_MAX, READ_OBJECTS, USAGE_ENTRIES_MAX, USAGE_ROWS_MAX};
-use crate::{Filter, Order, Snapshot, Source, inconsistent, opaque};
+use crate::{Filter, Order, Scope, Snapshot, Source, inconsistent, opaque};
 
 /// Which periods are wanted.
 #[derive(Clone, Debug)]
@@ -217,8 +217,8 @@ impl Page<'_> {
         }
         let [first_day, last_day] =
             [last_ms.start(), last_ms.end()].map(|ms| day_at(ms.saturating_add(1)));
-        let mut shards =
-            Shards::from_day(usage_log::NAMESPACE, Order::Desc, Some(from_day.min(last_day)));
+        let scope = Scope::Namespace(usage_log::NAMESPACE);
+        let mut shards = Shards::new(&scope, Order::Desc, Some(from_day.min(last_day)));
         let namespace = hex::encode(namespace.0);
         while let Some((Some(day), _, shard)) = shards.next(snapshot, &filter)?
             && day >= first_day

@@ -6,7 +6,7 @@ use tallykeep_machine::{NamespaceId, ObjectId, ObjectRecord, ObjectState, Table,
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Error, Result};
 
-use super::super::{Snapshot, Source, inconsistent};
+use super::super::{Snapshot, Source, inconsistent, key_after};
 use super::cursor::{Cursor, Of};
 use super::{Sizes, cells, sizes};
 use crate::bounds::{OBJECT_ROWS_MAX, READ_OBJECTS};
@@ -72,14 +72,14 @@ fn find(
 ) -> io::Result<(Vec<Found>, Option<Vec<u8>>)> {
     let (first, to) = keys::objects(namespace);
     // Never starts before the namespace's first object, whatever the cursor contains.
-    let mut from = last.map(behind).unwrap_or_default().max(first);
+    let mut from = last.map(key_after).unwrap_or_default().max(first);
     let (mut found, mut looked_at): (Vec<Found>, _) = (Vec::new(), 0);
     loop {
         let rows = snapshot.scan(Table::Object, &from, &to, READ_OBJECTS)?;
         let is_last = rows.len() < READ_OBJECTS;
         looked_at += rows.len();
         for (key, value) in rows {
-            from = behind(&key);
+            from = key_after(&key);
             let name = codec::decode_stored::<ObjectRecord>(&value)?.name;
             if !name.as_deref().unwrap_or_default().starts_with(prefix) {
                 continue;
@@ -132,9 +132,4 @@ fn measure(source: &dyn Source, found: Vec<Found>, retention_ms: u64) -> io::Res
         listed.push(Listed { id: object.id, name: record.name, sizes });
     }
     Ok(listed)
-}
-
-/// The next possible key after `key`.
-fn behind(key: &[u8]) -> Vec<u8> {
-    [key, &[0]].concat()
 }
