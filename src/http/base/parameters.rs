@@ -132,22 +132,21 @@ pub(crate) fn flag(name: &str, text: Option<&str>) -> Result<bool> {
 /// `limit`: from 1 to `most`.
 pub(crate) fn limit(text: Option<&str>, default: usize, most: usize) -> Result<usize> {
     let Some(text) = text else { return Ok(default) };
-    Some(text)
-        .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
-        .and_then(|digits| digits.parse::<usize>().ok())
+    parse_digits::<usize>(text)
         .filter(|limit| (1..=most).contains(limit))
         .ok_or_else(|| invalid(format!("limit must be an integer from 1 to {most}")))
 }
 
 /// A time in ms since the Unix epoch.
 pub(crate) fn time(name: &str, value: &str) -> Result<u64> {
-    Some(value)
-        .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
-        .and_then(|digits| u64::from_str(digits).ok())
+    parse_digits::<u64>(value)
         .filter(|ms| *ms <= TIME_MS_MAX)
-        .ok_or_else(|| {
-            invalid(format!("{name} must be an integer from 0 to {}, in ms", TIME_MS_MAX))
-        })
+        .ok_or_else(|| invalid(format!("{name} must be an integer from 0 to {TIME_MS_MAX}, in ms")))
+}
+
+/// Parses a decimal integer without a sign.
+fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
+    text.parse().ok().filter(|_| !text.starts_with('+'))
 }
 
 /// Checks that a text from a path or a query string is a valid [`bounded::Name`].

@@ -12,7 +12,7 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_tls::ClientTls;
 
-use super::limits::{Admission, Bounds, Connections};
+use super::limits::{Admission, Connections};
 use super::protocol::Server;
 use crate::base::budget::{Budget, Claim, Client};
 use crate::base::error;
@@ -26,12 +26,9 @@ const ADDRESS_LINE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Accepts connections, up to the limits.
 pub(super) struct Acceptor {
-    connections_max: usize,
     free: Arc<Semaphore>,
     /// The connections of the addresses that are limited.
     places: Arc<Budget>,
-    max_per_address: usize,
-    shares: fn(IpAddr) -> bool,
     /// Whether connections are being refused. This is logged when it begins.
     full: bool,
     /// Throttles the log lines about addresses with too many connections.
@@ -43,15 +40,12 @@ pub(super) struct Acceptor {
 }
 
 impl Acceptor {
-    /// Admits connections to `server`, over TLS if there is `tls`.
-    pub(super) fn new(bounds: &Bounds, tls: Option<Arc<ClientTls>>, server: Arc<Server>) -> Self {
-        let Connections { max, max_per_address } = bounds.connections;
+    /// Creates an acceptor that passes connections to `server`, over TLS if `tls` is set.
+    pub(super) fn new(tls: Option<Arc<ClientTls>>, server: Arc<Server>) -> Self {
+        let max = server.bounds.connections.max;
         Self {
-            connections_max: max,
             free: Arc::new(Semaphore::new(max)),
             places: Budget::new("connections", max),
-            max_per_address: max_per_address.unwrap_or(max),
-            shares: bounds.shares,
             full: false,
             address_lines: LogThrottle::new(1, ADDRESS_LINE_INTERVAL),
             connections: JoinSet::new(),
@@ -72,7 +66,7 @@ impl Acceptor {
             self.refuse(&stream, false);
             return;
         };
-        if self.free.available_permits() > self.connections_max / FREE_AGAIN {
+        if self.free.available_permits() > self.server.bounds.connections.max / FREE_AGAIN {
             self.full = false;
         }
         // A dual-stack listener reports an IPv4 address as an IPv4-mapped IPv6 address.
@@ -93,11 +87,12 @@ impl Acceptor {
 
     /// Claims one of the connections of an address, if the address is limited. Fails if it has reached its limit.
     fn place(&mut self, from: IpAddr) -> Result<Option<Arc<Claim>>, ()> {
-        if !(self.shares)(from) {
+        if !(self.server.bounds.shares)(from) {
             return Ok(None);
         }
         let client = Client::at(from);
-        if self.places.held_by(client) < self.max_per_address
+        let Connections { max, max_per_address } = self.server.bounds.connections;
+        if self.places.held_by(client) < max_per_address.unwrap_or(max)
             && let Ok(place) = self.places.claim(client, 1)
         {
             return Ok(Some(place));

@@ -32,10 +32,14 @@ pub(super) struct Bounds {
     pub(super) connections: Connections,
     /// Whether the connections of an address are limited.
     pub(super) shares: fn(IpAddr) -> bool,
+    /// How long a TLS handshake may take.
     pub(super) handshake: Duration,
+    /// How long a connection's first request may take to arrive.
     pub(super) first_request: Duration,
-    /// For HTTP/2. hyper has its own timeout for HTTP/1.1.
+    /// An HTTP/2 connection without requests is closed after one to two times this duration. hyper has its own timeout
+    /// for HTTP/1.1.
     pub(super) idle: Duration,
+    /// How long a client may go without reading any of its responses.
     pub(super) stall: Duration,
 }
 

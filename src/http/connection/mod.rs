@@ -69,8 +69,8 @@ async fn serve_within(
     requests: Requests,
     shutdown: impl Future<Output = ()>,
 ) {
-    let server = Arc::new(Server::new(&bounds, requests));
-    let mut acceptor = Acceptor::new(&bounds, tls, Arc::clone(&server));
+    let server = Arc::new(Server::new(bounds, requests));
+    let mut acceptor = Acceptor::new(tls, Arc::clone(&server));
     let mut shutdown = pin!(shutdown);
     loop {
         select! {

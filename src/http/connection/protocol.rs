@@ -8,7 +8,6 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
-use std::time::Duration;
 
 use axum::http::header::CONNECTION;
 use axum::http::{HeaderValue, Version};
@@ -90,15 +89,7 @@ enum CloseReason {
 pub(super) struct Server {
     builder: Builder<TokioExecutor>,
     pub(super) requests: Requests,
-    /// How long a TLS handshake may take.
-    handshake: Duration,
-    /// How long a connection's first request may take to arrive.
-    first_request: Duration,
-    /// An HTTP/2 connection without requests is closed after this time at the earliest, and after twice this time at
-    /// the latest.
-    idle: Duration,
-    /// How long a client may read nothing of its answers.
-    stall: Duration,
+    pub(super) bounds: Bounds,
     /// Answers ask clients to close their connections.
     pub(super) draining: AtomicBool,
     /// Connections should end. Set before `stop` wakes the idle ones.
@@ -107,14 +98,11 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) fn new(bounds: &Bounds, requests: Requests) -> Self {
+    pub(super) fn new(bounds: Bounds, requests: Requests) -> Self {
         Self {
             builder: builder(),
             requests,
-            handshake: bounds.handshake,
-            first_request: bounds.first_request,
-            idle: bounds.idle,
-            stall: bounds.stall,
+            bounds,
             draining: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             stop: CancellationToken::new(),
@@ -132,7 +120,7 @@ impl Server {
             tracing::debug!("a client disconnected immediately: {error}");
             return;
         }
-        let (stream, returned) = lingering_close::lend(stream, self.stall);
+        let (stream, returned) = lingering_close::lend(stream, self.bounds.stall);
         self.connection(stream, from).await;
         if let Ok(stream) = returned.await {
             lingering_close::close(stream).await;
@@ -158,7 +146,7 @@ impl Server {
                 lingering_close::close(stream).await;
                 return Err(io::Error::other("not TLS"));
             }
-            let (stream, returned) = lingering_close::lend(stream, self.stall);
+            let (stream, returned) = lingering_close::lend(stream, self.bounds.stall);
             match tls.accept(stream).await {
                 Ok(stream) => Ok((stream, returned)),
                 Err(error) => {
@@ -172,7 +160,7 @@ impl Server {
         };
         // No request can have arrived during the handshake, so a stop does not wait for it.
         let accepted = select! {
-            accepted = timeout(self.handshake, handshake) => accepted,
+            accepted = timeout(self.bounds.handshake, handshake) => accepted,
             () = self.stop.cancelled() => return,
         };
         match accepted {
@@ -245,7 +233,7 @@ impl Server {
         taken: &Taken,
     ) -> Option<T> {
         loop {
-            match timeout(self.stall, serving.as_mut()).await {
+            match timeout(self.bounds.stall, serving.as_mut()).await {
                 Ok(ended) => return Some(ended),
                 Err(_) if taken.was_polled() => {}
                 Err(_) => return None,
@@ -266,8 +254,8 @@ impl Server {
         activity: &ConnectionActivity,
     ) -> Result<T, CloseReason> {
         let mut stop = pin!(self.stop.cancelled());
-        let mut silence = pin!(sleep(self.first_request));
-        let mut idleness = pin!(sleep(self.idle));
+        let mut silence = pin!(sleep(self.bounds.first_request));
+        let mut idleness = pin!(sleep(self.bounds.idle));
         let mut woken_as: Option<Waker> = None;
         poll_fn(|context| {
             if let Poll::Ready(ended) = serving.as_mut().poll(context) {
@@ -286,7 +274,7 @@ impl Server {
                     if !activity.was_polled.swap(false, Ordering::Relaxed) && is_answered {
                         return Poll::Ready(Err(CloseReason::Idle));
                     }
-                    idleness.as_mut().reset(Instant::now() + self.idle);
+                    idleness.as_mut().reset(Instant::now() + self.bounds.idle);
                 }
             }
             if !woken_as.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {

@@ -233,10 +233,8 @@ fn is_binding(pair: &str) -> bool {
 
 fn by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {
     if name.len() > OBJECT_NAME_BYTES_MAX {
-        return Err(Error::new(
-            Code::NameTooLong,
-            format!("an object's name may have at most {} bytes", OBJECT_NAME_BYTES_MAX),
-        ));
+        let message = format!("an object's name may have at most {OBJECT_NAME_BYTES_MAX} bytes");
+        return Err(Error::new(Code::NameTooLong, message));
     }
     Ok(binding.namespace.object(name))
 }
@@ -246,10 +244,8 @@ fn by_id(binding: &Binding, id: &str) -> Result<ObjectRef> {
         return Err(Code::InvalidId.into());
     }
     binding.namespace.object_from_hex(id).ok_or_else(|| {
-        Error::new(
-            Code::ForeignId,
-            format!("the id does not belong to the binding {}", binding.name),
-        )
+        let message = format!("the id does not belong to the binding {}", binding.name);
+        Error::new(Code::ForeignId, message)
     })
 }
 

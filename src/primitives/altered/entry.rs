@@ -1,7 +1,6 @@
 //! The members of an entry, in the form in which they are stored.
 
 use std::borrow::Cow;
-use std::fmt;
 use std::ops::Range;
 
 use super::{Alteration, Changes, Key, Name, Names, Pointer, Source, Writer, cut, json, shorten};
@@ -48,23 +47,14 @@ pub struct Entry<'a> {
 }
 
 /// Why an entry is refused. Attackers cannot cause this with the values that they choose.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum EntryError {
     /// The entry is not a JSON object.
+    #[error("it must be a JSON object: {0}")]
     Malformed(serde_json::Error),
     /// This member, `type` or `action`, is missing, not a string, or empty.
+    #[error("{0} must be a non-empty string")]
     Missing(&'static str),
-}
-
-impl fmt::Display for EntryError {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Malformed(error) => write!(formatter, "it must be a JSON object: {error}"),
-            Self::Missing(name) => {
-                write!(formatter, "{name} must be a non-empty string")
-            }
-        }
-    }
 }
 
 impl<'a> Entry<'a> {

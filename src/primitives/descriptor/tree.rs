@@ -28,14 +28,14 @@ pub struct Found<'a> {
     pub identifier: String,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Node {
     type_: Option<String>,
     keys: BTreeMap<Vec<u8>, Branches>,
 }
 
 /// The nodes for the values of one key.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Branches {
     exact: BTreeMap<Vec<u8>, Node>,
     /// In the order in which they are tried; [`Value::Any`] is the last.
@@ -57,11 +57,11 @@ enum Value {
 impl Tree {
     /// The tree of these types. Patterns are tried in the order in which they first appear.
     pub fn new(types: impl IntoIterator<Item = String>) -> Self {
-        let mut domains = BTreeMap::new();
+        let mut domains = BTreeMap::<_, Node>::new();
         for type_ in types {
             let (domain, steps) = parse(&type_);
             if !steps.is_empty() {
-                let top = domains.entry(domain).or_insert_with(Node::new);
+                let top = domains.entry(domain).or_default();
                 let node = steps.into_iter().fold(top, |node, (key, value)| node.add(key, value));
                 node.type_.get_or_insert(type_);
             }
@@ -125,20 +125,15 @@ impl Tree {
 }
 
 impl Node {
-    fn new() -> Self {
-        Self { type_: None, keys: BTreeMap::new() }
-    }
-
     /// The node below this one; a new one if there is none.
     fn add(&mut self, key: Vec<u8>, value: Value) -> &mut Self {
-        let new = || Branches { exact: BTreeMap::new(), others: Vec::new() };
-        let Branches { exact, others } = self.keys.entry(key).or_insert_with(new);
+        let Branches { exact, others } = self.keys.entry(key).or_default();
         if let Value::Exact(value) = value {
-            return exact.entry(value).or_insert_with(Self::new);
+            return exact.entry(value).or_default();
         }
         let index = others.iter().position(|(known, _)| *known == value).unwrap_or_else(|| {
             let index = others.partition_point(|(known, _)| *known != Value::Any);
-            others.insert(index, (value, Self::new()));
+            others.insert(index, (value, Self::default()));
             index
         });
         &mut others[index].1

@@ -5,15 +5,14 @@
 
 mod codes;
 
-use std::fmt;
-
 pub use codes::Code;
 
 use crate::corruption::Corruption;
 use crate::finding::Finding;
 
 /// An error that is returned to an API client.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct Error {
     /// Identifies the error for programs, and determines the HTTP status.
     pub code: Code,
@@ -75,11 +74,3 @@ impl From<Code> for Error {
         Self::new(code, code.default_message())
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Error {}
