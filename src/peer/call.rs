@@ -2,6 +2,7 @@
 //! and [`Router::add`] take that declaration, so the compiler checks both ends against it.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::io;
 use std::sync::Arc;
 
@@ -158,11 +159,7 @@ impl Router {
     pub fn answer(&self, from: u64, kind: u8, payload: Bytes) -> Answer {
         match self.routes.get(&kind) {
             Some(route) => (route.handler)(from, payload),
-            None => {
-                Box::pin(
-                    async move { Err(io::Error::other(format!("unknown request kind {kind}"))) },
-                )
-            }
+            None => Box::pin(ready(Err(io::Error::other(format!("unknown request kind {kind}"))))),
         }
     }
 

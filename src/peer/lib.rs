@@ -17,6 +17,7 @@ mod names;
 mod secure;
 mod transport;
 
+use bytes::Bytes;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 pub use call::{Call, Decoders, Message, Router};
@@ -60,4 +61,9 @@ fn framed<C: Connection>(connection: C) -> Framed<C, LengthDelimitedCodec> {
 /// Allows frames of full size, once both sides have said hello.
 fn allow_large_frames<C>(connection: &mut Framed<C, LengthDelimitedCodec>) {
     connection.codec_mut().set_max_frame_length(FRAME_BYTES_MAX);
+}
+
+/// Builds the contents of a frame: the request id, the kind and the payload.
+fn encode_frame(id: u64, kind: u8, payload: &[u8]) -> Bytes {
+    [&id.to_be_bytes()[..], &[kind], payload].concat().into()
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use futures_util::{SinkExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -18,7 +18,8 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use crate::WELCOME;
 
 use super::{
-    Call, Connection, Dial, Hello, Identity, Message, REPLY_DONE, Start, allow_large_frames, framed,
+    Call, Connection, Dial, Hello, Identity, Message, REPLY_DONE, Start, allow_large_frames,
+    encode_frame, framed,
 };
 use crate::bounds::{LINK_QUEUE_MAX, PEER_LINE_INTERVAL};
 
@@ -245,11 +246,7 @@ async fn run_connection(
                 pending.silent_since.get_or_insert_with(Instant::now);
                 pending.replies.insert(next_id, reply);
             }
-            let mut frame = BytesMut::with_capacity(9 + payload.len());
-            frame.put_u64(next_id);
-            frame.put_u8(kind);
-            frame.put(payload);
-            timeout(reply_timeout, sink.feed(frame.freeze())).await??;
+            timeout(reply_timeout, sink.feed(encode_frame(next_id, kind, &payload))).await??;
             // Queued calls are fed before the flush, so that many small frames share one write.
             call = waiting.try_recv().ok();
         }

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use futures_util::{FutureExt, SinkExt, StreamExt, stream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -16,7 +16,7 @@ use crate::WELCOME;
 
 use super::{
     Accept, Caller, Connection, Hello, Identity, REPLY_DONE, REPLY_FAILED, Refusal, Router, Start,
-    allow_large_frames, framed,
+    allow_large_frames, encode_frame, framed,
 };
 use crate::bounds::{
     APPENDS_IN_FLIGHT_MAX, PEER_CONNECTIONS_MAX, PEER_LINE_INTERVAL, PEER_REQUESTS_MAX,
@@ -59,10 +59,10 @@ pub async fn listen(mut listener: impl Accept, identity: Identity, router: Route
             let deadline = Instant::now() + HELLO_TIMEOUT;
             match timeout_at(deadline, handshake).await {
                 Ok(Ok((connection, caller))) => {
-                    let local = Local { identity: &identity, refusal_lines: &refusal_lines };
-                    if let Err(error) =
-                        serve_connection(connection, caller, deadline, local, &router).await
-                    {
+                    let lines = &*refusal_lines;
+                    let served =
+                        serve_connection(connection, caller, deadline, &identity, lines, &router);
+                    if let Err(error) = served.await {
                         tracing::debug!(%error, "a peer's connection ended");
                     }
                 }
@@ -81,26 +81,21 @@ fn log_refusal(refusal_lines: &LogThrottle, from: Option<u64>, refusal: &str) {
     }
 }
 
-/// What all connections share.
-struct Local<'a> {
-    identity: &'a Identity,
-    refusal_lines: &'a LogThrottle,
-}
-
 async fn serve_connection(
     connection: impl Connection,
     caller: Caller,
     deadline: Instant,
-    local: Local<'_>,
+    identity: &Identity,
+    refusal_lines: &LogThrottle,
     router: &Router,
 ) -> io::Result<()> {
     let mut connection = framed(connection);
     let Ok(Some(frame)) = timeout_at(deadline, connection.next()).await else { return Ok(()) };
     let hello: Hello = codec::decode(&frame?)?;
-    let welcome = admit(&hello, &caller, local.identity);
+    let welcome = admit(&hello, &caller, identity);
     connection.send(Bytes::from(WELCOME.encode(&welcome))).await?;
     if let Err(refusal) = welcome {
-        log_refusal(local.refusal_lines, Some(hello.from), &refusal.why);
+        log_refusal(refusal_lines, Some(hello.from), &refusal.why);
         return Ok(());
     }
     // Frees the certificate, because connections live long.
@@ -140,7 +135,7 @@ async fn serve_connection(
             let reply = router.answer(hello.from, kind, frame.freeze());
             let reply = reply.map(move |answer| Reply { id, answer });
             if options.is_some_and(|options| options.is_periodic) {
-                local.identity.heard_from(&hello);
+                identity.heard_from(&hello);
             }
             if options.is_some_and(|options| options.is_ordered) {
                 if let Some(ordered) = ordered.take() {
@@ -164,8 +159,8 @@ async fn serve_connection(
         biased;
         ended = read => ended,
         ended = write => ended,
-        () = local.identity.wait_until_refused(&hello) => {
-            local.identity.displace(&hello, false);
+        () = identity.wait_until_refused(&hello) => {
+            identity.displace(&hello, false);
             Ok(())
         }
     }
@@ -195,13 +190,8 @@ fn admit(hello: &Hello, caller: &Caller, identity: &Identity) -> Result<Option<S
 }
 
 fn frame_of(reply: Reply) -> Bytes {
-    let (kind, payload) = match reply.answer {
-        Ok(payload) => (REPLY_DONE, payload),
-        Err(error) => (REPLY_FAILED, error.to_string().into_bytes()),
-    };
-    let mut frame = BytesMut::with_capacity(9 + payload.len());
-    frame.put_u64(reply.id);
-    frame.put_u8(kind);
-    frame.put_slice(&payload);
-    frame.freeze()
+    match reply.answer {
+        Ok(payload) => encode_frame(reply.id, REPLY_DONE, &payload),
+        Err(error) => encode_frame(reply.id, REPLY_FAILED, error.to_string().as_bytes()),
+    }
 }

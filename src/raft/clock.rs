@@ -153,7 +153,7 @@ impl Node {
 
     /// The cluster's steady time, in ms. It is for measuring how much time has passed.
     pub fn steady_ms(&self) -> u64 {
-        self.inner.steady_ms()
+        self.inner.timekeeper().0.steady_ms()
     }
 
     /// The cluster's clock and the wall clocks, as this node sees them.
@@ -235,10 +235,6 @@ impl Inner {
             true => progress.clock.date_ms(keeper.steady_ms()),
             false => self.clock.wall_ms(),
         }
-    }
-
-    fn steady_ms(&self) -> u64 {
-        self.timekeeper().0.steady_ms()
     }
 
     pub(super) fn steady_time(&self) -> SteadyTime {

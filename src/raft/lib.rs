@@ -5,38 +5,39 @@
 //! | file | required | added |
 //! |---|---|---|
 //! | `types.rs` | the type config | batches that stay encoded until apply |
-//! | `log.rs` | log storage | the newest entries in memory |
-//! | `apply.rs` | the state machine | progress that can be watched |
-//! | `snapshot.rs` | a snapshot builder | transfer of checkpoint directories as files |
-//! | `network.rs` | requests to peers | pipelined appends |
-//! | `calls.rs` | their handlers | the calls of the protocol around Raft |
-//! | `follow.rs` | | when a node refuses entries and snapshots |
-//! | `transfers.rs` | | snapshots that are being received |
-//! | `read.rs` | | linearizable reads on every node, with a shared read index |
-//! | `metadata.rs` | | which node a data folder belongs to |
-//! | `reconcile.rs` | | log, state and snapshot after a power cut |
-//! | `join/` | | joining: a new cluster, a restored one, after a restart, after a loss of data |
-//! | `history.rs` | | whether two nodes have applied the same entries, with the same results |
-//! | `addresses.rs` | | where nodes listen, also after they have moved |
-//! | `members.rs` | | the current members |
-//! | `change.rs` | | membership changes |
-//! | `recover.rs` | | disaster recovery: one survivor continues alone |
-//! | `backup.rs`, `restore.rs` | | backups |
-//! | `clock.rs` | | the cluster's clock |
-//! | `cluster.rs` | | the status of each peer |
-//! | `compact.rs` | | log compaction |
-//! | `damage.rs` | | what a node does once its data cannot be trusted |
-//! | `scrub.rs` | | verification of files at rest |
-//! | `salvage.rs` | | the audit entries of a data folder that may be damaged |
-//! | `disk.rs` | | free disk space |
 //! | `node.rs` | | the handle: propose, read, call peers |
-//! | `observe.rs` | | metrics |
-//! | `status.rs` | | readiness, and the report for operators |
+//! | `calls.rs` | their handlers | the calls of the protocol around Raft |
 //! | `leading.rs` | | heartbeats, and the leader's lease |
-//! | `supervisor/` | | what a node does when it is stalled, unreached, low on disk or outvoted |
-//! | `handover.rs` | | leadership transfer, and stopping |
-//! | `failover.rs` | | elections as soon as the leader's process has ended |
+//! | `clock.rs` | | the cluster's clock |
+//! | `status.rs` | | readiness, and the report for operators |
+//! | `observe.rs` | | metrics |
+//! | `disk.rs` | | free disk space |
 //! | `erase.rs` | | erasure of redacted entries from all files |
+//! | `supervisor/` | | what a node does when it is stalled, unreached, low on disk or outvoted |
+//! | `consensus/log.rs` | log storage | the newest entries in memory |
+//! | `consensus/apply.rs` | the state machine | progress that can be watched |
+//! | `consensus/read_ahead.rs` | | loading limiter cells before their entries are applied |
+//! | `consensus/snapshot.rs` | a snapshot builder | transfer of checkpoint directories as files |
+//! | `consensus/transfers.rs` | | snapshots that are being received |
+//! | `consensus/network.rs` | requests to peers | pipelined appends |
+//! | `consensus/follow.rs` | | when a node rejects entries and snapshots |
+//! | `consensus/read.rs` | | linearizable reads on every node, with a shared read index |
+//! | `consensus/compact.rs` | | log compaction |
+//! | `consensus/handover.rs` | | leadership transfer and shutdown |
+//! | `consensus/failover.rs` | | elections as soon as the leader's process has exited |
+//! | `membership/metadata.rs` | | which node a data directory belongs to |
+//! | `membership/join/` | | joining: a new cluster, a restored one, after a restart, after a loss of data |
+//! | `membership/members.rs` | | the current members |
+//! | `membership/change.rs` | | membership changes |
+//! | `membership/addresses.rs` | | where nodes listen, also after they have moved |
+//! | `membership/peers.rs` | | the status of each peer |
+//! | `recovery/reconcile.rs` | | log, state and snapshot after a power cut |
+//! | `recovery/history.rs` | | whether two nodes have applied the same entries, with the same results |
+//! | `recovery/scrub.rs` | | verification of files at rest |
+//! | `recovery/corruption.rs` | | how a node recovers once its data cannot be trusted |
+//! | `recovery/backup.rs`, `recovery/restore.rs` | | backups |
+//! | `recovery/survivor.rs` | | disaster recovery: one survivor continues alone |
+//! | `recovery/salvage.rs` | | the audit entries of a data directory that may be corrupt |
 //!
 //! Invariants: a node does not vote before its gate is open. A proposal is appended in the term in which it was
 //! stamped, or not at all. An error of the storage or of apply stops the node.
@@ -135,7 +136,7 @@ fn config(settings: &RaftSettings) -> io::Result<Config> {
         enable_leader_restore: Some(false),
         broadcast_submitted_on_append: Some(true),
         install_snapshot_timeout: snapshot::INSTALL_TIMEOUT.as_millis() as u64,
-        // Only a follower whose entries are purged gets a snapshot; see `compact.rs`.
+        // Only a follower whose entries are purged gets a snapshot; see `consensus/compact.rs`.
         replication_lag_threshold: u64::MAX / 2,
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: compact::KEEP_ENTRIES,

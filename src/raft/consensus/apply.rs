@@ -132,24 +132,21 @@ impl StateMachine {
     fn publish(&self, applied: Option<LogId>) {
         let changes = self.machine.token_changes();
         self.tokens.send_if_modified(|known| std::mem::replace(known, changes) != changes);
-        self.progress.send_modify(|progress| {
-            *progress = Progress {
-                applied: applied.map(|id| id.index),
-                term: applied.map_or(0, |id| id.leader_id.term),
-                steady_ms: self.machine.steady_ms(),
-                clock: self.machine.clock(),
-                version: self.machine.version(),
-                hash: self.machine.hash(),
-            };
+        self.progress.send_replace(Progress {
+            applied: applied.map(|id| id.index),
+            term: applied.map_or(0, |id| id.leader_id.term),
+            steady_ms: self.machine.steady_ms(),
+            clock: self.machine.clock(),
+            version: self.machine.version(),
+            hash: self.machine.hash(),
         });
     }
 
     fn apply_all(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         for entry in entries {
             let index = entry.0.index();
-            self.apply_one(entry).map_err(|error| {
+            self.apply_one(entry).inspect_err(|error| {
                 tracing::error!(index, %error, "cannot apply a log entry: this node stops");
-                error
             })?;
         }
         Ok(())
@@ -253,13 +250,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.machine = load(&*self.store, self.version_max)?;
         let applied = decode_applied(&*self.store)?;
         if applied != meta.last_log_id {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!(
-                    "the snapshot for {:?} contains the state at {applied:?}",
-                    meta.last_log_id
-                ),
-            ));
+            let expected = meta.last_log_id;
+            let message =
+                format!("the snapshot for {expected:?} contains the state at {applied:?}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         self.history.load(&*self.store, applied, self.machine.hash())?;
         metrics().snapshots.with_label_values(&["installed"]).inc();

@@ -332,10 +332,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let last_purged_log_id: Option<LogId> = get_stored(&*self.store, Meta::Purged, LOG_ID)?;
         let last = self.store.last()?.map(|(_, bytes)| ENTRY.decode(&bytes));
-        let last_log_id = match last.transpose()? {
-            Some(entry) => Some(entry.log_id()),
-            None => last_purged_log_id,
-        };
+        let last_log_id = last.transpose()?.map(|entry| entry.log_id()).or(last_purged_log_id);
         Ok(LogState { last_purged_log_id, last_log_id })
     }
 

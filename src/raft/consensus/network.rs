@@ -203,10 +203,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
         Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
     >
     where
-        S: futures_util::Stream<Item = AppendEntriesRequest<TypeConfig>>
-            + OptionalSend
-            + Unpin
-            + 'static,
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let link = if self.is_for_heartbeats { self.shared_link() } else { self.link.clone() };
         let (id, network) = (self.id, &self.network);
@@ -322,12 +319,9 @@ impl Stall {
 }
 
 /// Ends a stream after its first failure, because later requests build on the failed one.
-fn until_first_failure<S>(
-    replies: S,
-) -> impl futures_util::Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>>
-where
-    S: futures_util::Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>>,
-{
+fn until_first_failure(
+    replies: impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>>,
+) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>> {
     replies.scan(false, |failed, reply| {
         let before = std::mem::replace(failed, !matches!(reply, Ok(Ok(_))));
         std::future::ready((!before).then_some(reply))

@@ -58,19 +58,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             snapshots.build(|path| {
                 // The checkpoint's own marks, because apply continues meanwhile.
                 let marks = store.checkpoint(path)?;
-                let membership = marks
-                    .membership
-                    .as_deref()
-                    .map(|bytes| MEMBERSHIP.decode(bytes))
-                    .transpose()?;
-                Ok(SNAPSHOT.encode(&SnapshotMeta {
-                    last_log_id: marks
-                        .applied
-                        .as_deref()
-                        .map(|bytes| LOG_ID.decode(bytes))
-                        .transpose()?,
-                    last_membership: membership.unwrap_or_default(),
-                }))
+                let membership = marks.membership.map(|bytes| MEMBERSHIP.decode(&bytes));
+                let last_membership = membership.transpose()?.unwrap_or_default();
+                let last_log_id = marks.applied.map(|bytes| LOG_ID.decode(&bytes)).transpose()?;
+                Ok(SNAPSHOT.encode(&SnapshotMeta { last_log_id, last_membership }))
             })
         });
         let handle = built.await.map_err(|error| self.store.damage().note(error))?;

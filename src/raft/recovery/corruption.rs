@@ -95,10 +95,7 @@ pub async fn set_aside(
     while let Some(finding) = quarantine.finding() {
         if retried.elapsed() >= RETRY_INTERVAL {
             let quarantine = quarantine.clone();
-            if blocking(move || quarantine.clear_if_readable())
-                .await
-                .is_ok_and(|is_lifted| is_lifted)
-            {
+            if blocking(move || quarantine.clear_if_readable()).await.unwrap_or(false) {
                 tracing::warn!(
                     "the disk is readable again: starting on the existing data, and verifying it"
                 );
