@@ -122,10 +122,8 @@ pub(super) fn names(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
-        names.push(
-            name.into_string()
-                .map_err(|name| invalid(dir, format!("invalid file name {name:?}")))?,
-        );
+        let name = name.into_string();
+        names.push(name.map_err(|name| invalid(dir, format!("invalid file name {name:?}")))?);
     }
     names.sort_unstable();
     Ok(names)

@@ -17,7 +17,7 @@ pub fn node_name(cluster: &str, id: u64) -> String {
 /// # Errors
 /// One sentence that names the cluster.
 pub fn check_cluster_name(cluster: &str) -> Result<(), String> {
-    server_name(cluster, u64::MAX).map(|_| ()).map_err(|()| {
+    server_name(cluster, u64::MAX).map(|_| ()).map_err(|_| {
         format!(
             "the cluster name {cluster:?} must be valid in a DNS name, for the nodes' certificates: letters, \
              digits, - and _, at most 63 between dots"
@@ -35,9 +35,9 @@ pub fn check_host(host: &str) -> Result<(), String> {
         .map_err(|_| format!("{host:?} is neither a DNS name nor an IP address"))
 }
 
-pub(super) fn server_name(cluster: &str, id: u64) -> Result<ServerName<'static>, ()> {
+pub(super) fn server_name(cluster: &str, id: u64) -> Result<ServerName<'static>, &'static str> {
     match ServerName::try_from(node_name(cluster, id)) {
         Ok(name @ ServerName::DnsName(_)) => Ok(name),
-        _ => Err(()),
+        _ => Err("the cluster name is not a valid DNS name"),
     }
 }

@@ -38,9 +38,7 @@ impl PeerTls {
     /// # Errors
     /// If a file cannot be read, or peers would refuse the certificate.
     pub fn load(files: Files, cluster: &str, id: u64) -> Result<(Self, FileContents), Error> {
-        let name = server_name(cluster, id).map_err(|()| {
-            Error::new(&files.certificate, "the cluster name is not a valid DNS name")
-        })?;
+        let name = server_name(cluster, id).map_err(|why| Error::new(&files.certificate, why))?;
         let contents = files.read()?;
         let current = make(&files, &contents, &name)?;
         let cluster = cluster.to_owned();
@@ -77,8 +75,7 @@ impl PeerTls {
         to: u64,
         stream: S,
     ) -> io::Result<CalledStream<S>> {
-        let name = server_name(&self.cluster, to)
-            .map_err(|()| io::Error::other("the cluster name is not a valid DNS name"))?;
+        let name = server_name(&self.cluster, to).map_err(io::Error::other)?;
         TlsConnector::from(self.configs().client.clone()).connect(name, stream).await
     }
 }
@@ -128,8 +125,6 @@ impl PeerCertificate {
     /// # Errors
     /// The expected name, and the names that the certificate has instead.
     pub fn is_node(&self, id: u64) -> Result<(), String> {
-        let name = server_name(&self.cluster, id)
-            .map_err(|()| "the cluster name is not a valid DNS name".to_owned())?;
-        check_name(&self.certificate, &name)
+        check_name(&self.certificate, &server_name(&self.cluster, id)?)
     }
 }

@@ -57,10 +57,7 @@ fn url(endpoint: &str) -> Result<Url, String> {
     if url.query().is_some() || url.fragment().is_some() {
         return Err(wrong("must not have a query or a fragment"));
     }
-    {
-        let mut segments = url.path_segments_mut().map_err(|()| wrong("has no host"))?;
-        segments.pop_if_empty().extend(PATH);
-    }
+    url.path_segments_mut().map_err(|()| wrong("has no host"))?.pop_if_empty().extend(PATH);
     Ok(url)
 }
 
@@ -201,11 +198,6 @@ impl Exporter {
 
 /// An error and its sources, in one line.
 fn reasons(error: &dyn Error) -> String {
-    let mut why = error.to_string();
-    let mut source = error.source();
-    while let Some(inner) = source {
-        why = format!("{why}: {inner}");
-        source = inner.source();
-    }
-    why
+    let chain = std::iter::successors(Some(error), |&error| error.source());
+    chain.map(|error| error.to_string()).collect::<Vec<_>>().join(": ")
 }

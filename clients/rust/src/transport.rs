@@ -158,15 +158,10 @@ fn refused(endpoint: &str, answer: &Answer, response: &Response) -> Failure {
 /// Whether another server than tallykeep is at the endpoint: it speaks no HTTP or no TLS, or its
 /// certificate is not trusted.
 fn is_foreign(error: &reqwest::Error) -> bool {
-    let mut source = error.source();
-    while let Some(inner) = source {
+    std::iter::successors(error.source(), |&inner| inner.source()).any(|inner| {
         let is_no_http = inner.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse);
-        if is_no_http || is_refused_by_tls(inner) {
-            return true;
-        }
-        source = inner.source();
-    }
-    false
+        is_no_http || is_refused_by_tls(inner)
+    })
 }
 
 #[cfg(feature = "rustls")]

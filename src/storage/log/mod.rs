@@ -400,15 +400,11 @@ impl Bounds {
     /// Finds the first and the last entry. The entries between them are checked when they are read.
     fn read(db: &DB, path: &Path) -> io::Result<Self> {
         let failed = |error| rocks::fault("read the log in", path, &error);
-        let purged = match get_meta(db, path, Meta::Purged)? {
-            None => None,
-            Some(mark) => {
-                let index = mark
-                    .first_chunk()
-                    .ok_or_else(|| damaged(path, "the purge marker is truncated"))?;
-                Some(u64::from_be_bytes(*index))
-            }
+        let parse = |marker: Vec<u8>| {
+            let index = marker.first_chunk().copied().map(u64::from_be_bytes);
+            index.ok_or_else(|| damaged(path, "the purge marker is truncated"))
         };
+        let purged = get_meta(db, path, Meta::Purged)?.map(parse).transpose()?;
         let least = purged.map_or(0, |purged| purged + 1);
         let family = rocks::family(db, ENTRIES);
         let mut rows = db.raw_iterator_cf(family);

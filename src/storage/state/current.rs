@@ -212,19 +212,8 @@ impl Current {
     pub(crate) fn commit(&mut self, effects: Effects, marks: Marks) -> io::Result<()> {
         self.unbroken(|current| {
             current.marks = marks;
-            let Self {
-                db,
-                cached: caches,
-                residents,
-                marks,
-                is_marked,
-                is_partial,
-                whole,
-                unlooked,
-                ..
-            } = current;
-            let is_dirty = *whole == 0;
-            let mut batch = db.batch();
+            let is_dirty = current.whole == 0;
+            let mut batch = current.db.batch();
             for write in effects.writes {
                 let (table, key, value) = match write {
                     Write::Put { table, key, value } => (table, key, Some(value)),
@@ -239,10 +228,10 @@ impl Current {
                     }
                 };
                 if let Some(place) = resident(table) {
-                    residents[place].put(key, value);
+                    current.residents[place].put(key, value);
                 } else if let Some(place) = cached(table) {
                     let through = (!is_dirty).then(|| (key.clone(), value.clone()));
-                    caches[place].put(key, value, is_dirty, &mut row_of(table, &mut batch));
+                    current.cached[place].put(key, value, is_dirty, &mut row_of(table, &mut batch));
                     // Set after the write-back, which may have written the previous version of this row.
                     if let Some((key, value)) = through {
                         batch.set(table, &key, value.as_deref());
@@ -252,20 +241,20 @@ impl Current {
                 }
             }
             if is_dirty {
-                *is_marked = false;
-                if !std::mem::replace(is_partial, true) {
+                current.is_marked = false;
+                if !std::mem::replace(&mut current.is_partial, true) {
                     batch.mark_partial(true);
                 }
-            } else if *is_partial {
+            } else if current.is_partial {
                 // The rows that are held back follow, and the marks with the last of them.
-                *is_marked = false;
+                current.is_marked = false;
             } else {
-                write_back(residents, &mut batch);
-                batch.mark(marks);
-                *is_marked = true;
+                write_back(&mut current.residents, &mut batch);
+                batch.mark(&current.marks);
+                current.is_marked = true;
             }
-            unlooked.0 += batch.bytes();
-            unlooked.1 += 1;
+            current.unlooked.0 += batch.bytes();
+            current.unlooked.1 += 1;
             batch.write()
         })
     }

@@ -277,14 +277,10 @@ impl StateStorage for StateStore {
         let mut number = shared.number.lock().expect("the lock is not poisoned");
         let path = folder(&shared.dir, *number + 1);
         files::remove_dir(&path)?;
-        let installed = match shared.prepare(verified, &path) {
-            Ok(prepared) => prepared,
-            Err(error) => {
-                // The next attempt or start removes what is left. Only the first error is returned.
-                let _ = files::remove_dir(&path);
-                return Err(error);
-            }
-        };
+        let installed = shared.prepare(verified, &path).inspect_err(|_| {
+            // The next attempt or start removes what is left. Only the first error is returned.
+            let _ = files::remove_dir(&path);
+        })?;
         // If this fails, either state may be the current one on disk. So from here on the folder stays, and its number
         // is used up.
         *number += 1;
@@ -378,10 +374,8 @@ impl Shared {
     fn whole(&self) -> io::Result<WriteThroughGuard<'_>> {
         self.write().begin_write_through();
         // Dropping it calls `end_write_through`, also after an error.
-        let mut whole = {
-            let current = self.read();
-            WriteThroughGuard { shared: self, db: current.db().clone(), marks: Marks::default() }
-        };
+        let db = self.read().db().clone();
+        let mut whole = WriteThroughGuard { shared: self, db, marks: Marks::default() };
         loop {
             let mut current = self.write();
             let began = Instant::now();
