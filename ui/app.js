@@ -22,14 +22,14 @@ const VIEWS = { cluster, traffic, tail, storage, objects, audit, limiters, polic
 const FIRST = "cluster";
 
 const main = document.getElementById("main");
-let shown = { view: undefined, mounted: undefined };
+/** The current view: its name, the result of its `mount`, and the controller that is aborted when the user leaves. */
+let shown;
 
 function showView() {
   const route = parseHash(location.hash);
   const name = Object.hasOwn(VIEWS, route.view) ? route.view : FIRST;
-  const isSame = name === shown.view;
-  if (isSame && shown.mounted.update) return shown.mounted.update(route);
-  shown.mounted?.unmount();
+  if (name === shown?.view && shown.mounted?.update) return shown.mounted.update(route);
+  shown?.lifetime.abort();
   const { title, mount } = VIEWS[name];
   document.title = `${title} · tallykeep`;
   for (const anchor of document.querySelectorAll("#views a")) {
@@ -39,8 +39,9 @@ function showView() {
   const heading = h("h1", { tabindex: "-1" }, title);
   const body = h("div", { class: `view view-${name}` });
   main.replaceChildren(heading, body);
-  const isFirst = shown.view === undefined;
-  shown = { view: name, mounted: mount(body, route) };
+  const isFirst = shown === undefined;
+  const lifetime = new AbortController();
+  shown = { view: name, lifetime, mounted: mount(body, route, lifetime.signal) };
   // Move the focus, so that keyboard and screen reader users continue at the new view.
   if (!isFirst) heading.focus({ preventScroll: true });
   window.scrollTo(0, 0);
@@ -49,9 +50,7 @@ function showView() {
 function updateHeader(changes) {
   const { report, error } = watch.watched;
   if (report || error) fill(document.getElementById("whereabouts"), nodeSummary(report, error));
-  const trouble = document.getElementById("trouble");
-  if (!error) fill(trouble);
-  else fill(trouble, problemBox(error, undefined, report && otherNodeLinks(report)));
+  fill(document.getElementById("trouble"), error && problemBox(error, undefined, report && otherNodeLinks(report)));
   if (changes.length > 0) announce(changes.map(({ text }) => text).join(". "));
 }
 
@@ -86,8 +85,7 @@ function initThemeButton() {
     document.dispatchEvent(new CustomEvent("theme"));
   };
   button.addEventListener("click", () => {
-    const next = { light: "dark", dark: undefined }[root.dataset.theme ?? ""];
-    const chosen = root.dataset.theme === undefined ? "light" : next;
+    const chosen = { system: "light", light: "dark" }[root.dataset.theme ?? "system"];
     if (chosen) root.dataset.theme = chosen;
     else delete root.dataset.theme;
     if (chosen) localStorage.setItem("tallykeep-theme", chosen);

@@ -1,6 +1,7 @@
 /** The confirmation dialog for changes. */
 
-import { h } from "./dom.js";
+import { actions, button, h } from "./dom.js";
+import { safeText } from "./format.js";
 import { problemBox } from "./problem.js";
 
 /**
@@ -22,22 +23,14 @@ export function confirmChange(title, verb, status, done, { intro, fields, apply,
     }
     done();
   };
+  const confirm = h("button", { type: "submit", class: isDanger ? "danger" : "main" }, verb);
+  const cancel = button("Cancel", () => dialog.close());
   const dialog = h(
     "dialog",
     { "aria-labelledby": "change-title", onclose: () => dialog.remove() },
     h("h2", { id: "change-title" }, title),
-    intro,
-    h(
-      "form",
-      { onsubmit: submit },
-      fields,
-      h(
-        "div",
-        { class: "actions" },
-        h("button", { type: "submit", class: isDanger ? "danger" : "main" }, verb),
-        h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"),
-      ),
-    ),
+    h("p", {}, intro),
+    h("form", { onsubmit: submit }, fields, actions(confirm, cancel)),
   );
   const open = () => {
     document.body.append(dialog);
@@ -45,3 +38,6 @@ export function confirmChange(title, verb, status, done, { intro, fields, apply,
   };
   open();
 }
+
+/** Highlights the name of the changed object in the `intro` of a dialog. */
+export const subject = (name) => h("strong", {}, safeText(name));

@@ -12,12 +12,7 @@ const BAR_STEPS = [1, 2, 3, 4, 6, 12, 24, 48, 96, 240, 480];
 const AXIS_FONT = "12px system-ui, sans-serif";
 
 export class Chart {
-  #title;
-  #lines;
-  #format;
-  #minTop;
-  #isBinary;
-  #barLabel;
+  #options;
   #labels = [];
   #label = h("li", { class: "muted" });
   #plot;
@@ -25,73 +20,52 @@ export class Chart {
   #legend;
   #data;
   #rangeS = 900;
-  #observer = new ResizeObserver(() => this.#resize());
-  #redraw = () => this.#draw();
 
   /**
    * Creates a chart. Each line is `{ label, value(point) }`. `format` formats a value, and `note` describes the chart.
    * The value axis extends at least to `minTop`. If `isBinary` is set, as for bytes, its steps are powers of two.
    *
    * If `barLabel(point)` is given, the points are evenly spaced under these labels, and the first line is drawn as
-   * bars.
+   * bars. The chart is destroyed when `signal` is aborted.
    */
-  constructor({ title, note, format, lines, minTop = 1, isBinary = false, barLabel }) {
-    this.#title = title;
-    this.#lines = lines;
-    this.#format = format;
-    this.#minTop = minTop;
-    this.#isBinary = isBinary;
-    this.#barLabel = barLabel;
-    this.#legend = lines.map(({ label }, index) => {
-      const value = h("span", { class: "figure" });
-      const item = h(
-        "li",
-        {},
-        h("span", { class: `swatch line-${index + 1}`, "aria-hidden": true }),
-        label,
-        " ",
-        value,
-      );
-      return { item, value };
-    });
+  constructor(signal, options) {
+    const { title, note, lines, barLabel } = options;
+    this.#options = options;
+    this.#legend = lines.map(() => h("span", { class: "figure" }));
+    const swatch = (index) => h("span", { class: `swatch line-${index + 1}`, "aria-hidden": true });
+    const items = lines.map(({ label }, index) => h("li", {}, swatch(index), label, " ", this.#legend[index]));
     this.element = h(
       "figure",
       { class: "chart" },
       h("figcaption", {}, h("h2", {}, title), note && h("p", { class: "muted" }, note)),
-      h(
-        "ul",
-        { class: "legend" },
-        barLabel && this.#label,
-        this.#legend.map(({ item }) => item),
-      ),
+      h("ul", { class: "legend" }, barLabel && this.#label, items),
       this.#stage,
     );
-    this.#observer.observe(this.#stage);
-    document.addEventListener("theme", this.#redraw);
+    const observer = new ResizeObserver(() => this.#resize());
+    observer.observe(this.#stage);
+    document.addEventListener("theme", () => this.#draw(), { signal });
+    signal.addEventListener("abort", () => {
+      observer.disconnect();
+      this.#plot?.destroy();
+    });
   }
 
   /** Draws the points of the last `rangeS` seconds. A bar chart draws all points. */
   update(points, rangeS) {
     this.#rangeS = rangeS;
-    if (this.#barLabel) this.#labels = points.map(this.#barLabel);
-    const times = points.map(({ atMs }, index) => (this.#barLabel ? index : atMs / 1000));
-    const columns = this.#lines.map(({ value }) => points.map((point) => value(point) ?? null));
+    if (this.#options.barLabel) this.#labels = points.map(this.#options.barLabel);
+    const times = points.map(({ atMs }, index) => (this.#options.barLabel ? index : atMs / 1000));
+    const columns = this.#options.lines.map(({ value }) => points.map((point) => value(point) ?? null));
     this.#data = [times, ...columns];
     if (this.#plot) this.#plot.setData(this.#data);
     else this.#draw();
     this.#showValues(points.length - 1);
   }
 
-  destroy() {
-    this.#observer.disconnect();
-    document.removeEventListener("theme", this.#redraw);
-    this.#plot?.destroy();
-  }
-
   #showValues(index) {
     this.#label.textContent = this.#labels[index];
-    this.#legend.forEach(({ value }, line) => {
-      const text = this.#format(this.#data?.[line + 1]?.[index] ?? undefined);
+    this.#legend.forEach((value, line) => {
+      const text = this.#options.format(this.#data?.[line + 1]?.[index] ?? undefined);
       if (value.textContent !== text) value.textContent = text;
     });
   }
@@ -146,7 +120,7 @@ export class Chart {
       cursor: { y: false, drag: { x: false, y: false }, points: { size: 6 } },
       scales: {
         x: { range: () => this.#timeRange() },
-        y: { range: (_plot, _least, most) => [0, Math.max(most * 1.1, this.#minTop)] },
+        y: { range: (_plot, _least, most) => [0, Math.max(most * 1.1, this.#options.minTop ?? 1)] },
       },
       axes: [
         {
@@ -159,13 +133,13 @@ export class Chart {
         {
           ...axis,
           size: (_plot, texts) => 14 + 7 * Math.max(3, ...(texts ?? []).map(({ length }) => length)),
-          ...(this.#isBinary && { incrs: BINARY_STEPS }),
-          values: (_plot, values) => values.map((value) => this.#format(value)),
+          ...(this.#options.isBinary && { incrs: BINARY_STEPS }),
+          values: (_plot, values) => values.map((value) => this.#options.format(value)),
         },
       ],
       series: [
         {},
-        ...this.#lines.map(({ label }, index) => ({
+        ...this.#options.lines.map(({ label }, index) => ({
           label,
           stroke: colour(`--line-${index + 1}`),
           width: 2,
@@ -177,9 +151,18 @@ export class Chart {
         setCursor: [(plot) => this.#showValues(plot.cursor.idx ?? this.#data[0].length - 1)],
       },
     };
-    if (this.#barLabel) this.#configureBars(options);
+    if (this.#options.barLabel) this.#configureBars(options);
     this.#plot = new window.uPlot(options, this.#data, this.#stage);
     this.#plot.root.setAttribute("role", "img");
-    this.#plot.root.setAttribute("aria-label", `${this.#title}, drawn over time; the newest values are beside it`);
+    this.#plot.root.setAttribute(
+      "aria-label",
+      `${this.#options.title}, drawn over time; the newest values are beside it`,
+    );
   }
+}
+
+/** Arranges charts in a grid. */
+export function chartGrid(charts) {
+  const elements = charts.map(({ element }) => element);
+  return h("div", { class: "charts" }, elements);
 }

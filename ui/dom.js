@@ -79,6 +79,26 @@ export function tile(name, value, note, state) {
   );
 }
 
+/** Renders a section with a heading. `id` must be unique on the page. */
+export function section(id, title, content) {
+  return h("section", { "aria-labelledby": id }, h("h2", { id }, title), content);
+}
+
+/** Renders a row of buttons. */
+export function actions(...children) {
+  return h("div", { class: "actions" }, ...children);
+}
+
+/** Renders a search form with the button `verb`. Submitting it calls `search(values)`, with the values by name. */
+export function searchForm(label, verb, search, ...fields) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    search(Object.fromEntries(new FormData(event.target)));
+  };
+  const submit = h("button", { type: "submit", class: "main" }, verb);
+  return h("form", { class: "toolbar", role: "search", "aria-label": label, onsubmit }, ...fields, submit);
+}
+
 /** Renders a form control with its label. */
 export function field(label, control) {
   return h("label", { class: "field" }, h("span", {}, label), control);

@@ -1,7 +1,7 @@
 /** A table for a list that the node returns in pages. */
 
 import { readPages } from "./api.js";
-import { fill, h } from "./dom.js";
+import { button, fill, h } from "./dom.js";
 import { emptyBox, loadingBox, problemBox } from "./problem.js";
 import { Table } from "./table.js";
 
@@ -12,13 +12,9 @@ import { Table } from "./table.js";
 export function pagedList({ read, order, none, signal, ...options }) {
   const table = new Table(options);
   const results = h("div", {}, loadingBox());
-  const more = h("button", { type: "button", onclick: load }, "Load more");
-  const rest = h(
-    "div",
-    { class: "actions", hidden: true },
-    more,
-    h("span", { class: "muted" }, "The list is not complete yet."),
-  );
+  const more = button("Load more", load);
+  const note = h("span", { class: "muted" }, "The list is not complete yet.");
+  const rest = h("div", { class: "actions", hidden: true }, more, note);
   let rows = [];
   let cursor;
 

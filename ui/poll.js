@@ -2,10 +2,12 @@
 
 /**
  * Calls `task(signal)` immediately, and again `intervalMs` after each call ends, while the page is visible. `task`
- * handles its own errors. Returns `stop()`, which ends the polling, and `again()`, which polls immediately.
+ * handles its own errors. Returns `stop()`, which ends the polling, and `again()`, which polls immediately. The
+ * polling also ends when the optional signal `until` is aborted.
  */
-export function poll(intervalMs, task) {
+export function poll(intervalMs, task, until) {
   const ended = new AbortController();
+  until?.addEventListener("abort", () => ended.abort(), { signal: ended.signal });
   let timer;
   let isRunning = false;
 
@@ -26,11 +28,5 @@ export function poll(intervalMs, task) {
   document.addEventListener("visibilitychange", runOnce, { signal: ended.signal });
   document.addEventListener("token", runOnce, { signal: ended.signal });
   runOnce();
-  return {
-    again: runOnce,
-    stop() {
-      ended.abort();
-      clearTimeout(timer);
-    },
-  };
+  return { again: runOnce, stop: () => ended.abort() };
 }

@@ -1,6 +1,6 @@
 /** Renders errors with advice, and placeholders for empty or loading content. */
 
-import { button, h } from "./dom.js";
+import { actions, button, h } from "./dom.js";
 import { toSentence, escapeText } from "./format.js";
 import * as token from "./token.js";
 
@@ -29,24 +29,15 @@ function adviceFor({ status, code }) {
 export function problemBox(error, onRetry, extra) {
   const wantsToken = error.status === 401 || error.status === 403;
   const tokenLabel = error.status === 401 ? "Enter a token" : "Enter another token";
+  const title = h("strong", {}, error.title ?? "Something went wrong in this page");
   return h(
     "div",
     { class: "problem", role: "alert" },
-    h(
-      "p",
-      {},
-      h("strong", {}, error.title ?? "Something went wrong in this page"),
-      error.status ? ` (${error.status})` : "",
-    ),
+    h("p", {}, title, error.status ? ` (${error.status})` : ""),
     h("p", {}, h("bdi", {}, toSentence(escapeText(error.detail ?? error.message ?? "")))),
     adviceFor(error) && h("p", {}, adviceFor(error)),
     extra,
-    h(
-      "div",
-      { class: "actions" },
-      wantsToken && button(tokenLabel, () => token.open(error), "main"),
-      onRetry && button("Try again", onRetry),
-    ),
+    actions(wantsToken && button(tokenLabel, () => token.open(error), "main"), onRetry && button("Try again", onRetry)),
   );
 }
 

@@ -25,13 +25,11 @@ export const recorded = { points: [], latest: undefined, before: undefined, erro
 let window_ = [];
 const listeners = new Set();
 
-/**
- * Calls `listener` after each poll, and immediately if a poll has finished. Returns a function that unsubscribes it.
- */
-export function listen(listener) {
+/** Calls `listener()` after each poll until `signal` is aborted, and immediately if a poll has finished. */
+export function listen(listener, signal) {
   listeners.add(listener);
   if (recorded.latest || recorded.error) listener();
-  return () => listeners.delete(listener);
+  signal?.addEventListener("abort", () => listeners.delete(listener));
 }
 
 export function start() {
@@ -81,12 +79,10 @@ function computePoint(before, now) {
     apply: p99("tallykeep_apply_seconds"),
     windows: now.rate(before, "tallykeep_alarm_windows_total"),
     removed: now.rate(before, "tallykeep_alarm_entries_total"),
-    lateness: now.quantile(before, "tallykeep_alarm_lateness_seconds", 0.99),
     resident: now.sum("process_resident_memory_bytes"),
     memtables: now.sum("tallykeep_rocksdb_memtable_bytes"),
     cache: now.sum("tallykeep_rocksdb_block_cache_bytes"),
     state: now.sum("tallykeep_state_bytes"),
-    free: now.sum("tallykeep_disk_free_bytes"),
   };
 }
 

@@ -3,7 +3,7 @@
  * cookie, so other sites cannot make the browser send it.
  */
 
-import { h } from "./dom.js";
+import { actions, button, field, h } from "./dom.js";
 import { toSentence, escapeText } from "./format.js";
 
 const KEY = "tallykeep-token";
@@ -70,21 +70,19 @@ export function open(problem) {
     store(undefined);
     close(true);
   };
+  const oncancel = (event) => {
+    event.preventDefault();
+    close(false);
+  };
   dialog = h(
     "dialog",
-    {
-      "aria-labelledby": "token-title",
-      oncancel: (event) => {
-        event.preventDefault();
-        close(false);
-      },
-    },
+    { "aria-labelledby": "token-title", oncancel },
     h(
       "form",
       { onsubmit: save },
       h("h2", { id: "token-title" }, "Token"),
       h("p", {}, escapeText(why)),
-      h("label", { class: "field" }, h("span", {}, "API token"), input),
+      field("API token", input),
       h(
         "p",
         { class: "muted" },
@@ -94,12 +92,10 @@ export function open(problem) {
         h("code", {}, "tallykeep tokens create"),
         ".",
       ),
-      h(
-        "div",
-        { class: "actions" },
+      actions(
         h("button", { type: "submit", class: "main" }, "Use this token"),
-        current() && h("button", { type: "button", onclick: remove }, "Remove the token"),
-        h("button", { type: "button", onclick: () => close(false) }, "Cancel"),
+        current() && button("Remove the token", remove),
+        button("Cancel", () => close(false)),
       ),
     ),
   );

@@ -12,14 +12,11 @@ export const watched = { report: undefined, atMs: undefined, error: undefined, c
 
 const listeners = new Set();
 
-/**
- * Calls `listener(newChanges)` after each poll, and immediately if a poll has finished. Returns a function that
- * unsubscribes it.
- */
-export function listen(listener) {
+/** Calls `listener(newChanges)` after each poll until `signal` is aborted, and immediately if a poll has finished. */
+export function listen(listener, signal) {
   listeners.add(listener);
   if (watched.report || watched.error) listener([]);
-  return () => listeners.delete(listener);
+  signal?.addEventListener("abort", () => listeners.delete(listener));
 }
 
 export function start() {
@@ -37,11 +34,7 @@ export function start() {
     } catch (error) {
       if (signal.aborted) return;
       watched.error = error;
-      if (!wasLost)
-        changes.push({
-          text: describeError(error, "The node that serves this page is not responding correctly"),
-          state: "bad",
-        });
+      if (!wasLost) changes.push({ text: describeError(error), state: "bad" });
     }
     changes = changes.map((change) => ({ atMs: Date.now(), ...change }));
     watched.changes = [...changes.toReversed(), ...watched.changes].slice(0, CHANGES_MAX);
@@ -49,8 +42,9 @@ export function start() {
   });
 }
 
-function describeError({ status }, text) {
-  return status === 401 || status === 403 ? "The node that serves this page rejected the token" : text;
+function describeError({ status }) {
+  const problem = status === 401 || status === 403 ? "rejected the token" : "is not responding correctly";
+  return `The node that serves this page ${problem}`;
 }
 
 /** Lists the changes between two cluster reports. */

@@ -1,6 +1,6 @@
 /** The dialog that shows a complete audit entry. */
 
-import { factList, fill, h } from "../dom.js";
+import { actions, button, factList, fill, h } from "../dom.js";
 import { NONE, safeText, timeTag, escapeText, utcTime } from "../format.js";
 import { problemBox } from "../problem.js";
 import { verifyEntry } from "../proof.js";
@@ -42,12 +42,10 @@ export function showEntry(entry) {
     jsonBlock(entry.details, "Details"),
     Object.keys(more).length > 0 && [h("h3", {}, "Other fields"), jsonBlock(more, "Other fields")],
     proof,
-    h(
-      "div",
-      { class: "actions" },
-      h("button", { type: "button", class: "main", onclick: () => dialog.close() }, "Close"),
-      h("button", { type: "button", onclick: copy }, "Copy as JSON"),
-      h("button", { type: "button", onclick: verify }, "Verify"),
+    actions(
+      button("Close", () => dialog.close(), "main"),
+      button("Copy as JSON", copy),
+      button("Verify", verify),
       status,
     ),
   );
@@ -76,18 +74,9 @@ function renderProof({ origin, position, size, root, signers, isRedacted, import
 /** Renders the value of a field, with a link to all entries that have the same value. */
 function fieldValue(name, text, onNavigate) {
   if (text === undefined || text === null) return NONE;
-  return h(
-    "span",
-    {},
-    safeText(text, 512),
-    " ",
-    h(
-      "a",
-      { href: link(["audit"], { [name]: text, range: "all" }), onclick: onNavigate },
-      "find all",
-      h("span", { class: "unseen" }, ` entries with this ${name}`),
-    ),
-  );
+  const href = link(["audit"], { [name]: text, range: "all" });
+  const hint = h("span", { class: "unseen" }, ` entries with this ${name}`);
+  return h("span", {}, safeText(text, 512), " ", h("a", { href, onclick: onNavigate }, "find all", hint));
 }
 
 /** Renders indented JSON. `label` names it for screen readers. */

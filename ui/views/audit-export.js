@@ -29,10 +29,8 @@ export function exportButton(query) {
         length += value.length;
         fill(status, `${formatBytes(length)} so far…`);
       }
-      download(
-        new Blob(pieces, { type: "text/csv" }),
-        `audit-${new Date().toISOString().slice(0, 19).replaceAll(":", "")}.csv`,
-      );
+      const timestamp = new Date().toISOString().slice(0, 19).replaceAll(":", "");
+      download(new Blob(pieces, { type: "text/csv" }), `audit-${timestamp}.csv`);
       fill(status, `Exported ${formatBytes(length)}.`);
     } catch (error) {
       // An interrupted response has no problem details.

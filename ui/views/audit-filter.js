@@ -1,6 +1,6 @@
 /** The filter for audit entries: its form, and the conversion of its URL parameters to a query. */
 
-import { field, h, select, textInput } from "../dom.js";
+import { field, h, searchForm, select, textInput } from "../dom.js";
 
 const RANGES = [
   ["900000", "last 15 minutes"],
@@ -50,20 +50,12 @@ export function filterForm(parameters, search) {
   };
   const custom = [timeField("from", "From"), timeField("to", "To")];
   const choose = (event) => custom.forEach((shown) => (shown.hidden = event.target.value !== "custom"));
-  const submit = (event) => {
-    event.preventDefault();
-    const values = Object.fromEntries(new FormData(event.target));
+  const submit = (values) => {
     if (values.range !== "custom") values.from = values.to = "";
     // The default range is omitted from the URL. The range "all" has an empty value, so it must be spelled out.
     values.range = values.range === RANGE_DEFAULT ? "" : values.range || "all";
     search(values);
   };
-  return h(
-    "form",
-    { class: "toolbar", role: "search", "aria-label": "Audit entries", onsubmit: submit },
-    texts,
-    field("Time", select({ name: "range", onchange: choose }, RANGES, range === "all" ? "" : range)),
-    custom,
-    h("button", { type: "submit", class: "main" }, "Search"),
-  );
+  const time = field("Time", select({ name: "range", onchange: choose }, RANGES, range === "all" ? "" : range));
+  return searchForm("Audit entries", "Search", submit, texts, time, custom);
 }

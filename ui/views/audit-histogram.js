@@ -29,7 +29,7 @@ export async function showHistogram(element, filter, signal) {
     // An interval can span several pages.
     for (const one of counts) bars.set(one.time, (bars.get(one.time) ?? 0) + one.count);
     const total = formatCount(counts.reduce((sum, one) => sum + one.count, 0));
-    const chart = new Chart({
+    const chart = new Chart(signal, {
       title: "Entries over time",
       note: cursor
         ? `Incomplete: counting has stopped at ${total}. Choose a shorter range.`
@@ -40,7 +40,6 @@ export async function showHistogram(element, filter, signal) {
     });
     fill(element, chart.element);
     chart.update([...bars].sort(([one], [other]) => one - other));
-    signal.addEventListener("abort", () => chart.destroy());
   } catch (error) {
     if (!signal.aborted) fill(element, problemBox(error));
   }

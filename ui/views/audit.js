@@ -1,7 +1,7 @@
 /** The audit log view: searching, following, inspecting and exporting entries. */
 
 import { getExactJson, nextPage } from "../api.js";
-import { announce, fill, h } from "../dom.js";
+import { actions, announce, button, fill, h } from "../dom.js";
 import { exportButton } from "./audit-export.js";
 import { filterForm, toQuery } from "./audit-filter.js";
 import { showHistogram } from "./audit-histogram.js";
@@ -21,7 +21,11 @@ const FOLLOW_MS = 2_000;
 /** Maximum length of the preview of an entry's details. */
 const PREVIEW_CHARACTERS = 120;
 
-export function mount(container, { query: first }) {
+function timeButton({ id, timestamp }) {
+  return h("button", { type: "button", class: "link", title: utcTime(timestamp), "data-id": id }, timeTag(timestamp));
+}
+
+export function mount(container, { query: first }, viewSignal) {
   let parameters = first;
   let entries = [];
   let cursor;
@@ -31,21 +35,14 @@ export function mount(container, { query: first }) {
   let following;
   // Only one search runs at a time: a response that arrives after the next search has started is dropped.
   let search = new AbortController();
+  viewSignal.addEventListener("abort", () => search.abort());
 
   const table = new Table({
     caption: "Entries, newest first",
     key: (entry) => entry.id,
     kind: "lines entries",
     columns: [
-      {
-        title: "Time",
-        cell: (entry) =>
-          h(
-            "button",
-            { type: "button", class: "link", title: utcTime(entry.timestamp), "data-id": entry.id },
-            timeTag(entry.timestamp),
-          ),
-      },
+      { title: "Time", cell: timeButton },
       { title: "Type", cell: (entry) => safeText(entry.type, 60) },
       { title: "Action", cell: (entry) => safeText(entry.action, 60) },
       { title: "User", cell: (entry) => safeText(entry.userId, 60) },
@@ -53,7 +50,7 @@ export function mount(container, { query: first }) {
       {
         title: "Details",
         kind: "preview",
-        cell: (entry) => safeText(JSON.stringify(entry.details), PREVIEW_CHARACTERS),
+        cell: ({ details }) => safeText(JSON.stringify(details), PREVIEW_CHARACTERS),
       },
     ],
   });
@@ -66,25 +63,15 @@ export function mount(container, { query: first }) {
   });
 
   const exporting = exportButton(() => toQuery(parameters));
-  const follow = h(
-    "button",
-    { type: "button", "aria-pressed": "false", onclick: () => (following ? stopFollowing() : startFollowing()) },
-    "Follow",
-  );
+  const follow = button("Follow", () => (following ? stopFollowing() : startFollowing()));
+  follow.setAttribute("aria-pressed", "false");
   const status = h("p", { class: "muted", role: "status" });
   const results = h("div", {});
-  const more = h("button", { type: "button", onclick: () => load(true) }, "Older entries");
+  const more = button("Older entries", () => load(true));
   const form = h("div", {});
   const histogram = h("div", {});
-  fill(
-    container,
-    form,
-    histogram,
-    h("div", { class: "toolbar" }, follow, exporting.button, status),
-    exporting.status,
-    results,
-    h("div", { class: "actions" }, more),
-  );
+  const toolbar = h("div", { class: "toolbar" }, follow, exporting.button, status);
+  fill(container, form, histogram, toolbar, exporting.status, results, actions(more));
   more.hidden = true;
 
   const fetchPage = (fields, signal) => getExactJson("query", { method: "POST", body: fields, signal });
@@ -110,11 +97,8 @@ export function mount(container, { query: first }) {
       cursor = found.cursor;
       render();
     } catch (error) {
-      if (!signal.aborted)
-        fill(
-          results,
-          problemBox(error, () => load()),
-        );
+      const retry = () => load();
+      if (!signal.aborted) fill(results, problemBox(error, retry));
     } finally {
       more.disabled = false;
     }
@@ -124,21 +108,15 @@ export function mount(container, { query: first }) {
     more.hidden = !cursor || entries.length === 0 || following !== undefined;
     if (entries.length === 0) {
       fill(status, "");
-      return fill(
-        results,
-        emptyBox(
-          following
-            ? "Nothing yet. Entries appear here as they are logged."
-            : "No matching entries. Try a longer time range or fewer filters.",
-        ),
-      );
+      const text = following
+        ? "Nothing yet. Entries appear here as they are logged."
+        : "No matching entries. Try a longer time range or fewer filters.";
+      return fill(results, emptyBox(text));
     }
     table.update(entries);
     fill(results, table.element);
-    fill(
-      status,
-      `${entries.length}${cursor && !following ? " newest" : ""} ${entries.length === 1 ? "entry" : "entries"}`,
-    );
+    const noun = entries.length === 1 ? "entry" : "entries";
+    fill(status, `${entries.length}${cursor && !following ? " newest" : ""} ${noun}`);
   }
 
   function startFollowing() {
@@ -146,12 +124,12 @@ export function mount(container, { query: first }) {
     fill(follow, "Following");
     // The histogram would become stale, and recounting for each new entry is too expensive.
     histogram.hidden = true;
-    const { endTime: _end, ...members } = toQuery(parameters);
-    following = poll(FOLLOW_MS, async (pollSignal) => {
+    const { endTime: _end, ...filter } = toQuery(parameters);
+    const fetchNew = async (pollSignal) => {
       const signal = AbortSignal.any([pollSignal, search.signal]);
-      const startTime = entries[0]?.timestamp ?? members.startTime;
+      const startTime = entries[0]?.timestamp ?? filter.startTime;
       try {
-        const found = await fetchPage({ ...members, startTime, limit: FOLLOWED_MAX }, signal);
+        const found = await fetchPage({ ...filter, startTime, limit: FOLLOWED_MAX }, signal);
         const seen = new Set(entries.map(({ id }) => id));
         const fresh = found.entries.filter(({ id }) => !seen.has(id));
         if (fresh.length > 0) announce(`${fresh.length} new ${fresh.length === 1 ? "entry" : "entries"}`);
@@ -164,7 +142,8 @@ export function mount(container, { query: first }) {
         // Keep the entries that are already shown.
         if (!signal.aborted) fill(exporting.status, problemBox(error));
       }
-    });
+    };
+    following = poll(FOLLOW_MS, fetchNew, viewSignal);
     render();
   }
 
@@ -195,10 +174,6 @@ export function mount(container, { query: first }) {
       if (following) stopFollowing();
       parameters = query;
       showSearch();
-    },
-    unmount() {
-      following?.stop();
-      search.abort();
     },
   };
 }

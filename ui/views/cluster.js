@@ -1,6 +1,6 @@
 /** The cluster view: the health findings, the leader, and the replication progress of each node. */
 
-import { factList, fill, h, patch, tile } from "../dom.js";
+import { factList, fill, h, patch, section, tile } from "../dom.js";
 import { NONE, formatCount, timeTag, timeOfDay } from "../format.js";
 import { emptyBox, loadingBox } from "../problem.js";
 import { Table } from "../table.js";
@@ -10,7 +10,7 @@ export const title = "Cluster";
 
 const STATES = { warning: "warn", problem: "bad" };
 
-export function mount(container) {
+export function mount(container, _route, signal) {
   const banner = h("div", { class: "stack" });
   const tiles = h("dl", { class: "tiles" });
   const nodes = h("ul", { class: "nodes" });
@@ -30,14 +30,14 @@ export function mount(container) {
     "div",
     { class: "stack" },
     tiles,
-    h("section", { "aria-labelledby": "nodes" }, h("h2", { id: "nodes" }, "Nodes"), nodes),
-    h("section", { "aria-labelledby": "changes" }, h("h2", { id: "changes" }, "Since this page was opened"), changes),
-    h("section", { "aria-labelledby": "certificates" }, h("h2", { id: "certificates" }, "Certificates"), certificates),
+    section("nodes", "Nodes", nodes),
+    section("changes", "Since this page was opened", changes),
+    section("certificates", "Certificates", certificates),
   );
   fill(container, banner, known);
   fill(nodes, h("li", {}, loadingBox()));
 
-  const stop = listen(() => {
+  function draw() {
     const { report, error } = watched;
     known.hidden = !report;
     if (!report) return fill(banner, emptyBox("No cluster status has been received yet."));
@@ -45,10 +45,8 @@ export function mount(container) {
     patch(banner, stale ?? renderFindings(report));
     container.classList.toggle("stale", error !== undefined);
     patch(tiles, summaryTiles(report));
-    patch(
-      nodes,
-      report.nodes.map((node) => nodeCard(node, report)),
-    );
+    const cards = report.nodes.map((node) => nodeCard(node, report));
+    patch(nodes, cards);
     patch(changes, changeList());
     if (report.certificates.length === 0) {
       fill(certificates, emptyBox("This node does not use TLS, which is safe only on a trusted network."));
@@ -56,8 +54,8 @@ export function mount(container) {
       listed.update(report.certificates);
       fill(certificates, listed.element);
     }
-  });
-  return { unmount: stop };
+  }
+  listen(draw, signal);
 }
 
 function healthBanner(state, name, text) {
@@ -76,19 +74,13 @@ function renderFindings(report) {
 
 function summaryTiles(report) {
   const reachable = report.nodes.filter((node) => node.role !== "unreachable").length;
+  const { applied, hash } = report.stateHash;
+  const shortHash = h("span", { class: "code", title: `hash of the state: ${hash}` }, `hash ${hash.slice(0, 12)}`);
   return [
     report.leader === null ? tile("Leader", "none", undefined, "bad") : tile("Leader", `Node ${report.leader}`),
     tile("Term", formatCount(report.term), "grows with each election"),
     tile("Reachable nodes", `${reachable} of ${report.nodes.length}`),
-    tile(
-      "Applied here",
-      formatCount(report.stateHash.applied),
-      h(
-        "span",
-        { class: "code", title: `hash of the state: ${report.stateHash.hash}` },
-        `hash ${report.stateHash.hash.slice(0, 12)}`,
-      ),
-    ),
+    tile("Applied here", formatCount(applied), shortHash),
     tile("Command version", String(report.version), "of the log"),
   ];
 }
@@ -101,18 +93,11 @@ function nodeCard(node, report) {
   const disk = { ample: "enough space", filling: "filling up", low: "low", full: "nearly full" }[node.disk] ?? NONE;
   const state = isLost ? "bad" : node.ready ? "ok" : "warn";
   const healthy = isLost ? "unreachable" : node.ready ? "ready" : "not ready";
+  const role = h("span", { class: "pill", "data-role": node.role }, node.role);
   return h(
     "li",
     { class: "node", "data-state": state, "data-role": node.role, "data-node": node.id },
-    h(
-      "h3",
-      {},
-      `Node ${node.id}`,
-      " ",
-      h("span", { class: "pill", "data-role": node.role }, node.role),
-      isOwn && " ",
-      isOwn && h("span", { class: "pill" }, "serves this page"),
-    ),
+    h("h3", {}, `Node ${node.id}`, " ", role, isOwn && [" ", h("span", { class: "pill" }, "serves this page")]),
     factList([
       ["Health", h("span", { class: "state", "data-state": state }, healthy)],
       ["Lag", lag === undefined ? NONE : lag === 0 ? "none" : lag === 1 ? "1 entry" : `${formatCount(lag)} entries`],

@@ -1,7 +1,7 @@
 /** The card for one identifier under one type: whether it is denied, its counts, and its usage periods. */
 
 import { Chart } from "../chart.js";
-import { button, h } from "../dom.js";
+import { actions, button, h } from "../dom.js";
 import {
   NONE,
   utcTime,
@@ -39,22 +39,15 @@ export function identifierCard({ rule, limiter, periods }, status, done, signal)
   const periodsOf = (name) => periods.filter(({ limit }) => limit === name);
   const [state, text] = describeNextCheck(rule, limiter);
   const title = safeText(type, 512);
+  const heading = source === "none" ? title : h("a", { href: link(["policies", binding, type]) }, title);
   return h(
     "section",
     { class: "card", "data-revision": rule.revision },
-    h(
-      "h2",
-      {},
-      source === "none" ? title : h("a", { href: link(["policies", binding, type]) }, title),
-      " ",
-      h("code", { class: "muted" }, binding),
-    ),
+    h("h2", {}, heading, " ", h("code", { class: "muted" }, binding)),
     h("p", { class: "health", "data-state": state }, text),
     h("p", { class: "muted" }, h("bdi", {}, toSentence(escapeText(rule.explanation)))),
     limiter.limits.length > 0 && countsTable(limiter.limits),
-    h(
-      "div",
-      { class: "actions" },
+    actions(
       source !== "none" &&
         button(source === "exception" ? "Change the exception…" : "Set an exception…", () =>
           editException(rule, status, done),
@@ -100,7 +93,7 @@ function countsTable(limits) {
 function periodsChart(name, periods, rule, signal) {
   if (periods.every(({ status }) => status === "open")) return undefined;
   const timeZone = rule.limits?.find((limit) => limit.name === name)?.timeZone ?? undefined;
-  const chart = new Chart({
+  const chart = new Chart(signal, {
     title: `${escapeText(name)}, by period`,
     note: "Periods without usage are left out.",
     format: formatCount,
@@ -111,7 +104,6 @@ function periodsChart(name, periods, rule, signal) {
     barLabel: ({ startTime, endTime }) => dateLabel(startTime, endTime - startTime, timeZone),
   });
   chart.update(periods.toSorted((one, other) => one.startTime - other.startTime));
-  signal.addEventListener("abort", () => chart.destroy());
   return chart.element;
 }
 

@@ -1,7 +1,7 @@
 /** The identifier view: an identifier's limits and usage under all policies, and why it is denied. */
 
 import { listBindings, getJson, encodePath, readPages, withQuery } from "../api.js";
-import { field, fill, h, textInput } from "../dom.js";
+import { field, fill, h, searchForm, textInput } from "../dom.js";
 import { safeText } from "../format.js";
 import { formatRule } from "../limits.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
@@ -18,22 +18,17 @@ const CONCURRENCY = 4;
 
 const policyKey = ({ binding, type }) => JSON.stringify([binding, type]);
 
-export function mount(container, { query: { identifier, type } }) {
+export function mount(container, { query: { identifier, type } }, viewSignal) {
   let search = new AbortController();
+  viewSignal.addEventListener("abort", () => search.abort());
   const status = h("div", { role: "status" });
   const results = h("div", { class: "stack" });
-  const submit = (event) => {
-    event.preventDefault();
-    navigate(link(["identifier"], Object.fromEntries(new FormData(event.target))), load);
-  };
-  const form = h(
-    "form",
-    { class: "toolbar", role: "search", "aria-label": "Limits and usage", onsubmit: submit },
+  const submit = (values) => navigate(link(["identifier"], values), load);
+  const fields = [
     field("Identifier", textInput("identifier", identifier, { required: true })),
     field("Type (optional)", textInput("type", type)),
-    h("button", { type: "submit", class: "main" }, "Search"),
-  );
-  fill(container, form, status, results);
+  ];
+  fill(container, searchForm("Limits and usage", "Search", submit, fields), status, results);
 
   function onChanged() {
     status.scrollIntoView({ block: "nearest" });
@@ -72,7 +67,6 @@ export function mount(container, { query: { identifier, type } }) {
   } else {
     fill(results, emptyBox("Enter the identifier of a user, a key or an address, as checks send it."));
   }
-  return { unmount: () => search.abort() };
 }
 
 /**

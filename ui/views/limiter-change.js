@@ -1,9 +1,9 @@
 /** The dialogs that refund or reset a limiter's count. */
 
 import { encodePath, postJson } from "../api.js";
-import { confirmChange } from "../change.js";
+import { confirmChange, subject } from "../change.js";
 import { field, h } from "../dom.js";
-import { formatCount, safeText } from "../format.js";
+import { formatCount } from "../format.js";
 
 /** Returns the path segments that identify an object. */
 export function objectPath({ binding, by, name }) {
@@ -24,13 +24,11 @@ export function confirmRefund(object, identifier, status, done) {
   // The idempotency key makes a retry after a lost response safe. `randomUUID` is unavailable without HTTPS.
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
   confirmChange("Refund to this limiter?", "Refund", status, done, {
-    intro: h(
-      "p",
-      {},
+    intro: [
       "The count of ",
-      h("strong", {}, safeText(identifier)),
+      subject(identifier),
       " is reduced by this amount on all nodes. Its window does not change.",
-    ),
+    ],
     fields: field("Requests", amount),
     async apply() {
       const path = `do/${objectPath({ binding: object.binding, by: "id", name: object.id })}/refund`;
@@ -45,13 +43,11 @@ export function confirmRefund(object, identifier, status, done) {
 export function confirmReset(object, identifier, status, done) {
   confirmChange("Reset this limiter?", "Reset", status, done, {
     isDanger: true,
-    intro: h(
-      "p",
-      {},
+    intro: [
       "The count of ",
-      h("strong", {}, safeText(identifier)),
+      subject(identifier),
       " is reset on all nodes, and the next check starts a new window. This cannot be undone.",
-    ),
+    ],
     async apply() {
       await postJson(`do/${objectPath({ binding: object.binding, by: "id", name: object.id })}/reset`, { identifier });
       return "Reset: the next check starts a new window.";

@@ -22,7 +22,7 @@ function identifierLink({ name, identifier }) {
   return link(["identifier"], { identifier, type });
 }
 
-export function mount(container) {
+export function mount(container, _route, signal) {
   let most = 1;
   const table = new Table({
     caption: "Limiters by denials",
@@ -45,7 +45,7 @@ export function mount(container) {
   const results = h("div", {}, loadingBox());
   fill(container, scope, results);
 
-  const polling = poll(INTERVAL_MS, async (signal) => {
+  async function load() {
     try {
       const { limiters, sinceTime } = await getJson(`admin/limiters/top?limit=${LIMITERS}`, { signal });
       most = Math.max(1, ...limiters.map(({ refused }) => refused));
@@ -57,9 +57,8 @@ export function mount(container) {
       );
       fill(results, limiters.length ? table.element : emptyBox("This node has denied no checks."));
     } catch (error) {
-      if (signal.aborted) return;
-      fill(results, problemBox(error));
+      if (!signal.aborted) fill(results, problemBox(error));
     }
-  });
-  return { unmount: () => polling.stop() };
+  }
+  poll(INTERVAL_MS, load, signal);
 }

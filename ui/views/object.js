@@ -1,7 +1,7 @@
 /** The view of one object: its storage and, for a limiter, its live state. */
 
 import { getExactJson, getJson, withQuery } from "../api.js";
-import { factList, fill, h } from "../dom.js";
+import { actions, button, factList, fill, h, section } from "../dom.js";
 import { NONE, formatBytes, formatCount, safeText, formatDuration, timeTag, escapeText } from "../format.js";
 import { poll } from "../poll.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
@@ -14,17 +14,15 @@ const LIVE_MS = 1_000;
 /** The prefix that precedes the identifier in a limiter's storage keys. */
 const LIMITER_KEY = "ratelimit:";
 
-export function mountObject(container, target) {
-  const ended = new AbortController();
-  const { signal } = ended;
-  const live = [];
+export function mountObject(container, target, signal) {
   const back = h(
-    "p",
-    {},
-    h("a", { href: link(["objects", target.binding]) }, "← all objects of ", h("bdi", {}, escapeText(target.binding))),
+    "a",
+    { href: link(["objects", target.binding]) },
+    "← all objects of ",
+    h("bdi", {}, escapeText(target.binding)),
   );
   const body = h("div", { class: "stack" }, loadingBox());
-  fill(container, back, body);
+  fill(container, h("p", {}, back), body);
 
   const fetchPage = (cursor) =>
     getExactJson(withQuery(`admin/objects/${objectPath(target)}`, { limit: PAGE_KEYS, cursor }), { signal });
@@ -39,7 +37,7 @@ export function mountObject(container, target) {
       else fill(body, problemBox(error, load));
     }
   }
-  const reloadButton = () => h("div", { class: "actions" }, h("button", { type: "button", onclick: load }, "Reload"));
+  const reloadButton = () => actions(button("Reload", load));
 
   function render(object) {
     const isLimiter = object.class === "RateLimiter";
@@ -75,80 +73,61 @@ export function mountObject(container, target) {
         ],
         { class: "facts card" },
       ),
-      h(
-        "section",
-        { "aria-labelledby": "storage" },
-        h("h2", { id: "storage" }, "Storage"),
-        object.storage.length ? storage : emptyBox("No keys."),
-      ),
-      h("div", { class: "actions" }, more, h("button", { type: "button", onclick: load }, "Reload")),
+      section("storage", "Storage", object.storage.length ? storage : emptyBox("No keys.")),
+      actions(more, button("Reload", load)),
     );
   }
 
   function limiterItem(object, { key, value }) {
     const identifier = key.startsWith(LIMITER_KEY) ? key.slice(LIMITER_KEY.length) : key;
     const state = h("div", { class: "live" });
-    const button = h("button", { type: "button", "aria-expanded": "false" }, "Live state");
+    const toggle = h("button", { type: "button", "aria-expanded": "false" }, "Live state");
     let polling;
-    button.onclick = () => {
+    toggle.onclick = () => {
       if (polling) {
         polling.stop();
         polling = undefined;
         fill(state);
       } else {
         fill(state, loadingBox());
-        polling = pollLimiter(object, identifier, state);
-        live.push(polling);
+        polling = pollLimiter(object, identifier, state, signal);
       }
-      button.setAttribute("aria-expanded", String(polling !== undefined));
+      toggle.setAttribute("aria-expanded", String(polling !== undefined));
     };
     const status = h("span", { role: "status" });
     const change = (confirm) => () => confirm(object, identifier, status, () => polling?.again());
-    const refund = h("button", { type: "button", onclick: change(confirmRefund) }, "Refund…");
-    const reset = h("button", { type: "button", class: "danger", onclick: change(confirmReset) }, "Reset…");
+    const refund = button("Refund…", change(confirmRefund));
+    const reset = button("Reset…", change(confirmReset), "danger");
     return h(
       "li",
       {},
       h("h3", {}, safeText(identifier, 512)),
       jsonBlock(value, `Value of ${escapeText(key)}`),
-      h("div", { class: "actions" }, button, refund, reset, status),
+      actions(toggle, refund, reset, status),
       state,
     );
   }
 
   load();
-  return {
-    unmount() {
-      ended.abort();
-      for (const one of live) one.stop();
-    },
-  };
 }
 
 function entryItem({ key, value }) {
-  return h(
-    "li",
-    {},
-    h("details", {}, h("summary", {}, h("code", {}, escapeText(key))), jsonBlock(value, `Value of ${escapeText(key)}`)),
-  );
+  const summary = h("summary", {}, h("code", {}, escapeText(key)));
+  return h("li", {}, h("details", {}, summary, jsonBlock(value, `Value of ${escapeText(key)}`)));
 }
 
 /** Polls and shows the state of a limiter, without counting anything. */
-function pollLimiter(object, identifier, element) {
-  return poll(LIVE_MS, async (signal) => {
-    const path = withQuery(`admin/limiters/${objectPath({ binding: object.binding, by: "id", name: object.id })}`, {
-      identifier,
-    });
+function pollLimiter({ binding, id }, identifier, element, viewSignal) {
+  async function load(signal) {
+    const path = withQuery(`admin/limiters/${objectPath({ binding, by: "id", name: id })}`, { identifier });
     try {
       const { limits, now } = await getJson(path, { signal });
-      fill(
-        element,
-        ...(limits.length ? limits.map((one) => limitState(one, now)) : [emptyBox("No requests are counted.")]),
-      );
+      fill(element, limits.length ? limits.map((one) => limitState(one, now)) : emptyBox("No requests are counted."));
     } catch (error) {
       if (!signal.aborted) fill(element, problemBox(error));
     }
-  });
+  }
+  return poll(LIVE_MS, load, viewSignal);
 }
 
 function limitState({ name, algorithm, count: counted, limit, remaining, resetTime }, now) {

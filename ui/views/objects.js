@@ -1,7 +1,7 @@
 /** The objects view: lists objects by binding and name, or shows the details of one object. */
 
 import { getJson, nextPage, withQuery } from "../api.js";
-import { field, fill, h, select } from "../dom.js";
+import { actions, button, field, fill, h, searchForm, select } from "../dom.js";
 import { NONE, formatBytes, formatCount, safeText, timeTag } from "../format.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { navigate, link } from "../router.js";
@@ -12,13 +12,11 @@ export const title = "Objects";
 
 const PAGE_OBJECTS = 100;
 
-export function mount(container, { rest, query }) {
+export function mount(container, { rest, query }, signal) {
   const [binding, by, name] = rest;
-  if (name !== undefined) return mountObject(container, { binding, by, name });
-  const ended = new AbortController();
+  if (name !== undefined) return mountObject(container, { binding, by, name }, signal);
   fill(container, loadingBox());
-  showList(container, binding, query, ended.signal);
-  return { unmount: () => ended.abort() };
+  showList(container, binding, query, signal);
 }
 
 async function showList(container, bindingName, { prefix = "" }, signal) {
@@ -41,40 +39,24 @@ async function showList(container, bindingName, { prefix = "" }, signal) {
     ]),
     binding.name,
   );
-  const search = (event) => {
-    event.preventDefault();
-    navigate(link(["objects", binding.name], { prefix: new FormData(event.target).get("prefix") }));
-  };
-  const form = h(
-    "form",
-    { class: "toolbar", role: "search", "aria-label": "Objects", onsubmit: search },
-    field("Binding", chooser),
-    field("Name starts with", h("input", { name: "prefix", value: prefix, autocomplete: "off", spellcheck: "false" })),
-    h("button", { type: "submit", class: "main" }, "Show"),
-  );
+  const search = ({ prefix }) => navigate(link(["objects", binding.name], { prefix }));
+  const input = h("input", { name: "prefix", value: prefix, autocomplete: "off", spellcheck: "false" });
+  const form = searchForm("Objects", "Show", search, field("Binding", chooser), field("Name starts with", input));
   const table = new Table({
     caption: "Objects",
     key: (row) => row.id,
     kind: "compact",
     columns: [
-      {
-        title: "Name",
-        cell: (row) =>
-          h(
-            "a",
-            { href: link(["objects", row.binding, "id", row.id]) },
-            row.name === null ? h("code", {}, row.id) : safeText(row.name),
-          ),
-      },
+      { title: "Name", cell: objectLink },
       { title: "Keys", kind: "number", cell: (row) => formatCount(row.keys) },
       { title: "Size", kind: "number", cell: (row) => formatBytes(row.bytes) },
       { title: "Alarm", cell: (row) => (row.alarmTime === null ? NONE : timeTag(row.alarmTime)) },
     ],
   });
   const results = h("div", {}, loadingBox());
-  const more = h("button", { type: "button", onclick: () => load() }, "More objects");
+  const more = button("More objects", () => load());
   more.hidden = true;
-  fill(container, form, results, h("div", { class: "actions" }, more));
+  fill(container, form, results, actions(more));
 
   let objects = [];
   let cursor;
@@ -97,4 +79,8 @@ async function showList(container, bindingName, { prefix = "" }, signal) {
     }
   }
   await load();
+}
+
+function objectLink({ binding, id, name }) {
+  return h("a", { href: link(["objects", binding, "id", id]) }, name === null ? h("code", {}, id) : safeText(name));
 }

@@ -1,7 +1,7 @@
 /** The policies view, which lists all stored policies. */
 
 import { listBindings, getJson } from "../api.js";
-import { button, fill, h } from "../dom.js";
+import { actions, button, fill, h } from "../dom.js";
 import { NONE, formatCount, safeText, timeTag } from "../format.js";
 import { formatLimits } from "../limits.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
@@ -19,10 +19,8 @@ const policyKey = ({ binding, type }) => JSON.stringify([binding, type]);
 const policyLink = ({ binding, type }, text) =>
   binding === null ? text : h("a", { href: link(["policies", binding, type]) }, text);
 
-export function mount(container, { rest: [binding, type] }) {
-  if (type !== undefined) return mountPolicy(container, { binding, type });
-  const ended = new AbortController();
-  const { signal } = ended;
+export function mount(container, { rest: [binding, type] }, signal) {
+  if (type !== undefined) return mountPolicy(container, { binding, type }, signal);
   let policies = [];
   let bindings = [];
 
@@ -45,14 +43,12 @@ export function mount(container, { rest: [binding, type] }) {
   const results = h("div", {}, loadingBox());
   const reservations = h("p", { class: "muted" });
   const create = button("New policy…", () => editPolicy({ revision: 0 }, bindings, status, load));
-  fill(container, h("div", { class: "actions" }, create, status), results, reservations);
+  fill(container, actions(create, status), results, reservations);
 
   /** Renders a row's buttons. They outlive changes to the policy, so they look up its current version on each click. */
   function policyActions(row) {
     const current = () => policies.find((one) => policyKey(one) === policyKey(row));
-    return h(
-      "div",
-      { class: "actions" },
+    return actions(
       button("Change…", () => editPolicy(current(), bindings, status, load)),
       button("Delete…", () => deletePolicy(current(), status, load), "danger"),
     );
@@ -72,14 +68,8 @@ export function mount(container, { rest: [binding, type] }) {
   }
 
   load();
-  const stop = listen(() => {
+  listen(() => {
     const open = recorded.latest?.sum("tallykeep_reservations");
     fill(reservations, `Reservations that are not settled: ${formatCount(open)}.`);
-  });
-  return {
-    unmount() {
-      ended.abort();
-      stop();
-    },
-  };
+  }, signal);
 }

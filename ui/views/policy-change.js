@@ -1,9 +1,9 @@
 /** The dialogs that change policies and exceptions. */
 
 import { encodePath, request, withQuery } from "../api.js";
-import { confirmChange } from "../change.js";
+import { confirmChange, subject } from "../change.js";
 import { field, h, select, textInput } from "../dom.js";
-import { formatCount, safeText } from "../format.js";
+import { formatCount } from "../format.js";
 import { formatLimits, parseLimits } from "../limits.js";
 
 const LIMITS = "Limits, such as 100/60s calls=1000/month,anchor=31,metered,alert=80%";
@@ -28,22 +28,17 @@ export function policyPath({ binding, type, identifier }) {
  */
 export function editPolicy(policy, bindings, status, done) {
   const isNew = policy.type === undefined;
-  const binding = select(
-    { name: "binding" },
-    bindings.map((name) => [name, name]),
-    policy.binding,
-  );
+  const names = bindings.map((name) => [name, name]);
+  const binding = select({ name: "binding" }, names, policy.binding);
   const type = textInput("type", policy.type, { required: true });
   const limits = limitsInput(policy.limits);
   const shadow = select({ name: "shadow" }, SHADOW, policy.shadow ? "yes" : "no");
   confirmChange(isNew ? "Create a policy?" : "Change this policy?", isNew ? "Create" : "Change", status, done, {
-    intro: h(
-      "p",
-      {},
+    intro: [
       "It applies at once, on all nodes, to checks of ",
-      isNew ? "its type" : h("strong", {}, safeText(policy.type)),
+      isNew ? "its type" : subject(policy.type),
       " that have no limits of their own.",
-    ),
+    ],
     fields: [
       isNew && field("Binding", binding),
       isNew && field("Type", type),
@@ -52,11 +47,8 @@ export function editPolicy(policy, bindings, status, done) {
     ],
     async apply() {
       const body = { limits: parseLimits(limits.value), shadow: shadow.value === "yes" };
-      await request(policyPath({ binding: binding.value, type: type.value }), {
-        method: "PUT",
-        body,
-        revision: policy.revision,
-      });
+      const path = policyPath({ binding: binding.value, type: type.value });
+      await request(path, { method: "PUT", body, revision: policy.revision });
       return "The policy is stored.";
     },
   });
@@ -65,13 +57,11 @@ export function editPolicy(policy, bindings, status, done) {
 export function deletePolicy(policy, status, done) {
   confirmChange("Delete this policy?", "Delete", status, done, {
     isDanger: true,
-    intro: h(
-      "p",
-      {},
+    intro: [
       "Checks of the type ",
-      h("strong", {}, safeText(policy.type)),
+      subject(policy.type),
       ` will need limits of their own. Exceptions that are deleted too: ${formatCount(policy.exceptions)}.`,
-    ),
+    ],
     async apply() {
       await request(policyPath(policy), { method: "DELETE", revision: policy.revision });
       return "The policy is deleted.";
@@ -81,11 +71,8 @@ export function deletePolicy(policy, status, done) {
 
 /** Opens the dialog that sets an exception for one identifier. `rule` is the policy or exception that applies now. */
 export function editException(rule, status, done) {
-  const kind = select(
-    { name: "kind", onchange: choose },
-    EXCEPTIONS,
-    EXCEPTIONS.map(([name]) => name).find((name) => rule[name]),
-  );
+  const currentKind = EXCEPTIONS.map(([name]) => name).find((name) => rule[name]);
+  const kind = select({ name: "kind", onchange: choose }, EXCEPTIONS, currentKind);
   const limits = limitsInput(rule.limits);
   const limitsField = field(LIMITS, limits);
   const until = h("input", {
@@ -101,13 +88,11 @@ export function editException(rule, status, done) {
   }
   choose();
   confirmChange("Set an exception?", "Set", status, done, {
-    intro: h(
-      "p",
-      {},
+    intro: [
       "It applies to ",
-      h("strong", {}, safeText(rule.identifier)),
+      subject(rule.identifier),
       " instead of the policy, until a given time or permanently. A block needs an end time.",
-    ),
+    ],
     fields: [field("Exception", kind), limitsField, field("Until", until)],
     async apply() {
       const what = kind.value === "limits" ? { limits: parseLimits(limits.value) } : { [kind.value]: true };
@@ -121,13 +106,7 @@ export function editException(rule, status, done) {
 export function removeException(rule, status, done) {
   confirmChange("Remove this exception?", "Remove", status, done, {
     isDanger: true,
-    intro: h(
-      "p",
-      {},
-      "The exception that it overrides, or else the policy, will apply to ",
-      h("strong", {}, safeText(rule.identifier)),
-      " again.",
-    ),
+    intro: ["The exception that it overrides, or else the policy, will apply to ", subject(rule.identifier), " again."],
     async apply() {
       await request(policyPath(rule), { method: "DELETE", revision: rule.revision });
       return "The exception is removed.";

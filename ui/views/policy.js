@@ -12,9 +12,7 @@ import { policyHistory } from "./policy-history.js";
 
 const PAGE_EXCEPTIONS = 100;
 
-export function mountPolicy(container, { binding, type }) {
-  const ended = new AbortController();
-  const { signal } = ended;
+export function mountPolicy(container, { binding, type }, signal) {
   const summary = h("div", {}, loadingBox());
   const excepted = h("div", {});
   const back = h("p", {}, h("a", { href: link(["policies"]) }, "← all policies"));
@@ -59,5 +57,4 @@ export function mountPolicy(container, { binding, type }) {
   }
 
   load();
-  return { unmount: () => ended.abort() };
 }

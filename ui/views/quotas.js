@@ -1,7 +1,7 @@
 /** The identifiers that have used most of a metered limit in the current period. */
 
 import { listBindings, getJson, withQuery } from "../api.js";
-import { field, fill, h, select } from "../dom.js";
+import { field, fill, h, searchForm, select } from "../dom.js";
 import { formatCount, safeText, usageBar, timeTag } from "../format.js";
 import { pagedList } from "../list.js";
 import { loadingBox, problemBox } from "../problem.js";
@@ -11,9 +11,7 @@ export const title = "Near a limit";
 
 const PERCENTS = ["50", "80", "90", "100"];
 
-export function mount(container, { query }) {
-  const ended = new AbortController();
-  const { signal } = ended;
+export function mount(container, { query }, signal) {
   const { percent = "80" } = query;
 
   async function load() {
@@ -27,19 +25,13 @@ export function mount(container, { query }) {
   }
 
   function filterForm(bindings, binding) {
-    const submit = (event) => {
-      event.preventDefault();
-      navigate(link(["quotas"], Object.fromEntries(new FormData(event.target))), load);
-    };
+    const submit = (values) => navigate(link(["quotas"], values), load);
     const names = bindings.map((name) => [name, name]);
     const percents = PERCENTS.map((one) => [one, `${one}% or more`]);
-    return h(
-      "form",
-      { class: "toolbar", role: "search", "aria-label": title, onsubmit: submit },
+    return searchForm(title, "Show", submit, [
       field("Binding", select({ name: "binding" }, names, binding)),
       field("Used", select({ name: "percent" }, percents, percent)),
-      h("button", { type: "submit", class: "main" }, "Show"),
-    );
+    ]);
   }
 
   function usageList(binding) {
@@ -69,5 +61,4 @@ export function mount(container, { query }) {
 
   fill(container, loadingBox());
   load();
-  return { unmount: () => ended.abort() };
 }

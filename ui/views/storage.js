@@ -1,7 +1,7 @@
 /** The storage view: disk usage, memory usage and alarms of this node. */
 
-import { Chart } from "../chart.js";
-import { factList, fill, h, patch, tile } from "../dom.js";
+import { Chart, chartGrid } from "../chart.js";
+import { factList, fill, h, patch, section, tile } from "../dom.js";
 import { formatBytes, formatCount, formatMeasure, formatRate, timeTag, formatLatency } from "../format.js";
 import { problemBox } from "../problem.js";
 import { listen, recorded } from "../recorder.js";
@@ -12,9 +12,9 @@ export const title = "Storage";
 
 const RANGE_S = 900;
 
-export function mount(container) {
+export function mount(container, _route, signal) {
   const charts = [
-    new Chart({
+    new Chart(signal, {
       title: "Alarms",
       note: "windows that ended, entries removed, per second",
       format: formatRate,
@@ -23,7 +23,7 @@ export function mount(container) {
         { label: "entries", value: ({ removed }) => removed },
       ],
     }),
-    new Chart({
+    new Chart(signal, {
       title: "Memory",
       note: "of the process, and what RocksDB keeps in it",
       format: formatBytes,
@@ -35,7 +35,7 @@ export function mount(container) {
         { label: "block cache", value: ({ cache }) => cache },
       ],
     }),
-    new Chart({
+    new Chart(signal, {
       title: "State on disk",
       note: "files of all tables",
       format: formatBytes,
@@ -80,22 +80,18 @@ export function mount(container) {
     scope,
     trouble,
     tiles,
-    h(
-      "div",
-      { class: "charts" },
-      charts.map(({ element }) => element),
-    ),
+    chartGrid(charts),
     h(
       "div",
       { class: "columns" },
-      h("section", { "aria-labelledby": "alarms" }, h("h2", { id: "alarms" }, "Alarms since the node started"), alarms),
-      h("section", { "aria-labelledby": "log" }, h("h2", { id: "log" }, "Log and snapshots"), log),
+      section("alarms", "Alarms since the node started", alarms),
+      section("log", "Log and snapshots", log),
     ),
     tables.element,
     databases.element,
   );
 
-  const stop = listen(() => {
+  function draw() {
     const { points, latest, before, error } = recorded;
     fill(trouble, error && problemBox(error));
     if (watched.report) fill(scope, `The storage and alarms of node ${watched.report.id}.`);
@@ -114,13 +110,8 @@ export function mount(container) {
         stopped: "tallykeep_rocksdb_write_stopped",
       }),
     );
-  });
-  return {
-    unmount() {
-      stop();
-      for (const chart of charts) chart.destroy();
-    },
-  };
+  }
+  listen(draw, signal);
 }
 
 function summaryTiles(now) {
@@ -151,22 +142,18 @@ function logFacts(now) {
   const value = (name) => formatCount(now.sum(name));
   const started = now.sum("process_start_time_seconds");
   const [build] = now.findSamples("tallykeep_build_info");
-  return factList(
-    [
-      ["Last entry", value("tallykeep_raft_last_log_index")],
-      ["Applied", value("tallykeep_raft_applied_index")],
-      ["Newest snapshot up to", value("tallykeep_raft_snapshot_index")],
-      ["Dropped up to", value("tallykeep_raft_purged_index")],
-      [
-        "Snapshots built, installed",
-        ["built", "installed"]
-          .map((what) => formatMeasure(now.sum("tallykeep_snapshots_total", (labels) => labels.what === what) ?? 0))
-          .join(", "),
-      ],
-      ["Node started", started ? timeTag(started * 1000) : undefined],
-      ["Version", build?.labels.version],
-    ].filter(([, text]) => text !== undefined),
-  );
+  const snapshots = (what) =>
+    formatMeasure(now.sum("tallykeep_snapshots_total", (labels) => labels.what === what) ?? 0);
+  const facts = [
+    ["Last entry", value("tallykeep_raft_last_log_index")],
+    ["Applied", value("tallykeep_raft_applied_index")],
+    ["Newest snapshot up to", value("tallykeep_raft_snapshot_index")],
+    ["Dropped up to", value("tallykeep_raft_purged_index")],
+    ["Snapshots built, installed", `${snapshots("built")}, ${snapshots("installed")}`],
+    ["Node started", started ? timeTag(started * 1000) : undefined],
+    ["Version", build?.labels.version],
+  ];
+  return factList(facts.filter(([, text]) => text !== undefined));
 }
 
 /** Returns one row for each value of `label`, with one column for each metric. */

@@ -1,6 +1,6 @@
 /** The filter of the live request view: its form, and the conversion of its URL parameters. */
 
-import { field, h, textInput } from "../dom.js";
+import { field, h, searchForm, textInput } from "../dom.js";
 
 /**
  * The binding value that selects all requests, including those from operators, probes and this page, which have no
@@ -35,16 +35,9 @@ export function filterForm(parameters, bindings, follow) {
   const chooser = h("select", { name: "binding" });
   setBindings(chooser, bindings, parameters.binding ?? "");
   const text = (name, placeholder) => textInput(name, parameters[name], { placeholder, maxlength: 1024 });
-  const submit = (event) => {
-    event.preventDefault();
-    follow(Object.fromEntries(new FormData(event.target)));
-  };
-  return h(
-    "form",
-    { class: "toolbar", role: "search", "aria-label": "Requests", onsubmit: submit },
+  return searchForm("Requests", "Filter", follow, [
     field("Binding", chooser),
     field("Object's name", text("name", "wix:*")),
     field("Status", text("status", "429, 5xx")),
-    h("button", { type: "submit", class: "main" }, "Filter"),
-  );
+  ]);
 }

@@ -17,7 +17,7 @@ const ROWS_MAX = 200;
 const DRAW_MS = 200;
 const RETRY_MS = 1_000;
 
-export function mount(container, { query: first }) {
+export function mount(container, { query: first }, viewSignal) {
   let parameters = first;
   let bindings = [];
   /** The received requests, newest last. There can be more than are shown. */
@@ -28,7 +28,6 @@ export function mount(container, { query: first }) {
   let dropped = 0;
   let state = "";
   let trouble;
-  const ended = new AbortController();
   let following = new AbortController();
   let drawing;
   let retrying;
@@ -52,11 +51,8 @@ export function mount(container, { query: first }) {
   });
   const scope = h("p", { class: "muted" });
   const form = h("div", {});
-  const pause = h(
-    "button",
-    { type: "button", "aria-pressed": "false", onclick: () => setPaused(pausedAt === undefined) },
-    "Pause",
-  );
+  const pause = button("Pause", () => setPaused(pausedAt === undefined));
+  pause.setAttribute("aria-pressed", "false");
   const clear = button("Clear", () => {
     clearRows();
     draw();
@@ -158,34 +154,26 @@ export function mount(container, { query: first }) {
   /** Loads the form's bindings. Errors are ignored: the form works without them, and the stream reports node errors. */
   async function loadBindings() {
     try {
-      const found = await getJson("admin/bindings", { signal: ended.signal });
+      const found = await getJson("admin/bindings", { signal: viewSignal });
       bindings = found.bindings.map(({ name }) => name);
       setBindings(form.querySelector("select"), bindings);
     } catch {}
   }
 
-  document.addEventListener(
-    "token",
-    () => {
-      follow();
-      loadBindings();
-    },
-    { signal: ended.signal },
-  );
+  document.addEventListener("token", follow, { signal: viewSignal });
+  document.addEventListener("token", loadBindings, { signal: viewSignal });
+  viewSignal.addEventListener("abort", () => {
+    following.abort();
+    clearTimeout(retrying);
+    clearTimeout(drawing);
+  });
   restart();
   loadBindings();
-  const stop = listen(draw);
+  listen(draw, viewSignal);
   return {
     update({ query }) {
       parameters = query;
       restart();
-    },
-    unmount() {
-      ended.abort();
-      stop();
-      following.abort();
-      clearTimeout(retrying);
-      clearTimeout(drawing);
     },
   };
 }

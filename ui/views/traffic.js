@@ -1,6 +1,6 @@
 /** The traffic view: request rates, denials and latencies, as measured by this node. */
 
-import { Chart } from "../chart.js";
+import { Chart, chartGrid } from "../chart.js";
 import { field, fill, h, patch, select, tile } from "../dom.js";
 import { formatCount, formatRate, formatLatency } from "../format.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
@@ -10,18 +10,19 @@ import { otherPageLinks, watched } from "../watch.js";
 
 export const title = "Traffic";
 
+const ALL_OPTION = [ALL, "all requests of clients"];
 const RANGES = [
   ["300", "5 minutes"],
   ["900", "15 minutes"],
   ["3600", "1 hour"],
 ];
 
-export function mount(container) {
-  let endpoint = ALL;
-  let rangeS = 300;
-  const seriesOf = (name) => (point) => point.endpoints?.get(endpoint)?.[name];
+export function mount(container, _route, signal) {
+  const chooser = select({ name: "endpoint", onchange: draw }, [ALL_OPTION], ALL);
+  const range = select({ name: "range", onchange: draw }, RANGES, "300");
+  const seriesOf = (name) => (point) => point.endpoints?.get(chooser.value)?.[name];
   const charts = [
-    new Chart({
+    new Chart(signal, {
       title: "Requests",
       note: "denied: 429; errors: all other 4xx and 5xx",
       format: formatRate,
@@ -31,7 +32,7 @@ export function mount(container) {
         { label: "errors", value: seriesOf("errors") },
       ],
     }),
-    new Chart({
+    new Chart(signal, {
       title: "Latency",
       note: "from the request headers to the response headers",
       format: formatLatency,
@@ -42,7 +43,7 @@ export function mount(container) {
         { label: "p99", value: seriesOf("p99") },
       ],
     }),
-    new Chart({
+    new Chart(signal, {
       title: "Where a change spends its time",
       note: "99th percentiles; a batch is timed on the leader alone",
       format: formatLatency,
@@ -69,28 +70,6 @@ export function mount(container) {
       { title: "Total", kind: "number", cell: (row) => formatCount(row.total) },
     ],
   });
-  const chooser = select(
-    {
-      name: "endpoint",
-      onchange: (event) => {
-        endpoint = event.target.value;
-        draw();
-      },
-    },
-    [[ALL, "all requests of clients"]],
-    ALL,
-  );
-  const range = select(
-    {
-      name: "range",
-      onchange: (event) => {
-        rangeS = Number(event.target.value);
-        draw();
-      },
-    },
-    RANGES,
-    "300",
-  );
   const trouble = h("div", {});
   const scope = h("p", { class: "muted" });
   const tiles = h("dl", { class: "tiles" });
@@ -101,11 +80,7 @@ export function mount(container) {
     trouble,
     h("div", { class: "toolbar" }, field("Endpoint", chooser), field("Time", range)),
     tiles,
-    h(
-      "div",
-      { class: "charts" },
-      charts.map(({ element }) => element),
-    ),
+    chartGrid(charts),
     below,
   );
 
@@ -114,29 +89,21 @@ export function mount(container) {
     fill(trouble, error && problemBox(error));
     patch(scope, scopeText());
     if (!latest) return;
+    const endpoint = chooser.value;
     const now = points.at(-1)?.endpoints?.get(endpoint);
     patch(tiles, summaryTiles(latest, now));
-    for (const chart of charts) chart.update(points, rangeS);
+    for (const chart of charts) chart.update(points, Number(range.value));
     const rows = before ? endpointRows(before, latest) : [];
     const options = rows.map(({ binding, endpoint: path }) => [`${binding} ${path}`, `${path}, ${binding}`]);
-    fill(
-      chooser,
-      [[ALL, "all requests of clients"], ...options].map(([value, text]) =>
-        h("option", { value, selected: value === endpoint }, text),
-      ),
-    );
-    chooser.value = endpoint;
+    const renderOption = ([value, text]) => h("option", { value, selected: value === endpoint }, text);
+    fill(chooser, [ALL_OPTION, ...options].map(renderOption));
+    // An endpoint disappears from the list when the node restarts.
+    chooser.value = options.some(([value]) => value === endpoint) ? endpoint : ALL;
     table.update(rows);
     fill(below, rows.length ? table.element : emptyBox("This node has received no client requests yet."));
   }
 
-  const stop = listen(draw);
-  return {
-    unmount() {
-      stop();
-      for (const chart of charts) chart.destroy();
-    },
-  };
+  listen(draw, signal);
 }
 
 /** Describes which node the metrics come from, with links to the other nodes. */
