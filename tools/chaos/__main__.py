@@ -1,52 +1,41 @@
-"""Breaks three real nodes in every way it knows, and checks all that clients were told meanwhile.
+"""Injects faults into three real nodes, and checks every response that the clients received.
 
-tools/chaos.sh builds what this needs, and runs it."""
+tools/chaos.sh builds the program, and runs this."""
 
 import argparse
 import asyncio
+import dataclasses
 import datetime
+import json
 import random
+import shlex
 import shutil
 import sys
 import tempfile
 import time
 from pathlib import Path
 
-# What the benchmarks have already: processes, tables, the machine's description, a false clock.
+# Process control, tables and the fake clock are shared with the benchmarks.
 sys.path.append(str(Path(__file__).resolve().parents[1] / "compare"))
 
-import fault_damage  # noqa: E402
-import fault_disk  # noqa: E402
-import fault_folders  # noqa: E402
-import fault_lasting  # noqa: E402
-import fault_network  # noqa: E402
-import fault_processes  # noqa: E402
-import fault_settings  # noqa: E402
-import isolation  # noqa: E402
-import machine  # noqa: E402
-import preload  # noqa: E402
-import report  # noqa: E402
-import results  # noqa: E402
-import run  # noqa: E402
-from cluster import Cluster  # noqa: E402
-from faults import Fault  # noqa: E402
-from network import NODES, Loopback, Namespaces  # noqa: E402
-from processes import Failure, listens  # noqa: E402
-from rounds import QUICK, Rounds, Timing  # noqa: E402
+import machine
+import report
+import run
+from faults import corruption, data_directory, disk, lasting, partition, process, settings
+from faults.base import Fault
+from harness import preload, results
+from harness.cluster import Cluster
+from harness.log import say
+from harness.rounds import QUICK, Rounds, Timing
+from net import isolation
+from net.topology import NODES, Loopback, Namespaces
+from processes import Failure
 
 FAULTS = {
     fault.name: fault
-    for module in (
-        fault_processes,
-        fault_network,
-        fault_lasting,
-        fault_disk,
-        fault_damage,
-        fault_folders,
-        fault_settings,
-    )
+    for module in (process, partition, lasting, disk, corruption, data_directory, settings)
     for fault in vars(module).values()
-    if isinstance(fault, type) and issubclass(fault, Fault) and fault is not Fault
+    if isinstance(fault, type) and issubclass(fault, Fault) and fault.name
 }
 QUICK_FAULTS = (
     "kill-leader",
@@ -59,29 +48,29 @@ QUICK_FAULTS = (
 )
 
 DESCRIPTION = """\
-Starts three nodes, injects one fault after the other, and checks every answer that clients got
+Starts three nodes, injects one fault after the other, and checks every response that clients got
 meanwhile. Without options: each fault once, about 15 minutes."""
 EPILOG = """\
 Each node runs in a network namespace of its own, and a program forwards their packets, and loses,
 delays or blocks them. This needs root, or permission to create user namespaces, and /dev/net/tun.
-Without it the nodes run on loopback (ports 7001 to 7003 and 7101 to 7103), and the table says which
+Without it the nodes run on loopback, and the table says which
 faults were skipped. Clock faults and slow disks need a C compiler. Namespaces, mounts and processes
 end with the run, however it ends.
 
 24 clients check, reset, reserve, log and query on all nodes all the time. After each fault it is verified, from
 every call and its time, that
-  - the answers of each limiter are linearizable: some order that agrees with real time explains them,
+  - the responses of each limiter are linearizable: some order that agrees with real time explains them,
     without exceeding the limit, a stale count or a lost reset;
   - each reservation is settled exactly once, and nothing is held after its time;
   - each acknowledged entry is in the log once, in order, on all nodes, and no refused one is;
-  - each query saw the log as it was at one moment between its request and its answer;
+  - each query saw the log as it was at one moment between its request and its response;
   - the hashes of the nodes' states are equal, and no node panicked;
   - while a majority is healthy and connected, its nodes take writes, and terms stay few.
 All nodes must recover by themselves, and a rolling restart must not fail a request.
 
-In the table, the longest pause is the longest time without a good answer to any client from any node,
+In the table, the longest pause is the longest time without a successful response to any client from any node,
 until two seconds after the fault; "of changes" ignores reads. Failed requests changed
-nothing, and the node said so. Unknown ones got no answer.
+nothing, and the node said so. Unknown ones got no response.
 
 Exits 1 if a check failed. Each round is in target/chaos/chaos-*.json.
 
@@ -117,11 +106,6 @@ def arguments():
     return options
 
 
-def say(text):
-    moment = datetime.datetime.now(datetime.UTC)
-    print(f"{moment:%H:%M:%S.%f}"[:-3], text, file=sys.stderr, flush=True)
-
-
 def main():
     options = arguments()
     if options.list:
@@ -129,26 +113,16 @@ def main():
             print(f"{name:<20} {fault.what}")
         return 0
     seed = random.SystemRandom().randrange(1, 1 << 31) if options.seed is None else options.seed
-    started = datetime.datetime.now(datetime.UTC)
     options.output.mkdir(parents=True, exist_ok=True)
-    # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
-    folder = Path(tempfile.mkdtemp(prefix="run-", dir=options.output))
-    described = machine.describe(folder, options)
+    # Not in /tmp, which may be in memory: a sync must reach a disk.
+    directory = Path(tempfile.mkdtemp(prefix="run-", dir=options.output))
+    described = machine.describe(directory, options)
     unavailable = {}
     why = "asked for" if options.loopback else isolation.enter()
     if why:
         say(f"no network namespaces ({why}): all nodes on loopback, no faults of the network")
         unavailable["network"] = unavailable["mount"] = f"no namespaces ({why})"
         network = Loopback()
-        taken = [
-            port
-            for node in NODES
-            for _, port in (network.http(node), network.peer(node))
-            if listens(port)
-        ]
-        if taken:
-            say(f"error: taken by another process: port {', '.join(map(str, taken))}")
-            return 1
     else:
         network = Namespaces(seed)
     if missing := preload.unavailable():
@@ -156,51 +130,36 @@ def main():
     described["network"] = network.name
 
     is_good = False
+    preloads = {} if missing else {n: preload.Preload(directory / f"preload{n}") for n in NODES}
+    cluster = Cluster(options.binary, directory, network, preloads)
     try:
-        preloads = {} if missing else _preloads(folder)
-        cluster = Cluster(options.binary, folder, network, preloads)
-        is_good = asyncio.run(
-            _run(options, seed, started, described, cluster, network, unavailable)
-        )
+        is_good = asyncio.run(_run(options, seed, described, cluster, unavailable))
     finally:
-        if "cluster" in locals():
-            cluster.kill()
+        cluster.kill()
         network.close()
         if is_good and not options.keep:
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
         else:
-            say(f"The nodes' logs and data are in {folder}")
+            say(f"The nodes' logs and data are in {directory}")
     return 0 if is_good else 1
 
 
-def _preloads(folder):
-    found = {}
-    for node in NODES:
-        own = folder / f"preload{node}"
-        own.mkdir()
-        found[node] = preload.Preload(own)
-    return found
-
-
-def _planned(options, seed, possible):
-    """The faults, in their order; without an end if there is a time to be filled."""
-    randomness = random.Random(f"{seed}/order")
-    if options.only:
-        wanted = [name for name in options.only if name in possible]
-    elif options.quick:
-        wanted = [name for name in QUICK_FAULTS if name in possible]
-    else:
-        wanted = list(possible)
-    if options.minutes is None:
-        yield from wanted
+def _schedule(names, seed, minutes):
+    """Yields each fault once or, if `minutes` is set, in shuffled cycles for that long."""
+    if minutes is None:
+        yield from names
         return
-    while wanted:
-        # Each once before any comes again.
-        randomness.shuffle(wanted)
-        yield from wanted
+    randomness, deadline = random.Random(f"{seed}/order"), time.monotonic() + minutes * 60
+    while names:
+        randomness.shuffle(names)
+        for name in names:
+            if time.monotonic() > deadline:
+                return
+            yield name
 
 
-async def _run(options, seed, started, described, cluster, network, unavailable):
+async def _run(options, seed, described, cluster, unavailable):
+    """Runs all rounds and reports their results. Returns true if all checks passed."""
     chosen = options.only or (QUICK_FAULTS if options.quick else FAULTS)
     skipped = {
         name: unavailable[need]
@@ -210,31 +169,40 @@ async def _run(options, seed, started, described, cluster, network, unavailable)
     }
     for name, why in skipped.items():
         say(f"Skipped: {name}: {why}")
-    possible = [name for name in FAULTS if name not in skipped]
-    repeated = _command(options, seed)
-    say(f"seed {seed}; again: {repeated}")
-    began = time.monotonic()
-    rounds = Rounds(cluster, network, seed, QUICK if options.quick else Timing(), say)
+    possible = [name for name in chosen if name not in skipped]
+    # The first four arguments are the paths that tools/chaos.sh adds.
+    repeated = shlex.join(["tools/chaos.sh", "--seed", str(seed), *sys.argv[5:]])
+    say(f"seed {seed}; to repeat: {repeated}")
+    started, began = datetime.datetime.now(datetime.UTC), time.monotonic()
+    rounds = Rounds(cluster, seed, QUICK if options.quick else Timing())
     failed = []
     try:
         cluster.start()
         await cluster.wait_ready()
-        for name in _planned(options, seed, possible):
-            if options.minutes is not None and time.monotonic() - began > options.minutes * 60:
-                break
+        for name in _schedule(possible, seed, options.minutes):
             await rounds.run(FAULTS[name])
-        await rounds.look_back()
+        await rounds.recheck_logs()
     except Failure as failure:
         failed.append(str(failure))
         say(f"error: {failure}")
     finally:
-        # What was found so far is worth telling, whatever ends the run.
+        # Report the results so far, even if the run was interrupted.
         minutes = (time.monotonic() - began) / 60
         done = [result for result in rounds.done if result.is_finished]
         text = results.table(done, skipped, failed)
         print(text, flush=True)
         raw = options.output / f"chaos-{started:%Y%m%dT%H%M%SZ}.json"
-        results.save(raw, started, minutes, described, seed, repeated, done, skipped, failed)
+        content = {
+            "started": started.isoformat(timespec="seconds"),
+            "minutes": round(minutes, 2),
+            "seed": seed,
+            "command": repeated,
+            "machine": described,
+            "rounds": [dataclasses.asdict(result) for result in done],
+            "skipped": skipped,
+            "failed": failed,
+        }
+        raw.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
         say(f"All of it: {raw}")
     is_good = not failed and all(result.is_good for result in done)
     if options.document is not None:
@@ -245,23 +213,5 @@ async def _run(options, seed, started, described, cluster, network, unavailable)
     return is_good
 
 
-def _command(options, seed):
-    """The command that has the same faults meet the same nodes; not at the very same moments."""
-    parts = ["tools/chaos.sh", "--seed", str(seed)]
-    if options.quick:
-        parts.append("--quick")
-    if options.only:
-        parts += ["--only", ",".join(options.only)]
-    if options.minutes is not None:
-        parts += ["--minutes", f"{options.minutes:g}"]
-    if options.loopback:
-        parts.append("--loopback")
-    return " ".join(parts)
-
-
 if __name__ == "__main__":
-    try:
-        run.execute(main)
-    except Failure as failure:
-        say(f"error: {failure}")
-        sys.exit(1)
+    run.execute(main)

@@ -12,7 +12,6 @@ import machine
 import report
 import run
 import summary
-from processes import Failure
 from run import ROOT, say
 from scenarios import SCENARIOS, Stage, versions
 
@@ -35,12 +34,12 @@ def arguments():
     return options
 
 
-def measure(scenario, options, folder):
+def measure(scenario, options, directory):
     """The rows of all rounds of a scenario, on systems that run only meanwhile."""
     rows = []
-    folder.mkdir()
+    directory.mkdir()
     with contextlib.ExitStack() as stack:
-        turns = list(SCENARIOS[scenario](Stage(options, folder, stack)))
+        turns = list(SCENARIOS[scenario](Stage(options, directory, stack)))
         for _, wanted in turns:
             load.warm_up(wanted, options.warm_up)
         for number in range(1, options.rounds + 1):
@@ -54,14 +53,10 @@ def measure(scenario, options, folder):
 def main():
     options = arguments()
     started = datetime.datetime.now(datetime.UTC)
-    try:
-        # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
-        with tempfile.TemporaryDirectory(prefix="data-", dir=options.output) as data:
-            described = machine.describe(data, options) | versions(options)
-            rows = {name: measure(name, options, Path(data, name)) for name in options.only}
-    except Failure as failure:
-        say(f"error: {failure}")
-        return 1
+    # Not in /tmp, which may be in memory: a sync must reach a disk.
+    with tempfile.TemporaryDirectory(prefix="data-", dir=options.output) as data:
+        described = machine.describe(data, options) | versions(options)
+        rows = {name: measure(name, options, Path(data, name)) for name in options.only}
 
     raw = options.output / f"peers-{started:%Y%m%dT%H%M%SZ}.json"
     content = {name: [dataclasses.asdict(row) for row in some] for name, some in rows.items()}

@@ -26,7 +26,7 @@ def relay(servers):
 
     def start(target):
         address = free_address()
-        servers.spawn(f"relay-{address}", [sys.executable, "-B", __file__, address, target])
+        servers.spawn(address, [sys.executable, "-B", __file__, address, target])
         return address
 
     return start
@@ -43,7 +43,7 @@ def put(connection, caller):
     return connection.post("/v3/kv/put", json.dumps(body).encode())
 
 
-def load(system, ask, at_leader):
+def load(system, send, at_leader):
     """A run of `Load`: callers `ask` all nodes, and the latencies are those at the leader, or
     those at the followers."""
 
@@ -55,7 +55,7 @@ def load(system, ask, at_leader):
             with contextlib.closing(Connection(system.http[node])) as connection:
                 while (pause_s := random.expovariate(1 / PAUSE_S)) < end - time.monotonic():
                     time.sleep(pause_s)
-                    latency_s, _ = ask(connection, caller)
+                    latency_s, _ = send(connection, caller)
                     latencies_us.append(latency_s * 1e6)
             return (node == leader) == at_leader, latencies_us
 

@@ -1,5 +1,4 @@
-"""One decade of the scale run: a cluster that is filled with so many identifiers and as many
-entries, and then measured."""
+"""Fills a cluster with a given number of identifiers and entries, and measures it."""
 
 import random
 import shutil
@@ -16,13 +15,14 @@ from fill import TYPE, TYPES
 from generate import CONNECTIONS, Generator
 from nodes import NODES, READY_TIMEOUT_S, Nodes
 from processes import Failure, wait_until
-from reading import Connection, Watch, download, follow_clocks, percentile, query
+from reading import Connection, follow_clocks, percentile, query
 from run import say
 
 DAYS = 30
 HOURS = 24
 HOUR_S, DAY_S = 3600, 86_400
 PAGE = 100
+QUERIES = 1_000
 # Where there are fewer entries, they fill fewer hours of each day, so that an hour has about this
 # many: twice as many of each type as a page takes.
 HOUR_ENTRIES = 2 * PAGE * TYPES
@@ -44,20 +44,22 @@ MODERATE_RATE = 2_000
 PIECE_S = 2
 PIECES_A_ROUND = 6
 EXPIRY_TIMEOUT_S = 120
+# The interval at which memory is sampled during an export.
+SAMPLE_S = 0.02
 
 MIB = 1024**2
 
 
 class Decade:
-    """The figures of `count` identifiers and entries, by their names, which end with units."""
+    """The measurements at one size. `figures` maps their names, which end in units, to values."""
 
-    def __init__(self, count, options, folder):
+    def __init__(self, count, options, directory):
         self.count = count
         self.options = options
-        self.folder = folder
-        self.nodes = Nodes(options.binary, folder)
-        self.generator = Generator(options.binary)
-        self.clock = FakeClock(folder)
+        self.directory = directory
+        self.nodes = Nodes(options.binary, directory)
+        self.generator = Generator(self.nodes, count)
+        self.clock = FakeClock(directory)
         today = int(time.time()) // DAY_S * DAY_S
         # The first of the days, all of which are over.
         self.first_s = today - DAYS * DAY_S
@@ -66,7 +68,7 @@ class Decade:
         self.figures = {}
 
     def run(self):
-        """All figures. Whatever happens, the nodes are ended, and their data removed."""
+        """Returns all figures. Always kills the nodes and removes their data."""
         try:
             self.nodes.configure(**SETTINGS)
             self._fill_entries()
@@ -83,13 +85,13 @@ class Decade:
             self._expiry()
         finally:
             self.nodes.kill()
-            shutil.rmtree(self.folder, ignore_errors=True)
+            shutil.rmtree(self.directory, ignore_errors=True)
         return self.figures
 
     # --- filling ------------------------------------------------------------------------------
 
     def _fill_entries(self):
-        """Entries of 30 days, the servers' clocks going from hour to hour."""
+        """Logs the entries of 30 days, and advances the nodes' clocks hour by hour."""
         self._say(f"{self.count:,} entries in {self.hours} hours of each of {DAYS} days")
         self.clock.set(self.first_s)
         self.nodes.start(environment=self.clock.environment())
@@ -105,37 +107,37 @@ class Decade:
             seconds += time.monotonic() - began
             written += share
         connection.close()
-        self._note(
+        self._record(
             entries_fill_per_s=written / seconds,
-            entries_memory_mib=self.nodes.memory_most_bytes() / MIB,
+            entries_memory_mib=self.nodes.max_memory_bytes() / MIB,
         )
-        self._rest()
-        self._note(
-            entries_disk_mib=self.nodes.disk_most_bytes() / MIB,
+        self._stop_when_quiet()
+        self._record(
+            entries_disk_mib=self.nodes.max_disk_bytes() / MIB,
             entry_disk_bytes=self.nodes.rows_bytes() / written,
         )
 
     def _fill_identifiers(self):
-        """At the true time, which the cluster's clock takes when all nodes start."""
+        """Checks each identifier once. The restart resets the cluster's clock to the real time."""
         self._say(f"{self.count:,} identifiers")
         self.nodes.start()
         before = self.nodes.rows_bytes()
         began = time.monotonic()
         fill.identifiers(self.count)
-        self._note(
+        self._record(
             identifiers_fill_per_s=self.count / (time.monotonic() - began),
-            identifiers_memory_mib=self.nodes.memory_most_bytes() / MIB,
+            identifiers_memory_mib=self.nodes.max_memory_bytes() / MIB,
         )
-        self._rest()
-        self._note(disk_mib=self.nodes.disk_most_bytes() / MIB)
+        self._stop_when_quiet()
+        self._record(disk_mib=self.nodes.max_disk_bytes() / MIB)
         # With few identifiers, merged files may give back more than these rows take.
         grown = self.nodes.rows_bytes() - before
         if grown > 0:
-            self._note(identifier_disk_bytes=grown / self.count)
+            self._record(identifier_disk_bytes=grown / self.count)
         self._start()
 
-    def _rest(self):
-        """Stops the nodes once they are quiet. Then all that they hold is on their disks."""
+    def _stop_when_quiet(self):
+        """Stops the nodes after their compactions, so that all their data is on disk."""
         self.nodes.wait_until_quiet()
         self._stop()
 
@@ -144,45 +146,45 @@ class Decade:
     def _checks(self):
         seconds = self.options.seconds
         self._say(f"checks, {CONNECTIONS} connections, {self.options.rounds} rounds of {seconds} s")
-        runs = {"check": (self.count, []), "hot": (min(self.count, HOT_KEYS), [])}
-        for keys, _ in runs.values():
-            self.generator.closed(self.nodes, self.options.warm_up, keys)
+        hot = Generator(self.nodes, min(self.count, HOT_KEYS))
+        runs = {"check": (self.generator, []), "hot": (hot, [])}
+        for generator, _ in runs.values():
+            generator.at_peak(self.options.warm_up)
         for _ in range(self.options.rounds):
-            for keys, answers in runs.values():
-                answers.append(self.generator.closed(self.nodes, seconds, keys))
-        for name, (_, answers) in runs.items():
+            for generator, samples in runs.values():
+                samples.append(generator.at_peak(seconds))
+        for name, (_, samples) in runs.items():
             for figure in ("rate", "p50_ms", "p99_ms", "cpu_per_1000_s"):
-                median = statistics.median(getattr(one, figure) for one in answers)
-                self._note(**{f"{name}_{figure}": median})
-        self._note(
-            checks_memory_mib=self.nodes.memory_most_bytes() / MIB,
+                median = statistics.median(getattr(one, figure) for one in samples)
+                self._record(**{f"{name}_{figure}": median})
+        self._record(
+            checks_memory_mib=self.nodes.max_memory_bytes() / MIB,
             counts_memory_mib=self.nodes.counts_bytes() / MIB,
-            others_share=max(one.others_share for _, answers in runs.values() for one in answers),
+            others_share=max(one.others_share for _, samples in runs.values() for one in samples),
         )
 
     def _half_the_peak(self):
-        rate = self._half()
+        rate = self._half_peak_rate()
         self._say(f"checks at half the peak: {rate:,} a second, by Zipf's law")
-        self.generator.open(self.nodes, self.options.warm_up, self.count, rate)
-        answers = self._pieces(rate)
-        self._note(
+        self.generator.at_rate(self.options.warm_up, rate)
+        samples = self._sample_at_rate(rate)
+        self._record(
             half_rate=rate,
-            half_p50_ms=statistics.median(one.p50_ms for one in answers),
-            half_p99_ms=statistics.median(one.p99_ms for one in answers),
-            half_max_ms=max(one.max_ms for one in answers),
+            half_p50_ms=statistics.median(one.p50_ms for one in samples),
+            half_p99_ms=statistics.median(one.p99_ms for one in samples),
+            half_max_ms=max(one.max_ms for one in samples),
         )
 
     def _queries(self):
-        """Pages of a type and an hour, each chosen by chance, one at a time, nodes in turn. Then
-        the same pages again, which the system has in its memory now."""
-        self._say(f"{self.options.queries} queries, twice")
+        """Queries random pages from the nodes in turn, and then repeats them with a warm cache."""
+        self._say(f"{QUERIES} queries, twice")
         connections = [Connection(node) for node in NODES.values()]
         found, ids = [], []
 
         def pages():
             """The milliseconds of each."""
             chance = random.Random(self.count)
-            for number in range(self.options.queries):
+            for number in range(QUERIES):
                 slot = chance.randrange(DAYS) * DAY_S + chance.randrange(self.hours) * HOUR_S
                 start_ms = (self.first_s + slot) * 1000
                 kind = TYPE.format(chance.randrange(TYPES))
@@ -201,11 +203,11 @@ class Decade:
         # The nodes sign each day's tree at its first proof, and again only if it has grown.
         proofs = [
             connections[number % len(connections)].get(f"/proof?id={id}")[0] * 1000
-            for number, id in enumerate(ids[: self.options.queries])
+            for number, id in enumerate(ids[:QUERIES])
         ]
         for connection in connections:
             connection.close()
-        self._note(
+        self._record(
             query_p50_ms=percentile(took, 0.5),
             query_p99_ms=percentile(took, 0.99),
             query_max_ms=max(took),
@@ -217,39 +219,42 @@ class Decade:
         )
 
     def _export(self):
-        """Everything, from a follower: the leader has enough to do."""
+        """Exports all entries from a follower, which is less busy than the leader."""
         node = self.nodes.leader() % len(NODES) + 1
         self._say(f"export from node {node}")
-        path = "/export?format=ndjson"
-        rates = []
-        with Watch(lambda: self.nodes.memory_bytes(node)) as memory:
-            # Once more than is counted: the first reads the node's files into memory.
-            for _ in range(self._repeats() + 1):
-                total, lines, seconds = download(NODES[node], path)
+        rates, memory = [], [self.nodes.memory_bytes(node)]
+        with ThreadPoolExecutor(1) as thread, closing(Connection(NODES[node])) as connection:
+            # The first export reads the node's files into memory, and is reported separately.
+            for _ in range(self._repetitions() + 1):
+                export = thread.submit(connection.download, "/export?format=ndjson")
+                while not export.done():
+                    time.sleep(SAMPLE_S)
+                    memory.append(self.nodes.memory_bytes(node))
+                total, lines, seconds = export.result()
                 if lines < self.count:
                     raise Failure(f"exported {lines} of {self.count} entries")
                 rates.append(total / seconds / 1e6)
-        self._memory()
-        self._note(
+        self._record_memory()
+        self._record(
             export_mb=total / 1e6,
             export_first_mb_per_s=rates[0],
             export_mb_per_s=statistics.median(rates[1:]),
-            export_growth_mib=memory.growth / MIB,
+            export_growth_mib=(max(memory) - memory[0]) / MIB,
         )
 
     def _restarts(self):
         self._say("restarts")
         after_stop, after_kill = [], []
-        for _ in range(self._repeats()):
+        for _ in range(self._repetitions()):
             self._stop()
             after_stop.append(self.nodes.start())
-        for _ in range(self._repeats()):
+        for _ in range(self._repetitions()):
             # What is not in the state's files is to be replayed from the log.
-            self.generator.closed(self.nodes, PIECE_S, self.count)
-            self._memory()
+            self.generator.at_peak(PIECE_S)
+            self._record_memory()
             self.nodes.kill()
             after_kill.append(self.nodes.start())
-        self._note(
+        self._record(
             ready_s=statistics.median(after_stop), ready_killed_s=statistics.median(after_kill)
         )
 
@@ -258,48 +263,46 @@ class Decade:
         self._stop()
         self.nodes.configure(**SETTINGS, snapshot_log_bytes=SNAPSHOT_LOG_BYTES_SMALL)
         self._start()
-        rate = self._half()
+        rate = self._half_peak_rate()
         self._say(f"snapshots at {rate:,} checks a second")
         mark = self.nodes.log_sizes()
-        answers = self._pieces(rate)
+        samples = self._sample_at_rate(rate)
         built = list(self.nodes.events("built a snapshot", mark))
         if not built:
             raise Failure("no snapshot was built")
-        self._note(
+        self._record(
             snapshot_ms=statistics.median(one["elapsed_ms"] for one in built),
             snapshot_max_ms=max(one["elapsed_ms"] for one in built),
             snapshot_mib=statistics.median(one["bytes"] for one in built) / MIB,
             snapshot_copied_mib=statistics.median(one["copied_bytes"] for one in built) / MIB,
-            building_p99_ms=statistics.median(one.p99_ms for one in answers),
-            building_max_ms=max(one.max_ms for one in answers),
+            building_p99_ms=statistics.median(one.p99_ms for one in samples),
+            building_max_ms=max(one.max_ms for one in samples),
         )
 
     def _rejoin(self):
         """A follower comes back without its data, which it gets as a snapshot, beside load on the
         other two."""
-        for name, rate in (("rejoin", MODERATE_RATE), ("sending", self._half())):
+        for name, rate in (("rejoin", MODERATE_RATE), ("sending", self._half_peak_rate())):
             node = self.nodes.leader() % len(NODES) + 1
             others = [other for other in NODES if other != node]
             self._say(f"node {node} rejoins without its data at {rate:,} checks a second")
             seconds, before, during = [], [], []
-            for _ in range(self._repeats()):
-                self._memory()
-                self.nodes.stop(node)
+            for _ in range(self._repetitions()):
+                self._record_memory()
+                self.nodes.terminate(node)
                 self.nodes.wipe(node)
                 # The load is there before it.
-                before.append(self.generator.open(self.nodes, PIECE_S, self.count, rate, others))
-                pieces = []
-                self.nodes.spawn(node)
+                before.append(self.generator.at_rate(PIECE_S, rate, others))
+                self.nodes.launch(node)
                 ready = _time_until(
                     partial(self.nodes.is_ready, node), READY_TIMEOUT_S, "it rejoins"
                 )
-                while not pieces or not ready.done():
-                    pieces.append(
-                        self.generator.open(self.nodes, PIECE_S, self.count, rate, others)
-                    )
+                while True:
+                    during.append(self.generator.at_rate(PIECE_S, rate, others))
+                    if ready.done():
+                        break
                 seconds.append(ready.result())
-                during += pieces
-            self._note(
+            self._record(
                 **{
                     f"{name}_s": statistics.median(seconds),
                     f"{name}_mib": self.nodes.disk_bytes(node) / MIB,
@@ -313,7 +316,7 @@ class Decade:
             )
 
     def _expiry(self):
-        """The first day is due all at once: under load, the clock jumps to where it is."""
+        """Advances the clock under load, so that the whole first day expires at once."""
         self._stop()
         # At the start nothing is due. After the jump the first day is, and not the next.
         retention_s = int(time.time()) - self.first_s + HOUR_S
@@ -323,7 +326,7 @@ class Decade:
         self.nodes.command("settings", "set", "--retention", f"{retention_s}s", "--yes")
         self._say(f"a day expires at {MODERATE_RATE:,} checks a second")
         self.nodes.wait_until_quiet()
-        self.generator.open(self.nodes, self.options.warm_up, self.count, MODERATE_RATE)
+        self.generator.at_rate(self.options.warm_up, MODERATE_RATE)
         leader = NODES[self.nodes.leader()]
         connection = Connection(leader)
 
@@ -336,68 +339,64 @@ class Decade:
             raise Failure("the first day is not there")
         stored_bytes = self.nodes.rows_bytes()
         with ThreadPoolExecutor(1) as thread, closing(Connection(leader)) as admin:
-            load = thread.submit(
-                self.generator.open, self.nodes, 5 * PIECE_S, self.count, MODERATE_RATE
-            )
+            load = thread.submit(self.generator.at_rate, 5 * PIECE_S, MODERATE_RATE)
             time.sleep(PIECE_S / 2)
             self.clock.jump(DAY_S + HOUR_S / 2)
             expired = _time_until(lambda: not is_stored(0), EXPIRY_TIMEOUT_S, "the day expires")
             follow_clocks(admin)
-            seconds, answers = expired.result(), load.result()
+            seconds, samples = expired.result(), load.result()
         self.nodes.wait_until_quiet()
         if not is_stored(1):
             raise Failure("the second day has gone with the first")
         connection.close()
-        self._memory()
-        self._note(
+        self._record_memory()
+        self._record(
             expiry_s=seconds,
             expiry_freed_mib=(stored_bytes - self.nodes.rows_bytes()) / MIB,
-            expiry_p99_ms=answers.p99_ms,
-            expiry_max_ms=answers.max_ms,
+            expiry_p99_ms=samples.p99_ms,
+            expiry_max_ms=samples.max_ms,
         )
 
     # --- the rest -----------------------------------------------------------------------------
 
-    def _pieces(self, rate):
-        """Short loads at this rate, over so long a time that a slow moment of the machine does not
-        decide their medians."""
+    def _sample_at_rate(self, rate):
+        """Runs many short loads at `rate`, so that one slow moment does not affect the median."""
         return [
-            self.generator.open(self.nodes, PIECE_S, self.count, rate)
+            self.generator.at_rate(PIECE_S, rate)
             for _ in range(PIECES_A_ROUND * self.options.rounds)
         ]
 
-    def _half(self):
+    def _half_peak_rate(self):
         return int(self.figures["check_rate"] / 2)
 
-    def _repeats(self):
-        """How often what takes long with much data is measured."""
+    def _repetitions(self):
+        """Returns the number of repetitions for measurements that are slow with much data."""
         return 3 if self.count < 10**6 else 1
 
     def _start(self, environment=None):
         """Starts the nodes, and waits until they have read all counts into memory."""
         mark = self.nodes.log_sizes()
         self.nodes.start(environment=environment)
-        wait_until(
-            lambda: (
-                len([*self.nodes.events("all limiter counts are in memory", mark)]) == len(NODES)
-            ),
-            LOAD_TIMEOUT_S,
-            "all nodes have read the counts",
-        )
+
+        def is_loaded():
+            return len([*self.nodes.events("all limiter counts are in memory", mark)]) == len(NODES)
+
+        wait_until(is_loaded, LOAD_TIMEOUT_S, "all nodes have read the counts")
 
     def _stop(self):
-        self._memory()
-        self.nodes.stop()
+        self._record_memory()
+        self.nodes.terminate()
 
-    def _memory(self):
-        """Before processes end, whose memory is known as long as they live."""
-        self.memory_most = max(self.memory_most, self.nodes.memory_most_bytes("VmHWM"))
+    def _record_memory(self):
+        """Records the peak memory use. Call it before the nodes exit, which discards that
+        figure."""
+        self.memory_most = max(self.memory_most, self.nodes.max_memory_bytes("VmHWM"))
         self.figures["memory_most_mib"] = self.memory_most / MIB
 
-    def _note(self, **figures):
+    def _record(self, **figures):
         self.figures |= figures
-        said = "  ".join(f"{name} {figure:,.4g}" for name, figure in figures.items())
-        self._say(f"  {said}")
+        output = "  ".join(f"{name} {figure:,.4g}" for name, figure in figures.items())
+        self._say(f"  {output}")
 
     def _say(self, text):
         say(f"{self.count:>10,}  {time.strftime('%H:%M:%S')}  {text}")

@@ -3,26 +3,23 @@
 The servers stamp their entries, so entries of other days need servers that are on other days."""
 
 import mmap
-import subprocess
 import time
 from pathlib import Path
 
-from processes import Failure
+from processes import run_program
 
 SOURCE = Path(__file__).with_name("wallclock.c")
 COMPILE_TIMEOUT_S = 60
 
 
-def build_shim(source, folder):
-    """Compiles a library for LD_PRELOAD into `folder`, and creates the file that controls it.
+def build_shim(source, directory):
+    """Compiles a library for LD_PRELOAD into `directory`, and creates the file that controls it.
 
     Returns the paths of both, and a writable view of the 64-bit integer in the file."""
-    library, file = folder / f"{source.stem}.so", folder / source.stem
-    command = ["cc", "-shared", "-fPIC", "-O2", "-Wall", "-o", library, source]
-    try:
-        subprocess.run(command, check=True, timeout=COMPILE_TIMEOUT_S)
-    except (OSError, subprocess.SubprocessError) as error:
-        raise Failure(f"{source.name} does not compile: {error}") from error
+    library, file = directory / f"{source.stem}.so", directory / source.stem
+    run_program(
+        ["cc", "-shared", "-fPIC", "-O2", "-Wall", "-o", library, source], COMPILE_TIMEOUT_S
+    )
     file.write_bytes(bytes(8))
     with open(file, "r+b") as opened:
         # A store of 8 bytes at an even address: nobody reads half of it.
@@ -32,8 +29,8 @@ def build_shim(source, folder):
 class FakeClock:
     """A wall clock that several processes share."""
 
-    def __init__(self, folder):
-        self.library, self.file, self.shift_ns = build_shim(SOURCE, folder)
+    def __init__(self, directory):
+        self.library, self.file, self.shift_ns = build_shim(SOURCE, directory)
 
     def environment(self):
         """What a process needs in its environment to go by this clock."""

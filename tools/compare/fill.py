@@ -47,24 +47,24 @@ def identifiers(count):
     _send("/check/batch", "checks", check, range(count), b'"allowed":true')
 
 
-def _send(path, member, item, numbers, good):
+def _send(path, field, item, numbers, good):
     """Sends an item for each number. The result of each item must contain `good`."""
     batches = [numbers[at : at + BATCH] for at in range(0, len(numbers), BATCH)]
 
     def work(place):
         connection = Connection([*NODES.values()][place % len(NODES)])
         for batch in batches[place::CONNECTIONS]:
-            body = f'{{"{member}":[{",".join(map(item, batch))}]}}'.encode()
+            body = f'{{"{field}":[{",".join(map(item, batch))}]}}'.encode()
             for attempt in range(ATTEMPTS):
                 try:
-                    _, answer = connection.post(path, body)
+                    _, response = connection.post(path, body)
                     break
                 except Failure:
                     if attempt + 1 == ATTEMPTS:
                         raise
                     time.sleep(PAUSE_S)
-            if answer.count(good) != len(batch):
-                raise Failure(f"{path}: {answer[:300]!r}")
+            if response.count(good) != len(batch):
+                raise Failure(f"{path}: {response[:300]!r}")
         connection.close()
 
     with concurrent.futures.ThreadPoolExecutor(CONNECTIONS) as threads:

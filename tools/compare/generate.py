@@ -1,13 +1,12 @@
-"""Load by `tallykeep bench`, beside the nodes' CPU time."""
+"""Generates load with `tallykeep bench`, and measures the nodes' CPU time."""
 
 import dataclasses
 import json
 import os
-import subprocess
 import time
 
 from nodes import NODES
-from processes import Failure, cpu_seconds, machine_cpu_seconds, own_cpu_seconds
+from processes import CpuMeter, run_program
 
 CONNECTIONS = 256
 # Begins all identifiers, so that each load meets those that were filled.
@@ -19,86 +18,63 @@ GRACE_S = 60
 
 
 @dataclasses.dataclass(frozen=True)
-class Answers:
-    """What one run of one operation came to."""
+class Sample:
+    """The result of one run of `tallykeep bench`."""
 
     answered: int
     rate: float
     p50_ms: float
     p99_ms: float
     max_ms: float
-    # Requests without a good answer: refused for now, or lost.
+    # Number of requests that were rejected or lost.
     errors: int
     # Requests that were due, and not sent before the end, because all connections still waited.
     unsent: int
     # Of all nodes, in seconds per 1,000 answers.
     cpu_per_1000_s: float
-    # What else ran or was held back on the machine meanwhile, as a part of all its cores' time.
+    # The share of all cores' time that other processes used or the host stole.
     others_share: float
 
 
 class Generator:
-    """`tallykeep bench` against all nodes, or some."""
+    """Runs `tallykeep bench` against a cluster that contains `keys` identifiers."""
 
-    def __init__(self, binary):
-        self.binary = binary
+    def __init__(self, nodes, keys):
+        self.nodes = nodes
+        self.keys = keys
 
-    def closed(self, nodes, seconds, keys):
-        """As many checks as are answered, identifiers by chance, each as likely."""
-        arguments = ["--duration", f"{seconds}s", "--warm-up", "0s"]
-        return self._run(nodes, keys, arguments, seconds + GRACE_S)
+    def at_peak(self, seconds):
+        """Sends checks as fast as the nodes respond, for uniformly random identifiers."""
+        return self._run(seconds, ["--warm-up", "0s"], NODES)
 
-    def open(self, nodes, seconds, keys, rate, at=None):
-        """So many checks a second, whatever is answered, identifiers by Zipf's law."""
-        # Not counted: a second in which the connections are made.
-        arguments = ["--duration", f"{seconds}s", "--warm-up", "1s"]
-        arguments += ["--rate", str(rate), "--distribution", "zipf"]
-        return self._run(nodes, keys, arguments, seconds + 1 + GRACE_S, at)
+    def at_rate(self, seconds, rate, targets=NODES):
+        """Sends `rate` checks per second to the nodes `targets`, with a Zipf distribution."""
+        # The warm-up, in which the connections are opened, is not measured.
+        arguments = ["--warm-up", "1s", "--rate", rate, "--distribution", "zipf"]
+        return self._run(seconds, arguments, targets)
 
-    def _run(self, nodes, keys, arguments, timeout_s, at=None):
-        endpoints = at or NODES
-        command = [self.binary, "bench", "--json", "--mix", "check=1"]
-        command += ["--connections", CONNECTIONS, "--keys", keys]
+    def _run(self, seconds, arguments, targets):
+        command = [self.nodes.binary, "bench", "--json", "--mix", "check=1", *arguments]
+        command += ["--duration", f"{seconds}s", "--connections", CONNECTIONS, "--keys", self.keys]
         command += ["--prefix", PREFIX, "--window", f"{WINDOW_MS}ms"]
-        for node in endpoints:
-            command += ["--endpoint", f"http://{NODES[node]}"]
-        command = [str(part) for part in command + arguments]
-        # A node that comes and goes meanwhile has no CPU time to be compared.
-        pids = nodes.pids(*endpoints)
-        before = _cpu(pids)
+        command += [f"--endpoint=http://{NODES[node]}" for node in targets]
+        # Only the targets are measured, because another node may be restarting.
+        meter, began = CpuMeter(self.nodes.pids(*targets)), time.monotonic()
         try:
-            done = subprocess.run(
-                command,
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                text=True,
-                timeout=timeout_s,
-                check=False,
-            )
-        except subprocess.TimeoutExpired as error:
-            nodes.check_alive()
-            raise Failure(f"tallykeep bench did not end in time: {command}") from error
-        nodes.check_alive()
-        cpu, own, machine, passed = (
-            now - then for now, then in zip(_cpu(pids), before, strict=True)
-        )
-        if done.returncode != 0:
-            raise Failure(f"tallykeep bench: {done.stderr.strip()[-500:] or done.stdout[-500:]}")
-        summary = json.loads(done.stdout)
-        found = summary["operations"]["check"]
-        return Answers(
-            answered=found["answered"],
-            rate=found["rate_per_s"],
-            p50_ms=found["p50_ms"],
-            p99_ms=found["p99_ms"],
-            max_ms=found["max_ms"],
-            errors=found["errors"],
+            summary = json.loads(run_program(command, seconds + GRACE_S))
+        finally:
+            self.nodes.check_alive(*targets)
+        servers_s, own_s, machine_s = meter.elapsed_s()
+        available_s = os.cpu_count() * (time.monotonic() - began)
+        checks = summary["operations"]["check"]
+        return Sample(
+            answered=checks["answered"],
+            rate=checks["rate_per_s"],
+            p50_ms=checks["p50_ms"],
+            p99_ms=checks["p99_ms"],
+            max_ms=checks["max_ms"],
+            errors=checks["errors"],
             unsent=summary["unsent"],
-            cpu_per_1000_s=cpu * 1000 / found["answered"],
-            others_share=max(0.0, machine - cpu - own) / (os.cpu_count() * passed),
+            cpu_per_1000_s=servers_s * 1000 / checks["answered"],
+            others_share=max(0.0, machine_s - servers_s - own_s) / available_s,
         )
-
-
-def _cpu(pids):
-    """CPU seconds of these processes, of ours, and of the machine; and the time."""
-    return cpu_seconds(pids), own_cpu_seconds(), machine_cpu_seconds(), time.monotonic()

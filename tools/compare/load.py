@@ -1,4 +1,4 @@
-"""Load: one run of an application, of wrk or of valkey-benchmark, as a row."""
+"""Runs a load generator (an application, wrk or valkey-benchmark), and measures it."""
 
 import csv
 import dataclasses
@@ -11,14 +11,14 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 
-from processes import Failure, cpu_seconds, machine_cpu_seconds, own_cpu_seconds
+from processes import CpuMeter, Failure, run_program
 from run import ROOT
 
 IDENTIFIERS = 10_000
 # The guide's window.
 WINDOW_MS = 60_000
 BATCH_CHECKS = 100
-# What a generator may take beyond its time: connecting, late answers, reporting.
+# What a generator may take beyond its time: connecting, late responses, reporting.
 GRACE_S = 50
 # wrk drops latencies beyond its timeout. Longer than a node takes to give up on a request.
 WRK_TIMEOUT_S = 20
@@ -45,7 +45,7 @@ class Row:
     # User and system time for one of the requests: of all servers, and of what made the load.
     servers_cpu_us: float
     load_cpu_us: float
-    # What else ran or was held back on the machine meanwhile, as a part of all its cores' time.
+    # The share of all cores' time that other processes used or the host stole.
     others_share: float
 
     @property
@@ -56,14 +56,14 @@ class Row:
 
 @dataclasses.dataclass(frozen=True)
 class Load:
-    """What is sent, by which program, to whom."""
+    """A workload, with the generator that sends it."""
 
     # The row's label in the report.
     name: str
     callers: int
-    # Takes a duration in seconds, whether to verify each answer even if that is expensive, and the
+    # Takes a duration in seconds, whether to verify each response even if that is expensive, and the
     # callers. Gives `requests`, `seconds`, `p50_us` and `p99_us`; perhaps how many were `refused` or
-    # `late`; and `cpu_s` if a process that goes on makes the load. Fails if an answer is wrong.
+    # `late`; and `cpu_s` if a process that goes on makes the load. Fails if a response is wrong.
     run: Callable
     # Whether nearly all requests are to be refused.
     refused: bool = False
@@ -73,7 +73,7 @@ class Load:
 
 
 class Application:
-    """A process of tools/compare/applications/application.*, which verifies each answer."""
+    """A process of tools/compare/applications/application.*, which verifies each response."""
 
     def __init__(self, command, environment):
         self.process = subprocess.Popen(
@@ -112,7 +112,9 @@ def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
             "BENCH_RUN": uuid.uuid4().hex[:24],
             "BENCH_VERIFY": "1" if verify else "0",
         }
-        report = json.loads(_output(command, seconds, environment)[-1])
+        report = json.loads(
+            run_program(command, seconds + GRACE_S, environment).strip().splitlines()[-1]
+        )
         if report["wrong"] > 0:
             raise Failure(f"{report['wrong']} wrong answers, for instance: {report['example']}")
         if report["broken"] > 0:
@@ -125,12 +127,12 @@ def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
 def pipelines(valkey, waitaof):
     """A run of `Load` by valkey-benchmark, which ends at the first error: pipelines of as many
     checks as a batch has, perhaps with one WAITAOF at the end of each."""
-    script = valkey.ask(
+    script = valkey.send(
         "SCRIPT", "LOAD", (ROOT / "tools/compare/applications/fixed_window.lua").read_text()
     )
 
     def checks():
-        found = re.search(r"evalsha:calls=(\d+)", valkey.ask("INFO", "commandstats"))
+        found = re.search(r"evalsha:calls=(\d+)", valkey.send("INFO", "commandstats"))
         return int(found[1]) if found else 0
 
     def run(seconds, _verify, callers):
@@ -139,7 +141,9 @@ def pipelines(valkey, waitaof):
         command += ["EVALSHA", script, 1, "user-__rand_int__", 1_000_000_000, WINDOW_MS]
         command += [";", "WAITAOF", 1, 1, 0] if waitaof else []
         before = checks()
-        (report,) = csv.DictReader(_output(command, seconds)[-2:])
+        (report,) = csv.DictReader(
+            run_program(command, seconds + GRACE_S).strip().splitlines()[-2:]
+        )
         return {
             "requests": checks() - before,
             "seconds": seconds,
@@ -151,10 +155,10 @@ def pipelines(valkey, waitaof):
 
 
 def warm_up(load, seconds):
-    """Runs a load for a moment, looking at each answer; fails if one is not what it should be.
+    """Runs a load briefly, and verifies each response. Raises `Failure` if one is wrong.
 
-    It may take several moments: a slow system gives no answer in the first, and what is to be
-    refused has its limit reached here."""
+    It may take several runs, until a slow system responds and the limits of denied checks are
+    reached."""
     for _ in range(WARM_UPS_MAX):
         if _is_as_intended(load, report := _run(load, seconds, verify=True), 0.005):
             return
@@ -165,11 +169,11 @@ def measure(load, seconds, pids, number):
     """Runs a load and measures it beside the CPU time of `pids`, in round `number`.
 
     Fails if requests failed, or if more or fewer were refused than should be."""
-    servers, machine, own = cpu_seconds(pids), machine_cpu_seconds(), own_cpu_seconds()
+    meter = CpuMeter(pids)
     report = _run(load, seconds, verify=False)
-    servers = cpu_seconds(pids) - servers
-    own = report.get("cpu_s", own_cpu_seconds() - own)
-    others = machine_cpu_seconds() - machine - servers - own
+    servers, own, machine = meter.elapsed_s()
+    own = report.get("cpu_s", own)
+    others = machine - servers - own
     if not _is_as_intended(load, report, 0.01):
         raise Failure(f"{load}: {report}")
     return Row(
@@ -197,22 +201,5 @@ def _is_as_intended(load, report, tolerance):
 def _run(load, seconds, verify):
     try:
         return load.run(seconds, verify, load.callers)
-    except (Failure, OSError, subprocess.TimeoutExpired) as error:
+    except (Failure, OSError) as error:
         raise Failure(f"{load}: {error}") from error
-
-
-def _output(command, seconds, environment=None):
-    """The lines that a generator prints."""
-    done = subprocess.run(
-        [str(part) for part in command],
-        env=os.environ | (environment or {}),
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=seconds + GRACE_S,
-        check=False,
-    )
-    if done.returncode != 0:
-        said = (done.stderr.strip() or done.stdout.strip())[-500:]
-        raise Failure(f"{command[0]} ended with code {done.returncode}: {said}")
-    return done.stdout.strip().splitlines()

@@ -1,25 +1,28 @@
 """The machine and the programs of a run, as far as its figures depend on them."""
 
+import contextlib
 import os
 import platform
-import subprocess
+import re
 from pathlib import Path
 
-from processes import Failure
+from processes import Failure, run_program
 from run import ROOT
 
 
 def describe(data, options):
-    """Pairs of what and which, for people. `data` is the folder on the disk that is measured."""
+    """Pairs of what and which. `data` is the directory on the disk that is measured."""
     disk = _disk(data)
     if disk.startswith(("tmpfs", "ramfs")):
         raise Failure(f"{data} is in memory, where a sync costs nothing: set CARGO_TARGET_DIR")
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text(encoding="utf-8"))
+    memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     found = {
-        "processor": f"{os.cpu_count()} cores, {_field('/proc/cpuinfo', 'model name')}",
-        "memory": _memory(),
+        "processor": f"{os.cpu_count()} cores, {model[1] if model else platform.machine()}",
+        "memory": f"{memory_bytes / 1024**3:.0f} GiB",
         "kernel": f"{platform.system()} {platform.release()}",
         "disk": disk,
-        "system": _field("/etc/os-release", "PRETTY_NAME", "=").strip('"'),
+        "system": platform.freedesktop_os_release()["PRETTY_NAME"],
         "tallykeep": f"{first_line([options.binary, '--version'])}, commit {_commit()}",
     }
     return {what: which for what, which in found.items() if which}
@@ -28,57 +31,28 @@ def describe(data, options):
 def first_line(command):
     """The first line that a program prints; empty if it is not there."""
     try:
-        done = subprocess.run(
-            [str(part) for part in command],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            stdin=subprocess.DEVNULL,
-            text=True,
-            timeout=20,
-            check=False,
-        )
-    except (OSError, subprocess.TimeoutExpired):
+        return run_program(command, timeout_s=20).partition("\n")[0].strip()
+    except Failure:
         return ""
-    return (done.stdout.splitlines() or [""])[0].strip()
-
-
-def _field(path, name, separator=":"):
-    try:
-        with open(path, encoding="utf-8") as file:
-            for line in file:
-                key, _, value = line.partition(separator)
-                if key.strip() == name:
-                    return value.strip()
-    except OSError:
-        pass
-    return ""
-
-
-def _memory():
-    kibibytes = _field("/proc/meminfo", "MemTotal").removesuffix("kB").strip()
-    return f"{int(kibibytes) / 1024**2:.0f} GiB" if kibibytes.isdigit() else ""
 
 
 def page_cache():
     """Whether this kernel takes file pages away though memory is free, which makes reads that a
     larger machine's memory would serve go to the disk. Empty if it does not, or does not tell."""
     for state in Path("/sys/kernel/mm/damon/admin/kdamonds").glob("*/state"):
-        try:
+        with contextlib.suppress(OSError):
             schemes = state.parent.glob("contexts/*/schemes/*/action")
             actions = [scheme.read_text() for scheme in schemes]
             if state.read_text().strip() == "on" and "pageout\n" in actions:
                 return "the kernel (DAMON) pages out file pages that are not used for a while"
-        except OSError:
-            continue
     return ""
 
 
-def _disk(folder):
-    """File system and device of a folder."""
-    listed = first_line(["findmnt", "-n", "-o", "FSTYPE,SOURCE", "-T", folder]).split()
-    if len(listed) != 2:
-        return ""
-    return f"{listed[0]} on {listed[1]}"
+def _disk(directory):
+    """File system and device of a directory."""
+    return " on ".join(
+        first_line(["findmnt", "-n", "-o", "FSTYPE,SOURCE", "-T", directory]).split()
+    )
 
 
 def _commit():

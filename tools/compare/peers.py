@@ -3,16 +3,17 @@
 docs/reference/benchmarks.md says what each of them promises."""
 
 import json
+import socket
 import subprocess
 import urllib.request
 
 from load import wrk
 from nodes import free_addresses
-from processes import Failure, free_address, listens
+from processes import Failure, free_port
 from run import ROOT
 
 START_TIMEOUT_S = 60
-ANSWER_TIMEOUT_S = 10
+RESPONSE_TIMEOUT_S = 10
 
 
 class Valkey:
@@ -24,21 +25,21 @@ class Valkey:
         self.port = ports[0]
         self.url = f"redis://127.0.0.1:{self.port}"
         for port in ports:
-            (servers.folder / port).mkdir()
+            (servers.directory / port).mkdir()
             command = ["valkey-server", "--port", port, "--bind", "127.0.0.1", "--dir", port]
             command += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
             # A replica waits 5 s for others to join it, which is only time lost here.
             command += ["--repl-diskless-sync-delay", "0"]
             if port != self.port:
                 command += ["--replicaof", "127.0.0.1", self.port]
-            servers.spawn(f"valkey-{port}", command)
+            servers.spawn(port, command)
         servers.wait_until(
-            lambda: self.ask("INFO", "replication").count("state=online") == 2,
+            lambda: self.send("INFO", "replication").count("state=online") == 2,
             START_TIMEOUT_S,
             "two replicas of Valkey",
         )
 
-    def ask(self, *command):
+    def send(self, *command):
         """The answer of the primary, as text; empty if there is none."""
         command = ["valkey-cli", "-p", self.port, *command]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
@@ -58,7 +59,7 @@ class Etcd:
             command += ["--advertise-client-urls", f"http://{address}"]
             command += ["--listen-peer-urls", f"http://{peers[node]}"]
             command += ["--initial-advertise-peer-urls", f"http://{reached[node]}"]
-            servers.spawn(f"etcd-{node}", command)
+            servers.spawn(node, command)
         servers.wait_until(
             lambda: all("leader" in self._status(node) for node in self.http),
             START_TIMEOUT_S,
@@ -74,8 +75,8 @@ class Etcd:
 
     def _status(self, node):
         url = f"http://{self.http[node]}/v3/maintenance/status"
-        with urllib.request.urlopen(url, data=b"{}", timeout=ANSWER_TIMEOUT_S) as answer:
-            return json.load(answer)
+        with urllib.request.urlopen(url, data=b"{}", timeout=RESPONSE_TIMEOUT_S) as response:
+            return json.load(response)
 
 
 class Workerd:
@@ -83,15 +84,16 @@ class Workerd:
 
     def __init__(self, servers):
         self.pids = servers.pids
-        address = free_address()
-        command = [
-            self.program(),
-            "serve",
-            ROOT / "tools/compare/applications/workerd/config.capnp",
+        port = free_port()
+        address = f"127.0.0.1:{port}"
+        config = ROOT / "tools/compare/applications/workerd/config.capnp"
+        command = [self.program(), "serve", config]
+        command += [
+            f"--socket-addr=http={address}",
+            f"--directory-path=objects={servers.directory}",
         ]
-        command += [f"--socket-addr=http={address}", f"--directory-path=objects={servers.folder}"]
-        servers.spawn("workerd", command)
-        servers.wait_until(lambda: listens(address), START_TIMEOUT_S, "workerd listens")
+        servers.spawn(1, command)
+        servers.wait_until(lambda: _is_listening(port), START_TIMEOUT_S, "workerd listens")
         # Its best case: so few objects that their files stay open, and no alarm rings.
         self.load = wrk([address], "check", identifiers=100, window_ms=24 * 60 * 60 * 1000)
 
@@ -99,3 +101,8 @@ class Workerd:
     def program():
         """The program itself, and not npm's wrapper."""
         return next(ROOT.glob("clients/js/node_modules/@cloudflare/workerd-*/bin/workerd"))
+
+
+def _is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

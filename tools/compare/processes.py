@@ -4,7 +4,6 @@ import contextlib
 import os
 import random
 import resource
-import signal
 import socket
 import subprocess
 import time
@@ -18,151 +17,164 @@ _PORTS = iter(random.sample(range(10_000, 30_000), 1_000))
 
 
 class Failure(Exception):
-    """A system could not be started, loaded or stopped; the message says why, for people."""
+    """A system could not be started, loaded or stopped; the message says why."""
 
 
-def free_address():
-    """An address where nobody listens, and that this process has not been given before."""
+def free_port():
+    """Returns a free port on 127.0.0.1 that no earlier call has returned."""
     for port in _PORTS:
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
-            return f"127.0.0.1:{port}"
+            return port
     raise Failure("no port is free")
 
 
-def listens(address):
-    """Whether somebody listens at this "host:port"."""
-    host, port = address.split(":")
-    with socket.socket() as probe:
-        probe.settimeout(1)
-        return probe.connect_ex((host, int(port))) == 0
+def free_address():
+    return f"127.0.0.1:{free_port()}"
+
+
+def run_program(command, timeout_s=None, environment=None, directory=None):
+    """Runs a program with additional environment variables, and returns its standard output.
+
+    Raises `Failure` if the program cannot start, times out or fails."""
+    try:
+        done = subprocess.run(
+            [str(part) for part in command],
+            cwd=directory,
+            env=os.environ | (environment or {}),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=timeout_s,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise Failure(f"{command[0]}: {error}") from error
+    if done.returncode != 0:
+        output = (done.stderr.strip() or done.stdout.strip())[-500:]
+        raise Failure(f"{command[0]} {command[1]} exited with code {done.returncode}: {output}")
+    return done.stdout
 
 
 def wait_until(condition, timeout_s, what):
     """Waits until `condition()` is true; an OSError in it means not yet. Fails at the deadline."""
     deadline = time.monotonic() + timeout_s
     while True:
-        try:
+        with contextlib.suppress(OSError):
             if condition():
                 return
-        except OSError:
-            pass
         if time.monotonic() > deadline:
             raise Failure(f"{what}: not within {timeout_s} s")
         time.sleep(POLL_S)
 
 
-def last_lines(log):
-    """The end of a log, as the rest of a message."""
-    try:
-        text = log.read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return ""
-    return "".join(f"\n  | {line}" for line in text.splitlines()[-5:])
+class CpuMeter:
+    """Measures the CPU time that is used after its creation. `pids` are the servers."""
+
+    def __init__(self, pids):
+        self.pids = pids
+        self.before = self._read()
+
+    def elapsed_s(self):
+        """Returns the CPU seconds of the servers, of the load generators, and of the machine."""
+        return [now - then for now, then in zip(self._read(), self.before, strict=True)]
+
+    def _read(self):
+        # The generators are this process and its children that have exited.
+        usages = map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+        own_s = sum(usage.ru_utime + usage.ru_stime for usage in usages)
+        ticks = Path("/proc/stat").read_text(encoding="ascii").split()[1:9]
+        user, nice, system, _idle, _iowait, irq, softirq, steal = map(int, ticks)
+        machine_s = (user + nice + system + irq + softirq + steal) / TICKS_PER_SECOND
+        return sum(map(_process_cpu_s, self.pids)), own_s, machine_s
 
 
-def cpu_seconds(pids):
-    """User and system time of these processes and of the children they waited for, in seconds."""
-    ticks = 0
-    for pid in pids:
-        fields = _stat(pid)
-        if fields is None:
-            raise Failure(f"process {pid} has ended")
-        ticks += sum(int(field) for field in fields[11:15])
-    return ticks / TICKS_PER_SECOND
-
-
-def machine_cpu_seconds():
-    """The sum of busy and stolen time of all cores since the boot, in seconds."""
-    with open("/proc/stat", encoding="ascii") as file:
-        user, nice, system, _idle, _iowait, irq, softirq, steal, *_ = map(
-            int, file.readline().split()[1:]
-        )
-    return (user + nice + system + irq + softirq + steal) / TICKS_PER_SECOND
-
-
-def own_cpu_seconds():
-    """CPU time of this process and of its children that have ended: the generators."""
-    usages = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
-    return sum(usage.ru_utime + usage.ru_stime for usage in usages)
-
-
-def _stat(pid):
-    """The fields of /proc/PID/stat from the third, `state`, on; None if there is no such process.
-
-    The second, the command's name in brackets, may hold blanks and brackets itself."""
+def _process_cpu_s(pid):
+    """Returns the user and system time of a process and of the children that it has reaped."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    return text.rpartition(")")[2].split()
+    except (FileNotFoundError, ProcessLookupError) as error:
+        raise Failure(f"process {pid} has exited") from error
+    # The second field, the command's name in parentheses, can contain spaces and parentheses.
+    fields = text.rpartition(")")[2].split()
+    return sum(map(int, fields[11:15])) / TICKS_PER_SECOND
 
 
 class Servers:
-    """The processes of one system, started by us and ended by us, by their pids alone."""
+    """The processes of one system, by node id. Methods that take `*nodes` default to all nodes."""
 
-    def __init__(self, folder):
-        self.folder = folder
-        self.started = []
+    def __init__(self, directory):
+        directory.mkdir(exist_ok=True)
+        self.directory = directory
+        self.processes = {}
 
-    def spawn(self, name, command, env=None):
-        """Starts a process; its output goes to NAME.log in the folder."""
-        with open(self.folder / f"{name}.log", "ab") as log:
+    def spawn(self, node, command, environment=None, before_exec=None):
+        """Starts a node's process with additional environment variables, and logs its output."""
+        with open(self._log(node), "ab") as log:
             try:
-                process = subprocess.Popen(
+                self.processes[node] = subprocess.Popen(
                     [str(part) for part in command],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    cwd=self.folder,
-                    env=env,
-                    # Ctrl-C is for us; the servers end when we say so.
+                    cwd=self.directory,
+                    env=os.environ | (environment or {}),
+                    # Ctrl-C must reach only this program, which then stops the servers.
                     start_new_session=True,
+                    preexec_fn=before_exec,
                 )
             except OSError as error:
                 raise Failure(f"{command[0]} does not start: {error}") from error
-        self.started.append((name, process))
 
-    def pids(self):
-        return [process.pid for _, process in self.started]
+    def _select(self, nodes):
+        return [process for node, process in self.processes.items() if not nodes or node in nodes]
 
-    def check_alive(self):
-        """Fails, with the last lines of its log, if a process has ended."""
-        for name, process in self.started:
-            code = process.poll()
-            if code is not None:
-                lines = last_lines(self.folder / f"{name}.log")
-                raise Failure(f"{name} ended with code {code}{lines}")
+    def pids(self, *nodes):
+        return [process.pid for process in self._select(nodes)]
+
+    def is_running(self, node):
+        return node in self.processes and self.processes[node].poll() is None
+
+    def check_alive(self, *nodes):
+        """Raises `Failure`, with the end of its log, if a node has exited."""
+        for node in nodes or self.processes:
+            if (code := self.processes[node].poll()) is not None:
+                raise Failure(f"node {node} exited with code {code}{self.log_tail(node)}")
 
     def wait_until(self, condition, timeout_s, what):
-        """As the function of this name, but fails at once when a process ends."""
+        """Waits until `condition()` is true. Fails at the deadline, or as soon as a node exits."""
+        wait_until(lambda: self.check_alive() or condition(), timeout_s, what)
 
-        def alive_and_met():
-            self.check_alive()
-            return condition()
-
-        wait_until(alive_and_met, timeout_s, what)
-
-    def kill(self):
-        """SIGKILL."""
-        for _, process in self.started:
+    def kill(self, *nodes):
+        """Sends SIGKILL to all the nodes, and only then waits for them."""
+        for process in self._select(nodes):
             process.kill()
+        for process in self._select(nodes):
             process.wait()
-        self.started = []
 
-    @staticmethod
-    def stop_all(several):
-        """SIGTERM to several systems at once, and SIGKILL to what still runs after a while."""
-        started = [process for servers in several for _, process in servers.started]
-        for process in started:
-            if process.poll() is None:
-                process.send_signal(signal.SIGTERM)
-        deadline = time.monotonic() + STOP_TIMEOUT_S
-        for process in started:
-            try:
-                process.wait(max(0.1, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-        for servers in several:
-            servers.started = []
+    def terminate(self, *nodes):
+        """Sends SIGTERM to all the nodes, and kills those that do not exit in time."""
+        for process in self._select(nodes):
+            process.terminate()
+        for process in self._select(nodes):
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(STOP_TIMEOUT_S)
+        self.kill(*nodes)
+
+    def data(self, node):
+        return self.directory / f"node{node}"
+
+    def _log(self, node):
+        return self.directory / f"node{node}.log"
+
+    def log_sizes(self):
+        """Returns the size of each node's log in bytes, as offsets for `read_log`."""
+        return {node: self._log(node).stat().st_size for node in self.processes}
+
+    def read_log(self, node, offset=0):
+        with open(self._log(node), "rb") as file:
+            file.seek(offset)
+            return file.read().decode(errors="replace")
+
+    def log_tail(self, node):
+        """Returns the last lines of a node's log, formatted as the end of an error message."""
+        return "".join(f"\n  | {line}" for line in self.read_log(node).splitlines()[-5:])

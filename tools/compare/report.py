@@ -21,7 +21,7 @@ def line(row):
 
 @dataclasses.dataclass(frozen=True)
 class Target:
-    """One of the figures that the project is to reach, and what it came to."""
+    """A performance target, and its measured value."""
 
     what: str
     aim: float
@@ -45,7 +45,7 @@ class Target:
 
 
 def targets_table(targets):
-    """What is to be reached, what was, and whether that is it."""
+    """Returns a table of the targets, their measured values, and whether they are met."""
     bounds = ["must", "aim"] if any(target.must for target in targets) else ["aim"]
     rows = [
         [one.what, figure(one.measured), *(one.against(getattr(one, name)) for name in bounds)]
@@ -55,7 +55,7 @@ def targets_table(targets):
 
 
 def figure(number):
-    """A number with about three digits that count; nothing for None."""
+    """Formats a number with about three significant digits, or None as an empty string."""
     if number is None:
         return ""
     if number >= 100:
@@ -81,7 +81,7 @@ def table(header, rows, left):
 
 
 def section(started, described, options, text):
-    """What is written into the document: when and where, and the tables."""
+    """Returns the section for the manual: the date, the machine and the tables."""
     machine = "\n".join(f"- {what}: {which}" for what, which in described.items())
     rounds = "one round" if options.rounds == 1 else f"medians of {options.rounds} rounds"
     return (
@@ -91,7 +91,7 @@ def section(started, described, options, text):
 
 
 def write(document, text, begin=BEGIN, end=END):
-    """Replaces what stands between the two marks of the document."""
+    """Replaces the text between the markers `begin` and `end` in a document."""
     content = document.read_text(encoding="utf-8")
     before, begins, rest = content.partition(begin)
     _, ends, after = rest.partition(end)

@@ -5,6 +5,8 @@ import signal
 import sys
 from pathlib import Path
 
+from processes import Failure
+
 ROOT = Path(__file__).resolve().parents[2]
 
 EPILOG = """Without options, writes its tables into the manual and README.md. Exits 1 if a request
@@ -21,11 +23,14 @@ def execute(main):
     """Exits with the result of `main`. SIGTERM and Ctrl-C unwind it, so that it ends its servers."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda caught, _: sys.exit(128 + caught))
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except Failure as failure:
+        sys.exit(f"error: {failure}")
 
 
 def absolute(text):
-    """An argument that is a path. The processes run in folders of their own."""
+    """An argument that is a path. The processes run in directories of their own."""
     return Path(text).absolute()
 
 

@@ -35,7 +35,6 @@ def arguments():
         "32 GiB of disk. With --quick up to 10^5, in 4 minutes."
     )
     parser.add_argument("--rows", type=row_counts, metavar="N,...", help="other counts, from 1000")
-    parser.add_argument("--queries", type=run.positive, default=1_000, help="queries of each kind")
     options = parser.parse_args()
     run.complete(options, options.rows, rounds=3, seconds=6, warm_up=2)
     options.rows = options.rows or [10**power for power in range(4, 6 if options.quick else 8)]
@@ -57,8 +56,8 @@ def main():
     # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
     data = Path(tempfile.mkdtemp(prefix="data-", dir=options.output))
     described = machine.describe(data, options)
-    if told := machine.page_cache():
-        described["page cache"] = told
+    if description := machine.page_cache():
+        described["page cache"] = description
     found, failures = {}, []
     try:
         for count in options.rows:
@@ -87,13 +86,9 @@ def main():
     text = scale_report.tables(found, failures)
     print(text)
     if options.write:
+        document = ROOT / "docs/reference/benchmarks-scale.md"
         section = report.section(started, described, options, text)
-        report.write(
-            ROOT / "docs/reference/benchmarks-scale.md",
-            section,
-            scale_report.BEGIN,
-            scale_report.END,
-        )
+        report.write(document, section, scale_report.BEGIN, scale_report.END)
     say(f"All figures: {raw}")
     return 1 if failures else 0
 

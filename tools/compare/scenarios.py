@@ -35,20 +35,19 @@ AT_FOLLOWER = "at a follower"
 class Stage:
     """Starts the systems and applications of a scenario, and has `stack` end them."""
 
-    def __init__(self, options, folder, stack):
+    def __init__(self, options, directory, stack):
         self.options = options
-        self.folder = folder
+        self.directory = directory
         self.stack = stack
 
     def servers(self, name):
-        (self.folder / name).mkdir()
-        servers = Servers(self.folder / name)
+        servers = Servers(self.directory / name)
         self.stack.callback(servers.kill)
         return servers
 
     def nodes(self, tls=False, relay=None):
-        folder = self.folder / ("tls" if tls else "plain")
-        nodes = Nodes(self.options.binary, folder, free_addresses(), relay)
+        directory = self.directory / ("tls" if tls else "plain")
+        nodes = Nodes(self.options.binary, directory, free_addresses(), relay)
         self.stack.callback(nodes.kill)
         if tls:
             nodes.secure()
@@ -72,7 +71,7 @@ class Stage:
 
 def node(stage):
     plain, secured, valkey = stage.nodes(), stage.nodes(tls=True), Valkey(stage.servers("valkey"))
-    token = secured.folder / "application.token"
+    token = secured.directory / "application.token"
     secured.command("tokens", "create", "application", "--scope", "check", "--to", token)
     access = {"TALLYKEEP_TOKEN": token.read_text().strip(), "NODE_EXTRA_CA_CERTS": str(secured.ca)}
     applications = [
@@ -124,8 +123,8 @@ def nodes_apart(stage):
     relay = apart.relay(stage.servers("relays"))
     nodes, etcd = stage.nodes(relay=relay), Etcd(stage.servers("etcd"), relay)
     for where in (AT_LEADER, AT_FOLLOWER):
-        for name, system, ask in ((OURS, nodes, apart.check), ("etcd", etcd, apart.put)):
-            run = apart.load(system, ask, where == AT_LEADER)
+        for name, system, send in ((OURS, nodes, apart.check), ("etcd", etcd, apart.put)):
+            run = apart.load(system, send, where == AT_LEADER)
             yield system, Load(f"{name} {where}", APART_CALLERS, run)
 
 
@@ -133,7 +132,7 @@ SCENARIOS = {"node": node, "python": python, "server": server, "apart": nodes_ap
 
 
 def versions(options):
-    """Of the programs that the scenarios run, for people."""
+    """Of the programs that the scenarios run."""
     ioredis = options.node_application / "node_modules/ioredis/package.json"
     redis_py = first_line([options.python, "-c", "import redis; print(redis.__version__)"])
     return {

@@ -1,5 +1,5 @@
 # workerd as one runs it by oneself: a front worker and its Durable Objects in one process, the
-# objects on disk. tools/compare/peers.py names the address and the folder.
+# objects on disk. tools/compare/peers.py names the address and the directory.
 
 using Workerd = import "/workerd/workerd.capnp";
 

@@ -1,0 +1,1 @@
+"""The checkers, which compare what clients observed with the guarantees."""

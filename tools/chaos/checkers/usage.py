@@ -1,0 +1,94 @@
+"""Checks that the usage statements add up to what the clients were granted.
+
+Periods last a second, so every fault spans several. A client retries each check with its
+Idempotency-Key until it is decided, so it knows exactly what it was granted."""
+
+import asyncio
+import collections
+import json
+import time
+
+from harness import wire
+from net.topology import NODES
+from processes import Failure
+
+TYPE = "metered"
+POLICY = {"limits": [{"name": "calls", "requests": 40, "windowMs": 1_000, "metered": True}]}
+CUSTOMERS = 3
+THINK_S, RETRY_S = 0.05, 0.2
+# Within this time after a round, all nodes answer, and all periods have ended.
+ENDED_S = 60.0
+
+
+class Customers:
+    """The metered clients of one round."""
+
+    def __init__(self, network, name):
+        self.network = network
+        self.granted = {f"{name}-{number}": 0 for number in range(CUSTOMERS)}
+        self.until = None
+        self.tasks = [asyncio.create_task(self._run(*one)) for one in enumerate(self.granted)]
+
+    def cancel(self):
+        for task in self.tasks:
+            task.cancel()
+
+    async def violations(self):
+        """Stops the clients, waits for their last statements, and returns the violations."""
+        self.until = time.monotonic() + ENDED_S
+        await asyncio.gather(*self.tasks)
+        found = []
+        with wire.Client(self.network) as client:
+            for number, (identifier, granted) in enumerate(self.granted.items()):
+                periods = await self._closed_periods(client, number, identifier)
+                starts = collections.Counter(period["startTime"] for period in periods)
+                stated = sum(period["total"] for period in periods)
+                if stated != granted or len(starts) != len(periods):
+                    found.append(
+                        f"{identifier} was granted {granted}, and has {len(periods)} statements"
+                        f" for {len(starts)} periods, with {stated}"
+                    )
+        return found
+
+    async def _closed_periods(self, client, number, identifier):
+        path = f"/usage?type={TYPE}&identifier={identifier}&limit=1000"
+        while True:
+            _, page = await self._retry_until_decided(client, number, "GET", path, b"")
+            if "cursor" in page:
+                raise Failure(f"{identifier} has too many statements")
+            if all(period["status"] == "closed" for period in page["periods"]):
+                return page["periods"]
+            await asyncio.sleep(RETRY_S)
+
+    async def _run(self, number, identifier):
+        count = 0
+        with wire.Client(self.network) as client:
+            policy = json.dumps(POLICY).encode()
+            await self._retry_until_decided(
+                client, number, "PUT", f"/admin/policies/{TYPE}", policy
+            )
+            while self.until is None:
+                count += 1
+                cost, key = 1 + count % 5, f"{identifier}-{count}"
+                body = json.dumps({"type": TYPE, "identifier": identifier, "cost": cost}).encode()
+                status, _ = await self._retry_until_decided(
+                    client, number, "POST", "/check", body, key
+                )
+                self.granted[identifier] += cost if status == 200 else 0
+                await asyncio.sleep(THINK_S)
+
+    async def _retry_until_decided(self, client, number, method, path, body, key=None):
+        """Tries the nodes in turn, and returns the status and JSON of the first 200 or 429."""
+        while self.until is None or time.monotonic() < self.until:
+            node = NODES[number % len(NODES)]
+            try:
+                status, text = await client.request(method, node, path, body, key=key)
+                if status in (200, 429):
+                    return status, json.loads(text)
+                if status < 500:
+                    raise Failure(f"node {node} answers {path} with {status}: {text[:300]}")
+            except (wire.NotSent, wire.Lost):
+                pass
+            number += 1
+            await asyncio.sleep(RETRY_S)
+        raise Failure(f"{path} was not decided, or a period did not end, in {ENDED_S} s")

@@ -1,0 +1,158 @@
+"""Flips a bit in each kind of file while another node has to catch up.
+
+Corruption must not spread, and must be repaired without an operator. A round corrupts the leader,
+and then a follower. The third node stores all acknowledged entries."""
+
+import asyncio
+import os
+import time
+
+from faults import wal
+from faults.base import Fault
+from harness.log import say
+from processes import Failure
+
+FILL_TIMEOUT_S = 60
+# From a read of corrupt bytes until the node stops serving.
+NOTICE_S = 1.0
+# An import that fills the Raft log, and not the state: its entries have expired.
+EXPIRED = {
+    "id": "x",
+    "timestamp": 1_000_000_000_000,
+    "type": "filling",
+    "action": "entry",
+    "details": {"text": "x" * 30_000},
+}
+FILLING = {"entries": [EXPIRED] * 2}
+
+
+class CorruptTable(Fault):
+    name = "damaged-table"
+    what = "a bit flips in a table file of a running node, and another node needs a snapshot"
+    lasts_s = (0.0, 0.0)
+
+    def files(self, data):
+        """Returns the files from which the one to corrupt is chosen."""
+        return [*data.glob("state/**/*.sst"), *data.glob("log/*.sst")]
+
+    async def inject(self):
+        for pick in (self.cluster.leader, self.pick_follower):
+            node = await pick()
+            behind = self.random.choice(self.others(node))
+            say(f"  {await self.describe(node)} is damaged while node {behind} is away")
+            await self._play(node, behind)
+
+    async def _play(self, node, behind):
+        self.cluster.kill(behind)
+        if not await self._purge_log(node):
+            raise Failure(f"node {node} does not cut its log")
+        await self.corrupt(node)
+        self.cluster.start(behind)
+        await self.cluster.wait_ready(*self.others(node))
+        # Some files are read only at a start, and a hash reads the whole state.
+        self.cluster.restart(node)
+        await self.cluster.wait_readable(node)
+        self.repair()
+        await asyncio.sleep(NOTICE_S)
+        await self.cluster.wait_ready()
+        await self.cluster.wait_caught_up()
+        if self.cluster.remove_quarantined(node):
+            self.note("the node has rebuilt itself")
+        else:
+            self.note("the corrupt bytes were replaced, or never read")
+
+    async def corrupt(self, node):
+        self.flip(node)
+        # The next snapshot is made of the corrupt files, unless the node notices.
+        await self._purge_log(node)
+
+    async def _purge_log(self, node):
+        """Writes until the node has purged its current log. Returns false if it stops serving."""
+        wanted = await self.cluster.metric(node, "tallykeep_raft_last_log_index")
+        deadline = time.monotonic() + FILL_TIMEOUT_S
+        while wanted is not None and time.monotonic() < deadline:
+            purged = await self.cluster.metric(node, "tallykeep_raft_purged_index")
+            if purged is None:
+                break
+            if purged > wanted:
+                return True
+            await self.cluster.post(node, "/admin/import", FILLING)
+        return False
+
+    def flip(self, node):
+        data = self.cluster.data(node)
+        deadline = time.monotonic() + FILL_TIMEOUT_S
+        while time.monotonic() < deadline:
+            try:
+                files = sorted(self.files(data))
+                (path,) = self.random.choices(files, [file.stat().st_size for file in files])
+                self.position = self.random.choice(self.positions(path))
+                self.file = open(path, "r+b", buffering=0)
+            except (FileNotFoundError, IndexError, ValueError):
+                # A running node replaces its files.
+                continue
+            self.path, self.bit = path, self.random.randrange(8)
+            self._toggle()
+            say(f"  bit {self.bit} of byte {self.position} of {path.relative_to(data)} is flipped")
+            return
+        raise Failure(f"node {node} has no file for {self.name}")
+
+    def positions(self, path):
+        return range(path.stat().st_size)
+
+    def _toggle(self):
+        (byte,) = os.pread(self.file.fileno(), 1, self.position)
+        os.pwrite(self.file.fileno(), bytes([byte ^ 1 << self.bit]), self.position)
+
+    def repair(self):
+        """Restores the bit, so that it cannot affect a later round. A WAL file may be reused."""
+        with self.file:
+            if self.path.suffix != ".log":
+                self._toggle()
+
+
+class CorruptSnapshot(CorruptTable):
+    name = "damaged-snapshot"
+    what = "a bit flips in the snapshot of a running node, and another node needs a snapshot"
+
+    def files(self, data):
+        return [path for path in data.glob("snapshots/**/*") if path.is_file()]
+
+    async def corrupt(self, node):
+        self.flip(node)
+
+
+class CorruptManifest(CorruptTable):
+    name = "damaged-manifest"
+    what = "a bit flips in a MANIFEST of a running node, and another node needs a snapshot"
+
+    def files(self, data):
+        return [*data.glob("state/**/MANIFEST-*"), *data.glob("log/MANIFEST-*")]
+
+
+class CorruptCurrent(CorruptTable):
+    name = "damaged-current"
+    what = "a bit flips in a file CURRENT of a running node, and another node needs a snapshot"
+
+    def files(self, data):
+        return [*data.glob("state/**/CURRENT"), *data.glob("log/CURRENT")]
+
+
+class CorruptWal(CorruptTable):
+    name = "damaged-wal"
+    what = (
+        "a node starts with a flipped bit in its write-ahead log, and another node needs a snapshot"
+    )
+
+    def files(self, data):
+        return [wal.newest(data / "log")]
+
+    def positions(self, path):
+        return range(wal.records(path)[-1].end)
+
+    async def corrupt(self, node):
+        # So that the newest file has records.
+        await self.cluster.post(node, "/log", {"type": "before-damage", "action": "entry"})
+        self.cluster.kill(node)
+        self.flip(node)
+        self.cluster.start(node)

@@ -1,0 +1,217 @@
+"""Faults of data directories (incomplete, foreign or outdated), and changes of address.
+
+Other nodes fail before and with the victim, so that it may be the only node of a majority that
+stores the last acknowledged entries."""
+
+import asyncio
+import shutil
+
+from faults.base import Fault
+from harness.log import say
+from net.topology import NODES
+from processes import Failure
+
+# The time within which each node reports its log position to all others.
+HEARD_S = 2.0
+
+
+def assign_roles(fault):
+    """Returns the victim, the node that misses the last writes, and the node that returns last."""
+    nodes = list(NODES)
+    fault.random.shuffle(nodes)
+    return nodes
+
+
+async def fail_all(fault, late):
+    """Kills the node `late`, and a moment later all others."""
+    fault.cluster.kill(late)
+    await asyncio.sleep(fault.random.uniform(0.5, 1.5))
+    fault.cluster.kill()
+
+
+class LostPart(Fault):
+    name = "lost-part"
+    what = "a node comes back without its log or its state: it refuses, and rejoins on an empty directory"
+    lasts_s = (0.5, 2.0)
+
+    async def inject(self):
+        self.node, late, self.last = assign_roles(self)
+        await fail_all(self, late)
+        why = self.corrupt()
+        self.cluster.start(late)
+        await self.cluster.expect_startup_error(self.node, why)
+        self.cluster.wipe(self.node)
+        self.cluster.start(self.node)
+
+    def corrupt(self):
+        """Corrupts the data directory, and returns the error message that the node must log."""
+        part = self.random.choice(("log", "state"))
+        say(f"  node {self.node} lacks {part}/")
+        shutil.rmtree(self.cluster.data(self.node) / part)
+        return f"{part}/ is missing"
+
+    async def heal(self):
+        self.cluster.start(self.last)
+
+
+class CopiedFolder(LostPart):
+    name = "copied-folder"
+    what = "a node comes back with another one's directory: it refuses, and rejoins on an empty directory"
+
+    def corrupt(self):
+        say(f"  node {self.node} has the directory of node {self.last}")
+        self.cluster.replace_data(self.node, self.cluster.data(self.last))
+        return f"it belongs to node {self.last}"
+
+
+class OldDisk(Fault):
+    name = "old-disk"
+    what = "a node comes back with an old copy of its directory: it catches up before it votes"
+    lasts_s = (0.5, 2.0)
+
+    async def prepare(self):
+        self.node, self.late, self.last = assign_roles(self)
+        await self.cluster.stop(self.node)
+        self.old = self.cluster.copy_data(self.node)
+        self.cluster.start(self.node)
+        await self.cluster.wait_ready()
+        await asyncio.sleep(HEARD_S)
+
+    async def inject(self):
+        say(f"  node {self.node} has an old copy of its directory")
+        await fail_all(self, self.late)
+        self.cluster.replace_data(self.node, self.old)
+        self.cluster.start(self.late, self.node)
+
+    async def heal(self):
+        self.cluster.start(self.last)
+
+
+class OnlyHolderOff(Fault):
+    name = "only-holder-off"
+    what = "an old copy of a directory, while the only other node with the newest entries is off: one history is served"
+    lasts_s = (2.0, 4.0)
+    loses_entries = True
+    entries = 20
+
+    async def prepare(self):
+        """The node `late` cannot know that the copy is old. So the two go on without the entries."""
+        self.node, late, self.holder = assign_roles(self)
+        self.type = f"held-{self.random.getrandbits(32)}"
+        await self.cluster.stop(late)
+        await self.cluster.stop(self.node)
+        old = self.cluster.copy_data(self.node)
+        self.cluster.start(self.node)
+        await self.cluster.wait_ready(self.node, self.holder)
+        entry = {"type": self.type, "action": "entry"}
+        for _ in range(self.entries):
+            if not await self.cluster.post(self.holder, "/log", entry):
+                raise Failure("two nodes take no entry")
+        await asyncio.sleep(HEARD_S)
+        self.cluster.kill()
+        self.cluster.replace_data(self.node, old)
+        self.cluster.start(self.node, late)
+        await self.cluster.wait_ready(self.node, late)
+
+    async def inject(self):
+        say(f"  node {self.node} has an old copy of its directory, and node {self.holder} is off")
+
+    async def heal(self):
+        self.cluster.start(self.holder)
+        await self.cluster.wait_ready()
+        counts = {await self.cluster.count(node, self.type) for node in NODES}
+        if len(counts) > 1:
+            self.fail(f"ready nodes have different numbers of the entries: {counts}")
+        elif counts != {self.entries}:
+            await self._export()
+
+    async def _export(self):
+        """Verifies that the entries which the cluster lost can be salvaged from quarantine."""
+        copies = self.cluster.quarantined(self.holder)
+        if not copies:
+            raise Failure(f"node {self.holder} has dropped the only copy of acknowledged entries")
+        output = self.cluster.directory / self.type
+        options = ("--skip-expired", "--endpoint", self.cluster.endpoint(self.holder))
+        await self.cluster.command("salvage", copies[-1], output, *options)
+        lines = [line for file in output.iterdir() for line in file.read_text().splitlines()]
+        if sum(self.type in line for line in lines) == self.entries:
+            self.note("the holder has rebuilt itself, and `salvage` has exported what only it had")
+        else:
+            self.fail(
+                f"`salvage` exports {len(lines)} entries, and not the {self.entries} that the cluster lacks"
+            )
+        self.cluster.remove_quarantined(self.holder)
+
+
+class NewAddress(Fault):
+    name = "new-address"
+    what = "a node comes back at another address, which its own configuration alone says"
+    lasts_s = (0.1, 1.0)
+
+    def moving(self):
+        return [self.random.choice(NODES)]
+
+    async def inject(self):
+        self.nodes = self.moving()
+        say(f"  new addresses: of {self.nodes}")
+        self.cluster.kill(*self.nodes)
+
+    async def heal(self):
+        self.cluster.move(*self.nodes)
+        self.cluster.start(*self.nodes)
+
+
+class NewAddresses(NewAddress):
+    name = "new-addresses"
+    what = "all nodes come back at other addresses"
+
+    def moving(self):
+        return list(NODES)
+
+
+class OldCluster(Fault):
+    name = "old-cluster"
+    what = "one node goes on alone, two new ones join it, and one of the old ones comes back"
+    loses_entries = True
+    lasts_s = (0.5, 2.0)
+
+    async def inject(self):
+        self.cluster.kill()
+        positions = {node: await self._log_position(node) for node in NODES}
+        survivor = max(NODES, key=positions.get)
+        others = self.others(survivor)
+        say(f"  node {survivor} goes on alone")
+        await self.cluster.command(
+            "recover", "--config", self.cluster.config_file(survivor), "--unsafe-forget-others"
+        )
+        back = self.random.choice(others)
+        old = self.cluster.copy_data(back)
+        self.cluster.start(survivor)
+        await self.cluster.wait_ready(survivor)
+        for node in others:
+            self.cluster.wipe(node)
+            self.cluster.start(node)
+            await self.cluster.add(survivor, node)
+        await self.cluster.wait_ready()
+
+        say(f"  node {back} comes back with its old directory, and node {survivor} is killed")
+        self.cluster.kill(back, survivor)
+        self.cluster.replace_data(back, old)
+        self.cluster.start(back)
+        self.back, self.survivor = back, survivor
+
+    async def heal(self):
+        self.cluster.start(self.survivor)
+        await asyncio.sleep(HEARD_S)
+        if await self.cluster.is_ready(self.back):
+            self.fail(f"node {self.back} takes part with the data of the old cluster")
+        self.cluster.kill(self.back)
+        self.cluster.wipe(self.back)
+        self.cluster.start(self.back)
+
+    async def _log_position(self, node):
+        """Returns the term and the index of the last log entry of a stopped node."""
+        output = await self.cluster.command("recover", "--config", self.cluster.config_file(node))
+        # "node 1 has the log up to index 7 of term 3"
+        *_, index, term = (int(word) for word in output.split("\n")[0].split() if word.isdigit())
+        return term, index

@@ -1,0 +1,112 @@
+"""Faults of the network that last, and leave a majority connected. It has to serve meanwhile (liveness.py)."""
+
+from checkers.liveness import WRITE_PAUSE_S_MAX
+from faults.base import Fault, NetworkFault
+from harness.log import say
+from net import dns
+from net.topology import NODES
+
+# So long that a cluster fails if it only waits for the end.
+LASTING_S = (WRITE_PAUSE_S_MAX + 8, WRITE_PAUSE_S_MAX + 15)
+
+
+class RejectFollower(NetworkFault):
+    name = "reject-follower"
+    what = "a firewall answers the connections of one follower with a reset, as if the others were dead"
+    lasts_s = LASTING_S
+
+    async def inject(self):
+        node = await self.pick_follower()
+        self.healthy = self.others(node)
+        say(f"  the connections of node {node} are rejected")
+        for other in self.healthy:
+            self.network.set([(node, other)], port=self.cluster.peer_ports[other], reset=True)
+
+
+class DropInbound(RejectFollower):
+    name = "drop-inbound"
+    what = "a firewall drops all that comes to the leader's peer port; its own connections work"
+
+    async def inject(self):
+        node = await self.cluster.leader()
+        self.healthy = self.others(node)
+        say(f"  nothing reaches the peer port of node {node}")
+        pairs = [(other, node) for other in self.healthy]
+        self.network.set(pairs, port=self.cluster.peer_ports[node], loss=1)
+
+
+class OneWay(RejectFollower):
+    name = "one-way"
+    what = "the packets between the leader and one follower are lost in one direction"
+
+    async def inject(self):
+        pair = [await self.cluster.leader(), await self.pick_follower()]
+        self.random.shuffle(pair)
+        # Either of the two makes a majority with the third.
+        self.healthy = tuple(node for node in NODES if node not in pair)
+        say("  packets from node %d to node %d are lost" % tuple(pair))
+        self.network.set([tuple(pair)], loss=1)
+
+
+class LargePackets(RejectFollower):
+    name = "large-packets"
+    what = "the leader's large packets are lost, as with a wrong MTU: heartbeats arrive, entries do not"
+
+    async def inject(self):
+        node = await self.cluster.leader()
+        self.healthy = self.others(node)
+        say(f"  packets of node {node} with more than 1,000 bytes are lost")
+        self.network.set([(node, other) for other in self.healthy], above_bytes=1000, loss=1)
+        entry = {
+            "type": "large",
+            "action": "entry",
+            "details": {"text": self.random.randbytes(1500).hex()},
+        }
+        await self.cluster.post(node, "/log", entry, timeout_s=0.5)
+
+
+class RoundTrip(RejectFollower):
+    name = "round-trip"
+    what = "100 ms of round trip between the nodes, which start anew and have to elect a leader"
+    healthy = NODES
+
+    async def inject(self):
+        self.network.set([(a, b) for a in NODES for b in NODES if a != b], delay_ms=50)
+        self.cluster.restart()
+
+
+class SilentNames(Fault):
+    name = "silent-names"
+    what = "the nodes have host names, the name server falls silent, and the leader is killed"
+    lasts_s = LASTING_S
+    needs = ("network", "mount")
+
+    async def prepare(self):
+        self.server = dns.NameServer()
+        await self.server.start(self.cluster.directory)
+        await self._restart_with({node: dns.name(node) for node in NODES})
+
+    async def _restart_with(self, hosts):
+        self.cluster.kill()
+        self.cluster.hosts = hosts
+        self.cluster.move(*NODES)
+        self.cluster.start()
+        await self.cluster.wait_ready()
+        await self.cluster.wait_addresses()
+
+    async def inject(self):
+        node = await self.cluster.leader()
+        self.healthy = self.others(node)
+        self.server.is_silent = True
+        say(f"  the name server is silent; kill -9 of node {node}, which starts again")
+        self.cluster.restart(node)
+
+    async def heal(self):
+        self.server.is_silent = False
+        if not self.server.unanswered:
+            self.fail("no node has asked the name server, so its silence shows nothing")
+
+    async def restore(self):
+        self.server.is_silent = False
+        await self._restart_with({})
+        self.server.close()

@@ -1,0 +1,149 @@
+"""Faults of processes: killed, frozen, restarted, and with a wrong clock."""
+
+import asyncio
+import signal
+
+from faults.base import Fault
+from harness.clients import CLIENTS
+from harness.log import say
+from net.topology import NODES
+from processes import Failure
+
+HOUR_S = 3600
+
+
+class KillFollower(Fault):
+    name = "kill-follower"
+    what = "kill -9 of a follower, started again after a while"
+    lasts_s = (1.0, 4.0)
+
+    async def inject(self):
+        self.node = await self.pick_victim()
+        say(f"  kill -9 of node {self.node}")
+        self.cluster.kill(self.node)
+
+    async def heal(self):
+        self.cluster.start(self.node)
+
+
+class KillLeader(KillFollower):
+    name = "kill-leader"
+    what = "kill -9 of the leader, started again after a while"
+    targets_leader = True
+
+
+class KillAll(Fault):
+    name = "kill-all"
+    what = "kill -9 of all nodes at once, started again after a moment"
+    lasts_s = (0.1, 1.5)
+
+    async def inject(self):
+        self.cluster.kill()
+
+    async def heal(self):
+        self.cluster.start()
+
+
+class PauseFollower(Fault):
+    name = "pause-follower"
+    what = "SIGSTOP of a follower for longer than an election, then SIGCONT"
+    lasts_s = (2.5, 6.0)
+
+    async def inject(self):
+        self.node = await self.pick_victim()
+        say(f"  SIGSTOP of node {self.node}")
+        self.cluster.signal(self.node, signal.SIGSTOP)
+
+    async def heal(self):
+        self.cluster.signal(self.node, signal.SIGCONT)
+
+
+class PauseLeader(PauseFollower):
+    name = "pause-leader"
+    what = "SIGSTOP of the leader, which still considers itself the leader when it resumes"
+    targets_leader = True
+
+
+class Wipe(Fault):
+    name = "wipe"
+    what = "a node is killed, loses all its data and rejoins"
+    lasts_s = (1.0, 3.0)
+
+    async def inject(self):
+        self.node = await self.pick_node()
+        say(f"  {await self.describe(self.node)} loses its data")
+        self.cluster.kill(self.node)
+        self.cluster.wipe(self.node)
+
+    async def heal(self):
+        self.cluster.start(self.node)
+
+
+class RollingRestart(Fault):
+    name = "rolling-restart"
+    what = "SIGTERM of each node in turn; no request may fail"
+    lasts_s = (0.0, 0.0)
+    is_graceful = True
+
+    async def inject(self):
+        nodes = list(self.cluster.processes)
+        self.random.shuffle(nodes)
+        self.stops = len(nodes)
+        for node in nodes:
+            say(f"  SIGTERM of node {node}")
+            try:
+                await self.cluster.stop(node)
+            except Failure as failure:
+                self.fail(str(failure))
+                self.cluster.restart(node)
+            await self.cluster.wait_ready(node)
+            await asyncio.sleep(self.random.uniform(0.3, 1.5))
+
+    def closed_at_most(self):
+        """Connections that may be closed as a request is sent on them; HTTP/1.1 cannot avoid it."""
+        return CLIENTS * self.stops
+
+
+class ClockAhead(Fault):
+    name = "clock-ahead"
+    what = "the wall clock of one node jumps hours ahead, and back later"
+    lasts_s = (4.0, 8.0)
+    needs = ("preload",)
+    sign = 1
+
+    async def inject(self):
+        self.node = await self.pick_node()
+        hours = self.sign * self.random.uniform(1, 12)
+        say(f"  the clock of {await self.describe(self.node)} jumps by {hours:+.1f} h")
+        self.jump_s = hours * HOUR_S
+        self.cluster.preloads[self.node].clock.jump(self.jump_s)
+
+    async def heal(self):
+        self.cluster.preloads[self.node].clock.jump(-self.jump_s)
+
+
+class ClockBehind(ClockAhead):
+    name = "clock-behind"
+    what = "the wall clock of one node jumps hours back, and ahead later"
+    sign = -1
+
+
+class ClocksAhead(Fault):
+    name = "clocks-ahead"
+    what = (
+        "the wall clocks of two or all nodes jump ahead by more than the retention, and back later"
+    )
+    lasts_s = (5.0, 20.0)
+    needs = ("preload",)
+    healthy = NODES
+    jump_s = 40 * 24 * HOUR_S
+
+    async def inject(self):
+        self.nodes = self.random.sample(NODES, self.random.choice((2, 3)))
+        say(f"  the clocks of nodes {self.nodes} jump by 40 days")
+        for node in self.nodes:
+            self.cluster.preloads[node].clock.jump(self.jump_s)
+
+    async def heal(self):
+        for node in self.nodes:
+            self.cluster.preloads[node].clock.jump(-self.jump_s)

@@ -1,0 +1,1 @@
+"""The cluster, its clients, and the rounds of a run."""

@@ -1,0 +1,349 @@
+"""Configures, runs and queries the three nodes."""
+
+import asyncio
+import json
+import re
+import shutil
+import signal
+import subprocess
+import time
+
+from harness.wire import Client, Lost, NotSent
+from net.topology import NODES
+from processes import Failure, Servers, free_port
+
+READY_TIMEOUT_S = 60
+STOP_TIMEOUT_S = 15
+EQUAL_TIMEOUT_S = 30
+CAUGHT_UP_TIMEOUT_S = 15
+POLL_S = 0.02
+# Long: a hash reads all the state, an export all entries.
+READ_TIMEOUT_S = 120
+
+# The limits are small, so that within a minute the log is purged and a lagging node needs a
+# snapshot. TLS is off: the network is private, and clock faults would invalidate certificates.
+CONFIGURATION = """\
+cluster = "chaos"
+insecure = true
+id = {id}
+data = "{data}"
+http = "{http}"
+peer = "{peer}"
+snapshot_log_bytes = 1048576
+{settings}
+[storage]
+block_cache_bytes = 33554432
+write_buffer_bytes = 8388608
+disk_reserve_bytes = 67108864
+"""
+SETTINGS = 'retention = "30d"\n'
+MEMBER = """
+[[nodes]]
+id = {id}
+http = "{http}"
+peer = "{peer}"
+"""
+
+
+async def polling(timeout_s):
+    """Yields immediately, and then every `POLL_S` until the timeout. Use it with `async for`."""
+    deadline = time.monotonic() + timeout_s
+    yield
+    while time.monotonic() < deadline:
+        await asyncio.sleep(POLL_S)
+        yield
+
+
+class LeftBehind(Failure):
+    """A node is ready, but does not catch up with the others."""
+
+    def __init__(self, node, why):
+        super().__init__(why)
+        self.node = node
+
+
+class Cluster(Servers):
+    """The nodes of one run. They are killed when this process exits, for whatever reason."""
+
+    def __init__(self, binary, directory, network, preloads):
+        super().__init__(directory)
+        self.binary = binary
+        self.network = network
+        # By node. Empty if the machine has no C compiler.
+        self.preloads = preloads
+        self.client = Client(network)
+        self.peer_ports = {node: free_port() for node in NODES}
+        # By node: its name for its peers, if it has one.
+        self.hosts = {}
+        for node in NODES:
+            self.configure(node)
+
+    def endpoint(self, node):
+        return f"http://{self._http(node)}"
+
+    def config_file(self, node):
+        return self.directory / f"node{node}.toml"
+
+    def _http(self, node):
+        return "%s:%d" % self.network.http(node)
+
+    def _peer(self, node):
+        return f"{self.hosts.get(node) or self.network.http(node)[0]}:{self.peer_ports[node]}"
+
+    def configure(self, node, settings=SETTINGS):
+        """Writes a node's configuration file, which takes effect at its next start."""
+        listening = f"{self.network.http(node)[0]}:{self.peer_ports[node]}"
+        text = CONFIGURATION.format(
+            id=node, data=self.data(node), http=self._http(node), peer=listening, settings=settings
+        )
+        for member in NODES:
+            text += MEMBER.format(id=member, http=self._http(member), peer=self._peer(member))
+        self.config_file(node).write_text(text, encoding="utf-8")
+
+    def move(self, *nodes):
+        """Assigns new peer ports to stopped nodes. Only their own configuration files change."""
+        self.peer_ports |= {node: free_port() for node in nodes}
+        for node in nodes:
+            self.configure(node)
+
+    def start(self, *nodes):
+        for node in nodes or NODES:
+            command = [self.binary, "serve", "--config", self.config_file(node)]
+            environment = self.preloads[node].environment if self.preloads else {}
+            self.spawn(node, command, environment, self.network.before_exec(node))
+
+    def restart(self, *nodes):
+        """Kills the nodes with SIGKILL, and starts them again."""
+        self.kill(*nodes)
+        self.start(*nodes)
+
+    def signal(self, node, number):
+        self.processes[node].send_signal(number)
+
+    async def stop(self, node):
+        """Sends SIGTERM. Raises `Failure` unless the node exits successfully and in time."""
+        self.signal(node, signal.SIGTERM)
+        if code := await self._wait_exit(node):
+            raise Failure(f"node {node} exited with code {code} on SIGTERM")
+
+    async def _wait_exit(self, node):
+        async for _ in polling(STOP_TIMEOUT_S):
+            if not self.is_running(node):
+                return self.processes[node].returncode
+        raise Failure(f"node {node} did not exit within {STOP_TIMEOUT_S} s")
+
+    def copy_data(self, node):
+        """Copies the data directory of a stopped node, and returns the path of the copy."""
+        copy = self.directory / f"node{node}-copy"
+        shutil.rmtree(copy, ignore_errors=True)
+        return shutil.copytree(self.data(node), copy)
+
+    def replace_data(self, node, source):
+        """Replaces the data of a stopped node with a copy of the directory `source`."""
+        self.wipe(node)
+        shutil.copytree(source, self.data(node), dirs_exist_ok=True)
+
+    def wipe(self, node):
+        """Removes the data of a node that does not run."""
+        for path in self.data(node).iterdir():
+            # The directory itself may be where something is mounted.
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+
+    def quarantined(self, node):
+        """Returns the directories that a node has quarantined, oldest first."""
+        return sorted(self.data(node).glob("set-aside/*"))
+
+    def remove_quarantined(self, node):
+        """Deletes the quarantined directories, since a node keeps few. Returns true if any
+        existed."""
+        copies = self.quarantined(node)
+        for copy in copies:
+            shutil.rmtree(copy)
+        return bool(copies)
+
+    async def expect_startup_error(self, node, message):
+        """Starts a node, which must exit with an error and log `message`."""
+        offset = self.log_sizes()[node]
+        self.start(node)
+        code = await self._wait_exit(node)
+        logged = self.read_log(node, offset)
+        if code == 0 or message not in logged:
+            raise Failure(f"node {node} did not log '{message}' but: {logged}")
+
+    async def command(self, *arguments):
+        """Runs a tallykeep command, and returns its output. Raises `Failure` if the command fails."""
+        process = await asyncio.create_subprocess_exec(
+            self.binary, *arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        )
+        output, _ = await process.communicate()
+        if process.returncode != 0:
+            raise Failure(f"tallykeep {' '.join(map(str, arguments))}: {output.decode()}")
+        return output.decode()
+
+    async def add(self, member, node):
+        """Adds `node` to the cluster that `member` belongs to."""
+        address = ("--id", str(node), "--http", self._http(node), "--peer", self._peer(node))
+        await self.command("members", "add", *address, "--endpoint", self.endpoint(member))
+
+    async def transfer_leadership(self, node):
+        await self.command(
+            "members", "transfer-leader", str(node), "--endpoint", self.endpoint(node)
+        )
+
+    async def get(self, node, path, timeout_s=5.0):
+        """Returns the JSON of the response, or None unless the node responds with 200."""
+        return await self._request("GET", node, path, b"", timeout_s)
+
+    async def post(self, node, path, body, timeout_s=5.5):
+        """Posts JSON. Returns the JSON of the response, or None unless the status is 200."""
+        return await self._request("POST", node, path, json.dumps(body).encode(), timeout_s)
+
+    async def _request(self, *request):
+        try:
+            status, body = await self.client.request(*request)
+        except (NotSent, Lost):
+            return None
+        return json.loads(body) if status == 200 else None
+
+    async def count(self, node, type_):
+        """Returns the number of entries of a type, up to one page, or None if the query fails."""
+        page = await self.post(node, "/query", {"type": type_, "startTime": 0})
+        return page and page["count"]
+
+    async def metric(self, node, name):
+        """Returns the value of a metric without labels, or None if it is unavailable."""
+        try:
+            _, text = await self.client.get(node, "/metrics")
+        except (NotSent, Lost):
+            return None
+        found = re.search(rf"^{name} (\S+)$", text.decode(), re.MULTILINE)
+        return found and float(found[1])
+
+    async def term(self):
+        """Returns the highest term that any node reports."""
+        if not (reports := await self._reports()):
+            raise Failure("no node reports its term")
+        return max(report["term"] for report in reports)
+
+    async def _reports(self):
+        running = filter(self.is_running, NODES)
+        return [report for node in running if (report := await self.report(node))]
+
+    async def wait_addresses(self):
+        """Waits until all nodes know each other by their configured peer addresses."""
+        expected = {self._peer(node) for node in NODES}
+        async for _ in polling(READY_TIMEOUT_S):
+            known = [{node["peer"] for node in report["nodes"]} for report in await self._reports()]
+            if known == [expected] * len(NODES):
+                return
+        raise Failure(f"the nodes know the addresses {known} instead of {expected}")
+
+    async def wait_readable(self, node):
+        """Waits until a node is ready, and has read its whole state."""
+        async for _ in polling(READY_TIMEOUT_S):
+            await self.wait_ready(node)
+            if await self.get(node, "/admin/hash", READ_TIMEOUT_S) and await self.is_ready(node):
+                return
+        raise Failure(f"node {node} is ready, but cannot read its state{self.log_tail(node)}")
+
+    async def is_ready(self, node):
+        return await self.get(node, "/readyz", 1.0) is not None
+
+    async def wait_ready(self, *nodes, timeout_s=READY_TIMEOUT_S):
+        """Waits until these nodes, or all, can serve; fails at once when one of them ends."""
+        waiting = list(nodes or NODES)
+        async for _ in polling(timeout_s):
+            waiting = [node for node in waiting if not await self.is_ready(node)]
+            if not waiting:
+                return
+            self.check_alive(*waiting)
+        node = waiting[0]
+        raise Failure(f"node {node} is not ready after {timeout_s} s{self.log_tail(node)}")
+
+    async def report(self, node):
+        return await self.get(node, "/admin/cluster", 2.0)
+
+    async def leader(self):
+        """Waits for a node that reports itself as leader, and returns the one of the highest
+        term."""
+        async for _ in polling(READY_TIMEOUT_S):
+            reports = await self._reports()
+            leading = [report for report in reports if report["leader"] == report["id"]]
+            if leading:
+                return max(leading, key=lambda report: report["term"])["id"]
+        raise Failure(f"no node leads after {READY_TIMEOUT_S} s")
+
+    async def wait_replicated(self, *nodes):
+        """Waits until these nodes, a majority, have applied all entries that may be
+        acknowledged."""
+        wanted = None
+        async for _ in polling(READY_TIMEOUT_S):
+            reports = [await self.report(node) for node in nodes]
+            if all(reports) and (leader := reports[0]["leader"]) in nodes:
+                own = {
+                    node["id"]: node
+                    for report in reports
+                    for node in report["nodes"]
+                    if node["id"] == report["id"]
+                }
+                # The leader has applied an entry of its own term when it serves, so its log holds all.
+                if wanted is None and own[leader]["ready"]:
+                    wanted = own[leader]["lastLog"]
+                if wanted is not None and all(own[n]["applied"] >= wanted for n in nodes):
+                    return
+        raise Failure(f"nodes {nodes} do not hold the same after {READY_TIMEOUT_S} s")
+
+    async def wait_caught_up(self, *nodes):
+        """Waits until the nodes have applied every entry that is now in any node's log."""
+        reports = await self._reports()
+        last = max((n["lastLog"] or 0 for report in reports for n in report["nodes"]), default=0)
+        lagging = dict.fromkeys(nodes or NODES)
+        async for _ in polling(CAUGHT_UP_TIMEOUT_S):
+            for node in list(lagging):
+                report = await self.report(node)
+                lagging[node] = report["stateHash"]["applied"] if report else None
+                if report and lagging[node] >= last:
+                    del lagging[node]
+            if not lagging:
+                return
+        node, applied = lagging.popitem()
+        raise LeftBehind(node, f"node {node} is ready, but has applied only {applied} of {last}")
+
+    async def compare_states(self):
+        """Compares the nodes' state hashes at a common index, and returns the violations.
+
+        Expiring windows keep advancing the index, so all nodes are queried concurrently."""
+        for path, pick in (
+            ("/admin/cluster", lambda report: report["stateHash"]),
+            ("/admin/hash", lambda report: report),
+        ):
+            hashes, states = {}, {}
+            async for _ in polling(EQUAL_TIMEOUT_S):
+                reports = (self.get(node, path, READ_TIMEOUT_S) for node in NODES)
+                for node, report in zip(NODES, await asyncio.gather(*reports), strict=True):
+                    if report is not None:
+                        state = pick(report)
+                        states[node] = (state["applied"], state["hash"])
+                        hashes.setdefault(state["applied"], {})[node] = state["hash"]
+                for applied, by_node in hashes.items():
+                    if len(set(by_node.values())) > 1:
+                        return [f"the nodes' states differ at index {applied} ({path}): {by_node}"]
+                if any(len(by_node) == len(NODES) for by_node in hashes.values()):
+                    break
+            else:
+                return [f"the nodes are not equal after {EQUAL_TIMEOUT_S} s ({path}): {states}"]
+        return []
+
+    async def export(self, node, type_):
+        """Returns all entries of a type as NDJSON, oldest first."""
+        path = f"/export?format=ndjson&order=asc&type={type_}"
+        try:
+            status, body = await self.client.get(node, path, READ_TIMEOUT_S)
+        except (NotSent, Lost) as error:
+            raise Failure(f"node {node} does not export: {error}") from error
+        if status != 200:
+            raise Failure(f"node {node} does not export: {status} {body[:200]}")
+        return body

@@ -1,0 +1,30 @@
+"""LD_PRELOAD libraries that shift a node's wall clock and slow down its disk."""
+
+import shutil
+from pathlib import Path
+
+from fakeclock import FakeClock, build_shim
+
+SOURCE = Path(__file__).with_name("slowdisk.c")
+
+
+class Preload:
+    """The libraries of one node, in a directory of its own."""
+
+    def __init__(self, directory):
+        directory.mkdir()
+        self.clock = FakeClock(directory)
+        library, file, self._delay_ns = build_shim(SOURCE, directory)
+        clock = self.clock.environment()
+        self.environment = clock | {
+            "LD_PRELOAD": f"{clock['LD_PRELOAD']}:{library}",
+            "CHAOS_DISK": str(file),
+        }
+
+    def delay_syncs(self, milliseconds):
+        self._delay_ns[0] = round(milliseconds * 1e6)
+
+
+def unavailable():
+    """Returns why the libraries cannot be built on this machine, or None if they can."""
+    return None if shutil.which("cc") else "no C compiler (cc)"

@@ -1,0 +1,84 @@
+"""Formats the results of a run as Markdown."""
+
+import re
+
+import report
+
+BEGIN = "<!-- chaos -->"
+END = "<!-- /chaos -->"
+# Maximum number of violations shown per round. The JSON file contains all.
+REPORTED_MAX = 3
+HEADER = [
+    "fault",
+    "result",
+    "times",
+    "operations",
+    "longest pause",
+    "of changes",
+    "failed",
+    "unknown",
+    "violations",
+]
+
+
+def table(rounds, skipped, failed):
+    """Returns a table with one row per fault and a total, followed by notes."""
+    names = list(dict.fromkeys(result.fault for result in rounds))
+    rows = [_row(name, [result for result in rounds if result.fault == name]) for name in names]
+    rows += [[name, f"skipped: {why}", *[""] * 7] for name, why in skipped.items()]
+    if len(names) > 1:
+        rows.append(_row("all", rounds))
+    parts = [report.table(HEADER, rows, left=2)]
+    notes = []
+    for result in rounds:
+        notes += [f"{result.fault}: {note}" for note in result.notes]
+        violations = result.violations[:REPORTED_MAX]
+        if len(result.violations) > REPORTED_MAX:
+            violations.append(f"and {len(result.violations) - REPORTED_MAX} more")
+        problems = {
+            "FAILED": result.failures,
+            "VIOLATION": violations,
+            "Undecided": result.undecided,
+        }
+        for kind, texts in problems.items():
+            where = f"{kind} in round {result.number}, {result.fault}"
+            notes += [f"{where}: {_first_line(text)}" for text in texts]
+    notes += [f"FAILED: {_first_line(why)}" for why in failed]
+    if notes:
+        parts.append("\n".join(_group_notes(notes)))
+    return "\n\n".join(parts)
+
+
+def _group_notes(notes):
+    """Yields one list item for each group of notes that differ only in their numbers."""
+    alike = {}
+    for note in notes:
+        alike.setdefault(re.sub(r"\d+", "0", note), []).append(note)
+    for first, *others in alike.values():
+        more = f" (and {len(others)} similar)" if others else ""
+        yield f"- {first}{more}"
+
+
+def _row(name, rounds):
+    bad = sum(not result.is_good for result in rounds)
+    return [
+        name,
+        "held" if not bad else f"FAILED {bad} of {len(rounds)}",
+        str(len(rounds)),
+        f"{sum(result.operations for result in rounds):,}",
+        f"{max(result.pause_s for result in rounds):.2f} s",
+        f"{max(result.write_pause_s for result in rounds):.2f} s",
+        f"{sum(result.failed for result in rounds):,}",
+        f"{sum(result.unknown for result in rounds):,}",
+        str(sum(len(result.violations) for result in rounds)),
+    ]
+
+
+def _first_line(text):
+    return text.splitlines()[0][:400]
+
+
+def section(started, minutes, seed, described, text):
+    """Returns the section for the manual."""
+    machine = "\n".join(f"- {what}: {which}" for what, which in described.items())
+    return f"Run on {started:%-d %B %Y}, {minutes:.0f} minutes, seed {seed}:\n\n{machine}\n\n{text}"

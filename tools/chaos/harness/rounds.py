@@ -1,0 +1,271 @@
+"""Runs rounds. A round starts clients, injects and heals a fault, and checks the history."""
+
+import asyncio
+import dataclasses
+import gc
+import hashlib
+import json
+import random
+import time
+
+from checkers import auditlog, feed, limiter, liveness
+from checkers.auditlog import Entry
+from checkers.history import CLOSED, Outcome
+from checkers.usage import Customers
+from harness.clients import Clients
+from harness.cluster import LeftBehind
+from harness.log import say
+from net.topology import NODES
+from processes import Failure
+
+
+@dataclasses.dataclass(frozen=True)
+class Timing:
+    """The durations of a round's phases before, after and during the fault."""
+
+    before_s: float = 2.0
+    after_s: float = 2.0
+    # An upper bound on the fault's own duration.
+    lasts_s: float = 3600.0
+
+
+QUICK = Timing(before_s=0.5, after_s=1.0, lasts_s=2.0)
+
+
+@dataclasses.dataclass
+class Round:
+    """The result of a round."""
+
+    number: int
+    name: str
+    fault: str
+    operations: int = 0
+    failed: int = 0
+    unknown: int = 0
+    # Number of unknown outcomes whose connection was closed cleanly before the response.
+    closed: int = 0
+    sent_elsewhere: int = 0
+    # From the fault's beginning until all nodes were ready again, and some more.
+    lasted_s: float = 0.0
+    # The longest gaps between successful responses, and between successful writes.
+    pause_s: float = 0.0
+    write_pause_s: float = 0.0
+    # How many terms began.
+    terms: int = 0
+    # Violated guarantees.
+    violations: list = dataclasses.field(default_factory=list)
+    # Other problems, such as nodes that do not recover, or unexpectedly failed requests.
+    failures: list = dataclasses.field(default_factory=list)
+    undecided: list = dataclasses.field(default_factory=list)
+    notes: list = dataclasses.field(default_factory=list)
+    # Number of unsuccessful calls, by error.
+    reasons: dict = dataclasses.field(default_factory=dict)
+    # The log of this round, to be compared once more at the end: entries, and their hash.
+    entries: int = 0
+    log_hash: str = ""
+    # False if the run was interrupted during this round.
+    is_finished: bool = False
+
+    def fail(self, text):
+        self.failures.append(text)
+        say(f"  FAILED: {text}")
+
+    @property
+    def is_good(self):
+        # An undecided history is not proven correct.
+        return not self.violations and not self.failures and not self.undecided
+
+
+class Rounds:
+    """All rounds of a run, on one cluster."""
+
+    def __init__(self, cluster, seed, timing):
+        self.cluster = cluster
+        self.network = cluster.network
+        self.seed = seed
+        self.timing = timing
+        self.done = []
+
+    async def run(self, fault_type):
+        """One round of a fault."""
+        number = len(self.done) + 1
+        # The name seeds the random generator, so that other faults do not affect this one.
+        times = sum(result.fault == fault_type.name for result in self.done)
+        name = f"{fault_type.name}-{times + 1}"
+        randomness = random.Random(f"{self.seed}/{name}")
+        result = Round(number, name, fault_type.name)
+        self.done.append(result)
+        say(f"round {number}: {fault_type.name}")
+        log_sizes = self.cluster.log_sizes()
+        fault = fault_type(self.cluster, randomness, result)
+        is_over = asyncio.Event()
+        reader = asyncio.create_task(feed.follow(self.network, name, is_over, fault.loses_entries))
+        try:
+            calls, limiters = await self._play(fault, result)
+            _count(calls, result)
+            is_over.set()
+            await self._check(fault, calls, limiters, await reader, result)
+        except Failure as failure:
+            result.fail(str(failure))
+            await self._reset_cluster()
+        finally:
+            reader.cancel()
+        self._scan_logs(log_sizes, result)
+        await fault.restore()
+        for node in NODES:
+            if self.cluster.remove_quarantined(node):
+                result.failures.append(
+                    f"node {node} has set its data aside, which no fault had touched"
+                )
+        result.is_finished = True
+        self._print_summary(result)
+
+    async def _reset_cluster(self):
+        """Restarts the cluster after an aborted round, so that the next round can run."""
+        self.network.heal()
+        self.cluster.restart()
+        await self.cluster.wait_ready()
+
+    async def _play(self, fault, result):
+        """Runs the clients and the fault. Returns the calls, and the limiters that they used."""
+        await self.cluster.wait_ready()
+        await fault.prepare()
+        # A garbage collection pause would be mistaken for an outage.
+        gc.collect()
+        gc.disable()
+        clients = Clients(self.network, result.name, self.seed)
+        customers = Customers(self.network, result.name)
+        try:
+            await asyncio.sleep(self.timing.before_s)
+            clients.check_alive()
+            term = await self.cluster.term()
+            began = time.monotonic()
+            await fault.inject()
+            injected = time.monotonic()
+            longest = min(fault.lasts_s[1], self.timing.lasts_s)
+            await asyncio.sleep(fault.random.uniform(min(fault.lasts_s[0], longest), longest))
+            healed = time.monotonic()
+            say(f"  healed after {healed - began:.1f} s")
+            await fault.heal()
+            await self._wait_recovered(result)
+            await asyncio.sleep(self.timing.after_s)
+            ended = time.monotonic()
+            result.terms = await self.cluster.term() - term
+            clients.check_alive()
+            result.violations += await customers.violations()
+        finally:
+            gc.enable()
+            customers.cancel()
+            await clients.stop()
+        await clients.recheck_limiters()
+        result.violations += await clients.reservations_violations()
+        result.sent_elsewhere = clients.sent_elsewhere
+        result.lasted_s = ended - began
+        calls = clients.calls
+        writes = [call for call in calls if liveness.is_write(call)]
+        result.pause_s = liveness.longest_pause(calls, began, ended)
+        result.write_pause_s = liveness.longest_pause(writes, began, ended)
+        result.violations += liveness.violations(
+            calls, fault.healthy, injected, healed, result.terms
+        )
+        return calls, clients.limiters
+
+    async def _wait_recovered(self, result):
+        """Waits until all nodes have caught up. Restarts a lagging node, and then wipes it."""
+        for attempt in range(2 * len(NODES)):
+            try:
+                await self.cluster.wait_ready()
+                return await self.cluster.wait_caught_up()
+            except LeftBehind as failure:
+                result.fail(f"{failure}; it is {'wiped' if attempt else 'restarted'}")
+                self.cluster.kill(failure.node)
+                if attempt:
+                    self.cluster.wipe(failure.node)
+                self.cluster.start(failure.node)
+            except Failure as failure:
+                result.fail(f"a node did not return: {failure}")
+                for node in NODES:
+                    if not self.cluster.is_running(node):
+                        self.cluster.start(node)
+        raise Failure("the nodes do not return, whatever is done")
+
+    async def _check(self, fault, calls, limiters, fed, result):
+        result.violations += await self.cluster.compare_states()
+        exports = {}
+        for node in NODES:
+            text = await self.cluster.export(node, result.name)
+            exports[node] = [_entry(line) for line in text.splitlines()]
+            if node == NODES[0]:
+                result.entries = len(exports[node])
+                result.log_hash = hashlib.sha256(text).hexdigest()
+        result.violations += auditlog.violations(calls, exports, fault.is_graceful)
+        result.violations += feed.violations(fed, exports[NODES[0]])
+        histories = {identifier: [] for identifier in limiters}
+        for call in calls:
+            if call.kind in ("check", "reset"):
+                histories[call.key].append(call)
+        for identifier, history in histories.items():
+            try:
+                found = limiter.violation(history, limiters[identifier])
+            except limiter.Undecided as undecided:
+                result.undecided.append(f"limiter {identifier}: {undecided}")
+                continue
+            if found:
+                result.violations.append(f"limiter {identifier}: {found}")
+        if fault.is_graceful:
+            bad = result.failed + result.unknown - result.closed
+            if bad or result.closed > fault.closed_at_most():
+                result.failures.append(
+                    f"requests failed in a graceful fault: {result.reasons}, of which closed"
+                    f" connections may be {fault.closed_at_most()}"
+                )
+
+    def _scan_logs(self, log_sizes, result):
+        """Reports panics in the nodes' logs as violations, and prints logged errors."""
+        for node, offset in log_sizes.items():
+            for line in self.cluster.read_log(node, offset).splitlines():
+                if "panicked" in line:
+                    result.violations.append(f"node {node}: {line.strip()}")
+                elif " ERROR " in line:
+                    say(f"  node {node}: {line.strip()[:300]}")
+
+    def _print_summary(self, result):
+        say(
+            f"  {result.operations} operations, longest pause {result.pause_s:.2f} s"
+            f" ({result.write_pause_s:.2f} s of changes), {result.terms} terms, {result.failed} failed,"
+            f" {result.unknown} unknown {result.reasons}, {result.entries} entries,"
+            f" {len(result.violations)} violations"
+        )
+        for line in result.violations:
+            say(f"  VIOLATION: {line}")
+        for line in result.undecided:
+            say(f"  undecided: {line}")
+
+    async def recheck_logs(self):
+        """Verifies at the end that every node still has the same entries of each round."""
+        # A round that could not be played has no hash.
+        for result in filter(lambda result: result.log_hash, self.done):
+            for node in NODES:
+                text = await self.cluster.export(node, result.name)
+                if hashlib.sha256(text).hexdigest() != result.log_hash:
+                    result.violations.append(
+                        f"node {node} had {result.entries} entries of this round, equal to the"
+                        f" others', and has {len(text.splitlines())} that are not the same"
+                    )
+                    say(f"VIOLATION: round {result.number}: {result.violations[-1]}")
+
+
+def _entry(line):
+    content = json.loads(line)
+    own_id = content.get("details", {}).get("own", "")
+    return Entry(content["id"], content["timestamp"], own_id, content.get("userId", ""))
+
+
+def _count(calls, result):
+    result.operations = len(calls)
+    for call in calls:
+        if call.outcome is not Outcome.DONE:
+            result.reasons[call.why] = result.reasons.get(call.why, 0) + 1
+            result.failed += call.outcome is Outcome.FAILED
+            result.unknown += call.outcome is Outcome.UNKNOWN
+            result.closed += call.why == CLOSED

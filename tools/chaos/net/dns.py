@@ -1,0 +1,55 @@
+"""A name server for the nodes (RFC 1035), which can fall silent."""
+
+import asyncio
+import re
+import socket
+import struct
+
+from net import isolation
+from net.topology import CLIENTS
+
+RESOLVER = "/etc/resolv.conf"
+HEADER_BYTES = 12
+TYPE_A = 1
+# A response, by a server that resolves recursively, without an error.
+ANSWER = 0x8180
+# In place of a name: the one of the question.
+SAME_NAME = 0xC000 | HEADER_BYTES
+
+
+def name(node):
+    return f"node{node}.test"
+
+
+class NameServer(asyncio.DatagramProtocol):
+    """The only name server of this process and its children, from `start` to `close`."""
+
+    def __init__(self):
+        self.is_silent = False
+        self.unanswered = 0
+        self.transport = None
+
+    async def start(self, directory):
+        address = isolation.address(CLIENTS)
+        loop = asyncio.get_running_loop()
+        self.transport, _ = await loop.create_datagram_endpoint(lambda: self, (address, 53))
+        file = directory / "resolv.conf"
+        file.write_text(f"nameserver {address}\n", encoding="ascii")
+        isolation.mount_over(RESOLVER, file)
+
+    def close(self):
+        self.transport.close()
+        isolation.unmount(RESOLVER)
+
+    def datagram_received(self, data, addr):
+        if self.is_silent:
+            self.unanswered += 1
+            return
+        # A name, its type and its class.
+        question = data[HEADER_BYTES : data.index(0, HEADER_BYTES) + 5]
+        node, record = re.match(rb".node(\d)\x04test\x00", question), b""
+        if node and int.from_bytes(question[-4:-2]) == TYPE_A:
+            record = struct.pack("!HHHIH", SAME_NAME, TYPE_A, 1, 0, 4)
+            record += socket.inet_aton(isolation.address(int(node[1])))
+        header = data[:2] + struct.pack("!5H", ANSWER, 1, bool(record), 0, 0)
+        self.transport.sendto(header + question + record, addr)

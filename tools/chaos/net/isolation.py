@@ -1,0 +1,181 @@
+"""Network namespaces and mounts that nobody else sees, and that end with this process.
+
+All of it is made by system calls on this process alone: no names in the system, no ip command, no
+iptables. Each node has a namespace with one device, a TUN, whose packets a program of ours reads and
+writes (switch.py); so have the clients, which are this process. The namespaces have no names: they
+are gone with the last process in them, the devices and mounts with them, however this process ends.
+
+Sources: namespaces(7), user_namespaces(7), the kernel's Documentation/networking/tuntap.rst, netdevice(7).
+"""
+
+import ctypes
+import fcntl
+import os
+import signal
+import socket
+import struct
+from pathlib import Path
+from typing import NamedTuple
+
+from processes import Failure
+
+CLONE_NEWNS = 0x00020000
+CLONE_NEWUSER = 0x10000000
+CLONE_NEWNET = 0x40000000
+MS_BIND = 0x1000
+MS_REC = 0x4000
+MS_PRIVATE = 1 << 18
+PR_SET_PDEATHSIG = 1
+
+TUNSETIFF = 0x400454CA
+IFF_TUN = 0x0001
+IFF_NO_PI = 0x1000
+SIOCSIFFLAGS = 0x8914
+SIOCSIFADDR = 0x8916
+SIOCSIFNETMASK = 0x891C
+SIOCSIFMTU = 0x8922
+SIOCSIFTXQLEN = 0x8943
+IFF_UP = 0x1
+MTU_BYTES = 1500
+# A switch that is scheduled late must not lose what waits: that would be a fault nobody asked for.
+QUEUE_PACKETS = 10_000
+
+NETWORK = "10.77.0."
+DEVICE = b"chaos"
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def _call(name, *arguments):
+    if getattr(_libc, name)(*arguments) != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"{name}: {os.strerror(number)}")
+
+
+def address(host):
+    """The address of a host, 1 to 254, in a namespace of `attach`."""
+    return f"{NETWORK}{host}"
+
+
+def enter():
+    """Moves this process into new namespaces. Returns None, or the reason why it cannot."""
+    # A partial failure cannot be undone, so a child process tries first.
+    reason, writer = os.pipe()
+    child = os.fork()
+    if child == 0:
+        try:
+            _enter()
+            os.close(_tun(DEVICE))
+            os.write(writer, b"+")
+        except OSError as error:
+            os.write(writer, str(error).encode()[:500] or b"?")
+        finally:
+            os._exit(0)
+    os.close(writer)
+    os.waitpid(child, 0)
+    with os.fdopen(reason, "rb") as file:
+        why = file.read().decode(errors="replace")
+    if why != "+":
+        return why or "the attempt failed without a word"
+    _enter()
+    return None
+
+
+def _enter():
+    user, group = os.geteuid(), os.getegid()
+    try:
+        _call("unshare", CLONE_NEWNET | CLONE_NEWNS)
+    except PermissionError:
+        # An unprivileged user can be root in a new user namespace, if the system permits it.
+        _call("unshare", CLONE_NEWUSER | CLONE_NEWNET | CLONE_NEWNS)
+        Path("/proc/self/setgroups").write_text("deny")
+        Path("/proc/self/uid_map").write_text(f"0 {user} 1")
+        Path("/proc/self/gid_map").write_text(f"0 {group} 1")
+    _call("mount", b"none", b"/", None, MS_REC | MS_PRIVATE, None)
+
+
+class Attachment(NamedTuple):
+    """The file descriptors of a network namespace and of its TUN device."""
+
+    namespace: int
+    device: int
+
+
+def attach(host, here=False):
+    """Creates a TUN device with the host's address, in a new namespace unless `here` is set.
+
+    Must be called on the main thread."""
+    home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+    if here:
+        return Attachment(home, _device(host))
+    try:
+        _call("unshare", CLONE_NEWNET)
+        namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+        device = _device(host)
+    finally:
+        _call("setns", home, CLONE_NEWNET)
+        os.close(home)
+    return Attachment(namespace, device)
+
+
+def _tun(name):
+    device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name, IFF_TUN | IFF_NO_PI))
+    except OSError:
+        os.close(device)
+        raise
+    return device
+
+
+def _device(host):
+    device = _tun(DEVICE)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
+
+        def configure(name, request, form, *values):
+            fcntl.ioctl(control, request, struct.pack(f"16s{form}", name, *values))
+
+        def internet(text):
+            return struct.pack("=HH4s8x", socket.AF_INET, 0, socket.inet_aton(text))
+
+        configure(b"lo", SIOCSIFFLAGS, "H22x", IFF_UP)
+        configure(DEVICE, SIOCSIFADDR, "16s8x", internet(address(host)))
+        configure(DEVICE, SIOCSIFNETMASK, "16s8x", internet("255.255.255.0"))
+        configure(DEVICE, SIOCSIFMTU, "i20x", MTU_BYTES)
+        configure(DEVICE, SIOCSIFTXQLEN, "i20x", QUEUE_PACKETS)
+        configure(DEVICE, SIOCSIFFLAGS, "H22x", IFF_UP)
+    return device
+
+
+def before_exec(attachment=None):
+    """Returns a `preexec_fn` that enters the namespace, and makes the child die with this process.
+
+    The child must be started on the main thread."""
+
+    def run():
+        _call("prctl", PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        if attachment is not None:
+            _call("setns", attachment.namespace, CLONE_NEWNET)
+
+    return run
+
+
+def mount_memory(directory, size_bytes):
+    """Mounts a small file system in memory, for this process and its children."""
+    try:
+        options = f"size={size_bytes},mode=700".encode()
+        _call("mount", b"chaos", os.fsencode(directory), b"tmpfs", 0, options)
+    except OSError as error:
+        raise Failure(f"no tmpfs could be mounted: {error}") from error
+
+
+def mount_over(path, file):
+    """Shows `file` at `path`, to this process and its children."""
+    try:
+        _call("mount", os.fsencode(file), os.fsencode(path), None, MS_BIND, None)
+    except OSError as error:
+        raise Failure(f"nothing can be mounted over {path}: {error}") from error
+
+
+def unmount(directory):
+    _call("umount2", os.fsencode(directory), 0)
