@@ -27,7 +27,7 @@ find_libclang() {
   echo "$tools/libclang/clang/native/libclang.so"
 }
 
-# Prints the folder of a prebuilt library, or fails.
+# Prints the directory of a prebuilt library, or fails.
 find_rocksdb() {
   if [ -n "${ROCKSDB_LIB_DIR:-}" ]; then
     echo "$ROCKSDB_LIB_DIR"
@@ -60,11 +60,11 @@ BINDGEN_EXTRA_CLANG_ARGS=${BINDGEN_EXTRA_CLANG_ARGS:--idirafter $(cc -print-file
 export LIBCLANG_PATH BINDGEN_EXTRA_CLANG_ARGS
 
 if [[ ${TALLYKEEP_ROCKSDB:-} != source && ! " $* " =~ \ (--release|-r|--profile[\ =]release)\  ]] &&
-  folder=$(find_rocksdb); then
+  directory=$(find_rocksdb); then
   # The program finds the library by its rpath. Unlike RUSTFLAGS, this variable adds to the flags of cargo's configuration.
   flags=CARGO_TARGET_$(rustc --print host-tuple | tr a-z- A-Z_)_RUSTFLAGS
   [ -z "${RUSTFLAGS+set}" ] || flags=RUSTFLAGS
-  export ROCKSDB_LIB_DIR=$folder "$flags=${!flags:-} -Clink-arg=-Wl,-rpath,$folder"
+  export ROCKSDB_LIB_DIR=$directory "$flags=${!flags:-} -Clink-arg=-Wl,-rpath,$directory"
 else
   [ -e "$compiled/librocksdb.a" ] || compile_rocksdb >&2
   export ROCKSDB_LIB_DIR=$compiled ROCKSDB_STATIC=1

@@ -14,25 +14,25 @@
 source "$(dirname "$0")/lib.sh"
 
 # cargo-deb looks below target/, wherever that is.
-made=target/package
+out=target/package
 
 # Plain cargo is enough, because the verifier does not link RocksDB.
 prepare_verifier() {
   [ -n "${TALLYKEEP_VERIFY_BIN:-}" ] || cargo build --release --locked --package tallykeep-verify
-  "${cross}strip" -o "$made/tallykeep-verify" "${TALLYKEEP_VERIFY_BIN:-$target/release/tallykeep-verify}"
+  "${cross}strip" -o "$out/tallykeep-verify" "${TALLYKEEP_VERIFY_BIN:-$target/release/tallykeep-verify}"
 }
 
 make_archive() {
   local name=tallykeep-$version-${RELEASE_ARCH:-$(uname -m)}-linux
   prepare_verifier
-  rm -rf "${made:?}/$name"
-  mkdir "$made/$name"
-  cp -r "$program" "$made"/{tallykeep-verify,man,completions} cluster/systemd/tallykeep.service cluster/debian/node.toml \
-    LICENSE CHANGELOG.md "$made/$name"
-  cp -r docs/{guide,operations,reference} "$made/$name"
-  echo "To install this, see operations/package.md. Then follow operations/install.md from step 2." >"$made/$name/README"
-  tar -C "$made" --owner=0 --group=0 --sort=name -czf "$made/$name.tar.gz" "$name"
-  rm -r "${made:?}/$name"
+  rm -rf "${out:?}/$name"
+  mkdir "$out/$name"
+  cp -r "$program" "$out"/{tallykeep-verify,man,completions} cluster/systemd/tallykeep.service cluster/debian/node.toml \
+    LICENSE CHANGELOG.md "$out/$name"
+  cp -r docs/{guide,operations,reference} "$out/$name"
+  echo "To install this, see operations/package.md. Then follow operations/install.md from step 2." >"$out/$name/README"
+  tar -C "$out" --owner=0 --group=0 --sort=name -czf "$out/$name.tar.gz" "$name"
+  rm -r "${out:?}/$name"
 }
 
 make_deb() {
@@ -49,15 +49,15 @@ make_deb() {
 # The package `tallykeep` starts the program, which is in a package of its platform: as esbuild and workerd do it, so that npm
 # fetches none but the one that is needed.
 make_npm() {
-  local platform folder=$made/npm
+  local platform directory=$out/npm
   have npm || fail "npm is needed: https://nodejs.org"
   platform=$(node -p 'process.platform + "-" + process.arch')
-  rm -rf "$folder"
-  mkdir -p "$folder/$platform"
-  cp -r cluster/npm "$folder/tallykeep"
-  (cd "$folder/tallykeep" && npm pkg set "version=$version" "optionalDependencies.tallykeep-$platform=$version")
-  cp "$program" "$folder/$platform/tallykeep"
-  cat >"$folder/$platform/package.json" <<END
+  rm -rf "$directory"
+  mkdir -p "$directory/$platform"
+  cp -r cluster/npm "$directory/tallykeep"
+  (cd "$directory/tallykeep" && npm pkg set "version=$version" "optionalDependencies.tallykeep-$platform=$version")
+  cp "$program" "$directory/$platform/tallykeep"
+  cat >"$directory/$platform/package.json" <<END
 {
   "name": "tallykeep-$platform",
   "version": "$version",
@@ -70,15 +70,15 @@ make_npm() {
 }
 END
   for package in tallykeep "$platform"; do
-    cp LICENSE "$folder/$package/"
-    npm pack --silent --pack-destination "$made" "./$folder/$package"
+    cp LICENSE "$directory/$package/"
+    npm pack --silent --pack-destination "$out" "./$directory/$package"
   done
 }
 
 # The program with the libraries that it was linked with: no shell, no package manager. `kubectl cp` needs tar, and the
 # Helm chart's `maintenance` needs sleep.
 make_image() {
-  local umoci library image=$made/image root=$made/root name=tallykeep:$version
+  local umoci library image=$out/image root=$out/root name=tallykeep:$version
   umoci=$(debian_program umoci usr/bin/umoci) || fail "umoci is needed (Debian: umoci)"
   rm -rf "$image" "$root"
   mkdir -p "$root"/{etc/ssl/certs,etc/tallykeep,tmp,usr/bin,var/lib/tallykeep}
@@ -91,13 +91,13 @@ make_image() {
   [ ! -f /etc/ssl/certs/ca-certificates.crt ] || cp -L /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
   echo 'tallykeep:x:65532:65532::/var/lib/tallykeep:/sbin/nologin' >"$root/etc/passwd"
 
-  # The owners are of the image, whoever makes it.
-  tar -C "$root" --owner=0 --group=0 --exclude=./var/lib/tallykeep --exclude=./tmp -cf "$made/layer.tar" .
-  tar -C "$root" --owner=65532 --group=65532 --mode=0700 -rf "$made/layer.tar" ./var/lib/tallykeep
-  tar -C "$root" --owner=0 --group=0 --mode=1777 -rf "$made/layer.tar" ./tmp
+  # Fixed owners, so that the image does not depend on the user who builds it.
+  tar -C "$root" --owner=0 --group=0 --exclude=./var/lib/tallykeep --exclude=./tmp -cf "$out/layer.tar" .
+  tar -C "$root" --owner=65532 --group=65532 --mode=0700 -rf "$out/layer.tar" ./var/lib/tallykeep
+  tar -C "$root" --owner=0 --group=0 --mode=1777 -rf "$out/layer.tar" ./tmp
   "$umoci" init --layout "$image"
   "$umoci" new --image "$image:$name"
-  "$umoci" raw add-layer --image "$image:$name" "$made/layer.tar"
+  "$umoci" raw add-layer --image "$image:$name" "$out/layer.tar"
   "$umoci" config --image "$image:$name" \
     --config.user 65532:65532 \
     --config.env PATH=/usr/bin \
@@ -108,27 +108,27 @@ make_image() {
     --config.volume /var/lib/tallykeep \
     --config.stopsignal SIGTERM
   "$umoci" gc --layout "$image"
-  tar -C "$image" -cf "$made/tallykeep-$version-oci.tar" .
-  rm -rf "$root" "$image" "$made/layer.tar"
+  tar -C "$image" -cf "$out/tallykeep-$version-oci.tar" .
+  rm -rf "$root" "$image" "$out/layer.tar"
 }
 
 [ $# != 0 ] || set -- archive deb npm image
 for kind; do declare -F "make_$kind" >/dev/null || fail "usage: scripts/package.sh [archive|deb|npm|image]..."; done
 
 need_program release
-mkdir -p "$made"
-program=$made/tallykeep
+mkdir -p "$out"
+program=$out/tallykeep
 # scripts/release.sh sets RELEASE_ARCH, and its programs may be for another processor.
 cross='' emulate=()
 [ -z "${RELEASE_ARCH:-}" ] || need_cross_tools "$RELEASE_ARCH"
 "${cross}strip" -o "$program" "$TALLYKEEP_BIN"
 run=("${emulate[@]}" "$program")
 version=$("${run[@]}" --version | cut -d' ' -f2)
-rm -rf "$made/man" "$made/completions"
-mkdir "$made/completions"
-"${run[@]}" man --to "$made/man"
-"${run[@]}" completions bash >"$made/completions/tallykeep.bash"
-"${run[@]}" completions zsh >"$made/completions/_tallykeep"
+rm -rf "$out/man" "$out/completions"
+mkdir "$out/completions"
+"${run[@]}" man --to "$out/man"
+"${run[@]}" completions bash >"$out/completions/tallykeep.bash"
+"${run[@]}" completions zsh >"$out/completions/_tallykeep"
 for kind; do "make_$kind"; done
 shopt -s nullglob
-ls -sh "$target"/debian/*.deb "$made"/*.t*
+ls -sh "$target"/debian/*.deb "$out"/*.t*

@@ -31,9 +31,9 @@ build() (
   need_cross_tools "$1"
   need_rust_std "$CARGO_BUILD_TARGET"
 
-  # conda-forge's GCC would make the program search the compiler's own folder for libraries, on every machine.
+  # conda-forge's GCC would make the program search the compiler's own directory for libraries, on every machine.
   sed -i 's/%{!static:-rpath [^}]*}//' "$("${cross}gcc" -print-file-name=specs)"
-  # The linker looks into this folder first, and finds only static libraries for C++ and for unwinding.
+  # The linker looks into this directory first, and finds only static libraries for C++ and for unwinding.
   static=$tools/gcc-$1/static
   mkdir -p "$static"
   ln -sf "$("${cross}g++" -print-file-name=libstdc++.a)" "$static/"
