@@ -403,8 +403,7 @@ impl Settings {
         };
         let refused = |message| SettingsError::in_file(path, message);
         let text = fs::read_to_string(path).map_err(|error| refused(error.to_string()))?;
-        wrangler::parse(&text, self.environment.as_deref())
-            .map_err(|error| refused(error.to_string()))
+        wrangler::parse(&text, self.environment.as_deref()).map_err(refused)
     }
 
     /// What this node's files say of the cluster's settings and policies.

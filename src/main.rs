@@ -206,49 +206,37 @@ async fn run(command: Command) -> ExitCode {
             let settings = Settings::dev(data, listen).with_insecure(insecure);
             serve(settings.with_wrangler(wrangler, environment)).await
         }
-        Command::Certs { command } => {
-            certs::run(command).map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
-        }
+        Command::Certs { command } => exit_code(certs::run(command)),
         Command::Config { command } => {
             telemetry::init(LogFormat::Text);
-            check_config::run(command).map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
+            exit_code(check_config::run(command))
         }
         Command::Cluster(command) => cli::run(*command).await,
         Command::Bench(args) => cli::end(tallykeep_bench::run(*args).await),
         Command::Restore { backup, config, overrides, any_cluster, check: _ } => {
             telemetry::init(LogFormat::Text);
             let Some(config) = config else {
-                return restore::check(&backup)
-                    .await
-                    .map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
+                return exit_code(restore::check(&backup).await);
             };
-            let restored = match Settings::load(&config, overrides) {
-                Ok(settings) => restore::run(settings, &backup, any_cluster).await,
-                Err(error) => return fail(&error),
-            };
-            restored.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
+            match Settings::load(&config, overrides) {
+                Ok(settings) => exit_code(restore::run(settings, &backup, any_cluster).await),
+                Err(error) => fail(&error),
+            }
         }
         Command::Recover { config, overrides, unsafe_forget_others } => {
             telemetry::init(LogFormat::Text);
-            let recovered = match Settings::load(&config, overrides) {
-                Ok(settings) => recover::run(settings, unsafe_forget_others).await,
-                Err(error) => return fail(&error),
-            };
-            recovered.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
+            match Settings::load(&config, overrides) {
+                Ok(settings) => exit_code(recover::run(settings, unsafe_forget_others).await),
+                Err(error) => fail(&error),
+            }
         }
         Command::Salvage(args) => cli::end(salvage::run(*args).await),
         Command::Verify(args) => tallykeep_verify::run(&args),
         Command::Completions { shell } => {
-            let printed = manual::completions(Arguments::command(), shell);
-            printed.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
+            exit_code(manual::completions(Arguments::command(), shell))
         }
-        Command::Man { to } => {
-            let written = match to {
-                Some(folder) => manual::pages(Arguments::command(), &folder),
-                None => manual::page(Arguments::command()),
-            };
-            written.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
-        }
+        Command::Man { to: Some(dir) } => exit_code(manual::pages(Arguments::command(), &dir)),
+        Command::Man { to: None } => exit_code(manual::page(Arguments::command())),
     }
 }
 
@@ -276,6 +264,11 @@ async fn serve(settings: Settings) -> ExitCode {
     // Everything is on disk, but threads may still read the databases or close them. RocksDB needs objects for this that
     // a normal end of the process destroys first.
     os::exit_at_once(code)
+}
+
+/// Converts the result of a command to its exit code, and prints the error, if any.
+fn exit_code(result: Result<(), impl std::fmt::Display>) -> ExitCode {
+    result.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
 }
 
 fn fail(error: &dyn std::fmt::Display) -> ExitCode {

@@ -38,7 +38,8 @@ pub fn pages(command: Command, folder: &Path) -> io::Result<()> {
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", folder.display())))
 }
 
-fn print(bytes: &[u8]) -> io::Result<()> {
+/// Writes `bytes` to standard output.
+pub(crate) fn print(bytes: &[u8]) -> io::Result<()> {
     let mut output = io::stdout().lock();
     match output.write_all(bytes).and_then(|()| output.flush()) {
         // Whoever reads no further has what they wanted.

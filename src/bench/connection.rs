@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use tallykeep_cli::bounds::CLIENT_TIMEOUT;
 use tallykeep_primitives::bounds::CLIENT_CONNECT_TIMEOUT;
-use tallykeep_tls::{Trust, TrustedStream};
+use tallykeep_tls::Trust;
 
 use crate::bounds::BENCH_ANSWER_BYTES_MAX;
 
@@ -49,14 +49,14 @@ pub(super) struct Answer<'a> {
 
 /// An open connection.
 pub(super) struct Connection {
-    stream: Stream,
+    stream: Box<dyn Stream>,
     received: Vec<u8>,
 }
 
-enum Stream {
-    Plain(TcpStream),
-    Secure(Box<TrustedStream<TcpStream>>),
-}
+/// A TCP stream, with or without TLS.
+trait Stream: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
 
 /// The parsed head of an answer.
 #[derive(Debug, PartialEq, Eq)]
@@ -78,10 +78,11 @@ impl Connection {
         let connect = async {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
-            Ok::<_, io::Error>(match tls {
-                None => Stream::Plain(stream),
-                Some((trust, host)) => Stream::Secure(trust.connect(host, stream).await?.into()),
-            })
+            let stream: Box<dyn Stream> = match tls {
+                None => Box::new(stream),
+                Some((trust, host)) => Box::new(trust.connect(host, stream).await?),
+            };
+            Ok::<_, io::Error>(stream)
         };
         let stream = timeout(CLIENT_CONNECT_TIMEOUT, connect).await??;
         Ok(Self { stream, received: Vec::new() })
@@ -92,27 +93,19 @@ impl Connection {
     /// # Errors
     /// See [`Broken`]. The node may have executed the request nevertheless.
     pub(super) async fn exchange(&mut self, request: &[u8]) -> Result<Answer<'_>, Broken> {
+        let response = exchange(&mut self.stream, &mut self.received, request);
         let Head { status, is_last, head_len, whole_len } =
-            timeout(CLIENT_TIMEOUT, self.exchange_patiently(request))
-                .await
-                .map_err(|_| Broken::TimedOut)??;
+            timeout(CLIENT_TIMEOUT, response).await.map_err(|_| Broken::TimedOut)??;
         Ok(Answer { status, is_last, body: &self.received[head_len..whole_len] })
-    }
-
-    async fn exchange_patiently(&mut self, request: &[u8]) -> Result<Head, Broken> {
-        self.received.clear();
-        match &mut self.stream {
-            Stream::Plain(stream) => exchange(stream, &mut self.received, request).await,
-            Stream::Secure(stream) => exchange(&mut **stream, &mut self.received, request).await,
-        }
     }
 }
 
 async fn exchange(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    stream: &mut impl Stream,
     received: &mut Vec<u8>,
     request: &[u8],
 ) -> Result<Head, Broken> {
+    received.clear();
     stream.write_all(request).await?;
     stream.flush().await?;
     let mut head = None;

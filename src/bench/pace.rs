@@ -43,17 +43,11 @@ impl Pace {
     /// If the thread cannot be started.
     pub(super) fn begin(plan: Plan, connections: usize) -> io::Result<Self> {
         let began = Instant::now();
-        let due = match plan.rate {
-            None => None,
-            Some(_) => {
-                let due = Arc::new(Semaphore::new(0));
-                let permits = due.clone();
-                thread::Builder::new()
-                    .name("bench-pace".into())
-                    .spawn(move || release(&plan, began, connections, &permits))?;
-                Some(due)
-            }
-        };
+        let due = plan.rate.map(|_| Arc::new(Semaphore::new(0)));
+        if let Some(permits) = due.clone() {
+            let builder = thread::Builder::new().name("bench-pace".into());
+            builder.spawn(move || release(&plan, began, connections, &permits))?;
+        }
         Ok(Self { plan, began, sent: Cell::new(0), due })
     }
 

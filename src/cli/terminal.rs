@@ -91,6 +91,14 @@ pub(super) fn to_json(value: &impl Serialize) -> String {
         .expect("these types have only string keys, so they serialize to JSON")
 }
 
+/// Prints `value` as one line of JSON if `as_json` is set, and otherwise prints `text`.
+pub(super) fn print_value(value: &impl Serialize, as_json: bool, text: &str) {
+    match as_json {
+        true => println!("{}", to_json(value)),
+        false => print!("{text}"),
+    }
+}
+
 /// Prints the summary of a command as text, or as one line of JSON.
 ///
 /// # Errors

@@ -47,25 +47,17 @@ impl Memory {
     /// From the minimums at step 0 to the defaults at [`STEPS`].
     fn at(settings: &Settings, step: usize) -> Self {
         let between = |min: usize, default: usize| min + (default - min) * step / STEPS;
-        let or_between =
-            |stated: Option<usize>, min, default| stated.unwrap_or_else(|| between(min, default));
         let storage = &settings.storage;
         Self {
-            block_cache_bytes: or_between(
-                storage.block_cache_bytes,
-                8 * MIB,
-                BLOCK_CACHE_BYTES_DEFAULT,
-            ),
-            write_buffer_bytes: or_between(
-                storage.write_buffer_bytes,
-                4 * MIB,
-                WRITE_BUFFER_BYTES_DEFAULT,
-            ),
-            limiter_cache_bytes: or_between(
-                storage.limiter_cache_bytes,
-                2 * MIB,
-                LIMITER_CACHE_BYTES_DEFAULT,
-            ),
+            block_cache_bytes: storage
+                .block_cache_bytes
+                .unwrap_or_else(|| between(8 * MIB, BLOCK_CACHE_BYTES_DEFAULT)),
+            write_buffer_bytes: storage
+                .write_buffer_bytes
+                .unwrap_or_else(|| between(4 * MIB, WRITE_BUFFER_BYTES_DEFAULT)),
+            limiter_cache_bytes: storage
+                .limiter_cache_bytes
+                .unwrap_or_else(|| between(2 * MIB, LIMITER_CACHE_BYTES_DEFAULT)),
             snapshot_log_bytes: settings
                 .snapshot_log_bytes
                 .unwrap_or_else(|| between(4 * MIB, SNAPSHOT_LOG_BYTES_DEFAULT) as u64),

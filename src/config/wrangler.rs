@@ -12,20 +12,13 @@ use serde::Deserialize;
 use tallykeep_http::bindings::{Binding, Bindings, Class};
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 
-/// Why a wrangler file cannot be used, in one sentence.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct BindingsError(String);
-
-type Result<T> = std::result::Result<T, BindingsError>;
-
 /// The bindings of a wrangler file, for one of its environments or its top level. Those of other classes are left
 /// out.
 ///
 /// # Errors
 /// If the text is neither TOML nor JSON of this form, or the environment does not exist or has no bindings that are
 /// served. If a binding appears twice, or has a class that its script does not have.
-pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings> {
+pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, String> {
     let script = WranglerFile::read(text)?.script(environment)?;
     let declared = script.bindings;
     let table = match environment {
@@ -37,7 +30,7 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings> {
             Some(_) => ": an environment does not inherit the top level's",
             None => "",
         };
-        return Err(refused(format!("there is no {table}{hint}")));
+        return Err(format!("there is no {table}{hint}"));
     }
     let mut list: Vec<Binding> = Vec::with_capacity(declared.len());
     let mut left_out = Vec::new();
@@ -45,43 +38,35 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings> {
         let name = one.name;
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             let most = NAME_BYTES_MAX;
-            return Err(refused(format!("{table}: a name must have 1 to {most} bytes")));
+            return Err(format!("{table}: a name must have 1 to {most} bytes"));
         }
         if list.iter().any(|other| other.name == name) {
-            return Err(refused(format!("{table}: the binding {name} appears twice")));
+            return Err(format!("{table}: the binding {name} appears twice"));
         }
         let Some(class) = Class::from_name(&one.class_name) else {
             left_out.push(format!("{name} of the class {}", one.class_name));
             continue;
         };
         if one.environment.is_some() {
-            return Err(refused(format!(
+            return Err(format!(
                 "{table}: the binding {name} has an environment; name the script that it is \
                  deployed as instead: script_name = \"SCRIPT-ENVIRONMENT\""
-            )));
+            ));
         }
         script
             .classes
             .check(class, one.script_name.as_deref(), script.name.as_deref())
-            .map_err(|why| refused(format!("{table}: the binding {name} {why}")))?;
+            .map_err(|why| format!("{table}: the binding {name} {why}"))?;
         let script_name = one.script_name.or_else(|| script.name.clone()).ok_or_else(|| {
-            refused(format!(
-                "{table}: the binding {name} has no script_name, and the file has no name"
-            ))
+            format!("{table}: the binding {name} has no script_name, and the file has no name")
         })?;
         list.push(Binding::new(name, class, &script_name));
     }
     if list.is_empty() {
         let (left_out, served) = (left_out.join(", "), Class::ALL_NAMES);
-        return Err(refused(format!(
-            "{table}: there is only {left_out}, and tallykeep serves {served}"
-        )));
+        return Err(format!("{table}: there is only {left_out}, and tallykeep serves {served}"));
     }
     Ok(Bindings::new(list, left_out))
-}
-
-fn refused(message: impl Into<String>) -> BindingsError {
-    BindingsError(message.into())
 }
 
 /// The part of a wrangler file that is used.
@@ -157,18 +142,17 @@ struct Script {
 }
 
 impl WranglerFile {
-    fn read(text: &str) -> Result<Self> {
+    fn read(text: &str) -> Result<Self, String> {
         let text = text.trim_start_matches('\u{feff}');
         // TOML begins with neither a brace nor a slash.
         if text.trim_start().starts_with(['{', '/']) {
-            parse_to_serde_value(text, &ParseOptions::default())
-                .map_err(|error| refused(error.to_string()))
+            parse_to_serde_value(text, &ParseOptions::default()).map_err(|error| error.to_string())
         } else {
-            toml::from_str(text).map_err(|error| refused(error.to_string()))
+            toml::from_str(text).map_err(|error| error.to_string())
         }
     }
 
-    fn script(mut self, environment: Option<&str>) -> Result<Script> {
+    fn script(mut self, environment: Option<&str>) -> Result<Script, String> {
         let Some(environment) = environment else {
             return Ok(Script {
                 classes: self.top.classes().unwrap_or_default(),
@@ -179,7 +163,7 @@ impl WranglerFile {
         let own = self.env.remove(environment).ok_or_else(|| {
             let known: Vec<_> = self.env.keys().map(String::as_str).collect();
             let known = if known.is_empty() { "none".into() } else { known.join(", ") };
-            refused(format!("there is no env.{environment}; there are: {known}"))
+            format!("there is no env.{environment}; there are: {known}")
         })?;
         Ok(Script {
             classes: own.classes().or_else(|| self.top.classes()).unwrap_or_default(),
@@ -253,7 +237,7 @@ impl Classes {
         class: Class,
         script_name: Option<&str>,
         own_name: Option<&str>,
-    ) -> std::result::Result<(), String> {
+    ) -> Result<(), String> {
         let class = class.name();
         let own = script_name.is_none() || script_name == own_name;
         match self.deleted.get(class) {
@@ -334,7 +318,7 @@ mod tests {
     }
 
     fn refusal(text: &str, environment: Option<&str>) -> String {
-        parse(text, environment).unwrap_err().to_string()
+        parse(text, environment).unwrap_err()
     }
 
     fn pairs(list: [(&str, &str); 2]) -> Vec<(String, String)> {

@@ -1,11 +1,12 @@
 //! `tallykeep config`: what a node's file says, without starting the node.
 
-use std::io::{self, Write};
+use std::io;
 use std::path::PathBuf;
 
 use tallykeep_primitives::time;
 
 use crate::config::{self, Overrides, Settings, SettingsError};
+use crate::manual;
 use crate::server::{self, ServeError};
 
 /// The commands.
@@ -80,12 +81,7 @@ pub fn run(command: Command) -> Result<(), Error> {
             }
         }
     };
-    let mut output = io::stdout().lock();
-    match output.write_all(text.as_bytes()).and_then(|()| output.flush()) {
-        // Whoever reads no further has what they wanted.
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        written => Ok(written?),
-    }
+    Ok(manual::print(text.as_bytes())?)
 }
 
 fn as_json(file: &str) -> Result<String, Error> {

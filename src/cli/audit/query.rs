@@ -144,31 +144,24 @@ impl Printer {
 /// The members of an entry that have a column. Clients may have sent values of any type.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Columns<'a> {
-    #[serde(borrow)]
-    id: Option<&'a RawValue>,
-    #[serde(borrow)]
-    timestamp: Option<&'a RawValue>,
-    #[serde(borrow)]
-    r#type: Option<&'a RawValue>,
-    #[serde(borrow)]
-    action: Option<&'a RawValue>,
-    #[serde(borrow)]
-    user_id: Option<&'a RawValue>,
-    #[serde(borrow)]
-    ip: Option<&'a RawValue>,
-    #[serde(borrow)]
-    details: Option<&'a RawValue>,
+struct Columns {
+    id: Option<Box<RawValue>>,
+    timestamp: Option<Box<RawValue>>,
+    r#type: Option<Box<RawValue>>,
+    action: Option<Box<RawValue>>,
+    user_id: Option<Box<RawValue>>,
+    ip: Option<Box<RawValue>>,
+    details: Option<Box<RawValue>>,
 }
 
 /// The cells of an entry, without characters that could control a terminal.
 fn row(entry: &RawValue, width: usize) -> [String; 7] {
-    let columns: Columns<'_> = serde_json::from_str(entry.get()).unwrap_or_default();
+    let columns: Columns = serde_json::from_str(entry.get()).unwrap_or_default();
     let timestamp = columns.timestamp.map(|value| match serde_json::from_str(value.get()) {
         Ok(ms) => time::show(ms),
         Err(_) => value.get().to_owned(),
     });
-    let text = |value: Option<&RawValue>| {
+    let text = |value: Option<Box<RawValue>>| {
         value.map(|value| serde_json::from_str(value.get()).unwrap_or(value.get().to_owned()))
     };
     let details = columns.details.map(|details| details.get().to_owned());

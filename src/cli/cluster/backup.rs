@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use tallykeep_api_types::cluster::backup::{Contents, verify};
-use tallykeep_client::Request;
+use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
 use tallykeep_runtime::partial::{Partial, check_free};
 
@@ -65,8 +65,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = endpoints.client(COMMAND_TIMEOUT)?;
     let began = Instant::now();
     let partial = Partial::create_private(&file).map_err(failed)?;
+    let output = partial.file.try_clone().map_err(failed)?;
     let saved = tokio::select! {
-        saved = save(&client, &partial) => saved?,
+        saved = download(&client, output) => saved?,
         _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "interrupted"))),
     };
     let (contents, id, bytes) = saved.map_err(failed)?;
@@ -90,15 +91,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 }
 
 /// Copies the backup of the first node that can send one into the file. Once a node has begun, no other is asked.
-async fn save(
-    client: &tallykeep_client::Client,
-    partial: &Partial,
-) -> Result<io::Result<Saved>, Error> {
+async fn download(client: &Client, file: File) -> Result<io::Result<Saved>, Error> {
     let stream = client.stream(&Request::get(["admin", "backup"])).await?;
-    let file = match partial.file.try_clone() {
-        Ok(file) => file,
-        Err(error) => return Ok(Err(error)),
-    };
     let bar = bar(stream.length().unwrap_or_default());
     let from =
         SyncIoBridge::new(StreamReader::new(body(stream.stall_timeout(STREAM_STALL_TIMEOUT))));

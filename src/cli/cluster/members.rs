@@ -121,7 +121,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
         Command::Remove { id, unsafe_without_quorum } => {
             let remove = Change::Remove { id: *id, force: *unsafe_without_quorum };
-            take(&client, &remove).await?
+            step(&client, &remove).await.map_err(not_taken)?
         }
         Command::Replace { old, new } => {
             add(&client, new).await?;
@@ -129,7 +129,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
         Command::TransferLeader { id } => {
             let lead = Change::Lead { id: *id };
-            take(&client, &lead).await?
+            step(&client, &lead).await.map_err(not_taken)?
         }
     };
     print!("{table}");
@@ -167,10 +167,6 @@ async fn take_when(
             taken => return taken.map_err(not_taken),
         }
     }
-}
-
-async fn take(client: &Client, change: &Change) -> Result<String, Error> {
-    step(client, change).await.map_err(not_taken)
 }
 
 /// Sends one step to any node that answers, and returns a table of the members. If the outcome is unknown, the step is

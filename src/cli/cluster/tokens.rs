@@ -17,7 +17,7 @@ use tallykeep_primitives::bounded::Name;
 use tallykeep_primitives::scopes::Scopes;
 
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::terminal::{columns, plain, to_json};
+use crate::terminal::{columns, plain, print_value, to_json};
 use crate::{Endpoints, Error, time};
 
 const PATH: [&str; 2] = ["admin", "tokens"];
@@ -40,42 +40,7 @@ pub struct Args {
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Command {
     /// Create a token, and print its secret, which cannot be shown again.
-    Create {
-        /// The token's name, which no other active token may have.
-        name: Name,
-        /// What the token allows; repeat the option for several scopes.
-        #[arg(long = "scope", value_name = "SCOPE", required = true, value_parser = PossibleValuesParser::new(Scopes::NAMES.iter().filter(|name| **name != "join")))]
-        scopes: Vec<String>,
-        /// Restrict the token to this binding; repeat the option for several bindings.
-        ///
-        /// By default, the token is valid for all bindings. A token with the scope admin, metrics or backup is for the
-        /// whole cluster, and cannot be restricted to bindings or name prefixes.
-        #[arg(long = "binding", value_name = "NAME")]
-        bindings: Vec<String>,
-        /// Restrict the token to objects whose names begin with this text.
-        ///
-        /// Repeat the option for several prefixes. By default, the token is valid for all names.
-        #[arg(long = "name-prefix", value_name = "TEXT")]
-        name_prefixes: Vec<String>,
-        /// Bind the token to this tenant: it only writes and reads the audit entries of that tenant.
-        ///
-        /// Only for the scopes log and read.
-        #[arg(long, value_name = "TENANT", conflicts_with = "name_prefixes")]
-        tenant: Option<Name>,
-        /// How long the token is valid, such as 12h or 90days.
-        ///
-        /// By default, it is valid until it is revoked.
-        #[arg(long, value_name = "SPAN", value_parser = span_ms)]
-        expires_in: Option<TtlMs>,
-        /// Maximum number of requests per second on each node; by default no limit.
-        #[arg(long, value_name = "N")]
-        requests_per_second: Option<RequestsPerSecond>,
-        /// Write the secret to a new file, instead of printing it.
-        ///
-        /// Only the owner of the file can read it.
-        #[arg(long, value_name = "FILE")]
-        to: Option<PathBuf>,
-    },
+    Create(Create),
     /// List all tokens, without their secrets.
     List,
     /// Revoke a token.
@@ -94,6 +59,44 @@ enum Command {
     },
 }
 
+#[derive(Clone, Debug, clap::Args)]
+struct Create {
+    /// The token's name, which no other active token may have.
+    name: Name,
+    /// What the token allows; repeat the option for several scopes.
+    #[arg(long = "scope", value_name = "SCOPE", required = true, value_parser = PossibleValuesParser::new(Scopes::NAMES.iter().filter(|name| **name != "join")))]
+    scopes: Vec<String>,
+    /// Restrict the token to this binding; repeat the option for several bindings.
+    ///
+    /// By default, the token is valid for all bindings. A token with the scope admin, metrics or backup is for the
+    /// whole cluster, and cannot be restricted to bindings or name prefixes.
+    #[arg(long = "binding", value_name = "NAME")]
+    bindings: Vec<String>,
+    /// Restrict the token to objects whose names begin with this text.
+    ///
+    /// Repeat the option for several prefixes. By default, the token is valid for all names.
+    #[arg(long = "name-prefix", value_name = "TEXT")]
+    name_prefixes: Vec<String>,
+    /// Bind the token to this tenant: it only writes and reads the audit entries of that tenant.
+    ///
+    /// Only for the scopes log and read.
+    #[arg(long, value_name = "TENANT", conflicts_with = "name_prefixes")]
+    tenant: Option<Name>,
+    /// How long the token is valid, such as 12h or 90days.
+    ///
+    /// By default, it is valid until it is revoked.
+    #[arg(long, value_name = "SPAN", value_parser = span_ms)]
+    expires_in: Option<TtlMs>,
+    /// Maximum number of requests per second on each node; by default no limit.
+    #[arg(long, value_name = "N")]
+    requests_per_second: Option<RequestsPerSecond>,
+    /// Write the secret to a new file, instead of printing it.
+    ///
+    /// Only the owner of the file can read it.
+    #[arg(long, value_name = "FILE")]
+    to: Option<PathBuf>,
+}
+
 /// Runs the command, and prints the tokens concerned.
 ///
 /// # Errors
@@ -105,34 +108,10 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     }
     let client = endpoints.client(COMMAND_TIMEOUT)?;
     match command {
-        Command::Create {
-            name,
-            scopes,
-            bindings,
-            name_prefixes,
-            tenant,
-            expires_in,
-            requests_per_second,
-            to,
-        } => {
-            let scopes = scopes.iter().filter_map(|name| Scopes::named(name));
-            let new = NewToken {
-                name,
-                scopes: scopes.fold(Scopes::default(), Scopes::and),
-                bindings,
-                name_prefixes,
-                tenant,
-                ttl_ms: expires_in,
-                requests_per_second,
-            };
-            create(&client, &new, to.as_deref(), as_json).await?;
-        }
+        Command::Create(args) => create(&client, args, as_json).await?,
         Command::List => {
             let all: Tokens = client.call(&Request::get(PATH)).await?.json()?;
-            match as_json {
-                true => println!("{}", to_json(&all)),
-                false => print!("{}", table(&all.tokens)),
-            }
+            print_value(&all, as_json, &table(&all.tokens));
         }
         Command::Revoke { which } => revoke(&client, &which, as_json).await?,
         Command::Operator { .. } => {}
@@ -141,14 +120,20 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 }
 
 /// Creates a token. The file for its secret is created first: a secret that cannot be stored would be lost.
-async fn create(
-    client: &Client,
-    new: &NewToken,
-    to: Option<&Path>,
-    as_json: bool,
-) -> Result<(), Error> {
+async fn create(client: &Client, args: Create, as_json: bool) -> Result<(), Error> {
+    let scopes = args.scopes.iter().filter_map(|name| Scopes::named(name));
+    let new = NewToken {
+        name: args.name,
+        scopes: scopes.fold(Scopes::default(), Scopes::and),
+        bindings: args.bindings,
+        name_prefixes: args.name_prefixes,
+        tenant: args.tenant,
+        ttl_ms: args.expires_in,
+        requests_per_second: args.requests_per_second,
+    };
+    let to = args.to.as_deref();
     let mut file = to.map(|path| Ok::<_, Error>((path, new_file(path)?))).transpose()?;
-    let made = make(client, new).await;
+    let made = make(client, &new).await;
     if let (Err(_), Some((path, _))) = (&made, &file) {
         // The file is empty, so it does no harm if it cannot be removed.
         std::fs::remove_file(path).ok();
@@ -158,17 +143,13 @@ async fn create(
         let secret = made.token.take().unwrap_or_default();
         write_secret(path, file, &secret)?;
     }
-    match (as_json, made.token.take()) {
-        (true, secret) => {
-            made.token = secret;
-            println!("{}", to_json(&made));
-        }
-        (false, secret) => {
-            eprint!("{}", table(std::slice::from_ref(&made.view)));
-            match secret {
-                Some(secret) => println!("{secret}"),
-                None => eprintln!("the secret is in the file, and nowhere else"),
-            }
+    if as_json {
+        println!("{}", to_json(&made));
+    } else {
+        eprint!("{}", table(std::slice::from_ref(&made.view)));
+        match &made.token {
+            Some(secret) => println!("{secret}"),
+            None => eprintln!("the secret is in the file, and nowhere else"),
         }
     }
     Ok(())
@@ -186,10 +167,7 @@ async fn revoke(client: &Client, wanted: &str, as_json: bool) -> Result<(), Erro
     for Token { id, name, .. } in found {
         let delete = Request::delete(PATH.into_iter().chain([id.as_str()]));
         let answer: Deleted = client.call(&delete).await?.json()?;
-        match as_json {
-            true => println!("{}", to_json(&answer)),
-            false => println!("the token {} ({id}) is revoked", plain(name)),
-        }
+        print_value(&answer, as_json, &format!("the token {} ({id}) is revoked\n", plain(name)));
     }
     Ok(())
 }

@@ -21,7 +21,7 @@ use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::clock;
 use crate::limits::envoy;
 use crate::target::segment;
-use crate::terminal::{columns, plain, to_json};
+use crate::terminal::{columns, plain, print_value, to_json};
 use crate::{Endpoints, Error, exit, time};
 
 /// Arguments of `tallykeep policy`.
@@ -155,16 +155,14 @@ struct Which {
 /// # Errors
 /// If it was refused, or no node answered in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let asking = Context { client: args.endpoints.client(COMMAND_TIMEOUT)?, binding: args.binding };
+    let client = args.endpoints.client(COMMAND_TIMEOUT)?;
+    let asking = Context { client, binding: args.binding, as_json: args.json };
     let path = |type_: &str| ["admin", "policies", type_].map(str::to_owned);
     let get = async |type_: &str| asking.ask::<Policy>(Request::get(path(type_))).await;
     match &args.command {
         Command::List => {
             let all: Policies = asking.ask(Request::get(["admin", "policies"])).await?;
-            match args.json {
-                true => println!("{}", to_json(&all)),
-                false => print!("{}", table(&all.policies)),
-            }
+            print_value(&all, args.json, &table(&all.policies));
         }
         Command::Get { r#type } => print(&get(r#type).await?, args.json),
         Command::Put { r#type, limits, shadow, revision, caution } => {
@@ -175,7 +173,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 Some(revision) => put.if_revision(*revision),
                 None => put,
             };
-            if asking.store(put, *caution, args.json).await? {
+            if asking.store(put, *caution).await? {
                 print(&get(r#type).await?, args.json);
             }
         }
@@ -183,7 +181,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             // Without the revision, a retry would delete the exception beneath it too.
             let Rule { revision, .. } = asking.ask(Request::get(which.path())).await?;
             asking.ask::<Deleted>(Request::delete(which.path()).if_revision(revision)).await?;
-            asking.explain(which, args.json).await?;
+            asking.explain(which).await?;
         }
         Command::Except { which, limits, unlimited, blocked, ttl, caution, .. } => {
             let limits = match limits.is_empty() {
@@ -196,8 +194,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             };
             let exception = Exception { limits, unlimited: *unlimited, blocked: *blocked, until };
             let put = Request::put(which.path(), to_json(&exception));
-            if asking.store(put, *caution, args.json).await? {
-                asking.explain(which, args.json).await?;
+            if asking.store(put, *caution).await? {
+                asking.explain(which).await?;
             }
         }
         Command::Exceptions { r#type } => {
@@ -209,14 +207,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 all.exceptions.extend(next.exceptions);
                 all.cursor = next.cursor;
             }
-            match args.json {
-                true => println!("{}", to_json(&all)),
-                false => print!("{}", exceptions(&all.exceptions)),
-            }
+            print_value(&all, args.json, &exceptions(&all.exceptions));
         }
-        Command::Explain(which) => asking.explain(which, args.json).await?,
+        Command::Explain(which) => asking.explain(which).await?,
         Command::Import { files, dry_run, force } => {
-            return asking.import(files, *dry_run, *force, args.json).await;
+            return asking.import(files, *dry_run, *force).await;
         }
         Command::Delete { r#type } => {
             let deleted: Deleted = asking.ask(Request::delete(path(r#type))).await?;
@@ -230,10 +225,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The client, and the binding of the policies.
+/// The client, the binding of the policies, and the output format.
 struct Context {
     client: tallykeep_client::Client,
     binding: Option<String>,
+    as_json: bool,
 }
 
 impl Which {
@@ -245,18 +241,13 @@ impl Which {
 
 impl Context {
     /// Says which limits `put` starts from zero, and sends it. Returns false after a dry run.
-    async fn store(
-        &self,
-        put: Request,
-        caution: ChangeFlags,
-        as_json: bool,
-    ) -> Result<bool, Error> {
+    async fn store(&self, put: Request, caution: ChangeFlags) -> Result<bool, Error> {
         let with = |name, is_set: bool| {
             put.clone().parameters([(name, is_set.then(|| "true".to_owned()))])
         };
         let tried: Stored = self.ask(with("dryRun", true)).await?;
         let from_zero = tried.from_zero.join(" ");
-        match (caution.dry_run, as_json, from_zero.is_empty()) {
+        match (caution.dry_run, self.as_json, from_zero.is_empty()) {
             (true, true, _) => println!("{}", to_json(&tried)),
             (true, false, true) => println!("no count of this policy would start from zero"),
             (true, false, false) => println!("would count from zero: {from_zero}"),
@@ -275,12 +266,9 @@ impl Context {
         TimeMs::new(clock.time.saturating_add(ttl_ms)).map_err(Error::Rejected)
     }
 
-    async fn explain(&self, which: &Which, as_json: bool) -> Result<(), Error> {
+    async fn explain(&self, which: &Which) -> Result<(), Error> {
         let rule: Rule = self.ask(Request::get(which.path())).await?;
-        match as_json {
-            true => println!("{}", to_json(&rule)),
-            false => println!("{}", rule.explanation),
-        }
+        print_value(&rule, self.as_json, &format!("{}\n", rule.explanation));
         Ok(())
     }
 
@@ -290,7 +278,6 @@ impl Context {
         files: &[PathBuf],
         dry_run: bool,
         force: bool,
-        as_json: bool,
     ) -> Result<ExitCode, Error> {
         let mut imported = Imported::default();
         for file in files {
@@ -305,7 +292,7 @@ impl Context {
         let body = to_json(&domains);
         let answer: PolicyChanges =
             self.ask(Request::post(["admin", "policies"], body).repeatable()).await?;
-        match (as_json, &answer.changes[..]) {
+        match (self.as_json, &answer.changes[..]) {
             (true, _) => println!("{}", to_json(&answer)),
             (false, []) => println!("no difference"),
             (false, changes) => changes.iter().for_each(|one| println!("{}", envoy::line(one))),
@@ -328,10 +315,7 @@ impl Context {
 }
 
 fn print(policy: &Policy, as_json: bool) {
-    match as_json {
-        true => println!("{}", to_json(policy)),
-        false => print!("{}", table(std::slice::from_ref(policy))),
-    }
+    print_value(policy, as_json, &table(std::slice::from_ref(policy)));
 }
 
 fn table(policies: &[Policy]) -> String {

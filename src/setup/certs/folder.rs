@@ -70,7 +70,7 @@ impl Folder {
         Err(Error::Authority { path, why: format!("is not issued to {own_name}") })
     }
 
-    /// Writes new files; if one of them is there already, none.
+    /// Creates the files and prints their paths. Writes nothing if any of them already exists.
     pub(super) fn create(&self, pairs: &[Pair]) -> Result<(), Error> {
         let mut files = pairs.iter().flat_map(|pair| [&pair.key, &pair.certificate]);
         if let Some(path) = files.find(|path| path.exists()) {
@@ -85,10 +85,11 @@ impl Folder {
             write(key, KEY_MODE, &content.key, true)?;
             write(certificate, CERTIFICATE_MODE, &content.certificate, true)?;
         }
+        print_paths(pairs);
         Ok(())
     }
 
-    /// Puts files in the place of others, each whole at every moment.
+    /// Replaces each file atomically, and prints the paths.
     pub(super) fn replace(&self, pairs: &[Pair]) -> Result<(), Error> {
         for Pair { certificate, key, content } in pairs {
             let new = |path: &Path| path.with_added_extension("new");
@@ -98,14 +99,14 @@ impl Folder {
                 fs::rename(new(path), path).map_err(failed(path))?;
             }
         }
+        print_paths(pairs);
         Ok(())
     }
+}
 
-    /// Prints which files there are now.
-    pub(super) fn announce(&self, pairs: &[Pair]) {
-        for Pair { certificate, key, .. } in pairs {
-            println!("{}\n{}", certificate.display(), key.display());
-        }
+fn print_paths(pairs: &[Pair]) {
+    for Pair { certificate, key, .. } in pairs {
+        println!("{}\n{}", certificate.display(), key.display());
     }
 }
 

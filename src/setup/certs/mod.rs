@@ -156,18 +156,14 @@ fn init(path: &Path, cluster: &str, nodes: &Nodes, now_ms: u64) -> Result<(), Er
     let folder = Folder::new(path);
     let mut files = vec![folder.ca(pair)];
     files.extend(issued(&folder, &authority, nodes, now_ms)?);
-    folder.create(&files)?;
-    folder.announce(&files);
-    Ok(())
+    folder.create(&files)
 }
 
 fn issue(path: &Path, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
     let folder = Folder::new(path);
     let authority = folder.load_ca(now_ms)?;
     let files = issued(&folder, &authority, nodes, now_ms)?;
-    folder.create(&files)?;
-    folder.announce(&files);
-    Ok(())
+    folder.create(&files)
 }
 
 /// A certificate for each of the nodes.
@@ -212,9 +208,7 @@ fn renew(path: &Path, ids: Vec<u64>, days: u32, now_ms: u64) -> Result<(), Error
         let names = folder.names_of(id, &node_name(authority.cluster(), id))?;
         files.push(folder.node(id, issue_one(&authority, id, &names, days, now_ms)?));
     }
-    folder.replace(&files)?;
-    folder.announce(&files);
-    Ok(())
+    folder.replace(&files)
 }
 
 #[cfg(test)]

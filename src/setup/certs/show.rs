@@ -1,6 +1,5 @@
 //! Certificates for people.
 
-use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -15,7 +14,7 @@ pub(super) fn show(path: &Path, now_ms: u64) -> Result<String, Error> {
     let mut text = String::new();
     for file in files(path)? {
         for certificate in Certificate::load(&file)? {
-            describe(&mut text, &file, &certificate, now_ms);
+            text += &describe(&file, &certificate, now_ms);
         }
     }
     Ok(text)
@@ -37,7 +36,7 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, Error> {
     Ok(files)
 }
 
-fn describe(text: &mut String, file: &Path, certificate: &Certificate, now_ms: u64) {
+fn describe(file: &Path, certificate: &Certificate, now_ms: u64) -> String {
     let Certificate { subject, issuer, serial, not_before_ms, not_after_ms, .. } = certificate;
     let left = match not_after_ms.checked_sub(now_ms) {
         Some(left_ms) => format!("{} days left", left_ms / DAY_MS),
@@ -47,14 +46,12 @@ fn describe(text: &mut String, file: &Path, certificate: &Certificate, now_ms: u
         (true, names) if names.is_empty() => "(a CA)".to_owned(),
         (_, names) => names,
     };
-    writeln!(
-        text,
-        "{}\n  subject  {subject}\n  issuer   {issuer}\n  names    {names}\n  valid    {} to {}, {left}\n  serial   {serial}",
+    format!(
+        "{}\n  subject  {subject}\n  issuer   {issuer}\n  names    {names}\n  valid    {} to {}, {left}\n  serial   {serial}\n",
         file.display(),
         day(*not_before_ms),
         day(*not_after_ms),
     )
-    .expect("writing to a String cannot fail");
 }
 
 fn day(ms: u64) -> String {

@@ -19,7 +19,7 @@ pub(super) fn read(input: impl Read, each: Each<'_>) -> io::Result<()> {
     let mut failed = None;
     let mut deserializer = serde_json::Deserializer::from_reader(input);
     let export = Export { each, failed: &mut failed };
-    let read = export.deserialize(&mut deserializer).and_then(|()| deserializer.end());
+    let read = deserializer.deserialize_map(export).and_then(|()| deserializer.end());
     match (failed, read) {
         (Some(error), _) => Err(error),
         (None, read) => {
@@ -32,14 +32,6 @@ pub(super) fn read(input: impl Read, each: Each<'_>) -> io::Result<()> {
 struct Export<'a, 'b> {
     each: Each<'a>,
     failed: &'b mut Option<io::Error>,
-}
-
-impl<'de> DeserializeSeed<'de> for Export<'_, '_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        deserializer.deserialize_map(self)
-    }
 }
 
 impl<'de> Visitor<'de> for Export<'_, '_> {

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
 
-use crate::bounds::{IMPORT_BATCH_BYTES, IMPORT_TIMEOUT};
+use crate::bounds::{IMPORT_BATCH_BYTES, IMPORT_SORT_BYTES, IMPORT_TIMEOUT};
 use crate::terminal::{open_input, print_summary, progress_bar};
 use crate::{Endpoints, Error, exit};
 
@@ -31,7 +31,7 @@ pub use summary::{Input, Summary};
 
 use rows::Row;
 use send::{Pass, Sender, Tally};
-use sort::{Numbered, Sorted, Sorter};
+use sort::{Numbered, Sorter};
 
 /// Arguments of `tallykeep import`.
 #[derive(Clone, Debug, clap::Args)]
@@ -91,7 +91,7 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
     let client = args.endpoints.client(IMPORT_TIMEOUT)?;
 
     let mut sender = Sender::new(&client, &args, Pass::Validate);
-    let (mut inputs, mut sorter) = (Vec::new(), Sorter::new());
+    let (mut inputs, mut sorter) = (Vec::new(), Sorter::new(IMPORT_SORT_BYTES));
     for (file, path) in args.files.iter().enumerate() {
         let failed = |source| Error::File { path: path.clone(), source };
         let (input, bytes) = open_input(path).map_err(failed)?;
@@ -167,8 +167,7 @@ fn read(
 fn merge(sorter: Sorter) -> (Batches, JoinHandle<io::Result<()>>) {
     let (mut gather, batches) = Batcher::new();
     let merging = spawn_blocking(move || {
-        let sorted: Sorted = sorter.finish()?;
-        for entry in sorted {
+        for entry in sorter.finish()? {
             let Numbered { at_ms, id, file, number, text } = entry?;
             gather.push(file, Row { number, entry: Ok(rows::Entry { at_ms, id, text }) })?;
         }

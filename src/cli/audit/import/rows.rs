@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Error, ErrorKind, Read};
-use std::rc::Rc;
 
 use chrono::DateTime;
 
@@ -11,6 +10,9 @@ use tallykeep_primitives::altered::Source;
 
 use super::{csv, json};
 use crate::bounds::IMPORT_ROW_BYTES_MAX;
+
+/// Maximum number of bytes that are read for one row. A row may be escaped twice, and the parsers read ahead.
+const ROW_BUDGET_BYTES: usize = 4 * IMPORT_ROW_BYTES_MAX;
 
 /// How an export is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
@@ -102,8 +104,8 @@ pub(super) fn read(
     escape: CsvEscape,
     each: Each<'_>,
 ) -> io::Result<Format> {
-    let room = Room::default();
-    let mut input = BufReader::new(Metered { input, room: room.clone() });
+    let budget = Cell::new(ROW_BUDGET_BYTES);
+    let mut input = BufReader::new(BoundedReader { input, budget: &budget });
     if input.fill_buf()?.starts_with("\u{feff}".as_bytes()) {
         input.consume("\u{feff}".len());
     }
@@ -112,7 +114,7 @@ pub(super) fn read(
         None => detect(input.fill_buf()?),
     };
     let each: Each<'_> = &mut |row| {
-        room.renew();
+        budget.set(ROW_BUDGET_BYTES);
         each(row)
     };
     match format {
@@ -150,40 +152,22 @@ fn lines(mut input: impl BufRead, each: Each<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// How many bytes may be read before the next row must be complete.
-#[derive(Clone)]
-struct Room(Rc<Cell<usize>>);
-
-impl Default for Room {
-    fn default() -> Self {
-        let room = Self(Rc::default());
-        room.renew();
-        room
-    }
-}
-
-impl Room {
-    fn renew(&self) {
-        // A row may be escaped twice, and the parsers read ahead.
-        self.0.set(4 * IMPORT_ROW_BYTES_MAX);
-    }
-}
-
 /// A reader that returns an error if a row does not end.
-struct Metered<R> {
+struct BoundedReader<'a, R> {
     input: R,
-    room: Room,
+    /// Number of bytes that may be read before the next row must be complete.
+    budget: &'a Cell<usize>,
 }
 
-impl<R: Read> Read for Metered<R> {
+impl<R: Read> Read for BoundedReader<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let left = self.room.0.get();
+        let left = self.budget.get();
         if left == 0 {
             return Err(invalid("unterminated row: check for an unclosed quote or bracket"));
         }
         let most = left.min(bytes.len());
         let read = self.input.read(&mut bytes[..most])?;
-        self.room.0.set(left - read);
+        self.budget.set(left - read);
         Ok(read)
     }
 }

@@ -5,10 +5,10 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
-use std::vec;
+use std::iter;
 
 use super::rows::Entry;
-use crate::bounds::{IMPORT_RUNS_MAX, IMPORT_SORT_BYTES};
+use crate::bounds::IMPORT_RUNS_MAX;
 
 /// An entry, and the numbers of its file and row. It is ordered by its fields, in their order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,11 +69,8 @@ pub(super) struct Sorter {
 }
 
 impl Sorter {
-    pub(super) fn new() -> Self {
-        Self::with_memory(IMPORT_SORT_BYTES)
-    }
-
-    fn with_memory(bytes_max: usize) -> Self {
+    /// Creates a sorter that keeps up to `bytes_max` bytes of entries in memory.
+    pub(super) fn new(bytes_max: usize) -> Self {
         Self { memory: Vec::new(), bytes: 0, bytes_max, runs: Vec::new() }
     }
 
@@ -126,27 +123,19 @@ pub(super) struct Sorted {
     sources: Vec<Source>,
 }
 
-enum Source {
-    Memory(vec::IntoIter<Numbered>),
-    File(BufReader<File>),
-}
-
-impl Source {
-    fn next(&mut self) -> io::Result<Option<Numbered>> {
-        match self {
-            Self::Memory(entries) => Ok(entries.next()),
-            Self::File(run) => Numbered::read(run),
-        }
-    }
-}
+/// A sorted run, in memory or in a file.
+type Source = Box<dyn Iterator<Item = io::Result<Numbered>>>;
 
 impl Sorted {
     fn new(memory: Vec<Numbered>, runs: Vec<File>) -> io::Result<Self> {
-        let files = runs.into_iter().map(|run| Source::File(BufReader::new(run)));
-        let mut sources: Vec<_> = files.chain([Source::Memory(memory.into_iter())]).collect();
+        let mut sources: Vec<Source> = Vec::new();
+        for mut run in runs.into_iter().map(BufReader::new) {
+            sources.push(Box::new(iter::from_fn(move || Numbered::read(&mut run).transpose())));
+        }
+        sources.push(Box::new(memory.into_iter().map(io::Result::Ok)));
         let mut next = BinaryHeap::new();
         for (index, source) in sources.iter_mut().enumerate() {
-            next.extend(source.next()?.map(|entry| Reverse((entry, index))));
+            next.extend(source.next().transpose()?.map(|entry| Reverse((entry, index))));
         }
         Ok(Self { next, sources })
     }
@@ -157,7 +146,7 @@ impl Iterator for Sorted {
 
     fn next(&mut self) -> Option<Self::Item> {
         let Reverse((entry, index)) = self.next.pop()?;
-        match self.sources[index].next() {
+        match self.sources[index].next().transpose() {
             Ok(next) => self.next.extend(next.map(|entry| Reverse((entry, index)))),
             Err(error) => return Some(Err(error)),
         }
@@ -179,7 +168,7 @@ mod tests {
             entries in prop::collection::vec((0..20u64, "[a-c]{1,2}", ".{0,30}"), 0..800),
             memory in prop::sample::select(vec![1, 500, 20_000, usize::MAX]),
         ) {
-            let mut sorter = Sorter::with_memory(memory);
+            let mut sorter = Sorter::new(memory);
             let mut expected = Vec::new();
             for (number, (at_ms, id, text)) in (0..).zip(entries) {
                 let entry = Numbered::new(text.len(), number, Entry { at_ms, id, text: text.into_bytes() });

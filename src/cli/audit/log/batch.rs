@@ -16,18 +16,10 @@ use crate::bounds::PRINTED_ERRORS_MAX;
 use crate::terminal::{open_input, plain, progress_bar, to_json};
 use crate::{Error, exit, terminal};
 
-/// The result of an entry, or its error.
-#[derive(Deserialize)]
-struct Answered {
-    status: u16,
-    id: Option<String>,
-    code: Option<String>,
-    detail: Option<String>,
-}
-
-/// The result of a line.
-#[derive(Serialize)]
+/// The result of one line: the id of its entry, or an error.
+#[derive(Serialize, Deserialize)]
 struct Outcome {
+    #[serde(skip_deserializing)]
     line: u64,
     status: u16,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -82,7 +74,7 @@ async fn send(
     lines: &[Line],
 ) -> tallykeep_client::Result<Vec<Outcome>> {
     let entries: Vec<&[u8]> = lines.iter().filter_map(|line| line.json.as_deref().ok()).collect();
-    let mut answered = Vec::new();
+    let mut results: Vec<Outcome> = Vec::new();
     if !entries.is_empty() {
         let body = [&br#"{"entries":["#[..], &entries.join(&b','), b"]}"].concat();
         let request = args.target.address(Request::post(["log", "batch"], body));
@@ -93,14 +85,11 @@ async fn send(
             }
             None => client.call(&request).await?,
         };
-        answered = answer.results(entries.len())?;
+        results = answer.results(entries.len())?;
     }
-    let mut answered = answered.into_iter();
+    let mut results = results.into_iter();
     let outcomes = lines.iter().map(|Line { number, json }| match json {
-        Ok(_) => {
-            let Answered { status, id, code, detail } = answered.next().expect("as many as sent");
-            Outcome { line: *number, status, id, code, detail }
-        }
+        Ok(_) => Outcome { line: *number, ..results.next().expect("as many as sent") },
         Err(why) => Outcome {
             line: *number,
             status: 400,
