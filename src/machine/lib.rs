@@ -78,30 +78,15 @@ use crate::format::{
     TICK_DOUBLINGS_MAX, TICK_ENTRIES_MAX, TICK_KEYS_MAX, TICK_METERS_MAX, TICK_RESERVATIONS_MAX,
     TICK_WINDOWS_MAX,
 };
-use audit::archive;
-use audit::entry;
-use audit::head;
-use audit::import;
-use audit::legal_hold;
-use audit::redaction;
-use audit::signers;
-use audit::witnesses;
-use cluster::clock;
+use audit::{archive, entry, head, import, legal_hold, redaction, signers, witnesses};
 use cluster::idempotency::{Keys, KeysRecord};
 use cluster::quota::Usage;
 use cluster::session::{GroupStatus, Sessions};
-use cluster::settings;
-use cluster::token;
 use cluster::token::TokensRecord;
-use cluster::version;
-use limits::domain;
-use limits::gateway;
-use limits::limiter;
+use cluster::{clock, settings, token, version};
 use limits::limiter::{Count, Hold};
-use limits::policy;
-use limits::reservation;
 use limits::reservation::Reservations;
-use limits::sweep;
+use limits::{domain, gateway, limiter, policy, reservation, sweep};
 use table::Overlay;
 
 /// What the machine keeps in memory; the rest of its state is in its tables.
@@ -345,20 +330,8 @@ impl Machine {
             self.registers.steady_ms = batch.at_ms;
             self.registers.entries_of_now = self.registers.clock.first_number();
         }
-        let Self { registers, settings, sessions, keys, tokens, usage, reservations, version } =
-            self;
-        let mut tx = Transaction {
-            rows: Overlay::new(view, batch.groups.iter().map(|group| group.commands.len()).sum()),
-            registers,
-            settings,
-            tokens,
-            usage,
-            reservations,
-            version,
-            random: batch.random,
-            today: BTreeMap::new(),
-            events: Vec::new(),
-        };
+        let commands = batch.groups.iter().map(|group| group.commands.len()).sum();
+        let (mut tx, sessions, keys) = self.begin(Overlay::new(view, commands), batch.random);
         let mut outcomes = Vec::with_capacity(batch.groups.len());
         for group in &batch.groups {
             outcomes.push(match group.session {
@@ -384,6 +357,29 @@ impl Machine {
             value: codec::encode(&self.registers),
         });
         Ok((outcomes, Effects { writes, events }))
+    }
+
+    /// Starts a transaction. Also returns the sessions and idempotency keys, which single operations do not access.
+    fn begin<'a>(
+        &'a mut self,
+        rows: Overlay<'a>,
+        random: [u8; RANDOM_BYTES],
+    ) -> (Transaction<'a>, &'a mut Sessions, &'a mut Keys) {
+        let Self { registers, settings, sessions, keys, tokens, usage, reservations, version } =
+            self;
+        let tx = Transaction {
+            rows,
+            registers,
+            settings,
+            tokens,
+            usage,
+            reservations,
+            version,
+            random,
+            today: BTreeMap::new(),
+            events: Vec::new(),
+        };
+        (tx, sessions, keys)
     }
 }
 

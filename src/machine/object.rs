@@ -4,21 +4,16 @@
 //! the id of `name` is `b ‖ HMAC-SHA256(k, b)[0..16]` where `b = HMAC-SHA256(k, name)[0..16]`. So the first 16 bytes
 //! identify an object, and the last 16 authenticate them.
 
-use std::io;
-
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use tallykeep_primitives::codec;
 use tallykeep_tlog::{Frontier, LEDGER, Origin, USAGE_TITLE};
 
 use super::audit::head::Unrecorded;
 use super::audit::ledger;
 use super::cluster::quota::KEY_BYTES;
-use super::keys;
 use super::limits::usage_log;
-use super::table::{Table, View};
 
 /// A namespace of objects: the first 8 bytes of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -155,22 +150,8 @@ impl ObjectState {
     }
 }
 
-/// Reads at most `limit` objects of a namespace.
-///
-/// # Errors
-/// If the view cannot be read or is damaged.
-pub fn in_namespace(
-    view: &dyn View,
-    namespace: NamespaceId,
-    limit: usize,
-) -> io::Result<Vec<ObjectRecord>> {
-    let (from, to) = keys::objects(namespace);
-    let rows = view.scan(Table::Object, &from, &to, limit)?;
-    rows.iter().map(|(_, value)| codec::decode_stored(value)).collect()
-}
-
 /// An audit shard: entries with dense sequence numbers. Their times decrease only where the clock was set back.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
     /// The number in the keys of the shard's entries. Numbers are never reused.
     pub number: u64,

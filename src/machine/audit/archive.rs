@@ -212,12 +212,8 @@ fn expire(
     let Some(cutoff_ms) = Cutoffs::load(&tx.rows, tx.confirmed_ms())?.of(object.namespace) else {
         return Ok(None);
     };
-    let state = |object| Ok::<_, io::Error>(audit::find(&tx.rows, object)?.map(|it| it.state));
-    let (Some(ObjectState::Shard(shard)), Some(ObjectState::Shard(ledger))) =
-        (state(object)?, state(&ledger::object())?)
-    else {
-        return Ok(None);
-    };
+    let Some(shard) = audit::find_shard(&tx.rows, object)? else { return Ok(None) };
+    let Some(ledger) = audit::find_shard(&tx.rows, &ledger::object())? else { return Ok(None) };
     let alarm = keys::shard_alarm(alarm_ms, &keys::object(object));
     let is_due = alarm_ms <= cutoff_ms && tx.rows.get(Table::Alarm, &alarm)?.is_some();
     let is_archived = shard.number == number

@@ -3,7 +3,6 @@
 //! A long import has several requests, and each depends on the writes of those before. Its entries are sorted, so little of
 //! these writes matters: see [`Progress`]. The client carries that from one request to the next, and no node keeps anything.
 
-use std::collections::BTreeMap;
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -44,28 +43,9 @@ pub fn import(
     import: &Import,
     before: Option<Progress>,
 ) -> io::Result<(Vec<Placed>, Option<Progress>)> {
-    let Machine {
-        mut registers,
-        mut settings,
-        mut tokens,
-        mut usage,
-        mut reservations,
-        mut version,
-        ..
-    } = Machine::load(view)?;
-    registers.steady_ms = registers.steady_ms.max(registers.clock.steady_ms(now_ms));
-    let tx = &mut Transaction {
-        rows: Overlay::new(view, import.entries.len()),
-        registers: &mut registers,
-        settings: &mut settings,
-        tokens: &mut tokens,
-        usage: &mut usage,
-        reservations: &mut reservations,
-        version: &mut version,
-        random: [0; RANDOM_BYTES],
-        today: BTreeMap::new(),
-        events: Vec::new(),
-    };
+    let mut machine = Machine::load(view)?;
+    machine.registers.steady_ms = machine.steady_ms().max(machine.clock().steady_ms(now_ms));
+    let tx = &mut machine.begin(Overlay::new(view, import.entries.len()), [0; RANDOM_BYTES]).0;
     if let Some(before) = &before {
         resume(tx, namespace, import, before)?;
     }
@@ -73,10 +53,7 @@ pub fn import(
     let placed = import::import(tx, import)?;
     let last = import.entries.iter().zip(&placed).rfind(|(_, placed)| **placed == Placed::Added);
     let Some((last, _)) = last else { return Ok((placed, before)) };
-    let shard_bytes = match audit::find(&tx.rows, &last.object)?.map(|record| record.state) {
-        Some(ObjectState::Shard(shard)) => shard.bytes_taken(),
-        _ => 0,
-    };
+    let shard_bytes = audit::find_shard(&tx.rows, &last.object)?.map_or(0, |it| it.bytes_taken());
     let opened = tx.usage.objects(namespace.id()) - objects;
     let progress = Progress {
         opened: opened.saturating_add(before.map_or(0, |before| before.opened)),

@@ -7,11 +7,10 @@ use std::io::Write;
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
+use tallykeep_primitives::duration::DAY_MS;
 use tallykeep_tlog::{SALT_BYTES, Salt};
 
 use crate::object::{Namespace, ObjectRef};
-
-pub(crate) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// A UUIDv7 (RFC 9562, section 6.2, method 1): `at_ms` ‖ a counter of 26 bits ‖ 48 random bits. `number` counts the
 /// entries of one millisecond, so ids sort in the order of the log.
@@ -23,11 +22,6 @@ pub(crate) fn id(at_ms: u64, number: u32, random: [u8; 6]) -> [u8; 16] {
     tail[2..4].copy_from_slice(&low.to_be_bytes());
     tail[4..].copy_from_slice(&random);
     *uuid::Builder::from_unix_timestamp_millis(at_ms, &tail).as_uuid().as_bytes()
-}
-
-/// The time in an [`id`], in ms since the Unix epoch.
-pub(crate) fn time_of(id: [u8; 16]) -> u64 {
-    u64::try_from(u128::from_be_bytes(id) >> 80).expect("48 bits")
 }
 
 /// The salt of the entry with this body in a batch with these random bytes.

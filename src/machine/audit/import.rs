@@ -19,8 +19,7 @@ use tallykeep_tlog::Event;
 
 use super::EntryRecord;
 use super::entry::id_in;
-use crate::audit;
-use crate::audit::{head, redaction};
+use crate::audit::{self, head, redaction};
 use crate::command::{Import, ImportedEntry};
 use crate::object::{ObjectState, Run, Shard};
 use crate::outcome::{Placed, Refusal};

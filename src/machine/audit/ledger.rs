@@ -9,8 +9,7 @@ use std::io;
 use tallykeep_tlog::{Event, LEDGER};
 
 use super::{EntryRecord, term};
-use crate::audit;
-use crate::audit::entry;
+use crate::audit::{self, entry};
 use crate::object::{NamespaceId, ObjectId, ObjectRef, ObjectState};
 use crate::{Transaction, keys};
 

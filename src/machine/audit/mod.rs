@@ -30,7 +30,7 @@ use std::io;
 
 use sha2::{Digest, Sha256};
 
-use tallykeep_tlog::{Event, Frontier, SALT_BYTES, Salt};
+use tallykeep_tlog::{Event, SALT_BYTES, Salt};
 
 use super::audit::entry::{day_at, id_in};
 use super::audit::legal_hold::{self, LegalHolds};
@@ -242,6 +242,14 @@ pub(super) fn find(view: &dyn View, object: &ObjectRef) -> io::Result<Option<Obj
     read(view, Table::Object, &keys::object(object))
 }
 
+/// Reads an object's shard. Returns `None` if the object does not exist or is a limiter.
+pub(super) fn find_shard(view: &dyn View, object: &ObjectRef) -> io::Result<Option<Shard>> {
+    Ok(match find(view, object)?.map(|record| record.state) {
+        Some(ObjectState::Shard(shard)) => Some(shard),
+        _ => None,
+    })
+}
+
 /// Creates a shard whose first entry has the time `first_ms`, and logs that in the ledger.
 pub(super) fn open(
     tx: &mut Transaction,
@@ -263,27 +271,9 @@ pub(super) fn record(
     object: &ObjectRef,
     first_ms: u64,
 ) -> ObjectRecord {
-    ObjectRecord {
-        name: None,
-        created_ms,
-        state: ObjectState::Shard(Shard {
-            number,
-            title: object.title(),
-            day: None,
-            first_sequence: 0,
-            next_sequence: 0,
-            first_ms,
-            last_ms: first_ms,
-            bytes: 0,
-            archived: 0,
-            archive_generation: 0,
-            redacted: 0,
-            is_sealed: false,
-            unrecorded: None,
-            tree: Frontier::default(),
-            steps_back: Vec::new(),
-        }),
-    }
+    let title = object.title();
+    let shard = Shard { number, title, first_ms, last_ms: first_ms, ..Shard::default() };
+    ObjectRecord { name: None, created_ms, state: ObjectState::Shard(shard) }
 }
 
 /// Appends an entry. Returns `false` if the object is not a shard. The first

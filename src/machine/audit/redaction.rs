@@ -15,12 +15,10 @@ use uuid::Uuid;
 
 use tallykeep_tlog::{Event, NO_SALT, REDACTED, RedactedEntry, read_redacted};
 
-use super::entry::{id_in, shard_of, time_of};
+use super::entry::{id_in, shard_of};
 use super::import::Standing;
 use super::{EntryRecord, term};
-use crate::audit;
-use crate::audit::import;
-use crate::audit::{ledger, legal_hold};
+use crate::audit::{self, import, ledger, legal_hold};
 use crate::command::{Command, NewEntry, Operation, Redact, ShardRef};
 use crate::format::{REDACT_BYTES_MAX, REDACT_ENTRIES_MAX};
 use crate::object::{Namespace, ObjectState, Shard};
@@ -158,13 +156,13 @@ fn replace(
 
 /// A client has sent an entry again that was logged with this id. Begins an erasure if it is redacted.
 pub(crate) fn note_duplicate(tx: &mut Transaction, new: &NewEntry, id: [u8; 16]) -> io::Result<()> {
-    let at_ms = time_of(id);
+    let at_ms = keys::time_of(&id);
     let object = match &new.shard {
         ShardRef::Day { key } => shard_of(&Namespace::from_key(*key), at_ms).0,
         ShardRef::Object { object, .. } => object.clone(),
     };
     let id = Uuid::from_bytes(id).to_string();
-    if let Some(ObjectState::Shard(shard)) = audit::find(&tx.rows, &object)?.map(|it| it.state)
+    if let Some(shard) = audit::find_shard(&tx.rows, &object)?
         && shard.redacted > 0
         && let Standing::At(row) =
             import::standing(&tx.rows, &shard, (at_ms, id.as_bytes()), &mut None)?

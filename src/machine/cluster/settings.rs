@@ -16,8 +16,9 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::duration::DAY_MS;
+
 use super::quota::{Quota, Quotas};
-use crate::audit::entry::DAY_MS;
 use crate::audit::{archive, ledger};
 use crate::command::SetPolicy;
 use crate::format::{KEY_ANSWERS_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, RETENTION_MS_DEFAULT};

@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::limiter::Count;
 use crate::Transaction;
 use crate::command::{Check, CheckLimits};
-use crate::limits::limiter;
-use crate::limits::policy;
+use crate::limits::{limiter, policy};
 use crate::outcome::{Decision, Outcome, Refusal};
 
 /// The checks for one request of a gateway.

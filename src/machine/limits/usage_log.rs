@@ -10,10 +10,9 @@ use tallykeep_tlog::Event;
 use tallykeep_tlog::usage::{Action, Period, UsageEntry};
 
 use super::limiter::MetersRecord;
-use crate::audit::{self, EntryRecord, term};
-use crate::audit::{entry, head};
+use crate::audit::{self, EntryRecord, entry, head, term};
 use crate::format::USAGE_RETENTION_MS_DEFAULT;
-use crate::object::{Namespace, NamespaceId, ObjectState};
+use crate::object::{Namespace, NamespaceId};
 use crate::table::{Table, View, damaged};
 use crate::{Field, Terms, Transaction, keys};
 
@@ -94,10 +93,7 @@ pub(crate) fn has_statement(
     period: &Period,
 ) -> io::Result<bool> {
     let (object, _) = entry::shard_of(&Namespace::new(NAME), period.end_time);
-    let Some(ObjectState::Shard(shard)) = audit::find(view, &object)?.map(|record| record.state)
-    else {
-        return Ok(false);
-    };
+    let Some(shard) = audit::find_shard(view, &object)? else { return Ok(false) };
     let key = |sequence| keys::index(shard.number, Field::UserId, term(identifier), sequence);
     for (key, _) in view.scan(Table::Index, &key(0), &key(u64::MAX), usize::MAX)? {
         let sequence = keys::sequence(&key).ok_or_else(|| damaged("invalid index key"))?;
