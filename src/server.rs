@@ -131,7 +131,7 @@ pub fn run(
 
 async fn serve(settings: Settings, mut shutdown: BoxFuture<'static, ()>) -> Result<(), ServeError> {
     memory::announce(&settings);
-    check_format(&settings.data).map_err(|source| not_started(&settings, source))?;
+    check_format(&settings.data).map_err(|source| data(&settings, source))?;
     if !untrusted::until_set_aside(&settings, &mut shutdown).await? {
         return Ok(());
     }
@@ -175,7 +175,7 @@ async fn serve_data(
         &mut background,
     )
     .await;
-    let cosign = cosign.map_err(|source| not_started(settings, source))?;
+    let cosign = cosign.map_err(|source| not_started(settings, source, None))?;
     let own_url = settings.archive.as_ref().map(|archive| archive.url.clone());
     let open = move |url: &str| Archive::for_node(url, own_url.as_deref());
     let archive_error = watch::Sender::default();

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use tallykeep_machine::Field;
 use tallykeep_machine::audit::term;
 
+use super::audit::count;
 use super::audit::log::{Log, NAMESPACE, Texts};
 use super::audit::page::{Budget, page_within};
 use super::*;

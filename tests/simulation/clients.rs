@@ -14,7 +14,7 @@ use tallykeep_machine::{
 };
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::Filter;
-use tallykeep_query::audit::page;
+use tallykeep_query::page;
 use tallykeep_raft::Leadership;
 
 use crate::environment::host::{Host, Process};

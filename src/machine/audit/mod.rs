@@ -32,20 +32,19 @@ use sha2::{Digest, Sha256};
 
 use tallykeep_tlog::{Event, SALT_BYTES, Salt};
 
-use super::audit::entry::{day_at, id_in};
-use super::audit::legal_hold::{self, LegalHolds};
-use super::audit::terms::Terms;
-use super::audit::{entry, feed, head, ledger};
-use super::cluster::quota::KEY_BYTES;
-use super::cluster::settings::Cutoffs;
-use super::command::{NewEntry, ShardRef};
-use super::object::{
+use self::entry::{day_at, id_in};
+use self::legal_hold::LegalHolds;
+use self::terms::Terms;
+use crate::cluster::quota::KEY_BYTES;
+use crate::cluster::settings::Cutoffs;
+use crate::command::{NewEntry, ShardRef};
+use crate::format::{KEPT_INTERVAL_MS, TICK_READ_ENTRIES, TICK_SHARDS_MAX};
+use crate::object::{
     NamespaceId, ObjectRecord, ObjectRef, ObjectState, Run, Shard, TimeRegression,
 };
-use super::outcome::{Outcome, Refusal, Ticked};
-use super::table::{Overlay, Table, View, damaged, read};
-use super::{Transaction, keys};
-use crate::format::{KEPT_INTERVAL_MS, TICK_READ_ENTRIES, TICK_SHARDS_MAX};
+use crate::outcome::{Outcome, Refusal, Ticked};
+use crate::table::{Overlay, Table, View, damaged, read};
+use crate::{Transaction, keys};
 
 /// The hash under which a field's value is indexed: the first 8 bytes of its SHA-256.
 pub fn term(value: &str) -> u64 {

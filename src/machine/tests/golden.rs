@@ -72,6 +72,7 @@ use super::invariants::assert_sound;
 use super::memory::Memory;
 use crate::audit::EntryRecord;
 use crate::audit::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
+use crate::audit::ledger;
 use crate::cluster::idempotency::{KeyRecord, KeysRecord, Room};
 use crate::cluster::session::SessionRecord;
 use crate::cluster::token::{Claim, Join, TokenRecord, TokensRecord};

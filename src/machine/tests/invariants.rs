@@ -7,7 +7,9 @@ use tallykeep_tlog::Frontier;
 
 use super::memory::Memory;
 use crate::audit::EntryRecord;
+use crate::audit::{feed, ledger};
 use crate::cluster::idempotency::{KeyRecord, Room};
+use crate::cluster::quota;
 use crate::cluster::token::TokensRecord;
 use crate::format::{POLICIES_MAX, TOKENS_MAX};
 use crate::keys::Alarm;

@@ -13,10 +13,12 @@ use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::Limit;
 
 use super::memory::Memory;
+use crate::audit::ledger;
 use crate::audit::signers::SignersRecord;
 use crate::audit::witnesses::WitnessedNote;
 use crate::audit::{EntryRecord, term};
 use crate::cluster::idempotency::{KeyRecord, Room};
+use crate::cluster::quota;
 use crate::cluster::session::SessionRecord;
 use crate::cluster::token::TokenRecord;
 use crate::format::WITNESS_NOTES_MAX;

@@ -3,6 +3,11 @@
 //! A write is readable at once, and durable once the sync thread reports it. An entry's key is its index, big-endian.
 //! Every value ends with a CRC-32 over its key and its bytes.
 
+pub(crate) mod sizes;
+pub(crate) mod sync;
+pub(crate) mod synced;
+pub(crate) mod wal;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -17,19 +22,18 @@ use rocksdb::{
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::metrics::metrics;
 
-use super::background::Background;
-use super::files::{self, damaged};
-use super::format::table_options;
-use super::log::sizes::Sizes;
-use super::log::sync::{Done, Syncer};
-use super::log::synced::Synced;
-use super::log::wal;
-use super::observe;
-use super::rocks;
-use super::state::flushed::Flushed;
-use super::traits::{EraseError, LogStorage};
-use super::verify::{self, TableFiles};
+use self::sizes::Sizes;
+use self::sync::{Done, Syncer};
+use self::synced::Synced;
+use crate::background::Background;
 use crate::bounds::{LOG_CACHE_BYTES, LOG_WRITE_BUFFER_BYTES_MAX};
+use crate::files::{self, damaged};
+use crate::format::table_options;
+use crate::observe;
+use crate::rocks;
+use crate::state::flushed::Flushed;
+use crate::traits::{EraseError, LogStorage};
+use crate::verify::{self, TableFiles};
 
 const ENTRIES: &str = "entries";
 const META: &str = "meta";
@@ -584,9 +588,5 @@ fn options(write_buffer_bytes: usize) -> (Options, [(&'static str, Options); 2])
     (instance, [(ENTRIES, entries), (META, meta)])
 }
 
-pub(crate) mod sizes;
-pub(crate) mod sync;
-pub(crate) mod synced;
 #[cfg(test)]
 mod tests;
-pub(crate) mod wal;

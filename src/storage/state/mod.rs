@@ -3,6 +3,13 @@
 //! It has no write-ahead log, because the Raft log is one. After a crash, the state is as of some flush, with the mark
 //! of its last entry. Later entries are applied again from the log.
 
+pub(crate) mod current;
+pub(crate) mod db;
+pub(crate) mod flushed;
+pub(crate) mod resident;
+pub(crate) mod snapshot;
+pub(crate) mod write_back;
+
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,18 +25,18 @@ use tallykeep_machine::{
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::metrics::gauges;
 
-use super::background::Background;
-use super::checkpoint;
-use super::files;
-use super::folder_id;
-use super::rocks;
-use super::state::current::{Current, Known};
-use super::state::db::{self, Direction, Due, Marks, Memory, StateDb};
-use super::state::flushed::Flushed;
-use super::state::snapshot::StateSnapshot;
-use super::traits::{EraseError, KeyRange, StateStorage};
-use super::verify::{self, TableFiles};
+use self::current::{Current, Known};
+use self::db::{Direction, Due, Marks, Memory, StateDb};
+use self::flushed::Flushed;
+use self::snapshot::StateSnapshot;
+use crate::background::Background;
 use crate::bounds::{LOAD_CELLS, WRITE_BACK_CELLS};
+use crate::checkpoint;
+use crate::files;
+use crate::folder_id;
+use crate::rocks;
+use crate::traits::{EraseError, KeyRange, StateStorage};
+use crate::verify::{self, TableFiles};
 
 /// The file that names the current state.
 const CURRENT: &str = "CURRENT_STATE";
@@ -563,11 +570,5 @@ fn set_current(dir: &Path, number: u64) -> io::Result<()> {
     files::replace(dir, CURRENT, format!("{number}\n").as_bytes())
 }
 
-pub(crate) mod current;
-pub(crate) mod db;
-pub(crate) mod flushed;
-pub(crate) mod resident;
-pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
-pub(crate) mod write_back;

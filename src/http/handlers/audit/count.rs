@@ -49,8 +49,7 @@ async fn read(
     let cursor = cursor.transpose()?;
     let node = api.cluster.clone();
     let count = move |snapshot: &dyn Snapshot| {
-        let counts =
-            tallykeep_query::audit::count(snapshot, &scope, &filter, &grouping, cursor.as_ref())?;
+        let counts = tallykeep_query::count(snapshot, &scope, &filter, &grouping, cursor.as_ref())?;
         to_json(counts, archived_until(node.state(), &scope, &filter)?)
     };
     let json =

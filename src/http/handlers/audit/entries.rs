@@ -16,7 +16,7 @@ use uuid::Uuid;
 use tallykeep_api_types::Logged;
 use tallykeep_machine::{Answered, Operation, Outcome, Snapshot};
 use tallykeep_primitives::error::{Error, Result};
-use tallykeep_query::audit::page;
+use tallykeep_query::page;
 use tallykeep_query::{Cursor, Page, Scope, archived_until};
 
 use crate::base::body::Payload;
