@@ -12,8 +12,9 @@ use tallykeep_machine::{
 };
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
-use tallykeep_query::audit::{feed, page};
+use tallykeep_query::audit::feed;
 use tallykeep_query::limits::usage;
+use tallykeep_query::page;
 use tallykeep_query::{Cursor, Filter, Grouping, Order, Scope};
 
 use super::allocation::{TEXT, VALUE, bounded};

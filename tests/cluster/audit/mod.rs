@@ -1,12 +1,12 @@
 //! The audit log: search, feeds, imports, proofs, redaction and the archive.
 
 mod alterations;
-mod archive;
-mod evidence;
+pub mod archive;
+pub mod evidence;
 mod feed;
 mod import;
 mod redaction;
 mod search;
 mod tenants;
 mod verification;
-mod witnesses;
+pub mod witnesses;

@@ -1,6 +1,6 @@
 //! What operators do: installation, membership, backups, security and monitoring.
 
-mod backup;
+pub mod backup;
 mod formats;
 mod lifecycle;
 mod members;
@@ -12,6 +12,6 @@ mod setup;
 mod status;
 mod tail;
 mod tls;
-mod tokens;
+pub mod tokens;
 mod trace;
 mod upgrade;

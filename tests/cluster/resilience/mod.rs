@@ -3,8 +3,8 @@
 mod abusive_clients;
 mod bad_input;
 mod clock;
-mod corruption;
-mod crash_points;
+pub mod corruption;
+pub mod crash_points;
 mod faults;
-mod folders;
+pub mod folders;
 mod overload;

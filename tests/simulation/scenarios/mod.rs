@@ -2,7 +2,7 @@
 
 mod distant;
 mod evidence;
-mod health;
+pub mod health;
 mod histories;
 mod majority;
 mod wrong_clocks;
