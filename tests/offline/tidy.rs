@@ -47,65 +47,53 @@ fn code(path: &Path) -> Vec<(usize, String)> {
     lines
 }
 
-/// What a module of the program uses: those of the `parts`, which are crates and modules, whose paths are in its code.
-fn imports(module: &str, parts: &[(String, BTreeSet<String>)]) -> BTreeSet<String> {
-    let src = root().join("src");
-    let mut files = vec![src.join(format!("{module}.rs"))];
-    files.retain(|file| file.exists());
-    if src.join(module).exists() {
-        files.extend(sources(&src.join(module)));
+/// Returns the name of the crate or module at `path`, such as `tlog` for `audit/tlog`.
+fn name_of(path: &str) -> &str {
+    path.rsplit('/').next().unwrap()
+}
+
+/// Returns those of `names` that the crate or module at `path` uses.
+fn imports<'a>(path: &str, names: &[&'a str]) -> BTreeSet<&'a str> {
+    let path = root().join("src").join(path);
+    let names = names.iter().copied().filter(|name| !path.ends_with(name));
+    if let Ok(manifest) = fs::read_to_string(path.join("Cargo.toml")) {
+        let manifest: toml::Table = manifest.parse().unwrap();
+        let dependencies = manifest["dependencies"].as_table().unwrap();
+        return names.filter(|name| dependencies.contains_key(&format!("tallykeep-{name}"))).collect();
     }
-    let mut used = BTreeSet::new();
-    for file in files {
-        let code = code(&file);
-        for (name, _) in parts.iter().filter(|(name, _)| name != module) {
-            let paths = ["crate::", "tallykeep::", "tallykeep_"].map(|at| format!("{at}{name}"));
-            let is_named = |line: &str| {
-                let mut rests = paths.iter().flat_map(|path| line.split(path).skip(1));
-                rests.any(|rest| !rest.starts_with(char::is_alphanumeric))
-            };
-            if code.iter().any(|(_, line)| is_named(line)) {
-                used.insert(name.clone());
-            }
-        }
-    }
-    used
+    let mut files = if path.exists() { sources(&path) } else { Vec::new() };
+    files.extend(Some(path.with_extension("rs")).filter(|file| file.exists()));
+    let lines: Vec<_> = files.iter().flat_map(|file| code(file)).collect();
+    let is_used = |name: &&str| {
+        let pattern = format!(r"\b(crate::|tallykeep::|tallykeep_){}\b", name.replace('-', "_"));
+        let pattern = regex_lite::Regex::new(&pattern).unwrap();
+        lines.iter().any(|(_, line)| pattern.is_match(line))
+    };
+    names.filter(is_used).collect()
 }
 
 #[test]
 fn crates_and_modules_use_each_other_as_the_architecture_says() {
     let page = fs::read_to_string(root().join("docs/architecture.md")).unwrap();
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `src/")?.split_once('`'));
-    let parts: Vec<(String, BTreeSet<String>)> = rows
-        .map(|(path, row)| {
-            let uses = row.split('|').nth(2).expect("three columns");
-            let uses = uses.split('`').skip(1).step_by(2).map(str::to_owned);
-            (path.trim_end_matches(".rs").to_owned(), uses.collect())
-        })
-        .collect();
+    let rows: Vec<_> = rows.map(|(path, row)| (path.trim_end_matches(".rs"), row)).collect();
+    let names: Vec<_> = rows.iter().map(|(path, _)| name_of(path)).collect();
 
-    let there = fs::read_dir(root().join("src")).unwrap().map(|entry| {
-        let name = entry.unwrap().file_name().into_string().unwrap();
-        name.trim_end_matches(".rs").to_owned()
-    });
-    let listed = parts.iter().map(|(name, _)| name.clone());
-    let there: BTreeSet<_> = there.filter(|name| name != "lib" && name != "bounds").collect();
-    assert_eq!(listed.collect::<BTreeSet<_>>(), there, "docs/architecture.md and src/");
+    let entries = ["src", "src/audit"].map(|dir| fs::read_dir(root().join(dir)).unwrap());
+    let stems = entries.into_iter().flatten().map(|entry| entry.unwrap().path().with_extension(""));
+    let stems = stems.map(|path| name_of(path.to_str().unwrap()).to_owned());
+    let existing: BTreeSet<_> = stems.collect();
+    let listed = names.iter().chain(&["lib", "bounds", "audit"]).map(ToString::to_string);
+    assert_eq!(listed.collect::<BTreeSet<_>>(), existing, "docs/architecture.md and src/");
 
-    for (position, (name, allowed)) in parts.iter().enumerate() {
-        let mut used = match fs::read_to_string(root().join("src").join(name).join("Cargo.toml")) {
-            Ok(manifest) => {
-                let manifest: toml::Table = manifest.parse().unwrap();
-                let dependencies = manifest["dependencies"].as_table().unwrap();
-                let own = dependencies.keys().filter_map(|name| name.strip_prefix("tallykeep-"));
-                own.filter(|name| there.contains(*name)).map(str::to_owned).collect()
-            }
-            Err(_) => imports(name, &parts),
-        };
-        used.remove("types");
-        assert_eq!(used, *allowed, "what src/{name} uses, and may use by docs/architecture.md");
-        let below: BTreeSet<_> = parts[position + 1..].iter().map(|(name, _)| name).collect();
-        assert!(used.iter().all(|one| below.contains(one)), "{name} uses one above it: {used:?}");
+    for (position, (path, row)) in rows.iter().enumerate() {
+        let allowed = row.split('|').nth(2).expect("three columns");
+        let allowed: BTreeSet<_> = allowed.split('`').skip(1).step_by(2).collect();
+        let mut used = imports(path, &names);
+        used.remove("primitives");
+        assert_eq!(used, allowed, "what src/{path} uses, and may use by docs/architecture.md");
+        let below = &names[position + 1..];
+        assert!(used.iter().all(|name| below.contains(name)), "{path} uses one above it: {used:?}");
     }
 }
 
@@ -141,7 +129,7 @@ fn the_wall_clock_is_read_in_one_file_of_each_program() {
         .into_iter()
         .filter(|path| code(path).iter().any(|(_, line)| line.contains("SystemTime::now(")))
         .collect();
-    assert_eq!(readers, [src.join("runtime/clock.rs"), src.join("verify/lib.rs")]);
+    assert_eq!(readers, [src.join("audit/verify/lib.rs"), src.join("runtime/clock.rs")]);
 }
 
 /// Expected conditions and corruption have types (decision 0060). Only `peer` tests for one of these kinds, which rustls
@@ -203,7 +191,7 @@ fn dependencies(package: &str) -> BTreeSet<String> {
 /// Auditors build the verifier, and should need neither libclang nor a C++ compiler.
 #[test]
 fn the_pure_crates_and_the_verifier_depend_on_no_runtime_and_no_database() {
-    for name in ["types", "tlog", "machine", "query", "verify"] {
+    for name in ["primitives", "tlog", "machine", "query", "verify"] {
         let all = dependencies(&format!("tallykeep-{name}"));
         let is_impure = |line: &&String| {
             ["tokio ", "rand ", "prometheus ", "tallykeep-runtime ", "librocksdb-sys "]
@@ -231,9 +219,10 @@ fn every_decision_is_numbered_and_listed() {
         .collect();
     names.sort();
     let index = fs::read_to_string(dir.join("README.md")).unwrap();
-    for (position, name) in names.iter().enumerate() {
-        let number = format!("{:04}-", position + 1);
-        assert!(name.starts_with(&number), "{name} should start with {number}");
+    // The number of a deleted record is not used again.
+    let numbers: BTreeSet<u32> = names.iter().map(|name| name[..4].parse().unwrap()).collect();
+    assert_eq!(numbers.len(), names.len(), "two records have the same number");
+    for name in &names {
         assert!(index.contains(name.as_str()), "docs/decisions/README.md does not list {name}");
     }
     assert!(!names.is_empty());

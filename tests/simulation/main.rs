@@ -79,8 +79,8 @@ fn find(planted: &str) {
     let Some(found) = found.into_iter().find(|told| !told.passed) else {
         panic!("{planted} was not found by {PLANTED_SEEDS} seeds");
     };
-    println!("{planted}:\n{}", found.failure());
-    assert!(found.number("events") > 0, "it did not end");
+    println!("seed {} finds the planted bug {planted}", found.seed);
+    assert!(found.number("events") > 0, "the run did not end:\n{}", found.failure());
     let without = many::run_apart(found.seed, "");
     assert!(without.passed, "{}", without.failure());
 }
