@@ -26,14 +26,9 @@ not_checked() { echo "NOT CHECKED: $*" | tee -a "${NOT_CHECKED:-/dev/null}"; }
 # Exports TALLYKEEP_BIN as an absolute path. Unless it is set, builds the program with the cargo profile $1.
 need_program() {
   if [ -z "${TALLYKEEP_BIN:-}" ]; then
-    if [ "$1" = release ]; then
-      scripts/cargo.sh build --locked --release --bin tallykeep
-      TALLYKEEP_BIN=$target/release/tallykeep
-    else
-      # With an example among the targets, cargo selects the same features as for the tests, which then reuse this build.
-      scripts/cargo.sh build --locked --profile "$1" --bin tallykeep --example start
-      TALLYKEEP_BIN=$target/debug/tallykeep
-    fi
+    scripts/cargo.sh build --locked --profile "$1" --bin tallykeep
+    TALLYKEEP_BIN=$target/debug/tallykeep
+    [ "$1" != release ] || TALLYKEEP_BIN=$target/release/tallykeep
   fi
   [ -x "$TALLYKEEP_BIN" ] || fail "TALLYKEEP_BIN is $TALLYKEEP_BIN, which is not an executable file"
   TALLYKEEP_BIN=$(realpath "$TALLYKEEP_BIN")

@@ -3,7 +3,7 @@
 # A test suite that needs more than Rust: scripts/suite.sh NAME [ARGUMENT...]
 #
 # CONTRIBUTING.md lists the suites. Arguments go to the suite's runner, pytest or `node --test`. The nodes run
-# TALLYKEEP_BIN, or an unoptimised build.
+# TALLYKEEP_BIN, or a build with cargo's test profile.
 
 source "$(dirname "$0")/lib.sh"
 
@@ -36,7 +36,7 @@ suite=${1:-}
 [[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|monitoring|helm|install)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
-[ "$suite" = monitoring ] || need_program dev
+[ "$suite" = monitoring ] || need_program test
 keep_temporary_files_in_memory
 
 case $suite in
