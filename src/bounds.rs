@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use tallykeep_api_types::bounds::BACKUP_PIECE_BYTES;
+use tallykeep_api_types::bounds::BACKUP_CHUNK_BYTES;
 use tallykeep_http::bounds::{
-    ANSWER_BYTES_FREE, BACKUPS_MAX, BODY_BYTES_FREE, CLIENT_HEAD_BYTES_MAX, CLIENTS_BYTES_MAX,
-    INSPECTIONS_MAX, REQUEST_BYTES, STREAM_QUEUE_MAX,
+    BACKUPS_MAX, BODY_BYTES_FREE, CLIENT_HEAD_BYTES_MAX, CLIENTS_BYTES_MAX, INSPECTIONS_MAX,
+    REQUEST_BYTES, RESPONSE_BYTES_FREE, STREAM_QUEUE_MAX,
 };
-use tallykeep_machine::format::{SESSION_ANSWERS_MAX, WITNESS_NOTES_MAX};
+use tallykeep_machine::format::{SESSION_OUTCOMES_MAX, WITNESS_NOTES_MAX};
 use tallykeep_primitives::bounds::{CLIENT_CONNECTIONS_MAX, FRAME_BYTES_MAX};
 use tallykeep_propose::bounds::{
     BATCH_BYTES_MAX, FORWARD_BYTES_MAX, IN_FLIGHT_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
@@ -15,23 +15,24 @@ use tallykeep_propose::bounds::{
 use tallykeep_query::bounds::READ_BYTES_MAX;
 use tallykeep_raft::bounds::APPEND_BYTES_MAX;
 
-/// Connections that wait to be accepted. The system may have a lower bound (`net.core.somaxconn`).
+/// Maximum number of connections waiting to be accepted. The system may impose a lower limit (`net.core.somaxconn`).
 pub const LISTEN_BACKLOG: u32 = 4096;
-/// File descriptors that clients' connections leave for the database's files and for peers.
+/// Number of file descriptors that are reserved for database files and peers, and unavailable to client connections.
 pub const DESCRIPTORS_RESERVED: usize = 1024;
-/// The default `quotas.object_bytes_max` of limiters, from the original's "Storage Limits". A day of the audit log is
-/// one object, and has no such limit: it may grow until the disk is nearly full.
+/// The default `quotas.object_bytes_max` of limiters, from "Storage Limits" in the Durable Objects guide. Each day of
+/// the audit log is one object without such a limit, and may grow until the disk is nearly full.
 pub const OBJECT_BYTES_MAX_DEFAULT: u64 = 128 * 1024 * 1024;
-/// Outside witnesses in a node's file.
+/// Maximum number of outside witnesses in a node's configuration.
 pub const WITNESSES_MAX: usize = 8;
 /// How long a stopping node waits until its last spans are exported.
 pub const SPANS_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The default lifetime of a new node certificate, in days.
 pub const CERTIFICATE_DAYS_DEFAULT: u32 = 365;
-/// The least `tls.ca.lifetime`, in ms. A third of it is twice the time between two looks at the certificates.
+/// Minimum `tls.ca.lifetime`, in ms. A third of it, the time until renewal, is twice the interval between certificate
+/// checks.
 pub const CERTIFICATE_LIFETIME_MS_MIN: u64 = 30 * 1000;
-/// The memory of a node with default settings, whatever its clients do. `config/memory.rs` adds up the parts, and
-/// `tests/cluster/resilience/abusive_clients.rs` measures a node.
+/// Worst-case memory use of a node with default settings. `config/memory.rs` adds up the parts, and
+/// `tests/cluster/resilience/abusive_clients.rs` measures a real node.
 pub const MEMORY_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// The default `storage.block_cache_bytes`.
 pub const BLOCK_CACHE_BYTES_DEFAULT: usize = 256 * 1024 * 1024;
@@ -41,16 +42,16 @@ pub const WRITE_BUFFER_BYTES_DEFAULT: usize = 128 * 1024 * 1024;
 pub const LIMITER_CACHE_BYTES_DEFAULT: usize = 64 * 1024 * 1024;
 /// The default `snapshot_log_bytes`.
 pub const SNAPSHOT_LOG_BYTES_DEFAULT: usize = 64 * 1024 * 1024;
-/// The memory that no limit reduces: inspections, backups, and 80 MiB for the program itself, the log's caches, and requests
-/// between nodes.
+/// Memory that does not shrink under a memory limit: inspections, backups, and 80 MiB for the program itself, the log's
+/// caches, and requests between nodes.
 pub const MEMORY_BYTES_FIXED: usize = INSPECTIONS_MAX * QUERY_BYTES
-    + BACKUPS_MAX * (STREAM_QUEUE_MAX + 2) * BACKUP_PIECE_BYTES
+    + BACKUPS_MAX * (STREAM_QUEUE_MAX + 2) * BACKUP_CHUNK_BYTES
     + 80 * 1024 * 1024;
-/// The memory of a client's connection.
-pub const CONNECTION_BYTES: usize = CLIENT_HEAD_BYTES_MAX as usize + ANSWER_BYTES_FREE;
-/// The memory of a running query, without its answer.
+/// Memory used by one client connection.
+pub const CONNECTION_BYTES: usize = CLIENT_HEAD_BYTES_MAX as usize + RESPONSE_BYTES_FREE;
+/// Memory used by one running query, excluding its response.
 pub const QUERY_BYTES: usize = 2 * READ_BYTES_MAX;
-/// The memory of a running export.
+/// Memory used by one running export.
 pub const EXPORT_BYTES: usize = (STREAM_QUEUE_MAX + 4) * READ_BYTES_MAX;
 
 const _: () = assert!(
@@ -58,7 +59,7 @@ const _: () = assert!(
     "an append with one entry more than its budget must fit into a frame"
 );
 const _: () = assert!(
-    2 * IN_FLIGHT_MAX as usize <= SESSION_ANSWERS_MAX,
+    2 * IN_FLIGHT_MAX as usize <= SESSION_OUTCOMES_MAX,
     "a session keeps the outcomes of the groups in flight, and of those that are not confirmed yet"
 );
 const _: () = assert!(
@@ -68,5 +69,5 @@ const _: () = assert!(
 );
 const _: () = assert!(
     2 * WITNESSES_MAX <= WITNESS_NOTES_MAX,
-    "while the nodes' files are changed, old and new witnesses must have room"
+    "while the nodes' files are changed, old and new witnesses must both fit"
 );

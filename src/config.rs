@@ -1,11 +1,11 @@
-//! The settings of one node, and the rules between them.
+//! The settings of one node, and their validation.
 //!
-//! A setting is one field, with its description, its default and its bounds. From these, `schema` checks the bounds,
-//! `reference` writes docs/reference/settings.md, and `sources` knows the setting's environment variable. So the doc
-//! comments of the fields are written for operators, and their links are relative to that page.
+//! Each setting is one field, with its description, default and bounds. From these, `schema` checks the bounds,
+//! `reference` generates docs/reference/settings.md, and `sources` derives the environment variable. The fields' doc
+//! comments are therefore written for operators, and their links are relative to that page.
 //!
-//! Retention, archive, idempotency keys, quotas and policies belong to the cluster. The file only seeds them, and one
-//! that it omits is `None`: see [`tallykeep_machine::Seed`].
+//! Retention, archive, idempotency keys, quotas and policies are cluster-wide settings. The file only provides their
+//! initial values, and an omitted one is `None`: see [`tallykeep_machine::Seed`].
 
 mod archive;
 mod auth;
@@ -37,7 +37,7 @@ use tallykeep_http::bindings::Bindings;
 use tallykeep_machine::format::{
     KEY_ANSWERS_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, POLICIES_MAX, RETENTION_MS_DEFAULT,
 };
-use tallykeep_machine::{FileSettings, Stated, VERSION_MAX, VERSION_MIN};
+use tallykeep_machine::{ExplicitSettings, FileSettings, VERSION_MAX, VERSION_MIN};
 use tallykeep_peer::check_address;
 use tallykeep_primitives::bounds::{
     CLIENT_CONNECTIONS_MAX, KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, NAME_BYTES_MAX,
@@ -55,29 +55,29 @@ pub use archive::ArchiveSettings;
 pub use auth::AuthSettings;
 pub use backups::BackupSettings;
 pub use ledger::{LedgerSettings, WitnessSettings};
-pub use memory::Memory;
+pub use memory::MemoryPlan;
 pub use policies::PolicySettings;
 pub use quotas::QuotaSettings;
-pub use reference::page;
+pub use reference::render_reference;
 pub use schema::Millis;
 pub use shared::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, wrangler_name};
 pub use sources::Overrides;
 pub use telemetry::TelemetrySettings;
-pub use tls::{CaFiles, CertificateFiles, Exposed, PeerFiles, TlsSettings};
+pub use tls::{CaFiles, CertificateFiles, ExposedListener, PeerFiles, TlsSettings};
 
 /// The settings of one node.
 #[serde_inline_default]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// The cluster's name. Nodes of clusters with other names are refused. With `[tls.peers]`, the name must be valid
+    /// The cluster's name. Nodes of clusters with other names are rejected. With `[tls.peers]`, the name must be valid
     /// as part of a DNS name. Without a `wrangler` file, it is also the script name, from which the ids of objects are
     /// derived.
     #[schemars(length(min = 1, max = NAME_BYTES_MAX))]
     pub cluster: String,
     /// The id of this node, one of `nodes`. Never start a node with the data of another node.
     pub id: u64,
-    /// The folder for this node's log and state.
+    /// The directory for this node's log and state.
     #[schemars(length(min = 1))]
     pub data: PathBuf,
     /// The `host:port` to listen on for clients (HTTP/1.1 and HTTP/2). By default, it is this node's `http` in `nodes`.
@@ -89,7 +89,8 @@ pub struct Settings {
     /// The path of a `wrangler.toml`, `wrangler.json` or `wrangler.jsonc`. The node serves its bindings of the classes
     /// `RateLimiter` and `AuditLogger`. Without it, the bindings are `RATE_LIMITER` and `AUDIT_LOGGER`.
     pub wrangler: Option<PathBuf>,
-    /// The `[env.NAME]` of the `wrangler` file whose bindings are served. By default, those at its top level are.
+    /// The `[env.NAME]` of the `wrangler` file whose bindings are served. By default, the top-level bindings are
+    /// served.
     pub environment: Option<String>,
     /// How long audit entries are kept. Older entries are deleted. A [setting of the
     /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the
@@ -97,8 +98,8 @@ pub struct Settings {
     #[schemars(extend("default" = Millis(RETENTION_MS_DEFAULT)))]
     #[schemars(range(min = RETENTION_MS_MIN, max = RETENTION_MS_MAX))]
     pub retention: Option<Millis>,
-    /// The retention can only be lengthened from now on. No command undoes this, but a restore of a backup from before
-    /// the lock does. A setting of the cluster, like `retention`.
+    /// Lock the retention, so that it can only be lengthened. No command undoes this, except restoring a backup from
+    /// before the lock. A setting of the cluster, like `retention`.
     #[schemars(extend("default" = false))]
     pub retention_locked: Option<bool>,
     /// After at most this many bytes of log, the node creates a snapshot, and deletes the log before it. Each node has
@@ -118,23 +119,23 @@ pub struct Settings {
     /// limited. Behind a proxy, all connections come from the address of the proxy.
     #[schemars(range(min = 1, max = CLIENT_CONNECTIONS_MAX))]
     pub connections_per_address_max: Option<usize>,
-    /// More host names, without ports, by which clients reach this node, such as the name of a proxy or a service.
-    /// Without `[auth]`, requests to unknown host names are refused ([why](../operations/security.md#web-pages)). The
-    /// names in `nodes`, IP addresses, `localhost` and names without a dot are always allowed. With `[tls.ca]`, these
-    /// names are in the node's certificate.
+    /// Additional host names, without ports, by which clients reach this node, such as the name of a proxy or a
+    /// service. Without `[auth]`, requests to unknown host names are rejected
+    /// ([why](../operations/security.md#web-pages)). The names in `nodes`, IP addresses, `localhost` and names without
+    /// a dot are always allowed. With `[tls.ca]`, these names are included in the node's certificate.
     #[serde(default)]
     pub allowed_hosts: Vec<String>,
-    /// With `draft-12`, answers to checks have the headers `RateLimit` and `RateLimit-Policy`, as this revision of the
-    /// IETF's draft defines them, besides the `X-RateLimit-` headers. In them, a limit without a name is called
-    /// `default`, a second one `default-2`.
+    /// With `draft-12`, responses to checks include the headers `RateLimit` and `RateLimit-Policy`, as that revision of
+    /// the IETF draft defines them, besides the `X-RateLimit-` headers. In these headers, the first unnamed limit is
+    /// called `default`, the second `default-2`.
     #[schemars(with = "Option<String>")]
     pub standard_headers: Option<StandardHeaders>,
     /// Allow other machines to connect without TLS or tokens, as `serve --insecure` does.
     #[serde(default)]
     pub insecure: bool,
-    /// Whether nodes with empty data folders start a new cluster, once all of `nodes` answer. With `false`, which
-    /// `tallykeep init` and `join` write, such a node waits for a cluster that has it as a member. `nodes` then need not
-    /// be complete.
+    /// Whether nodes with empty data directories start a new cluster once all of `nodes` respond. With `false`, which
+    /// `tallykeep init` and `join` write, such a node waits for a cluster that lists it as a member, and `nodes` need
+    /// not be complete.
     #[serde_inline_default(true)]
     pub bootstrap: bool,
     /// All nodes of the cluster, including this one, with the same list on each. No address may occur twice. The list
@@ -142,8 +143,8 @@ pub struct Settings {
     /// shows and changes the members.
     #[schemars(length(min = 1, max = NODES_MAX))]
     pub nodes: Vec<Node>,
-    /// The policies of a new cluster. A policy is the limit of checks that do not specify one. The policies are stored
-    /// in the cluster once. Afterwards, `tallykeep policy` shows and changes them.
+    /// The policies of a new cluster. A policy sets the limits of checks that do not specify any. The policies are
+    /// stored in the cluster once. Afterwards, `tallykeep policy` shows and changes them.
     #[serde(default)]
     #[schemars(length(max = POLICIES_MAX))]
     pub policies: Vec<PolicySettings>,
@@ -158,27 +159,27 @@ pub struct Settings {
     /// need.
     #[serde(default = "defaults::<RaftSettings>")]
     pub raft: RaftSettings,
-    /// Stored answers to requests with an `Idempotency-Key`. These are [settings of the
+    /// Stored responses to requests with an `Idempotency-Key`. These are [settings of the
     /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes them from the
     /// files.
     #[serde(default = "defaults::<IdempotencySettings>")]
     pub idempotency: IdempotencySettings,
     /// Memory for the state, and disk space. The log uses additional memory: up to twice `snapshot_log_bytes`, but at
-    /// most 128 MiB. Under a [memory limit](../operations/sizing.md#memory-limits), the three defaults of memory shrink to
-    /// fit.
+    /// most 128 MiB. Under a [memory limit](../operations/sizing.md#memory-limits), the three default memory sizes
+    /// shrink to fit.
     #[serde(default = "defaults::<StorageSettings>")]
     pub storage: StorageSettings,
     /// The certificates of the two listeners.
     #[serde(default = "defaults::<TlsSettings>")]
     pub tls: TlsSettings,
-    /// With this table, an audit entry expires only when the archive has it, intact. It is a [setting of the
+    /// With this table, an audit entry expires only after the archive stores an intact copy. It is a [setting of the
     /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the
-    /// files. A folder must be one that all nodes share.
+    /// files. A directory must be shared by all nodes.
     pub archive: Option<ArchiveSettings>,
-    /// With this table, the node makes [scheduled backups](../operations/backup.md#scheduled-backups). Use the same
+    /// With this table, the node creates [scheduled backups](../operations/backup.md#scheduled-backups). Use the same
     /// table on all nodes.
     pub backups: Option<BackupSettings>,
-    /// The [ledger](../guide/evidence.md#the-ledger) vouches for all audit logs.
+    /// The [ledger](../guide/evidence.md#the-ledger) records the size and root hash of every audit log.
     #[serde(default = "defaults::<LedgerSettings>")]
     pub ledger: LedgerSettings,
     /// With this table, clients need API tokens, which `tallykeep tokens` creates. Use the same table on all nodes.
@@ -189,7 +190,7 @@ pub struct Settings {
     pub telemetry: TelemetrySettings,
 }
 
-/// One of `[[nodes]]`.
+/// One `[[nodes]]` table of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
@@ -202,22 +203,22 @@ pub struct Node {
     pub peer: String,
 }
 
-/// `[idempotency]`
+/// The `[idempotency]` table of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IdempotencySettings {
-    /// How long an answer is kept, unless the key has its own `ttl`.
+    /// How long a response is stored, unless the key specifies its own `ttl`.
     #[schemars(extend("default" = Millis(KEY_RETENTION_MS_DEFAULT)))]
     #[schemars(range(min = KEY_RETENTION_MS_MIN, max = KEY_RETENTION_MS_MAX))]
     pub retention: Option<Millis>,
-    /// Maximum number of stored answers. Each needs about 150 bytes of disk space, or up to 900 if a check has several
-    /// limits. One client can use half of what the other clients leave free, once for its checks and once for its
-    /// entries. Beyond that, its requests with new keys are refused with status 507.
+    /// Maximum number of stored responses. Each needs about 150 bytes of disk space, or up to 900 if a check has
+    /// several limits. One client can use half of what the other clients leave free, once for its checks and once for
+    /// its entries. Beyond that, its requests with new keys are rejected with status 507.
     #[schemars(extend("default" = KEY_ANSWERS_MAX_DEFAULT))]
     pub answers_max: Option<u64>,
 }
 
-/// `[raft]`
+/// The `[raft]` table of the configuration file.
 #[serde_inline_default]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -230,13 +231,13 @@ pub struct RaftSettings {
     /// a random time between the two.
     #[serde_inline_default(250)]
     pub election_min_ms: u64,
-    /// Maximum election timeout. It is less than the time that a request may take.
+    /// Maximum election timeout. It must be less than the request timeout.
     #[serde_inline_default(450)]
     #[schemars(range(min = 1, max = REQUEST_TIMEOUT.as_millis() as u64 - 1))]
     pub election_max_ms: u64,
 }
 
-/// `[storage]`
+/// The `[storage]` table of the configuration file.
 #[serde_inline_default]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -251,22 +252,22 @@ pub struct StorageSettings {
     #[schemars(extend("default" = WRITE_BUFFER_BYTES_DEFAULT))]
     #[schemars(range(min = 1024 * 1024))]
     pub write_buffer_bytes: Option<usize>,
-    /// Memory for the counts of limiters. An identifier takes about 200 bytes, and its own length. If all have room in
-    /// half of this memory, no check has to read a file.
+    /// Memory for the counts of limiters. An identifier takes about 200 bytes plus its own length. If all identifiers
+    /// fit into half of this memory, no check has to read a file.
     #[schemars(extend("default" = LIMITER_CACHE_BYTES_DEFAULT))]
     #[schemars(range(min = 1024 * 1024))]
     pub limiter_cache_bytes: Option<usize>,
     /// Disk space that is reserved for the node itself. While no majority of the nodes has this much free space,
-    /// clients' writes are refused with status 507. 0 means no reserve.
+    /// clients' writes are rejected with status 507. 0 means no reserve.
     #[serde_inline_default(1024 * 1024 * 1024)]
     pub disk_reserve_bytes: u64,
 }
 
-/// Why settings cannot be used.
+/// An error in a node's settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{origin}: {message}")]
 pub struct SettingsError {
-    /// The file or the variables.
+    /// The source of the invalid setting: a file path, or the names of environment variables or options.
     origin: String,
     message: String,
 }
@@ -278,10 +279,11 @@ impl SettingsError {
 }
 
 impl Settings {
-    /// A single node for developers, with its data in `data`. It listens for clients at `listen`.
+    /// Returns the settings of a single development node, which stores its data in `data` and listens for clients at
+    /// `listen`.
     pub fn dev(data: PathBuf, listen: SocketAddr) -> Self {
         let port = listen.port();
-        // No peer connects to it, but two nodes on one machine need different ports.
+        // No peer connects to this port, but two nodes on one machine need different ports.
         let peer_port = port.checked_add(100).unwrap_or_else(|| port - 100);
         let file = format!(
             r#"
@@ -296,13 +298,14 @@ impl Settings {
         Self { data, ..toml::from_str(&file).expect("a test reads it") }
     }
 
-    /// A file that is equivalent to these settings. It leaves nothing to defaults, except for the cluster's settings, since a
-    /// running cluster has its own, and for sizes that depend on the node's memory limit.
+    /// Serializes the effective settings as TOML. All defaults are written out, except for cluster-wide settings, which
+    /// a running cluster stores itself, and sizes that depend on the node's memory limit.
     ///
     /// # Errors
     /// If a path is not UTF-8.
-    pub fn in_force(&self) -> Result<String, toml::ser::Error> {
-        let (http, peer) = (Some(self.http().to_owned()), Some(self.peer().to_owned()));
+    pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
+        let (http, peer) =
+            (Some(self.http_address().to_owned()), Some(self.peer_address().to_owned()));
         toml::to_string(&Self { http, peer, ..self.clone() })
     }
 
@@ -318,20 +321,20 @@ impl Settings {
         Self { wrangler, environment, ..self }
     }
 
-    /// Makes all relative paths start at `folder`.
-    fn relative_to(&mut self, folder: &Path) {
+    /// Resolves all relative paths against `dir`.
+    fn resolve_paths(&mut self, dir: &Path) {
         let token = self.auth.as_mut().and_then(|auth| auth.operator_token_file.as_mut());
         let paths =
             [Some(&mut self.data), self.wrangler.as_mut(), self.telemetry.ca.as_mut(), token];
-        for path in paths.into_iter().flatten().chain(self.tls.paths()) {
-            *path = folder.join(&*path);
+        for path in paths.into_iter().flatten().chain(self.tls.paths_mut()) {
+            *path = dir.join(&*path);
         }
     }
 
     /// Checks the bounds of each setting, and the rules that bounds cannot express. Returns the first error.
     fn validate(&self) -> Result<(), String> {
         schema::check_bounds(self)?;
-        check(self.environment.is_none() || self.wrangler.is_some(), || {
+        ensure(self.environment.is_none() || self.wrangler.is_some(), || {
             "environment needs a wrangler file".into()
         })?;
         policies::validate(&self.policies)?;
@@ -356,48 +359,53 @@ impl Settings {
         let mut addresses = BTreeSet::new();
         for node in &self.nodes {
             let id = node.id;
-            check(ids.insert(id), || format!("two nodes have the id {id}"))?;
+            ensure(ids.insert(id), || format!("two nodes have the id {id}"))?;
             for address in [&node.http, &node.peer] {
                 check_address(address)?;
-                check(addresses.insert(address), || format!("{address} appears twice"))?;
+                ensure(addresses.insert(address), || format!("{address} appears twice"))?;
             }
         }
-        check(ids.contains(&self.id), || format!("id {} is not listed in [[nodes]]", self.id))?;
-        check_address(self.http())?;
-        check_address(self.peer())?;
-        check(self.http() != self.peer(), || {
-            format!("http and peer must be different addresses, not both {}", self.http())
+        ensure(ids.contains(&self.id), || format!("id {} is not listed in [[nodes]]", self.id))?;
+        check_address(self.http_address())?;
+        check_address(self.peer_address())?;
+        ensure(self.http_address() != self.peer_address(), || {
+            format!("http and peer must be different addresses, not both {}", self.http_address())
         })
     }
 
-    /// This node's entry in `nodes`.
-    pub fn node(&self) -> &Node {
+    /// Returns this node's entry in `nodes`.
+    pub fn own_node(&self) -> &Node {
         self.nodes.iter().find(|node| node.id == self.id).expect("validated: id is among nodes")
     }
 
-    /// `host:port` at which this node listens for clients.
-    pub fn http(&self) -> &str {
-        self.http.as_deref().unwrap_or_else(|| &self.node().http)
+    /// Returns the `host:port` at which this node listens for clients.
+    pub fn http_address(&self) -> &str {
+        self.http.as_deref().unwrap_or_else(|| &self.own_node().http)
     }
 
-    /// `host:port` at which this node listens for its peers.
-    pub fn peer(&self) -> &str {
-        self.peer.as_deref().unwrap_or_else(|| &self.node().peer)
+    /// Returns the `host:port` at which this node listens for its peers.
+    pub fn peer_address(&self) -> &str {
+        self.peer.as_deref().unwrap_or_else(|| &self.own_node().peer)
     }
 
-    /// The hosts at which clients reach the nodes, without ports.
+    /// Returns the host names, without ports, at which clients reach the nodes.
     pub fn hosts(&self) -> Vec<String> {
         let host =
             |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
-        self.nodes.iter().map(|node| node.http.as_str()).chain([self.http()]).map(host).collect()
+        self.nodes
+            .iter()
+            .map(|node| node.http.as_str())
+            .chain([self.http_address()])
+            .map(host)
+            .collect()
     }
 
-    /// The bindings that are served: those of the `wrangler` file, or by default the guide's two. The default ones are
-    /// for classes of a script with the cluster's name.
+    /// Loads the bindings to serve from the `wrangler` file. Without that file, returns `RATE_LIMITER` and
+    /// `AUDIT_LOGGER`, with the cluster's name as the script name.
     ///
     /// # Errors
     /// If the `wrangler` file cannot be read or used.
-    pub fn bindings(&self) -> Result<Bindings, SettingsError> {
+    pub fn load_bindings(&self) -> Result<Bindings, SettingsError> {
         let Some(path) = &self.wrangler else {
             return Ok(Bindings::default_for(&self.cluster));
         };
@@ -406,14 +414,14 @@ impl Settings {
         wrangler::parse(&text, self.environment.as_deref()).map_err(refused)
     }
 
-    /// What this node's files say of the cluster's settings and policies.
+    /// Returns the cluster-wide settings and policies that this node's configuration specifies.
     ///
     /// # Errors
     /// If a policy or a quota names an unknown binding, or two quotas apply to the same objects.
-    pub fn for_cluster(&self, bindings: &Bindings) -> Result<NodeFile, SettingsError> {
+    pub fn cluster_settings(&self, bindings: &Bindings) -> Result<NodeFile, SettingsError> {
         let path = self.wrangler.as_deref().unwrap_or(Path::new("configuration"));
         let error = |message| SettingsError::in_file(path, message);
-        let stated = Stated {
+        let stated = ExplicitSettings {
             retention_ms: self.retention.map(|Millis(ms)| ms),
             retention_locked: self.retention_locked,
             archive: self.archive.as_ref().map(|archive| archive.url.clone()),
@@ -434,20 +442,20 @@ impl RaftSettings {
     fn validate(&self) -> Result<(), String> {
         let Self { heartbeat_ms, election_min_ms, election_max_ms } = *self;
         // One lost heartbeat and one late heartbeat must not cause an election.
-        check(election_min_ms >= heartbeat_ms.saturating_mul(3), || {
+        ensure(election_min_ms >= heartbeat_ms.saturating_mul(3), || {
             "raft.election_min_ms must be at least three times raft.heartbeat_ms".into()
         })?;
-        check(election_min_ms < election_max_ms, || {
+        ensure(election_min_ms < election_max_ms, || {
             "raft.election_min_ms must be less than raft.election_max_ms".into()
         })
     }
 }
 
-fn check(holds: bool, message: impl FnOnce() -> String) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(message()) }
+fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(message()) }
 }
 
-/// A table in which each setting has its default.
+/// Returns a table in which each setting has its default value.
 fn defaults<T: DeserializeOwned>() -> T {
     toml::Table::new().try_into().expect("the table has no required setting")
 }
@@ -478,7 +486,7 @@ mod tests {
         Settings::parse(path, text, &[]).map_err(|error| error.message)
     }
 
-    /// The error for [`FILE`] with `more` before it.
+    /// Returns the error for [`FILE`] with `more` prepended.
     fn refusal(more: &str) -> String {
         parse(&format!("{more}\n{FILE}")).unwrap_err()
     }
@@ -487,16 +495,19 @@ mod tests {
     fn a_short_file_gets_the_defaults() {
         let settings = parse(FILE).unwrap();
         assert_eq!(settings.data, Path::new("/etc/tallykeep/data"));
-        assert_eq!((settings.http(), settings.peer()), ("two.example:7002", "[::1]:7102"));
+        assert_eq!(
+            (settings.http_address(), settings.peer_address()),
+            ("two.example:7002", "[::1]:7102")
+        );
         assert!(settings.hosts().contains(&"two.example".to_owned()));
-        assert_eq!(Memory::within(&settings, None).snapshot_log_bytes, 67_108_864);
+        assert_eq!(MemoryPlan::fit_to_limit(&settings, None).snapshot_log_bytes, 67_108_864);
         let raft = RaftSettings { heartbeat_ms: 50, election_min_ms: 250, election_max_ms: 450 };
         assert_eq!(settings.raft, raft);
         assert_eq!(settings.storage.block_cache_bytes, None);
-        let bindings = settings.bindings().unwrap();
+        let bindings = settings.load_bindings().unwrap();
         assert_eq!(bindings.limiter().unwrap().unique_key, "test-RateLimiter");
-        let stated = settings.for_cluster(&bindings).unwrap().settings.stated;
-        assert_eq!(stated, Stated::default(), "a default is not stated");
+        let stated = settings.cluster_settings(&bindings).unwrap().settings.stated;
+        assert_eq!(stated, ExplicitSettings::default(), "a default is not stated");
     }
 
     #[test]
@@ -517,8 +528,11 @@ mod tests {
             ]
         "#;
         let settings = parse(&format!("{head}{FILE}")).unwrap();
-        assert_eq!((settings.http(), settings.peer()), ("0.0.0.0:80", "0.0.0.0:81"));
-        assert_eq!(settings.node().http, "two.example:7002");
+        assert_eq!(
+            (settings.http_address(), settings.peer_address()),
+            ("0.0.0.0:80", "0.0.0.0:81")
+        );
+        assert_eq!(settings.own_node().http, "two.example:7002");
         assert_eq!(
             settings.wrangler.as_deref().unwrap(),
             Path::new("/etc/tallykeep/../wrangler.toml")
@@ -535,7 +549,7 @@ mod tests {
         assert_eq!((binding.as_deref(), r#type.as_str()), (Some("OTHER"), "wix"));
         assert_eq!(*limits, Limit::new(5, 3_600_005).into());
         let bindings = Bindings::default_for("test");
-        let refusal = settings.for_cluster(&bindings).unwrap_err().to_string();
+        let refusal = settings.cluster_settings(&bindings).unwrap_err().to_string();
         assert!(refusal.contains("wrangler.toml: [[policies]] \"wix\""), "{refusal}");
         assert!(refusal.contains("no binding OTHER"), "{refusal}");
         assert_eq!(settings.storage.write_buffer_bytes, None);
@@ -545,14 +559,20 @@ mod tests {
     fn a_developers_node_is_valid() {
         let dev = |listen: &str| Settings::dev(".tallykeep".into(), listen.parse().unwrap());
         let last = dev("127.0.0.1:65535");
-        assert_eq!((last.http(), last.peer()), ("127.0.0.1:65535", "127.0.0.1:65435"));
-        assert_eq!(dev("127.0.0.1:80").peer(), "127.0.0.1:180");
+        assert_eq!(
+            (last.http_address(), last.peer_address()),
+            ("127.0.0.1:65535", "127.0.0.1:65435")
+        );
+        assert_eq!(dev("127.0.0.1:80").peer_address(), "127.0.0.1:180");
         let settings = dev("127.0.0.1:7001");
         settings.validate().unwrap();
-        assert_eq!((settings.http(), settings.peer()), ("127.0.0.1:7001", "127.0.0.1:7101"));
+        assert_eq!(
+            (settings.http_address(), settings.peer_address()),
+            ("127.0.0.1:7001", "127.0.0.1:7101")
+        );
         // Guide, `RATE_LIMITS`.
-        let bindings = settings.bindings().unwrap();
-        let policies = settings.for_cluster(&bindings).unwrap().settings.policies.into_iter();
+        let bindings = settings.load_bindings().unwrap();
+        let policies = settings.cluster_settings(&bindings).unwrap().settings.policies.into_iter();
         let policies: Vec<_> =
             policies.map(|set| (set.type_, set.policy.unwrap().limits)).collect();
         let policy = |requests| Limit::new(requests, 60_000).into();
@@ -623,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_contradict_each_other_are_refused() {
+    fn conflicting_nodes_are_rejected() {
         for (from, to, named) in [
             ("id = 2\n        data", "id = 3\n        data", "id 3 is not listed in [[nodes]]"),
             ("id = 1", "id = 2", "two nodes have the id 2"),
@@ -651,7 +671,7 @@ mod tests {
         assert!(missing.contains("node.toml"), "{missing}");
         fs::write(&path, format!("wrangler = \"none.toml\"\n{FILE}")).unwrap();
         let settings = Settings::load(&path, Overrides::default()).unwrap();
-        let missing = settings.bindings().unwrap_err().to_string();
+        let missing = settings.load_bindings().unwrap_err().to_string();
         assert!(missing.contains("none.toml"), "{missing}");
     }
 }

@@ -20,12 +20,12 @@ use tallykeep::server::{self, ServeError};
 use tallykeep::setup::{self, certs, check_config};
 use tallykeep_cli::{self as cli, exit};
 
-/// RocksDB uses it too, because it replaces the C library's allocator. A check allocates and frees a hundred small
-/// objects on three nodes, half of them on another thread.
+/// The global allocator. It replaces the C library's allocator, so RocksDB uses it too. A check allocates and frees
+/// about a hundred small objects across three nodes, and frees half of them on another thread.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// How long to wait at the end for blocking tasks that still run.
+/// How long to wait at exit for blocking tasks that are still running.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Exact rate limits and a durable audit log, on three machines of your own.
@@ -45,8 +45,8 @@ enum Command {
     Init(setup::Init),
     /// Make this machine a node of a running cluster.
     ///
-    /// The command writes the configuration, starts the node, and waits until it has a vote. If it is interrupted, run
-    /// it again. See docs/operations/install.md.
+    /// The command writes the configuration, starts the node, and waits until the node is a voter. If the command is
+    /// interrupted, run it again. See docs/operations/install.md.
     Join(setup::Join),
     /// Run a node of a cluster.
     ///
@@ -67,8 +67,8 @@ enum Command {
     },
     /// Run a single node for development, without a configuration file.
     Dev {
-        /// The node's data folder.
-        #[arg(long, value_name = "FOLDER", default_value = ".tallykeep")]
+        /// The node's data directory.
+        #[arg(long, value_name = "DIR", default_value = ".tallykeep")]
         data: PathBuf,
         /// The address to listen on for clients.
         #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7001")]
@@ -101,16 +101,16 @@ enum Command {
     Cluster(Box<cli::Command>),
     /// Measure the throughput and the latency of the cluster.
     ///
-    /// By default, each connection sends its next request as soon as it has an answer. This measures the maximum
+    /// By default, each connection sends its next request as soon as it receives a response. This measures the maximum
     /// throughput. With `--rate`, requests are sent at a fixed rate. This measures the latency that users would see.
     /// The exit code is 1 if a response had an unexpected status or shape.
     Bench(Box<tallykeep_bench::Args>),
     /// Create a new cluster from a backup.
     ///
     /// Run this command for each node of the new cluster, with the same backup, before you start any of them. The data
-    /// folder must be empty, or must not exist. See docs/operations/backup.md.
+    /// directory must be empty, or must not exist. See docs/operations/backup.md.
     Restore {
-        /// The backup file; or the folder or the URL of scheduled backups, of which the newest intact one is used.
+        /// The backup file; or the directory or the URL of scheduled backups, of which the newest intact one is used.
         backup: PathBuf,
         /// The new node's configuration file, which lists all nodes of the new cluster.
         #[arg(long, value_name = "FILE", required_unless_present = "check")]
@@ -142,10 +142,10 @@ enum Command {
         #[arg(long)]
         unsafe_forget_others: bool,
     },
-    /// Export the audit entries that a copy of a node's data has, and the running cluster lacks.
+    /// Export the audit entries that exist in a copy of a node's data, but are missing from the running cluster.
     ///
-    /// The copy is not changed, and may be damaged: what cannot be read is reported and skipped, and the exit code is
-    /// then 1. Redacted and expired entries are left out. See docs/operations/recovery.md.
+    /// The copy is not changed, and may be corrupt. If data is unreadable, it is reported and skipped, and the command
+    /// exits with code 1. Redacted and expired entries are left out. See docs/operations/recovery.md.
     Salvage(Box<salvage::Args>),
     /// Verify receipts, bundles or a whole archive of the audit log, without a node.
     ///
@@ -162,15 +162,15 @@ enum Command {
     ///
     /// To read it: `tallykeep man | man -l -`.
     Man {
-        /// Write a page for each command to a folder, such as `/usr/local/share/man/man1`.
-        #[arg(long, value_name = "FOLDER")]
+        /// Write a page for each command to a directory, such as `/usr/local/share/man/man1`.
+        #[arg(long, value_name = "DIR")]
         to: Option<PathBuf>,
     },
 }
 
 fn main() -> ExitCode {
     if let Some(node) = setup::local_node() {
-        node.make_default();
+        node.set_as_default();
     }
     let command = Arguments::parse().command;
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
@@ -178,7 +178,7 @@ fn main() -> ExitCode {
         Err(error) => return fail(&error),
     };
     let code = runtime.block_on(run(command));
-    // A blocking thread may still read, such as from a terminal.
+    // A blocking thread may still be reading, for example from a terminal.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     code
 }
@@ -187,12 +187,12 @@ async fn run(command: Command) -> ExitCode {
     match command {
         Command::Init(args) => {
             telemetry::init(LogFormat::Text);
-            cli::end(setup::init(args).await)
+            cli::report_result(setup::init(args).await)
         }
-        Command::Join(args) => cli::end(setup::join(args).await),
+        Command::Join(args) => cli::report_result(setup::join(args).await),
         Command::Serve { config, overrides, insecure, log_format } => {
             telemetry::init(log_format);
-            // From here on it does not end the process. It only reloads certificates, if there are any.
+            // From here on, SIGHUP does not terminate the process. It only reloads certificates, if there are any.
             if let Err(error) = signal(SignalKind::hangup()) {
                 return fail(&error);
             }
@@ -212,11 +212,11 @@ async fn run(command: Command) -> ExitCode {
             exit_code(check_config::run(command))
         }
         Command::Cluster(command) => cli::run(*command).await,
-        Command::Bench(args) => cli::end(tallykeep_bench::run(*args).await),
+        Command::Bench(args) => cli::report_result(tallykeep_bench::run(*args).await),
         Command::Restore { backup, config, overrides, any_cluster, check: _ } => {
             telemetry::init(LogFormat::Text);
             let Some(config) = config else {
-                return exit_code(restore::check(&backup).await);
+                return exit_code(restore::verify_backup(&backup).await);
             };
             match Settings::load(&config, overrides) {
                 Ok(settings) => exit_code(restore::run(settings, &backup, any_cluster).await),
@@ -230,13 +230,15 @@ async fn run(command: Command) -> ExitCode {
                 Err(error) => fail(&error),
             }
         }
-        Command::Salvage(args) => cli::end(salvage::run(*args).await),
+        Command::Salvage(args) => cli::report_result(salvage::run(*args).await),
         Command::Verify(args) => tallykeep_verify::run(&args),
         Command::Completions { shell } => {
-            exit_code(manual::completions(Arguments::command(), shell))
+            exit_code(manual::print_completions(Arguments::command(), shell))
         }
-        Command::Man { to: Some(dir) } => exit_code(manual::pages(Arguments::command(), &dir)),
-        Command::Man { to: None } => exit_code(manual::page(Arguments::command())),
+        Command::Man { to: Some(dir) } => {
+            exit_code(manual::write_pages(Arguments::command(), &dir))
+        }
+        Command::Man { to: None } => exit_code(manual::print_page(Arguments::command())),
     }
 }
 
@@ -261,9 +263,9 @@ async fn serve(settings: Settings) -> ExitCode {
             if is_superseded { exit::REJECTED } else { exit::FAILED }
         }
     };
-    // Everything is on disk, but threads may still read the databases or close them. RocksDB needs objects for this that
-    // a normal end of the process destroys first.
-    os::exit_at_once(code)
+    // All data is on disk, but threads may still be reading or closing the databases. RocksDB needs static objects for
+    // that, which a normal exit destroys first.
+    os::exit_immediately(code)
 }
 
 /// Converts the result of a command to its exit code, and prints the error, if any.
@@ -282,7 +284,7 @@ mod tests {
 
     use super::*;
 
-    /// clap checks this only in builds with debug assertions. In other builds it uses the first one.
+    /// clap detects duplicate arguments only in builds with debug assertions. Other builds silently use the first one.
     #[test]
     fn no_command_has_two_arguments_of_one_name() {
         let mut commands = vec![Arguments::command()];

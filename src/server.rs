@@ -1,5 +1,5 @@
 //! The composition root: opens the stores, starts Raft, the proposal pipeline and both listeners, and stops them
-//! gracefully, so that no request fails because of it.
+//! gracefully, so that a shutdown causes no request to fail.
 
 mod addresses;
 mod memory;
@@ -21,16 +21,16 @@ use tallykeep_archive::Archive;
 use tallykeep_backup_scheduler::Backups;
 use tallykeep_cosign::{Cosign, Witness};
 use tallykeep_http::bindings::Bindings;
-use tallykeep_http::{self, Api, Auth, Connections, HostNames, Monitored, Telemetry};
-use tallykeep_peer::{self, Dial, Names, Resolving, Router, Tcp, TlsDial, TlsListener};
+use tallykeep_http::{self, Api, Auth, ConnectionLimits, HostNames, Monitored, Telemetry};
+use tallykeep_peer::{self, Dial, DnsCache, ResolvingDial, Router, Tcp, TlsDial, TlsListener};
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_primitives::finding::Finding;
+use tallykeep_primitives::finding::IntegrityFault;
 use tallykeep_propose::{self, NodeFile};
-use tallykeep_raft::{Ended, Node, NodeAddress, RaftSettings, Stores};
+use tallykeep_raft::{JoinExit, Node, NodeAddress, RaftSettings, Stores};
 use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::{
-    LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore, check_format,
-    prepare_folder,
+    LogStore, RestoreGuard, Snapshots, StateOptions, StateStorage, StateStore, check_format,
+    prepare_data_dir,
 };
 use tallykeep_tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
 use tallykeep_trace::{Exporter, Tracer};
@@ -57,25 +57,25 @@ pub enum ServeError {
          127.0.0.1, or allow it with --insecure"
     )]
     Exposed {
-        /// `clients` or `peers`.
+        /// The name of the listener: `clients` or `peers`.
         listener: &'static str,
-        /// `host:port`
+        /// The listen address, as `host:port`.
         address: String,
-        /// TLS, tokens, or both.
+        /// The missing protection: TLS, tokens, or both.
         missing: &'static str,
     },
     /// A certificate cannot be used.
     #[error("the certificate for {listener}: {source}")]
     Tls {
-        /// `clients` or `peers`.
+        /// The name of the listener: `clients` or `peers`.
         listener: &'static str,
-        /// Why.
+        /// The underlying TLS error.
         source: tallykeep_tls::Error,
     },
     /// The archive cannot be used.
     #[error("[archive]: {0}")]
     Archive(String),
-    /// The place of the backups cannot be used.
+    /// The backup location cannot be used.
     #[error("[backups]: {0}")]
     Backups(String),
     /// A witness cannot be used.
@@ -87,19 +87,19 @@ pub enum ServeError {
     /// A listener could not be bound.
     #[error("cannot listen for {listener} on {address}: {source}")]
     Listen {
-        /// `clients` or `peers`.
+        /// The name of the listener: `clients` or `peers`.
         listener: &'static str,
-        /// `host:port`
+        /// The listen address, as `host:port`.
         address: String,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error("the data in {path}: {source}")]
     Data {
-        /// The data folder.
+        /// The path of the data directory.
         path: String,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// Raft has stopped, because of a disk failure or an unknown log entry, or an essential task has ended.
@@ -111,10 +111,10 @@ pub enum ServeError {
     /// A newer process runs as this node.
     #[error("this process stopped: {0}")]
     Superseded(String),
-    /// The data cannot be trusted, and is marked so. A new process has to go on, because only the end of this one surely
-    /// closes all files: it waits until it may set the data aside.
+    /// The data cannot be trusted, and is marked accordingly. The process must restart, because only that reliably
+    /// closes all files. The new process waits until it may quarantine the data.
     #[error("{}", .0.describe())]
-    Untrusted(Finding),
+    Untrusted(IntegrityFault),
 }
 
 /// Runs one node until `shutdown` resolves, then stops it gracefully.
@@ -130,15 +130,15 @@ pub fn run(
 }
 
 async fn serve(settings: Settings, mut shutdown: BoxFuture<'static, ()>) -> Result<(), ServeError> {
-    memory::announce(&settings);
-    check_format(&settings.data).map_err(|source| data(&settings, source))?;
-    if !untrusted::until_set_aside(&settings, &mut shutdown).await? {
+    memory::log_plan(&settings);
+    check_format(&settings.data).map_err(|source| data_error(&settings, source))?;
+    if !untrusted::wait_for_quarantine(&settings, &mut shutdown).await? {
         return Ok(());
     }
-    let served = serve_data(&settings, &mut shutdown).await;
+    let served = run_node(&settings, &mut shutdown).await;
     if let Err(ServeError::Untrusted(finding)) = &served
         && (shutdown.as_mut().now_or_never().is_some()
-            || !untrusted::until_marked(&settings, finding, &mut shutdown).await?)
+            || !untrusted::wait_for_marker(&settings, finding, &mut shutdown).await?)
     {
         return Ok(());
     }
@@ -146,27 +146,27 @@ async fn serve(settings: Settings, mut shutdown: BoxFuture<'static, ()>) -> Resu
 }
 
 /// Runs a node on data that is not marked as untrusted.
-async fn serve_data(
+async fn run_node(
     settings: &Settings,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
-    let Checked { bindings, file, certificates, backups, witnesses, tracer, exporter } =
-        Checked::of(settings)?;
-    let connections = connections(settings);
+    let LoadedConfig { bindings, file, certificates, backups, witnesses, tracer, exporter } =
+        LoadedConfig::load(settings)?;
+    let connections = connection_limits(settings);
     let names = addresses::load(&settings.data).await;
-    // First, because a port in use is the likeliest mistake, and the cheapest to detect.
+    // Bind the ports first, because a port in use is the likeliest mistake, and the cheapest to detect.
     let (clients, peers) = tokio::join!(
-        listen("clients", &names, settings.http()),
-        listen("peers", &names, settings.peer())
+        listen("clients", &names, settings.http_address()),
+        listen("peers", &names, settings.peer_address())
     );
     let (clients, peers) = (clients?, peers?);
 
     let clock = Arc::new(SystemClock::new());
-    let node = open(settings, clock.clone(), certificates.dial(&names)).await?;
+    let node = start_raft_node(settings, clock.clone(), certificates.dialer(&names)).await?;
     let proposals = tallykeep_propose::start(&node, file);
 
     let mut background = node.essential().tasks();
-    background.spawn("addresses", addresses::keep(names, settings.data.clone()));
+    background.spawn("addresses", addresses::persist_changes(names, settings.data.clone()));
     let cosign = Cosign::start(
         &node,
         proposals.proposer.clone(),
@@ -175,7 +175,7 @@ async fn serve_data(
         &mut background,
     )
     .await;
-    let cosign = cosign.map_err(|source| not_started(settings, source, None))?;
+    let cosign = cosign.map_err(|source| startup_error(settings, source, None))?;
     let own_url = settings.archive.as_ref().map(|archive| archive.url.clone());
     let open = move |url: &str| Archive::for_node(url, own_url.as_deref());
     let archive_error = watch::Sender::default();
@@ -188,7 +188,7 @@ async fn serve_data(
     background.spawn("archive", archiving);
     let mut router = Router::default();
     let signer = cosign.clone();
-    tallykeep_raft::calls::route(&mut router, &node, move || signer.remember_logs());
+    tallykeep_raft::calls::route(&mut router, &node, move || signer.pin_logs());
     tallykeep_propose::calls::route(&mut router, &proposals.leader);
     tallykeep_cosign::calls::route(&mut router, &cosign);
     let identity = node.identity();
@@ -207,20 +207,20 @@ async fn serve_data(
         background.spawn("certificates", tallykeep_tls::watch(certificates.watched, clock));
     }
     let maintained = node.clone();
-    background.spawn("maintenance", async move { maintained.maintain().await });
+    background.spawn("maintenance", async move { maintained.run_background().await });
     let joining = node.clone();
     let mut joined = tokio::spawn(async move { joining.join().await });
 
-    let shared = settings.tls.ca.as_ref().and_then(|_| settings.shared().ok());
+    let shared = settings.tls.ca.as_ref().and_then(|_| settings.shared_files().ok());
     let auth = settings.auth.as_ref().map(|auth| Auth {
         operators: &auth.operator_sha256,
         record_reads: auth.record_reads,
         shared: shared.as_ref(),
     });
-    for binding in bindings.left_out() {
+    for binding in bindings.unsupported() {
         tracing::warn!("the wrangler file also binds {binding}, which tallykeep does not serve");
     }
-    // A token may be older than one of the two.
+    // Warn about aliases, because a token may have been created before the second binding existed.
     for binding in bindings.iter().filter(|_| auth.is_some()) {
         if let Some(alias) = bindings.aliases(binding).find(|alias| alias.name > binding.name) {
             let (one, other) = (&binding.name, &alias.name);
@@ -233,15 +233,15 @@ async fn serve_data(
     let headers = settings.standard_headers;
     let proposer = proposals.proposer;
     let monitored = Monitored { certificates: reloadable, backups: backups.clone(), archive_error };
-    let budgets = memory::of(settings).budgets;
+    let budgets = memory::plan(settings).budgets;
     let api = Api::new(proposer, cosign, bindings, monitored, auth, hosts, headers, budgets);
     if let Some(backups) = backups {
         let (node, guard) = (node.clone(), api.guard.clone());
-        let run = async move { backups.run(&node, |entry| guard.record_own(entry)).await };
+        let run = async move { backups.run(&node, |entry| guard.record_node_event(entry)).await };
         background.spawn("backups", run);
     }
     let guard = api.guard.clone();
-    background.spawn("tokens", async move { guard.watch().await });
+    background.spawn("tokens", async move { guard.run().await });
     let telemetry = Telemetry { tracer, slow_request: settings.telemetry.slow_request() };
     // Not essential: a node works without exporting spans.
     let mut exporting = tokio::task::JoinSet::new();
@@ -256,25 +256,30 @@ async fn serve_data(
         tallykeep_http::serve(clients, certificates.clients, connections, api, telemetry, shutdown)
             .await;
     });
-    tracing::info!(id = node.id(), http = settings.http(), peer = settings.peer(), "serving");
+    tracing::info!(
+        id = node.id(),
+        http = settings.http_address(),
+        peer = settings.peer_address(),
+        "serving"
+    );
 
-    let (mut is_announced, mut standing_down) = (false, pin!(node.step_down_after_damage()));
+    let (mut is_announced, mut standing_down) = (false, pin!(node.wait_until_dispensable()));
     let failure = loop {
         tokio::select! {
             () = &mut *shutdown => break None,
-            finding = node.damage().found(), if !is_announced => {
+            finding = node.damage().wait_for_finding(), if !is_announced => {
                 is_announced = true;
-                untrusted::announce(settings, &finding);
+                untrusted::report_finding(settings, &finding);
             }
             () = &mut standing_down, if is_announced => {
                 break node.damage().finding().map(ServeError::Untrusted);
             }
-            reason = node.stopped() => break Some(ServeError::Stopped(reason)),
+            reason = node.wait_until_stopped() => break Some(ServeError::Stopped(reason)),
             ended = &mut joined => {
                 break Some(match ended.map_err(io::Error::other).flatten() {
-                    Ok(Ended { why, is_superseded: true }) => ServeError::Superseded(why),
-                    Ok(Ended { why, is_superseded: false }) => ServeError::Outdated(why),
-                    Err(error) => data(settings, error),
+                    Ok(JoinExit { why, is_superseded: true }) => ServeError::Superseded(why),
+                    Ok(JoinExit { why, is_superseded: false }) => ServeError::Outdated(why),
+                    Err(error) => data_error(settings, error),
                 });
             }
         }
@@ -287,12 +292,12 @@ async fn serve_data(
             node.start_draining();
             tokio::join!(transferred, sleep(READYZ_NOTICE));
         }
-        // Raft may still run, and lead.
+        // Raft may still be running, and this node may still be the leader.
         Some(ServeError::Stopped(_)) => transferred.await,
         Some(_) => {}
     }
     drop(stop);
-    serving.finished().await;
+    serving.join_all().await;
     // No more spans can come. Waits until the last ones are exported.
     let _ = timeout(SPANS_FLUSH_TIMEOUT, exporting.join_next()).await;
     joined.abort();
@@ -300,11 +305,11 @@ async fn serve_data(
     let flushed = node.shutdown().await;
     let finding = node.damage().finding();
     if let Some(finding) = finding.as_ref().filter(|_| !is_announced) {
-        untrusted::announce(settings, finding);
+        untrusted::report_finding(settings, finding);
     }
     match (failure, finding) {
-        (None, _) => flushed.map_err(|source| data(settings, source)),
-        // Whatever has stopped may have stopped because of the damage.
+        (None, _) => flushed.map_err(|source| data_error(settings, source)),
+        // The failure may have been caused by the corruption.
         (Some(ServeError::Stopped(_) | ServeError::Data { .. }), Some(finding)) => {
             Err(ServeError::Untrusted(finding))
         }
@@ -312,35 +317,40 @@ async fn serve_data(
     }
 }
 
-/// Why a node did not start: because its data is damaged, or because it cannot be used for another reason.
-/// `reported` is the finding that the stores have reported, if any.
-fn not_started(settings: &Settings, source: io::Error, reported: Option<Finding>) -> ServeError {
-    let Some(finding) = reported.or_else(|| Corruption::of(&source).map(Finding::from)) else {
-        return data(settings, source);
+/// Converts an error during startup to a [`ServeError`], and marks the data if it is corrupt. `reported` is the finding
+/// that the stores have reported, if any.
+fn startup_error(
+    settings: &Settings,
+    source: io::Error,
+    reported: Option<IntegrityFault>,
+) -> ServeError {
+    let Some(finding) = reported.or_else(|| Corruption::from_io(&source).map(IntegrityFault::from))
+    else {
+        return data_error(settings, source);
     };
-    untrusted::announce(settings, &finding);
+    untrusted::report_finding(settings, &finding);
     ServeError::Untrusted(finding)
 }
 
-fn connections(settings: &Settings) -> Connections {
-    let max = descriptors::raise().min(memory::of(settings).connections);
-    Connections { max, max_per_address: settings.connections_per_address_max }
+fn connection_limits(settings: &Settings) -> ConnectionLimits {
+    let max = descriptors::raise_limit().min(memory::plan(settings).connections);
+    ConnectionLimits { max, max_per_address: settings.connections_per_address_max }
 }
 
-/// Checks the settings and the files that they name, as [`run`] does first. Binds no port, and does not open the data
-/// folder.
+/// Validates the settings and the files that they name, as [`run`] does at startup. Binds no port, and does not open
+/// the data directory.
 ///
 /// Returns the node's certificates.
 ///
 /// # Errors
 /// If [`run`] would not start.
-pub fn check(settings: &Settings) -> Result<Vec<Arc<dyn Reloadable>>, ServeError> {
-    let watched = Checked::of(settings)?.certificates.watched;
+pub fn validate_settings(settings: &Settings) -> Result<Vec<Arc<dyn Reloadable>>, ServeError> {
+    let watched = LoadedConfig::load(settings)?.certificates.watched;
     Ok(watched.into_iter().map(|(certificate, _)| certificate).collect())
 }
 
-/// The checked settings, with the contents of the files that they name.
-struct Checked {
+/// The validated settings, with the contents of the files that they name.
+struct LoadedConfig {
     bindings: Bindings,
     file: NodeFile,
     certificates: Certificates,
@@ -350,19 +360,19 @@ struct Checked {
     exporter: Option<Exporter>,
 }
 
-impl Checked {
-    fn of(settings: &Settings) -> Result<Self, ServeError> {
-        let bindings = settings.bindings()?;
+impl LoadedConfig {
+    fn load(settings: &Settings) -> Result<Self, ServeError> {
+        let bindings = settings.load_bindings()?;
         check_exposed(settings)?;
-        let file = settings.for_cluster(&bindings)?;
+        let file = settings.cluster_settings(&bindings)?;
         let certificates = Certificates::load(settings)?;
         if let Some(archive) = &settings.archive {
-            Archive::at(&archive.url).map_err(ServeError::Archive)?;
+            Archive::open(&archive.url).map_err(ServeError::Archive)?;
         }
-        let backups = settings.backups().map_err(ServeError::Backups)?.map(Arc::new);
+        let backups = settings.backup_scheduler().map_err(ServeError::Backups)?.map(Arc::new);
         let witnesses =
-            settings.ledger.witnesses(&settings.cluster).map_err(ServeError::Witness)?;
-        let traces = settings.traces().map_err(ServeError::Telemetry)?;
+            settings.ledger.build_witnesses(&settings.cluster).map_err(ServeError::Witness)?;
+        let traces = settings.create_tracer().map_err(ServeError::Telemetry)?;
         let (tracer, exporter) = match traces {
             Some((tracer, exporter)) => (tracer, Some(exporter)),
             None => (Tracer::default(), None),
@@ -371,13 +381,13 @@ impl Checked {
     }
 }
 
-fn data(settings: &Settings, source: io::Error) -> ServeError {
+fn data_error(settings: &Settings, source: io::Error) -> ServeError {
     ServeError::Data { path: settings.data.display().to_string(), source }
 }
 
-/// Refuses listeners that are open to other machines without protection; only warns if the settings allow them.
+/// Rejects listeners that other machines can reach without protection. Only warns if `insecure` is set.
 fn check_exposed(settings: &Settings) -> Result<(), ServeError> {
-    for config::Exposed { listener, address, missing } in settings.exposed() {
+    for config::ExposedListener { listener, address, missing } in settings.exposed_listeners() {
         if !settings.insecure {
             return Err(ServeError::Exposed { listener, address: address.to_owned(), missing });
         }
@@ -393,7 +403,7 @@ fn check_exposed(settings: &Settings) -> Result<(), ServeError> {
 struct Certificates {
     peers: Option<Arc<PeerTls>>,
     clients: Option<Arc<ClientTls>>,
-    /// All of them, with the contents of their files.
+    /// The certificates to watch for changes, each with the current contents of its files.
     watched: Vec<(Arc<dyn Reloadable>, FileContents)>,
 }
 
@@ -417,18 +427,18 @@ impl Certificates {
         Ok(certificates)
     }
 
-    fn dial(&self, names: &Names) -> Arc<dyn Dial> {
+    fn dialer(&self, names: &DnsCache) -> Arc<dyn Dial> {
         let dial: Arc<dyn Dial> = match &self.peers {
             Some(peers) => Arc::new(TlsDial(peers.clone())),
             None => Arc::new(Tcp),
         };
-        Arc::new(Resolving { names: names.clone(), dial })
+        Arc::new(ResolvingDial { names: names.clone(), dial })
     }
 }
 
 async fn listen(
     listener: &'static str,
-    names: &Names,
+    names: &DnsCache,
     address: &str,
 ) -> Result<TcpListener, ServeError> {
     addresses::listen(names, address).await.map_err(|source| ServeError::Listen {
@@ -438,73 +448,73 @@ async fn listen(
     })
 }
 
-async fn open(
+async fn start_raft_node(
     settings: &Settings,
     clock: Arc<SystemClock>,
     dial: Arc<dyn Dial>,
 ) -> Result<Node, ServeError> {
     let stores = open_stores(settings).await;
-    let (log, state, snapshots) = stores.map_err(|error| not_started(settings, error, None))?;
-    let (raft, damage) = (raft_settings(settings), state.damage().clone());
+    let (log, state, snapshots) = stores.map_err(|error| startup_error(settings, error, None))?;
+    let (raft, damage) = (raft_settings(settings), state.corruption_monitor().clone());
     let node = Node::start(raft, clock, dial, Arc::new(log), Arc::new(state), snapshots).await;
-    // openraft turns errors into text.
-    node.map_err(|error| not_started(settings, error, damage.finding()))
+    // Pass the finding separately, because openraft converts errors to text.
+    node.map_err(|error| startup_error(settings, error, damage.finding()))
 }
 
 fn raft_settings(settings: &Settings) -> RaftSettings {
     RaftSettings {
         cluster: settings.cluster.clone(),
         id: settings.id,
-        members: members(settings),
+        members: configured_members(settings),
         bootstrap: settings.bootstrap,
         dir: settings.data.clone(),
         heartbeat_ms: settings.raft.heartbeat_ms,
         election_min_ms: settings.raft.election_min_ms,
         election_max_ms: settings.raft.election_max_ms,
-        snapshot_log_bytes: staggered(settings, memory::of(settings).snapshot_log_bytes),
+        snapshot_log_bytes: stagger_limit(settings, memory::plan(settings).snapshot_log_bytes),
         disk_reserve_bytes: settings.storage.disk_reserve_bytes,
         version_max: settings.version_max,
     }
 }
 
-/// At most `bytes`, and at least half of them: each node has its own part. All nodes write the same rows. With equal
-/// limits, all would flush and make snapshots at the same moment.
-fn staggered(settings: &Settings, bytes: u64) -> u64 {
+/// Scales a size limit to a node-specific value between half of `bytes` and `bytes`. All nodes write the same rows, so
+/// with equal limits they would all flush and create snapshots at the same moment.
+fn stagger_limit(settings: &Settings, bytes: u64) -> u64 {
     let before = settings.nodes.iter().filter(|node| node.id < settings.id).count() as u64;
     bytes - bytes / (2 * settings.nodes.len().max(1) as u64) * before
 }
 
-/// The nodes that the settings list.
-pub(crate) fn members(settings: &Settings) -> BTreeMap<u64, NodeAddress> {
+/// Returns the addresses of the nodes that the settings list, keyed by node id.
+pub(crate) fn configured_members(settings: &Settings) -> BTreeMap<u64, NodeAddress> {
     let node =
         |node: &config::Node| NodeAddress { http: node.http.clone(), peer: node.peer.clone() };
     settings.nodes.iter().map(|listed| (listed.id, node(listed))).collect()
 }
 
-/// Opens the stores in the data folder, and locks them.
+/// Opens and locks the stores in the data directory.
 ///
 /// # Errors
-/// If they cannot be opened, or a restore of a backup is incomplete.
+/// If the stores cannot be opened, or a restore of a backup is incomplete.
 pub(crate) async fn open_stores(settings: &Settings) -> io::Result<Stores> {
-    Restoring::refuse(&settings.data)?;
-    open_any_stores(settings).await
+    RestoreGuard::check_finished(&settings.data)?;
+    open_stores_unchecked(settings).await
 }
 
-/// As [`open_stores`], even if a restore of a backup is incomplete.
-pub(crate) async fn open_any_stores(settings: &Settings) -> io::Result<Stores> {
+/// Opens and locks the stores, without checking for an incomplete restore of a backup.
+pub(crate) async fn open_stores_unchecked(settings: &Settings) -> io::Result<Stores> {
     let dir = settings.data.clone();
-    let memory = memory::of(settings);
+    let memory = memory::plan(settings);
     let options = StateOptions {
         block_cache_bytes: memory.block_cache_bytes,
-        write_buffer_bytes: staggered(settings, memory.write_buffer_bytes as u64) as usize,
+        write_buffer_bytes: stagger_limit(settings, memory.write_buffer_bytes as u64) as usize,
         limiter_cache_bytes: memory.limiter_cache_bytes,
     };
     let purge_bytes = memory.snapshot_log_bytes;
     let open = move || {
-        prepare_folder(&dir)?;
+        prepare_data_dir(&dir)?;
         let state = StateStore::open(&dir.join("state"), options)?;
         let log = LogStore::open(&dir.join("log"), state.flushed(), purge_bytes)?;
-        log.report_to(state.damage());
+        log.set_monitor(state.corruption_monitor());
         Ok((log, state, Snapshots::open(&dir)?))
     };
     tokio::task::spawn_blocking(open).await.map_err(io::Error::other)?

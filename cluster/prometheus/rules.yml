@@ -15,7 +15,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not answer Prometheus."
+          summary: "{{ $labels.instance }} does not respond to Prometheus."
           runbook_url: docs/operations/alerts.md#tallykeepnodedown
 
       - alert: TallykeepQuorumLost
@@ -25,7 +25,7 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} nodes do not answer Prometheus: no majority is left."
+          summary: "{{ $value }} nodes do not respond to Prometheus: no majority is left."
           runbook_url: docs/operations/alerts.md#tallykeepquorumlost
 
       - alert: TallykeepManyElections
@@ -82,7 +82,7 @@ groups:
         expr: increase(tallykeep_http_connections_refused_total{job="tallykeep"}[5m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses client connections: it has reached its maximum."
+          summary: "{{ $labels.instance }} rejects client connections: it has reached its maximum."
           runbook_url: docs/operations/alerts.md#tallykeepconnectionsrefused
 
       - alert: TallykeepDiskFillsUp
@@ -276,7 +276,7 @@ groups:
       - alert: TallykeepWitnessRefuses
         expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="witness_refuses"}) == 1
         annotations:
-          summary: "A witness refuses to cosign the ledger."
+          summary: "A witness declines to cosign the ledger."
           runbook_url: docs/operations/alerts.md#tallykeepwitnessrefuses
 
       - alert: TallykeepWitnessConflict

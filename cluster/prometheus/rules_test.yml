@@ -17,7 +17,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
-              summary: 'a:7001 does not answer Prometheus.'
+              summary: 'a:7001 does not respond to Prometheus.'
               runbook_url: docs/operations/alerts.md#tallykeepnodedown
 
   - name: TallykeepQuorumLost
@@ -32,7 +32,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: 'critical', job: 'tallykeep' }
             exp_annotations:
-              summary: '2 nodes do not answer Prometheus: no majority is left.'
+              summary: '2 nodes do not respond to Prometheus: no majority is left.'
               runbook_url: docs/operations/alerts.md#tallykeepquorumlost
 
   - name: TallykeepManyElections
@@ -122,7 +122,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
-              summary: 'a:7001 refuses client connections: it has reached its maximum.'
+              summary: 'a:7001 rejects client connections: it has reached its maximum.'
               runbook_url: docs/operations/alerts.md#tallykeepconnectionsrefused
 
   - name: TallykeepDiskFillsUp
@@ -375,7 +375,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: 'warning', job: 'tallykeep' }
             exp_annotations:
-              summary: 'A witness refuses to cosign the ledger.'
+              summary: 'A witness declines to cosign the ledger.'
               runbook_url: docs/operations/alerts.md#tallykeepwitnessrefuses
       - alertname: TallykeepWitnessConflict
         eval_time: 4h

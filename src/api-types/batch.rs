@@ -24,7 +24,7 @@ pub struct CheckBatch<'a> {
     /// The checks, in the order in which they are executed.
     #[serde(borrow)]
     pub checks: Items<'a, Check>,
-    /// Whether the checks, at most 16, are counted together: all or none. An invalid check then stops all.
+    /// Whether the checks (at most 16) are counted atomically: all or none. An invalid check then fails the request.
     #[serde(default)]
     pub atomic: bool,
 }
@@ -48,7 +48,8 @@ pub struct ImportBatch<'a> {
     /// The entries.
     #[serde(borrow)]
     pub entries: Items<'a, ImportedEntry>,
-    /// In a dry run: the `cursor` of the previous answer. The results are then as if those entries had been imported.
+    /// In a dry run: the `cursor` of the previous response. The results then assume that the earlier entries were
+    /// imported.
     #[schemars(length(max = IMPORT_CURSOR_CHARS_MAX))]
     pub cursor: Option<String>,
 }
@@ -59,13 +60,13 @@ pub struct Items<'a, T, const MAX: usize = BATCH_ITEMS_MAX>(pub Vec<&'a RawValue
 
 impl<'de: 'a, 'a, T, const MAX: usize> Deserialize<'de> for Items<'a, T, MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_seq(Several::<MAX>).map(|items| Self(items, PhantomData))
+        deserializer.deserialize_seq(ItemsVisitor::<MAX>).map(|items| Self(items, PhantomData))
     }
 }
 
-struct Several<const MAX: usize>;
+struct ItemsVisitor<const MAX: usize>;
 
-impl<'de, const MAX: usize> Visitor<'de> for Several<MAX> {
+impl<'de, const MAX: usize> Visitor<'de> for ItemsVisitor<MAX> {
     type Value = Vec<&'de RawValue>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -107,10 +108,10 @@ impl<T: JsonSchema> JsonSchema for Items<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read_exactly;
+    use crate::parse_strict;
 
     fn texts(body: &str) -> Vec<String> {
-        let batch: CheckBatch<'_> = read_exactly(body.as_bytes()).unwrap();
+        let batch: CheckBatch<'_> = parse_strict(body.as_bytes()).unwrap();
         batch.checks.0.iter().map(|item| item.get().to_owned()).collect()
     }
 
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_batch_is_refused_and_says_why() {
+    fn an_invalid_batch_is_rejected_with_a_reason() {
         let of = |items: usize| format!(r#"{{"checks":[{}0]}}"#, "0,".repeat(items - 1));
         assert_eq!(texts(&of(BATCH_ITEMS_MAX)).len(), BATCH_ITEMS_MAX);
         let long = of(BATCH_ITEMS_MAX + 1);
@@ -137,7 +138,7 @@ mod tests {
             (r#"{"checks":[1],"checks":[2]}"#, "duplicate_key", "checks"),
             (r#"{"checks":[1],"entries":[2]}"#, "unknown_member", "\"entries\""),
         ] {
-            let error = read_exactly::<CheckBatch<'_>>(body.as_bytes()).unwrap_err();
+            let error = parse_strict::<CheckBatch<'_>>(body.as_bytes()).unwrap_err();
             assert_eq!(error.code.as_str(), code, "{body}: {error}");
             assert!(error.message.contains(part), "{body}: {error}");
         }

@@ -1,11 +1,12 @@
-//! The bodies of the HTTP API, one struct each. The node reads and writes bodies with it, `/openapi.json` describes
-//! them by it, and the commands of `tallykeep` use it too.
+//! The request and response bodies of the HTTP API, one struct each. The node, the schemas in `/openapi.json` and the
+//! `tallykeep` commands all use these types.
 //!
 //! The doc comments of types and fields are the descriptions that the API's users read. Every time is in ms since the
 //! Unix epoch.
 //!
-//! Audit entries are an exception. Their bytes are kept as they came, so `http::json` parses them. The structs here
-//! only describe them. [`cluster::backup`] is the body of a backup, and [`cluster::secret`] the text of a token.
+//! Audit entries are an exception. Their original bytes are preserved, so `http::json` parses them, and the structs
+//! here only describe them. [`cluster::backup`] defines the format of backups, and [`cluster::secret`] the format of
+//! tokens.
 
 mod audit;
 mod batch;
@@ -19,8 +20,8 @@ pub use audit::feed::{Feed, FeedItem, FeedPage, FeedStart};
 pub use audit::filter::RawFilter;
 pub use audit::legal_holds::{LegalHold, LegalHolds, NewLegalHold};
 pub use audit::log::{
-    Count, Counts, GroupCount, ImportResult, ImportResults, LogResult, LogResults, Logged, Order,
-    Page, Query, TailedRequest,
+    Count, Counts, GroupCount, ImportResult, ImportResults, LogResponse, LogResult, LogResults,
+    Order, Page, Query, TailedRequest,
 };
 pub use audit::redactions::{
     Erasure, FilteredRedaction, NewRedaction, RedactedEntry, RedactedLog, Redaction, Redactions,
@@ -30,27 +31,28 @@ pub use batch::{CheckBatch, ImportBatch, Items, LogBatch};
 pub use cluster::clock::{Clock, ConfirmClock};
 pub use cluster::health::{Finding, FindingKind, Severity};
 pub use cluster::join::{
-    Admission, Candidate, CreatedJoinToken, JoinToken, JoinTtlMs, NewJoinToken, Place,
+    Admission, Candidate, JoinToken, JoinTokenResponse, JoinTtlMs, NewJoinToken, NodeAssignment,
 };
-pub use cluster::objects::{Binding, Bindings, Object, Objects, Row, ShownObject};
+pub use cluster::objects::{Binding, Bindings, Object, ObjectDetails, Objects, Row};
 pub use cluster::settings::{
-    AnswersMax, HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, Quota, QuotaChange,
+    HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, Quota, QuotaChange, ResponsesMax,
     RetentionMs, Settings, SettingsChange,
 };
 pub use cluster::status::{
-    Backups, Certificate, Change, Changed, Cluster, Disk, Member, Membership, Node, Role,
+    Backups, Certificate, Change, Cluster, Disk, Member, MembersResponse, Membership, Node, Role,
     StateHash, View,
 };
-pub use cluster::tokens::{CreatedToken, NewToken, RequestsPerSecond, Token, Tokens, TtlMs};
+pub use cluster::tokens::{NewToken, RequestsPerSecond, Token, TokenResponse, Tokens, TtlMs};
 pub use limits::domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use limits::limiters::{
-    AppliedLimits, Check, CheckResult, CheckResults, Commit, Decision, EXAMPLE_RESERVATION,
-    ExceptedIdentifier, Exception, Exceptions, Extend, LimitCount, LimitDecision, Limiter,
-    NamedLimitDecision, NewPolicy, Policies, Policy, Refund, Refunded, Reservation,
-    ReservationState, Reserve, Reset, Rule, RuleSource, Stored, Together, TopLimiter, TopLimiters,
+    AppliedLimits, AtomicDecision, Check, CheckResult, CheckResults, Commit, Decision,
+    EXAMPLE_RESERVATION, ExceptedIdentifier, Exception, Exceptions, Extend, LimitCount,
+    LimitDecision, Limiter, NamedLimitDecision, NewPolicy, Policies, Policy, Refund,
+    RefundResponse, Reservation, ReservationState, Reserve, Reset, Rule, RuleSource, StoreResponse,
+    TopLimiter, TopLimiters,
 };
 pub use limits::usage::{UsagePage, UsagePeriod, UsageStatus};
-pub use read::{read, read_any, read_exactly, unreadable};
+pub use read::{json_syntax_error, parse_object, parse_strict, parse_value};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -58,7 +60,7 @@ use serde::{Deserialize, Serialize};
 /// The request was successful.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = Self { success: true })]
-pub struct Done {
+pub struct SuccessResponse {
     /// Always `true`.
     pub success: bool,
 }
@@ -66,10 +68,10 @@ pub struct Done {
 /// The result of a deletion.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = Self { success: true, existed: true })]
-pub struct Deleted {
+pub struct DeleteResponse {
     /// Always `true`.
     pub success: bool,
-    /// Whether it existed before.
+    /// Whether the resource existed before the request.
     pub existed: bool,
 }
 
@@ -99,9 +101,9 @@ pub struct Problem {
     pub title: &'static str,
     /// The HTTP status.
     pub status: u16,
-    /// An explanation for people, in one sentence.
+    /// A human-readable explanation, in one sentence.
     pub detail: String,
-    /// The error's code, for programs.
+    /// The machine-readable error code.
     pub code: &'static str,
     /// The same as `title`, for clients that read this field.
     pub error: &'static str,

@@ -11,24 +11,24 @@ use tallykeep_primitives::error::{Code, Error, Result};
 /// # Errors
 /// `malformed_json`, `lone_surrogate`, `duplicate_key`; `invalid_field` if a field is missing, of the wrong type or out
 /// of bounds.
-pub fn read<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
+pub fn parse_object<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
     check_object(body)?;
-    read_any(body)
+    parse_value(body)
 }
 
 /// Parses any JSON value.
 ///
 /// # Errors
-/// As [`read`].
-pub fn read_any<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
-    serde_json::from_slice(body).map_err(|error| explain::<T>(body, &error))
+/// As [`parse_object`].
+pub fn parse_value<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
+    serde_json::from_slice(body).map_err(|error| to_api_error::<T>(body, &error))
 }
 
-/// Parses a JSON object, and refuses unknown fields.
+/// Parses a JSON object, and rejects unknown fields.
 ///
 /// # Errors
-/// As [`read`], and `unknown_member`.
-pub fn read_exactly<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
+/// As [`parse_object`], and `unknown_member`.
+pub fn parse_strict<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
     check_object(body)?;
     let mut unknown = None;
     let mut json = serde_json::Deserializer::from_slice(body);
@@ -36,22 +36,22 @@ pub fn read_exactly<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
         unknown.get_or_insert_with(|| path.to_string());
     });
     let read = read.and_then(|value| json.end().map(|()| value));
-    let value = read.map_err(|error| explain::<T>(body, &error))?;
+    let value = read.map_err(|error| to_api_error::<T>(body, &error))?;
     match unknown {
         None => Ok(value),
         Some(name) => {
-            let name: String = name.chars().take(SHOWN_CHARS_MAX).collect();
+            let name: String = name.chars().take(QUOTED_CHARS_MAX).collect();
             Err(Error::new(Code::UnknownMember, format!("unknown field {name:?}")))
         }
     }
 }
 
-/// How many characters of a client's text an error repeats.
-const SHOWN_CHARS_MAX: usize = 64;
+/// Maximum number of characters of client input that an error message quotes.
+const QUOTED_CHARS_MAX: usize = 64;
 
-/// Converts serde_json's error about a text that is not JSON: `lone_surrogate` if an escape is half of a surrogate
-/// pair, else `malformed_json`.
-pub fn unreadable(error: impl Display) -> Error {
+/// Converts a JSON syntax error to an API error: `lone_surrogate` if an escape is half of a surrogate pair, otherwise
+/// `malformed_json`.
+pub fn json_syntax_error(error: impl Display) -> Error {
     let text = error.to_string();
     // serde_json has no code for this error. The second text is only used for the first half of a pair.
     let is_surrogate = ["lone leading surrogate", "unexpected end of hex escape"];
@@ -61,23 +61,23 @@ pub fn unreadable(error: impl Display) -> Error {
     Error::new(Code::MalformedJson, format!("the body must be a JSON object: {text}"))
 }
 
-/// Refuses everything but an object. serde also accepts an array of a struct's values as the struct.
+/// Rejects any JSON value except an object. serde would also accept an array of field values as a struct.
 fn check_object(body: &[u8]) -> Result<()> {
     match body.trim_ascii_start().first() {
         Some(b'{') => Ok(()),
-        Some(_) => Err(unreadable("it does not begin with {")),
-        None => Err(unreadable("it is empty")),
+        Some(_) => Err(json_syntax_error("it does not begin with {")),
+        None => Err(json_syntax_error("it is empty")),
     }
 }
 
-/// Parses the body again to find the field that the error is about.
-fn explain<'de, T: Deserialize<'de>>(body: &'de [u8], error: &serde_json::Error) -> Error {
+/// Converts a parse error to an API error. Parses the body again to find the path of the invalid field.
+fn to_api_error<'de, T: Deserialize<'de>>(body: &'de [u8], error: &serde_json::Error) -> Error {
     if !error.is_data() {
-        return unreadable(error);
+        return json_syntax_error(error);
     }
     // The body may have an invalid field and, after it, a syntax error. The syntax error is reported.
     if let Err(error) = serde_json::from_slice::<IgnoredAny>(body) {
-        return unreadable(error);
+        return json_syntax_error(error);
     }
     let text = error.to_string();
     if text.starts_with("duplicate field") {
@@ -101,7 +101,7 @@ mod tests {
     use crate::{Check, NewPolicy};
 
     #[track_caller]
-    fn refused<T: std::fmt::Debug>(read: Result<T>, code: &str, part: &str) {
+    fn assert_rejected<T: std::fmt::Debug>(read: Result<T>, code: &str, part: &str) {
         let error = read.unwrap_err();
         assert_eq!(error.code.as_str(), code, "{error}");
         assert!(error.message.contains(part), "{error}");
@@ -112,11 +112,11 @@ mod tests {
         let body =
             br#" {"identifier":"\u00e9\/","config":{"requests":100,"windowMs":60000,"x":[1]},
             "type":"wix","more":{"a":[{}]}} "#;
-        let check: Check = read(body).unwrap();
+        let check: Check = parse_object(body).unwrap();
         assert_eq!((&*check.identifier, check.r#type.as_deref()), ("é/", Some("wix")));
         assert_eq!((check.config, check.cost), (Some(Limit::new(100, 60_000).into()), None));
         let nulls = br#"{"config":null,"type":null,"identifier":"u","cost":null}"#;
-        let check: Check = read(nulls).unwrap();
+        let check: Check = parse_object(nulls).unwrap();
         assert!(check.config.is_none() && check.r#type.is_none() && check.cost.is_none());
     }
 
@@ -127,8 +127,11 @@ mod tests {
             let config = format!(r#"{{"requests":{requests},"windowMs":{window_ms}}}"#);
             let body = format!(r#"{{"identifier":"{name}","config":{config}}}"#);
             let limit = Limit::new(requests, window_ms);
-            assert_eq!(read::<Check>(body.as_bytes()).unwrap().config, Some(limit.clone().into()));
-            assert_eq!(read_exactly(config.as_bytes()), Ok(limit));
+            assert_eq!(
+                parse_object::<Check>(body.as_bytes()).unwrap().config,
+                Some(limit.clone().into())
+            );
+            assert_eq!(parse_strict(config.as_bytes()), Ok(limit));
         }
     }
 
@@ -146,8 +149,8 @@ mod tests {
             (r#"{"\udc00":1}"#, "lone_surrogate", "surrogate"),
             (r#"{"identifier":"\u12"}"#, "malformed_json", "escape"),
         ] {
-            refused(read::<Check>(body.as_bytes()), code, part);
-            refused(read_exactly::<Check>(body.as_bytes()), code, part);
+            assert_rejected(parse_object::<Check>(body.as_bytes()), code, part);
+            assert_rejected(parse_strict::<Check>(body.as_bytes()), code, part);
         }
     }
 
@@ -179,20 +182,24 @@ mod tests {
                 "config.name: ",
             ),
         ] {
-            refused(read::<Check>(body.as_bytes()), "invalid_field", part);
+            assert_rejected(parse_object::<Check>(body.as_bytes()), "invalid_field", part);
         }
         for body in [
             r#"{"identifier":"u","identifier":"u"}"#,
             r#"{"identifier":"u","\u0069dentifier":"u"}"#,
         ] {
-            refused(read::<Check>(body.as_bytes()), "duplicate_key", "`identifier`");
+            assert_rejected(
+                parse_object::<Check>(body.as_bytes()),
+                "duplicate_key",
+                "`identifier`",
+            );
         }
     }
 
     #[test]
     fn only_json_integers_within_the_bounds_are_numbers() {
         let read = |requests: &str, window_ms: &str| {
-            read_exactly::<Limit>(
+            parse_strict::<Limit>(
                 format!(r#"{{"requests":{requests},"windowMs":{window_ms}}}"#).as_bytes(),
             )
         };
@@ -200,26 +207,30 @@ mod tests {
             .into_iter()
             .chain(["18446744073709551616", "null"])
         {
-            refused(read(number, "1"), "invalid_field", "requests: ");
-            refused(read(number, "1"), "invalid_field", "from 0 to 9007199254740991");
+            assert_rejected(read(number, "1"), "invalid_field", "requests: ");
+            assert_rejected(read(number, "1"), "invalid_field", "from 0 to 9007199254740991");
         }
         for window_ms in ["0", "34560000001"] {
-            refused(read("1", window_ms), "invalid_field", "windowMs: ");
-            refused(read("1", window_ms), "invalid_field", "from 1 to 34560000000");
+            assert_rejected(read("1", window_ms), "invalid_field", "windowMs: ");
+            assert_rejected(read("1", window_ms), "invalid_field", "from 1 to 34560000000");
         }
     }
 
     #[test]
     fn a_body_that_is_exact_has_no_other_fields() {
-        let policy: NewPolicy = read_exactly(br#"{"limits":{"requests":5,"windowMs":1}}"#).unwrap();
+        let policy: NewPolicy = parse_strict(br#"{"limits":{"requests":5,"windowMs":1}}"#).unwrap();
         assert_eq!(policy.limits, Limit::new(5, 1).into());
         for body in [
             r#"{"limits":{"requests":5,"windowMs":1},"limts":1}"#,
             r#"{"limts":1,"limits":{"requests":5,"windowMs":1}}"#,
         ] {
-            refused(read_exactly::<NewPolicy>(body.as_bytes()), "unknown_member", "\"limts\"");
+            assert_rejected(
+                parse_strict::<NewPolicy>(body.as_bytes()),
+                "unknown_member",
+                "\"limts\"",
+            );
         }
         let policy = br#"{"limits":[{"requests":1,"windowMs":1,"other":5}]}"#;
-        refused(read_exactly::<NewPolicy>(policy), "unknown_member", "limits.0.other");
+        assert_rejected(parse_strict::<NewPolicy>(policy), "unknown_member", "limits.0.other");
     }
 }

@@ -9,19 +9,19 @@ use url::Url;
 use tallykeep_api_types::cluster::backup;
 use tallykeep_runtime::background::blocking;
 
-use crate::name::{Name, label};
-use crate::store::{BackupFile, Store, about};
+use crate::name::{Name, sanitize};
+use crate::store::{BackupFile, Store, with_context};
 
-/// The backup that `source` means, which is a path, or a URL as in `[backups]`. If it names a file, that is the backup,
-/// and it is not read. If it names a folder or a bucket, it is the newest intact scheduled backup there, of `cluster` if
-/// one is given. Damaged ones are skipped with a warning.
+/// Resolves `source`, a path or a URL as in `[backups]`, to a backup file. If `source` names a file, returns that file
+/// without reading it. If it names a directory or a bucket, returns the newest intact scheduled backup there,
+/// restricted to `cluster` if given. Corrupt backups are skipped with a warning.
 ///
 /// # Errors
-/// `NotFound` if there is none. `InvalidInput` if the URL is invalid, or if the place has backups of several clusters
-/// and the operator must choose. Also if a backup cannot be read or has another format: an older one is no substitute
-/// then.
+/// `NotFound` if there is no such backup. `InvalidInput` if the URL is invalid, or if the location contains backups of
+/// several clusters and the operator must choose. Also fails if a backup cannot be read or has another format, because
+/// an older backup is no substitute in that case.
 pub async fn find(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> {
-    locate(source, cluster).await.map_err(|error| about(source.display(), &error))
+    locate(source, cluster).await.map_err(|error| with_context(source.display(), &error))
 }
 
 async fn locate(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> {
@@ -32,22 +32,23 @@ async fn locate(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> 
             .into(),
         None => return Ok(BackupFile::local(source)),
     };
-    let store = Store::at(&url).map_err(|why| io::Error::new(ErrorKind::InvalidInput, why))?;
-    if store.folder().map_or(url.ends_with(".tar"), |path| !path.is_dir()) {
+    let store =
+        Store::from_url(&url).map_err(|why| io::Error::new(ErrorKind::InvalidInput, why))?;
+    if store.dir().map_or(url.ends_with(".tar"), |path| !path.is_dir()) {
         return store.into_file().await;
     }
-    let wanted = cluster.map(label);
+    let wanted = cluster.map(sanitize);
     let is_wanted = |name: &Name| wanted.as_ref().is_none_or(|wanted| *wanted == name.cluster);
     let mut names = store.list(is_wanted).await?.verified;
-    while let Some(name) = newest(&names).map_err(|all| ambiguous(&store, &all))?.cloned() {
+    while let Some(name) = newest(&names).map_err(|all| ambiguity_error(&store, &all))?.cloned() {
         let file = store.file(&name).await?;
         let read = file.clone();
         match blocking(move || backup::verify(BufReader::new(read.open()?.0))).await {
             Ok(_) => return Ok(file),
-            Err(error) if backup::Invalid::is_cause_of(&error) => {
-                tracing::warn!(%file, %error, "skipping a damaged backup");
+            Err(error) if backup::CorruptBackup::is_cause_of(&error) => {
+                tracing::warn!(%file, %error, "skipping a corrupt backup");
             }
-            Err(error) => return Err(about(name, &error)),
+            Err(error) => return Err(with_context(name, &error)),
         }
         names.retain(|other| *other != name);
     }
@@ -55,10 +56,11 @@ async fn locate(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> 
     Err(io::Error::new(ErrorKind::NotFound, format!("no intact scheduled backup{of} was found")))
 }
 
-/// The newest of `names`, which are in the order of [`Name::position`].
+/// Returns the newest of `names`, which must be sorted by [`Name::position`].
 ///
-/// A restored cluster continues the log, so its backups are later both by the clock and by the log. Those of a cluster
-/// that was started empty by mistake are later only by the clock. The error then has the newest of each incarnation.
+/// A restored cluster continues the log, so its backups are later both by time and by log index. The backups of a
+/// cluster that was started empty by mistake are later only by time. In that ambiguous case, the error lists the newest
+/// backup of each incarnation.
 fn newest(names: &[Name]) -> Result<Option<&Name>, Vec<&Name>> {
     let last: BTreeMap<_, _> = names.iter().map(|name| (name.incarnation, name)).collect();
     let Some(newest) = names.last() else { return Ok(None) };
@@ -70,9 +72,9 @@ fn newest(names: &[Name]) -> Result<Option<&Name>, Vec<&Name>> {
     }
 }
 
-fn ambiguous(store: &Store, names: &[&Name]) -> io::Error {
-    let mut message = "these backups are of different clusters, or of one that was started \
-                       anew. Name the one to restore:"
+fn ambiguity_error(store: &Store, names: &[&Name]) -> io::Error {
+    let mut message = "these backups belong to different clusters, or to one that was \
+                       recreated. Name the one to restore:"
         .to_owned();
     for name in names {
         message += &format!("\n  {} (entry {})", store.url_of(name), name.applied);

@@ -1,11 +1,12 @@
-//! Backups by schedule, to a folder or a bucket, and the search for the newest one.
+//! Writes scheduled backups to a directory or a bucket, and finds the newest one for a restore.
 //!
-//! Each node sees to it that its place has a verified backup from the current interval. The nodes do not know whether
-//! they share the place, and agree on nothing. When a backup is due, they take turns to look: a node that finds the
-//! backup made, or being made, does nothing. So a shared place gets one backup, and each node's own disk gets one too.
+//! Each node ensures that its backup location contains a verified backup from the current interval. The nodes do not
+//! know whether they share the location, and do not coordinate. When a backup is due, they check in turns: a node that
+//! finds the backup complete or in progress does nothing. So a shared location gets one backup, and each node-local
+//! location gets one too.
 //!
-//! A node counts and removes only files of its own incarnation. So no new or restored cluster removes the backups of the
-//! one before it.
+//! A node counts and removes only files of its own incarnation. So a new or restored cluster never removes the backups
+//! of its predecessor.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod find;
@@ -28,13 +29,13 @@ use tallykeep_runtime::background;
 use tallykeep_runtime::metrics::metrics;
 
 pub use find::find;
-use name::{Name, label};
+use name::{Name, sanitize};
 use schedule::Listing;
 pub use schedule::Schedule;
 pub use store::BackupFile;
 use store::{Source, Store};
 
-/// How often a node that has just started looks whether it is ready.
+/// How often a newly started node checks whether it is ready.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How many [turns](Schedule::turn) a node waits after a failure.
 const RETRY_TURNS: u32 = 3;
@@ -43,7 +44,7 @@ const RETRY_TURNS: u32 = 3;
 pub struct Backups {
     store: Store,
     schedule: Schedule,
-    /// Bytes that a backup leaves free on the disk of a folder.
+    /// Number of bytes that must remain free after a backup is written to a directory.
     free_bytes_min: u64,
     started: Instant,
     status: Mutex<Status>,
@@ -57,27 +58,29 @@ struct Status {
 }
 
 impl Backups {
-    /// Backups to `url`, for a node with this disk reserve. Does not access the place.
+    /// Creates the scheduler for backups to `url`. `disk_reserve_bytes` is the node's disk reserve. Does not access the
+    /// location.
     ///
     /// # Errors
-    /// As [`tallykeep_archive::Location::at`].
+    /// If the URL is invalid, see [`tallykeep_archive::Location`].
     pub fn new(url: &str, schedule: Schedule, disk_reserve_bytes: u64) -> Result<Self, String> {
         Ok(Self {
-            store: Store::at(url)?,
+            store: Store::from_url(url)?,
             schedule,
-            // The folder may share its disk with the data. With just the reserve left, the next write would be refused.
+            // The directory may share its disk with the data. With only the reserve left, the next write would be
+            // rejected.
             free_bytes_min: disk_reserve_bytes.saturating_mul(2),
             started: Instant::now(),
             status: Mutex::default(),
         })
     }
 
-    /// The folder of the backups; `None` for a bucket.
-    pub fn folder(&self) -> Option<&Path> {
-        self.store.folder()
+    /// Returns the backup directory, or `None` if backups go to a bucket.
+    pub fn dir(&self) -> Option<&Path> {
+        self.store.dir()
     }
 
-    /// The status, for operators.
+    /// Returns the backup status that is shown to operators.
     pub fn report(&self) -> tallykeep_api_types::Backups {
         let Status { newest_ms, error } = self.status().clone();
         let (url, interval_ms) = (self.store.url().to_owned(), self.schedule.interval_ms);
@@ -91,7 +94,7 @@ impl Backups {
         self.status().newest_ms.map_or(uptime_ms, |ms| ms.abs_diff(now_ms))
     }
 
-    /// Keeps the schedule, for ever. `record` gets an entry for the admin audit log after each backup.
+    /// Runs the schedule forever. After each backup, calls `record` with an entry for the admin audit log.
     pub async fn run<F: Future<Output = ()>>(&self, node: &Node, record: impl Fn(Value) -> F) {
         let turn = self.schedule.turn();
         let until_ready = async {
@@ -103,7 +106,7 @@ impl Backups {
         let _ = timeout(turn, until_ready).await;
         let mut due_since = None;
         loop {
-            match self.pass(node, &mut due_since).await {
+            match self.run_once(node, &mut due_since).await {
                 Ok(entry) => {
                     if let Some(entry) = entry {
                         record(entry).await;
@@ -120,15 +123,15 @@ impl Backups {
         }
     }
 
-    /// Looks at the place, removes what is obsolete, and makes a backup if one has been due for long enough that it is
-    /// this node's turn. Returns its audit entry.
-    async fn pass(
+    /// Lists the backups, removes obsolete ones, and creates a backup if one has been due long enough that it is this
+    /// node's turn. Returns the audit entry of the new backup, if any.
+    async fn run_once(
         &self,
         node: &Node,
         due_since: &mut Option<Instant>,
     ) -> io::Result<Option<Value>> {
         let Some(incarnation) = incarnation(node) else { return Ok(None) };
-        self.store.create_folder().await?;
+        self.store.create_dir().await?;
         let own = self.list(incarnation).await?;
         self.status().newest_ms = own.verified.last().map(|newest| newest.time_ms);
         if !can_back_up(node) {
@@ -139,7 +142,7 @@ impl Backups {
         let removed = self.remove_obsolete(node, &own).await;
         if !self.is_due(node, &own) {
             *due_since = None;
-        } else if due_since.get_or_insert_with(Instant::now).elapsed() >= self.wait(node) {
+        } else if due_since.get_or_insert_with(Instant::now).elapsed() >= self.turn_delay(node) {
             let entry = self.back_up(node, incarnation, own.verified.last()).await?;
             *due_since = None;
             return Ok(entry);
@@ -147,7 +150,7 @@ impl Backups {
             return Ok(None);
         }
         removed?;
-        self.status().error.take_if(|_| self.schedule.is_met(&own, node.now_ms()));
+        self.status().error.take_if(|_| self.schedule.has_current(&own, node.now_ms()));
         Ok(None)
     }
 
@@ -157,11 +160,13 @@ impl Backups {
 
     fn is_due(&self, node: &Node, own: &Listing) -> bool {
         let now_ms = node.now_ms();
-        !self.schedule.is_met(own, now_ms) && !self.schedule.is_in_progress(own, node.id(), now_ms)
+        !self.schedule.has_current(own, now_ms)
+            && !self.schedule.is_in_progress(own, node.id(), now_ms)
     }
 
-    /// How long this node leaves a backup to the others. The leader is last, because it has the most to do.
-    fn wait(&self, node: &Node) -> Duration {
+    /// Returns how long this node waits for other nodes to create a due backup. The leader waits longest, because it is
+    /// the busiest.
+    fn turn_delay(&self, node: &Node) -> Duration {
         let leader = match node.leadership() {
             Leadership::Local { .. } => Some(node.id()),
             Leadership::Remote(id) => Some(id),
@@ -177,13 +182,16 @@ impl Backups {
         for name in self.schedule.obsolete(own, node.id(), node.now_ms()) {
             match self.store.remove(name).await {
                 Ok(()) => tracing::info!(file = %name, "removed an old or unfinished backup"),
-                Err(error) => result = Err(store::about(format!("cannot remove {name}"), &error)),
+                Err(error) => {
+                    result = Err(store::with_context(format!("cannot remove {name}"), &error))
+                }
             }
         }
         result
     }
 
-    /// Makes the backup after `newest`, and returns its audit entry; `None` if another node was faster.
+    /// Creates the backup that follows `newest`, and returns its audit entry. Returns `None` if another node was
+    /// faster.
     async fn back_up(
         &self,
         node: &Node,
@@ -191,10 +199,10 @@ impl Backups {
         newest: Option<&Name>,
     ) -> io::Result<Option<Value>> {
         let time_ms = node.now_ms();
-        // It asks the leader first, so a node that is cut off or behind writes no old state under a new name.
+        // This contacts the leader first, so a partitioned or lagging node never writes an old state under a new name.
         let backup = Arc::new(node.backup().await.map_err(io::Error::other)?);
         let contents = backup.contents().clone();
-        let (applied, bytes) = (contents.applied, contents.archive_bytes());
+        let (applied, bytes) = (contents.applied, contents.tar_bytes());
         if let Some(newest) = newest.filter(|newest| newest.applied > applied) {
             return Err(io::Error::other(format!(
                 "{newest} is ahead of the cluster, which is at entry {applied}: the nodes may run on old copies of \
@@ -204,13 +212,13 @@ impl Backups {
         if !self.is_due(node, &self.list(incarnation).await?) {
             return Ok(None);
         }
-        let cluster = label(node.cluster());
+        let cluster = sanitize(node.cluster());
         let name = Name { cluster, time_ms, incarnation, applied, node: node.id() };
         let source = Source { contents, backup: Arc::downgrade(&backup) };
         let mut written = pin!(self.store.write(&name, source, self.free_bytes_min));
         let limit = self.schedule.write_timeout();
         let in_time = timeout(limit, &mut written).await;
-        // The checkpoint holds disk space, and keeps redacted texts from being erased.
+        // The checkpoint pins disk space, and prevents redacted texts from being erased.
         background::spawn("backup", move || drop(backup));
         let id = match in_time {
             Ok(written) => written?,
@@ -224,7 +232,7 @@ impl Backups {
         metrics().backups.inc();
         *self.status() = Status { newest_ms: Some(time_ms), error: None };
         let file = self.store.url_of(&name);
-        tracing::info!(file, bytes, "made a scheduled backup");
+        tracing::info!(file, bytes, "created a scheduled backup");
         let details = json!({"node": node.id(), "file": file, "id": id, "bytes": bytes});
         Ok(Some(json!({"type": "admin", "action": "backup.scheduled", "details": details})))
     }
@@ -238,7 +246,7 @@ fn incarnation(node: &Node) -> Option<u128> {
     node.identity().incarnation().map(u128::from)
 }
 
-/// Whether the node serves, and its incarnation has begun to write. Before that, a cluster has no time.
+/// Returns true if the node is ready and its incarnation has started writing. Before that, a cluster has no time.
 fn can_back_up(node: &Node) -> bool {
     let has_begun =
         || signers(node.state()).is_ok_and(|it| Some(it.incarnation) == incarnation(node));

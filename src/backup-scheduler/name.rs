@@ -1,8 +1,9 @@
-//! The name of a scheduled backup. It says all that the schedule and the rotation need, so they only list the files.
+//! The file name of a scheduled backup. It encodes everything that scheduling and rotation need, so they never open the
+//! files.
 //!
 //! ```text
 //! prod_20261226T180000.123Z_5f1c…_4711_node2.tar
-//! │    │                    │     │    └ the node that made it
+//! │    │                    │     │    └ the node that created it
 //! │    │                    │     └ the index of its last log entry
 //! │    │                    └ the cluster's incarnation
 //! │    └ the cluster's time
@@ -14,15 +15,15 @@ use std::fmt;
 use chrono::{DateTime, NaiveDateTime};
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
-/// How much of the cluster's name a file's name has. A file system allows 255 bytes in all.
+/// Maximum number of characters of the cluster name in a file name. A file system allows 255 bytes in total.
 const CLUSTER_CHARS_MAX: usize = 100;
 
 /// The name of a backup's file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
-    /// As [`label`] returns it.
+    /// The cluster's name, as sanitized by [`sanitize`].
     pub cluster: String,
-    /// When the backup was made, by the cluster's clock, in ms since the Unix epoch.
+    /// When the backup was created, by the cluster's clock, in ms since the Unix epoch.
     pub time_ms: u64,
     pub incarnation: u128,
     pub applied: u64,
@@ -30,13 +31,13 @@ pub(crate) struct Name {
 }
 
 impl Name {
-    /// `None` unless a node could have written exactly this name.
+    /// Parses a file name. Returns `None` unless a node could have written exactly this name.
     pub fn parse(text: &str) -> Option<Self> {
         let parts: Vec<_> = text.strip_suffix(".tar")?.rsplitn(5, '_').collect();
         let [node, applied, incarnation, time, cluster] = parts[..] else { return None };
         let time = NaiveDateTime::parse_from_str(time, TIME_FORMAT).ok()?;
         let name = Self {
-            cluster: label(cluster),
+            cluster: sanitize(cluster),
             time_ms: time.and_utc().timestamp_millis().try_into().ok()?,
             incarnation: u128::from_str_radix(incarnation, 16).ok()?,
             applied: applied.parse().ok()?,
@@ -45,7 +46,8 @@ impl Name {
         (name.to_string() == text).then_some(name)
     }
 
-    /// Orders the backups of one incarnation. The log decides, because a clock can be wrong.
+    /// Returns the sort key among the backups of one incarnation. The log index comes first, because a clock can be
+    /// wrong.
     pub fn position(&self) -> (u64, u64) {
         (self.applied, self.time_ms)
     }
@@ -60,8 +62,8 @@ impl fmt::Display for Name {
     }
 }
 
-/// A cluster's name, as far as a file's name can have it.
-pub(crate) fn label(cluster: &str) -> String {
+/// Converts a cluster name for use in a file name: replaces special characters with `-`, and truncates it.
+pub(crate) fn sanitize(cluster: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
     cluster.chars().map(plain).take(CLUSTER_CHARS_MAX).collect()
 }
@@ -72,7 +74,7 @@ mod tests {
 
     #[test]
     fn only_a_name_that_a_node_writes_is_a_backup() {
-        let cluster = label("eu/prod_1");
+        let cluster = sanitize("eu/prod_1");
         let name = Name { cluster, time_ms: 86_400_007, incarnation: 255, applied: 47, node: 2 };
         let text = format!("eu-prod-1_19700102T000000.007Z_{}ff_47_node2.tar", "0".repeat(30));
         assert_eq!(name.to_string(), text);

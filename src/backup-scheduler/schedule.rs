@@ -9,25 +9,26 @@ const TURN_MAX: Duration = Duration::from_secs(120);
 /// The minimum of [`Schedule::write_timeout`].
 const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(3600);
 
-/// How often backups are made, and how many are kept.
+/// How often backups are created, and how many are kept.
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
-    /// One backup is made in each period of this many ms, counted from the Unix epoch. Not 0.
+    /// Length of a backup period, in ms. One backup is created per period, counted from the Unix epoch. Must not be 0.
     pub interval_ms: u64,
-    /// How many backups are kept. Not 0.
+    /// Number of backups to keep. Must not be 0.
     pub keep: usize,
 }
 
-/// The backups in a folder or a bucket, each list in the order of [`Name::position`].
+/// The backups in a directory or a bucket. Each list is sorted by [`Name::position`].
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     pub verified: Vec<Name>,
-    /// A node is writing these, or has crashed while it did.
+    /// Backups that a node is still writing, or was writing when it crashed.
     pub partial: Vec<Name>,
 }
 
 impl Schedule {
-    /// How long a node waits for each node before it, once a backup is due. Seven nodes need under half an interval.
+    /// Returns the length of one node's turn. Once a backup is due, a node waits one turn for each node ahead of it.
+    /// Seven nodes need less than half an interval.
     pub(crate) fn turn(self) -> Duration {
         Duration::from_millis(self.interval_ms / 16).min(TURN_MAX)
     }
@@ -37,9 +38,10 @@ impl Schedule {
         Duration::from_millis(self.interval_ms).max(WRITE_TIMEOUT_MIN)
     }
 
-    /// Whether the current period has its backup. One from the near future counts, because nodes differ a little in
-    /// their time. One from the far future does not: the clock was wrong then.
-    pub(crate) fn is_met(self, own: &Listing, now_ms: u64) -> bool {
+    /// Returns true if the current period already has a backup. A backup from the near future counts, because the
+    /// nodes' times differ slightly. A backup from the far future does not, because the clock was wrong when it was
+    /// created.
+    pub(crate) fn has_current(self, own: &Listing, now_ms: u64) -> bool {
         let current = now_ms - now_ms % self.interval_ms..now_ms.saturating_add(self.interval_ms);
         own.verified.last().is_some_and(|newest| current.contains(&newest.time_ms))
     }
@@ -50,7 +52,7 @@ impl Schedule {
         own.partial.iter().any(|name| name.node != node && is_recent(name))
     }
 
-    /// The files that `node` removes while it is not writing: old backups, and partial ones that nobody will finish.
+    /// Returns the files that `node` may remove while it is not writing: old backups, and abandoned partial ones.
     pub(crate) fn obsolete(self, own: &Listing, node: u64, now_ms: u64) -> Vec<&Name> {
         let old = &own.verified[..own.verified.len().saturating_sub(self.keep)];
         let abandoned = own.partial.iter().filter(|name| {
@@ -76,7 +78,7 @@ mod tests {
     fn each_period_needs_a_backup_whatever_the_clock_said_before() {
         let is_met = |made, now| {
             let own = Listing { verified: vec![name(made, 1)], partial: vec![name(now, 1)] };
-            SCHEDULE.is_met(&own, now * HOUR_MS)
+            SCHEDULE.has_current(&own, now * HOUR_MS)
         };
         assert!(is_met(6, 11));
         assert!(!is_met(11, 12));

@@ -1,7 +1,8 @@
-//! The backups in a folder or a bucket: how they are listed, written, read and removed.
+//! Lists, writes, reads and removes the backups in a directory or a bucket.
 //!
-//! A backup `NAME` counts only while there is no `NAME.partial`. In a folder, that is the file itself, until it is
-//! verified and renamed. A bucket cannot rename, so there it is an empty object that is written first and removed last.
+//! A backup `NAME` is valid only while there is no `NAME.partial`. In a directory, `NAME.partial` is the file itself,
+//! until it is verified and renamed. A bucket cannot rename objects, so there it is an empty marker object that is
+//! written first and removed last.
 
 use std::fmt;
 use std::fs::{DirBuilder, File};
@@ -16,24 +17,24 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 use tokio::runtime::Handle;
 use tokio_util::io::SyncIoBridge;
 
-use tallykeep_api_types::cluster::backup::{self, Contents};
+use tallykeep_api_types::cluster::backup::{self, BackupManifest};
 use tallykeep_archive::Location;
 use tallykeep_raft::Backup;
 use tallykeep_runtime::background::{self, blocking};
-use tallykeep_runtime::partial::{self, Partial};
+use tallykeep_runtime::partial::{self, PartialFile};
 use tallykeep_storage::disk_space;
 
 use crate::name::Name;
 use crate::schedule::Listing;
 
-/// Bytes that one request reads from a bucket, and at least writes to it.
+/// Size of one read request to a bucket, and minimum size of one upload part.
 const REQUEST_BYTES: usize = 8 << 20;
-/// Into how many parts an upload is divided at most. S3 allows 10,000.
+/// Maximum number of parts of an upload. S3 allows 10,000.
 const PARTS_MAX: u64 = 9000;
-/// How many parts are in memory and being uploaded at once.
+/// Maximum number of parts that are buffered and uploaded concurrently.
 const UPLOADS_MAX: usize = 2;
 
-/// A folder or a bucket with backups.
+/// A directory or a bucket that contains backups.
 #[derive(Clone)]
 pub(crate) struct Store {
     url: String,
@@ -41,42 +42,42 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// See [`Location::at`].
-    pub fn at(url: &str) -> Result<Self, String> {
-        Ok(Self { url: url.to_owned(), location: Location::at(url)? })
+    /// Creates the store for the directory or bucket at `url`.
+    pub fn from_url(url: &str) -> Result<Self, String> {
+        Ok(Self { url: url.to_owned(), location: Location::parse(url)? })
     }
 
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// `None` for a bucket.
-    pub fn folder(&self) -> Option<&Path> {
+    /// Returns the backup directory, or `None` for a bucket.
+    pub fn dir(&self) -> Option<&Path> {
         self.location.folder.as_deref()
     }
 
-    /// Creates the folder, for its owner alone, unless it exists or this is a bucket.
-    pub async fn create_folder(&self) -> io::Result<()> {
+    /// Creates the directory, accessible only to its owner. Does nothing if it exists, or for a bucket.
+    pub async fn create_dir(&self) -> io::Result<()> {
         let Some(folder) = self.location.folder.clone() else { return Ok(()) };
         blocking(move || {
             let missing = folder.ancestors().take_while(|one| !one.is_dir()).count();
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
-            created.map_err(|error| about("cannot create the folder", &error))?;
+            created.map_err(|error| with_context("cannot create the directory", &error))?;
             let mut parents = folder.ancestors().skip(1).take(missing);
             parents.try_for_each(|parent| File::open(parent)?.sync_all())
         })
         .await
     }
 
-    /// The backups whose names are wanted.
-    pub async fn list(&self, is_wanted: impl Fn(&Name) -> bool) -> io::Result<Listing> {
+    /// Lists the backups whose names pass `filter`.
+    pub async fn list(&self, filter: impl Fn(&Name) -> bool) -> io::Result<Listing> {
         let Location { store, prefix, .. } = &self.location;
         let objects = store.list_with_delimiter(Some(prefix)).await?.objects;
         let (mut verified, mut partial) = (Vec::new(), Vec::new());
         for file in objects.iter().filter_map(|object| object.location.filename()) {
             match file.strip_suffix(partial::SUFFIX) {
-                Some(file) => partial.extend(Name::parse(file).filter(&is_wanted)),
-                None => verified.extend(Name::parse(file).filter(&is_wanted)),
+                Some(file) => partial.extend(Name::parse(file).filter(&filter)),
+                None => verified.extend(Name::parse(file).filter(&filter)),
             }
         }
         verified.retain(|name| !partial.contains(name));
@@ -96,8 +97,8 @@ impl Store {
         Ok(())
     }
 
-    /// Writes a backup and reads it back, on a thread with a low priority. Returns the backup's id. In a folder, it
-    /// leaves `free_bytes_min` free. After an error, a partial backup may be left.
+    /// Writes a backup and verifies it by reading it back, on a low-priority thread. Returns the backup's id. In a
+    /// directory, fails unless `free_bytes_min` remain free. An error may leave a partial backup behind.
     pub async fn write(
         &self,
         name: &Name,
@@ -111,7 +112,7 @@ impl Store {
         }
         let (store, contents) = (&self.location.store, source.contents.clone());
         store.put(&self.partial_key(name), PutPayload::new()).await?;
-        let part_bytes = usize::try_from(contents.archive_bytes() / PARTS_MAX);
+        let part_bytes = usize::try_from(contents.tar_bytes() / PARTS_MAX);
         let part_bytes = part_bytes.map_err(io::Error::other)?.max(REQUEST_BYTES);
         let upload = BufWriter::with_capacity(store.clone(), self.key(name), part_bytes);
         let upload = SyncIoBridge::new(upload.with_max_concurrency(UPLOADS_MAX));
@@ -123,12 +124,12 @@ impl Store {
         Ok(id)
     }
 
-    /// A backup in this place.
+    /// Returns a handle to the backup `name` in this store.
     pub async fn file(&self, name: &Name) -> io::Result<BackupFile> {
-        Self::at(&self.url_of(name)).map_err(io::Error::other)?.into_file().await
+        Self::from_url(&self.url_of(name)).map_err(io::Error::other)?.into_file().await
     }
 
-    /// The file that the URL itself names.
+    /// Treats the store's URL as the address of a single backup file, and returns a handle to that file.
     pub async fn into_file(self) -> io::Result<BackupFile> {
         let Self { url, location: Location { store, prefix, folder } } = self;
         Ok(BackupFile(match folder {
@@ -155,30 +156,30 @@ impl Store {
 
 /// A backup that is to be written.
 pub(crate) struct Source {
-    pub contents: Contents,
-    /// Weak, so that a write that hangs does not keep the checkpoint.
+    pub contents: BackupManifest,
+    /// A weak reference, so that a hanging write does not keep the checkpoint alive.
     pub backup: Weak<Backup>,
 }
 
 impl Source {
-    /// Writes the backup, and calls `before` before each of its files.
+    /// Writes the backup as a tar file, and calls `before_file` before each file in it.
     fn write(
         &self,
-        to: impl Write,
-        mut before: impl FnMut(&backup::File) -> io::Result<()>,
+        writer: impl Write,
+        mut before_file: impl FnMut(&backup::File) -> io::Result<()>,
     ) -> io::Result<()> {
         let open = |file: &backup::File| {
-            before(file)?;
+            before_file(file)?;
             self.backup.upgrade().ok_or(ErrorKind::TimedOut)?.open(file)
         };
-        backup::write(&self.contents, open, to)
+        backup::write(&self.contents, open, writer)
     }
 }
 
 fn write_file(folder: &Path, path: &Path, source: Source, free_min: u64) -> io::Result<String> {
-    let mut left = source.contents.archive_bytes();
+    let mut left = source.contents.tar_bytes();
     check_space(folder, left, free_min)?;
-    let partial = Partial::create_private(path)?;
+    let partial = PartialFile::create_private(path)?;
     source.write(&partial.file, |next| {
         // One large fsync at the end would delay those of the Raft log, on the same disk.
         partial.file.sync_data()?;
@@ -187,7 +188,7 @@ fn write_file(folder: &Path, path: &Path, source: Source, free_min: u64) -> io::
         Ok(())
     })?;
     partial.file.sync_all()?;
-    // So that the bytes are read back from the disk, and do not displace the state's from memory.
+    // Drops the cached pages, so that the bytes are read back from the disk and do not displace the state's pages.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(&partial.file, 0, None, rustix::fs::Advice::DontNeed);
     let id = read_back(File::open(partial.path())?, &source.contents)?;
@@ -219,18 +220,18 @@ fn write_object(
     Err(error)
 }
 
-/// Verifies that `from` is the backup of `written`, and returns its id.
-fn read_back(from: impl Read, written: &Contents) -> io::Result<String> {
-    match backup::verify(BufReader::new(from)) {
+/// Verifies that `reader` yields a backup with the contents `written`, and returns its id.
+fn read_back(reader: impl Read, written: &BackupManifest) -> io::Result<String> {
+    match backup::verify(BufReader::new(reader)) {
         Ok((contents, id)) if contents == *written => Ok(id),
         Ok(_) => Err(io::Error::other("another backup was read back")),
-        Err(error) => Err(about("cannot read the backup back", &error)),
+        Err(error) => Err(with_context("cannot read the backup back", &error)),
     }
 }
 
-/// `error`, after what it is about.
-pub(crate) fn about(what: impl fmt::Display, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{what}: {error}"))
+/// Prefixes the message of `error` with `context`.
+pub(crate) fn with_context(context: impl fmt::Display, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{context}: {error}"))
 }
 
 /// A backup on this machine or in a bucket. It is displayed as its path or its URL.
@@ -248,7 +249,8 @@ impl BackupFile {
         Self(Address::Path(path.to_owned()))
     }
 
-    /// The backup's bytes, and their number. Do not read them on a thread of the runtime.
+    /// Opens the backup, and returns a blocking reader and the size in bytes. Do not use the reader on a thread of the
+    /// async runtime.
     ///
     /// # Errors
     /// If the file cannot be opened.

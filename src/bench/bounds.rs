@@ -1,27 +1,27 @@
-//! This crate's bounds. Those that it shares with others are in [`tallykeep_primitives::bounds`].
+//! Bounds of the load generator. Bounds shared with other crates are in [`tallykeep_primitives::bounds`].
 
 use std::time::Duration;
 
 use tallykeep_primitives::bounds::{BODY_BYTES_MAX, CLIENT_CONNECTIONS_MAX, QUERY_BYTES_MAX};
 
-/// Connections of `tallykeep bench`: no more than one node accepts.
+/// Maximum number of connections of `tallykeep bench`, which equals the number that one node accepts.
 pub const BENCH_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX;
-/// Requests per second in the open loop of `tallykeep bench`.
+/// Maximum number of requests per second in an open loop.
 pub const BENCH_RATE_MAX: u64 = 1_000_000;
-/// Requests of one run of `tallykeep bench`.
+/// Maximum number of requests in one run.
 pub const BENCH_REQUESTS_MAX: u64 = 1_000_000_000_000;
-/// How long a run of `tallykeep bench`, or its warm-up, may last.
+/// Maximum duration of a run, and of its warm-up.
 pub const BENCH_DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// How often the open loop checks for due requests.
 pub const BENCH_TICK: Duration = Duration::from_micros(200);
-/// After its end, the open loop may still send requests that were due before, for this long.
+/// Grace period after the end of an open-loop run, in which overdue requests may still be sent.
 pub const BENCH_GRACE: Duration = Duration::from_millis(100);
 /// How long a connection of `tallykeep bench` tries to reconnect to its node.
 pub const BENCH_RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Identifiers that `tallykeep bench` uses.
+/// Maximum number of distinct identifiers in one run.
 pub const BENCH_KEYS_MAX: u64 = 1_000_000_000;
-/// Bytes of an answer that `tallykeep bench` reads. A page of `/query` may exceed its own limit by one entry.
-pub const BENCH_ANSWER_BYTES_MAX: usize = QUERY_BYTES_MAX + 2 * BODY_BYTES_MAX;
+/// Maximum size of a response, in bytes. A page of `/query` may exceed its size limit by one entry.
+pub const BENCH_RESPONSE_BYTES_MAX: usize = QUERY_BYTES_MAX + 2 * BODY_BYTES_MAX;
 
 const _: () = assert!(
     (BENCH_REQUESTS_MAX as u128) < (usize::MAX >> 3) as u128

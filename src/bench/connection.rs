@@ -1,7 +1,7 @@
 //! A persistent HTTP/1.1 connection to a node, with or without TLS, and with one request in flight at a time.
 //!
-//! It uses only [`httparse`], because a load generator must cost little compared with the nodes: a request is one
-//! `write`, an answer is one `read`, and nothing is allocated in between. It supports only what nodes send: answers
+//! This module uses only [`httparse`], because a load generator must be much cheaper than the nodes: a request is one
+//! `write`, a response is one `read`, and nothing is allocated in between. It supports only what nodes send: responses
 //! with a `Content-Length` (RFC 9112, section 6.2).
 
 use std::io;
@@ -15,35 +15,35 @@ use tallykeep_cli::bounds::CLIENT_TIMEOUT;
 use tallykeep_primitives::bounds::CLIENT_CONNECT_TIMEOUT;
 use tallykeep_tls::Trust;
 
-use crate::bounds::BENCH_ANSWER_BYTES_MAX;
+use crate::bounds::BENCH_RESPONSE_BYTES_MAX;
 
-/// Maximum number of headers in an answer.
+/// Maximum number of headers in a response.
 const HEADERS_MAX: usize = 32;
 /// Minimum size of the buffer for one read, in bytes.
 const READ_BYTES: usize = 4 * 1024;
 
-/// Why a request has no answer. The connection cannot be used any more.
+/// The reason why a request got no response. The connection is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Broken {
+pub(super) enum ConnectionError {
     /// The connection broke.
     #[error("{0}")]
     Lost(#[from] io::Error),
-    /// Nothing came for [`CLIENT_TIMEOUT`].
-    #[error("no answer within {} s", CLIENT_TIMEOUT.as_secs())]
+    /// No response arrived within [`CLIENT_TIMEOUT`].
+    #[error("no response within {} s", CLIENT_TIMEOUT.as_secs())]
     TimedOut,
-    /// The received bytes are not a valid answer.
+    /// The received bytes are not a valid HTTP response.
     #[error("invalid HTTP response: {0}")]
     Malformed(&'static str),
 }
 
-/// A complete answer.
+/// A complete HTTP response.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Answer<'a> {
-    /// The status, such as 200.
+pub(super) struct Response<'a> {
+    /// The HTTP status code, such as 200.
     pub(super) status: u16,
     /// The complete body.
     pub(super) body: &'a [u8],
-    /// Whether the node closes the connection after it.
+    /// Whether the node closes the connection after this response.
     pub(super) is_last: bool,
 }
 
@@ -58,22 +58,23 @@ trait Stream: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
 
-/// The parsed head of an answer.
+/// The parsed status line and headers of a response.
 #[derive(Debug, PartialEq, Eq)]
 struct Head {
     status: u16,
     is_last: bool,
-    /// Bytes of the head.
+    /// Length of the status line and headers, in bytes.
     head_len: usize,
-    /// Bytes of the head and the body.
-    whole_len: usize,
+    /// Length of the whole response, including the body, in bytes.
+    total_len: usize,
 }
 
 impl Connection {
-    /// Connects. With `tls`, the node's certificate must be signed by a trusted CA, and valid for the host name.
+    /// Connects to a node. With `tls`, the node's certificate must be signed by a trusted CA and be valid for the host
+    /// name.
     ///
     /// # Errors
-    /// The system's error; `TimedOut` after [`CLIENT_CONNECT_TIMEOUT`].
+    /// If the connection fails; `TimedOut` after [`CLIENT_CONNECT_TIMEOUT`].
     pub(super) async fn open(address: SocketAddr, tls: Option<(&Trust, &str)>) -> io::Result<Self> {
         let connect = async {
             let stream = TcpStream::connect(address).await?;
@@ -88,15 +89,18 @@ impl Connection {
         Ok(Self { stream, received: Vec::new() })
     }
 
-    /// Sends a request, head and body, and reads the whole answer.
+    /// Sends a serialized HTTP request and reads the whole response.
     ///
     /// # Errors
-    /// See [`Broken`]. The node may have executed the request nevertheless.
-    pub(super) async fn exchange(&mut self, request: &[u8]) -> Result<Answer<'_>, Broken> {
+    /// See [`ConnectionError`]. The node may have executed the request despite the error.
+    pub(super) async fn exchange(
+        &mut self,
+        request: &[u8],
+    ) -> Result<Response<'_>, ConnectionError> {
         let response = exchange(&mut self.stream, &mut self.received, request);
-        let Head { status, is_last, head_len, whole_len } =
-            timeout(CLIENT_TIMEOUT, response).await.map_err(|_| Broken::TimedOut)??;
-        Ok(Answer { status, is_last, body: &self.received[head_len..whole_len] })
+        let Head { status, is_last, head_len, total_len: whole_len } =
+            timeout(CLIENT_TIMEOUT, response).await.map_err(|_| ConnectionError::TimedOut)??;
+        Ok(Response { status, is_last, body: &self.received[head_len..whole_len] })
     }
 }
 
@@ -104,54 +108,57 @@ async fn exchange(
     stream: &mut impl Stream,
     received: &mut Vec<u8>,
     request: &[u8],
-) -> Result<Head, Broken> {
+) -> Result<Head, ConnectionError> {
     received.clear();
     stream.write_all(request).await?;
     stream.flush().await?;
     let mut head = None;
     loop {
-        let whole_len = head.as_ref().map_or(0, |head: &Head| head.whole_len);
+        let whole_len = head.as_ref().map_or(0, |head: &Head| head.total_len);
         let missing = whole_len.saturating_sub(received.len());
         received.reserve(missing.max(READ_BYTES));
         if stream.read_buf(received).await? == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         if head.is_none() {
-            head = parse(received)?;
+            head = parse_head(received)?;
         }
-        if let Some(head) = head.take_if(|head| head.whole_len <= received.len()) {
-            if head.whole_len < received.len() {
-                return Err(Broken::Malformed("more bytes than Content-Length"));
+        if let Some(head) = head.take_if(|head| head.total_len <= received.len()) {
+            if head.total_len < received.len() {
+                return Err(ConnectionError::Malformed("more bytes than Content-Length"));
             }
             return Ok(head);
         }
     }
 }
 
-/// Parses the head of an answer; `None` if it is incomplete.
-fn parse(received: &[u8]) -> Result<Option<Head>, Broken> {
+/// Parses the status line and headers of a response. Returns `None` if they are incomplete.
+fn parse_head(received: &[u8]) -> Result<Option<Head>, ConnectionError> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
     let head_len = match response.parse(received) {
         Ok(httparse::Status::Complete(head_len)) => head_len,
-        Ok(httparse::Status::Partial) if received.len() < BENCH_ANSWER_BYTES_MAX => {
+        Ok(httparse::Status::Partial) if received.len() < BENCH_RESPONSE_BYTES_MAX => {
             return Ok(None);
         }
-        Ok(httparse::Status::Partial) => return Err(Broken::Malformed("the headers are too long")),
-        Err(_) => return Err(Broken::Malformed("invalid status line or header")),
+        Ok(httparse::Status::Partial) => {
+            return Err(ConnectionError::Malformed("the headers are too long"));
+        }
+        Err(_) => return Err(ConnectionError::Malformed("invalid status line or header")),
     };
     let (mut body_len, mut is_last) = (None, response.version == Some(0));
     for header in response.headers.iter() {
         if header.name.eq_ignore_ascii_case("content-length") {
             let length = std::str::from_utf8(header.value).ok().and_then(|text| text.parse().ok());
-            body_len = length.filter(|length: &usize| *length <= BENCH_ANSWER_BYTES_MAX);
+            body_len = length.filter(|length: &usize| *length <= BENCH_RESPONSE_BYTES_MAX);
         } else if header.name.eq_ignore_ascii_case("connection") {
             is_last |= header.value.eq_ignore_ascii_case(b"close");
         }
     }
-    let body_len = body_len.ok_or(Broken::Malformed("Content-Length is missing or too large"))?;
-    let status = response.code.ok_or(Broken::Malformed("no status"))?;
-    Ok(Some(Head { status, is_last, head_len, whole_len: head_len + body_len }))
+    let body_len =
+        body_len.ok_or(ConnectionError::Malformed("Content-Length is missing or too large"))?;
+    let status = response.code.ok_or(ConnectionError::Malformed("no status"))?;
+    Ok(Some(Head { status, is_last, head_len, total_len: head_len + body_len }))
 }
 
 #[cfg(test)]
@@ -161,14 +168,14 @@ mod tests {
     use super::*;
 
     fn head(text: &str) -> Option<Head> {
-        parse(text.as_bytes()).unwrap()
+        parse_head(text.as_bytes()).unwrap()
     }
 
     #[test]
     fn heads() {
         let text = "HTTP/1.1 429 Too Many Requests\r\nContent-Length: 5\r\nretry-after: 1\r\n\r\n";
         let len = text.len();
-        let expected = Head { status: 429, is_last: false, head_len: len, whole_len: len + 5 };
+        let expected = Head { status: 429, is_last: false, head_len: len, total_len: len + 5 };
         assert_eq!(head(text), Some(expected));
         assert_eq!(head(&text[..len - 1]), None);
         let last = "HTTP/1.1 200 OK\r\nconnection: Close\r\ncontent-length: 0\r\n\r\n";
@@ -176,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_answer() {
+    fn malformed_responses_are_rejected() {
         for wrong in [
             "ICY 200 OK\r\n\r\n",
             "HTTP/1.1 200 OK\r\n\r\n",
@@ -184,12 +191,15 @@ mod tests {
             "HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n\r\n",
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n",
         ] {
-            assert!(matches!(parse(wrong.as_bytes()), Err(Broken::Malformed(_))), "{wrong}");
+            assert!(
+                matches!(parse_head(wrong.as_bytes()), Err(ConnectionError::Malformed(_))),
+                "{wrong}"
+            );
         }
     }
 
-    /// A node that answers each request with the next of `answers`, in the pieces given, and then
-    /// closes the connection.
+    /// Connects to a fake node that sends one of `answers` per request, in the given chunks, and then closes the
+    /// connection.
     async fn node(answers: &'static [&'static [&'static str]]) -> Connection {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -210,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_come_in_pieces_and_one_after_the_other() {
+    async fn chunked_responses_are_read_in_order() {
         let mut connection = node(&[
             &["HTTP/1.1 200 OK\r\ncon", "tent-length: 6\r\n\r", "\nfo", "obar"],
             &["HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n"],
@@ -220,18 +230,18 @@ mod tests {
         assert_eq!((answer.status, answer.body), (200, b"foobar".as_slice()));
         let answer = connection.exchange(b"ping").await.unwrap();
         assert_eq!((answer.status, answer.body), (503, b"".as_slice()));
-        assert!(matches!(connection.exchange(b"ping").await, Err(Broken::Lost(_))));
+        assert!(matches!(connection.exchange(b"ping").await, Err(ConnectionError::Lost(_))));
     }
 
     #[tokio::test]
-    async fn an_answer_cut_short_is_lost() {
+    async fn a_truncated_response_is_lost() {
         let mut connection = node(&[&["HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nfoo"]]).await;
-        assert!(matches!(connection.exchange(b"ping").await, Err(Broken::Lost(_))));
+        assert!(matches!(connection.exchange(b"ping").await, Err(ConnectionError::Lost(_))));
     }
 
     #[tokio::test]
-    async fn an_answer_longer_than_it_says_is_none() {
+    async fn a_response_longer_than_its_content_length_is_malformed() {
         let mut connection = node(&[&["HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nfoo"]]).await;
-        assert!(matches!(connection.exchange(b"ping").await, Err(Broken::Malformed(_))));
+        assert!(matches!(connection.exchange(b"ping").await, Err(ConnectionError::Malformed(_))));
     }
 }

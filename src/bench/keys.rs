@@ -1,4 +1,4 @@
-//! Chooses the identifier of a check: a number from 0, by a distribution.
+//! Chooses the identifier of each check as a zero-based number, according to a distribution.
 
 use rand::Rng;
 use rand_distr::{Distribution as _, Zipf};
@@ -18,7 +18,7 @@ pub(super) enum Distribution {
 }
 
 /// Generates the numbers of identifiers.
-pub(super) enum Keys {
+pub(super) enum KeyGenerator {
     Uniform {
         count: u64,
     },
@@ -32,8 +32,8 @@ pub(super) enum Keys {
     },
 }
 
-impl Keys {
-    /// Generates numbers below `count`, which is at least 1.
+impl KeyGenerator {
+    /// Creates a generator of numbers below `count`, which must be at least 1.
     pub(super) fn new(distribution: Distribution, count: u64) -> Self {
         match distribution {
             Distribution::Uniform => Self::Uniform { count },
@@ -44,7 +44,7 @@ impl Keys {
         }
     }
 
-    /// The next number.
+    /// Returns the number of the next identifier.
     pub(super) fn next(&mut self, rng: &mut impl Rng) -> u64 {
         match self {
             Self::Uniform { count } => rng.random_range(0..*count),
@@ -67,7 +67,8 @@ mod tests {
     use super::*;
 
     fn sample(distribution: Distribution, count: u64, samples: usize) -> Vec<u64> {
-        let (mut rng, mut keys) = (StdRng::seed_from_u64(7), Keys::new(distribution, count));
+        let (mut rng, mut keys) =
+            (StdRng::seed_from_u64(7), KeyGenerator::new(distribution, count));
         (0..samples).map(|_| keys.next(&mut rng)).collect()
     }
 

@@ -1,13 +1,13 @@
 //! `tallykeep bench`: generates load on a cluster, and measures throughput and latency.
 //!
 //! Two kinds of load:
-//! - *Closed loop*: each connection sends its next request after the answer to the previous one. It
-//!   measures the maximum throughput of a cluster, but not the latencies that users would see:
-//!   while a node stalls, a closed loop sends nothing, and so hardly measures the stall.
-//! - *Open loop* (`--rate`): requests are due at a fixed rate, independent of earlier answers, and
-//!   a latency starts when its request is due. So it includes the wait for a stalled node or for a
-//!   free connection, as users would see it. Omitting that wait is what Gil Tene calls coordinated
-//!   omission ("How NOT to Measure Latency"). His wrk2 works like this open loop.
+//! - *Closed loop*: each connection sends its next request after the response to the previous one. This measures the
+//!   maximum throughput of a cluster, but not the latencies that users would see: while a node stalls, a closed loop
+//!   sends nothing, and so hardly measures the stall.
+//! - *Open loop* (`--rate`): requests are due at a fixed rate, independent of earlier responses, and latency is
+//!   measured from the time when a request is due. Latency therefore includes the wait for a stalled node or a free
+//!   connection, as users would see it. Omitting that wait is what Gil Tene calls coordinated omission ("How NOT to
+//!   Measure Latency"). His wrk2 works like this open loop.
 //!
 //! Three operations are mixed by weights: checks of identifiers from a distribution, entries for the
 //! audit log, and queries for a page of it. The status and the shape of every response are checked.
@@ -46,9 +46,9 @@ use self::plan::{End, Plan};
 
 /// The default duration of a run.
 const DURATION: Duration = Duration::from_secs(10);
-/// The default duration of its warm-up.
+/// The default duration of the warm-up.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// Maximum bytes of `--prefix`. With a number appended it is still a valid name.
+/// Maximum length of `--prefix` in bytes, which leaves space to append a number.
 const PREFIX_BYTES_MAX: usize = NAME_BYTES_MAX - 32;
 
 /// Arguments of `tallykeep bench`.
@@ -56,7 +56,7 @@ const PREFIX_BYTES_MAX: usize = NAME_BYTES_MAX - 32;
 pub struct Args {
     /// Weights of check, log and query, such as `check=80,log=15,query=5`.
     ///
-    /// Entries have 20 different types. A query asks for the newest 100 entries of one type.
+    /// Entries have 20 different types. A query requests the newest 100 entries of one type.
     #[arg(long, value_name = "WEIGHTS", default_value = "check=1", help_heading = "Load")]
     mix: Mix,
     /// Number of connections, spread evenly over the nodes.
@@ -70,12 +70,12 @@ pub struct Args {
     connections: usize,
     /// Send this many requests per second, at even intervals (open loop).
     ///
-    /// A latency is measured from the time at which the request was due. By default, each connection sends its next
-    /// request as soon as it has an answer (closed loop).
-    #[arg(long, value_name = "PER_SECOND", value_parser = rate, help_heading = "Load")]
+    /// Latency is measured from the time at which the request was due. By default, each connection sends its next
+    /// request as soon as it receives a response (closed loop).
+    #[arg(long, value_name = "PER_SECOND", value_parser = parse_rate, help_heading = "Load")]
     rate: Option<NonZeroU64>,
     /// Duration after the warm-up, such as `30s` or `5m` [default: 10s]
-    #[arg(long, value_name = "TIME", value_parser = duration, help_heading = "Load")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Load")]
     duration: Option<Duration>,
     /// Stop after this many requests, without a warm-up, instead of after a duration.
     #[arg(
@@ -86,8 +86,8 @@ pub struct Args {
         help_heading = "Load"
     )]
     requests_total: Option<u64>,
-    /// Duration of the warm-up, which is checked, but not measured [default: 1s]
-    #[arg(long, value_name = "TIME", value_parser = duration, help_heading = "Load")]
+    /// Duration of the warm-up, whose responses are validated but not measured [default: 1s]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Load")]
     warm_up: Option<Duration>,
 
     /// Number of identifiers.
@@ -113,7 +113,7 @@ pub struct Args {
     /// By default, each run uses a new prefix. So the counts of earlier runs do not matter.
     #[arg(long, value_name = "TEXT", value_parser = parse_prefix, help_heading = "Checks")]
     prefix: Option<String>,
-    /// How many requests a window admits for each identifier.
+    /// Number of requests allowed per window for each identifier.
     #[arg(
         long,
         value_name = "N",
@@ -146,13 +146,13 @@ pub struct Args {
     /// Print the summary as JSON.
     #[arg(long)]
     json: bool,
-    /// The nodes.
+    /// The nodes to send requests to.
     #[command(flatten)]
     endpoints: Endpoints,
 }
 
 impl Args {
-    /// The plan of the run.
+    /// Returns the schedule of the run that the arguments describe.
     fn plan(&self) -> Plan {
         match self.requests_total {
             Some(requests) => {
@@ -168,7 +168,7 @@ impl Args {
 }
 
 /// Parses a number of requests per second.
-fn rate(text: &str) -> Result<NonZeroU64, String> {
+fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
     text.parse()
         .ok()
         .filter(|rate: &NonZeroU64| rate.get() <= BENCH_RATE_MAX)
@@ -176,7 +176,7 @@ fn rate(text: &str) -> Result<NonZeroU64, String> {
 }
 
 /// Parses the duration of a run.
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if duration <= BENCH_DURATION_MAX {
         Ok(duration)
@@ -222,7 +222,7 @@ pub fn run(args: Args) -> BoxFuture<'static, Result<ExitCode, Error>> {
         let failed = |error| Error::Cluster(format!("the load did not finish: {error}"));
         let summary = load.await.map_err(failed)??;
         print_summary(&summary, json)?;
-        Ok(exit::of(summary.is_success()))
+        Ok(exit::from_success(summary.is_success()))
     })
 }
 

@@ -1,7 +1,7 @@
 //! One run: opens the connections, and sends requests on each of them until the run ends.
 //!
-//! All of it is one future on one thread, which can send more requests than three nodes on the same
-//! machine can serve. So it needs no locks, and leaves the other cores to the nodes.
+//! The whole run is one future on one thread, which can send more requests than three nodes on the same machine can
+//! serve. It therefore needs no locks, and leaves the other cores to the nodes.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,18 +17,18 @@ use tallykeep_cli::{Endpoints, Error, progress_bar};
 use tallykeep_tls::Trust;
 
 use super::Args;
-use super::connection::{Broken, Connection};
-use super::pace::Pace;
+use super::connection::{Connection, ConnectionError};
+use super::pace::Pacer;
 use super::request::RequestGenerator;
 use super::response::{Completion, classify};
 use super::summary::{Recorder, Summary};
 use crate::bounds::BENCH_RECONNECT_TIMEOUT;
 
-/// What is needed to connect to a node.
+/// The connection parameters of one node.
 struct Node {
-    /// `host:port`, for errors.
+    /// `host:port`, for error messages.
     host: String,
-    /// The header lines of every request to it.
+    /// The header lines that every request to this node includes.
     headers: String,
     address: SocketAddr,
     /// For TLS: the trusted CAs, and the name that the node's certificate must have.
@@ -44,7 +44,7 @@ impl Node {
 
 /// A run in progress.
 struct Load<'a> {
-    pace: Pace,
+    pace: Pacer,
     generator: RefCell<RequestGenerator<'a>>,
     recorder: RefCell<Recorder>,
 }
@@ -66,7 +66,7 @@ pub(super) async fn run(args: &Args) -> Result<Summary, Error> {
     }
     let progress = progress_bar("{spinner} {pos} requests  {elapsed}", None);
     let generator = RefCell::new(RequestGenerator::new(args));
-    let pace = Pace::begin(args.plan(), args.connections)
+    let pace = Pacer::start(args.plan(), args.connections)
         .map_err(|error| Error::Cluster(format!("cannot start a thread: {error}")))?;
     let load = Load { pace, generator, recorder: RefCell::new(Recorder::new(progress)) };
     join_all(connections.into_iter().map(|(node, open)| load.send_requests(node, open))).await;
@@ -77,20 +77,24 @@ impl Load<'_> {
     /// Sends requests on one connection until the run ends.
     async fn send_requests(&self, node: &Node, mut connection: Connection) {
         let mut request = Vec::new();
-        while let Some(turn) = self.pace.turn().await {
+        while let Some(turn) = self.pace.next_turn().await {
             let operation = self.generator.borrow_mut().write_next(&node.headers, &mut request);
             let (completion, is_closed) = match connection.exchange(&request).await {
                 Ok(response) => {
                     (classify(operation, response.status, response.body), response.is_last)
                 }
-                Err(Broken::Lost(_) | Broken::TimedOut) => (Completion::Lost, true),
-                Err(error @ Broken::Malformed(_)) => (Completion::Invalid(error.to_string()), true),
+                Err(ConnectionError::Lost(_) | ConnectionError::TimedOut) => {
+                    (Completion::Lost, true)
+                }
+                Err(error @ ConnectionError::Malformed(_)) => {
+                    (Completion::Invalid(error.to_string()), true)
+                }
             };
             self.recorder.borrow_mut().record(turn, operation, &completion);
             if is_closed {
                 let Some(reopened) = self.reconnect(node).await else { return };
                 connection = reopened;
-            } else if completion == Completion::Unavailable && !self.pace.is_open() {
+            } else if completion == Completion::Unavailable && !self.pace.is_open_loop() {
                 // In an open loop only the schedule decides when requests are sent.
                 sleep(CLIENT_RETRY_INTERVAL).await;
             }
@@ -131,9 +135,9 @@ async fn resolve_nodes(endpoints: &Endpoints) -> Result<Vec<Node>, Error> {
 
 /// Reads the CA file, or the system's CAs, but only if an endpoint uses TLS.
 fn load_trusted_cas(endpoints: &Endpoints) -> Result<Trust, Error> {
-    let trust = match endpoints.ca() {
-        _ if !endpoints.has_tls() => Ok(Trust::nobody()),
-        Some(path) => Trust::file(path).map_err(|error| error.to_string()),
+    let trust = match endpoints.ca_file() {
+        _ if !endpoints.has_tls() => Ok(Trust::empty()),
+        Some(path) => Trust::from_file(path).map_err(|error| error.to_string()),
         None => Trust::system(),
     };
     trust.map_err(Error::Setting)

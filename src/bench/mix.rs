@@ -18,10 +18,10 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    /// All of them, in the order of their discriminants.
+    /// All operations, in the order of their discriminants.
     pub(super) const ALL: [Self; 3] = [Self::Check, Self::Log, Self::Query];
 
-    /// The name on the command line and in the summary, which is also that of the route.
+    /// Returns the operation's name, as used on the command line, in the summary and in the route.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Check => "check",
@@ -34,12 +34,12 @@ impl Operation {
 /// Weights of the operations, such as `check=80,log=15,query=5`; at least one is not zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mix {
-    /// By discriminant.
+    /// The weights, indexed by the discriminant of [`Operation`].
     weights: [u32; Operation::ALL.len()],
 }
 
 impl Mix {
-    /// Chooses an operation.
+    /// Chooses a random operation according to the weights.
     pub(super) fn choose(&self, rng: &mut impl Rng) -> Operation {
         let mut point = rng.random_range(0..self.weights.iter().sum());
         for (operation, weight) in Operation::ALL.into_iter().zip(self.weights) {

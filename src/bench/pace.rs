@@ -17,79 +17,79 @@ use tokio::sync::Semaphore;
 use super::plan::Plan;
 use crate::bounds::BENCH_TICK;
 
-/// The permission to send one request.
+/// Permission to send one request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Turn {
-    /// When the request is due. Its latency starts here, even if no connection was free.
-    pub(super) intended: Instant,
-    /// Whether it counts, because the warm-up has ended.
-    pub(super) is_counted: bool,
+    /// The time when the request is due. Latency is measured from this time, even if no connection was free.
+    pub(super) due_at: Instant,
+    /// Whether the request is measured, which is the case after the warm-up.
+    pub(super) is_measured: bool,
 }
 
-/// Hands out turns to the connections of one run.
-pub(super) struct Pace {
+/// Decides when the connections of one run may send their requests.
+pub(super) struct Pacer {
     plan: Plan,
-    began: Instant,
-    /// Turns handed out.
+    started_at: Instant,
+    /// Number of turns granted so far.
     sent: Cell<u64>,
     /// In an open loop, a permit for each request that is due but not sent yet.
     due: Option<Arc<Semaphore>>,
 }
 
-impl Pace {
-    /// Begins the run, over this many connections.
+impl Pacer {
+    /// Starts a run with the given number of connections.
     ///
     /// # Errors
-    /// If the thread cannot be started.
-    pub(super) fn begin(plan: Plan, connections: usize) -> io::Result<Self> {
+    /// If the pacing thread cannot be started.
+    pub(super) fn start(plan: Plan, connections: usize) -> io::Result<Self> {
         let began = Instant::now();
         let due = plan.rate.map(|_| Arc::new(Semaphore::new(0)));
         if let Some(permits) = due.clone() {
             let builder = thread::Builder::new().name("bench-pace".into());
-            builder.spawn(move || release(&plan, began, connections, &permits))?;
+            builder.spawn(move || release_permits(&plan, began, connections, &permits))?;
         }
-        Ok(Self { plan, began, sent: Cell::new(0), due })
+        Ok(Self { plan, started_at: began, sent: Cell::new(0), due })
     }
 
-    /// Waits until the next request may be sent; `None` when the run has ended.
-    pub(super) async fn turn(&self) -> Option<Turn> {
+    /// Waits until the next request may be sent. Returns `None` if the run has ended.
+    pub(super) async fn next_turn(&self) -> Option<Turn> {
         if let Some(due) = &self.due {
             due.acquire().await.ok()?.forget();
         }
         let now = Instant::now();
         let index = self.sent.get();
-        if self.plan.is_over(index, now - self.began) {
+        if self.plan.is_over(index, now - self.started_at) {
             return None;
         }
         self.sent.set(index + 1);
-        let intended = self.plan.due(index).map_or(now, |due| self.began + due);
-        let is_counted = intended - self.began >= self.plan.warm_up;
-        Some(Turn { intended, is_counted })
+        let intended = self.plan.due_time(index).map_or(now, |due| self.started_at + due);
+        let is_counted = intended - self.started_at >= self.plan.warm_up;
+        Some(Turn { due_at: intended, is_measured: is_counted })
     }
 
-    /// Whether it is an open loop, which has a schedule.
-    pub(super) fn is_open(&self) -> bool {
+    /// Returns true if the run is an open loop, which sends requests on a fixed schedule.
+    pub(super) fn is_open_loop(&self) -> bool {
         self.due.is_some()
     }
 
-    /// Whether the run has ended, so that there are no further turns.
+    /// Returns true if the run has ended.
     pub(super) fn is_over(&self) -> bool {
-        self.plan.is_over(self.sent.get(), self.began.elapsed())
+        self.plan.is_over(self.sent.get(), self.started_at.elapsed())
     }
 
-    /// When the first request that counts is due: at the end of the warm-up.
-    pub(super) fn counts_from(&self) -> Instant {
-        self.began + self.plan.warm_up
+    /// Returns the time when measurement starts, which is the end of the warm-up.
+    pub(super) fn warm_up_end(&self) -> Instant {
+        self.started_at + self.plan.warm_up
     }
 
-    /// How many of the requests that count were never sent.
-    pub(super) fn unsent(&self) -> u64 {
-        self.plan.unsent(self.sent.get())
+    /// Returns the number of requests that were scheduled after the warm-up but never sent.
+    pub(super) fn unsent_count(&self) -> u64 {
+        self.plan.unsent_count(self.sent.get())
     }
 }
 
-impl Drop for Pace {
-    /// Ends the thread the next time it polls.
+impl Drop for Pacer {
+    /// Stops the pacing thread at its next poll.
     fn drop(&mut self) {
         if let Some(due) = &self.due {
             due.close();
@@ -97,21 +97,21 @@ impl Drop for Pace {
     }
 }
 
-/// Adds a permit for each request when it is due. After the last one, adds a permit for each
-/// connection, so that it notices the end of the run.
-fn release(plan: &Plan, began: Instant, connections: usize, permits: &Semaphore) {
+/// Adds a permit for each request when the request is due. After the last request, adds a permit for each connection,
+/// so that all connections notice the end of the run.
+fn release_permits(plan: &Plan, began: Instant, connections: usize, permits: &Semaphore) {
     let mut released = 0;
     while !permits.is_closed() {
         let elapsed = began.elapsed();
-        let due = plan.due_by(elapsed).unwrap_or(0);
+        let due = plan.due_count(elapsed).unwrap_or(0);
         // Always fits: a run has fewer requests than a semaphore may have permits.
         permits.add_permits(usize::try_from(due - released).unwrap_or(Semaphore::MAX_PERMITS));
         released = due;
-        if released == plan.total() {
+        if released == plan.total_requests() {
             permits.add_permits(connections);
             return;
         }
-        let next = plan.due(released).unwrap_or(Duration::MAX);
+        let next = plan.due_time(released).unwrap_or(Duration::MAX);
         thread::sleep(next.saturating_sub(elapsed).max(BENCH_TICK));
     }
 }
@@ -133,33 +133,33 @@ mod tests {
             warm_up: Duration::ZERO,
             end: End::Requests(1_000),
         };
-        let pace = Pace::begin(plan, 7).unwrap();
+        let pace = Pacer::start(plan, 7).unwrap();
         let intended = RefCell::new(Vec::new());
         let connection = async || {
-            while let Some(turn) = pace.turn().await {
-                assert!(turn.is_counted && Instant::now() >= turn.intended);
-                intended.borrow_mut().push(turn.intended - pace.counts_from());
+            while let Some(turn) = pace.next_turn().await {
+                assert!(turn.is_measured && Instant::now() >= turn.due_at);
+                intended.borrow_mut().push(turn.due_at - pace.warm_up_end());
             }
         };
         join_all((0..7).map(|_| connection())).await;
-        let expected: Vec<_> = (0..1_000).map(|index| plan.due(index).unwrap()).collect();
+        let expected: Vec<_> = (0..1_000).map(|index| plan.due_time(index).unwrap()).collect();
         assert_eq!(intended.into_inner(), expected);
-        assert_eq!(pace.unsent(), 0);
+        assert_eq!(pace.unsent_count(), 0);
     }
 
     #[tokio::test]
-    async fn a_schedule_that_nobody_serves_is_told() {
+    async fn unsent_requests_are_reported() {
         let plan = Plan {
             rate: NonZeroU64::new(1_000_000),
             warm_up: Duration::from_millis(1),
             end: End::After(Duration::from_millis(1)),
         };
-        let pace = Pace::begin(plan, 1).unwrap();
+        let pace = Pacer::start(plan, 1).unwrap();
         // The only connection asks for a turn after the run has ended.
         while !pace.is_over() {
             tokio::task::yield_now().await;
         }
-        assert!(pace.turn().await.is_none());
-        assert_eq!(pace.unsent(), 1_000);
+        assert!(pace.next_turn().await.is_none());
+        assert_eq!(pace.unsent_count(), 1_000);
     }
 }

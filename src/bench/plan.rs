@@ -1,57 +1,61 @@
-//! When requests are due, which of them count, and when a run ends: pure arithmetic.
+//! Computes when requests are due, which requests are measured, and when a run ends. Does no I/O.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::bounds::BENCH_GRACE;
 
-/// What ends a run.
+/// The condition that ends a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// The time after the warm-up.
+    /// The run ends this long after the warm-up.
     After(Duration),
-    /// The number of requests; then there is no warm-up.
+    /// The run ends after this number of requests, and has no warm-up.
     Requests(u64),
 }
 
-/// The plan of one run. Times are counted from its beginning.
+/// The schedule of one run. All times are relative to the start of the run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Plan {
     /// Requests per second, at even intervals. `None` for a closed loop, in which each connection
     /// sends when it is free.
     pub(super) rate: Option<NonZeroU64>,
-    /// Requests that are due in this time are not counted.
+    /// Duration of the warm-up. Requests that are due during the warm-up are not measured.
     pub(super) warm_up: Duration,
-    /// What ends the run.
+    /// The condition that ends the run.
     pub(super) end: End,
 }
 
 impl Plan {
-    /// When the request `index`, from 0, is due; `None` in a closed loop.
-    pub(super) fn due(&self, index: u64) -> Option<Duration> {
+    /// Returns when the request with this zero-based index is due, or `None` in a closed loop.
+    pub(super) fn due_time(&self, index: u64) -> Option<Duration> {
         let nanos = u128::from(index) * NANOS_PER_S / u128::from(self.rate?.get());
         // Saturates after 584 years.
         Some(Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)))
     }
 
-    /// How many requests are due by a time, that time included; `None` in a closed loop.
-    pub(super) fn due_by(&self, elapsed: Duration) -> Option<u64> {
+    /// Returns the number of requests that are due at or before `elapsed`, or `None` in a closed loop.
+    pub(super) fn due_count(&self, elapsed: Duration) -> Option<u64> {
         let rate = u128::from(self.rate?.get());
         // The last index with `index * second / rate <= elapsed`, in whole nanoseconds.
         let last = ((elapsed.as_nanos() + 1) * rate - 1) / NANOS_PER_S;
-        Some(u64::try_from(last).map_or(u64::MAX, |last| last.saturating_add(1)).min(self.total()))
+        Some(
+            u64::try_from(last)
+                .map_or(u64::MAX, |last| last.saturating_add(1))
+                .min(self.total_requests()),
+        )
     }
 
-    /// The number of requests, including the warm-up. `u64::MAX` if only time ends the run.
-    pub(super) fn total(&self) -> u64 {
+    /// Returns the total number of requests, including the warm-up, or `u64::MAX` if only time ends the run.
+    pub(super) fn total_requests(&self) -> u64 {
         match (self.end, self.rate) {
             (End::Requests(requests), _) => requests,
             (End::After(_), None) => u64::MAX,
-            (End::After(duration), Some(rate)) => before(self.warm_up + duration, rate),
+            (End::After(duration), Some(rate)) => count_due_before(self.warm_up + duration, rate),
         }
     }
 
-    /// Whether a run sends no more requests, after `sent` requests and this time.
+    /// Returns true if the run has ended, given the number of requests sent and the elapsed time.
     pub(super) fn is_over(&self, sent: u64, elapsed: Duration) -> bool {
         let late = match (self.end, self.rate) {
             (End::After(duration), None) => elapsed >= self.warm_up + duration,
@@ -59,15 +63,17 @@ impl Plan {
             (End::After(duration), Some(_)) => elapsed >= self.warm_up + duration + BENCH_GRACE,
             (End::Requests(_), _) => false,
         };
-        late || sent >= self.total()
+        late || sent >= self.total_requests()
     }
 
-    /// How many of the requests that count were never sent, by a run that sent `sent`. 0 if the
-    /// plan has no number of requests.
-    pub(super) fn unsent(&self, sent: u64) -> u64 {
+    /// Returns the number of requests that were scheduled after the warm-up but not sent, given that `sent` were sent
+    /// in total. Returns 0 if the plan has no fixed number of requests.
+    pub(super) fn unsent_count(&self, sent: u64) -> u64 {
         match (self.end, self.rate) {
             (End::After(_), None) => 0,
-            (End::After(_), Some(rate)) => self.total() - sent.max(before(self.warm_up, rate)),
+            (End::After(_), Some(rate)) => {
+                self.total_requests() - sent.max(count_due_before(self.warm_up, rate))
+            }
             (End::Requests(requests), _) => requests - sent,
         }
     }
@@ -75,8 +81,8 @@ impl Plan {
 
 const NANOS_PER_S: u128 = 1_000_000_000;
 
-/// How many requests are due before a time.
-fn before(time: Duration, rate: NonZeroU64) -> u64 {
+/// Returns the number of requests that are due before `time`.
+fn count_due_before(time: Duration, rate: NonZeroU64) -> u64 {
     let count = (time.as_nanos() * u128::from(rate.get())).div_ceil(NANOS_PER_S);
     u64::try_from(count).unwrap_or(u64::MAX)
 }
@@ -94,9 +100,9 @@ mod tests {
     #[test]
     fn requests_are_due_evenly() {
         let plan = open(4, Duration::ZERO, End::Requests(10));
-        let due: Vec<_> = (0..4).map(|index| plan.due(index).unwrap().as_millis()).collect();
+        let due: Vec<_> = (0..4).map(|index| plan.due_time(index).unwrap().as_millis()).collect();
         assert_eq!(due, [0, 250, 500, 750]);
-        let by = |ms| plan.due_by(Duration::from_millis(ms));
+        let by = |ms| plan.due_count(Duration::from_millis(ms));
         assert_eq!([by(0), by(249), by(250), by(251)], [Some(1), Some(1), Some(2), Some(2)]);
         assert_eq!(by(60_000), Some(10), "and no more than there are");
     }
@@ -106,24 +112,27 @@ mod tests {
         let (warm_up, duration) = (Duration::from_millis(500), Duration::from_secs(2));
         let plan = open(10, warm_up, End::After(duration));
         // At 0, 100, … 2,400 ms.
-        assert_eq!(plan.total(), 25);
+        assert_eq!(plan.total_requests(), 25);
         assert!(!plan.is_over(24, Duration::from_millis(2_500)));
         assert!(plan.is_over(25, Duration::from_millis(2_400)));
         assert!(plan.is_over(3, Duration::from_millis(2_500) + BENCH_GRACE));
         // Five of them are due in the warm-up.
-        assert_eq!([plan.unsent(25), plan.unsent(20), plan.unsent(2)], [0, 5, 20]);
+        assert_eq!(
+            [plan.unsent_count(25), plan.unsent_count(20), plan.unsent_count(2)],
+            [0, 5, 20]
+        );
     }
 
     #[test]
     fn a_closed_loop_has_no_schedule() {
         let plan = Plan { rate: None, warm_up: Duration::ZERO, end: End::Requests(3) };
-        assert_eq!((plan.due(1), plan.due_by(Duration::from_secs(1))), (None, None));
+        assert_eq!((plan.due_time(1), plan.due_count(Duration::from_secs(1))), (None, None));
         assert!(!plan.is_over(2, Duration::from_secs(9)) && plan.is_over(3, Duration::ZERO));
-        assert_eq!((plan.unsent(1), plan.unsent(3)), (2, 0));
+        assert_eq!((plan.unsent_count(1), plan.unsent_count(3)), (2, 0));
         let plan = Plan { end: End::After(Duration::from_secs(1)), ..plan };
         assert!(!plan.is_over(u64::MAX - 1, Duration::from_millis(999)));
         assert!(plan.is_over(0, Duration::from_secs(1)));
-        assert_eq!(plan.unsent(5), 0);
+        assert_eq!(plan.unsent_count(5), 0);
     }
 
     proptest! {
@@ -131,10 +140,10 @@ mod tests {
         #[test]
         fn a_request_is_due_when_its_time_has_come(rate in 1..2_000_000u64, index in 0..1u64 << 34) {
             let plan = open(rate, Duration::ZERO, End::Requests(u64::MAX));
-            let due = plan.due(index).unwrap();
-            prop_assert!(plan.due_by(due).unwrap() > index);
+            let due = plan.due_time(index).unwrap();
+            prop_assert!(plan.due_count(due).unwrap() > index);
             if let Some(before) = due.checked_sub(Duration::from_nanos(1)) {
-                prop_assert!(plan.due_by(before).unwrap() <= index);
+                prop_assert!(plan.due_count(before).unwrap() <= index);
             }
         }
     }

@@ -8,17 +8,17 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::Args;
-use super::keys::Keys;
+use super::keys::KeyGenerator;
 use super::mix::Operation;
 
 /// Length of the text from which the details of entries are cut. It is random, because repetitive
 /// text would hide what an entry costs on disk, and long, so that neighbouring entries differ.
 const TEXT_BYTES: usize = 1024 * 1024;
-/// Bytes of `{"text":""}`.
+/// Minimum size of an entry's details: the length of `{"text":""}` in bytes.
 pub(super) const DETAILS_BYTES_MIN: usize = 11;
 /// The number of different types of entries.
 const ENTRY_TYPES: u32 = 20;
-/// The number of entries that a query asks for.
+/// The number of entries that each query requests.
 const QUERY_ENTRIES: usize = 100;
 /// The actions of entries.
 const ACTIONS: [&str; 4] = ["create", "read", "update", "delete"];
@@ -26,8 +26,8 @@ const ACTIONS: [&str; 4] = ["create", "read", "update", "delete"];
 /// Generates the random requests of one run.
 pub(super) struct RequestGenerator<'a> {
     args: &'a Args,
-    /// The numbers of the identifiers of checks, which are also the users of entries.
-    keys: Keys,
+    /// Generates the identifiers of checks and the user ids of entries.
+    keys: KeyGenerator,
     /// The prefix of every identifier. It needs no escapes in JSON.
     prefix: String,
     rng: StdRng,
@@ -42,7 +42,7 @@ impl<'a> RequestGenerator<'a> {
         let prefix =
             args.prefix.clone().unwrap_or_else(|| format!("bench-{:08x}-", rng.random::<u32>()));
         let text = Alphanumeric.sample_string(&mut rng, TEXT_BYTES + args.details_bytes);
-        let keys = Keys::new(args.distribution, args.keys);
+        let keys = KeyGenerator::new(args.distribution, args.keys);
         Self { args, keys, prefix, rng, text, body: Vec::new() }
     }
 

@@ -10,7 +10,7 @@ use super::mix::Operation;
 /// Maximum number of bytes of a body that an error message quotes.
 const EXCERPT_BYTES: usize = 200;
 
-/// How a request ended.
+/// The result of one benchmark request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Completion {
     /// A check was allowed, an entry was logged, or a query returned a page.
@@ -21,7 +21,7 @@ pub(super) enum Completion {
     Unavailable,
     /// The connection broke, or no response arrived in time.
     Lost,
-    /// The response is unexpected, for this reason.
+    /// The response is invalid; contains the reason.
     Invalid(String),
 }
 
@@ -36,7 +36,7 @@ struct Decision {
 
 /// The body of a response from `/log`.
 #[derive(Deserialize)]
-struct Logged {
+struct LogResponse {
     success: bool,
     id: Option<IgnoredAny>,
 }
@@ -59,7 +59,9 @@ pub(super) fn classify(operation: Operation, status: u16, body: &[u8]) -> Comple
         (Operation::Check, 429) => {
             matches!(parse(body), Ok(Decision { allowed: false, remaining: 0, .. }))
         }
-        (Operation::Log, 200) => matches!(parse(body), Ok(Logged { success: true, id: Some(_) })),
+        (Operation::Log, 200) => {
+            matches!(parse(body), Ok(LogResponse { success: true, id: Some(_) }))
+        }
         (Operation::Query, 200) => {
             matches!(parse(body), Ok(Page { entries, count }) if entries.len() == count)
         }

@@ -13,10 +13,10 @@ use tallykeep_cli::plain;
 
 use super::Args;
 use super::mix::Operation;
-use super::pace::{Pace, Turn};
+use super::pace::{Pacer, Turn};
 use super::response::Completion;
 
-/// The longest latency with a bucket of its own.
+/// The largest latency that the histogram records. Larger latencies are clamped to it.
 const LATENCY_MAX: Duration = Duration::from_secs(120);
 
 /// The result of a run. Scripts depend on the names of its fields.
@@ -40,9 +40,9 @@ pub(super) struct Summary {
 #[derive(Debug, Default, Serialize)]
 struct OperationSummary {
     requests: u64,
-    /// Valid responses, including denied checks. The rate and the latencies refer to these.
+    /// Number of valid responses, including denied checks. The rate and the latencies cover only these responses.
     answered: u64,
-    /// Checks that exceeded their limit.
+    /// Number of checks that were denied.
     refused: u64,
     /// The sum of `unavailable`, `lost` and `wrong`.
     errors: u64,
@@ -76,7 +76,7 @@ impl Recorder {
         Self { operations: BTreeMap::new(), invalid: 0, last_completed: None, progress }
     }
 
-    /// Records how a request ended. Prints the first invalid responses to stderr.
+    /// Records the result of a request. Prints the first few invalid responses to stderr.
     pub(super) fn record(&mut self, turn: Turn, operation: Operation, completion: &Completion) {
         if let Completion::Invalid(reason) = completion {
             self.invalid += 1;
@@ -85,7 +85,7 @@ impl Recorder {
                 self.progress.suspend(|| eprintln!("invalid response from /{name}: {reason}"));
             }
         }
-        if !turn.is_counted {
+        if !turn.is_measured {
             return;
         }
         let now = Instant::now();
@@ -99,7 +99,7 @@ impl Recorder {
         match completion {
             Completion::Succeeded | Completion::Denied => {
                 counts.refused += u64::from(*completion == Completion::Denied);
-                let latency = now.saturating_duration_since(turn.intended).min(LATENCY_MAX);
+                let latency = now.saturating_duration_since(turn.due_at).min(LATENCY_MAX);
                 latencies_us.saturating_record(latency.as_micros() as u64);
             }
             Completion::Unavailable => counts.unavailable += 1,
@@ -109,9 +109,9 @@ impl Recorder {
     }
 
     /// Computes the summary, after all requests have completed.
-    pub(super) fn finish(self, args: &Args, pace: &Pace) -> Summary {
+    pub(super) fn finish(self, args: &Args, pace: &Pacer) -> Summary {
         self.progress.finish_and_clear();
-        let start = pace.counts_from();
+        let start = pace.warm_up_end();
         let elapsed = self.last_completed.unwrap_or(start).saturating_duration_since(start);
         let seconds = elapsed.as_secs_f64();
         let mut operations = BTreeMap::new();
@@ -136,7 +136,7 @@ impl Recorder {
             connections: args.connections,
             elapsed_ms: seconds * 1000.0,
             requests: operations.values().map(|operation| operation.requests).sum(),
-            unsent: pace.unsent(),
+            unsent: pace.unsent_count(),
             operations,
             wrong: self.invalid,
         }

@@ -1,4 +1,4 @@
-//! Why a command could not be carried out, and its exit code.
+//! The error type of the commands, and its mapping to exit codes.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -27,10 +27,10 @@ pub enum Error {
     Write {
         /// The path, as given, or `standard output`.
         path: PathBuf,
-        /// The reason.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// No endpoint answered in time, or none completed its answer.
+    /// No endpoint responded in time, or none completed its response.
     #[error("{0}")]
     Cluster(String),
     /// The cluster rejects the request, and would reject it again.
@@ -48,15 +48,15 @@ impl Error {
         })
     }
 
-    /// The error of a failed request. If no node answered it, the message is `what`, which says what this means for the
-    /// command, followed by the error of each node.
-    pub(super) fn of_call(error: &tallykeep_client::Error, what: &str) -> Self {
+    /// Converts the error of a failed request. If no node responded, the message is `context`, which explains the
+    /// consequence for the command, followed by the error of each node.
+    pub(super) fn from_request(error: &tallykeep_client::Error, context: &str) -> Self {
         match error.kind() {
             ErrorKind::Argument => Self::Setting(error.to_string()),
-            ErrorKind::Request if !error.is_retryable() => Self::Rejected(message(error)),
-            ErrorKind::Protocol if error.nodes().is_empty() => Self::Cluster(message(error)),
+            ErrorKind::Request if !error.is_retryable() => Self::Rejected(format_error(error)),
+            ErrorKind::Protocol if error.nodes().is_empty() => Self::Cluster(format_error(error)),
             _ => {
-                let mut message = format!("{what}:");
+                let mut message = format!("{context}:");
                 let said = match error.nodes() {
                     [] => &[error.to_string()],
                     said => said,
@@ -79,18 +79,18 @@ impl From<tallykeep_client::Error> for Error {
     fn from(error: tallykeep_client::Error) -> Self {
         let what = match error.idempotency_key() {
             Some(key) if error.may_be_carried_out() => &format!(
-                "no node answered in time, and the request may have been applied: retry with \
+                "no node responded in time, and the request may have been applied: retry with \
                  --idempotency-key {key} so that it counts only once"
             ),
             Some(_) => "no node accepted the request in time; nothing was changed",
-            None => "no node answered in time",
+            None => "no node responded in time",
         };
-        Self::of_call(&error, what)
+        Self::from_request(&error, what)
     }
 }
 
-/// The error message of a request, with its stable code.
-pub(super) fn message(error: &tallykeep_client::Error) -> String {
+/// Formats the error of a request, followed by its error code.
+pub(super) fn format_error(error: &tallykeep_client::Error) -> String {
     let code = error.code().map_or(String::new(), |code| format!(" [{}]", plain(code)));
     format!("{}{code}", plain(&error.to_string()))
 }

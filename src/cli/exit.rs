@@ -1,31 +1,31 @@
-//! What the exit codes of all commands mean.
+//! The exit codes of all commands.
 
 use std::process::ExitCode;
 
-/// The command succeeded; a check was admitted.
+/// The command succeeded, or a check was allowed.
 pub const DONE: u8 = 0;
-/// A check was refused, a summary has errors, or a file or a setting on this machine cannot be used.
+/// A check was denied, a summary contains errors, or a local file or setting is unusable.
 pub const FAILED: u8 = 1;
 /// The arguments are invalid. clap exits with this code.
 pub const USAGE: u8 = 2;
-/// No node answered, or none completed its answer. The outcome of the request may be unknown.
+/// No node responded, or none completed its response. The outcome of the request may be unknown.
 pub const UNREACHABLE: u8 = 3;
 /// The cluster rejects the request, and would reject it again; or another process runs as this node.
 pub const REJECTED: u8 = 4;
 
-/// The codes as `--help` and the manual show them.
+/// The description of the exit codes in `--help` and the manual page.
 pub const HELP: &str = "Exit codes:
-  0  done; a check was admitted
-  1  the answer is no: a check was refused, something in a summary is wrong, or a file or a
+  0  success, or a check was allowed
+  1  a check was denied, a summary contains errors, or a file or a
      setting on this machine cannot be used
-  2  the arguments are not understood
-  3  no node answered, or none to the end; what became of the request may be unknown
-  4  the cluster refuses the request, or another process runs as this node; the message says
+  2  the arguments are invalid
+  3  no node responded, or none completed its response; the outcome may be unknown
+  4  the cluster rejects the request, or another process runs as this node; the message says
      why";
 
-/// [`DONE`] if `good`, otherwise [`FAILED`].
-pub fn of(good: bool) -> ExitCode {
-    ExitCode::from(if good { DONE } else { FAILED })
+/// Returns [`DONE`] if `success` is true, and [`FAILED`] otherwise.
+pub fn from_success(success: bool) -> ExitCode {
+    ExitCode::from(if success { DONE } else { FAILED })
 }
 
 #[cfg(test)]

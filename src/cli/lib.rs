@@ -1,6 +1,6 @@
 //! The commands that talk to a running cluster from outside, as any client does.
 //!
-//! They use the client library that users have too, `clients/rust`. So a user can do whatever a command can do.
+//! The commands use the public client library, `clients/rust`, so applications can do anything that a command can do.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod audit;
@@ -38,7 +38,7 @@ use limits::reservation;
 use limits::usage;
 
 pub use audit::inventory::ClusterLogs;
-pub use cluster::backup::bar;
+pub use cluster::backup::transfer_bar;
 pub use error::Error;
 pub use nodes::{Endpoints, LocalNode};
 pub use terminal::{plain, print_summary, progress_bar};
@@ -46,23 +46,23 @@ pub use terminal::{plain, print_summary, progress_bar};
 /// The commands that talk to a cluster.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Check a request against its limit, and count it if it is admitted.
+    /// Check a request against its limit, and count it if it is allowed.
     ///
-    /// The exit code is 0 if the request is admitted, and 1 if it is refused.
+    /// The exit code is 0 if the request is allowed, and 1 if it is denied.
     Check(limiter::Check),
-    /// Count a request whose cost is known only afterwards, also beyond its limit.
+    /// Count a request whose cost is known only afterwards, even if it exceeds the limit.
     Charge(limiter::Check),
-    /// Give back requests that were counted.
+    /// Refund requests that were counted.
     Refund(limiter::Refund),
-    /// Count requests for a limited time, and set later what they have really cost.
+    /// Reserve requests for a limited time, and commit their actual cost later.
     ///
-    /// The exit code is 0 if the requests are admitted, and 1 if they are refused.
+    /// The exit code is 0 if the requests are allowed, and 1 if they are denied.
     Reserve(limiter::Reserve),
     /// Show, commit, release or extend a reservation.
     Reservation(reservation::Args),
     /// Reset the counts of an identifier.
     Reset(limiter::Reset),
-    /// Show what identifiers have used of metered limits, in the current period and in past ones.
+    /// Show the usage of metered limits per identifier, in the current and past periods.
     ///
     /// See docs/guide/usage.md.
     Usage(usage::Args),
@@ -79,8 +79,8 @@ pub enum Command {
     Export(export::Args),
     /// Show the nodes, what is wrong and what to do, and whether the cluster can lose a node.
     ///
-    /// One endpoint is enough: the other members are asked too. The exit code is 1 if there is a problem, and 0 if there
-    /// are only warnings. See docs/operations/inspect.md.
+    /// One endpoint is enough, because the other members are queried too. The exit code is 1 if there is a problem, and
+    /// 0 if there are only warnings. See docs/operations/inspect.md.
     Status(status::Args),
     /// Show or change the members of the cluster.
     Members(members::Args),
@@ -88,11 +88,11 @@ pub enum Command {
     Clock(clock::Args),
     /// Inspect the objects of the cluster: limiters and the days of the audit log.
     Objects(objects::Args),
-    /// Show or change policies, the limits of checks that do not specify one.
+    /// Show or change policies, which set the limits of checks that do not specify any.
     Policy(policy::Args),
     /// Show or change the cluster's settings: retention, archive, idempotency keys and quotas.
     Settings(settings::Args),
-    /// Show, put into force or end legal holds, which keep audit entries beyond their retention.
+    /// Show, place or end legal holds, which keep audit entries beyond their retention.
     Hold(legal_hold::Args),
     /// Remove the text of one audit entry, or of all that match a filter. The proofs of all entries stay valid.
     ///
@@ -100,7 +100,7 @@ pub enum Command {
     Redact(redact::Args),
     /// Create, list and revoke API tokens.
     Tokens(tokens::Args),
-    /// Show requests live, as the nodes answer them.
+    /// Show requests live, as the nodes complete them.
     ///
     /// The command runs until you stop it, or until its output is closed. See docs/operations/inspect.md.
     Tail(tail::Args),
@@ -116,12 +116,12 @@ pub enum Command {
 /// Runs a command, and returns the exit code: see [`exit::HELP`].
 pub fn run(command: Command) -> BoxFuture<'static, ExitCode> {
     // Boxed, so that the commands are compiled in this crate, and not again in the binary.
-    Box::pin(async { end(execute(command).await) })
+    Box::pin(async { report_result(execute(command).await) })
 }
 
-/// Returns the exit code of a command that has ended, and prints its error.
-pub fn end(ended: Result<ExitCode, Error>) -> ExitCode {
-    ended.unwrap_or_else(|error| {
+/// Converts the result of a command to its exit code, and prints the error, if any.
+pub fn report_result(result: Result<ExitCode, Error>) -> ExitCode {
+    result.unwrap_or_else(|error| {
         eprintln!("tallykeep: {error}");
         error.exit_code()
     })

@@ -1,4 +1,4 @@
-//! The addresses of the nodes, and the client for them.
+//! Arguments that select the nodes, and the construction of a client from them.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -12,7 +12,7 @@ use tallykeep_primitives::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 use super::Error;
 use crate::bounds::{CLIENT_TIMEOUT, COMMAND_KEY_MARGIN, COMMAND_TIMEOUT_MAX};
 
-/// The nodes of `scripts/cluster.sh`.
+/// The endpoints of the development cluster that `scripts/cluster.sh` starts.
 const DEVELOPMENT: [&str; 3] =
     ["http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:7003"];
 
@@ -21,22 +21,22 @@ static LOCAL: OnceLock<LocalNode> = OnceLock::new();
 /// The node that `tallykeep init` or `join` has set up on this machine.
 #[derive(Clone, Debug)]
 pub struct LocalNode {
-    /// `https://host:port`
+    /// The node's URL, `https://host:port`.
     pub url: String,
-    /// The path of its CA's certificate; `None` for the system's CAs.
+    /// The path of the CA certificate, or `None` to trust the system's CAs.
     pub ca: Option<PathBuf>,
     /// The path of the operator's token.
     pub token_file: PathBuf,
 }
 
 impl LocalNode {
-    /// Makes this node the default of [`Endpoints`] that are parsed from now on. Only the first call counts.
-    pub fn make_default(self) {
+    /// Makes this node the default for all [`Endpoints`] that are parsed afterwards. Only the first call has an effect.
+    pub fn set_as_default(self) {
         LOCAL.get_or_init(|| self);
     }
 }
 
-/// Where the nodes are.
+/// The URLs of the nodes, and the credentials for them.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Endpoints {
     /// URL of a node; separate several with commas, or repeat the option.
@@ -48,7 +48,7 @@ pub struct Endpoints {
         value_name = "URL",
         env = "TALLYKEEP_ENDPOINT",
         value_delimiter = ',',
-        value_parser = endpoint,
+        value_parser = parse_endpoint,
         default_values = LOCAL.get().map_or(DEVELOPMENT.to_vec(), |local| vec![&local.url])
     )]
     pub urls: Vec<Url>,
@@ -72,13 +72,14 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// A client that retries for up to `timeout`, even while it cannot connect to any node. It decides no check by itself.
+    /// Builds a client that retries for up to `timeout`, even while it cannot connect to any node. The client never
+    /// falls back to a local decision for a check.
     ///
     /// # Errors
     /// If the token or the CA cannot be used.
     pub fn client(&self, timeout: Duration) -> Result<Client, Error> {
         let nodes = u32::try_from(self.urls.len()).unwrap_or(u32::MAX);
-        // A paused node accepts a request but never answers, so the next is asked after a share of the time.
+        // A paused node accepts a request but never responds, so the next node is tried after a share of the timeout.
         let share = (timeout / nodes).clamp(Duration::from_millis(1), CLIENT_TIMEOUT);
         let mut client = Client::builder(self.urls.iter().map(Url::as_str))
             .timeout(timeout)
@@ -89,7 +90,7 @@ impl Endpoints {
         if let Some(token) = self.token()? {
             client = client.token(token);
         }
-        if let Some(path) = self.ca().filter(|_| self.has_tls()) {
+        if let Some(path) = self.ca_file().filter(|_| self.has_tls()) {
             let read = std::fs::read(path);
             client = client.ca_certificate(
                 read.map_err(|source| Error::File { path: path.to_owned(), source })?,
@@ -98,7 +99,7 @@ impl Endpoints {
         Ok(client.build()?)
     }
 
-    /// The API token, if there is one.
+    /// Returns the API token from the token file or the argument, if there is one.
     ///
     /// # Errors
     /// If its file cannot be read, or it is not a valid token.
@@ -119,35 +120,35 @@ impl Endpoints {
         if token.as_ref().is_none_or(is_token) { Ok(token) } else { Err(wrong()) }
     }
 
-    /// The file with the CA to trust, if there is one.
-    pub fn ca(&self) -> Option<&Path> {
-        self.ca.as_ref().or_else(|| self.local()?.ca.as_ref()).map(PathBuf::as_path)
+    /// Returns the path of the CA certificate to trust, if one is configured.
+    pub fn ca_file(&self) -> Option<&Path> {
+        self.ca.as_ref().or_else(|| self.local_node()?.ca.as_ref()).map(PathBuf::as_path)
     }
 
     fn token_file(&self) -> Option<&PathBuf> {
-        let own = self.local().filter(|_| self.token.is_none()).map(|local| &local.token_file);
+        let own = self.local_node().filter(|_| self.token.is_none()).map(|local| &local.token_file);
         self.token_file.as_ref().or(own)
     }
 
-    /// Another member of the same cluster, with the same CA and token.
-    pub(super) fn of_member(&self, url: Url) -> Self {
-        let (ca, token_file) = (self.ca().map(Path::to_owned), self.token_file().cloned());
+    /// Returns the endpoints for another member of the same cluster, with the same CA and token.
+    pub(super) fn for_member(&self, url: Url) -> Self {
+        let (ca, token_file) = (self.ca_file().map(Path::to_owned), self.token_file().cloned());
         Self { urls: vec![url], ca, token_file, token: self.token.clone() }
     }
 
-    /// This machine's node, if no other is asked: its token must not go anywhere else.
-    fn local(&self) -> Option<&'static LocalNode> {
-        LOCAL.get().filter(|local| endpoint(&local.url).is_ok_and(|url| self.urls == [url]))
+    /// Returns this machine's node if it is the only endpoint. The node's token must not be sent to any other endpoint.
+    fn local_node(&self) -> Option<&'static LocalNode> {
+        LOCAL.get().filter(|local| parse_endpoint(&local.url).is_ok_and(|url| self.urls == [url]))
     }
 
-    /// Whether an endpoint uses TLS.
+    /// Returns true if any endpoint uses TLS.
     pub fn has_tls(&self) -> bool {
         self.urls.iter().any(|url| url.scheme() == "https")
     }
 }
 
 /// Parses an endpoint: `http://host:port` or `https://host:port`, with at most a slash after it.
-fn endpoint(text: &str) -> Result<Url, String> {
+fn parse_endpoint(text: &str) -> Result<Url, String> {
     let url = Url::parse(text)
         .map_err(|error| format!("{error}; expected a URL such as http://127.0.0.1:7001"))?;
     if !["http", "https"].contains(&url.scheme()) || !url.has_host() {
@@ -162,29 +163,29 @@ fn endpoint(text: &str) -> Result<Url, String> {
     Ok(url)
 }
 
-/// Which nodes are asked, and for how long.
+/// The nodes to send requests to, and the timeout.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Nodes {
-    /// How long to wait for an answer; nodes are tried one after the other.
-    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = timeout)]
+    /// How long to wait for a response; nodes are tried one after the other.
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_timeout)]
     pub(super) timeout: Duration,
     #[command(flatten)]
     pub(super) endpoints: Endpoints,
 }
 
 impl Nodes {
-    /// A client of the nodes.
+    /// Builds a client for the nodes.
     ///
     /// # Errors
-    /// As [`Endpoints::client`].
+    /// See [`Endpoints::client`].
     pub(super) fn client(&self) -> Result<Client, Error> {
         self.endpoints.client(self.timeout)
     }
 
-    /// A client that sends its request with the user's idempotency key, if there is one.
+    /// Builds a client that sends its request with the user's idempotency key, if one is given.
     ///
     /// # Errors
-    /// As [`Endpoints::client`].
+    /// See [`Endpoints::client`].
     pub(super) fn client_with_key(&self, key: Option<&String>) -> Result<Client, Error> {
         let client = self.client()?;
         Ok(key.map(|key| client.with_idempotency_key(key)).transpose()?.unwrap_or(client))
@@ -192,7 +193,7 @@ impl Nodes {
 }
 
 /// Parses a timeout.
-fn timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if (Duration::from_millis(1)..=COMMAND_TIMEOUT_MAX).contains(&timeout) {
         Ok(timeout)
@@ -202,7 +203,7 @@ fn timeout(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses an idempotency key.
-pub(super) fn key(text: &str) -> Result<String, String> {
+pub(super) fn parse_idempotency_key(text: &str) -> Result<String, String> {
     let is_printable = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
     if is_printable && (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&text.len()) {
         Ok(text.to_owned())
@@ -221,16 +222,16 @@ mod tests {
         for (text, good) in
             [("a b", true), (long.as_str(), true), ("", false), ("é", false), ("a\n", false)]
         {
-            assert_eq!(key(text).is_ok(), good, "{text}");
+            assert_eq!(parse_idempotency_key(text).is_ok(), good, "{text}");
         }
-        assert!(key(&format!("{long}k")).is_err());
+        assert!(parse_idempotency_key(&format!("{long}k")).is_err());
     }
 
     #[test]
     fn a_timeout_is_bounded() {
-        assert_eq!(timeout("1500ms"), Ok(Duration::from_millis(1500)));
+        assert_eq!(parse_timeout("1500ms"), Ok(Duration::from_millis(1500)));
         for wrong in ["0s", "2days", "soon"] {
-            assert!(timeout(wrong).is_err(), "{wrong}");
+            assert!(parse_timeout(wrong).is_err(), "{wrong}");
         }
     }
 }

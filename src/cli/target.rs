@@ -1,18 +1,18 @@
-//! The object that a command is for, if it names one.
+//! Arguments that direct a command to a specific object.
 
 use tallykeep_client::Request;
 
-/// One object, instead of the one that the endpoint at the root would choose.
+/// Selects a specific object, instead of the one that the top-level route would choose.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Target {
     /// The binding of the object in `--object` or `--object-id`.
-    #[arg(long, value_name = "BINDING", value_parser = segment, requires = "which object")]
+    #[arg(long, value_name = "BINDING", value_parser = parse_segment, requires = "which object")]
     pub(super) binding: Option<String>,
     /// Use the object with this name, such as `wix:user-123` or `2024-01-15`.
     #[arg(
         long,
         value_name = "NAME",
-        value_parser = segment,
+        value_parser = parse_segment,
         requires = "binding",
         group = "which object"
     )]
@@ -21,15 +21,15 @@ pub struct Target {
     #[arg(
         long,
         value_name = "ID",
-        value_parser = segment,
+        value_parser = parse_segment,
         requires = "binding",
         group = "which object"
     )]
     object_id: Option<String>,
 }
 
-/// Parses a segment of a path.
-pub(super) fn segment(text: &str) -> Result<String, String> {
+/// Validates an argument that is used as a URL path segment.
+pub(super) fn parse_segment(text: &str) -> Result<String, String> {
     match text {
         "" => Err("it must not be empty".into()),
         // URL parsers drop these segments, even if they are percent-encoded.
@@ -39,13 +39,13 @@ pub(super) fn segment(text: &str) -> Result<String, String> {
 }
 
 impl Target {
-    /// Whether an object is named.
-    pub(super) fn is_given(&self) -> bool {
+    /// Returns true if the arguments select an object.
+    pub(super) fn is_specified(&self) -> bool {
         self.binding.is_some()
     }
 
-    /// Addresses a request to the object, if one is named.
-    pub(super) fn address(&self, request: Request) -> Request {
+    /// Routes a request to the selected object. Returns it unchanged if no object is selected.
+    pub(super) fn route(&self, request: Request) -> Request {
         let binding = self.binding.as_deref().unwrap_or_default();
         match (&self.object, &self.object_id) {
             (Some(name), _) => request.to_object(binding, name),
@@ -70,7 +70,7 @@ mod tests {
     fn path(text: &str) -> Option<String> {
         let words = std::iter::once("command").chain(text.split_whitespace());
         let target = Command::try_parse_from(words).ok()?.target;
-        Some(target.address(Request::get(["log", "batch"])).path().to_owned())
+        Some(target.route(Request::get(["log", "batch"])).path().to_owned())
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Output for people: text that cannot control their terminal, in columns.
+//! Terminal input and output: tables, progress bars, prompts, and escaping of control characters.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -15,11 +15,11 @@ pub use tallykeep_primitives::terminal::plain;
 
 use super::Error;
 
-/// Between two columns.
+/// The separator between two table columns.
 const GAP: &str = "  ";
 
-/// The beginning of a text, as wide as `width` columns allow.
-pub(super) fn cut(text: &str, width: usize) -> Cow<'_, str> {
+/// Truncates `text` to `width` terminal columns, and marks the truncation with an ellipsis.
+pub(super) fn truncate(text: &str, width: usize) -> Cow<'_, str> {
     if text.width() <= width {
         return Cow::Borrowed(text);
     }
@@ -46,7 +46,7 @@ impl<const N: usize> Table<N> {
     }
 
     /// Formats the next rows. Their cells must be [`plain`].
-    pub(super) fn lines(&mut self, rows: &[[String; N]]) -> String {
+    pub(super) fn format_rows(&mut self, rows: &[[String; N]]) -> String {
         for row in rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
                 *width = cell.width().max(*width);
@@ -68,14 +68,14 @@ impl<const N: usize> Table<N> {
 }
 
 /// Formats rows as a table.
-pub(super) fn columns<const N: usize>(rows: &[[String; N]]) -> String {
-    Table::new().lines(rows)
+pub(super) fn format_table<const N: usize>(rows: &[[String; N]]) -> String {
+    Table::new().format_rows(rows)
 }
 
-/// Writes to standard output. Returns false if nobody reads it any more, as with `| head`.
+/// Writes to standard output. Returns false if the reader has closed the pipe, as `| head` does.
 ///
 /// # Errors
-/// Any other error of standard output.
+/// If the write fails for any other reason.
 pub(super) fn print(bytes: &[u8]) -> Result<bool, Error> {
     let mut output = io::stdout().lock();
     match output.write_all(bytes).and_then(|()| output.flush()) {
@@ -102,7 +102,7 @@ pub(super) fn print_value(value: &impl Serialize, as_json: bool, text: &str) {
 /// Prints the summary of a command as text, or as one line of JSON.
 ///
 /// # Errors
-/// If standard output cannot be written, except if nobody reads it any more.
+/// If standard output cannot be written. A closed pipe is not an error.
 pub fn print_summary(summary: &(impl Serialize + Display), as_json: bool) -> Result<(), Error> {
     let text = match as_json {
         true => to_json(summary) + "\n",
@@ -111,11 +111,12 @@ pub fn print_summary(summary: &(impl Serialize + Display), as_json: bool) -> Res
     print(text.as_bytes()).map(drop)
 }
 
-/// Prints an answer unchanged, or as `text`. Returns false if nobody reads it any more.
+/// Prints the raw JSON response if `as_json` is set, and otherwise the result of `text`. Returns false if standard
+/// output is closed.
 ///
 /// # Errors
-/// As [`print`].
-pub(super) fn answer(
+/// See [`print`].
+pub(super) fn print_response(
     answer: &Answer,
     as_json: bool,
     text: impl FnOnce() -> String,
@@ -160,10 +161,10 @@ mod tests {
 
     #[test]
     fn a_text_is_cut_where_its_columns_end() {
-        assert_eq!(cut("abcdef", 6), "abcdef");
-        assert_eq!(cut("abcdefg", 6), "abcde…");
-        assert_eq!(cut("日本語日本", 6), "日本…");
-        assert_eq!(cut("e\u{301}e\u{301}e\u{301}", 2), "e\u{301}…");
+        assert_eq!(truncate("abcdef", 6), "abcdef");
+        assert_eq!(truncate("abcdefg", 6), "abcde…");
+        assert_eq!(truncate("日本語日本", 6), "日本…");
+        assert_eq!(truncate("e\u{301}e\u{301}e\u{301}", 2), "e\u{301}…");
     }
 
     #[test]
@@ -171,10 +172,10 @@ mod tests {
         let row = |cells: [&str; 3]| cells.map(str::to_owned);
         let mut table = Table::new();
         assert_eq!(
-            table.lines(&[row(["A", "B", "C"]), row(["日本", "é", "x"])]),
+            table.format_rows(&[row(["A", "B", "C"]), row(["日本", "é", "x"])]),
             "A     B  C\n日本  é  x\n"
         );
-        assert_eq!(table.lines(&[row(["a", "bcd", ""])]), "a     bcd\n");
-        assert_eq!(table.lines(&[row(["a", "", "z"])]), "a          z\n");
+        assert_eq!(table.format_rows(&[row(["a", "bcd", ""])]), "a     bcd\n");
+        assert_eq!(table.format_rows(&[row(["a", "", "z"])]), "a          z\n");
     }
 }

@@ -1,34 +1,34 @@
-//! Times in arguments, which may be relative to this machine's clock.
+//! Parses time arguments, which may be relative to this machine's clock.
 
 use tallykeep_primitives::time::parse;
-pub(super) use tallykeep_primitives::time::{show, show_seconds};
+pub(super) use tallykeep_primitives::time::{format_millis, format_seconds};
 use tallykeep_runtime::clock::{Clock, SystemClock};
 
-/// Parses the beginning of a time range.
+/// Parses the start of a time range into ms since the Unix epoch.
 ///
 /// # Errors
-/// How times can be written.
-pub(super) fn since(text: &str) -> Result<u64, String> {
+/// If the text is not a valid time. The message lists the accepted formats.
+pub(super) fn parse_start(text: &str) -> Result<u64, String> {
     parse(text, now_ms(), true)
 }
 
-/// Parses a moment. A date stands for the beginning of its day.
+/// Parses a point in time into ms since the Unix epoch. A date means the start of that day.
 ///
 /// # Errors
-/// As [`since`].
-pub(super) fn moment(text: &str) -> Result<u64, String> {
-    since(text)
+/// See [`parse_start`].
+pub(super) fn parse_instant(text: &str) -> Result<u64, String> {
+    parse_start(text)
 }
 
-/// Parses the end of a time range, which is inclusive. A date stands for the end of its day.
+/// Parses the inclusive end of a time range into ms since the Unix epoch. A date means the end of that day.
 ///
 /// # Errors
-/// As [`since`].
-pub(super) fn until(text: &str) -> Result<u64, String> {
+/// See [`parse_start`].
+pub(super) fn parse_end(text: &str) -> Result<u64, String> {
     parse(text, now_ms(), false)
 }
 
-/// This machine's time, in ms since the Unix epoch.
+/// Returns this machine's wall clock time, in ms since the Unix epoch.
 pub(super) fn now_ms() -> u64 {
     SystemClock::new().wall_ms()
 }

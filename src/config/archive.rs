@@ -3,12 +3,13 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// `[archive]`
+/// The `[archive]` table of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ArchiveSettings {
     /// Where the leader [archives](../operations/archive.md) all audit logs: `file:///folder` or `s3://bucket/prefix`.
-    /// The nodes must be able to list, read, write and delete there. For a bucket, the environment has the credentials
-    /// and the region, or the endpoint: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`, `AWS_ENDPOINT`.
+    /// The nodes must be able to list, read, write and delete there. For a bucket, environment variables provide the
+    /// credentials and the region or endpoint: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`,
+    /// `AWS_ENDPOINT`.
     pub url: String,
 }

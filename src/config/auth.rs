@@ -1,27 +1,27 @@
-//! `[auth]`: requires API tokens from clients, and lists the operators' tokens, which a node accepts without its
-//! cluster.
+//! `[auth]`: requires API tokens from clients, and lists the operators' tokens, which a node accepts without consulting
+//! the cluster.
 
 use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::check;
+use super::ensure;
 
-/// `[auth]`
+/// The `[auth]` table of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AuthSettings {
     /// The SHA-256 hashes of operators' tokens, each 64 hexadecimal digits, as printed by `tallykeep tokens operator`.
     /// An operator's token allows everything. It works before any other token exists, and without a leader.
-    #[serde(serialize_with = "write_hashes", deserialize_with = "read_hashes")]
+    #[serde(serialize_with = "serialize_hashes", deserialize_with = "deserialize_hashes")]
     #[schemars(with = "Vec<String>", length(min = 1, max = 8))]
     pub operator_sha256: Vec<[u8; 32]>,
-    /// The path of a file with an operator's token. `tallykeep join` copies it to new machines, and commands on this
-    /// machine use it. The node accepts the token only if `operator_sha256` has its hash.
+    /// The path of a file that contains an operator's token. `tallykeep join` copies it to new machines, and commands
+    /// on this machine use it. The node accepts the token only if `operator_sha256` lists its hash.
     pub operator_token_file: Option<PathBuf>,
-    /// Write to the [admin audit log](../operations/tokens.md#who-did-what) who has read entries of audit logs, and
-    /// which. Each read then costs two entries.
+    /// Record in the [admin audit log](../operations/tokens.md#who-did-what) who has read which entries of audit logs.
+    /// Each read then adds two entries.
     #[serde(default)]
     pub record_reads: bool,
 }
@@ -32,17 +32,19 @@ impl AuthSettings {
         let mut distinct = hashes.clone();
         distinct.sort_unstable();
         distinct.dedup();
-        check(distinct.len() == hashes.len(), || {
+        ensure(distinct.len() == hashes.len(), || {
             "auth.operator_sha256: a hash appears twice".into()
         })
     }
 }
 
-fn write_hashes<S: Serializer>(hashes: &[[u8; 32]], serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_hashes<S: Serializer>(hashes: &[[u8; 32]], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(hashes.iter().map(hex::encode))
 }
 
-fn read_hashes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<[u8; 32]>, D::Error> {
+fn deserialize_hashes<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<[u8; 32]>, D::Error> {
     let texts = Vec::<String>::deserialize(deserializer)?;
     let read = |text: &String| -> Result<[u8; 32], D::Error> {
         hex::decode(text).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| {

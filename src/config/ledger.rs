@@ -1,4 +1,4 @@
-//! `[ledger]`: how soon the ledger has the heads of the audit logs, and who outside of the cluster cosigns it.
+//! `[ledger]`: how often the ledger records the heads of the audit logs, and which outside witnesses cosign it.
 
 use std::collections::BTreeSet;
 
@@ -10,21 +10,21 @@ use tallykeep_cosign::{HttpWitness, Witness};
 use tallykeep_primitives::bounds::{LEDGER_INTERVAL_MS_MAX, NAME_BYTES_MAX};
 use tallykeep_tlog::{KeyKind, Origin, VerifierKey};
 
-use super::{Millis, check};
+use super::{Millis, ensure};
 use crate::bounds::WITNESSES_MAX;
 
-/// `[ledger]`
+/// The `[ledger]` table of the configuration file.
 #[serde_inline_default]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LedgerSettings {
-    /// The time from a log's first new entry until the ledger gets its size and root. Each time, the ledger grows by
-    /// about 250 bytes, and it never expires. The leader's value counts.
+    /// The delay from a log's first new entry until the ledger records the log's size and root hash. Each record adds
+    /// about 250 bytes to the ledger, which never expires. The leader's value applies.
     #[serde_inline_default(Millis(60_000))]
     #[schemars(range(min = 1000, max = LEDGER_INTERVAL_MS_MAX))]
     pub interval: Millis,
     /// The [outside witnesses](../guide/evidence.md#outside-witnesses) that cosign the ledger. Use the same list on all
-    /// nodes: a node's `/ledger/tlog/policy` demands a majority of those in its own file.
+    /// nodes: a node's `/ledger/tlog/policy` requires a majority of the witnesses in that node's file.
     #[serde(default)]
     #[schemars(length(max = WITNESSES_MAX))]
     pub witnesses: Vec<WitnessSettings>,
@@ -43,11 +43,11 @@ pub struct WitnessSettings {
 }
 
 impl LedgerSettings {
-    /// The witnesses of the cluster with this name, ready to be asked. Does not connect to them.
+    /// Builds a client for each witness of the named cluster. Does not connect to the witnesses.
     ///
     /// # Errors
-    /// One sentence, if one is there twice, or if a key or a URL cannot be used.
-    pub fn witnesses(&self, cluster: &str) -> Result<Vec<Witness>, String> {
+    /// If a witness is listed twice, or a key or URL is invalid.
+    pub fn build_witnesses(&self, cluster: &str) -> Result<Vec<Witness>, String> {
         let (mut names, mut keys) = (BTreeSet::new(), BTreeSet::new());
         let witness = |WitnessSettings { url, key }: &WitnessSettings| {
             let parsed = VerifierKey::parse(key).filter(|key| {
@@ -58,14 +58,14 @@ impl LedgerSettings {
             let key = parsed.ok_or_else(|| {
                 format!("key: expected NAME+ID+KEY of the type cosignature/v1, not {key:?}")
             })?;
-            // Verifiers tell nodes from outside witnesses by their names.
+            // Verifiers distinguish nodes from outside witnesses by name.
             let ledger = Origin { cluster, incarnation: "", title: "", shard: 0 };
-            check(!ledger.is_node(&key.name), || format!("{} is the name of a node", key.name))?;
-            // It would count twice towards the quorum.
-            check(names.insert(key.name.clone()) && keys.insert(key.public), || {
+            ensure(!ledger.is_node(&key.name), || format!("{} is the name of a node", key.name))?;
+            // A duplicate would count twice towards the quorum.
+            ensure(names.insert(key.name.clone()) && keys.insert(key.public), || {
                 format!("the name or the key of {} appears twice", key.name)
             })?;
-            Ok(Witness::new(key, HttpWitness::at(url).map_err(|why| format!("url: {why}"))?))
+            Ok(Witness::new(key, HttpWitness::new(url).map_err(|why| format!("url: {why}"))?))
         };
         self.witnesses.iter().map(witness).collect()
     }
@@ -82,13 +82,13 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_that_cannot_be_used_is_refused() {
+    fn an_invalid_witness_is_rejected() {
         let one = |url: &str, key: String| WitnessSettings { url: url.to_owned(), key };
         let good = |name: &str, seed| one("http://w/prefix/", key(name, seed, KeyKind::Cosigner));
         let at = |url| vec![WitnessSettings { url: String::from(url), ..good("w", 1) }];
         let count = |witnesses| {
             LedgerSettings { witnesses, ..crate::config::defaults() }
-                .witnesses("prod")
+                .build_witnesses("prod")
                 .map(|all| all.len())
         };
         assert_eq!(count(vec![good("a", 1), good("b", 2)]), Ok(2));

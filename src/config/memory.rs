@@ -1,7 +1,7 @@
 //! Divides a node's memory between its caches and its clients, so that it fits a limit.
 //!
-//! What the settings state is kept. Each other part gets its minimum, and the same fraction of what its default has more.
-//! Nothing here decides replicated state, so nodes may differ.
+//! Explicitly configured sizes are kept. Every other size is interpolated between its minimum and its default, all by
+//! the same fraction. These sizes do not affect replicated state, so they may differ between nodes.
 
 use tallykeep_http::Budgets;
 use tallykeep_http::bounds::{CLIENTS_BYTES_MAX, CLIENTS_BYTES_MIN, EXPORTS_MAX, QUERIES_MAX};
@@ -15,37 +15,37 @@ use crate::bounds::{
 };
 
 const MIB: usize = 1024 * 1024;
-/// How many sizes are tried between the minimums and the defaults.
+/// Number of interpolation steps between the minimum sizes and the defaults.
 const STEPS: usize = 256;
 
-/// The sizes of all that a node's memory depends on.
+/// The cache sizes and limits that determine a node's memory use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory {
-    /// `storage.block_cache_bytes`
+pub struct MemoryPlan {
+    /// The effective `storage.block_cache_bytes`.
     pub block_cache_bytes: usize,
-    /// `storage.write_buffer_bytes`
+    /// The effective `storage.write_buffer_bytes`.
     pub write_buffer_bytes: usize,
-    /// `storage.limiter_cache_bytes`
+    /// The effective `storage.limiter_cache_bytes`.
     pub limiter_cache_bytes: usize,
-    /// `snapshot_log_bytes`
+    /// The effective `snapshot_log_bytes`.
     pub snapshot_log_bytes: u64,
-    /// Connections of clients.
+    /// Maximum number of client connections.
     pub connections: usize,
-    /// What all clients' requests may use together.
+    /// The resource budgets that all client requests share.
     pub budgets: Budgets,
 }
 
-impl Memory {
-    /// The largest sizes, up to the defaults, with which a node needs at most `limit_bytes`. If there are none, the
-    /// smallest.
-    pub fn within(settings: &Settings, limit_bytes: Option<u64>) -> Self {
-        let fits = |memory: &Self| limit_bytes.is_none_or(|limit| memory.bytes() <= limit);
-        let mut sizes = (1..=STEPS).rev().map(|step| Self::at(settings, step));
-        sizes.find(fits).unwrap_or_else(|| Self::at(settings, 0))
+impl MemoryPlan {
+    /// Returns the largest sizes, up to the defaults, with which a node needs at most `limit_bytes`. Returns the
+    /// minimum sizes if even those exceed the limit.
+    pub fn fit_to_limit(settings: &Settings, limit_bytes: Option<u64>) -> Self {
+        let fits = |memory: &Self| limit_bytes.is_none_or(|limit| memory.total_bytes() <= limit);
+        let mut sizes = (1..=STEPS).rev().map(|step| Self::interpolate(settings, step));
+        sizes.find(fits).unwrap_or_else(|| Self::interpolate(settings, 0))
     }
 
-    /// From the minimums at step 0 to the defaults at [`STEPS`].
-    fn at(settings: &Settings, step: usize) -> Self {
+    /// Interpolates the sizes between the minimums (step 0) and the defaults (step [`STEPS`]).
+    fn interpolate(settings: &Settings, step: usize) -> Self {
         let between = |min: usize, default: usize| min + (default - min) * step / STEPS;
         let storage = &settings.storage;
         Self {
@@ -62,7 +62,7 @@ impl Memory {
                 .snapshot_log_bytes
                 .unwrap_or_else(|| between(4 * MIB, SNAPSHOT_LOG_BYTES_DEFAULT) as u64),
             connections: between(256, CLIENT_CONNECTIONS_MAX),
-            // A client gets half of a budget, so there are at least two of each.
+            // One client may use only half of a budget, so each budget is at least 2.
             budgets: Budgets {
                 request_bytes: between(CLIENTS_BYTES_MIN, CLIENTS_BYTES_MAX),
                 queries: between(2, QUERIES_MAX),
@@ -71,8 +71,8 @@ impl Memory {
         }
     }
 
-    /// What a node needs with these sizes, whatever its clients do.
-    pub fn bytes(&self) -> u64 {
+    /// Returns the worst-case memory use of a node with these sizes.
+    pub fn total_bytes(&self) -> u64 {
         let parts = [
             MEMORY_BYTES_FIXED,
             self.block_cache_bytes,
@@ -97,38 +97,38 @@ mod tests {
         Settings::dev("data".into(), "127.0.0.1:7001".parse().unwrap())
     }
 
-    fn within_mib(settings: &Settings, mib: usize) -> Memory {
-        Memory::within(settings, Some((mib * MIB) as u64))
+    fn within_mib(settings: &Settings, mib: usize) -> MemoryPlan {
+        MemoryPlan::fit_to_limit(settings, Some((mib * MIB) as u64))
     }
 
     #[test]
     fn the_defaults_fit_the_documented_memory_and_do_not_grow() {
-        let defaults = Memory::within(&settings(), None);
+        let defaults = MemoryPlan::fit_to_limit(&settings(), None);
         assert_eq!(defaults.block_cache_bytes, BLOCK_CACHE_BYTES_DEFAULT);
         assert_eq!(defaults.budgets, Budgets::default());
         for limit in [MEMORY_BYTES_MAX as u64, u64::MAX] {
-            assert_eq!(Memory::within(&settings(), Some(limit)), defaults);
+            assert_eq!(MemoryPlan::fit_to_limit(&settings(), Some(limit)), defaults);
         }
     }
 
     #[test]
     fn a_lower_limit_is_used_but_not_exceeded() {
         for mib in 176..1024 {
-            let used_mib = within_mib(&settings(), mib).bytes().div_ceil(MIB as u64) as usize;
+            let used_mib = within_mib(&settings(), mib).total_bytes().div_ceil(MIB as u64) as usize;
             assert!((mib - 16..=mib).contains(&used_mib), "{used_mib} of {mib} MiB");
         }
     }
 
     #[test]
-    fn a_stated_size_is_kept_and_the_others_make_room() {
+    fn an_explicit_size_is_kept_and_the_others_shrink() {
         let mut stated = settings();
         stated.storage.limiter_cache_bytes = Some(700 * MIB);
         let memory = within_mib(&stated, 1024);
         assert_eq!(memory.limiter_cache_bytes, 700 * MIB);
-        assert!(memory.bytes() <= 1024 * MIB as u64);
+        assert!(memory.total_bytes() <= 1024 * MIB as u64);
         let memory = within_mib(&stated, 512);
         assert_eq!((memory.limiter_cache_bytes, memory.block_cache_bytes), (700 * MIB, 8 * MIB));
         stated.storage.block_cache_bytes = Some(usize::MAX);
-        assert_eq!(within_mib(&stated, 512).bytes(), u64::MAX);
+        assert_eq!(within_mib(&stated, 512).total_bytes(), u64::MAX);
     }
 }

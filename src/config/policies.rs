@@ -1,4 +1,4 @@
-//! `[[policies]]`: the limits of a new cluster for checks without a limit of their own.
+//! `[[policies]]`: the initial rate limit policies of a new cluster.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +11,9 @@ use tallykeep_machine::{NewPolicy, SetPolicy};
 use tallykeep_primitives::bounds::{CHECK_LIMITS_MAX, NAME_BYTES_MAX};
 use tallykeep_primitives::limit::Limits;
 
-use super::check;
+use super::ensure;
 
-/// One of `[[policies]]`.
+/// One `[[policies]]` table of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PolicySettings {
@@ -25,34 +25,34 @@ pub struct PolicySettings {
     pub r#type: String,
     /// The limits, with different names, such as `["100/60s", "day=1000/24h"]`. A limit is
     /// `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]`. A check is counted in all of them, or in none.
-    #[serde(serialize_with = "write_limits", deserialize_with = "read_limits")]
+    #[serde(serialize_with = "serialize_limits", deserialize_with = "deserialize_limits")]
     #[schemars(with = "Vec<String>", length(min = 1, max = CHECK_LIMITS_MAX))]
     pub limits: Limits,
 }
 
-fn write_limits<S: Serializer>(limits: &Limits, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_limits<S: Serializer>(limits: &Limits, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(limits.iter().map(ToString::to_string))
 }
 
-fn read_limits<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Limits, D::Error> {
+fn deserialize_limits<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Limits, D::Error> {
     let texts: Vec<String> = Vec::deserialize(deserializer)?;
     let limits = texts.iter().map(|text| text.parse()).collect::<Result<_, _>>();
     limits.and_then(Limits::new).map_err(D::Error::custom)
 }
 
-/// Refuses invalid types and duplicates.
+/// Rejects policies with invalid types, and duplicate policies.
 pub(super) fn validate(policies: &[PolicySettings]) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     for PolicySettings { binding, r#type, .. } in policies {
-        check(!r#type.contains(char::is_control), || {
+        ensure(!r#type.contains(char::is_control), || {
             format!("[[policies]] type {type:?} must have no control characters")
         })?;
-        check(seen.insert((binding, r#type)), || format!("[[policies]] {type:?} appears twice"))?;
+        ensure(seen.insert((binding, r#type)), || format!("[[policies]] {type:?} appears twice"))?;
     }
     Ok(())
 }
 
-/// Resolves the policies' bindings to namespaces. If nothing binds limiters, policies without a binding are left out.
+/// Resolves the policies' bindings to namespaces. Policies without a binding are omitted if no limiter binding exists.
 pub(super) fn resolve(
     policies: &[PolicySettings],
     bindings: &Bindings,

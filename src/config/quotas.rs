@@ -6,13 +6,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_http::bindings::{Binding, Bindings, Class};
-use tallykeep_machine::{NamespaceId, Quota, Quotas, StatedQuota};
+use tallykeep_machine::{ExplicitQuota, NamespaceId, Quota, Quotas};
 use tallykeep_primitives::bounds::{NAME_BYTES_MAX, OBJECT_BYTES_MAX_MIN};
 
-use super::check;
+use super::ensure;
 use crate::bounds::OBJECT_BYTES_MAX_DEFAULT;
 
-/// One of `[[quotas]]`. A binding without one has the default of its class.
+/// One `[[quotas]]` table of the configuration file. A binding without a quota uses the default of its class.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaSettings {
@@ -20,17 +20,17 @@ pub struct QuotaSettings {
     #[schemars(length(min = 1, max = NAME_BYTES_MAX))]
     pub binding: String,
     /// Maximum size of an object. The default is for limiters; audit logs have no limit by default. Each key counts as
-    /// 64 bytes, plus the bytes of its identifier or audit entry. Writes that would exceed the quota are refused with
+    /// 64 bytes, plus the bytes of its identifier or audit entry. Writes that would exceed the quota are rejected with
     /// status 507.
     #[schemars(extend("default" = OBJECT_BYTES_MAX_DEFAULT), range(min = OBJECT_BYTES_MAX_MIN))]
     pub object_bytes_max: Option<u64>,
-    /// Maximum number of objects. By default, there is no limit. Writes that would create more are refused with status
+    /// Maximum number of objects. By default, there is no limit. Writes that would create more are rejected with status
     /// 507.
     #[schemars(range(min = 1))]
     pub objects_max: Option<u64>,
 }
 
-/// An audit log must accept all entries, so only the disk limits it.
+/// Returns the default size quota for objects of a class. Audit logs have none, because they must accept all entries.
 fn object_bytes_max_default(class: Class) -> Option<u64> {
     match class {
         Class::RateLimiter => Some(OBJECT_BYTES_MAX_DEFAULT),
@@ -38,18 +38,18 @@ fn object_bytes_max_default(class: Class) -> Option<u64> {
     }
 }
 
-/// Refuses duplicates.
+/// Rejects duplicate quotas for one binding.
 pub(super) fn validate(quotas: &[QuotaSettings]) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     for QuotaSettings { binding, .. } in quotas {
-        check(seen.insert(binding), || format!("[[quotas]] {binding} appears twice"))?;
+        ensure(seen.insert(binding), || format!("[[quotas]] {binding} appears twice"))?;
     }
     Ok(())
 }
 
-/// The default quotas of all bindings, by their namespaces.
+/// Returns the default quotas of all bindings, keyed by namespace.
 pub(super) fn defaults(bindings: &Bindings) -> Quotas {
-    let record = bindings.record();
+    let record = bindings.admin_log();
     let quota = |binding: &Binding| {
         let namespace = binding.namespace.id();
         let exempt = record.as_ref().filter(|record| record.namespace == namespace);
@@ -60,19 +60,20 @@ pub(super) fn defaults(bindings: &Bindings) -> Quotas {
     bindings.iter().map(quota).collect()
 }
 
-/// The quotas in the file, by their namespaces.
+/// Resolves the bindings of the configured quotas, and returns the quotas keyed by namespace.
 pub(super) fn resolve(
     quotas: &[QuotaSettings],
     bindings: &Bindings,
-) -> Result<BTreeMap<NamespaceId, StatedQuota>, String> {
+) -> Result<BTreeMap<NamespaceId, ExplicitQuota>, String> {
     let mut resolved = BTreeMap::new();
     for QuotaSettings { binding, object_bytes_max, objects_max } in quotas {
         let found = bindings
             .get(binding)
             .ok_or_else(|| format!("[[quotas]] {binding}: there is no such binding"))?;
-        let quota = StatedQuota { object_bytes_max: *object_bytes_max, objects_max: *objects_max };
+        let quota =
+            ExplicitQuota { object_bytes_max: *object_bytes_max, objects_max: *objects_max };
         // Two bindings may have the same class of the same script, and so the same objects.
-        check(resolved.insert(found.namespace.id(), quota).is_none(), || {
+        ensure(resolved.insert(found.namespace.id(), quota).is_none(), || {
             format!("[[quotas]] {binding}: its objects already have the quota of another binding")
         })?;
     }
@@ -93,12 +94,12 @@ mod tests {
         let bindings = Bindings::default_for("test");
         let [limiter, audit] =
             [bindings.limiter(), bindings.audit()].map(|one| one.unwrap().namespace.id());
-        let exempt = Some(bindings.record().unwrap().id);
+        let exempt = Some(bindings.admin_log().unwrap().id);
         let unbounded = Quota { object_bytes_max: None, objects_max: None, exempt };
         let bounded = Quota { object_bytes_max: Some(128 << 20), objects_max: None, exempt: None };
         assert_eq!(defaults(&bindings), Quotas::from([(limiter, bounded), (audit, unbounded)]));
         let quotas = resolve(&[settings("RATE_LIMITER", 70_000, Some(9))], &bindings).unwrap();
-        let own = StatedQuota { object_bytes_max: Some(70_000), objects_max: Some(9) };
+        let own = ExplicitQuota { object_bytes_max: Some(70_000), objects_max: Some(9) };
         assert_eq!(quotas, BTreeMap::from([(limiter, own)]));
         let none = resolve(&[settings("OTHER", 70_000, None)], &bindings).unwrap_err();
         assert!(none.contains("OTHER: there is no such binding"), "{none}");

@@ -1,4 +1,4 @@
-//! What the fields of [`Settings`] declare, as data: schemars derives it from their types, attributes and doc comments.
+//! The JSON Schema of [`Settings`], which schemars derives from the fields' types, attributes and doc comments.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -10,9 +10,10 @@ use toml::Value;
 
 use tallykeep_primitives::duration;
 
-use super::{Settings, check};
+use super::{Settings, ensure};
 
-/// A duration in ms, as is its `range`. In a file it is a string, such as `"30d"` or `"1h 30m"`.
+/// A duration in ms. Its `range` bounds are also in ms. In a configuration file it is a string, such as `"30d"` or
+/// `"1h 30m"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 #[schemars(!try_from, !into, extend("format" = "duration"))]
@@ -39,21 +40,22 @@ pub(super) struct Schema {
     /// The field's doc comment.
     pub description: String,
     pub default: serde_json::Value,
-    /// Of a number, of the bytes of a string, or of the items of a list. Both bounds are inclusive.
+    /// The inclusive lower bound of a number, of a string's length in bytes, or of a list's length. `maximum` is
+    /// inclusive too.
     #[serde(alias = "minLength", alias = "minItems")]
     minimum: Option<f64>,
     #[serde(alias = "maxLength", alias = "maxItems")]
     pub maximum: Option<f64>,
     /// The keys that a table must have, in the order of its fields.
     pub required: Vec<String>,
-    /// A name, or for an `Option` a list of that name and `null`.
+    /// The JSON type name or, for an `Option`, a list of that name and `null`.
     r#type: serde_json::Value,
     format: String,
     properties: BTreeMap<String, Schema>,
     items: Option<Box<Schema>>,
 }
 
-/// How a value is written.
+/// The type of a setting's value in the configuration file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Boolean,
@@ -65,14 +67,14 @@ pub(super) enum Kind {
     Tables,
 }
 
-/// Checks each setting against its bounds. The error names the first one that is out of them.
+/// Checks each setting against its bounds. The error names the first setting that is out of bounds.
 pub(super) fn check_bounds(settings: &Settings) -> Result<(), String> {
     let value = Value::try_from(settings).map_err(|error| error.to_string())?;
-    Schema::of_settings().check("", &value)
+    Schema::root().check("", &value)
 }
 
 impl Schema {
-    pub fn of_settings() -> &'static Self {
+    pub fn root() -> &'static Self {
         static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
             let options = SchemaSettings::default().with(|all| all.inline_subschemas = true);
             let schema = options.into_generator().into_root_schema_for::<Settings>();
@@ -87,40 +89,40 @@ impl Schema {
             Some("boolean") => Kind::Boolean,
             Some("integer" | "number") => Kind::Number,
             Some("object") => Kind::Table,
-            Some("array") if self.table().properties.is_empty() => Kind::Strings,
+            Some("array") if self.item_schema().properties.is_empty() => Kind::Strings,
             Some("array") => Kind::Tables,
             _ => Kind::String,
         }
     }
 
-    /// This table, or each table of this list.
-    pub fn table(&self) -> &Self {
+    /// Returns the item schema if this is a list, and otherwise this schema.
+    pub fn item_schema(&self) -> &Self {
         self.items.as_deref().unwrap_or(self)
     }
 
-    /// The settings and tables in this table: the required ones, then the others by name.
+    /// Returns the settings and subtables of this table: first the required ones, then the others sorted by name.
     pub fn fields(&self) -> impl Iterator<Item = (&String, &Self)> {
         let required = self.required.iter().filter_map(|key| self.properties.get_key_value(key));
         required.chain(self.properties.iter().filter(|(key, _)| !self.required.contains(key)))
     }
 
-    /// All settings and tables below the table `name`, with names such as `tls.peers.ca`.
+    /// Returns all settings and tables nested in the table `name`, with dotted names such as `tls.peers.ca`.
     pub fn descendants(&self, name: &str, within_lists: bool) -> Vec<(String, &Self)> {
         let mut all = Vec::new();
-        for (key, field) in if within_lists { self.table() } else { self }.fields() {
-            all.push((join(name, key), field));
-            all.extend(field.descendants(&join(name, key), within_lists));
+        for (key, field) in if within_lists { self.item_schema() } else { self }.fields() {
+            all.push((dotted_name(name, key), field));
+            all.extend(field.descendants(&dotted_name(name, key), within_lists));
         }
         all
     }
 
-    /// The lower bound, unless it only says that an integer is unsigned.
-    pub fn min(&self) -> Option<f64> {
+    /// Returns the lower bound, unless it is the implicit 0 of an unsigned integer.
+    pub fn explicit_minimum(&self) -> Option<f64> {
         self.minimum.filter(|min| *min > 0.0)
     }
 
-    /// The bounds in words: `from 1s to 5m`, `at most 8 items`.
-    pub fn bounds(&self) -> Option<String> {
+    /// Describes the bounds in words, such as `from 1s to 5m` or `at most 8 items`.
+    pub fn describe_bounds(&self) -> Option<String> {
         let show = |bound: f64| match self.kind() {
             Kind::Duration => duration::format_ms(bound as u64),
             _ => bound.to_string(),
@@ -128,7 +130,9 @@ impl Schema {
         let (range, last) = match (self.minimum, self.maximum) {
             (Some(min), Some(max)) => (format!("from {} to {}", show(min), show(max)), max),
             (None, Some(max)) => (format!("at most {}", show(max)), max),
-            (_, None) => self.min().map(|min| (format!("at least {}", show(min)), min))?,
+            (_, None) => {
+                self.explicit_minimum().map(|min| (format!("at least {}", show(min)), min))?
+            }
         };
         let plural = if last == 1.0 { "" } else { "s" };
         Some(match self.kind() {
@@ -156,18 +160,20 @@ impl Schema {
             }
             Value::Table(table) => {
                 return (table.iter()).try_for_each(|(key, value)| {
-                    self.properties[key].check(&join(name, key), value)
+                    self.properties[key].check(&dotted_name(name, key), value)
                 });
             }
             Value::Boolean(_) | Value::Datetime(_) => return Ok(()),
         };
-        // NaN is within no bounds.
+        // NaN fails both comparisons, and so is rejected.
         let is_within = self.minimum.is_none_or(|min| size >= min)
             && self.maximum.is_none_or(|max| size <= max);
-        check(is_within, || format!("{name} must {verb} {}", self.bounds().unwrap_or_default()))
+        ensure(is_within, || {
+            format!("{name} must {verb} {}", self.describe_bounds().unwrap_or_default())
+        })
     }
 }
 
-fn join(table: &str, key: &str) -> String {
+fn dotted_name(table: &str, key: &str) -> String {
     if table.is_empty() { key.to_owned() } else { format!("{table}.{key}") }
 }

@@ -1,4 +1,4 @@
-//! The settings that a joining machine takes over from the node that admits it.
+//! The settings that a joining machine copies from the node that admits it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,16 +9,17 @@ use tallykeep_http::SharedFiles;
 
 use super::{Settings, TlsSettings};
 
-/// The settings that describe one machine.
-const OWN: [&str; 8] =
+/// The settings that are specific to one machine, and are never shared.
+const LOCAL_SETTINGS: [&str; 8] =
     ["id", "data", "http", "peer", "nodes", "storage", "insecure", "version_max"];
 
 impl Settings {
-    /// What new nodes get from this one. It has no setting that is at its default, so that upgrades can change those.
+    /// Returns the settings and files that joining nodes receive from this node. Settings at their default value are
+    /// omitted, so that upgrades can change the defaults.
     ///
     /// # Errors
     /// If a path is not UTF-8.
-    pub fn shared(&self) -> Result<SharedFiles, toml::ser::Error> {
+    pub fn shared_files(&self) -> Result<SharedFiles, toml::ser::Error> {
         let tls = TlsSettings { ca: self.tls.ca.clone(), peers: None, clients: None };
         let (mut shared, mut paths) =
             (Self { tls, bootstrap: false, ..self.clone() }, BTreeMap::new());
@@ -43,28 +44,28 @@ impl Settings {
         let defaults = "cluster = ''\nid = 0\ndata = ''\nnodes = []";
         let defaults: Self = toml::from_str(defaults).expect("it has the required settings");
         let mut table = Table::try_from(shared)?;
-        table.retain(|name, _| !OWN.contains(&name));
-        remove_equal(&mut table, &Table::try_from(defaults)?);
+        table.retain(|name, _| !LOCAL_SETTINGS.contains(&name));
+        remove_defaults(&mut table, &Table::try_from(defaults)?);
         Ok(SharedFiles { settings: toml::to_string(&table)?, paths })
     }
 }
 
-/// The name of the CA's certificate, beside the configuration that `init` or `join` writes.
+/// File name of the CA's certificate, in the directory of the configuration that `init` or `join` writes.
 pub const CA_CERTIFICATE: &str = "ca.crt";
-/// The name of the CA's key there.
+/// File name of the CA's private key, in the configuration directory.
 pub const CA_KEY: &str = "ca.key";
-/// The name of the operator's token there.
+/// File name of the operator's token, in the configuration directory.
 pub const OPERATOR_TOKEN: &str = "operator.token";
 
-/// The name there of a copy of this wrangler file.
+/// Returns the file name for a copy of this wrangler file in the configuration directory.
 pub fn wrangler_name(path: &Path) -> String {
     format!("wrangler.{}", path.extension().unwrap_or_default().display())
 }
 
-fn remove_equal(table: &mut Table, defaults: &Table) {
+fn remove_defaults(table: &mut Table, defaults: &Table) {
     table.retain(|name, value| match (value, defaults.get(name)) {
         (Value::Table(inner), Some(Value::Table(defaults))) => {
-            remove_equal(inner, defaults);
+            remove_defaults(inner, defaults);
             !inner.is_empty()
         }
         (value, default) => Some(&*value) != default,
@@ -91,7 +92,7 @@ mod tests {
             tls.peers = { ca = "a", certificate = "b", key = "c" }
         "#;
         let SharedFiles { settings, paths } =
-            crate::config::tests::parse(own).unwrap().shared().unwrap();
+            crate::config::tests::parse(own).unwrap().shared_files().unwrap();
         let expected = r#"
             cluster = "prod"
             bootstrap = false

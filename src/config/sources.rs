@@ -15,12 +15,13 @@ use toml::de::{DeTable, DeValue, Deserializer};
 use super::schema::{Kind, Schema};
 use super::{Settings, SettingsError};
 
-/// Every variable with this prefix must be a setting. With a single underscore, that could not be demanded: commands
-/// and scripts use `TALLYKEEP_TOKEN` and `TALLYKEEP_DATA`, and Kubernetes sets `TALLYKEEP_PORT` for a service.
+/// Prefix of the environment variables that override settings. An unknown variable with this prefix is an error, which
+/// requires the double underscore: commands and scripts use `TALLYKEEP_TOKEN` and `TALLYKEEP_DATA`, and Kubernetes sets
+/// `TALLYKEEP_PORT` for a service.
 const PREFIX: &str = "TALLYKEEP__";
 
-/// The position of what is not in the file.
-const NOWHERE: Range<usize> = usize::MAX..usize::MAX;
+/// The source span of values that do not come from the file.
+const NO_SPAN: Range<usize> = usize::MAX..usize::MAX;
 
 /// The options of all commands that read a node's settings.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -28,19 +29,20 @@ pub struct Overrides {
     /// The node's id, instead of the one in the configuration.
     #[arg(long, value_name = "ID")]
     pub id: Option<u64>,
-    /// The node's data folder, instead of the one in the configuration.
-    #[arg(long, value_name = "FOLDER")]
+    /// The node's data directory, instead of the one in the configuration.
+    #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
 }
 
-/// A setting from outside the file. It has no `Debug`, because a secret may have been put into the value by mistake.
-pub(super) struct Given {
-    /// The variable or the option.
+/// A setting from an environment variable or a command-line option. It does not implement `Debug`, because the value
+/// may contain a secret by mistake.
+pub(super) struct Override {
+    /// The name of the environment variable or option.
     origin: String,
-    /// Such as `tls.peers.ca`.
+    /// The dotted name of the setting, such as `tls.peers.ca`.
     name: String,
     kind: Kind,
-    /// A string or a duration without quotes; anything else in TOML.
+    /// The value: unquoted for a string or a duration, and in TOML syntax for any other type.
     value: String,
 }
 
@@ -60,7 +62,12 @@ impl Settings {
             overrides.data.as_ref().map(|to| ("data", Kind::String, to.display().to_string()));
         for (name, kind, value) in id.into_iter().chain(data) {
             given.retain(|other| other.name != name);
-            given.push(Given { origin: format!("--{name}"), name: name.to_owned(), kind, value });
+            given.push(Override {
+                origin: format!("--{name}"),
+                name: name.to_owned(),
+                kind,
+                value,
+            });
         }
         log_variables(&environment, &given);
         let settings = Self::parse(path, &text, &given)?;
@@ -68,49 +75,54 @@ impl Settings {
         Ok(Self { data: overrides.data.unwrap_or(settings.data), ..settings })
     }
 
-    /// The settings that the file at `path` would have with the contents `text`, without the environment.
+    /// Parses `text` as if it were the file at `path`, and ignores the environment.
     pub(crate) fn from_text(path: &Path, text: &str) -> Result<Self, SettingsError> {
         Self::parse(path, text, &[])
     }
 
-    /// The settings of the file at `path`, whose contents are `text`, with those that are `given`.
-    pub(super) fn parse(path: &Path, text: &str, given: &[Given]) -> Result<Self, SettingsError> {
+    /// Parses `text`, the contents of the file at `path`, applies `overrides`, and validates the result.
+    pub(super) fn parse(
+        path: &Path,
+        text: &str,
+        overrides: &[Override],
+    ) -> Result<Self, SettingsError> {
         let in_file = |mut error: toml::de::Error| {
             error.set_input(Some(text));
             SettingsError::in_file(path, error.to_string())
         };
         let mut file = DeTable::parse(text).map_err(in_file)?;
-        for one in given {
-            one.write(file.get_mut())?;
+        for one in overrides {
+            one.apply_to(file.get_mut())?;
         }
         let parsed = serde_path_to_error::deserialize(Deserializer::from(file));
         let mut settings: Self = parsed.map_err(|error| {
             let (at, error) = (error.path().to_string(), error.into_inner());
-            // A table that only variables have made may lack a setting.
-            let is_made = error.span() == Some(NOWHERE);
-            let is_cause =
-                |one: &&Given| is_within(&at, &one.name) || (is_made && is_within(&one.name, &at));
-            match given.iter().find(is_cause) {
-                Some(one) => one.error(format!("{at}: {}", without_value(error.message()))),
+            // A table that was created only by overrides may lack a required setting.
+            let is_made = error.span() == Some(NO_SPAN);
+            let is_cause = |one: &&Override| {
+                is_within(&at, &one.name) || (is_made && is_within(&one.name, &at))
+            };
+            match overrides.iter().find(is_cause) {
+                Some(one) => one.error(format!("{at}: {}", strip_value(error.message()))),
                 None => in_file(error),
             }
         })?;
         settings.validate().map_err(|message| {
             let mut origins = vec![path.display().to_string()];
-            origins.extend(given.iter().map(|one| one.origin.clone()));
+            origins.extend(overrides.iter().map(|one| one.origin.clone()));
             SettingsError { origin: origins.join(", "), message }
         })?;
-        settings.relative_to(path.parent().unwrap_or(Path::new("")));
+        settings.resolve_paths(path.parent().unwrap_or(Path::new("")));
         Ok(settings)
     }
 }
 
-impl Given {
-    /// Sets the value in a parsed file, and creates the tables on its way.
-    fn write<'a>(&'a self, mut table: &mut DeTable<'a>) -> Result<(), SettingsError> {
+impl Override {
+    /// Sets the value in a parsed file, and creates any missing parent tables.
+    fn apply_to<'a>(&'a self, mut table: &mut DeTable<'a>) -> Result<(), SettingsError> {
         let value = match self.kind {
             Kind::String | Kind::Duration => {
-                Spanned::new(NOWHERE, DeValue::String(self.value.as_str().into()))
+                Spanned::new(NO_SPAN, DeValue::String(self.value.as_str().into()))
             }
             _ => DeValue::parse(&self.value).map_err(|_| {
                 let expected = match self.kind {
@@ -122,13 +134,13 @@ impl Given {
                 self.error(format!("expected {expected}"))
             })?,
         };
-        let mut keys = self.name.split('.').map(|key| Spanned::new(NOWHERE, key.into()));
+        let mut keys = self.name.split('.').map(|key| Spanned::new(NO_SPAN, key.into()));
         let last = keys.next_back().expect("a split has a part");
         for key in keys {
-            let empty = Spanned::new(NOWHERE, DeValue::Table(DeTable::new()));
+            let empty = Spanned::new(NO_SPAN, DeValue::Table(DeTable::new()));
             match table.entry(key).or_insert(empty).get_mut() {
                 DeValue::Table(inner) => table = inner,
-                // The file has something else there, which the deserializer reports.
+                // The file has a value that is not a table here. The deserializer reports that error.
                 _ => return Ok(()),
             }
         }
@@ -141,23 +153,23 @@ impl Given {
     }
 }
 
-/// The variable of a setting: `raft.heartbeat_ms` has `TALLYKEEP__RAFT__HEARTBEAT_MS`.
-pub(super) fn variable(name: &str) -> String {
+/// Returns the environment variable for a setting, such as `TALLYKEEP__RAFT__HEARTBEAT_MS` for `raft.heartbeat_ms`.
+pub(super) fn variable_name(name: &str) -> String {
     format!("{PREFIX}{}", name.replace('.', "__").to_uppercase())
 }
 
-/// The name and the kind of each setting, by its variable. A list of tables is one setting.
-fn variables() -> BTreeMap<String, (String, Kind)> {
-    let all = Schema::of_settings().descendants("", false).into_iter();
+/// Maps each environment variable to the name and kind of its setting. A list of tables is one setting.
+fn known_variables() -> BTreeMap<String, (String, Kind)> {
+    let all = Schema::root().descendants("", false).into_iter();
     let settings = all.filter(|(_, setting)| setting.kind() != Kind::Table);
-    settings.map(|(name, setting)| (variable(&name), (name, setting.kind()))).collect()
+    settings.map(|(name, setting)| (variable_name(&name), (name, setting.kind()))).collect()
 }
 
-/// The settings in an environment. Fails if a variable with the prefix is no setting, or has no text.
+/// Extracts the overrides from an environment. Fails if a variable with the prefix is unknown, empty or not UTF-8.
 pub(super) fn from_environment(
     environment: &BTreeMap<OsString, OsString>,
-) -> Result<Vec<Given>, SettingsError> {
-    let known = variables();
+) -> Result<Vec<Override>, SettingsError> {
+    let known = known_variables();
     let mut given = Vec::new();
     for (variable, value) in environment {
         let origin = variable.to_string_lossy().into_owned();
@@ -178,16 +190,17 @@ pub(super) fn from_environment(
                 "the value is empty or not UTF-8; correct it, or unset the variable".into();
             return Err(SettingsError { origin, message });
         };
-        given.push(Given { origin, name, kind, value: value.to_owned() });
+        given.push(Override { origin, name, kind, value: value.to_owned() });
     }
     Ok(given)
 }
 
-/// Logs the names of the variables that apply, and of those that lack only an underscore. Values are never logged.
-fn log_variables(environment: &BTreeMap<OsString, OsString>, given: &[Given]) {
-    for (variable, (name, _)) in variables() {
+/// Logs the names of the variables that apply, and warns about those that lack the second underscore. Values are never
+/// logged.
+fn log_variables(environment: &BTreeMap<OsString, OsString>, overrides: &[Override]) {
+    for (variable, (name, _)) in known_variables() {
         let similar = variable.replacen("__", "_", 1);
-        match given.iter().find(|one| one.name == name) {
+        match overrides.iter().find(|one| one.name == name) {
             Some(one) if one.origin == variable => tracing::info!("{name} is set by {variable}"),
             None if environment.contains_key(OsStr::new(&similar)) => {
                 tracing::warn!("{similar} is ignored; to set {name}, use {variable}");
@@ -197,12 +210,12 @@ fn log_variables(environment: &BTreeMap<OsString, OsString>, given: &[Given]) {
     }
 }
 
-/// Whether `name` is `outer` or a part of it, as `nodes[0].id` is of `nodes`.
+/// Returns true if the setting `name` is `outer` or nested in it, as `nodes[0].id` is nested in `nodes`.
 fn is_within(name: &str, outer: &str) -> bool {
     name.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
 }
 
-/// Cuts the value from serde's `invalid type: string "…", expected a sequence`.
-fn without_value(message: &str) -> &str {
+/// Removes the value from a serde message such as `invalid type: string "…", expected a sequence`.
+fn strip_value(message: &str) -> &str {
     message.rfind(", expected ").map_or(message, |at| &message[at + ", ".len()..])
 }

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use serde_inline_default::serde_inline_default;
 
 use tallykeep_tls::Trust;
-use tallykeep_trace::{self, Export, Exporter, Tracer};
+use tallykeep_trace::{self, ExportConfig, Exporter, Tracer};
 
 use super::{Millis, Settings};
 
-/// `[telemetry]`
+/// The `[telemetry]` table of the configuration file.
 #[serde_inline_default]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -22,7 +22,7 @@ pub struct TelemetrySettings {
     pub endpoint: Option<String>,
     /// The path of the CAs to trust for a collector at `https://…`. By default, the system's CAs are trusted.
     pub ca: Option<PathBuf>,
-    /// The fraction of requests that have a span. If a request has a `traceparent` header, the client's sampling
+    /// The fraction of requests that are traced. If a request has a `traceparent` header, the client's sampling
     /// decision applies instead.
     #[serde_inline_default(0.01)]
     #[schemars(range(min = 0, max = 1))]
@@ -34,7 +34,7 @@ pub struct TelemetrySettings {
 }
 
 impl TelemetrySettings {
-    /// A request that takes at least this long is slow.
+    /// Returns the duration from which a request is logged as slow.
     pub fn slow_request(&self) -> Duration {
         Duration::from_millis(self.slow_request.0)
     }
@@ -45,27 +45,27 @@ impl TelemetrySettings {
             .map_err(|why| format!("telemetry.endpoint: {why}"))
     }
 
-    /// The CAs to trust for the collector; none without TLS.
-    fn trust(&self, endpoint: &str) -> Result<Trust, String> {
+    /// Loads the CAs to trust for the collector. The set is empty if the endpoint does not use TLS.
+    fn load_trust(&self, endpoint: &str) -> Result<Trust, String> {
         match &self.ca {
-            Some(ca) => Trust::file(ca).map_err(|error| error.to_string()),
+            Some(ca) => Trust::from_file(ca).map_err(|error| error.to_string()),
             None if tallykeep_trace::is_secure(endpoint) => Trust::system(),
-            None => Ok(Trust::nobody()),
+            None => Ok(Trust::empty()),
         }
     }
 }
 
 impl Settings {
-    /// The tracer and the exporter, if spans are to be exported.
+    /// Creates the tracer and the span exporter, if a collector is configured.
     ///
     /// # Errors
-    /// One sentence, if the endpoint or its CAs cannot be used.
-    pub fn traces(&self) -> Result<Option<(Tracer, Exporter)>, String> {
+    /// If the endpoint is invalid, or its CAs cannot be loaded.
+    pub fn create_tracer(&self) -> Result<Option<(Tracer, Exporter)>, String> {
         let telemetry = &self.telemetry;
         let Some(endpoint) = &telemetry.endpoint else { return Ok(None) };
-        let export = Export {
+        let export = ExportConfig {
             endpoint: endpoint.clone(),
-            trust: telemetry.trust(endpoint)?,
+            trust: telemetry.load_trust(endpoint)?,
             sampling_ratio: telemetry.sampling_ratio,
             cluster: self.cluster.clone(),
             node: self.id,

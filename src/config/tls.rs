@@ -15,7 +15,7 @@ use tallykeep_tls::{Files, Issuance, check_cluster_name};
 use super::{Millis, Settings};
 use crate::bounds::{CERTIFICATE_DAYS_DEFAULT, CERTIFICATE_LIFETIME_MS_MIN};
 
-/// `[tls]`
+/// The `[tls]` table of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TlsSettings {
@@ -32,7 +32,7 @@ pub struct TlsSettings {
     pub clients: Option<CertificateFiles>,
 }
 
-/// `[tls.ca]`
+/// The `[tls.ca]` table of the configuration file.
 #[serde_inline_default]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -47,7 +47,7 @@ pub struct CaFiles {
     pub lifetime: Millis,
 }
 
-/// `[tls.peers]`
+/// The `[tls.peers]` table of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PeerFiles {
@@ -59,18 +59,18 @@ pub struct PeerFiles {
     pub key: PathBuf,
 }
 
-/// `[tls.clients]`
+/// The `[tls.clients]` table of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateFiles {
-    /// The path of the certificate, which any intermediate certificates follow.
+    /// The path of the certificate, followed by any intermediate certificates in the same file.
     pub certificate: PathBuf,
     /// The path of the certificate's private key.
     pub key: PathBuf,
 }
 
 impl TlsSettings {
-    pub(super) fn paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+    pub(super) fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let peers = self
             .peers
             .iter_mut()
@@ -90,17 +90,17 @@ impl TlsSettings {
 
 /// A listener that other machines can reach without TLS or tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Exposed<'a> {
-    /// `clients` or `peers`.
+pub struct ExposedListener<'a> {
+    /// The name of the listener: `clients` or `peers`.
     pub listener: &'static str,
-    /// `host:port`
+    /// The listen address, as `host:port`.
     pub address: &'a str,
-    /// What it lacks: TLS, tokens, or both.
+    /// The missing protection: TLS, tokens, or both.
     pub missing: &'static str,
 }
 
 impl Settings {
-    /// The files for TLS between nodes, if they use it.
+    /// Returns the certificate files for TLS between nodes, if it is configured.
     pub fn peer_files(&self) -> Option<Files> {
         let Some(PeerFiles { ca, certificate, key }) = self.tls.peers.clone() else {
             return self
@@ -110,7 +110,7 @@ impl Settings {
         Some(Files { ca: Some(ca), certificate, key, issuance: None })
     }
 
-    /// The files for TLS with clients, if they use it.
+    /// Returns the certificate files for TLS with clients, if it is configured.
     pub fn client_files(&self) -> Option<Files> {
         let Some(CertificateFiles { certificate, key }) = self.tls.clients.clone() else {
             return self.ca_files();
@@ -120,7 +120,12 @@ impl Settings {
 
     fn ca_files(&self) -> Option<Files> {
         let CaFiles { certificate, key, lifetime: Millis(lifetime_ms) } = self.tls.ca.clone()?;
-        let own = [host(&self.node().http), host(self.http()), "localhost", "127.0.0.1"];
+        let own = [
+            host_part(&self.own_node().http),
+            host_part(self.http_address()),
+            "localhost",
+            "127.0.0.1",
+        ];
         let own = own
             .into_iter()
             .filter(|host| !host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()));
@@ -130,34 +135,40 @@ impl Settings {
         Some(Files { ca: None, certificate, key, issuance })
     }
 
-    /// The listeners that other machines can reach without TLS or, for clients, without tokens. Peers need no tokens,
-    /// because their certificates identify them.
-    pub fn exposed(&self) -> Vec<Exposed<'_>> {
+    /// Returns the listeners that other machines can reach without TLS or, for clients, without tokens. Peers need no
+    /// tokens, because their certificates identify them.
+    pub fn exposed_listeners(&self) -> Vec<ExposedListener<'_>> {
         let missing = match (self.client_files().is_some(), self.auth.is_some()) {
             (true, true) => None,
             (false, true) => Some("TLS"),
             (true, false) => Some("tokens"),
             (false, false) => Some("TLS and tokens"),
         };
-        let clients =
-            missing.map(|missing| Exposed { listener: "clients", address: self.http(), missing });
+        let clients = missing.map(|missing| ExposedListener {
+            listener: "clients",
+            address: self.http_address(),
+            missing,
+        });
         let peers = self.peer_files().is_none();
-        let peers =
-            peers.then(|| Exposed { listener: "peers", address: self.peer(), missing: "TLS" });
+        let peers = peers.then(|| ExposedListener {
+            listener: "peers",
+            address: self.peer_address(),
+            missing: "TLS",
+        });
         let listeners = clients.into_iter().chain(peers);
         listeners.filter(|listener| !is_loopback(listener.address)).collect()
     }
 }
 
-/// Whether only this machine can connect to `host:port`. Host names other than `localhost` count as reachable, because
-/// DNS decides what they mean.
+/// Returns true if only this machine can connect to `host:port`. Host names other than `localhost` count as reachable
+/// from outside, because DNS can map them to any address.
 fn is_loopback(address: &str) -> bool {
-    let host = host(address);
+    let host = host_part(address);
     host.parse::<IpAddr>().map_or(host == "localhost", |ip| ip.is_loopback())
 }
 
-/// The host of `host:port`; an IPv6 address without its brackets.
-fn host(address: &str) -> &str {
+/// Returns the host part of `host:port`, without the brackets of an IPv6 address.
+fn host_part(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }
@@ -180,8 +191,9 @@ mod tests {
     fn what_others_can_reach_without_tls_or_tokens_is_exposed() {
         let exposed = |text: &str| {
             let settings = settings(text);
-            let show = |one: &Exposed| format!("{} {} {}", one.listener, one.address, one.missing);
-            settings.exposed().iter().map(show).collect::<Vec<_>>()
+            let show =
+                |one: &ExposedListener| format!("{} {} {}", one.listener, one.address, one.missing);
+            settings.exposed_listeners().iter().map(show).collect::<Vec<_>>()
         };
         let none: [&str; 0] = [];
         assert_eq!(exposed(""), none);

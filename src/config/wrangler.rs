@@ -12,14 +12,14 @@ use serde::Deserialize;
 use tallykeep_http::bindings::{Binding, Bindings, Class};
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 
-/// The bindings of a wrangler file, for one of its environments or its top level. Those of other classes are left
-/// out.
+/// Parses the bindings of a wrangler file, for one of its environments or for its top level. Bindings of unsupported
+/// classes are omitted.
 ///
 /// # Errors
-/// If the text is neither TOML nor JSON of this form, or the environment does not exist or has no bindings that are
-/// served. If a binding appears twice, or has a class that its script does not have.
+/// If the text is not a valid wrangler file in TOML or JSON, the environment does not exist or has no supported
+/// bindings, a binding appears twice, or a binding names a class that its script does not define.
 pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, String> {
-    let script = WranglerFile::read(text)?.script(environment)?;
+    let script = WranglerFile::parse(text)?.into_script(environment)?;
     let declared = script.bindings;
     let table = match environment {
         Some(name) => format!("env.{name}.durable_objects.bindings"),
@@ -69,7 +69,7 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, S
     Ok(Bindings::new(list, left_out))
 }
 
-/// The part of a wrangler file that is used.
+/// The fields of a wrangler file that tallykeep reads.
 #[derive(Deserialize)]
 struct WranglerFile {
     #[serde(flatten)]
@@ -78,14 +78,14 @@ struct WranglerFile {
     env: BTreeMap<String, WranglerScript>,
 }
 
-/// The top level, or one environment.
+/// The top level of a wrangler file, or one of its environments.
 #[derive(Deserialize)]
 struct WranglerScript {
     name: Option<String>,
     #[serde(default)]
     durable_objects: DurableObjects,
     migrations: Option<Vec<Migration>>,
-    /// By the name of the class. It replaces the migrations in newer files.
+    /// The exported classes, keyed by name. Newer files use this field instead of `migrations`.
     exports: Option<BTreeMap<String, Export>>,
 }
 
@@ -110,23 +110,23 @@ struct Migration {
     tag: Option<String>,
     new_classes: Vec<String>,
     new_sqlite_classes: Vec<String>,
-    renamed_classes: Vec<Renamed>,
-    transferred_classes: Vec<Transferred>,
+    renamed_classes: Vec<RenamedClass>,
+    transferred_classes: Vec<TransferredClass>,
     deleted_classes: Vec<String>,
 }
 
 #[derive(Deserialize)]
-struct Renamed {
+struct RenamedClass {
     from: String,
     to: String,
 }
 
 #[derive(Deserialize)]
-struct Transferred {
+struct TransferredClass {
     to: String,
 }
 
-/// What has become of a class.
+/// The lifecycle state of an exported class.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Export {
@@ -142,7 +142,7 @@ struct Script {
 }
 
 impl WranglerFile {
-    fn read(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim_start_matches('\u{feff}');
         // TOML begins with neither a brace nor a slash.
         if text.trim_start().starts_with(['{', '/']) {
@@ -152,7 +152,7 @@ impl WranglerFile {
         }
     }
 
-    fn script(mut self, environment: Option<&str>) -> Result<Script, String> {
+    fn into_script(mut self, environment: Option<&str>) -> Result<Script, String> {
         let Some(environment) = environment else {
             return Ok(Script {
                 classes: self.top.classes().unwrap_or_default(),
@@ -174,34 +174,34 @@ impl WranglerFile {
 }
 
 impl WranglerScript {
-    /// The script's classes, if it says anything about them.
+    /// Returns the script's classes, or `None` if it has neither exports nor migrations.
     fn classes(&self) -> Option<Classes> {
-        let exported = self.exports.as_ref().map(Classes::exported);
-        exported.or_else(|| self.migrations.as_deref().map(Classes::after))
+        let exported = self.exports.as_ref().map(Classes::from_exports);
+        exported.or_else(|| self.migrations.as_deref().map(Classes::from_migrations))
     }
 }
 
-/// A script's classes.
+/// The existing and the deleted classes of a script.
 #[derive(Default)]
 struct Classes {
-    living: BTreeSet<String>,
-    /// The classes that were deleted or renamed, each with what did it.
+    existing: BTreeSet<String>,
+    /// The classes that were deleted or renamed, each with the responsible migration or export.
     deleted: BTreeMap<String, String>,
 }
 
 impl Classes {
-    fn exported(exports: &BTreeMap<String, Export>) -> Self {
+    fn from_exports(exports: &BTreeMap<String, Export>) -> Self {
         let mut classes = Self::default();
         for (name, export) in exports {
             match export.state.as_deref() {
-                None | Some("created" | "expecting-transfer") => classes.begin(name),
-                Some(_) => classes.end(name, &format!("exports.{name}")),
+                None | Some("created" | "expecting-transfer") => classes.create(name),
+                Some(_) => classes.delete(name, &format!("exports.{name}")),
             }
         }
         classes
     }
 
-    fn after(migrations: &[Migration]) -> Self {
+    fn from_migrations(migrations: &[Migration]) -> Self {
         let mut classes = Self::default();
         for (number, migration) in migrations.iter().enumerate() {
             let which = match &migration.tag {
@@ -209,29 +209,29 @@ impl Classes {
                 None => format!("migration {}", number + 1),
             };
             let renamed = &migration.renamed_classes;
-            migration.deleted_classes.iter().for_each(|name| classes.end(name, &which));
-            renamed.iter().for_each(|step| classes.end(&step.from, &which));
-            renamed.iter().for_each(|step| classes.begin(&step.to));
-            migration.transferred_classes.iter().for_each(|step| classes.begin(&step.to));
-            migration.new_classes.iter().for_each(|name| classes.begin(name));
-            migration.new_sqlite_classes.iter().for_each(|name| classes.begin(name));
+            migration.deleted_classes.iter().for_each(|name| classes.delete(name, &which));
+            renamed.iter().for_each(|step| classes.delete(&step.from, &which));
+            renamed.iter().for_each(|step| classes.create(&step.to));
+            migration.transferred_classes.iter().for_each(|step| classes.create(&step.to));
+            migration.new_classes.iter().for_each(|name| classes.create(name));
+            migration.new_sqlite_classes.iter().for_each(|name| classes.create(name));
         }
         classes
     }
 
-    fn begin(&mut self, name: &str) {
+    fn create(&mut self, name: &str) {
         self.deleted.remove(name);
-        self.living.insert(name.to_owned());
+        self.existing.insert(name.to_owned());
     }
 
-    fn end(&mut self, name: &str, migration: &str) {
-        self.living.remove(name);
+    fn delete(&mut self, name: &str, migration: &str) {
+        self.existing.remove(name);
         self.deleted.insert(name.to_owned(), migration.to_owned());
     }
 
-    /// Checks that a bound class exists. The classes of other scripts are unknown, so they are accepted. But the
-    /// guide's own file has no `name`: its migrations create the classes of a script that seems to be another one. So
-    /// in a file without a `name`, a deleted class is refused for every script.
+    /// Checks that a bound class exists. The classes of other scripts are unknown, so they are accepted. The exception
+    /// is a file without a `name`, such as the one in the Durable Objects guide, whose own script cannot be recognized:
+    /// in such a file, a deleted class is rejected for every script.
     fn check(
         &self,
         class: Class,
@@ -244,7 +244,7 @@ impl Classes {
             Some(migration) if own || own_name.is_none() => {
                 Err(format!("is of the class {class}, which {migration} deletes"))
             }
-            _ if own && !self.living.contains(class) => {
+            _ if own && !self.existing.contains(class) => {
                 Err(format!("is of the class {class}, which neither migrations nor exports create"))
             }
             _ => Ok(()),
@@ -288,7 +288,7 @@ mod tests {
         script_name = "wix-gamma-integration-prod"
     "#;
 
-    /// A script with both classes of its own, followed by `rest`.
+    /// Returns a wrangler file whose script defines both classes, followed by `rest`.
     fn own(rest: &str) -> String {
         format!(
             r#"
@@ -434,13 +434,13 @@ mod tests {
         let both = pairs([("LIMITS", "gate-RateLimiter"), ("LOG", "gate-AuditLogger")]);
         assert_eq!(keys(text, None), both);
         let bindings = parse(text, None).unwrap();
-        assert_eq!(bindings.left_out(), ["KEYS of the class KeyStore"]);
+        assert_eq!(bindings.unsupported(), ["KEYS of the class KeyStore"]);
         let deleted = refusal(&text.replace("created", "deleted"), None);
         assert!(deleted.contains("which exports.AuditLogger deletes"), "{deleted}");
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused() {
+    fn invalid_files_are_rejected() {
         assert!(refusal("name = ", None).contains("TOML"));
         assert!(refusal("name = \"gate\"", None).contains("no durable_objects.bindings"));
         let one = r#"[[durable_objects.bindings]]

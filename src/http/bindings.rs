@@ -1,4 +1,4 @@
-//! Bindings: the names under which clients know namespaces of objects.
+//! Bindings: the names by which clients address namespaces of objects.
 
 use std::sync::LazyLock;
 
@@ -9,14 +9,14 @@ use tallykeep_primitives::error::{Error, Result};
 /// The class of a namespace's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// Guide, "Rate Limiter".
+    /// Rate limiters. See "Rate Limiter" in the Durable Objects guide.
     RateLimiter,
-    /// Guide, "Audit Logger".
+    /// Audit logs. See "Audit Logger" in the Durable Objects guide.
     AuditLogger,
 }
 
 impl Class {
-    /// The class's name in the guide, and in `class_name`.
+    /// Returns the class's name, as used in the Durable Objects guide and in `class_name`.
     pub fn name(self) -> &'static str {
         match self {
             Class::RateLimiter => "RateLimiter",
@@ -27,16 +27,16 @@ impl Class {
     /// The names of all classes, for errors.
     pub const ALL_NAMES: &str = "RateLimiter and AuditLogger";
 
-    /// The class of this name.
+    /// Returns the class with this name, if any.
     pub fn from_name(name: &str) -> Option<Self> {
         [Class::RateLimiter, Class::AuditLogger].into_iter().find(|class| class.name() == name)
     }
 }
 
-/// The name of the object that holds the admin audit log.
-pub const RECORD: &str = "tallykeep.system";
+/// The name of the object that stores the admin audit log.
+pub const ADMIN_LOG: &str = "tallykeep.system";
 
-/// The usage logs. Every node has this binding, and lists it nowhere.
+/// The built-in binding of the usage logs. It exists on every node, but is never listed.
 static USAGE: LazyLock<Binding> = LazyLock::new(|| Binding {
     name: usage_log::NAME.to_owned(),
     class: Class::AuditLogger,
@@ -53,7 +53,7 @@ pub struct Binding {
     pub class: Class,
     /// `{script_name}-{class_name}`, from which the ids of objects are derived.
     pub unique_key: String,
-    /// The namespace of that key.
+    /// The namespace that is derived from `unique_key`.
     pub namespace: Namespace,
 }
 
@@ -66,7 +66,7 @@ impl Binding {
     }
 }
 
-/// All bindings of a cluster, in the order in which they were written.
+/// All bindings of a cluster, in declaration order.
 #[derive(Clone, Debug)]
 pub struct Bindings {
     list: Vec<Binding>,
@@ -74,12 +74,13 @@ pub struct Bindings {
 }
 
 impl Bindings {
-    /// The bindings in `list`, whose names must differ. `left_out` describes those that are declared but not served.
+    /// Creates the bindings from `list`, whose names must be unique. `left_out` describes bindings that are declared
+    /// but not served.
     pub fn new(list: Vec<Binding>, left_out: Vec<String>) -> Self {
         Self { list, left_out }
     }
 
-    /// The guide's two bindings, of classes in `script_name`.
+    /// Returns the default bindings, `RATE_LIMITER` and `AUDIT_LOGGER`, for the script `script_name`.
     pub fn default_for(script_name: &str) -> Self {
         let list = vec![
             Binding::new("RATE_LIMITER".into(), Class::RateLimiter, script_name),
@@ -88,17 +89,17 @@ impl Bindings {
         Self { list, left_out: Vec::new() }
     }
 
-    /// The bindings of a wrangler file that are not served, because tallykeep does not have their classes.
-    pub fn left_out(&self) -> &[String] {
+    /// Returns the bindings of a wrangler file that are not served, because tallykeep does not implement their classes.
+    pub fn unsupported(&self) -> &[String] {
         &self.left_out
     }
 
-    /// The binding of this name.
+    /// Returns the binding with this name, if any.
     pub fn get(&self, name: &str) -> Option<&Binding> {
         self.list.iter().chain([&*USAGE]).find(|binding| binding.name == name)
     }
 
-    /// As [`Self::get`], for a name from a request.
+    /// Returns the binding with this name, or an API error.
     ///
     /// # Errors
     /// `not_found`.
@@ -106,50 +107,51 @@ impl Bindings {
         self.get(name).ok_or_else(|| Error::not_found(format!("there is no binding {name:?}")))
     }
 
-    /// The binding of `class` that a request names or, if it names none, the one at the root.
+    /// Returns the binding of `class` with this name or, without a name, the default binding of `class`.
     ///
     /// # Errors
     /// `not_found`.
-    pub(crate) fn choose(&self, class: Class, name: Option<&str>) -> Result<&Binding> {
-        let found = name.map_or_else(|| self.at_root(class), |name| self.get(name));
+    pub(crate) fn resolve(&self, class: Class, name: Option<&str>) -> Result<&Binding> {
+        let found = name.map_or_else(|| self.root_binding(class), |name| self.get(name));
         found.filter(|binding| binding.class == class).ok_or_else(|| {
             let name = name.map(|name| format!(" {name:?}")).unwrap_or_default();
             Error::not_found(format!("there is no binding{name} of the class {}", class.name()))
         })
     }
 
-    /// All bindings, in the order in which they were written.
+    /// Iterates over all bindings, in declaration order.
     pub fn iter(&self) -> impl Iterator<Item = &Binding> {
         self.list.iter()
     }
 
-    /// The other bindings with the same objects: those of the same class and script.
+    /// Returns the other bindings that refer to the same objects, because they share the class and the script.
     pub fn aliases<'a>(&'a self, binding: &'a Binding) -> impl Iterator<Item = &'a Binding> {
         self.iter()
             .filter(|other| other.unique_key == binding.unique_key && other.name != binding.name)
     }
 
-    /// The binding that the root's `/check` and `/reset` use: `RATE_LIMITER` if it binds limiters, otherwise the first
-    /// binding that does.
-    pub fn limiter(&self) -> Option<&Binding> {
-        self.root("RATE_LIMITER", Class::RateLimiter)
-    }
-
-    /// The binding that the root's `/log`, `/query` and `/export` use: `AUDIT_LOGGER` if it binds audit logs, otherwise
+    /// Returns the binding for the root routes `/check` and `/reset`: `RATE_LIMITER` if it binds limiters, otherwise
     /// the first binding that does.
-    pub fn audit(&self) -> Option<&Binding> {
-        self.root("AUDIT_LOGGER", Class::AuditLogger)
+    pub fn limiter(&self) -> Option<&Binding> {
+        self.preferred_or_first("RATE_LIMITER", Class::RateLimiter)
     }
 
-    /// The binding that the root's routes of this class use.
-    pub(crate) fn at_root(&self, class: Class) -> Option<&Binding> {
+    /// Returns the binding for the root routes `/log`, `/query` and `/export`: `AUDIT_LOGGER` if it binds audit logs,
+    /// otherwise the first binding that does.
+    pub fn audit(&self) -> Option<&Binding> {
+        self.preferred_or_first("AUDIT_LOGGER", Class::AuditLogger)
+    }
+
+    /// Returns the binding that the root routes of `class` use.
+    pub(crate) fn root_binding(&self, class: Class) -> Option<&Binding> {
         match class {
             Class::RateLimiter => self.limiter(),
             Class::AuditLogger => self.audit(),
         }
     }
 
-    /// The unique keys of the bindings, by their names, and those of the root's routes, as `/check` and `/log`.
+    /// Returns the unique key of each binding by name. The keys of the root routes' bindings appear as `/check` and
+    /// `/log`.
     pub fn keys(&self) -> BindingKeys {
         let named = self.iter().map(|binding| (binding.name.as_str(), binding));
         let at_root = [("/check", self.limiter()), ("/log", self.audit())];
@@ -157,12 +159,12 @@ impl Bindings {
         named.chain(at_root).map(|(name, one)| (name.to_owned(), one.unique_key.clone())).collect()
     }
 
-    /// The object that holds the admin audit log, if there is a binding for audit logs.
-    pub fn record(&self) -> Option<ObjectRef> {
-        self.audit().map(|binding| binding.namespace.object(RECORD))
+    /// Returns the object that stores the admin audit log, if there is a binding for audit logs.
+    pub fn admin_log(&self) -> Option<ObjectRef> {
+        self.audit().map(|binding| binding.namespace.object(ADMIN_LOG))
     }
 
-    fn root(&self, preferred: &str, class: Class) -> Option<&Binding> {
+    fn preferred_or_first(&self, preferred: &str, class: Class) -> Option<&Binding> {
         self.get(preferred)
             .filter(|binding| binding.class == class)
             .or_else(|| self.list.iter().find(|binding| binding.class == class))

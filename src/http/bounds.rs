@@ -1,4 +1,5 @@
-//! This crate's bounds. Those that it shares with others are in [`tallykeep_primitives::bounds`].
+//! Size, count and time limits of this crate. Limits that are shared with other crates are in
+//! [`tallykeep_primitives::bounds`].
 
 use std::time::Duration;
 
@@ -8,58 +9,58 @@ use tallykeep_primitives::bounds::{
 
 // --- what a client may send -------------------------------------------------------------------
 
-/// If a body is too large, up to this many bytes are read and discarded before the request is answered.
+/// Maximum number of bytes of an oversized body that are read and discarded before the error is sent.
 pub(crate) const BODY_BYTES_DISCARDED_MAX: usize = EVENTS_BYTES_MAX;
-/// Bytes of a `/log/batch` in one of the forms that log shippers send: an array of events, or an event on each line. Fluent
-/// Bit cuts its batches at 2 MB of a shorter format.
+/// Maximum size of a `/log/batch` body in a log shipper's format: an array of events, or one event per line. Fluent Bit
+/// splits its batches at 2 MB of a more compact format.
 pub(crate) const EVENTS_BYTES_MAX: usize = 8 * BODY_BYTES_MAX;
-/// Events in such a request.
+/// Maximum number of events in a `/log/batch` request from a log shipper.
 pub const EVENTS_MAX: usize = 50_000;
-/// The steps of a JSON Pointer to a value in an event. Each step parses the rest of the event again.
+/// Maximum number of steps in a JSON Pointer into an event. Each step parses the rest of the event again.
 pub(crate) const POINTER_STEPS_MAX: usize = 8;
-/// Checks that are counted together, all or none.
+/// Maximum number of checks in an atomic (all-or-nothing) batch.
 pub(crate) const ATOMIC_CHECKS_MAX: usize = 16;
-/// Policies that apply to one request of Envoy. A request with more is over the limit.
+/// Maximum number of policies that apply to one Envoy request. A request that matches more is over the limit.
 pub(crate) const HITS_MAX: usize = 1000;
-/// `ttl` of an `Idempotency-Key`, in s.
+/// Maximum `ttl` of an `Idempotency-Key`, in seconds.
 pub const IDEMPOTENCY_TTL_S_MAX: u64 = KEY_RETENTION_MS_MAX / 1000;
-/// How often a node checks whether the token of a streamed answer has expired.
+/// How often a node checks whether the token of a streamed response has expired.
 pub(crate) const TOKEN_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
-/// `X-Request-Id` of a client, which answers and log lines repeat.
+/// Maximum length of a client's `X-Request-Id`, which responses and log lines repeat.
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
-/// Bytes of a request's target in the admin audit log. Longer ones are cut.
+/// Maximum length of a request's path and query in the admin audit log. Longer ones are truncated.
 pub(crate) const RECORDED_TARGET_BYTES_MAX: usize = 2048;
 
 // --- what a client gets -----------------------------------------------------------------------
 
 /// An export reads and sends about this many bytes at a time.
 pub const EXPORT_CHUNK_BYTES: usize = 256 * 1024;
-/// Exports that one node streams at once; each holds a RocksDB snapshot.
+/// Maximum number of concurrent exports per node. Each keeps a RocksDB snapshot open.
 pub const EXPORTS_MAX: usize = 16;
-/// Pieces of an export or a backup that wait for its client.
+/// Maximum number of chunks of an export or a backup that are queued for its client.
 pub const STREAM_QUEUE_MAX: usize = 2;
-/// The bytes that the client reads extend that time, at this rate. They are counted before compression.
+/// Minimum rate at which a client must read an export or a backup, measured before compression.
 pub(crate) const STREAM_BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
-/// Backups that one node streams at once; each holds the files of a checkpoint.
+/// Maximum number of concurrent backup downloads per node. Each retains the files of a checkpoint.
 pub const BACKUPS_MAX: usize = 2;
-/// A longer body with audit entries waits for its turn, and is parsed on a thread that gives way to other requests.
+/// A body of audit entries above this size waits for a slot, and is parsed on a low-priority thread.
 pub(crate) const BODY_BYTES_SHORT: usize = 32 * 1024;
-/// Longer bodies with audit entries that one node parses at once; further ones wait.
+/// Maximum number of large bodies of audit entries that a node parses concurrently. Others wait.
 pub(crate) const LONG_BODIES_MAX: usize = 2;
-/// Pages of `/query` that one node reads at once; further ones wait.
+/// Maximum number of `/query` pages that a node reads concurrently. Others wait.
 pub const QUERIES_MAX: usize = 16;
-/// Requests for `/feed` that wait for new entries on one node; further ones are refused.
+/// Maximum number of `/feed` requests per node that wait for new entries. Others are rejected.
 pub(crate) const FEEDS_WAITING_MAX: usize = 512;
-/// The least time between two looks of such a request at its feed, however often the state changes.
+/// Minimum time between two reads by a waiting `/feed` request, however often the state changes.
 pub(crate) const FEED_PAUSE: Duration = Duration::from_millis(50);
-/// Hashes of the whole state that one node makes at once; further ones wait.
+/// Maximum number of hashes of the whole state that a node computes concurrently. Others wait.
 pub const HASHES_MAX: usize = 2;
-/// Requests for `/metrics` that one node answers at once; further ones wait.
+/// Maximum number of `/metrics` requests that a node serves concurrently. Others wait.
 pub(crate) const METRICS_MAX: usize = 4;
-/// How long the status of a node waits for its disk. Less than `tallykeep status` and `/ui` wait for the node.
+/// Timeout for the disk reads of a status request. It is shorter than the timeouts of `tallykeep status` and `/ui`.
 pub(crate) const HEALTH_READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// Requests that wait, for each kind of work above. Further ones are refused.
-pub(crate) const TURNS_WAITING_MAX: usize = 1024;
+/// Maximum number of requests that wait for a slot in one concurrency budget. Others are rejected.
+pub(crate) const WAITERS_MAX: usize = 1024;
 
 // --- what operators inspect -------------------------------------------------------------------
 
@@ -67,15 +68,15 @@ pub(crate) const TURNS_WAITING_MAX: usize = 1024;
 pub(crate) const EXCEPTIONS_LIMIT_MAX: usize = 10_000;
 /// The default `limit` of a list of objects, or of one object's contents.
 pub(crate) const OBJECTS_LIMIT_DEFAULT: usize = 100;
-/// Such pages that one node reads at once; further ones wait.
+/// Maximum number of pages of objects or object contents that a node reads concurrently. Others wait.
 pub const INSPECTIONS_MAX: usize = 4;
-/// Clients that may follow the requests of one node at once (`/admin/tail`).
+/// Maximum number of concurrent `/admin/tail` clients per node.
 pub(crate) const TAILS_MAX: usize = 16;
-/// Requests that are kept for the clients of `/admin/tail`. A client that is further behind loses the oldest.
+/// Number of requests that are buffered for `/admin/tail` clients. A client that lags further loses the oldest.
 pub(crate) const TAIL_QUEUE_MAX: usize = 4096;
-/// About how many bytes are sent to such a client at once.
-pub(crate) const TAIL_PIECE_BYTES: usize = 16 * 1024;
-/// How often such a client gets a heartbeat while there are no requests.
+/// Approximate size of a chunk that is sent to an `/admin/tail` client.
+pub(crate) const TAIL_CHUNK_BYTES: usize = 16 * 1024;
+/// Interval between heartbeats to an `/admin/tail` client while there are no requests.
 pub(crate) const TAIL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 // --- clients' connections ---------------------------------------------------------------------
@@ -87,48 +88,48 @@ pub(crate) const CLIENT_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10
 /// A connection is closed if no further request head arrives within this time. This is longer than most clients keep an
 /// idle connection, so that the client closes it.
 pub(crate) const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// A connection whose client reads nothing of an answer for this long is closed.
+/// A connection is closed if its client reads nothing of a response for this long.
 pub(crate) const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of a request's head: its target and headers, as HTTP/1.1 writes them, or as HTTP/2 counts them (RFC 9113,
-/// section 6.5.2). hyper also limits HTTP/1.1 to 100 headers. Its buffers have this size too, so this is the memory of
-/// a connection.
+/// Maximum size of a request's head: its target and headers, as HTTP/1.1 encodes them, or as HTTP/2 counts them (RFC
+/// 9113, section 6.5.2). hyper also limits HTTP/1.1 to 100 headers. hyper's buffers are this size too, so it determines
+/// the memory of a connection.
 pub const CLIENT_HEAD_BYTES_MAX: u32 = 32 * 1024;
 /// After the node has closed its half of a connection, the client has this long to close the other half. What it still
 /// sends is read and discarded.
 pub(crate) const CLIENT_LINGER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Bytes of an unneeded body that are read within the same time, so that the client sees why its request was refused.
-/// More than a batch of entries usually has.
+/// Maximum number of bytes of an unneeded body that are drained within [`CLIENT_LINGER_TIMEOUT`], so that the client
+/// sees why its request was rejected. Larger than a typical batch of entries.
 pub(crate) const CLIENT_UNREAD_BYTES_MAX: usize = 1024 * 1024;
-/// Concurrent requests on one HTTP/2 connection.
+/// Maximum number of concurrent requests on one HTTP/2 connection.
 pub(crate) const CLIENT_STREAMS_MAX: u32 = 256;
-/// HTTP/2 flow control: unread bytes of one request's body.
+/// The HTTP/2 flow-control window: the maximum number of unread bytes of one request's body.
 pub(crate) const CLIENT_WINDOW_BYTES: u32 = 64 * 1024;
-/// Memory of all requests in flight: long bodies, long answers until they are sent, and requests over HTTP/2. One
-/// client may use half of what the others leave.
+/// Memory budget for all requests in flight: large bodies, large responses until they are sent, and HTTP/2 requests.
+/// One client may use half of what the others leave free.
 pub const CLIENTS_BYTES_MAX: usize = 96 * 1024 * 1024;
-/// The least that a memory limit reduces [`CLIENTS_BYTES_MAX`] to.
+/// Minimum to which a memory limit can reduce [`CLIENTS_BYTES_MAX`].
 pub const CLIENTS_BYTES_MIN: usize = 40 * 1024 * 1024;
-/// Memory that is counted for a request over HTTP/2, in addition to its head, its body and its answer.
+/// Memory overhead that is charged for an HTTP/2 request, in addition to its head, its body and its response.
 pub const REQUEST_BYTES: usize = 8 * 1024;
-/// A body that arrives in one piece of up to this length is not counted.
+/// A body that arrives in one chunk of up to this size is not charged to the memory budget.
 pub const BODY_BYTES_FREE: usize = 4 * 1024;
-/// An answer up to this length is not counted: it fits into the buffers of its connection.
-pub const ANSWER_BYTES_FREE: usize = 16 * 1024;
-/// On a stop, all connections are still served for this long after the listener was closed, even those without a
+/// A response of up to this size is not charged to the memory budget: it fits into its connection's buffers.
+pub const RESPONSE_BYTES_FREE: usize = 16 * 1024;
+/// During shutdown, all connections are still served for this long after the listener is closed, even those without a
 /// request yet.
 pub(crate) const DRAIN_BUSY: Duration = Duration::from_millis(300);
-/// On a stop, requests in flight may take this long after that. Then their connections are closed.
+/// During shutdown, requests in flight get this long to finish after [`DRAIN_BUSY`]. Then their connections are closed.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-// --- refused logins ---------------------------------------------------------------------------
+// --- rejected logins --------------------------------------------------------------------------
 
-/// How long refused logins are collected before they are written to the admin audit log.
-pub(crate) const REFUSED_LOGINS_LINGER: Duration = Duration::from_secs(1);
-/// The least time between two such writes. Meanwhile refused logins are counted, for one entry per source.
-pub(crate) const REFUSED_LOGINS_INTERVAL: Duration = Duration::from_secs(60);
-/// Sources with their own entries; all others share one. With the interval, that is at most 17 entries per minute and
-/// node, or about 10 MB a day.
-pub(crate) const REFUSED_LOGINS_SOURCES_MAX: usize = 16;
+/// How long rejected logins are collected before they are written to the admin audit log.
+pub(crate) const REJECTED_LOGINS_LINGER: Duration = Duration::from_secs(1);
+/// Minimum time between two writes of rejected logins. In between, they are aggregated into one entry per source.
+pub(crate) const REJECTED_LOGINS_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of source addresses that get their own entry; all others share one. This allows at most 17 entries
+/// per minute and node, or about 10 MB a day.
+pub(crate) const REJECTED_LOGINS_SOURCES_MAX: usize = 16;
 
 // --- the machine ------------------------------------------------------------------------------
 
@@ -137,10 +138,11 @@ pub(crate) const RESERVATION_TTL_MS_DEFAULT: u64 = 60_000;
 
 // --- log lines and spans of requests ----------------------------------------------------------
 
-/// Log lines in one [`REQUEST_LINES_INTERVAL`], for each kind: requests that failed, slow requests, refused
-/// administration.
+/// Maximum number of log lines per [`REQUEST_LINES_INTERVAL`] for each kind: failed requests, slow requests, and
+/// rejected admin requests.
 pub(crate) const REQUEST_LINES_MAX: u32 = 100;
-/// The interval to which [`REQUEST_LINES_MAX`] applies. The first line of the next one says how many were left out.
+/// The interval to which [`REQUEST_LINES_MAX`] applies. The first line of the next interval reports how many lines were
+/// suppressed.
 pub(crate) const REQUEST_LINES_INTERVAL: Duration = Duration::from_secs(60);
 
 const _: () = assert!(BODY_BYTES_MAX < BODY_BYTES_DISCARDED_MAX);
@@ -150,16 +152,16 @@ const _: () = assert!(
 );
 const _: () = assert!(
     12 * OBJECT_NAME_BYTES_MAX < CLIENT_HEAD_BYTES_MAX as usize,
-    "a head must have room for the longest name, every byte of it escaped, and for headers"
+    "a head must have space for the longest name, every byte of it escaped, and for headers"
 );
 const _: () = assert!(
     QUERY_BYTES_MAX + 2 * BODY_BYTES_MAX <= CLIENTS_BYTES_MAX / 4,
-    "a client must have room for more than one page"
+    "a client must have budget for more than one page"
 );
 const _: () = assert!(
     QUERY_BYTES_MAX + 2 * BODY_BYTES_MAX <= CLIENTS_BYTES_MIN / 2
         && 2 * EVENTS_BYTES_MAX < CLIENTS_BYTES_MIN / 2,
-    "under a memory limit, a client must still have room for the longest page or body"
+    "under a memory limit, a client must still have budget for the longest page or body"
 );
 const _: () = assert!(
     LONG_BODIES_MAX

@@ -1,5 +1,5 @@
-//! Decoders that are private to their crates, for the fuzz targets in `tests/bad_input/targets`, which `fuzz/` and
-//! `tests/bad_input` share, and the table of routes for `tests/cluster/audit/tenants.rs`. Not part of the interface.
+//! Exposes private decoders to the fuzz targets in `tests/bad_input/targets`, which `fuzz/` and `tests/bad_input`
+//! share, and the route table to `tests/cluster/audit/tenants.rs`. Not part of the public interface.
 
 use axum::http::Method;
 
@@ -12,7 +12,7 @@ use crate::bindings::{Bindings, Class};
 use crate::routes::ROUTER;
 use crate::routing::route::Access;
 
-pub use crate::base::json::{LogEntry, PastEntry, QueryBody, entry, imported, query};
+pub use crate::base::json::{LogEntry, ParsedImport, QueryBody, entry, imported, query};
 pub use crate::context::idempotency::parse as idempotency_key;
 pub use tallykeep_raft::fuzzing::{Stored, stored};
 
@@ -21,7 +21,7 @@ pub use tallykeep_raft::fuzzing::{Stored, stored};
 /// # Errors
 /// The error that the client would get.
 pub fn parameters(text: &str) -> Result<(String, Filter)> {
-    let parameters::Parameters { format, filter } = parameters::parameters(text)?;
+    let parameters::ExportParameters { format, filter } = parameters::parse_export(text)?;
     Ok((format!("{format:?}"), filter))
 }
 
@@ -41,7 +41,7 @@ pub fn feed(body: &[u8]) -> Result<(Filter, usize)> {
     json::feed(body).map(|body| (body.filter, body.limit))
 }
 
-/// The object of a path, `/do/{binding}/…`, if its binding is of `class`.
+/// Resolves the object in a path `/do/{binding}/…`, whose binding must be of `class`.
 ///
 /// # Errors
 /// The error that the client would get.
@@ -52,10 +52,10 @@ pub fn object(path: &str, bindings: &Bindings, class: Class) -> Result<ObjectRef
     is_wanted.then_some(object).ok_or_else(|| Error::not_found("an object of another class"))
 }
 
-/// Each method and path of every route, and whether the table opens it to tenants.
+/// Returns the method and each path of every route, and whether tenants' tokens may use it.
 pub fn routes() -> impl Iterator<Item = (Method, String, bool)> {
     crate::routes::routes().flat_map(|route| {
-        let is_open = route.is_for_tenants || route.access == Access::Open;
+        let is_open = route.allows_tenants || route.access == Access::Open;
         let paths = route.paths().into_iter();
         paths.map(move |(path, by)| (route.method.clone(), path, is_open && by.is_none()))
     })

@@ -1,7 +1,7 @@
-//! The HTTP API: turns requests into commands and reads, and their results into answers.
+//! The HTTP API: turns requests into commands and reads, and their results into responses.
 //!
 //! This is the only crate that uses axum. Every node serves every route; [`tallykeep_propose`] sends commands to the
-//! leader. [`bounds`] has what a client may send.
+//! leader. [`bounds`] defines the limits on requests.
 //!
 //! The modules are layers, and each uses only those below it: `serve`, `routes`, `openapi`, `handlers`, `context`,
 //! `connection`, `middleware`, `routing`, `base`. docs/architecture.md says what each one does.
@@ -23,7 +23,7 @@ mod serve;
 #[cfg(test)]
 mod tests;
 
-pub use connection::Connections;
+pub use connection::ConnectionLimits;
 pub use context::api::{Api, Budgets, Monitored};
 pub use context::standard_headers::StandardHeaders;
 pub use middleware::auth::{Auth, Guard, HostNames, SharedFiles};

@@ -1,4 +1,4 @@
-//! Puts the layers together: the table of routes, the steps of a request, and the connections.
+//! Assembles the server from the route table, the request pipeline, and the connection layer.
 
 use std::sync::Arc;
 
@@ -22,17 +22,17 @@ use crate::base::budget::Budget;
 use crate::base::error::Problem;
 use crate::bindings::Bindings;
 use crate::bounds::CLIENTS_BYTES_MIN;
-use crate::connection::{self, Connections};
-use crate::context::api::{Api, Budgets, Monitored, Work};
+use crate::connection::{self, ConnectionLimits};
+use crate::context::api::{Api, Budgets, Monitored, WorkBudgets};
 use crate::context::standard_headers::StandardHeaders;
-use crate::context::trees::Trees;
+use crate::context::trees::TreeCache;
 use crate::handlers::cluster::{health, status};
 use crate::middleware::auth::{Auth, Guard, HostNames};
-use crate::middleware::request::{Answer, Answering, Requests};
+use crate::middleware::request::{Dispatcher, RequestPipeline, ResponseFuture};
 use crate::middleware::tail::Tail;
 use crate::middleware::traffic::{Telemetry, Traffic};
 use crate::openapi;
-use crate::routes::{self, ROUTER, documented, routes};
+use crate::routes::{self, ROUTER, documented_routes, routes};
 use crate::routing::target::Target;
 
 /// The metrics of a node whose data cannot be trusted.
@@ -40,7 +40,8 @@ const UNTRUSTED_METRICS: [&str; 3] =
     ["tallykeep_build_info", "tallykeep_ready", "tallykeep_health_finding"];
 
 impl Api {
-    /// Clients need tokens if there is an `auth`. Otherwise, browsers may reach this node only by the names in `hosts`.
+    /// Creates the handlers' shared state. Clients need tokens if `auth` is set. Otherwise, browsers may reach this
+    /// node only by the names in `hosts`.
     #[expect(clippy::too_many_arguments, reason = "each is another part of the node")]
     pub fn new(
         proposer: Proposer,
@@ -54,7 +55,8 @@ impl Api {
     ) -> Arc<Self> {
         let cluster = cosign.node().clone();
         let guard = Guard::new(cluster.clone(), proposer.clone(), bindings.clone(), auth, hosts);
-        let description = openapi::describe(documented(), &bindings, guard.needs_tokens());
+        let description =
+            openapi::build_document(documented_routes(), &bindings, guard.needs_tokens());
         let clocked = cluster.clone();
         let tail = Tail::new(cluster.id(), move || clocked.now_ms());
         Arc::new(Self {
@@ -68,74 +70,75 @@ impl Api {
             description,
             tail,
             memory: Budget::new("requests", budgets.request_bytes),
-            work: Work::new(budgets),
-            trees: Trees::default(),
+            work: WorkBudgets::new(budgets),
+            trees: TreeCache::default(),
         })
     }
 }
 
-/// Serves the routes of `api` on connections of `listener`, over TLS if there is `tls`. When `shutdown` completes,
-/// finishes the requests in flight and returns.
+/// Serves the routes of `api` on `listener`, over TLS if `tls` is set. When `shutdown` completes, finishes the requests
+/// in flight and returns.
 pub fn serve(
     listener: TcpListener,
     tls: Option<Arc<ClientTls>>,
-    connections: Connections,
+    connections: ConnectionLimits,
     api: Arc<Api>,
     telemetry: Telemetry,
     shutdown: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
-    let requests = Requests {
+    let requests = RequestPipeline {
         router: &ROUTER,
         traffic: Traffic::new(routes(), &api.bindings, api.tail.clone(), telemetry),
         guard: Some(api.guard.clone()),
         memory: api.memory.clone(),
-        answering: answering(api),
+        dispatch: dispatcher(api),
     };
     connection::serve(listener, tls, connections, requests, shutdown)
 }
 
-/// As [`serve`], for a node whose data cannot be trusted: answers `/healthz` and `/metrics`, and all other requests with a
-/// 503 that says `why`.
+/// Runs a minimal server for a node whose data cannot be trusted. Serves `/healthz` and `/metrics`, and responds to all
+/// other requests with a 503 that contains `reason`.
 ///
-/// Tokens are in that data, so none is checked. The metrics therefore say no more than `/readyz`, which is open anyway.
+/// Tokens are part of the untrusted data, so none is checked. The metrics therefore reveal no more than `/readyz`,
+/// which is public anyway.
 pub fn serve_untrusted(
     listener: TcpListener,
     tls: Option<Arc<ClientTls>>,
-    connections: Connections,
+    connections: ConnectionLimits,
     bindings: &Bindings,
-    why: Arc<dyn Fn() -> String + Send + Sync>,
+    reason: Arc<dyn Fn() -> String + Send + Sync>,
     telemetry: Telemetry,
     shutdown: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
-    let requests = Requests {
+    let requests = RequestPipeline {
         router: &ROUTER,
         // No client can follow this tail.
         traffic: Traffic::new(routes(), bindings, Tail::new(0, || 0), telemetry),
         guard: None,
         memory: Budget::new("requests", CLIENTS_BYTES_MIN),
-        answering: answering_untrusted(why),
+        dispatch: untrusted_dispatcher(reason),
     };
     connection::serve(listener, tls, connections, requests, shutdown)
 }
 
-/// Answers requests by the table of routes.
-pub(crate) fn answering(api: Arc<Api>) -> Answering {
+/// Returns a dispatcher that routes requests by the route table.
+pub(crate) fn dispatcher(api: Arc<Api>) -> Dispatcher {
     Arc::new(move |target: Target, mut request: Request| {
         let is_head = request.method() == Method::HEAD;
         let api = Arc::clone(&api);
-        let answer: Answer = if let Some(route) = target.route() {
-            target.consume(request.uri_mut());
+        let answer: ResponseFuture = if let Some(route) = target.route() {
+            target.strip_binding_param(request.uri_mut());
             request.extensions_mut().insert(target);
-            routes::answer(route, request, api)
+            routes::dispatch(route, request, api)
         } else {
-            // Made when it is polled, because only then the request's id is known, which a problem contains.
-            Box::pin(async move { target.refuse(request.method(), request.uri(), &api.bindings) })
+            // The error is built when the future is polled, because only then is the request's id available.
+            Box::pin(async move { target.reject(request.method(), request.uri(), &api.bindings) })
         };
         if is_head { Box::pin(answer.map(without_body)) } else { answer }
     })
 }
 
-/// Turns the answer to a GET into the answer to a HEAD.
+/// Converts the response to a GET into the response to a HEAD.
 fn without_body(mut response: Response) -> Response {
     if let Some(bytes) = response.body().size_hint().exact() {
         response.headers_mut().entry(CONTENT_LENGTH).or_insert(bytes.into());
@@ -143,21 +146,22 @@ fn without_body(mut response: Response) -> Response {
     response.map(|_| Body::empty())
 }
 
-/// Answers `/healthz` and `/metrics`, and all other requests with a 503 that says `why`.
-fn answering_untrusted(why: Arc<dyn Fn() -> String + Send + Sync>) -> Answering {
+/// Returns a dispatcher that serves `/healthz` and `/metrics`, and responds to all other requests with a 503 that
+/// contains `reason`.
+fn untrusted_dispatcher(reason: Arc<dyn Fn() -> String + Send + Sync>) -> Dispatcher {
     gauges().build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
     gauges().ready.set(0);
     health::set_gauges(|kind| matches!(kind, FindingKind::DataUntrusted | FindingKind::NotReady));
     Arc::new(move |_: Target, request: Request| {
-        let why = why.clone();
+        let reason = reason.clone();
         Box::pin(async move {
             match request.uri().path() {
                 "/healthz" => status::healthz().await,
-                "/metrics" => metrics::text_of(|name| UNTRUSTED_METRICS.contains(&name))
+                "/metrics" => metrics::filtered_text(|name| UNTRUSTED_METRICS.contains(&name))
                     .map(|text| ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text))
                     .map_err(Problem)
                     .into_response(),
-                _ => Problem(Error::unavailable(why())).into_response(),
+                _ => Problem(Error::unavailable(reason())).into_response(),
             }
         })
     })

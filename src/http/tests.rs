@@ -1,4 +1,4 @@
-//! Tests of the routes, as far as they need no cluster.
+//! Tests of the routes that need no running cluster.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,21 +24,21 @@ use crate::bindings::Bindings;
 use crate::context::api::Api;
 use crate::middleware::auth::HostNames;
 use crate::routes::ROUTER;
-use crate::serve::answering;
+use crate::serve::dispatcher;
 
-/// A response's header, or nothing.
+/// Returns a response's header, or an empty string.
 pub(super) fn header<'a>(response: &'a Response, name: &str) -> &'a str {
     response.headers().get(name).map_or("", |value| value.to_str().unwrap())
 }
 
-/// A response's body.
+/// Reads a response's body as a string.
 pub(super) async fn text(response: Response) -> String {
     let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();
     String::from_utf8(bytes.into()).unwrap()
 }
 
-/// A node of a cluster of three, whose peers do not run.
-pub(super) async fn lonely_node(dir: &Path) -> Node {
+/// Starts one node of a three-node cluster whose peers are down.
+pub(super) async fn isolated_node(dir: &Path) -> Node {
     let address = |port: u16| NodeAddress {
         http: format!("127.0.0.1:{port}"),
         // Nothing listens on port 1, so connections are refused at once.
@@ -71,9 +71,9 @@ pub(super) async fn lonely_node(dir: &Path) -> Node {
         .unwrap()
 }
 
-pub(super) async fn ask(method: Method, path: &str, body: impl Into<Body>) -> Response {
+pub(super) async fn send_request(method: Method, path: &str, body: impl Into<Body>) -> Response {
     let dir = tempfile::tempdir().unwrap();
-    let node = lonely_node(dir.path()).await;
+    let node = isolated_node(dir.path()).await;
     let proposals = tallykeep_propose::start(&node, NodeFile::default());
     let bindings = Bindings::default_for("script");
     let hosts = HostNames::default();
@@ -92,9 +92,9 @@ pub(super) async fn ask(method: Method, path: &str, body: impl Into<Body>) -> Re
         crate::Budgets::default(),
     );
     let mut request = Request::builder().method(method).uri(path).body(body.into()).unwrap();
-    request.extensions_mut().insert(ClientBudget::any());
+    request.extensions_mut().insert(ClientBudget::unlimited());
     let target = ROUTER.find(request.method(), request.uri().path());
-    answering(api)(target, request).await
+    dispatcher(api)(target, request).await
 }
 
 /// Asserts that a response is a complete problem with this status and code.
@@ -128,11 +128,11 @@ async fn a_path_without_a_route_is_404() {
         "/do/RATE_LIMITER/name/a/check/batch",
         "/do/RATE_LIMITER/name/a/query",
     ] {
-        let response = ask(Method::POST, path, "{}").await;
+        let response = send_request(Method::POST, path, "{}").await;
         assert_eq!(response.status(), 404, "{path}");
         assert_problem(response, 404, "not_found").await;
     }
-    let export = ask(Method::GET, "/do/RATE_LIMITER/name/a/export", "").await;
+    let export = send_request(Method::GET, "/do/RATE_LIMITER/name/a/export", "").await;
     assert_problem(export, 404, "not_found").await;
     // This is the same for other methods.
     for (method, path) in [
@@ -144,7 +144,7 @@ async fn a_path_without_a_route_is_404() {
         (Method::PUT, "/do/AUDIT_LOGGER/id/b/reset"),
         (Method::GET, "/do/NOTHING/name/a/check"),
     ] {
-        assert_problem(ask(method, path, "").await, 404, "not_found").await;
+        assert_problem(send_request(method, path, "").await, 404, "not_found").await;
     }
 }
 
@@ -162,27 +162,27 @@ async fn a_name_or_an_id_that_cannot_be_is_400() {
         (&format!("id/{foreign}"), "foreign_id"),
     ] {
         let path = format!("/do/RATE_LIMITER/{which}/check");
-        assert_problem(ask(Method::POST, &path, "{}").await, 400, code).await;
+        assert_problem(send_request(Method::POST, &path, "{}").await, 400, code).await;
     }
 }
 
 #[tokio::test]
 async fn a_node_cannot_go_on_without_the_tasks_that_propose() {
     let dir = tempfile::tempdir().unwrap();
-    let node = lonely_node(dir.path()).await;
+    let node = isolated_node(dir.path()).await;
     let mut proposals = tallykeep_propose::start(&node, NodeFile::default());
-    assert!(node.stopped().now_or_never().is_none());
+    assert!(node.wait_until_stopped().now_or_never().is_none());
     proposals.tasks.shutdown().await;
-    let reason = timeout(REQUEST_TIMEOUT, node.stopped()).await.unwrap();
+    let reason = timeout(REQUEST_TIMEOUT, node.wait_until_stopped()).await.unwrap();
     assert!(reason.ends_with("has ended"), "{reason}");
 }
 
 #[tokio::test]
 async fn a_process_that_lives_says_so_though_it_is_not_ready() {
-    let alive = ask(Method::GET, "/healthz", "").await;
+    let alive = send_request(Method::GET, "/healthz", "").await;
     assert_eq!(header(&alive, "content-type"), "application/json");
     assert_eq!(text(alive).await, r#"{"status":"ok"}"#);
-    let head = ask(Method::HEAD, "/healthz", "").await;
+    let head = send_request(Method::HEAD, "/healthz", "").await;
     assert_eq!((head.status().as_u16(), text(head).await.as_str()), (200, ""));
-    assert_problem(ask(Method::GET, "/readyz", "").await, 503, "no_leader").await;
+    assert_problem(send_request(Method::GET, "/readyz", "").await, 503, "no_leader").await;
 }

@@ -1,7 +1,7 @@
 //! The contents of the Raft log: batches of groups of commands.
 //!
-//! A [`Batch`] is one log entry. A [`Group`] holds the commands that one node sent together, unchanged. The leader adds
-//! the time and random bits to the batch.
+//! A [`Batch`] is one log entry. A [`Group`] contains the commands that one node sent together, unchanged. The leader
+//! adds the timestamp and random bytes to the batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use super::audit::archive::ArchiveReport;
 use super::audit::legal_hold::LegalHold;
 use super::audit::terms::Terms;
 use super::cluster::settings::{Seed, Settings};
-use super::cluster::token::{Claim, NewToken, TokenId};
+use super::cluster::token::{NewToken, TokenClaim, TokenId};
 use super::limits::domain::SetDomains;
-use super::limits::gateway::Hits;
+use super::limits::gateway::GatewayChecks;
 use super::limits::policy::Exception;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 
 /// One log entry: everything that the leader proposed together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// The steady time when the leader made the batch, in ms. See [`super::Clock`].
+    /// The steady time at which the leader created the batch, in ms. See [`super::Clock`].
     pub at_ms: u64,
     /// Random bytes for the ids and the salts of the batch's audit entries.
     pub random: [u8; RANDOM_BYTES],
@@ -34,7 +34,7 @@ pub struct Batch {
     pub groups: Vec<Group>,
 }
 
-/// Random bytes of a batch: 6 for ids, which are public, and the others for salts.
+/// Number of random bytes in a batch: 6 for ids, which are public, and the rest for salts.
 pub const RANDOM_BYTES: usize = 6 + SALT_BYTES;
 
 /// The session number of a group without a session. Sessions are numbered from 1.
@@ -47,18 +47,19 @@ pub struct Group {
     pub session: u64,
     /// The group's sequence number in its session: dense, from 1.
     pub sequence: u64,
-    /// The node needs no outcomes of groups below this number any more, so the machine can forget them.
-    pub answered_below: u64,
-    /// The outcomes have the same order. Shared, because the node keeps the commands for a retry.
+    /// Acknowledges the outcomes of all groups below this sequence number, so that the machine can delete them.
+    pub acked_below: u64,
+    /// The commands, in the order of their outcomes. Shared, because the node keeps them for a retry.
     pub commands: Arc<Vec<Command>>,
 }
 
 impl Group {
-    /// A group without a session. Its commands may be applied twice, because the machine does not remember them.
+    /// Creates a group without a session. Its commands may be applied twice, because the machine does not deduplicate
+    /// them.
     #[must_use]
     pub fn outside_session(commands: Vec<Command>) -> Self {
         let commands = Arc::new(commands);
-        Self { session: NO_SESSION, sequence: 0, answered_below: 0, commands }
+        Self { session: NO_SESSION, sequence: 0, acked_below: 0, commands }
     }
 }
 
@@ -67,43 +68,44 @@ impl Group {
 pub enum Command {
     /// Executes one operation of a client. Valid only in a session, so that it is applied once.
     One(Operation),
-    /// Executes several operations, with no other command between them. A refused operation does not stop the others.
+    /// Executes several operations, with no other command between them. A rejected operation does not stop the others.
     /// Valid only in a session.
     Several {
         /// With a key, only operations that have no stored result are executed: see [`super::cluster::idempotency`].
         key: Option<IdempotencyKey>,
-        /// Executed in this order.
+        /// The operations, in the order of execution.
         operations: Vec<Operation>,
     },
-    /// Opens a session for a node, and ends its earlier ones. Valid only outside a session, like the next two commands.
+    /// Opens a session for a node, and closes the node's earlier sessions. Valid only outside a session.
     OpenSession {
         /// The node's id.
         node: u64,
     },
-    /// Removes expired data. The work of one tick is bounded; the next tick continues.
+    /// Removes expired data. The work of one tick is bounded; the next tick continues. Valid only outside a session.
     Tick,
-    /// Allows commands up to this version in the log from here on.
+    /// Raises the log version, which allows newer commands in later entries. Valid only outside a session.
     Raise {
         /// See [`super::VERSION_MAX`].
         version: u8,
     },
-    /// Tells the cluster what a node's files say. Valid in a session and outside one, like the next command.
+    /// Reports the settings in a node's configuration files. Valid both inside and outside a session.
     Seed(Box<Seed>),
-    /// Replaces the cluster's settings.
+    /// Replaces the cluster's settings. Valid both inside and outside a session.
     Configure {
         /// The new settings.
         settings: Settings,
-        /// The revision that the stored settings must have; `None` if that does not matter.
+        /// The expected revision of the stored settings; `None` skips the comparison.
         revision: Option<u64>,
     },
-    /// Moves the date forward, because no node has measured the time since the last batch. Valid only outside a session.
+    /// Advances the date over a gap since the last batch that no node has measured. Valid only outside a session.
     StartClock {
-        /// The wall clock of a majority, in ms since the Unix epoch.
+        /// The wall-clock time according to a majority of the nodes, in ms since the Unix epoch.
         at_ms: u64,
     },
-    /// [`Command::Configure`], with a new retention of the usage logs. Valid only in a session.
+    /// Replaces the settings like [`Command::Configure`], and sets the retention of the usage logs. Valid only in a
+    /// session.
     ConfigureUsage {
-        /// The other settings.
+        /// The new cluster settings.
         settings: Settings,
         /// The revision that the stored settings must have.
         revision: u64,
@@ -121,62 +123,62 @@ pub enum Operation {
     Reset(Reset),
     /// Counts a request even if it is over its limits.
     Charge(Check),
-    /// Gives back counted requests.
+    /// Subtracts previously counted requests.
     Refund(Refund),
-    /// Counts several checks: all or none.
+    /// Evaluates several checks atomically: all are counted, or none.
     CheckAll(CheckAll),
-    /// Ends or extends a reservation.
+    /// Commits, releases or extends a reservation.
     Settle(Settle),
     /// Appends an entry to an audit log.
     Log(NewEntry),
     /// Imports entries with their existing ids and times.
     Import(Import),
-    /// Stores or removes the limit of a type.
+    /// Stores or removes the policy of a type.
     SetPolicy(SetPolicy),
-    /// Stores or removes what applies to one identifier instead of a policy.
+    /// Stores or removes an exception, which overrides a policy for one identifier.
     SetException(SetException),
-    /// From the leader: it has done something in the archive.
+    /// Records an archiving step that the leader has completed.
     Archive(ArchiveReport),
-    /// `PUT` and `DELETE /admin/holds/{name}`.
+    /// Creates or ends a legal hold (`PUT` and `DELETE /admin/holds/{name}`).
     SetLegalHold(SetLegalHold),
-    /// `POST /admin/redactions`.
+    /// Removes the texts of audit entries (`POST /admin/redactions`).
     Redact(Redact),
     /// Stores a token.
     CreateToken(NewToken),
     /// Removes a token.
     RevokeToken(TokenId),
-    /// Stores the keys with which a node signs.
+    /// Stores a node's public signing keys.
     Enroll(Enroll),
     /// `POST /admin/clock/set`: moves the date, forward or back.
     SetClock {
         /// The new date, in ms since the Unix epoch.
         to_ms: u64,
     },
-    /// `POST /admin/clock/confirm`: lets deletion go by the date again.
+    /// `POST /admin/clock/confirm`: confirms skipped time, so that deletion follows the date again.
     ConfirmClock {
-        /// The date by the operator, in ms since the Unix epoch.
+        /// The current date according to the operator, in ms since the Unix epoch.
         at_ms: u64,
     },
-    /// Decides a request of Envoy.
-    Hit(Hits),
+    /// Evaluates a rate limit request from Envoy.
+    Hit(GatewayChecks),
     /// Replaces the policies of Envoy's domains.
     SetDomains(SetDomains),
-    /// Logs the head of an audit log in the ledger, unless that has it.
+    /// Records the head of an audit log in the ledger, unless the ledger is up to date.
     RecordHead(ObjectRef),
-    /// From the leader: logs the heads of the audit logs that have waited long enough.
+    /// Records the heads of the audit logs whose changes have waited long enough. Proposed by the leader.
     RecordHeads {
-        /// The steady time until which they have changed, in ms.
+        /// Only logs that changed at or before this steady time are recorded, in ms.
         until_ms: u64,
     },
-    /// Makes sure that the nodes erase all redacted texts, also those that clients have sent again.
+    /// Ensures that the nodes erase all redacted texts, including texts that clients have sent again.
     Erase,
-    /// Stores what outside witnesses have cosigned.
-    Witnessed(Witnessed),
-    /// Binds a join token to a machine.
-    ClaimToken(Claim),
+    /// Stores a ledger checkpoint that outside witnesses have cosigned.
+    Witnessed(CosignedNotes),
+    /// Binds a join token to a host.
+    ClaimToken(TokenClaim),
 }
 
-/// A client's idempotency key, with the request that it was sent for.
+/// A client's idempotency key, with the fingerprint of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
     /// A hash of the key and of its destination: an object, or an endpoint and its binding. A second request with the
@@ -186,7 +188,7 @@ pub struct IdempotencyKey {
     /// The client that sent the key. The stored results of each client are bounded.
     #[serde(with = "serde_bytes")]
     pub client: [u8; 16],
-    /// A hash of the whole request. A known key with a different fingerprint is refused.
+    /// A hash of the whole request. A known key with a different fingerprint is rejected.
     #[serde(with = "serde_bytes")]
     pub fingerprint: [u8; 16],
     /// How long the client may retry, in ms, if that is shorter than the cluster's retention of keys.
@@ -194,15 +196,15 @@ pub struct IdempotencyKey {
 }
 
 impl IdempotencyKey {
-    /// The key of one of several commands for the same request.
+    /// Derives the key for part `number` of a request that is split into several commands.
     #[must_use]
-    pub fn of_part(self, number: u32) -> Self {
+    pub fn for_part(self, number: u32) -> Self {
         let id = u128::from_be_bytes(self.id) ^ u128::from(number);
         Self { id: id.to_be_bytes(), ..self }
     }
 }
 
-/// `POST /check` and `POST /charge`.
+/// A rate limit check or charge for one identifier (`POST /check` and `POST /charge`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     /// The limiter.
@@ -218,9 +220,9 @@ pub struct Check {
 /// Where the limits of a check come from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckLimits {
-    /// From the request itself.
+    /// The limits are given in the request itself.
     Own(Limits),
-    /// From the policy that is stored for this type in the limiter's namespace.
+    /// The limits come from the policy of this type in the limiter's namespace.
     Policy(String),
 }
 
@@ -233,7 +235,7 @@ pub struct SetPolicy {
     pub type_: String,
     /// The policy; `None` removes it.
     pub policy: Option<NewPolicy>,
-    /// The revision that the stored policy must have, or 0 if there must be none; `None` if that does not matter.
+    /// The expected revision of the stored policy, or 0 if none may exist; `None` skips the comparison.
     pub revision: Option<u64>,
 }
 
@@ -254,10 +256,10 @@ pub struct Enroll {
     /// The node's own key.
     #[serde(with = "serde_bytes")]
     pub key: [u8; 32],
-    /// A key for the log, whose secret this node has.
+    /// A public key for the log, whose private key this node has.
     #[serde(with = "serde_bytes")]
     pub log: [u8; 32],
-    /// The log's key that it replaces, because no node has its secret any more; `None` if there is no key yet.
+    /// The log key to replace, because no node has its private key any more; `None` if there is no log key yet.
     pub replaces: Option<[u8; 32]>,
     /// The cluster's incarnation.
     pub incarnation: u128,
@@ -265,7 +267,7 @@ pub struct Enroll {
 
 /// A checkpoint of the ledger that outside witnesses have cosigned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Witnessed {
+pub struct CosignedNotes {
     /// The cluster's incarnation.
     pub incarnation: u128,
     /// The checkpoint's size.
@@ -274,7 +276,7 @@ pub struct Witnessed {
     pub notes: BTreeMap<String, String>,
 }
 
-/// What applies to one identifier instead of the policy of its type.
+/// An exception to store or remove. An exception overrides a type's policy for one identifier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetException {
     /// The namespace of the policy's limiters.
@@ -283,20 +285,20 @@ pub struct SetException {
     pub type_: String,
     /// The identifier.
     pub identifier: String,
-    /// What applies; `None` removes the top exception.
+    /// The new exception; `None` removes the topmost exception.
     pub exception: Option<Exception>,
-    /// When the exception is over, in ms since the Unix epoch; `None` if it stays.
+    /// When the exception expires, in ms since the Unix epoch; `None` if it is permanent.
     pub until_ms: Option<u64>,
-    /// The revision that the exception must have now, if any; 0 if there must be none.
+    /// The expected revision of the current exception, or 0 if none may exist; `None` skips the comparison.
     pub revision: Option<u64>,
 }
 
-/// A legal hold to put into force or to end.
+/// A legal hold to create, update or end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetLegalHold {
-    /// Its name.
+    /// The hold's name.
     pub name: String,
-    /// What to keep; `None` ends the hold.
+    /// The time range to keep; `None` ends the hold.
     pub hold: Option<LegalHold>,
 }
 
@@ -305,32 +307,32 @@ pub struct SetLegalHold {
 pub struct Redact {
     /// The log's object.
     pub object: ObjectRef,
-    /// The entries. One is unknown unless both its index and its id match.
+    /// The entries to redact. An entry is found only if both its index and its id match.
     pub entries: Vec<tallykeep_tlog::RedactedEntry>,
 }
 
-/// `POST /reserve`, and `POST /check/batch` with `atomic`.
+/// Checks that are evaluated atomically (`POST /reserve`, and `POST /check/batch` with `atomic`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckAll {
     /// At least one check. All limiters have the same namespace.
     pub checks: Vec<Check>,
-    /// The reservation to make, if any.
+    /// The reservation to create, if any.
     pub reserve: Option<Reserve>,
 }
 
-/// How long a reservation holds what it has counted.
+/// The parameters of a new reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reserve {
-    /// The client. The number of reservations of each client is bounded.
+    /// The client that creates the reservation. The number of reservations per client is bounded.
     #[serde(with = "serde_bytes")]
     pub client: [u8; 16],
-    /// After this time, in ms, the reservation expires. It may be an eighth longer.
+    /// The reservation's time to live, in ms. It may be rounded up by an eighth.
     pub ttl_ms: u64,
-    /// What happens then.
+    /// What happens to the reserved requests when the reservation expires.
     pub on_expiry: OnExpiry,
 }
 
-/// `POST /reservations/{reservation}/…`.
+/// A request to commit, release or extend a reservation (`POST /reservations/{reservation}/…`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settle {
     /// The namespace of the reservation's limiters.
@@ -340,28 +342,28 @@ pub struct Settle {
     /// The reservation's id.
     #[serde(with = "serde_bytes")]
     pub id: [u8; 16],
-    /// What to do.
+    /// The action to apply to the reservation.
     pub settlement: Settlement,
 }
 
-/// What to do with a reservation.
+/// An action on a reservation: commit, release or extend.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Settlement {
-    /// Set what the requests have really cost.
+    /// Ends the reservation with the actual cost of its requests.
     Commit {
-        /// The real cost; `None` if it is the reserved one. Limits that it does not name have cost what was reserved.
+        /// The actual cost; `None` if it equals the reserved cost. Limits that it does not name keep the reserved cost.
         cost: Option<Cost>,
     },
-    /// Give everything back.
+    /// Ends the reservation, and refunds everything that it has reserved.
     Release,
-    /// Let the reservation expire later.
+    /// Sets a new expiry time for the reservation.
     Extend {
-        /// The time from now on, in ms.
+        /// The new time to live, in ms from now.
         ttl_ms: u64,
     },
 }
 
-/// `POST /reset`.
+/// A request to remove an identifier's counters (`POST /reset`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reset {
     /// The limiter.
@@ -370,7 +372,7 @@ pub struct Reset {
     pub identifier: String,
 }
 
-/// `POST /refund`.
+/// A request to subtract from an identifier's counters (`POST /refund`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refund {
     /// Which counts are lowered.
@@ -386,9 +388,9 @@ pub struct Refund {
 /// The counts that a [`Refund`] lowers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefundScope {
-    /// All of the identifier. The policy of this type, if there is one, tells which names there are.
+    /// All counts of the identifier. If a type is given, its policy defines the valid limit names.
     All(Option<String>),
-    /// Those in which a charge under these limits counts.
+    /// Only the counts that a charge under these limits would increase.
     Charged(CheckLimits),
 }
 
@@ -399,9 +401,9 @@ pub struct NewEntry {
     pub shard: ShardRef,
     /// Hashes for the index: one for each [`Field`](super::Field) that the entry has.
     pub terms: Terms,
-    /// The members that follow `id` and `timestamp` in the entry's JSON object, without braces:
+    /// The JSON fields that follow `id` and `timestamp` in the entry's object, without braces:
     /// `"type":"api_request","action":"api_call",…`.
-    pub members: Bytes,
+    pub fields: Bytes,
 }
 
 /// The shard of an entry.
@@ -426,9 +428,9 @@ pub enum ShardRef {
 /// Entries to import unchanged, from another log or from an earlier state of this one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Import {
-    /// Whether to import expired entries too. Their shard is then kept for one retention from now on.
+    /// Whether to import expired entries too. Their shard is then kept for one retention period from now.
     pub keep_expired: bool,
-    /// Added in this order: in each shard, ascending by time and id.
+    /// The entries, in the order in which they are added. Within each shard, they must ascend by time and id.
     pub entries: Vec<ImportedEntry>,
 }
 

@@ -52,15 +52,15 @@ impl Operation {
             Self::Settle(_) => (1, Reject, Other),
             Self::Log(_) => (1, Reject, Entries(1)),
             Self::Import(import) => (1, Reject, Entries(import.entries.len())),
-            // No check is admitted on a low disk, so its limits can wait too.
+            // No check is admitted on a low disk, so changes of limits can wait too.
             Self::SetPolicy(_) | Self::SetException(_) | Self::SetDomains(_) => (1, Reject, Other),
             // An erasure rewrites table files, which could use up the reserve.
             Self::Redact(_) | Self::Erase => (1, Reject, Other),
-            // The nodes repeat these by themselves.
+            // The nodes retry these automatically.
             Self::Enroll(_) | Self::Witnessed(_) => (1, Reject, Other),
             // Entries still expire on a low disk, so a new hold cannot wait. Ending a hold frees space.
             Self::SetLegalHold(_) => (1, Allow, Other),
-            // A leaked token must be replaced at once, and a machine with a larger disk needs a join token.
+            // A leaked token must be replaced at once, and a host with a larger disk needs a join token.
             Self::CreateToken(_) | Self::RevokeToken(_) | Self::ClaimToken(_) => (1, Allow, Other),
             // The disk may be low because expiry waits for the clock.
             Self::SetClock { .. } | Self::ConfirmClock { .. } => (1, Allow, Other),
@@ -107,8 +107,8 @@ impl Command {
         operations.iter().map(|operation| operation.describe().version).fold(version, u8::max)
     }
 
-    /// Whether this command must be rejected while too many nodes are below their disk reserve. A command without
-    /// operations never is: ticks and a shorter retention free space.
+    /// Returns true if this command must be rejected while too many nodes are below their disk reserve. Commands
+    /// without operations are never rejected, because ticks and a shorter retention free space.
     pub fn needs_disk_space(&self) -> bool {
         self.operations().iter().any(|operation| operation.describe().low_disk == LowDisk::Reject)
     }

@@ -37,45 +37,45 @@ use super::cluster::token::TokenId;
 use super::limits::usage_log;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 
-/// The machine's registers.
+/// The key of the machine's own registers.
 pub const MACHINE: &[u8] = b"machine";
-/// The register of the log's version. Without it, the log has the first version.
+/// The register of the log version. If it is absent, the log has the first version.
 pub const VERSION: &[u8] = b"version";
-/// The register in which `raft` keeps where each leader's entries begin. The machine does not read it.
+/// The register in which `raft` records where each leader's entries start. The machine does not read it.
 pub const EPOCHS: &[u8] = b"epochs";
-/// The register of the settings in force. Without it, no leader has applied any settings yet.
+/// The register of the cluster's settings. Absent until a leader has applied settings.
 pub const SETTINGS: &[u8] = b"settings";
-/// The register of the archive. Without it, no node has enrolled, and there has never been an archive.
+/// The register of the archive. Absent until a node has enrolled or an archive is configured.
 pub const ARCHIVE: &[u8] = b"archive";
-/// The register of the legal holds. Without it, there are none.
+/// The register of the legal holds. If it is absent, there are none.
 pub const LEGAL_HOLDS: &[u8] = b"holds";
-/// The register of the idempotency keys. Without it, there has never been a key.
+/// The register of the idempotency keys' totals. Absent until the first key is stored.
 pub const KEYS: &[u8] = b"keys";
 /// The prefix of the rows of clients with idempotency keys.
 const CLIENT: &[u8] = b"keys/";
-/// The register of the meters. Without it, nothing was ever metered.
+/// The register of the meters. If it is absent, nothing was ever metered.
 pub const METERS: &[u8] = b"meters";
-/// The register of the policies. Without it, no policy was ever stored or removed.
+/// The register of the policies' totals. Absent until a policy is stored or removed.
 pub const POLICIES: &[u8] = b"policies";
 /// The prefix of the policies' rows.
 const POLICY: &[u8] = b"policy";
 /// The prefix of the rows of policies' exceptions.
 const EXCEPTION: &[u8] = b"except";
-/// The register of the reservations. Without it, there are none.
+/// The register of the reservations' totals. If it is absent, there are no reservations.
 pub const RESERVATIONS: &[u8] = b"reservations";
 /// The prefix of the rows of clients with reservations.
-const RESERVATIONS_OF: &[u8] = b"reservation/";
-/// The register of the keys that verify signatures. Without it, no node has enrolled.
+const OPEN_COUNT: &[u8] = b"reservation/";
+/// The register of the public signing keys. Absent until a node has enrolled.
 pub const SIGNERS: &[u8] = b"signers";
-/// The register of the exceptions that are left to remove. Without it, there were never many.
+/// The register of the sweep that removes exceptions in steps. Absent until there are enough exceptions to need it.
 pub const SWEEP: &[u8] = b"sweep";
-/// The register of the tokens. Without it, no token was ever stored.
+/// The register of the tokens' totals. Absent until the first token is stored.
 pub const TOKENS: &[u8] = b"tokens";
 /// The prefix of the tokens' rows. [`TOKENS`] does not begin with it.
 const TOKEN: &[u8] = b"token/";
-/// The register of the namespaces' usage. Without it, there are no objects.
+/// The register of the namespaces' storage use. If it is absent, there are no objects.
 pub const USAGE: &[u8] = b"usage";
-/// The register of what outside witnesses have cosigned. Without it, none has.
+/// The register of the checkpoints that outside witnesses have cosigned. Absent until the first one is stored.
 pub const WITNESSES: &[u8] = b"witnesses";
 
 /// The kind of an alarm row. The time of a shard's or a meter's alarm is a date. All others are in steady time.
@@ -89,35 +89,35 @@ pub enum Alarm {
     Key = 2,
     /// A reservation that expires or is removed at the row's time.
     Reservation = 3,
-    /// A shard that has changed at the row's time, and whose head the ledger does not have yet.
+    /// A shard that changed at the row's time, and whose head is not yet recorded in the ledger.
     Head = 4,
-    /// An identifier's meters, of which the first one ends at the row's time.
+    /// An identifier's meters, the earliest of which ends at the row's time.
     Meter = 5,
 }
 
-/// Bytes of an object's key.
+/// The length of an object's key, in bytes.
 pub const OBJECT_BYTES: usize = 24;
-/// Bytes of an alarm key before its subject.
+/// The length of an alarm key's prefix (kind and time), in bytes.
 pub const ALARM_PREFIX_BYTES: usize = 9;
 
-/// `namespace ‖ id`
+/// Returns the key of an object: `namespace ‖ id`.
 pub fn object(object: &ObjectRef) -> Vec<u8> {
     [&object.namespace.0[..], &object.id.0[..]].concat()
 }
 
-/// The object with a key of [`object`].
+/// Parses a key of [`object`] into an object reference without a name.
 pub fn split_object(key: &[u8]) -> Option<ObjectRef> {
     let (namespace, id) = key.split_first_chunk()?;
     let (namespace, id) = (NamespaceId(*namespace), ObjectId(id.try_into().ok()?));
     Some(ObjectRef { namespace, id, name: None })
 }
 
-/// All objects of a namespace, as a range.
+/// Returns the key range of all objects of a namespace.
 pub fn objects(namespace: NamespaceId) -> (Vec<u8>, Vec<u8>) {
     (namespace.0.to_vec(), [&namespace.0[..], &[0xff; OBJECT_BYTES]].concat())
 }
 
-/// `namespace ‖ id ‖ identifier`
+/// Returns the key of a limiter cell: `namespace ‖ id ‖ identifier`.
 pub fn cell(object: &ObjectRef, identifier: &str) -> Vec<u8> {
     [&object.namespace.0[..], &object.id.0[..], identifier.as_bytes()].concat()
 }
@@ -129,13 +129,14 @@ pub fn split_cell(key: &[u8]) -> Option<(&[u8], NamespaceId, &str)> {
     Some((object, namespace, std::str::from_utf8(identifier).ok()?))
 }
 
-/// `usage namespace ‖ namespace ‖ hash of the type ‖ identifier`. That namespace has no limiters.
+/// Returns the key of an identifier's meters: `usage namespace ‖ namespace ‖ hash of the type ‖ identifier`. The usage
+/// namespace has no limiters, so the key cannot collide with a cell.
 pub fn meters(namespace: NamespaceId, type_hash: u64, identifier: &str) -> Vec<u8> {
     [&usage_log::NAMESPACE.0, &namespace.0, &type_hash.to_be_bytes()[..], identifier.as_bytes()]
         .concat()
 }
 
-/// Splits a key of [`meters`] into its arguments.
+/// Splits a key of [`meters`] into the namespace, the type's hash and the identifier.
 pub fn split_meters(key: &[u8]) -> Option<(NamespaceId, u64, &str)> {
     let (namespace, key) = key.strip_prefix(&usage_log::NAMESPACE.0)?.split_first_chunk()?;
     let (type_hash, identifier) = key.split_first_chunk()?;
@@ -146,32 +147,32 @@ pub fn split_meters(key: &[u8]) -> Option<(NamespaceId, u64, &str)> {
     ))
 }
 
-/// `"policy" ‖ namespace ‖ type`
+/// Returns the key of a policy: `"policy" ‖ namespace ‖ type`.
 pub fn policy(namespace: NamespaceId, type_: &str) -> Vec<u8> {
     [POLICY, &namespace.0, type_.as_bytes()].concat()
 }
 
-/// All policies, as a range.
+/// Returns the key range of all policies.
 pub fn policies() -> (Vec<u8>, Vec<u8>) {
     // The end is the prefix with its last byte incremented. So the range contains every namespace and type.
     (POLICY.to_vec(), [&POLICY[..POLICY.len() - 1], &[POLICY[POLICY.len() - 1] + 1]].concat())
 }
 
-/// `"except" ‖ namespace ‖ bytes of the type ‖ type ‖ identifier`
+/// Returns the key of an identifier's exceptions: `"except" ‖ namespace ‖ length of the type ‖ type ‖ identifier`.
 pub fn exception(namespace: NamespaceId, type_: &str, identifier: &str) -> Vec<u8> {
     let bytes = u16::try_from(type_.len()).expect("a name is short").to_be_bytes();
     [EXCEPTION, &namespace.0, &bytes, type_.as_bytes(), identifier.as_bytes()].concat()
 }
 
-/// All exceptions of a policy, as a range.
+/// Returns the key range of all exceptions of a policy.
 pub fn exceptions(namespace: NamespaceId, type_: &str) -> (Vec<u8>, Vec<u8>) {
     let from = exception(namespace, type_, "");
-    // No byte of a text in UTF-8 is 0xff.
+    // UTF-8 text never contains the byte 0xff.
     let to = [&from[..], &[0xff]].concat();
     (from, to)
 }
 
-/// The exceptions of all policies, as a range.
+/// Returns the key range of the exceptions of all policies.
 pub fn all_exceptions() -> (Vec<u8>, Vec<u8>) {
     // No type is 0xffff bytes long.
     (EXCEPTION.to_vec(), [EXCEPTION, &[0xff; 10]].concat())
@@ -189,19 +190,19 @@ pub fn split_exception<'a>(key: &'a [u8], type_: &str) -> Option<&'a str> {
     std::str::from_utf8(key.get(EXCEPTION.len() + 8 + 2 + type_.len()..)?).ok()
 }
 
-/// `"reservation/" ‖ client`
-pub fn reservations_of(client: &[u8; 16]) -> Vec<u8> {
-    [RESERVATIONS_OF, client].concat()
+/// Returns the key of a client's number of open reservations: `"reservation/" ‖ client`.
+pub fn open_count(client: &[u8; 16]) -> Vec<u8> {
+    [OPEN_COUNT, client].concat()
 }
 
-/// The rows of all clients with reservations, as a range.
-pub fn reservations_of_clients() -> (Vec<u8>, Vec<u8>) {
-    (RESERVATIONS_OF.to_vec(), [RESERVATIONS_OF, &[0xff; 17]].concat())
+/// Returns the key range of all clients' numbers of open reservations.
+pub fn open_counts() -> (Vec<u8>, Vec<u8>) {
+    (OPEN_COUNT.to_vec(), [OPEN_COUNT, &[0xff; 17]].concat())
 }
 
-/// Returns the client in a key of [`reservations_of`].
-pub fn split_reservations_of(key: &[u8]) -> Option<[u8; 16]> {
-    key.strip_prefix(RESERVATIONS_OF)?.try_into().ok()
+/// Returns the client in a key of [`open_count`].
+pub fn split_open_count(key: &[u8]) -> Option<[u8; 16]> {
+    key.strip_prefix(OPEN_COUNT)?.try_into().ok()
 }
 
 /// Splits a key of [`policy`] into the namespace and the type.
@@ -210,17 +211,17 @@ pub fn split_policy(key: &[u8]) -> Option<(NamespaceId, &str)> {
     Some((NamespaceId(*namespace), std::str::from_utf8(type_).ok()?))
 }
 
-/// `"watermark" ‖ namespace`
+/// Returns the key of a namespace's archive watermark: `"watermark" ‖ namespace`.
 pub fn watermark(namespace: NamespaceId) -> Vec<u8> {
     [b"watermark", &namespace.0[..]].concat()
 }
 
-/// `"token/" ‖ id`
+/// Returns the key of an API token: `"token/" ‖ id`.
 pub fn token(id: TokenId) -> Vec<u8> {
     [TOKEN, &id.0].concat()
 }
 
-/// All tokens, as a range.
+/// Returns the key range of all API tokens.
 pub fn tokens() -> (Vec<u8>, Vec<u8>) {
     (TOKEN.to_vec(), [&TOKEN[..TOKEN.len() - 1], &[TOKEN[TOKEN.len() - 1] + 1]].concat())
 }
@@ -230,7 +231,7 @@ pub fn split_token(key: &[u8]) -> Option<TokenId> {
     Some(TokenId(key.strip_prefix(TOKEN)?.try_into().ok()?))
 }
 
-/// `"keys/" ‖ client`
+/// Returns the key of the capacity that a client's idempotency keys use: `"keys/" ‖ client`.
 pub fn client(client: &[u8; 16]) -> Vec<u8> {
     [CLIENT, client].concat()
 }
@@ -240,32 +241,33 @@ pub fn split_client(key: &[u8]) -> Option<[u8; 16]> {
     key.strip_prefix(CLIENT)?.try_into().ok()
 }
 
-/// `kind ‖ ms ‖ subject`
+/// Returns the key of an alarm: `kind ‖ ms ‖ subject`.
 pub fn alarm(kind: Alarm, at_ms: u64, subject: &[u8]) -> Vec<u8> {
     [&[kind as u8][..], &at_ms.to_be_bytes(), subject].concat()
 }
 
-/// The alarms of `kind` from `from_ms` up to and including `to_ms`, as a range.
+/// Returns the key range of the alarms of `kind` from `from_ms` to `to_ms`, inclusive.
 pub fn alarms_between(kind: Alarm, from_ms: u64, to_ms: u64) -> (Vec<u8>, Vec<u8>) {
     (alarm(kind, from_ms, &[]), alarm(kind, to_ms.saturating_add(1), &[]))
 }
 
-/// Added to the times in the alarms of the usage logs, so that each retention has a range of keys.
+/// Offset added to the alarm times of the usage logs, which have their own retention and so need their own key range.
 const USAGE_ALARMS_MS: u64 = 1 << 62;
 
-/// The alarm of the shard whose object has this key.
+/// Returns the alarm key of the shard with the object key `object`.
 pub fn shard_alarm(at_ms: u64, object: &[u8]) -> Vec<u8> {
     let first_ms = if object.starts_with(&usage_log::NAMESPACE.0) { USAGE_ALARMS_MS } else { 0 };
     alarm(Alarm::Shard, first_ms | at_ms, object)
 }
 
-/// The alarms up to and including `to_ms` of the usage logs, or of the other shards, as a range.
-pub fn shard_alarms(of_usage: bool, to_ms: u64) -> (Vec<u8>, Vec<u8>) {
-    let first_ms = if of_usage { USAGE_ALARMS_MS } else { 0 };
+/// Returns the key range of the shard alarms up to `to_ms`, inclusive: for the usage logs if `is_usage`, otherwise for
+/// all other logs.
+pub fn shard_alarms(is_usage: bool, to_ms: u64) -> (Vec<u8>, Vec<u8>) {
+    let first_ms = if is_usage { USAGE_ALARMS_MS } else { 0 };
     alarms_between(Alarm::Shard, first_ms, first_ms + to_ms.min(USAGE_ALARMS_MS - 1))
 }
 
-/// Splits a key of [`shard_alarm`] into its arguments.
+/// Splits a key of [`shard_alarm`] into the time and the object's key.
 pub fn split_shard_alarm(key: &[u8]) -> Option<(u64, &[u8])> {
     split_alarm(key).map(|(at_ms, object)| (at_ms & !USAGE_ALARMS_MS, object))
 }
@@ -276,112 +278,114 @@ pub fn split_alarm(key: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_be_bytes(ms), &key[ALARM_PREFIX_BYTES..]))
 }
 
-/// The smallest id of a reservation that was made to expire at `at_ms`, in ms since the Unix epoch.
-pub fn first_id(at_ms: u64) -> [u8; 16] {
+/// Returns the smallest id of a reservation whose initial expiry is `at_ms`, in ms.
+pub fn first_id_at(at_ms: u64) -> [u8; 16] {
     (u128::from(at_ms) << 80).to_be_bytes()
 }
 
-/// When the reservation with this id was made to expire, in ms since the Unix epoch.
-pub fn time_of(id: &[u8]) -> u64 {
+/// Returns the time in the first 48 bits of an id, in ms: an entry's timestamp, or a reservation's initial expiry.
+pub fn id_time_ms(id: &[u8]) -> u64 {
     id.iter().take(6).fold(0, |ms, byte| ms << 8 | u64::from(*byte))
 }
 
-/// The key of an alarm row that lists idempotency keys of a client. Its subject is `number ‖ client`.
+/// Returns the key of an alarm row that lists a client's idempotency keys. Its subject is `number ‖ client`.
 pub fn key_alarm(at_ms: u64, number: u64, client: &[u8; 16]) -> Vec<u8> {
     alarm(Alarm::Key, at_ms, &[&number.to_be_bytes()[..], client].concat())
 }
 
-/// Splits such a key into the time and the client.
+/// Splits a key of [`key_alarm`] into the time and the client.
 pub fn split_key_alarm(alarm: &[u8]) -> Option<(u64, [u8; 16])> {
     let (at_ms, subject) = split_alarm(alarm)?;
     Some((at_ms, subject.get(8..)?.try_into().ok()?))
 }
 
-/// `shard ‖ sequence`
+/// Returns the key of an audit entry: `shard ‖ sequence`.
 pub fn entry(shard: u64, sequence: u64) -> Vec<u8> {
     [shard.to_be_bytes(), sequence.to_be_bytes()].concat()
 }
 
-/// All entries of a shard, as a range.
+/// Returns the key range of all entries of a shard.
 pub fn entries(shard: u64) -> (Vec<u8>, Vec<u8>) {
     (shard.to_be_bytes().to_vec(), (shard + 1).to_be_bytes().to_vec())
 }
 
-/// `shard ‖ level ‖ number`
+/// Returns the key of a Merkle tree node: `shard ‖ level ‖ number`.
 pub fn tree(shard: u64, level: u8, number: u64) -> Vec<u8> {
     [&shard.to_be_bytes()[..], &[level], &number.to_be_bytes()].concat()
 }
 
-/// The row in [`super::Table::Tree`] of a head that the ledger has. No tree has this level.
+/// Returns the key in [`super::Table::Tree`] of a head recorded in the ledger. It uses level 255, which no tree
+/// reaches.
 pub fn head(shard: u64, size: u64) -> Vec<u8> {
     tree(shard, u8::MAX, size)
 }
 
-/// The sequence number at the end of an entry's or an index row's key.
+/// Returns the sequence number at the end of the key of an entry or an index row.
 pub fn sequence(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(*key.last_chunk::<8>()?))
 }
 
-/// `shard ‖ field ‖ term ‖ sequence`
+/// Returns the key of an index row: `shard ‖ field ‖ term ‖ sequence`.
 pub fn index(shard: u64, field: Field, term: u64, sequence: u64) -> Vec<u8> {
     [&shard.to_be_bytes()[..], &[field as u8], &term.to_be_bytes(), &sequence.to_be_bytes()]
         .concat()
 }
 
-/// The index rows of an entry.
-pub fn index_of(shard: u64, sequence: u64, terms: Terms) -> impl Iterator<Item = Vec<u8>> {
+/// Returns the keys of all index rows of an entry.
+pub fn index_keys(shard: u64, sequence: u64, terms: Terms) -> impl Iterator<Item = Vec<u8>> {
     let terms = Field::ALL.into_iter().zip(terms);
     terms.filter_map(move |(field, term)| Some(index(shard, field, term?, sequence)))
 }
 
-/// The prefix of a feed's rows in [`super::Table::Index`]. No shard has this number.
+/// Returns the key prefix of a feed's rows in [`super::Table::Index`]. It starts with a number that no shard has.
 fn feed(namespace: NamespaceId, kind: u8) -> Vec<u8> {
     [&u64::MAX.to_be_bytes()[..], &namespace.0, &[kind]].concat()
 }
 
-/// The row of a feed's last extent.
+/// Returns the key of a feed's last extent.
 pub fn feed_tip(namespace: NamespaceId) -> Vec<u8> {
     feed(namespace, 0)
 }
 
-/// The row of [`super::audit::feed::Expiries`].
+/// Returns the key of a feed's [`super::audit::feed::Expiries`].
 pub fn feed_expiries(namespace: NamespaceId) -> Vec<u8> {
     feed(namespace, 1)
 }
 
-/// The row of the extent that ends before `next_offset`. A scan finds an entry's extent because the key has its end.
+/// Returns the key of the extent that ends before `next_offset`. Because extents are keyed by their end, a forward scan
+/// finds an entry's extent.
 pub fn extent_by_offset(namespace: NamespaceId, next_offset: u64) -> Vec<u8> {
     [&feed(namespace, 2)[..], &next_offset.to_be_bytes()].concat()
 }
 
-/// The row of the extent that ends before `next_sequence`. No field has this number.
+/// Returns the key of the extent that ends before `next_sequence`. It uses field number 255, which no field has.
 pub fn extent_by_sequence(shard: u64, next_sequence: u64) -> Vec<u8> {
     [&shard.to_be_bytes()[..], &[u8::MAX], &next_sequence.to_be_bytes()].concat()
 }
 
-/// `namespace ‖ day`
+/// Returns the key of a daily shard in [`super::Table::Day`]: `namespace ‖ day`.
 pub fn day(namespace: NamespaceId, day: u32) -> Vec<u8> {
     [&namespace.0[..], &day.to_be_bytes()].concat()
 }
 
-/// The day of a row of [`super::Table::Day`], and its object.
+/// Parses a row of [`super::Table::Day`] into its day and its object.
 pub fn split_day(key: &[u8], id: &[u8]) -> Option<(u32, ObjectRef)> {
     let (namespace, day) = key.split_first_chunk()?;
     let (namespace, id) = (NamespaceId(*namespace), ObjectId(id.try_into().ok()?));
     Some((u32::from_be_bytes(day.try_into().ok()?), ObjectRef { namespace, id, name: None }))
 }
 
-/// `session`
+/// Returns the key of a session.
 pub fn session(session: u64) -> Vec<u8> {
     session.to_be_bytes().to_vec()
 }
 
-/// `session ‖ sequence`
-pub fn answer(session: u64, sequence: u64) -> Vec<u8> {
+/// Returns the key of a group's stored outcomes: `session ‖ sequence`.
+pub fn outcome(session: u64, sequence: u64) -> Vec<u8> {
     entry(session, sequence)
 }
 
-/// All answers of a session, as a range.
-pub fn answers(session: u64) -> (Vec<u8>, Vec<u8>) {
+/// Returns the key range of all stored outcomes of a session.
+pub fn outcomes(session: u64) -> (Vec<u8>, Vec<u8>) {
     entries(session)
 }

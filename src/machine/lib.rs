@@ -4,13 +4,14 @@
 //! point, no hash order, and no IO except the [`View`] that it is passed. The time and random bits are part of the
 //! batch. So the same log produces the same bytes on every replica, and the [`Machine::hash`] of all effects proves it.
 //!
-//! To add an operation, add a variant to [`Operation`], a line each to `Operation::describe` and `Operation::apply`, and
-//! its function.
+//! To add an operation, add a variant to [`Operation`], a line each to `Operation::describe` and `Operation::apply`,
+//! and the function that implements it.
 //!
 //! Invariants:
-//! - Steady time never goes back: a batch with an earlier stamp is not applied. [`Clock`] makes the date of it.
+//! - Steady time never decreases: a batch with an earlier timestamp is not applied. [`Clock`] converts steady time to
+//!   the date.
 //! - A group is applied once ([`cluster::session`]), and as a whole.
-//! - Everything that [`Machine`] holds in memory is also in its tables. So a machine that is loaded from a store
+//! - Everything that [`Machine`] keeps in memory is also in its tables. So a machine that is loaded from a store
 //!   continues exactly like the one that wrote it.
 //! - An error from [`Machine::apply`] is a local fault, never an outcome. The node must stop, and must not use the
 //!   machine again.
@@ -42,34 +43,34 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-pub use audit::entry::{day_at, id_in, named_day, shard_of};
+pub use audit::entry::{daily_shard, entry_id, parse_day, utc_day};
 pub use audit::legal_hold::{LegalHold, LegalHolds};
 pub use audit::terms::{Field, Terms};
 pub use cluster::clock::Clock;
-pub use cluster::quota::{NamespaceUsage, Quota, Quotas};
+pub use cluster::quota::{NamespaceSize, Quota, Quotas};
 pub use cluster::settings::{
-    BindingKeys, Cutoffs, FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated,
-    StatedQuota,
+    BindingKeys, Cutoffs, ExplicitQuota, ExplicitSettings, FileSettings, KeySettings, Seed,
+    Settings, SettingsRecord,
 };
-pub use cluster::token::{NewToken, Purpose, StoredToken, Token, TokenId};
+pub use cluster::token::{NewToken, StoredToken, Token, TokenId, TokenPurpose};
 pub use cluster::version::{VERSION_MAX, VERSION_MIN, check_state_version, check_version};
 pub use command::{
-    Batch, Check, CheckAll, CheckLimits, Command, Enroll, Group, IdempotencyKey, Import,
-    ImportedEntry, NO_SESSION, NewEntry, NewPolicy, Operation, RANDOM_BYTES, Redact, Refund,
-    RefundScope, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement,
-    ShardRef, Witnessed,
+    Batch, Check, CheckAll, CheckLimits, Command, CosignedNotes, Enroll, Group, IdempotencyKey,
+    Import, ImportedEntry, NO_SESSION, NewEntry, NewPolicy, Operation, RANDOM_BYTES, Redact,
+    Refund, RefundScope, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement,
+    ShardRef,
 };
 pub use limits::domain::{DomainPolicy, SetDomains};
-pub use limits::gateway::Hits;
+pub use limits::gateway::GatewayChecks;
 pub use object::{
-    LimiterUsage, Namespace, NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Run,
+    LimiterSize, Namespace, NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Run,
     Shard, TimeRegression,
 };
 pub use outcome::{
-    Answered, Decision, Effects, Event, GroupOutcome, LimitDecision, NearQuota, NewReservation,
-    Outcome, Placed, Redacted, Refusal, Reservation, ReservationState, Ticked,
+    Decision, Effects, Event, GroupOutcome, ImportStatus, LimitDecision, NearQuota, NewReservation,
+    OperationResult, Outcome, RedactStatus, Rejection, Reservation, ReservationState, TickStats,
 };
-pub use table::{CellSnapshot, Row, Snapshot, Source, Table, View, Write, read, read_as};
+pub use table::{CellSnapshot, Row, Snapshot, SnapshotSource, Table, View, Write, read, read_as};
 
 use tallykeep_primitives::codec;
 use tallykeep_tlog::Salt;
@@ -79,39 +80,39 @@ use crate::format::{
     TICK_WINDOWS_MAX,
 };
 use audit::{archive, entry, head, import, legal_hold, redaction, signers, witnesses};
-use cluster::idempotency::{Keys, KeysRecord};
-use cluster::quota::Usage;
+use cluster::idempotency::{KeyStore, KeysRecord};
+use cluster::quota::StorageUse;
 use cluster::session::{GroupStatus, Sessions};
 use cluster::token::TokensRecord;
 use cluster::{clock, settings, token, version};
-use limits::limiter::{Count, Hold};
+use limits::limiter::{CountMode, LimitClaim};
 use limits::reservation::Reservations;
 use limits::{domain, gateway, limiter, policy, reservation, sweep};
 use table::Overlay;
 
-/// What the machine keeps in memory; the rest of its state is in its tables.
+/// The replicated state machine. This struct is its in-memory state; the rest is in its tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
     registers: Registers,
     settings: Settings,
     sessions: Sessions,
-    keys: Keys,
+    keys: KeyStore,
     tokens: TokensRecord,
-    usage: Usage,
+    usage: StorageUse,
     reservations: Reservations,
     /// The newest version that the log may use.
     version: u8,
 }
 
-/// The machine's own stored state.
+/// The machine's global counters, clock and state hash, stored in one row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Registers {
     /// The steady time of the last batch, in ms.
     steady_ms: u64,
-    /// How the date relates to it.
+    /// The mapping from steady time to the date.
     clock: Clock,
-    /// The number in the id of the next audit entry with this time.
-    entries_of_now: u32,
+    /// The counter in the id of the next audit entry within the current millisecond.
+    id_counter: u32,
     /// The number of sessions ever opened, which is the number of the newest session.
     sessions: u64,
     /// The number of audit shards ever created, which is the number of the newest shard.
@@ -120,7 +121,7 @@ struct Registers {
     windows_from_ms: u64,
     /// How many times the work limit of a tick is doubled, because each of the last ticks left work.
     tick_doublings: u32,
-    /// What the nodes have to erase from their files.
+    /// The state of the erasure of redacted texts from the nodes' files.
     erasures: redaction::Erasures,
     /// A BLAKE3 chain over all effects so far.
     #[serde(with = "serde_bytes")]
@@ -132,7 +133,7 @@ impl Registers {
         Ok(read(view, Table::Register, keys::MACHINE)?.unwrap_or_default())
     }
 
-    /// The date of the last batch, in ms since the Unix epoch.
+    /// Returns the date of the last batch, in ms since the Unix epoch.
     fn now_ms(&self) -> u64 {
         self.clock.date_ms(self.steady_ms)
     }
@@ -144,28 +145,29 @@ struct Transaction<'a> {
     registers: &'a mut Registers,
     settings: &'a mut Settings,
     tokens: &'a mut TokensRecord,
-    usage: &'a mut Usage,
+    usage: &'a mut StorageUse,
     reservations: &'a mut Reservations,
-    /// The newest version that the log may use. Old commands have new effects only from a new version on.
+    /// The newest version that the log may use. A change to an existing command's effects applies only from a new
+    /// version on.
     version: &'a mut u8,
     random: [u8; RANDOM_BYTES],
-    /// The audit shard of the batch's day, and the day, by namespace key. Filled when an entry needs it.
+    /// Caches the current day's audit shard and the day, by namespace key.
     today: BTreeMap<[u8; 32], (ObjectRef, u32)>,
     events: Vec<Event>,
 }
 
 impl Transaction<'_> {
-    /// The date of the batch, in ms since the Unix epoch.
+    /// Returns the date of the batch, in ms since the Unix epoch.
     fn now_ms(&self) -> u64 {
         self.registers.now_ms()
     }
 
-    /// The steady time of the batch, in ms.
+    /// Returns the steady time of the batch, in ms.
     fn steady_ms(&self) -> u64 {
         self.registers.steady_ms
     }
 
-    /// The date by which data is deleted, in ms since the Unix epoch.
+    /// Returns the confirmed date, which governs deletion, in ms since the Unix epoch.
     fn confirmed_ms(&self) -> u64 {
         self.clock().confirmed_ms(self.steady_ms())
     }
@@ -174,8 +176,8 @@ impl Transaction<'_> {
         &self.registers.clock
     }
 
-    /// Does something in several parts that can be undone: `work` also returns whether its writes are kept. If there is only
-    /// one part, it has counted nothing when it is refused, so there is nothing to undo.
+    /// Runs `work`, which consists of `parts` steps, atomically: its writes are rolled back unless the flag that it
+    /// returns is true. A single step needs no savepoint, because it counts nothing when it fails.
     fn all_or_none<T>(
         &mut self,
         parts: usize,
@@ -195,44 +197,45 @@ impl Transaction<'_> {
         Ok(done)
     }
 
-    /// The id of a new audit entry.
+    /// Generates the id of a new audit entry.
     fn next_id(&mut self) -> [u8; 16] {
-        let number = self.registers.entries_of_now;
-        self.registers.entries_of_now = number.wrapping_add(1);
-        self.id(self.now_ms(), number)
+        let number = self.registers.id_counter;
+        self.registers.id_counter = number.wrapping_add(1);
+        self.build_id(self.now_ms(), number)
     }
 
-    /// The id of a new reservation. As far as numbers repeat, the reservations before have long been removed.
+    /// Generates the id of a new reservation. By the time the counter wraps, the reservations with the same value have
+    /// long been removed.
     fn reservation_id(&mut self, expires_ms: u64) -> [u8; 16] {
         let number = self.reservations.next_number();
-        self.id(expires_ms, number as u32)
+        self.build_id(expires_ms, number as u32)
     }
 
-    fn id(&self, at_ms: u64, number: u32) -> [u8; 16] {
+    fn build_id(&self, at_ms: u64, number: u32) -> [u8; 16] {
         let (random, _) = self.random.split_first_chunk().expect("more than 6 bytes");
         entry::id(at_ms, number, *random)
     }
 
-    /// The salt of the entry with this body.
+    /// Derives the salt of the entry with this body.
     fn salt(&self, body: &[u8]) -> Salt {
         entry::salt(self.random.last_chunk().expect("more than 16 bytes"), body)
     }
 
-    /// The audit shard of the batch's day, and the day, for the namespace with this key.
+    /// Returns the current day's audit shard and the day, for the namespace with this key.
     fn today(&mut self, key: &[u8; 32]) -> &(ObjectRef, u32) {
         let now_ms = self.now_ms();
         let today = self.today.entry(*key);
-        today.or_insert_with(|| shard_of(&Namespace::from_key(*key), now_ms))
+        today.or_insert_with(|| daily_shard(&Namespace::from_key(*key), now_ms))
     }
 }
 
 impl Operation {
     fn apply(&self, tx: &mut Transaction) -> io::Result<Outcome> {
         match self {
-            Self::Check(check) => limiter::check(tx, check, Count::Checked).map(checked),
-            Self::Charge(check) => limiter::check(tx, check, Count::Charged).map(checked),
+            Self::Check(check) => limiter::check(tx, check, CountMode::Checked).map(check_outcome),
+            Self::Charge(check) => limiter::check(tx, check, CountMode::Charged).map(check_outcome),
             Self::CheckAll(all) => reservation::check_all(tx, all),
-            Self::Hit(hits) => gateway::hit(tx, hits),
+            Self::Hit(hits) => gateway::check_all(tx, hits),
             Self::Settle(settle) => reservation::settle(tx, settle),
             Self::Reset(reset) => limiter::reset(tx, reset),
             Self::Refund(refund) => limiter::refund(tx, refund),
@@ -247,19 +250,19 @@ impl Operation {
             Self::CreateToken(new) => token::create(tx, new),
             Self::ClaimToken(claim) => token::claim(tx, claim),
             Self::RevokeToken(id) => token::revoke(tx, *id),
-            Self::Archive(report) => archive::report(tx, report),
+            Self::Archive(report) => archive::apply_report(tx, report),
             Self::RecordHead(object) => head::record_one(tx, object),
             Self::RecordHeads { until_ms } => head::record_due(tx, *until_ms),
             Self::Enroll(enroll) => signers::enroll(tx, enroll),
-            Self::Witnessed(witnessed) => witnesses::witnessed(tx, witnessed),
+            Self::Witnessed(witnessed) => witnesses::store_notes(tx, witnessed),
             Self::SetClock { to_ms } => clock::set(tx, *to_ms),
             Self::ConfirmClock { at_ms } => clock::confirm(tx, *at_ms),
         }
     }
 }
 
-fn checked(decided: Result<(Decision, Vec<Hold>), Refusal>) -> Outcome {
-    decided.map_or_else(Outcome::Refused, |(decision, _)| Outcome::Checked(decision))
+fn check_outcome(result: Result<(Decision, Vec<LimitClaim>), Rejection>) -> Outcome {
+    result.map_or_else(Outcome::Rejected, |(decision, _)| Outcome::Checked(decision))
 }
 
 impl Machine {
@@ -273,39 +276,39 @@ impl Machine {
             registers: Registers::load(view)?,
             settings: Settings::load(view)?,
             sessions: Sessions::load(view)?,
-            keys: Keys::load(view)?,
+            keys: KeyStore::load(view)?,
             tokens: TokensRecord::load(view)?,
-            usage: Usage::load(view)?,
+            usage: StorageUse::load(view)?,
             reservations: Reservations::load(view)?,
         })
     }
 
-    /// The newest version that the log may use now, at least [`VERSION_MIN`].
+    /// Returns the newest version that the log may currently use, at least [`VERSION_MIN`].
     pub fn version(&self) -> u8 {
         self.version
     }
 
-    /// How often tokens were stored or revoked. The number grows with every change.
+    /// Returns a counter that increases whenever a token is stored, changed or revoked.
     pub fn token_changes(&self) -> u64 {
         self.tokens.changes
     }
 
-    /// The date of the last batch, in ms since the Unix epoch.
+    /// Returns the date of the last batch, in ms since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         self.registers.now_ms()
     }
 
-    /// The steady time of the last batch, in ms.
+    /// Returns the steady time of the last batch, in ms.
     pub fn steady_ms(&self) -> u64 {
         self.registers.steady_ms
     }
 
-    /// How the date relates to steady time.
+    /// Returns the mapping between steady time and the date.
     pub fn clock(&self) -> Clock {
         self.registers.clock
     }
 
-    /// A BLAKE3 chain over all effects so far: equal on replicas that applied the same log.
+    /// Returns the BLAKE3 hash chain over all effects so far. It is equal on replicas that applied the same log.
     pub fn hash(&self) -> [u8; 32] {
         self.registers.hash
     }
@@ -316,7 +319,7 @@ impl Machine {
     /// Returns one outcome for each group, in order.
     ///
     /// # Errors
-    /// A local fault: the view cannot be read or is damaged.
+    /// A local fault: the view cannot be read or is corrupt.
     pub fn apply(
         &mut self,
         view: &dyn View,
@@ -328,7 +331,7 @@ impl Machine {
         }
         if batch.at_ms > self.registers.steady_ms {
             self.registers.steady_ms = batch.at_ms;
-            self.registers.entries_of_now = self.registers.clock.first_number();
+            self.registers.id_counter = self.registers.clock.first_id_counter();
         }
         let commands = batch.groups.iter().map(|group| group.commands.len()).sum();
         let (mut tx, sessions, keys) = self.begin(Overlay::new(view, commands), batch.random);
@@ -341,16 +344,16 @@ impl Machine {
                         commands.map(|own| apply_system_command(&mut tx, sessions, keys, own));
                     GroupOutcome::Done(done.collect::<io::Result<_>>()?)
                 }
-                _ => in_session(&mut tx, sessions, keys, group)?,
+                _ => apply_session_group(&mut tx, sessions, keys, group)?,
             });
-            // For each group, so that the rows do not depend on how groups are batched.
+            // Flushed after each group, so that the rows do not depend on how groups are batched.
             keys.finish(&mut tx.rows);
         }
         let Transaction { mut rows, usage, reservations, mut events, .. } = tx;
         reservations.finish(&mut rows);
         events.extend(usage.finish(&mut rows).map(Event::NearQuota));
         let mut writes = rows.into_writes();
-        self.registers.hash = chain(self.registers.hash, batch.at_ms, &writes);
+        self.registers.hash = extend_hash(self.registers.hash, batch.at_ms, &writes);
         writes.push(Write::Put {
             table: Table::Register,
             key: keys::MACHINE.to_vec(),
@@ -364,7 +367,7 @@ impl Machine {
         &'a mut self,
         rows: Overlay<'a>,
         random: [u8; RANDOM_BYTES],
-    ) -> (Transaction<'a>, &'a mut Sessions, &'a mut Keys) {
+    ) -> (Transaction<'a>, &'a mut Sessions, &'a mut KeyStore) {
         let Self { registers, settings, sessions, keys, tokens, usage, reservations, version } =
             self;
         let tx = Transaction {
@@ -384,33 +387,33 @@ impl Machine {
 }
 
 /// Applies a group of clients' operations, unless it was applied before.
-fn in_session(
+fn apply_session_group(
     tx: &mut Transaction,
     sessions: &mut Sessions,
-    keys: &mut Keys,
+    keys: &mut KeyStore,
     group: &Group,
 ) -> io::Result<GroupOutcome> {
-    let Group { session, sequence, answered_below, commands } = group;
-    sessions.confirm(&mut tx.rows, *session, *answered_below);
-    let status = sessions.standing(&tx.rows, *session, *sequence)?;
+    let Group { session, sequence, acked_below, commands } = group;
+    sessions.acknowledge(&mut tx.rows, *session, *acked_below);
+    let status = sessions.group_status(&tx.rows, *session, *sequence)?;
     if !matches!(status, GroupStatus::New) {
-        tx.registers.erasures.note(commands, &[]);
+        tx.registers.erasures.track_unstored(commands, &[]);
     }
     match status {
         GroupStatus::New => {}
-        GroupStatus::Answered(outcomes) => return Ok(GroupOutcome::Done(outcomes)),
+        GroupStatus::Applied(outcomes) => return Ok(GroupOutcome::Done(outcomes)),
         GroupStatus::Unknown => return Ok(GroupOutcome::SessionUnknown),
-        GroupStatus::Forgotten => return Ok(GroupOutcome::Forgotten),
+        GroupStatus::Acknowledged => return Ok(GroupOutcome::Acknowledged),
         GroupStatus::Full => return Ok(GroupOutcome::SessionFull),
     }
     let outcomes = commands.iter().map(|command| match command {
         Command::One(operation) => operation.apply(tx),
-        Command::Several { key: Some(key), operations } => keys.once(tx, key, operations),
+        Command::Several { key: Some(key), operations } => keys.apply_once(tx, key, operations),
         Command::Several { key: None, operations } => {
-            let answered = operations
-                .iter()
-                .map(|operation| Ok(Answered { outcome: operation.apply(tx)?, replayed: false }));
-            Ok(Outcome::Several(answered.collect::<io::Result<_>>()?))
+            let results = operations.iter().map(|operation| {
+                Ok(OperationResult { outcome: operation.apply(tx)?, replayed: false })
+            });
+            Ok(Outcome::Several(results.collect::<io::Result<_>>()?))
         }
         Command::Seed(seed) => settings::seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
@@ -420,21 +423,21 @@ fn in_session(
         Command::OpenSession { .. }
         | Command::Tick
         | Command::Raise { .. }
-        | Command::StartClock { .. } => Ok(Outcome::Refused(Refusal::Misplaced)),
+        | Command::StartClock { .. } => Ok(Outcome::Rejected(Rejection::Misplaced)),
     });
     let outcomes = outcomes.collect::<io::Result<Vec<_>>>()?;
-    tx.registers.erasures.note(commands, &outcomes);
+    tx.registers.erasures.track_unstored(commands, &outcomes);
     let steady_ms = tx.steady_ms();
-    sessions.keep(&mut tx.rows, steady_ms, *session, *sequence, &outcomes);
+    sessions.store_outcomes(&mut tx.rows, steady_ms, *session, *sequence, &outcomes);
     Ok(GroupOutcome::Done(outcomes))
 }
 
-/// Applies a command of the cluster itself. It may be applied twice: a second tick finds nothing left to do, the same
-/// seed changes nothing, and a second `OpenSession` ends the first session, whose node then opens another.
+/// Applies a command outside a session. It is safe to apply twice: a second tick finds nothing left to do, the same
+/// seed changes nothing, and a second `OpenSession` closes the first session, whose node then opens another.
 fn apply_system_command(
     tx: &mut Transaction,
     sessions: &mut Sessions,
-    keys: &mut Keys,
+    keys: &mut KeyStore,
     command: &Command,
 ) -> io::Result<Outcome> {
     let steady_ms = tx.steady_ms();
@@ -454,13 +457,13 @@ fn apply_system_command(
         Command::StartClock { at_ms } => clock::set(tx, tx.now_ms().max(*at_ms)),
         Command::Raise { version } => version::raise(tx, *version),
         Command::One(_) | Command::Several { .. } | Command::ConfigureUsage { .. } => {
-            Ok(Outcome::Refused(Refusal::Misplaced))
+            Ok(Outcome::Rejected(Rejection::Misplaced))
         }
     }
 }
 
 /// Removes expired data, up to the limits of one tick.
-fn tick(tx: &mut Transaction, keys: &mut Keys) -> io::Result<Outcome> {
+fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> io::Result<Outcome> {
     let steady_ms = tx.steady_ms();
     let doublings = tx.registers.tick_doublings.min(TICK_DOUBLINGS_MAX);
     let (windows, more) = limiter::tick(tx, TICK_WINDOWS_MAX << doublings)?;
@@ -468,21 +471,21 @@ fn tick(tx: &mut Transaction, keys: &mut Keys) -> io::Result<Outcome> {
         reservation::tick(tx, TICK_RESERVATIONS_MAX << doublings)?;
     let more_meters = limiter::meter::tick(tx, TICK_METERS_MAX << doublings)?;
     let more = more || more_reservations || more_meters;
-    let mut done = Ticked { windows, reservations, more, ..Ticked::default() };
-    audit::tick(tx, TICK_ENTRIES_MAX << doublings, &mut done)?;
-    done.more |= keys.tick(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
-    done.more |= sweep::tick(tx)?;
+    let mut stats = TickStats { windows, reservations, more, ..TickStats::default() };
+    audit::tick(tx, TICK_ENTRIES_MAX << doublings, &mut stats)?;
+    stats.more |= keys.tick(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
+    stats.more |= sweep::tick(tx)?;
     // Data can expire as fast as it was written, so ticks must be able to remove it as fast.
-    tx.registers.tick_doublings = match done.more {
+    tx.registers.tick_doublings = match stats.more {
         true => (doublings + 1).min(TICK_DOUBLINGS_MAX),
         false => 0,
     };
-    tx.events.push(Event::Ticked(done));
-    Ok(Outcome::Ticked(done))
+    tx.events.push(Event::Ticked(stats));
+    Ok(Outcome::Ticked(stats))
 }
 
-/// Returns when the next tick is due, in ms of steady time, if that is at `until_ms` or earlier. It looks no further,
-/// because it would have to step over the rows that were deleted there.
+/// Returns when the next tick is due, in ms of steady time, or `None` if none is due by `until_ms`. The scan stops at
+/// `until_ms`, to avoid stepping over deleted rows beyond it.
 ///
 /// # Errors
 /// If the view cannot be read.
@@ -498,18 +501,18 @@ pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
         return Ok(Some(steady_ms));
     }
     let window = first(keys::Alarm::Window, windows_from_ms, until_ms)?;
-    // The alarms of shards are dates. With an archive, they are not for ticks.
+    // Shard alarms are dates. If an archive is configured, ticks do not handle them.
     let settings = SettingsRecord::load(view)?;
     let meters = limiter::MetersRecord::load(view)?;
     let confirmed_ms = clock.confirmed_ms(until_ms);
     let when_confirmed = |at_ms: u64| clock.steady_ms(at_ms.saturating_add(clock.unconfirmed_ms));
-    let shard = |of_usage, kept_ms: Option<u64>| -> io::Result<Option<u64>> {
+    let shard = |is_usage, kept_ms: Option<u64>| -> io::Result<Option<u64>> {
         let Some(kept_ms) =
             kept_ms.filter(|_| settings.settings.archive.is_none() && settings.awaited.is_empty())
         else {
             return Ok(None);
         };
-        let (from, to) = keys::shard_alarms(of_usage, confirmed_ms.saturating_sub(kept_ms));
+        let (from, to) = keys::shard_alarms(is_usage, confirmed_ms.saturating_sub(kept_ms));
         let rows = view.scan(Table::Alarm, &from, &to, 1)?;
         let found = rows.first().and_then(|(key, _)| keys::split_shard_alarm(key));
         Ok(found.map(|(at_ms, _)| when_confirmed(at_ms.saturating_add(kept_ms))))
@@ -525,7 +528,7 @@ pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
     let reservations = match reserved.reservations {
         0 => [None, None],
         _ => [
-            reservation::next_in_order(view, &reserved, until_ms)?,
+            reservation::next_visit_ms(view, &reserved, until_ms)?,
             first(keys::Alarm::Reservation, reserved.from_ms, until_ms)?,
         ],
     };
@@ -533,8 +536,9 @@ pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
 }
 
 /// Extends the hash chain by a batch's time and writes. Each key and each value is preceded by its length.
-fn chain(before: [u8; 32], at_ms: u64, writes: &[Write]) -> [u8; 32] {
-    // One call, because many small updates cost more than the hash itself. Most rows are shorter than this.
+fn extend_hash(before: [u8; 32], at_ms: u64, writes: &[Write]) -> [u8; 32] {
+    // Hashes one buffer, because many small updates cost more than the hash itself. Most rows are shorter than 128
+    // bytes.
     let mut hashed = Vec::with_capacity(64 + 128 * writes.len());
     hashed.extend_from_slice(&before);
     hashed.extend_from_slice(&at_ms.to_be_bytes());

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 
 use tallykeep_tlog::{Frontier, LEDGER, Origin, USAGE_TITLE};
 
-use super::audit::head::Unrecorded;
+use super::audit::head::PendingHead;
 use super::audit::ledger;
 use super::cluster::quota::KEY_BYTES;
 use super::limits::usage_log;
@@ -35,15 +35,15 @@ pub struct ObjectRef {
 }
 
 impl ObjectRef {
-    /// The object's name, as [`Origin::title`] escapes it, or without one its id.
+    /// Returns the object's name, escaped by [`Origin::encode_title`], or its id if it has no name.
     pub fn title(&self) -> String {
         match self.name.as_deref() {
             None => hex::encode(self.id.0),
             Some(LEDGER) if *self == ledger::object() => LEDGER.to_owned(),
             Some(name) if self.namespace == usage_log::NAMESPACE => {
-                USAGE_TITLE.to_owned() + &Origin::title(name)
+                USAGE_TITLE.to_owned() + &Origin::encode_title(name)
             }
-            Some(name) => Origin::title(name),
+            Some(name) => Origin::encode_title(name),
         }
     }
 }
@@ -52,27 +52,27 @@ impl ObjectRef {
 #[derive(Clone, Debug)]
 pub struct Namespace {
     key: [u8; 32],
-    /// With the key in it: half of the work of a MAC, which each request needs.
+    /// An HMAC that is already keyed, which saves half of the work of computing the MAC for each request.
     mac: Hmac<Sha256>,
 }
 
 impl Namespace {
-    /// The namespace with the unique key `{script_name}-{class_name}`.
+    /// Creates the namespace with the unique key `{script_name}-{class_name}`.
     pub fn new(unique_key: &str) -> Self {
         Self::from_key(Sha256::digest(unique_key.as_bytes()).into())
     }
 
-    /// The namespace with the key `SHA-256(uniqueKey)`.
+    /// Creates the namespace with the key `SHA-256(uniqueKey)`.
     pub fn from_key(key: [u8; 32]) -> Self {
         Self { key, mac: Hmac::new_from_slice(&key).expect("HMAC accepts any key length") }
     }
 
-    /// `SHA-256(uniqueKey)`.
+    /// Returns the namespace's key, `SHA-256(uniqueKey)`.
     pub fn key(&self) -> &[u8; 32] {
         &self.key
     }
 
-    /// The namespace's id.
+    /// Returns the namespace's id.
     pub fn id(&self) -> NamespaceId {
         NamespaceId(*self.key.first_chunk().expect("a key has 32 bytes"))
     }
@@ -99,7 +99,7 @@ impl Namespace {
         })
     }
 
-    /// The 64 hexadecimal digits of an object's id.
+    /// Formats an object's full id as 64 hexadecimal digits.
     pub fn hex(&self, id: ObjectId) -> String {
         hex::encode([id.0, self.mac(&id.0)].concat())
     }
@@ -126,14 +126,14 @@ pub struct ObjectRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ObjectState {
     /// A limiter. The object is removed with its last cell.
-    Limiter(LimiterUsage),
+    Limiter(LimiterSize),
     /// An audit shard. The object is removed with its last entry.
     Shard(Shard),
 }
 
 /// The size of a limiter's cells.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LimiterUsage {
+pub struct LimiterSize {
     /// The number of cells: one for each counted identifier.
     pub cells: u64,
     /// The size of all cells in bytes. See [`super::limits::limiter::Cell::bytes`].
@@ -141,11 +141,11 @@ pub struct LimiterUsage {
 }
 
 impl ObjectState {
-    /// The object's size in bytes. See [`super::cluster::quota`].
+    /// Returns the object's size in bytes, as counted by its quota. See [`super::cluster::quota`].
     pub fn bytes(&self) -> u64 {
         match self {
             Self::Limiter(usage) => usage.bytes,
-            Self::Shard(shard) => shard.bytes_taken(),
+            Self::Shard(shard) => shard.quota_bytes(),
         }
     }
 }
@@ -169,19 +169,20 @@ pub struct Shard {
     pub last_ms: u64,
     /// The size of the entries' bodies in bytes.
     pub bytes: u64,
-    /// The archive has the entries before this sequence number.
+    /// The entries before this sequence number are archived.
     pub archived: u64,
-    /// The [generation](super::audit::archive::ArchiveRecord::generation) of that archive.
+    /// The archive [generation](super::audit::archive::ArchiveRecord::generation) to which `archived` refers.
     pub archive_generation: u64,
-    /// How many entries were redacted.
+    /// Number of redacted entries.
     pub redacted: u64,
-    /// Whether the ledger has the tree of the day, which is over, and no entry was added since.
+    /// Whether the shard's day is over, its final head is recorded in the ledger, and no entry was added since.
     pub is_sealed: bool,
-    /// What has happened since the ledger got the shard's last head, if anything.
-    pub unrecorded: Option<Unrecorded>,
-    /// The Merkle tree of all entries since the shard's first one. An entry's leaf has its sequence number.
+    /// The shard's changes since its last head was recorded in the ledger, if any.
+    pub unrecorded: Option<PendingHead>,
+    /// The Merkle tree of all entries ever added to the shard. An entry's leaf index is its sequence number.
     pub tree: Frontier,
-    /// Where the time steps back, in order. There is at most one step for each time that the clock was set back.
+    /// The positions at which timestamps decrease, in order. There is at most one for each time that the clock was set
+    /// back.
     pub steps_back: Vec<TimeRegression>,
 }
 
@@ -210,7 +211,7 @@ pub struct Run {
 }
 
 impl Shard {
-    /// The entries that have not expired, as runs, in order. There is one, unless the clock was set back.
+    /// Returns the unexpired entries as runs, in order. There is a single run unless the clock was set back.
     pub fn runs(&self) -> impl Iterator<Item = Run> {
         let steps = || self.steps_back.iter().filter(|step| step.sequence > self.first_sequence);
         let starts = steps().map(|step| (step.sequence, step.to_ms));
@@ -225,13 +226,13 @@ impl Shard {
         })
     }
 
-    /// The number of entries.
+    /// Returns the number of unexpired entries.
     pub fn entries(&self) -> u64 {
         self.next_sequence.saturating_sub(self.first_sequence)
     }
 
-    /// The shard's size in bytes. See [`super::cluster::quota`].
-    pub fn bytes_taken(&self) -> u64 {
+    /// Returns the shard's size in bytes, as counted by its quota. See [`super::cluster::quota`].
+    pub fn quota_bytes(&self) -> u64 {
         self.entries().saturating_mul(KEY_BYTES).saturating_add(self.bytes)
     }
 }
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_of_another_namespace_is_refused() {
+    fn an_id_of_another_namespace_is_rejected() {
         let (one, other) = (Namespace::new("a-RateLimiter"), Namespace::new("b-RateLimiter"));
         let digits = one.hex(one.object("x").id);
         assert!(other.object_from_hex(&digits).is_none());

@@ -16,90 +16,92 @@ pub enum Outcome {
     Checked(Decision),
     /// Several checks were decided together.
     CheckedAll {
-        /// One for each check. All of them are counted if all are admitted, else none.
+        /// One decision per check. The checks are counted only if all of them are admitted.
         decisions: Vec<Decision>,
-        /// The reservation, if one was made.
+        /// The reservation, if one was created.
         reservation: Option<NewReservation>,
     },
-    /// The reservation's state, after it was settled or extended, now or earlier.
+    /// The reservation's state after a commit, release or extension, which may have been a retry.
     Settled(Reservation),
-    /// The identifier has no counters any more.
+    /// The identifier's counters were removed.
     Reset {
         /// Whether anything was counted.
         existed: bool,
     },
-    /// Counted requests were given back.
+    /// Counted requests were refunded.
     Refunded {
-        /// The most that a limit gave back: the requested amount, or its whole count if that is smaller.
+        /// The largest amount refunded by any limit: the requested amount, or the limit's whole count if that is
+        /// smaller.
         requests: u64,
-        /// The names in the amount under which the identifier has no count.
+        /// The limit names in the request for which the identifier has no count.
         unmatched: Vec<String>,
     },
     /// The entry was appended.
     Logged {
-        /// Its UUIDv7.
+        /// The entry's id, a UUIDv7.
         #[serde(with = "serde_bytes")]
         id: [u8; 16],
     },
     /// The result of each entry of an import, in order.
-    Imported(Vec<Placed>),
+    Imported(Vec<ImportStatus>),
     /// A legal hold was stored or removed.
-    Set {
-        /// Whether there was one before.
+    LegalHoldSet {
+        /// Whether a hold with this name existed before.
         existed: bool,
     },
-    /// The results of the first entries of a [`super::Redact`], in their order. A command ends early at
-    /// [`REDACT_ENTRIES_MAX`](crate::format::REDACT_ENTRIES_MAX) or [`REDACT_BYTES_MAX`](crate::format::REDACT_BYTES_MAX), after at least one entry. The caller
-    /// sends the others again.
-    Redacted(Vec<Redacted>),
-    /// No node has a redacted text once all have done this erasure.
+    /// The statuses of the first entries of a [`super::Redact`], in order. A command stops early at
+    /// [`REDACT_ENTRIES_MAX`](crate::format::REDACT_ENTRIES_MAX) or
+    /// [`REDACT_BYTES_MAX`](crate::format::REDACT_BYTES_MAX), after at least one entry. The caller must send the
+    /// remaining entries again.
+    Redacted(Vec<RedactStatus>),
+    /// Once every node has completed this erasure, no node stores a redacted text.
     Erasing {
-        /// Its number.
+        /// The erasure's number.
         erasure: u64,
     },
     /// A token was stored.
     TokenCreated {
-        /// The time, in ms since the Unix epoch.
+        /// The token's creation time, in ms since the Unix epoch.
         created_ms: u64,
     },
-    /// A join token belongs to the machine.
+    /// A join token is bound to the host that claimed it.
     TokenClaimed {
-        /// The id of the machine's node.
+        /// The node id assigned to the host.
         node: u64,
     },
     /// The token does not exist any more.
     TokenRevoked {
-        /// Whether it existed before.
+        /// Whether the token existed before.
         existed: bool,
     },
-    /// The command was carried out, and has no other result.
+    /// The command was applied, and has no other result.
     Done,
     /// The results of several operations, in order.
-    Several(Vec<Answered>),
-    /// The command was refused. It changed nothing.
-    Refused(Refusal),
-    /// One of several checks cannot be decided, so none was counted.
-    CheckRefused {
-        /// Its position among them.
+    Several(Vec<OperationResult>),
+    /// The command was rejected, and changed nothing.
+    Rejected(Rejection),
+    /// One of several checks was rejected, so none was counted.
+    CheckRejected {
+        /// The index of the rejected check.
         position: u32,
-        /// Why.
-        refusal: Refusal,
+        /// The reason for the rejection.
+        rejection: Rejection,
     },
     /// A session was opened.
     SessionOpened {
         /// The session's number.
         session: u64,
     },
-    /// Entries that the archive has were removed, as far as that was allowed.
+    /// Archived entries were removed, as far as the retention and the legal holds allowed.
     Expired {
-        /// The time in the log's new alarm, in ms since the Unix epoch, if another command can remove more of them.
+        /// The time of the log's new alarm, in ms since the Unix epoch, if another command can remove more entries.
         alarm_ms: Option<u64>,
     },
-    /// What a tick did.
-    Ticked(Ticked),
-    /// The settings are in force, or the cluster has what a node's files say.
+    /// A tick was applied.
+    Ticked(TickStats),
+    /// The settings were stored, or a node's seed was applied.
     Configured {
-        /// The revision of the settings now.
+        /// The current revision of the settings.
         revision: u64,
     },
     /// The log's version was raised, or was high enough already.
@@ -107,53 +109,54 @@ pub enum Outcome {
         /// The newest version that the log may use now: at least the requested one.
         version: u8,
     },
-    /// A request of Envoy was decided.
+    /// A rate limit request from Envoy was decided.
     Hit {
-        /// One for each check.
+        /// One decision per check.
         decisions: Vec<Decision>,
         /// Why a check could not be counted, for the metrics.
-        refusal: Option<Refusal>,
-        /// The position of a check whose charge is lost, and why.
-        uncounted: Option<(u32, Refusal)>,
+        rejection: Option<Rejection>,
+        /// The index of a check that could not be charged, and the reason.
+        uncounted: Option<(u32, Rejection)>,
     },
-    /// The ledger has the current head of an audit log.
+    /// The current head of an audit log is recorded in the ledger.
     Recorded {
         /// The number of the log's shard.
         shard: u64,
         /// The head.
-        head: super::audit::head::Recorded,
+        head: super::audit::head::RecordedHead,
     },
     /// A policy was stored or removed.
     PolicySet {
-        /// The policy that was there.
+        /// The previous policy, if any.
         before: Option<NewPolicy>,
     },
     /// An exception was stored or removed.
     ExceptionSet {
-        /// The exception that was replaced, covered or removed, and its end in ms since the Unix epoch.
+        /// The exception that was replaced, overridden or removed, and its expiry in ms since the Unix epoch.
         before: Option<(Exception, Option<u64>)>,
     },
 }
 
 impl Outcome {
-    /// Whether an idempotency key must store this outcome, because a second execution would have another result.
+    /// Returns true if an idempotency key must store this outcome, because a second execution would have a different
+    /// result.
     ///
-    /// Refused operations are decided again, and an import recognises existing entries itself.
-    pub fn is_kept(&self) -> bool {
+    /// Denied and rejected operations are evaluated again, and an import detects existing entries by itself.
+    pub fn must_be_stored(&self) -> bool {
         match self {
             Self::Checked(decision) => decision.limit_decision.allowed,
             Self::CheckedAll { decisions, .. } => {
                 decisions.iter().all(|decision| decision.limit_decision.allowed)
             }
-            Self::Refused(_) | Self::CheckRefused { .. } | Self::Imported(_) => false,
+            Self::Rejected(_) | Self::CheckRejected { .. } | Self::Imported(_) => false,
             _ => true,
         }
     }
 }
 
-/// The result of one of several operations.
+/// The result of one operation in a [`super::Command::Several`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answered {
+pub struct OperationResult {
     /// The outcome.
     pub outcome: Outcome,
     /// Whether this is a stored result: the operation was executed earlier, under the same idempotency key.
@@ -162,42 +165,42 @@ pub struct Answered {
 
 /// The result of one entry of an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Placed {
+pub enum ImportStatus {
     /// The entry was added to its shard.
     Added,
-    /// The shard has the same entry already, byte for byte, or has redacted it.
+    /// The shard already contains the same entry, byte for byte or in redacted form.
     Present,
-    /// The entry was refused. The import continues with the next one.
-    Refused(Refusal),
+    /// The entry was rejected. The import continues with the next one.
+    Rejected(Rejection),
 }
 
 /// The result of redacting one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Redacted {
-    /// Its text was removed.
+pub enum RedactStatus {
+    /// This command removed the entry's text.
     Now {
-        /// The sequence number of the ledger's event about it.
+        /// The sequence number of the ledger event that records the redaction.
         ledger: u64,
     },
-    /// It was redacted before.
+    /// The entry was already redacted.
     Earlier {
-        /// The sequence number of the ledger's event about it.
+        /// The sequence number of the ledger event that records the redaction.
         ledger: u64,
     },
-    /// It stays as it is: [`Refusal::Held`] or [`Refusal::UnknownEntry`].
-    Refused(Refusal),
+    /// The entry is unchanged: [`Rejection::UnderLegalHold`] or [`Rejection::UnknownEntry`].
+    Rejected(Rejection),
 }
 
 /// The decision on one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    /// The decision of the limit that decided: the one with the longest wait if the check was refused, else the one with
-    /// the fewest requests left.
+    /// The decision of the most restrictive limit: the one with the longest wait if the check was denied, otherwise the
+    /// one with the fewest requests remaining.
     pub limit_decision: LimitDecision,
     /// The name and the decision of each limit; empty if the check has only one.
     pub limits: Vec<(Option<String>, LimitDecision)>,
-    /// Whether a shadow policy has admitted a request that its limits refuse.
-    pub would_refuse: bool,
+    /// Whether a shadow policy admitted a request that its limits would deny.
+    pub would_deny: bool,
     /// The machine's clock at the decision, in ms since the Unix epoch.
     pub now_ms: u64,
 }
@@ -207,27 +210,27 @@ pub struct Decision {
 pub struct LimitDecision {
     /// Whether the limit admits the request.
     pub allowed: bool,
-    /// The most requests that the limit admits at once.
+    /// Maximum number of requests that the limit admits at once.
     pub limit: u64,
-    /// Requests that the limit still admits now.
+    /// Number of requests that the limit still admits.
     pub remaining: u64,
     /// When all requests of the limit are available again, in ms since the Unix epoch.
     pub reset_ms: u64,
-    /// When the limit admits the request if no others come, in ms since the Unix epoch.
+    /// When the limit will admit the request if no other requests arrive, in ms since the Unix epoch.
     pub retry_ms: u64,
 }
 
 impl LimitDecision {
-    /// Which of several decisions decides: the one with the longest wait if any refuses, else the one with the fewest
-    /// requests left.
+    /// Returns the item with the most restrictive decision: the longest wait if any is denied, otherwise the fewest
+    /// requests remaining.
     ///
     /// # Panics
-    /// If there is none.
-    pub fn deciding<T>(all: &[T], limit_decision: impl Fn(&T) -> &Self) -> &T {
-        let refused = all.iter().filter(|one| !limit_decision(one).allowed);
-        refused
+    /// If `items` is empty.
+    pub fn strictest<T>(items: &[T], limit_decision: impl Fn(&T) -> &Self) -> &T {
+        let denied = items.iter().filter(|one| !limit_decision(one).allowed);
+        denied
             .max_by_key(|one| limit_decision(one).retry_ms)
-            .or_else(|| all.iter().min_by_key(|one| limit_decision(one).remaining))
+            .or_else(|| items.iter().min_by_key(|one| limit_decision(one).remaining))
             .expect("at least one decision")
     }
 }
@@ -235,41 +238,41 @@ impl LimitDecision {
 /// A new reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewReservation {
-    /// Its id.
+    /// The reservation's id.
     #[serde(with = "serde_bytes")]
     pub id: [u8; 16],
-    /// When it expires, in ms since the Unix epoch.
+    /// When the reservation expires, in ms since the Unix epoch.
     pub expires_ms: u64,
 }
 
-/// What clients see of a reservation.
+/// The status of a reservation, as reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
-    /// What has become of it.
+    /// The reservation's current state.
     pub state: ReservationState,
-    /// When it expires, in ms since the Unix epoch.
+    /// When the reservation expires, in ms since the Unix epoch.
     pub expires_ms: u64,
 }
 
-/// What has become of a reservation.
+/// The lifecycle state of a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReservationState {
-    /// Its requests are counted until it is settled or expires.
-    Held,
-    /// It was not settled in time. It can still be committed or released.
+    /// The reserved requests are counted until the reservation is settled or expires. The API calls this state `held`.
+    Active,
+    /// The reservation was not settled in time. It can still be committed or released.
     Expired,
-    /// The real cost is counted.
+    /// The reservation was committed, and its actual cost is counted.
     Committed {
         /// The cost, if the client sent one.
         cost: Option<Cost>,
     },
-    /// Its requests were given back.
+    /// The reservation was released, and its requests were refunded.
     Released,
 }
 
-/// What a tick did, for the log and the metrics.
+/// Counts of what a tick removed, for logs and metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ticked {
+pub struct TickStats {
     /// The number of identifiers whose windows ended.
     pub windows: u64,
     /// The number of reservations that expired.
@@ -282,18 +285,18 @@ pub struct Ticked {
     pub more: bool,
 }
 
-/// Why a command was refused. The reason is the same on every replica.
+/// The reason why a command was rejected. It is the same on every replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
-    /// The object has the other class: a limiter was asked to log, or an audit log to check.
+pub enum Rejection {
+    /// The object has the wrong class: an entry was sent to a limiter, or a check to an audit log.
     OtherClass,
     /// A client's command outside a session, or a command of the cluster itself in a session.
     Misplaced,
     /// The idempotency key was used for another request.
     KeyReused,
-    /// The client has reached its limit of stored answers for idempotency keys.
+    /// The client has reached its limit of stored outcomes for idempotency keys.
     KeysFull,
-    /// An imported entry belongs before the last one of its shard, and the shard does not have it.
+    /// An imported entry sorts before the last entry of its shard, and the shard does not contain it.
     ImportOrder,
     /// The shard has another entry with the same id and time as an imported one.
     ImportConflict,
@@ -305,41 +308,41 @@ pub enum Refusal {
     NoPolicy,
     /// A check has a limit of [`tallykeep_primitives::limit::Algorithm::Concurrency`], which only a reservation can use.
     OnlyReserved,
-    /// There is no such reservation (any more).
+    /// The reservation does not exist, or has been removed.
     UnknownReservation,
-    /// The reservation was settled in another way.
+    /// The reservation was already settled differently.
     ReservationSettled,
-    /// The reservation has expired, or a reset has taken it out of its count, so it cannot be extended.
+    /// The reservation has expired, or a reset has removed it from its counter, so it cannot be extended.
     ReservationExpired,
     /// The client has reached its limit of stored reservations.
     ReservationsFull,
-    /// The stored policy, or the settings, have another revision than the client expects.
+    /// The revision of the stored policy or settings differs from the one that the client expects.
     RevisionChanged,
-    /// The maximum number of exceptions is stored.
+    /// The maximum number of exceptions has been reached.
     ExceptionsFull,
-    /// A check has a cost, or a refund an amount, for a limit name that none of its limits has.
+    /// The cost of a check, or the amount of a refund, names a limit that does not exist.
     UnknownLimit,
     /// A check costs more than its limit can ever admit.
     CostExceedsLimit,
     /// The identifier has the maximum number of counts, and this limit has none yet.
     LimitsFull,
-    /// The maximum number of legal holds is in force, and this one is new.
+    /// The maximum number of legal holds has been reached.
     LegalHoldsFull,
-    /// A legal hold of this name is in force, and keeps entries that the new one would not.
+    /// An active legal hold with this name covers entries that the new one would not.
     LegalHoldNarrowed,
-    /// The date that an operator confirms is not the cluster's.
+    /// The date that an operator confirms differs from the cluster's date.
     ClockDiffers,
-    /// There is no such audit entry (any more).
+    /// The audit entry does not exist, or has expired.
     UnknownEntry,
     /// A legal hold protects the audit entry.
-    Held,
-    /// The maximum number of policies is stored, and this one is new.
+    UnderLegalHold,
+    /// The maximum number of policies has been reached.
     PoliciesFull,
     /// Another token has this name or this id.
     TokenExists,
-    /// The maximum number of tokens is stored.
+    /// The maximum number of tokens has been reached.
     TokensFull,
-    /// Another machine has used the join token, or it is not valid any more.
+    /// Another host has claimed the join token, or the token is no longer valid.
     TokenUsed,
     /// The object would exceed its quota.
     ObjectFull,
@@ -356,20 +359,20 @@ pub enum Refusal {
 pub enum GroupOutcome {
     /// The group was applied, now or when it was first sent. There is one outcome for each command.
     Done(Vec<Outcome>),
-    /// The batch has an earlier stamp than the machine's clock. It was not applied and needs a new stamp.
+    /// The batch's timestamp is earlier than the machine's clock. The group was not applied, and needs a new timestamp.
     Stale,
-    /// The session does not exist (any more). The group was not applied now.
+    /// The session does not exist, or has been closed. This attempt was not applied.
     SessionUnknown,
-    /// The session has already confirmed this group's outcome. The group was not applied now.
-    Forgotten,
-    /// The session has too many unconfirmed groups. The group was not applied.
+    /// The session has already acknowledged this group's outcomes. This attempt was not applied.
+    Acknowledged,
+    /// The session has too many unacknowledged groups. The group was not applied.
     SessionFull,
 }
 
 /// The writes and events of a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
-    /// Writes for the store, in the same order on every replica. The store must make them together with the index of
+    /// Writes for the store, in the same order on every replica. The store must apply them atomically with the index of
     /// the log entry that caused them.
     pub writes: Vec<Write>,
     /// Events for logs and metrics. They are not stored.
@@ -382,8 +385,8 @@ pub enum Event {
     /// The settings have changed.
     Configured,
     /// A tick was applied, or archived entries were removed.
-    Ticked(Ticked),
-    /// An object or a namespace has grown and is near its quota, or its growth was refused.
+    Ticked(TickStats),
+    /// An object or a namespace has grown and is near its quota, or its growth was rejected.
     NearQuota(NearQuota),
 }
 
@@ -400,6 +403,6 @@ pub struct NearQuota {
     pub used: u64,
     /// The quota, in the same unit.
     pub max: u64,
-    /// Whether growth was refused.
-    pub is_refused: bool,
+    /// Whether growth was rejected.
+    pub is_rejected: bool,
 }

@@ -7,20 +7,20 @@ use std::collections::BTreeMap;
 use tallykeep_primitives::codec::Format;
 
 use super::audit::archive::{ArchiveRecord, Watermark};
-use super::audit::dry_run::Progress;
+use super::audit::dry_run::DryRunCursor;
 use super::audit::feed::{Expiries, Extent};
-use super::audit::head::Recorded;
+use super::audit::head::RecordedHead;
 use super::audit::legal_hold::LegalHolds;
 use super::audit::signers::SignersRecord;
 use super::audit::witnesses::WitnessesRecord;
-use super::cluster::idempotency::{KeyRecord, KeysRecord, Room};
+use super::cluster::idempotency::{KeyRecord, KeyUsage, KeysRecord};
 use super::cluster::session::SessionRecord;
 use super::cluster::token::{TokenRecord, TokensRecord};
 use super::limits::limiter::{Cell, Meters, MetersRecord};
 use super::limits::policy::{Exceptions, PoliciesRecord, PolicyRecord};
 use super::limits::reservation::{ReservationRecord, ReservationsRecord};
 use super::limits::sweep::SweepRecord;
-use super::{NamespaceId, NamespaceUsage, ObjectRecord, Outcome, Registers, SettingsRecord};
+use super::{NamespaceId, NamespaceSize, ObjectRecord, Outcome, Registers, SettingsRecord};
 
 tallykeep_primitives::records! {
     ArchiveRecord = Format::new("the archive's record");
@@ -35,12 +35,12 @@ tallykeep_primitives::records! {
     ObjectRecord = Format::new("an object");
     PoliciesRecord = Format::new("the totals of policies");
     PolicyRecord = Format::new("a policy");
-    Progress = Format::new("the cursor of a dry run");
-    Recorded = Format::new("a recorded head");
+    DryRunCursor = Format::new("the cursor of a dry run");
+    RecordedHead = Format::new("a recorded head");
     Registers = Format::new("the machine's registers");
     ReservationRecord = Format::new("a reservation");
     ReservationsRecord = Format::new("the totals of reservations");
-    Room = Format::new("the space of a client's idempotency keys");
+    KeyUsage = Format::new("the space of a client's idempotency keys");
     SessionRecord = Format::new("a session");
     SettingsRecord = Format::new("the cluster's settings");
     SignersRecord = Format::new("the signers");
@@ -51,13 +51,13 @@ tallykeep_primitives::records! {
     WitnessesRecord = Format::new("the witnesses");
 }
 
-/// The outcomes of a group.
-pub const ANSWER: Format<Vec<Outcome>> = Format::new("the outcomes of a group");
-/// The legal holds in force.
+/// The format of a group's stored outcomes.
+pub const OUTCOMES: Format<Vec<Outcome>> = Format::new("the outcomes of a group");
+/// The format of the active legal holds.
 pub const LEGAL_HOLDS: Format<LegalHolds> = Format::new("the legal holds");
-/// The number of a client's reservations that are not settled.
+/// The format of a client's number of unsettled reservations.
 pub const OPEN_RESERVATIONS: Format<u64> = Format::new("the number of a client's reservations");
-/// The objects and bytes of each namespace.
-pub const USAGE: Format<BTreeMap<NamespaceId, NamespaceUsage>> = Format::new("the usage");
-/// The newest version that the log may use.
+/// The format of the namespaces' object counts and sizes.
+pub const USAGE: Format<BTreeMap<NamespaceId, NamespaceSize>> = Format::new("the usage");
+/// The format of the newest version that the log may use.
 pub const VERSION: Format<u8> = Format::new("the log's version");

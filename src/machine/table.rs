@@ -23,8 +23,8 @@ pub enum Table {
     Register,
     /// Objects: `namespace ‖ id` → [`super::object::ObjectRecord`].
     Object,
-    /// Limiter cells: `namespace ‖ id ‖ identifier` → [`super::limits::limiter::Cell`]. And, cached like them,
-    /// [`super::limits::limiter::Meters`].
+    /// Limiter cells: `namespace ‖ id ‖ identifier` → [`super::limits::limiter::Cell`]. Also contains
+    /// [`super::limits::limiter::Meters`], so that they share the cells' cache.
     Cell,
     /// Times at which something is due: see [`super::keys::alarm`].
     Alarm,
@@ -43,8 +43,8 @@ pub enum Table {
     Day,
     /// Sessions: `session` → [`super::cluster::session::SessionRecord`].
     Session,
-    /// Outcomes that a session has not confirmed: `session ‖ sequence` → outcomes.
-    Answer,
+    /// Outcomes that a session has not acknowledged: `session ‖ sequence` → outcomes. Named `answer` on disk.
+    Outcome,
 }
 
 impl Table {
@@ -61,10 +61,10 @@ impl Table {
         Table::Index,
         Table::Day,
         Table::Session,
-        Table::Answer,
+        Table::Outcome,
     ];
 
-    /// The table's stable name on disk.
+    /// Returns the table's stable name on disk.
     pub fn name(self) -> &'static str {
         match self {
             Table::Register => "register",
@@ -78,7 +78,7 @@ impl Table {
             Table::Index => "index",
             Table::Day => "day",
             Table::Session => "session",
-            Table::Answer => "answer",
+            Table::Outcome => "answer",
         }
     }
 }
@@ -116,67 +116,67 @@ pub enum Write {
 /// A row: its key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
-/// The state that the machine reads: as of the log entry before the one that is being applied.
+/// Read access to the machine's tables, as of the log entry before the one that is being applied.
 ///
 /// An error is a local fault (the disk). It stops the node and is never an outcome.
 pub trait View {
-    /// The value of `key`, if the row exists.
+    /// Returns the value of `key`, if the row exists.
     ///
     /// # Errors
     /// If the store cannot be read.
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 
-    /// The first `limit` rows from `from` (inclusive) to `to` (exclusive), in key order.
+    /// Returns the first `limit` rows from `from` (inclusive) to `to` (exclusive), in key order.
     ///
     /// # Errors
     /// If the store cannot be read.
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>>;
 
     /// Reports a corrupt row to the store, and returns the error to pass on to the caller.
-    fn report_damage(&self, error: io::Error) -> io::Error {
+    fn report_corruption(&self, error: io::Error) -> io::Error {
         error
     }
 }
 
 /// A consistent state for reading: a [`View`] that can also be read backwards.
 pub trait Snapshot: View + Send + Sync {
-    /// The last `limit` rows from `from` (inclusive) to `to` (exclusive), in descending key order.
+    /// Returns the last `limit` rows from `from` (inclusive) to `to` (exclusive), in descending key order.
     ///
     /// # Errors
     /// If the store cannot be read.
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize)
     -> io::Result<Vec<Row>>;
 
-    /// Calls `show` with the rows from `from` (inclusive) to `to` (exclusive), in key order, until it returns `false`.
-    /// `_many` means that it pays to read ahead.
+    /// Calls `visit` with the rows from `from` (inclusive) to `to` (exclusive), in key order, until it returns `false`.
+    /// `_read_ahead` hints that many rows will be read.
     ///
     /// # Errors
     /// If the store cannot be read.
-    fn each(
+    fn visit_range(
         &self,
         table: Table,
         (from, to): (&[u8], &[u8]),
-        _many: bool,
-        show: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+        _read_ahead: bool,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> io::Result<()> {
         let rows = self.scan(table, from, to, usize::MAX)?;
-        let _ = rows.iter().all(|(key, value)| show(key, value));
+        let _ = rows.iter().all(|(key, value)| visit(key, value));
         Ok(())
     }
 
-    /// Calls `show` with the values of `keys` until it returns `false`; `None` stands for a missing row. `keys` must
-    /// ascend.
+    /// Calls `visit` with the value of each key, or `None` for a missing row, until it returns `false`. `keys` must be
+    /// in ascending order.
     ///
     /// # Errors
     /// If the store cannot be read.
-    fn each_of(
+    fn visit_keys(
         &self,
         table: Table,
         keys: &[Vec<u8>],
-        show: &mut dyn FnMut(Option<&[u8]>) -> bool,
+        visit: &mut dyn FnMut(Option<&[u8]>) -> bool,
     ) -> io::Result<()> {
         for key in keys {
-            if !show(self.get(table, key)?.as_deref()) {
+            if !visit(self.get(table, key)?.as_deref()) {
                 break;
             }
         }
@@ -184,8 +184,8 @@ pub trait Snapshot: View + Send + Sync {
     }
 }
 
-/// A snapshot that has the cells of some limiters. Functions that read a cell take this type, so they cannot be given
-/// a snapshot [without cells](Source::without_cells).
+/// A snapshot that includes selected limiter cells. Functions that read a cell take this type, so they cannot be given
+/// a snapshot [without cells](SnapshotSource::without_cells).
 pub struct CellSnapshot(pub Box<dyn Snapshot>);
 
 impl Deref for CellSnapshot {
@@ -197,48 +197,48 @@ impl Deref for CellSnapshot {
 }
 
 /// Creates snapshots of the state.
-pub trait Source: Send + Sync + 'static {
-    /// Returns the current audit log and objects. It costs next to nothing. Reading a cell, or another table whose
-    /// newest rows the store has only in memory, returns an error.
+pub trait SnapshotSource: Send + Sync + 'static {
+    /// Returns a cheap snapshot of the audit logs and objects. Reading a cell from it returns an error, as does reading
+    /// any other table whose newest rows are only in memory.
     fn without_cells(&self) -> Box<dyn Snapshot> {
         self.with_cells(Vec::new()).0
     }
 
-    /// The same, and the cells under `keys`.
+    /// Returns a snapshot like [`Self::without_cells`] that also includes the cells with the given `keys`.
     fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot;
 
-    /// Returns the whole current state. The store first writes the rows that it has only in memory.
+    /// Returns a snapshot of the whole state. The store first flushes the rows that are only in memory.
     ///
     /// # Errors
     /// If the store cannot be written.
-    fn whole(&self) -> io::Result<Box<dyn Snapshot>>;
+    fn full_snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
 }
 
 /// The rows that a batch has written in one table; `None` for a deleted row. They stay in the order of their first
 /// writes, which does not depend on the hashes.
-type Written = IndexMap<Vec<u8>, Option<Vec<u8>>, RandomState>;
+type TableWrites = IndexMap<Vec<u8>, Option<Vec<u8>>, RandomState>;
 
 /// A [`View`] with the writes of the current batch on top.
 pub(super) struct Overlay<'a> {
     view: &'a dyn View,
-    rows: [Written; Table::ALL.len()],
-    /// How many rows a table gets room for with its first one.
+    rows: [TableWrites; Table::ALL.len()],
+    /// The number of rows to allocate for a table on its first write.
     capacity: usize,
     /// The deleted ranges. They only belong to shards that no later command of the batch can read.
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
-    /// What the writes since a savepoint have replaced, the last one last.
-    undo: Option<Vec<Replaced>>,
+    /// The undo log since the savepoint, oldest write first.
+    undo: Option<Vec<UndoRecord>>,
 }
 
 /// A row as it was before a write. `value` is `None` if the batch had not written it, and `Some(None)` if the batch had
 /// deleted it.
-struct Replaced {
+struct UndoRecord {
     table: Table,
     key: Vec<u8>,
     value: Option<Option<Vec<u8>>>,
 }
 
-/// Reads and decodes a row, if it is there.
+/// Reads and decodes a row, if it exists.
 ///
 /// # Errors
 /// If the store cannot be read, or the row cannot be decoded.
@@ -246,10 +246,10 @@ pub fn read<T: Record>(view: &dyn View, table: Table, key: &[u8]) -> io::Result<
     read_as(&T::FORMAT, view, table, key)
 }
 
-/// [`read`] for a value that is not a [`Record`].
+/// Reads a row and decodes it with `format`. Use this for values that are not a [`Record`].
 ///
 /// # Errors
-/// As that.
+/// If the store cannot be read, or the row cannot be decoded.
 pub fn read_as<T: Serialize + DeserializeOwned>(
     format: &Format<T>,
     view: &dyn View,
@@ -259,18 +259,18 @@ pub fn read_as<T: Serialize + DeserializeOwned>(
     view.get(table, key)?.map(|value| format.decode_stored(&value)).transpose()
 }
 
-/// The error for a state that no batch can have produced.
-pub(super) fn damaged(what: &str) -> io::Error {
-    Corruption::error(what)
+/// Returns a `Corruption` error, for a state that no batch can have produced.
+pub(super) fn corrupt(message: &str) -> io::Error {
+    Corruption::error(message)
 }
 
 impl<'a> Overlay<'a> {
-    /// An overlay for a batch that will write about `capacity` rows into a table.
+    /// Creates an overlay for a batch that will write about `capacity` rows per table.
     pub(super) fn new(view: &'a dyn View, capacity: usize) -> Self {
         Self { view, rows: Default::default(), capacity, ranges: Vec::new(), undo: None }
     }
 
-    fn rows(&mut self, table: Table) -> &mut Written {
+    fn rows(&mut self, table: Table) -> &mut TableWrites {
         &mut self.rows[table as usize]
     }
 
@@ -279,10 +279,10 @@ impl<'a> Overlay<'a> {
         self.undo = Some(Vec::new());
     }
 
-    /// Keeps the writes since the savepoint, or undoes them.
-    pub(super) fn end_savepoint(&mut self, is_kept: bool) {
+    /// Ends the savepoint. Keeps the writes since then if `commit` is true, and rolls them back otherwise.
+    pub(super) fn end_savepoint(&mut self, commit: bool) {
         let undo = self.undo.take().unwrap_or_default();
-        for Replaced { table, key, value } in undo.into_iter().rev().filter(|_| !is_kept) {
+        for UndoRecord { table, key, value } in undo.into_iter().rev().filter(|_| !commit) {
             match value {
                 Some(value) => self.rows(table).insert(key, value),
                 // Always the last row, because rows that were added later are gone already.
@@ -300,11 +300,11 @@ impl<'a> Overlay<'a> {
         }
         let value = rows.insert(key, value);
         if let (Some(undo), Some(key)) = (&mut self.undo, undone) {
-            undo.push(Replaced { table, key, value });
+            undo.push(UndoRecord { table, key, value });
         }
     }
 
-    /// Encodes a value and puts it into a row.
+    /// Encodes a record and writes it to a row.
     pub(super) fn write<T: Record>(&mut self, table: Table, key: Vec<u8>, value: &T) {
         self.put(table, key, codec::encode(value));
     }
@@ -323,7 +323,8 @@ impl<'a> Overlay<'a> {
         self.ranges.push((table, from, to));
     }
 
-    /// The batch's writes: ranges first, then the rows by table, each in the order of their first writes.
+    /// Returns the batch's writes: range deletions first, then the rows by table, each in the order of their first
+    /// writes.
     pub(super) fn into_writes(self) -> Vec<Write> {
         let rows = self.rows.iter().map(IndexMap::len).sum::<usize>();
         // The machine adds its own registers.

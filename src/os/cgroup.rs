@@ -6,17 +6,19 @@ use std::path::Path;
 use procfs_core::process::MountInfo;
 use procfs_core::{FromBufRead, ProcessCGroups};
 
-/// Version 1 shows no limit as a number near `i64::MAX`.
+/// Limits of at least this size mean "unlimited", which cgroup v1 reports as a number near `i64::MAX`.
 const UNLIMITED_BYTES_MIN: u64 = 1 << 62;
 
-/// The lowest memory limit of this process's cgroup and of those above it, in bytes. `None` if there is none, or if it
-/// cannot be read, as on other systems than Linux.
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, in bytes. Returns `None` if there is no
+/// limit or it cannot be read, as on systems other than Linux.
 pub fn memory_limit() -> Option<u64> {
-    memory_limit_in(|path| fs::read(path).ok().map(|it| String::from_utf8_lossy(&it).into_owned()))
+    read_memory_limit(|path| {
+        fs::read(path).ok().map(|it| String::from_utf8_lossy(&it).into_owned())
+    })
 }
 
-/// `read` returns the contents of a file.
-fn memory_limit_in(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+/// Computes the cgroup memory limit from the files that `read` returns.
+fn read_memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let groups = read(Path::new("/proc/self/cgroup"))?;
     let ProcessCGroups(groups) = ProcessCGroups::from_buf_read(groups.as_bytes()).ok()?;
     let mounts = read(Path::new("/proc/self/mountinfo"))?;
@@ -37,7 +39,7 @@ fn memory_limit_in(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
         let path = Path::new(&group.pathname).strip_prefix(&mount.root).ok()?;
         let folders = path.ancestors().map(|group| mount.mount_point.join(group));
         let files = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));
-        // Version 2 shows no limit as `max`.
+        // cgroup v2 reports "unlimited" as `max`.
         files.filter_map(|file| read(&file)?.trim().parse::<u64>().ok()).min()
     };
     let mounts = mounts.lines().filter_map(|line| MountInfo::from_line(line).ok());
@@ -57,7 +59,7 @@ mod tests {
     fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
         let all =
             [&[("/proc/self/cgroup", groups), ("/proc/self/mountinfo", mounts)], files].concat();
-        memory_limit_in(|path| Some(all.iter().find(|it| path == Path::new(it.0))?.1.to_owned()))
+        read_memory_limit(|path| Some(all.iter().find(|it| path == Path::new(it.0))?.1.to_owned()))
     }
 
     #[test]

@@ -1,8 +1,7 @@
-//! Raises the limit of file descriptors: it is often 1,024 by default, and a process may raise it
-//! much higher.
+//! Raises the file descriptor limit, which is often only 1,024 by default.
 //!
-//! Each connection needs a descriptor, and so does each of RocksDB's files. If RocksDB gets none,
-//! the node stops. So a reserve is kept that client connections cannot use.
+//! Each connection and each RocksDB file needs a descriptor. The node stops if RocksDB cannot open a file, so some
+//! descriptors are reserved and unavailable to client connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -10,13 +9,13 @@ use tallykeep_primitives::bounds::CLIENT_CONNECTIONS_MAX;
 
 use crate::bounds::DESCRIPTORS_RESERVED;
 
-/// Raises this process's limit to its maximum, and returns how many clients may connect.
-pub fn raise() -> usize {
+/// Raises this process's file descriptor limit to its maximum, and returns the maximum number of client connections.
+pub fn raise_limit() -> usize {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // If this fails, the old limit stays. It is read below.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let limit = getrlimit(Resource::Nofile).current;
-    let connections = connections(limit);
+    let connections = max_connections(limit);
     if connections < CLIENT_CONNECTIONS_MAX {
         tracing::warn!(
             limit,
@@ -27,8 +26,8 @@ pub fn raise() -> usize {
     connections
 }
 
-/// How many clients may connect under a limit; `None` is no limit.
-fn connections(limit: Option<u64>) -> usize {
+/// Returns the maximum number of client connections for a file descriptor limit. `None` means unlimited.
+fn max_connections(limit: Option<u64>) -> usize {
     let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
     (limit - DESCRIPTORS_RESERVED.min(limit / 2)).min(CLIENT_CONNECTIONS_MAX)
 }
@@ -39,9 +38,9 @@ mod tests {
 
     #[test]
     fn clients_get_what_the_reserve_leaves() {
-        assert_eq!(connections(None), CLIENT_CONNECTIONS_MAX);
-        assert_eq!(connections(Some(1 << 20)), CLIENT_CONNECTIONS_MAX);
-        assert_eq!(connections(Some(4096)), 4096 - DESCRIPTORS_RESERVED);
-        assert_eq!(connections(Some(1024)), 512);
+        assert_eq!(max_connections(None), CLIENT_CONNECTIONS_MAX);
+        assert_eq!(max_connections(Some(1 << 20)), CLIENT_CONNECTIONS_MAX);
+        assert_eq!(max_connections(Some(4096)), 4096 - DESCRIPTORS_RESERVED);
+        assert_eq!(max_connections(Some(1024)), 512);
     }
 }

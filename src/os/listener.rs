@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_that_is_taken_is_refused() {
+    async fn listening_on_a_used_port_fails() {
         let listener = listen("127.0.0.1:0").await.unwrap();
         let taken = listener.local_addr().unwrap().to_string();
         assert_eq!(listen(&taken).await.unwrap_err().kind(), io::ErrorKind::AddrInUse);

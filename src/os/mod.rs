@@ -1,5 +1,5 @@
-//! What a node needs from the operating system: file descriptors, its memory limit, sockets, log output, the owner of its
-//! data, and an end.
+//! Operating system interfaces: file descriptors, the memory limit, sockets, log output, file ownership, and process
+//! exit.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -12,31 +12,32 @@ pub mod descriptors;
 pub(crate) mod listener;
 pub mod telemetry;
 
-/// Ends the process, without the destructors of C++ that a normal end runs.
+/// Exits the process immediately, without running the C++ destructors of a normal exit.
 #[expect(unsafe_code, reason = "no safe function ends a process like this")]
-pub fn exit_at_once(code: u8) -> ! {
-    // SAFETY: it has no preconditions, and does not return.
+pub fn exit_immediately(code: u8) -> ! {
+    // SAFETY: `_exit` has no preconditions, and does not return.
     unsafe { libc::_exit(code.into()) }
 }
 
-/// Runs the same command again in this process, which ends all threads and closes all files. Returns only if that fails.
+/// Re-executes this process with the same arguments, which stops all threads and closes all files. Returns only on
+/// failure.
 pub fn restart() -> io::Error {
     let mut arguments = std::env::args_os();
     let called = arguments.next().unwrap_or_default();
-    // If an upgrade has replaced the file, only the name by which it was called leads to a program.
+    // If an upgrade has replaced the executable, only the name by which it was invoked still resolves to a program.
     let program = std::env::current_exe().ok().filter(|program| program.exists());
     Command::new(program.map_or(called.clone(), Into::into)).arg0(called).args(arguments).exec()
 }
 
-/// Checks that the node can open the files that this command writes to its data folder: the data belongs to the user who
-/// runs the command, or there is none yet.
+/// Checks that the data directory belongs to the current user, or contains no data yet. Otherwise the node could not
+/// open the files that this command writes there.
 ///
 /// # Errors
-/// `PermissionDenied`, with what to do.
+/// `PermissionDenied` if another user owns the data. The message explains how to fix it.
 pub fn check_owner(data: &Path) -> io::Result<()> {
     let user = rustix::process::geteuid().as_raw();
     let owner = |path: &Path| path.metadata().ok().map(|found| found.uid());
-    // A volume of Kubernetes belongs to root, and its node runs as another user. So only the data says who that is.
+    // A Kubernetes volume belongs to root, while the node runs as another user. Only the data files reveal that user.
     let owner = owner(&data.join("log")).or_else(|| owner(data).filter(|_| user == 0));
     let Some(owner) = owner.filter(|owner| *owner != user) else { return Ok(()) };
     let message = format!(

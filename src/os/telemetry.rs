@@ -6,9 +6,9 @@ use tracing_subscriber::EnvFilter;
 
 /// The environment variable for the log filter, as `tracing_subscriber::EnvFilter` parses it.
 const FILTER_VARIABLE: &str = "TALLYKEEP_LOG";
-/// Mostly our own log lines. openraft warns about each heartbeat that an absent peer misses, while
-/// `raft/membership/peers.rs` logs once that it is absent. After a stop, openraft logs each further call and
-/// the answers to its last heartbeats, while `server.rs` logs why the node stopped.
+/// The default log filter, which silences most of openraft. openraft warns about each heartbeat that an absent peer
+/// misses, whereas `raft/membership/peers.rs` logs the absence once. After a stop, openraft logs each further call and
+/// the replies to its last heartbeats, whereas `server.rs` logs why the node stopped.
 const FILTER_DEFAULT: &str =
     "info,openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat=off";
 

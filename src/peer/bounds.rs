@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use tallykeep_primitives::bounds::{FRAME_BYTES_MAX, NAME_BYTES_MAX};
 
-/// The first frame of each side of a connection, while the other side is still unknown. Long enough for a refusal with
-/// the names of two clusters, with every byte escaped.
+/// Maximum size of the first frame in each direction, while the peer is not identified yet. It fits a rejection with
+/// two cluster names in which every byte is escaped.
 pub const GREETING_BYTES_MAX: usize = 16 * 1024;
-/// Appends in flight to one follower.
+/// Maximum number of appends in flight to one follower.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 16;
-/// Requests that wait on one link to a peer.
+/// Maximum number of requests that wait on one link to a peer.
 pub const LINK_QUEUE_MAX: usize = 1024;
-/// Open connections of peers.
+/// Maximum number of open connections from peers.
 pub const PEER_CONNECTIONS_MAX: usize = 256;
-/// Host names whose addresses a node remembers. Each may have a thread that waits for a name server.
+/// Maximum number of host names whose addresses a node caches. Each may have a thread that waits for a name server.
 pub const HOST_NAMES_MAX: usize = 64;
-/// Requests of one such connection that are handled concurrently.
+/// Maximum number of requests from one peer connection that are handled concurrently.
 pub const PEER_REQUESTS_MAX: usize = 256;
-/// The least time between two log lines about refused connections between nodes.
+/// Minimum interval between log lines about failed or rejected connections between nodes.
 pub const PEER_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 const _: () = assert!(

@@ -36,7 +36,7 @@ macro_rules! calls {
     };
 }
 
-/// What a request or a reply can be.
+/// A type that can be sent as the request or the reply of a call.
 pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {}
 
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Message for T {}
@@ -44,13 +44,13 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Message for T {}
 /// A call whose request is a `Q`, and whose reply is an `R`.
 pub struct Call<Q, R> {
     options: Options,
-    /// The format of its request.
+    /// The format of the call's request.
     pub request: Format<Q>,
-    /// The format of its reply.
+    /// The format of the call's reply.
     pub reply: Format<R>,
 }
 
-/// All of a [`Call`] but its types.
+/// The properties of a [`Call`] that do not depend on its request and reply types.
 #[derive(Clone, Copy)]
 pub(super) struct Options {
     name: &'static str,
@@ -69,19 +69,22 @@ impl<Q: Message, R: Message> Call<Q, R> {
         Self { options, request: Format::new("a request"), reply: Format::new("a reply") }
     }
 
-    /// Refuses a request of more than `bytes` without decoding it. The default is a whole frame.
+    /// Makes the server reject a request of more than `bytes` without decoding it. The default is the maximum frame
+    /// size.
     pub const fn request_bytes_max(mut self, bytes: usize) -> Self {
         self.options.request_bytes_max = bytes;
         self
     }
 
-    /// The handlers of one connection's requests start in the order of arrival, and their replies are sent in that order.
+    /// Marks the call as ordered: on each connection, handlers start in the order of arrival, and replies are sent in
+    /// that order.
     pub const fn ordered(mut self) -> Self {
         self.options.is_ordered = true;
         self
     }
 
-    /// Every running node makes this call regularly, so it tells the peer that the caller's process is alive.
+    /// Marks the call as one that every running node makes regularly, so that it shows the peer that the caller's
+    /// process is alive.
     pub const fn periodic(mut self) -> Self {
         self.options.is_periodic = true;
         self
@@ -97,16 +100,16 @@ impl<Q: Message, R: Message> Call<Q, R> {
 pub struct Decoders {
     /// The call's number in a frame.
     pub kind: u8,
-    /// For its request.
+    /// Decodes and re-encodes a request.
     pub request: fn(&[u8]) -> io::Result<Vec<u8>>,
-    /// For its reply.
+    /// Decodes and re-encodes a reply.
     pub reply: fn(&[u8]) -> io::Result<Vec<u8>>,
 }
 
-/// An encoded reply, once the handler has returned.
-type Answer = BoxFuture<'static, io::Result<Vec<u8>>>;
+/// A future that yields a handler's encoded reply.
+type ReplyFuture = BoxFuture<'static, io::Result<Vec<u8>>>;
 
-/// The handlers of a node's calls.
+/// Dispatches incoming requests to the handlers of their calls.
 #[derive(Clone, Default)]
 pub struct Router {
     routes: BTreeMap<u8, Route>,
@@ -115,12 +118,12 @@ pub struct Router {
 #[derive(Clone)]
 struct Route {
     options: Options,
-    handler: Arc<dyn Fn(u64, Bytes) -> Answer + Send + Sync>,
+    handler: Arc<dyn Fn(u64, Bytes) -> ReplyFuture + Send + Sync>,
 }
 
 impl Router {
-    /// Makes `handler` answer `call`, instead of any earlier one. It gets a clone of `state`, the caller's node id, and
-    /// the request. An error is sent back as text.
+    /// Registers `handler` for `call`, replacing any earlier handler. The handler receives a clone of `state`, the
+    /// caller's node id, and the request. An error is sent back as text.
     ///
     /// # Panics
     /// If another call has the same kind.
@@ -135,7 +138,7 @@ impl Router {
     {
         let options @ Options { name, kind, request_bytes_max, .. } = call.options;
         let (state, request_format, reply_format) = (state.clone(), call.request, call.reply);
-        let handler = move |from, payload: Bytes| -> Answer {
+        let handler = move |from, payload: Bytes| -> ReplyFuture {
             let state = state.clone();
             // Decoded in the future, so that a large request does not hold up its connection.
             Box::pin(async move {
@@ -152,11 +155,11 @@ impl Router {
         }
     }
 
-    /// Answers an encoded request of node `from`.
+    /// Passes an encoded request from node `from` to its handler, and returns the encoded reply.
     ///
     /// # Errors
-    /// (of the future) If the kind is unknown, the request is invalid, or the handler fails.
-    pub fn answer(&self, from: u64, kind: u8, payload: Bytes) -> Answer {
+    /// The future fails if the kind is unknown, the request is invalid, or the handler fails.
+    pub fn dispatch(&self, from: u64, kind: u8, payload: Bytes) -> ReplyFuture {
         match self.routes.get(&kind) {
             Some(route) => (route.handler)(from, payload),
             None => Box::pin(ready(Err(io::Error::other(format!("unknown request kind {kind}"))))),

@@ -13,16 +13,16 @@ use tallykeep_primitives::codec::Format;
 
 use super::PROTOCOL;
 
-/// A running process calls each peer again within this time, because it asks for their status twice a second.
-const CALLS_AGAIN: Duration = Duration::from_secs(2);
+/// Maximum interval between the calls of a running process to each peer. It requests their status twice a second.
+const CALL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
-/// A cluster's random id. A cluster that is restored from a backup, or continues with one survivor, gets a new
-/// one, so that nodes with the old data are refused.
+/// A cluster's random id. A cluster that is restored from a backup, or continues with one survivor, gets a new id, so
+/// that nodes with the old data are rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Incarnation(u128);
 
 impl Incarnation {
-    /// A new one.
+    /// Generates a random incarnation.
     pub fn random() -> Self {
         Self(rand::random())
     }
@@ -46,28 +46,29 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// A start of a node. Of two processes that run as the same node, peers accept the one with the greater start.
+/// Identifies one start of a node. If two processes run as the same node, peers accept the process with the greater
+/// start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Start {
-    /// How often the node has joined its cluster, this time included.
+    /// Number of times that the node has joined its cluster, including this time.
     pub count: u64,
-    /// Random: two copies of a data folder have the same count.
+    /// A random number, which orders two copies of a data directory that have the same count.
     tie_breaker: u64,
 }
 
 impl Start {
-    /// A new start, with a random tie breaker.
+    /// Creates a start with this count and a random tie breaker.
     pub fn new(count: u64) -> Self {
         Self { count, tie_breaker: rand::random() }
     }
 
-    /// The smallest start with this count.
+    /// Returns the smallest possible start with this count.
     pub fn earliest(count: u64) -> Self {
         Self { count, tie_breaker: 0 }
     }
 }
 
-/// The first frame of a connection: which node calls, and which it wants to reach.
+/// The first frame of a connection, which identifies the calling node and the node that it wants to reach.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// [`PROTOCOL`] of the caller.
@@ -86,70 +87,72 @@ pub struct Hello {
 
 tallykeep_primitives::records! { Hello = Format::new("a hello"); }
 
-/// The answer to a [`Hello`].
-pub const WELCOME: Format<Result<Option<Start>, Refusal>> = Format::new("the answer to a hello");
+/// The format of the reply to a [`Hello`]: the accepting node's start, or a rejection.
+pub const WELCOME: Format<Result<Option<Start>, HelloRejection>> =
+    Format::new("the reply to a hello");
 
-/// Why a node does not accept a caller.
+/// The reason why a node rejects a caller's hello.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct HelloRejection {
     /// One sentence for the caller's log.
     pub why: String,
-    /// If the reason is a later start of the caller's node.
-    pub later: Option<Later>,
+    /// Set if the caller was rejected because a later process has run as its node.
+    pub later: Option<LaterProcess>,
 }
 
-/// A later process of a node than the one that calls.
+/// A process that started as the caller's node after the caller did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Later {
-    /// Its start count.
+pub struct LaterProcess {
+    /// The later process's start count.
     pub start: u64,
-    /// Whether it has called lately.
+    /// Whether the later process has called recently.
     pub is_running: bool,
 }
 
-impl From<String> for Refusal {
+impl From<String> for HelloRejection {
     fn from(why: String) -> Self {
         Self { why, later: None }
     }
 }
 
-/// This node's identity, and the latest known start of each peer. Clones share it.
+/// This node's identity, and the latest known start of each peer. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Identity {
     cluster: Arc<str>,
     id: u64,
-    known: watch::Sender<Known>,
+    known: watch::Sender<IdentityState>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct IdentityState {
     incarnation: Option<Incarnation>,
     start: Option<Start>,
-    /// The later process because of which a peer has refused `start`, and the peer's message.
-    refused: Option<(Later, String)>,
+    /// The later process because of which a peer has rejected `start`, and the peer's message.
+    refused: Option<(LaterProcess, String)>,
     /// The latest start of each other node.
     latest: BTreeMap<u64, Start>,
-    /// When the process with that start has last called.
+    /// When each node's latest process last called this node.
     heard: BTreeMap<u64, Instant>,
-    /// For each node, its last process that was still connected when a later one started.
-    displaced: BTreeMap<u64, Displaced>,
+    /// For each node, the last process that was still connected when a later process started.
+    displaced: BTreeMap<u64, DisplacedProcess>,
 }
 
 /// A process that this node disconnected because of a later process of the same node.
 #[derive(Clone, Copy, Debug)]
-struct Displaced {
-    /// Its start count.
+struct DisplacedProcess {
+    /// The process's start count.
     starts: u64,
-    /// When it was disconnected, or last called again.
+    /// When the process was disconnected, or last called again.
     at: Instant,
-    /// Whether it has called since. If not, it may have ended before, with its connection left open by a power cut.
+    /// Whether the process has called since it was disconnected. If not, it may have died earlier, in a power cut that
+    /// left its connection open.
     is_running: bool,
 }
 
 impl Identity {
-    /// Node `id` of `cluster`.
+    /// Creates the identity of node `id` of `cluster`.
     pub fn new(cluster: &str, id: u64, incarnation: Option<Incarnation>) -> Self {
-        let known = Known { incarnation, ..Known::default() };
+        let known = IdentityState { incarnation, ..IdentityState::default() };
         Self { cluster: cluster.into(), id, known: watch::Sender::new(known) }
     }
 
@@ -168,8 +171,8 @@ impl Identity {
         self.known.borrow().start
     }
 
-    /// Sets the cluster that this node belongs to, and the count of this process's start. Connections to nodes of other
-    /// incarnations end, and peers disconnect any earlier process of this node.
+    /// Sets the incarnation of this node's cluster, and this process's start count. Connections to nodes of other
+    /// incarnations are closed, and peers disconnect any earlier process of this node.
     pub fn set(&self, incarnation: Option<Incarnation>, start: Option<u64>) {
         self.known.send_if_modified(|known| {
             let before = (known.incarnation, known.start);
@@ -181,15 +184,16 @@ impl Identity {
         });
     }
 
-    /// Returns once a peer has refused this process's start because of a later one, with the peer's message.
-    pub async fn refused(&self) -> (Later, String) {
+    /// Waits until a peer rejects this process because of a later start of this node. Returns the later process and the
+    /// peer's message.
+    pub async fn wait_until_superseded(&self) -> (LaterProcess, String) {
         let mut known = self.known.subscribe();
         let refused = known.wait_for(|known| known.refused.is_some()).await;
         refused.ok().and_then(|known| known.refused.clone()).expect("the sender is in `self`")
     }
 
-    /// Records that the process that sent `hello` still runs.
-    pub(super) fn heard_from(&self, hello: &Hello) {
+    /// Records that the process that sent `hello` is still running.
+    pub(super) fn record_contact(&self, hello: &Hello) {
         self.known.send_if_modified(|known| {
             if hello.start.is_some() {
                 known.heard.insert(hello.from, Instant::now());
@@ -198,7 +202,7 @@ impl Identity {
         });
     }
 
-    /// Records a start of node `id`. Returns false if a later one is known.
+    /// Records a start of node `id`. Returns false if a later start is already known.
     pub fn record_start(&self, id: u64, start: Start) -> bool {
         let mut is_latest = true;
         self.known.send_if_modified(|known| {
@@ -211,18 +215,18 @@ impl Identity {
         is_latest
     }
 
-    /// The greatest known start count of node `id`.
-    pub fn starts_of(&self, id: u64) -> u64 {
+    /// Returns the greatest known start count of node `id`.
+    pub fn start_count(&self, id: u64) -> u64 {
         self.known.borrow().latest.get(&id).map_or(0, |start| start.count)
     }
 
-    /// Records the process that sent `hello`, if a later start of its node is known. `is_running`: the process has
-    /// called again. Otherwise this node has just disconnected it.
-    pub(super) fn displace(&self, hello: &Hello, is_running: bool) {
+    /// Records the process that sent `hello` as displaced, if a later start of its node is known. `is_running` is true
+    /// if the process has called again, and false if this node has just disconnected it.
+    pub(super) fn record_displaced(&self, hello: &Hello, is_running: bool) {
         self.known.send_if_modified(|known| {
             let latest = known.latest.get(&hello.from);
             if let Some(start) = hello.start.filter(|start| latest > Some(start)) {
-                let new = Displaced { starts: start.count, at: Instant::now(), is_running };
+                let new = DisplacedProcess { starts: start.count, at: Instant::now(), is_running };
                 let noted = known.displaced.entry(hello.from).or_insert(new);
                 if is_running || !noted.is_running {
                     *noted = new;
@@ -232,21 +236,24 @@ impl Identity {
         });
     }
 
-    /// The start count of the last process of node `id` that still ran when a later one displaced it. The later process
-    /// may lack votes and entries that the displaced one has acknowledged.
-    pub fn displaced(&self, id: u64) -> Option<u64> {
+    /// Returns the start count of the last process of node `id` that was still running when a later process displaced
+    /// it. The later process may lack votes and entries that the displaced process has acknowledged.
+    pub fn displaced_start(&self, id: u64) -> Option<u64> {
         let known = self.known.borrow();
         known.displaced.get(&id).filter(|it| it.is_running).map(|it| it.starts)
     }
 
-    /// Whether an earlier process of node `id` may still run: it was disconnected a moment ago, and may not have had
-    /// the time to call again.
+    /// Returns true if an earlier process of node `id` may still be running: it was disconnected very recently, and may
+    /// not have had time to call again.
     pub fn may_run_twice(&self, id: u64) -> bool {
         let known = self.known.borrow();
-        known.displaced.get(&id).is_some_and(|it| !it.is_running && it.at.elapsed() < CALLS_AGAIN)
+        known
+            .displaced
+            .get(&id)
+            .is_some_and(|it| !it.is_running && it.at.elapsed() < CALL_INTERVAL_MAX)
     }
 
-    /// This node's greeting to node `to`.
+    /// Builds the hello for a connection to node `to`.
     pub fn hello(&self, to: u64) -> Hello {
         let known = self.known.borrow();
         Hello {
@@ -259,11 +266,11 @@ impl Identity {
         }
     }
 
-    /// Checks the `hello` of a new connection; returns this node's own start.
+    /// Validates the `hello` of an incoming connection, and returns this node's own start.
     ///
     /// # Errors
-    /// Why the caller is refused.
-    pub fn admit(&self, hello: &Hello) -> Result<Option<Start>, Refusal> {
+    /// The reason why the caller is rejected.
+    pub fn admit(&self, hello: &Hello) -> Result<Option<Start>, HelloRejection> {
         if hello.protocol != PROTOCOL {
             return Err(format!(
                 "protocol version mismatch: {PROTOCOL} on this node, {} on the peer",
@@ -282,16 +289,16 @@ impl Identity {
             let why = format!(
                 "cluster {:?} was recreated (from a backup, by `recover` or on empty disks), and one of \
                  nodes {} and {} still has data from before, which may be the only copy. If this was \
-                 intended, move that node's data folder aside, and restart it",
+                 intended, move that node's data directory away, and restart it",
                 self.cluster, self.id, hello.from
             );
             return Err(why.into());
         }
         if hello.start.is_some_and(|start| !self.record_start(hello.from, start)) {
-            self.displace(hello, true);
+            self.record_displaced(hello, true);
             let (id, from) = (self.id, hello.from);
             let heard = self.known.borrow().heard.get(&from).copied();
-            let is_running = heard.is_some_and(|at| at.elapsed() < CALLS_AGAIN);
+            let is_running = heard.is_some_and(|at| at.elapsed() < CALL_INTERVAL_MAX);
             let what = match is_running {
                 true => {
                     "another process runs as that node, on a copy of its data. Stop one of the two permanently"
@@ -299,21 +306,21 @@ impl Identity {
                 false => "this data is an old copy. The node will catch up from the others",
             };
             let why = format!("node {id} knows of a later start of node {from}: {what}");
-            let later = Some(Later { start: self.starts_of(from), is_running });
-            return Err(Refusal { why, later });
+            let later = Some(LaterProcess { start: self.start_count(from), is_running });
+            return Err(HelloRejection { why, later });
         }
-        self.heard_from(hello);
+        self.record_contact(hello);
         Ok(self.start())
     }
 
-    /// Checks a peer's answer to `hello`; returns the peer's start.
+    /// Validates a peer's reply to `hello`, and returns the peer's start.
     ///
     /// # Errors
-    /// Why there is no connection.
+    /// The reason why the connection cannot be used.
     pub(super) fn accept_welcome(
         &self,
         hello: &Hello,
-        welcome: Result<Option<Start>, Refusal>,
+        welcome: Result<Option<Start>, HelloRejection>,
     ) -> Result<Option<Start>, String> {
         match welcome {
             Ok(Some(start)) if !self.record_start(hello.to, start) => {
@@ -321,7 +328,7 @@ impl Identity {
             }
             Ok(start) => Ok(start),
             Err(refusal) => {
-                // If the hello was sent without this process's start, the refusal was not about this process.
+                // If the hello was sent without this process's start, the rejection was not about this process.
                 if let Some(later) = refusal.later.filter(|_| self.start() == hello.start) {
                     self.known
                         .send_modify(|known| known.refused = Some((later, refusal.why.clone())));
@@ -331,8 +338,9 @@ impl Identity {
         }
     }
 
-    /// Returns once this node refuses the caller that sent `hello`.
-    pub(super) async fn wait_until_refused(&self, hello: &Hello) {
+    /// Waits until the caller that sent `hello` is no longer acceptable, because it belongs to another incarnation or
+    /// was displaced.
+    pub(super) async fn wait_until_rejected(&self, hello: &Hello) {
         self.wait_until(|known| {
             let latest = known.latest.get(&hello.from);
             known.is_of_another_cluster(hello)
@@ -341,27 +349,27 @@ impl Identity {
         .await;
     }
 
-    /// Returns once the connection that began with `hello` is outdated: this node's identity has changed, or its peer
-    /// has a later process than the one that answered with `start`.
+    /// Waits until the connection that started with `hello` is outdated: this node's identity has changed, or the peer
+    /// has a later process than the process that replied with `start`.
     pub(super) async fn wait_until_outdated(&self, hello: &Hello, start: Option<Start>) {
         let mut there = start;
         self.wait_until(|known| {
             let latest = known.latest.get(&hello.to).copied();
-            // The process that answered without a start has joined since.
+            // A process that replied without a start may have joined since.
             there = there.or(latest);
             (known.incarnation, known.start) != (hello.incarnation, hello.start) || there != latest
         })
         .await;
     }
 
-    async fn wait_until(&self, is_so: impl FnMut(&Known) -> bool) {
+    async fn wait_until(&self, condition: impl FnMut(&IdentityState) -> bool) {
         let mut known = self.known.subscribe();
         // This cannot fail, because the sender is in `self`.
-        let _ = known.wait_for(is_so).await;
+        let _ = known.wait_for(condition).await;
     }
 }
 
-impl Known {
+impl IdentityState {
     fn is_of_another_cluster(&self, hello: &Hello) -> bool {
         let own = self.incarnation;
         own.is_some() && hello.incarnation.is_some() && own != hello.incarnation
@@ -379,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_another_incarnation_is_refused_and_a_new_one_is_not() {
+    fn a_node_of_another_incarnation_is_rejected_and_a_new_one_is_not() {
         let (old, new) = (Some(Incarnation::random()), Some(Incarnation::random()));
         let node = Identity::new("c", 1, new);
         let greeted_by =
@@ -405,7 +413,7 @@ mod tests {
             let (node, own) = (node.clone(), own.clone());
             async move {
                 let outdated = node.wait_until_outdated(&own, None);
-                tokio::join!(node.wait_until_refused(&stranger), outdated)
+                tokio::join!(node.wait_until_rejected(&stranger), outdated)
             }
         });
         node.set(new, None);
@@ -413,7 +421,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_two_processes_of_one_node_the_later_is_accepted_and_the_earlier_is_refused() {
+    async fn of_two_processes_of_one_node_only_the_later_is_accepted() {
         let node = started(1, 1);
         let (earlier, later) = (started(2, 7), started(2, 8));
         let (greeting, own) = (earlier.hello(1), node.hello(2));
@@ -425,7 +433,7 @@ mod tests {
         assert_eq!(node.admit(&copy.hello(1)).is_ok(), second > first);
 
         assert!(node.admit(&later.hello(1)).is_ok());
-        node.wait_until_refused(&greeting).await;
+        node.wait_until_rejected(&greeting).await;
         node.wait_until_outdated(&own, earlier.start()).await;
         assert!(node.accept_welcome(&own, Ok(earlier.start())).is_err());
         assert_eq!(node.accept_welcome(&own, Ok(later.start())), Ok(later.start()));
@@ -433,8 +441,8 @@ mod tests {
         let refusal = node.admit(&greeting);
         assert!(refusal.as_ref().is_err_and(|refusal| refusal.later.is_some()), "{refusal:?}");
         earlier.accept_welcome(&greeting, refusal).unwrap_err();
-        let (later, why) = earlier.refused().await;
-        assert_eq!(later, Later { start: 8, is_running: true });
+        let (later, why) = earlier.wait_until_superseded().await;
+        assert_eq!(later, LaterProcess { start: 8, is_running: true });
         assert!(why.contains("node 1 knows of a later start of node 2"), "{why}");
     }
 
@@ -453,15 +461,15 @@ mod tests {
         node.admit(&earlier.hello(1)).unwrap();
         node.admit(&later.hello(1)).unwrap();
         // The process may have ended, and only its connection be left.
-        node.displace(&earlier.hello(1), false);
-        assert!(node.may_run_twice(2) && node.displaced(2).is_none());
-        tokio::time::sleep(CALLS_AGAIN).await;
-        assert!(!node.may_run_twice(2) && node.displaced(2).is_none());
+        node.record_displaced(&earlier.hello(1), false);
+        assert!(node.may_run_twice(2) && node.displaced_start(2).is_none());
+        tokio::time::sleep(CALL_INTERVAL_MAX).await;
+        assert!(!node.may_run_twice(2) && node.displaced_start(2).is_none());
 
         let refusal = node.admit(&earlier.hello(1)).unwrap_err();
-        assert_eq!(refusal.later, Some(Later { start: 8, is_running: false }));
-        assert!(!node.may_run_twice(2) && node.displaced(2) == Some(7));
-        node.displace(&earlier.hello(1), false);
-        assert_eq!(node.displaced(2), Some(7), "what is known is not forgotten");
+        assert_eq!(refusal.later, Some(LaterProcess { start: 8, is_running: false }));
+        assert!(!node.may_run_twice(2) && node.displaced_start(2) == Some(7));
+        node.record_displaced(&earlier.hello(1), false);
+        assert_eq!(node.displaced_start(2), Some(7), "what is known is not forgotten");
     }
 }

@@ -1,11 +1,11 @@
 //! The protocol between nodes: requests and replies in length-prefixed frames over persistent connections.
 //!
-//! A frame is `length (4) ‖ request id (8) ‖ kind (1) ‖ payload`, numbers big-endian. A connection starts with a
-//! [`Hello`] that names the cluster and both nodes. A node refuses a hello for another node, so a link may try
-//! addresses that may be wrong. With TLS, the names must match the certificates of both sides. Requests of one
-//! connection are answered in any order, except appends, which are answered in the order of their arrival.
+//! A frame is `length (4) ‖ request id (8) ‖ kind (1) ‖ payload`, with big-endian numbers. A connection starts with a
+//! [`Hello`] that names the cluster and both nodes. A node rejects a hello that is meant for another node, so a link
+//! can safely try outdated addresses. With TLS, the names must match the certificates of both sides. Replies on a
+//! connection are sent in any order, except replies to appends, which keep the order of arrival.
 //!
-//! This crate knows no particular call. `raft`, `propose` and `cosign` declare theirs with [`calls!`].
+//! This crate defines no calls itself. `raft`, `propose` and `cosign` declare theirs with [`calls!`].
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod bounds;
@@ -21,10 +21,10 @@ use bytes::Bytes;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 pub use call::{Call, Decoders, Message, Router};
-pub use identity::{Hello, Identity, Incarnation, Later, Refusal, Start, WELCOME};
+pub use identity::{Hello, HelloRejection, Identity, Incarnation, LaterProcess, Start, WELCOME};
 pub use link::{Addresses, CallError, Link};
 pub use listen::listen;
-pub use names::{Lookup, Names, Resolved, Resolving, SystemLookup};
+pub use names::{DnsCache, Lookup, ResolvedNames, ResolvingDial, SystemLookup};
 pub use secure::{TlsDial, TlsListener};
 pub use transport::{Accept, Caller, Connection, Dial, Tcp};
 
@@ -35,7 +35,7 @@ use crate::bounds::GREETING_BYTES_MAX;
 /// The version of the protocol. Nodes of different versions reject each other in the handshake.
 const PROTOCOL: u16 = 2;
 
-/// Checks that an address is `host:port`. Does not look the host up.
+/// Checks that an address has the form `host:port`. Does not resolve the host.
 ///
 /// # Errors
 /// One sentence that names the address.
@@ -51,14 +51,14 @@ pub fn check_address(address: &str) -> Result<(), String> {
 const REPLY_DONE: u8 = 0;
 const REPLY_FAILED: u8 = 255;
 
-/// Splits a new connection into frames, each at most as large as a [`Hello`]: memory for a frame is allocated before it
-/// has arrived, and the other side is not known yet.
+/// Wraps a new connection in a frame codec. Frames are limited to the size of a [`Hello`] at first, because memory for
+/// a frame is allocated before it arrives, and the peer is not identified yet.
 fn framed<C: Connection>(connection: C) -> Framed<C, LengthDelimitedCodec> {
     let mut codec = LengthDelimitedCodec::builder();
     codec.max_frame_length(GREETING_BYTES_MAX).new_framed(connection)
 }
 
-/// Allows frames of full size, once both sides have said hello.
+/// Allows frames of full size, once the handshake is complete.
 fn allow_large_frames<C>(connection: &mut Framed<C, LengthDelimitedCodec>) {
     connection.codec_mut().set_max_frame_length(FRAME_BYTES_MAX);
 }

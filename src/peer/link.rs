@@ -12,7 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 use tallykeep_primitives::codec;
-use tallykeep_runtime::essential::Essential;
+use tallykeep_runtime::essential::TaskMonitor;
 use tallykeep_runtime::log_throttle::LogThrottle;
 
 use crate::WELCOME;
@@ -26,11 +26,11 @@ use crate::bounds::{LINK_QUEUE_MAX, PEER_LINE_INTERVAL};
 /// The timeout for a new connection, including the hello.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// Returns the addresses where a peer may listen, `host:port` each, the likeliest first. They are tried in turn.
+/// A function that returns the candidate addresses of a peer as `host:port`, most likely first. They are tried in turn.
 pub type Addresses = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 
-/// A handle of a connection to a peer. The connection is made when it is first needed, and again after it broke.
-/// Requests are sent in the order of the calls of [`Link::call`].
+/// A handle to a persistent connection to a peer. The connection is opened on first use, and reopened after it breaks.
+/// Requests are sent in the order of the calls to [`Link::call`].
 #[derive(Clone, Debug)]
 pub struct Link {
     calls: mpsc::Sender<Request>,
@@ -44,30 +44,30 @@ struct Request {
 }
 
 impl Link {
-    /// A link of the node `identity` to node `to` at one of its `addresses`, made by `dial`. A connection is closed
-    /// if a reply is pending and the peer has sent nothing for `reply_timeout`. The link's task is one of the
-    /// node's `essential` ones.
+    /// Creates a link from the node `identity` to node `to`, which `dial` connects to at one of its `addresses`. A
+    /// connection is closed if a reply is pending and the peer has sent nothing for `reply_timeout`. The link's task is
+    /// registered as `essential`.
     pub fn new(
         dial: Arc<dyn Dial>,
         identity: Identity,
         to: u64,
         addresses: Addresses,
         reply_timeout: Duration,
-        essential: &Essential,
+        essential: &TaskMonitor,
     ) -> Self {
         let (calls, waiting) = mpsc::channel(LINK_QUEUE_MAX);
         let failure_lines = LogThrottle::new(1, PEER_LINE_INTERVAL);
         let peer = Peer { dial, identity, to, addresses, failure_lines };
         let running = run(peer, reply_timeout, waiting);
-        tokio::spawn(essential.unless_panicked("link to a peer", running));
+        tokio::spawn(essential.watch_for_panic("link to a peer", running));
         Self { calls }
     }
 
-    /// Sends a request; the future returns the reply. The request is queued, behind earlier ones, when this
-    /// returns.
+    /// Sends a request, and returns a future for the reply. The request is already queued, behind earlier requests,
+    /// when this function returns.
     ///
     /// # Errors
-    /// The future fails with a [`CallError`], which says whether the peer may have executed the request.
+    /// The future fails with a [`CallError`], which indicates whether the peer may have executed the request.
     pub fn call<Q: Message, R: Message>(
         &self,
         call: Call<Q, R>,
@@ -115,11 +115,11 @@ impl From<CallError> for io::Error {
     }
 }
 
-fn broken(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionReset, why.into())
+fn connection_reset(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::ConnectionReset, message.into())
 }
 
-/// The other end of a link, and how it is reached.
+/// The peer at the other end of a link, and the means of connecting to it.
 struct Peer {
     dial: Arc<dyn Dial>,
     identity: Identity,
@@ -150,7 +150,7 @@ async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Re
             failed => {
                 let error = CallError::Unreachable(match failed {
                     Ok(Err(reason)) => reason,
-                    _ => "the peer did not answer".to_owned(),
+                    _ => "the peer did not respond".to_owned(),
                 });
                 tracing::debug!(peer = peer.to, address, %error, "cannot reach a peer");
                 // The next attempt goes to the next address, if there is another one.
@@ -167,7 +167,8 @@ async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Re
 }
 
 impl Peer {
-    /// Returns the connection, and the start of the process that answered, or the reason why there is none.
+    /// Connects to `address` and performs the handshake. Returns the connection and the start of the peer's process, or
+    /// the reason for the failure.
     async fn connect(
         &self,
         address: &str,
@@ -185,7 +186,7 @@ impl Peer {
         connection.send(Bytes::from(codec::encode(hello))).await.map_err(unreached)?;
         let welcome = match connection.next().await {
             Some(frame) => frame.map_err(unreached)?,
-            None => return Err(unreached(broken("the peer closed the connection"))),
+            None => return Err(unreached(connection_reset("the peer closed the connection"))),
         };
         let start = WELCOME
             .decode(&welcome)
@@ -206,12 +207,12 @@ impl Peer {
 /// The calls that wait for a reply, by request id.
 struct PendingReplies {
     replies: BTreeMap<u64, oneshot::Sender<Result<Bytes, CallError>>>,
-    /// Since when the peer owes a reply and has sent nothing. That callers give up meanwhile does not count as an
-    /// answer: impatient callers would keep a dead connection for ever.
+    /// The time since which a reply has been pending and the peer has sent nothing. Cancelled calls do not reset it,
+    /// because callers with short timeouts would otherwise keep a dead connection open indefinitely.
     silent_since: Option<Instant>,
 }
 
-/// Sends calls and hands out replies until the connection breaks or the link is dropped.
+/// Sends requests and delivers their replies until the connection breaks or the link is dropped.
 ///
 /// Writing and reading are independent. If a blocked writer kept this side from reading, both sides could wait for
 /// each other.
@@ -231,7 +232,7 @@ async fn run_connection(
                 timeout(reply_timeout, sink.flush()).await??;
                 call = waiting.recv().await;
                 if call.is_none() {
-                    return Err(broken("the link was closed"));
+                    return Err(connection_reset("the link was closed"));
                 }
                 continue;
             };
@@ -255,7 +256,7 @@ async fn run_connection(
         while let Some(frame) = stream.next().await {
             let mut frame = frame?;
             if frame.len() < 9 {
-                return Err(broken("the peer sent a frame without a header"));
+                return Err(connection_reset("the peer sent a frame without a header"));
             }
             let (id, kind) = (frame.get_u64(), frame.get_u8());
             let answer = match kind {
@@ -269,7 +270,7 @@ async fn run_connection(
             }
             pending.silent_since = (!pending.replies.is_empty()).then(Instant::now);
         }
-        Err(broken("the peer closed the connection"))
+        Err(connection_reset("the peer closed the connection"))
     };
     let watch = async {
         let mut ticks = interval(reply_timeout / 4);
@@ -280,7 +281,10 @@ async fn run_connection(
             pending.replies.retain(|_, reply| !reply.is_closed());
             let silent = pending.silent_since.map_or(Duration::ZERO, |since| since.elapsed());
             if silent > reply_timeout {
-                return Err(broken(format!("the peer sent nothing for {} ms", silent.as_millis())));
+                return Err(connection_reset(format!(
+                    "the peer sent nothing for {} ms",
+                    silent.as_millis()
+                )));
             }
         }
     };

@@ -15,8 +15,8 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use crate::WELCOME;
 
 use super::{
-    Accept, Caller, Connection, Hello, Identity, REPLY_DONE, REPLY_FAILED, Refusal, Router, Start,
-    allow_large_frames, encode_frame, framed,
+    Accept, Caller, Connection, Hello, HelloRejection, Identity, REPLY_DONE, REPLY_FAILED, Router,
+    Start, allow_large_frames, encode_frame, framed,
 };
 use crate::bounds::{
     APPENDS_IN_FLIGHT_MAX, PEER_CONNECTIONS_MAX, PEER_LINE_INTERVAL, PEER_REQUESTS_MAX,
@@ -38,11 +38,11 @@ struct Reply {
 /// Serves the peers of the node `identity`, until dropped.
 pub async fn listen(mut listener: impl Accept, identity: Identity, router: Router) {
     let router = Arc::new(router);
-    let places = Arc::new(Semaphore::new(PEER_CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(PEER_CONNECTIONS_MAX));
     let refusal_lines = Arc::new(LogThrottle::new(1, PEER_LINE_INTERVAL));
     let mut connections = tokio::task::JoinSet::new();
     loop {
-        let Ok(place) = places.clone().acquire_owned().await else { return };
+        let Ok(permit) = permits.clone().acquire_owned().await else { return };
         while connections.try_join_next().is_some() {}
         let handshake = match listener.accept().await {
             Ok(handshake) => handshake,
@@ -66,18 +66,18 @@ pub async fn listen(mut listener: impl Accept, identity: Identity, router: Route
                         tracing::debug!(%error, "a peer's connection ended");
                     }
                 }
-                Ok(Err(error)) => log_refusal(&refusal_lines, None, &error.to_string()),
-                Err(_) => log_refusal(&refusal_lines, None, "TLS handshake timed out"),
+                Ok(Err(error)) => log_rejection(&refusal_lines, None, &error.to_string()),
+                Err(_) => log_rejection(&refusal_lines, None, "TLS handshake timed out"),
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
 
-/// Logs that a peer was refused. The lines are throttled, because anybody can cause them.
-fn log_refusal(refusal_lines: &LogThrottle, from: Option<u64>, refusal: &str) {
+/// Logs that a peer was rejected. The log lines are throttled, because an attacker can trigger them.
+fn log_rejection(refusal_lines: &LogThrottle, from: Option<u64>, refusal: &str) {
     if let Some(left_out) = refusal_lines.allow() {
-        tracing::warn!(from, refusal, left_out, "refused a peer");
+        tracing::warn!(from, refusal, left_out, "rejected a peer");
     }
 }
 
@@ -92,10 +92,10 @@ async fn serve_connection(
     let mut connection = framed(connection);
     let Ok(Some(frame)) = timeout_at(deadline, connection.next()).await else { return Ok(()) };
     let hello: Hello = codec::decode(&frame?)?;
-    let welcome = admit(&hello, &caller, identity);
+    let welcome = authenticate(&hello, &caller, identity);
     connection.send(Bytes::from(WELCOME.encode(&welcome))).await?;
     if let Err(refusal) = welcome {
-        log_refusal(refusal_lines, Some(hello.from), &refusal.why);
+        log_rejection(refusal_lines, Some(hello.from), &refusal.why);
         return Ok(());
     }
     // Frees the certificate, because connections live long.
@@ -104,12 +104,12 @@ async fn serve_connection(
 
     let (mut sink, mut stream) = connection.split();
     let (replies, mut done) = mpsc::channel::<Reply>(PEER_REQUESTS_MAX);
-    let places = Arc::new(Semaphore::new(PEER_REQUESTS_MAX));
+    let permits = Arc::new(Semaphore::new(PEER_REQUESTS_MAX));
     let write = async {
         while let Some(reply) = done.recv().await {
-            sink.feed(frame_of(reply)).await?;
+            sink.feed(encode_reply(reply)).await?;
             while let Ok(reply) = done.try_recv() {
-                sink.feed(frame_of(reply)).await?;
+                sink.feed(encode_reply(reply)).await?;
             }
             sink.flush().await?;
         }
@@ -120,7 +120,7 @@ async fn serve_connection(
         let mut tasks = tokio::task::JoinSet::new();
         let (in_order, ordered) = mpsc::channel(APPENDS_IN_FLIGHT_MAX * 2);
         let mut ordered = Some(ordered);
-        // A peer that vanished must not hold its connection for ever.
+        // A peer that has vanished must not occupy a connection indefinitely.
         while let Some(frame) = timeout(IDLE_TIMEOUT, stream.next()).await? {
             let mut frame = frame?;
             if frame.len() < 9 {
@@ -132,23 +132,23 @@ async fn serve_connection(
             let (id, kind) = (frame.get_u64(), frame.get_u8());
             while tasks.try_join_next().is_some() {}
             let options = router.options(kind);
-            let reply = router.answer(hello.from, kind, frame.freeze());
+            let reply = router.dispatch(hello.from, kind, frame.freeze());
             let reply = reply.map(move |answer| Reply { id, answer });
             if options.is_some_and(|options| options.is_periodic) {
-                identity.heard_from(&hello);
+                identity.record_contact(&hello);
             }
             if options.is_some_and(|options| options.is_ordered) {
                 if let Some(ordered) = ordered.take() {
-                    tasks.spawn(answer_in_order(ordered, replies.clone()));
+                    tasks.spawn(reply_in_order(ordered, replies.clone()));
                 }
                 let sent = in_order.send(reply).await;
                 sent.map_err(|_| io::Error::other("the append stream ended"))?;
             } else {
-                let place = places.clone().acquire_owned().await;
+                let permit = permits.clone().acquire_owned().await;
                 let replies = replies.clone();
                 tasks.spawn(async move {
                     replies.send(reply.await).await.ok();
-                    drop(place);
+                    drop(permit);
                 });
             }
         }
@@ -159,15 +159,15 @@ async fn serve_connection(
         biased;
         ended = read => ended,
         ended = write => ended,
-        () = identity.wait_until_refused(&hello) => {
-            identity.displace(&hello, false);
+        () = identity.wait_until_rejected(&hello) => {
+            identity.record_displaced(&hello, false);
             Ok(())
         }
     }
 }
 
 /// Runs the handlers of one connection's ordered requests.
-async fn answer_in_order(
+async fn reply_in_order(
     mut handlers: mpsc::Receiver<impl Future<Output = Reply>>,
     replies: mpsc::Sender<Reply>,
 ) {
@@ -182,14 +182,18 @@ async fn answer_in_order(
     }
 }
 
-fn admit(hello: &Hello, caller: &Caller, identity: &Identity) -> Result<Option<Start>, Refusal> {
+fn authenticate(
+    hello: &Hello,
+    caller: &Caller,
+    identity: &Identity,
+) -> Result<Option<Start>, HelloRejection> {
     caller
-        .is_node(hello.from)
+        .check_node_id(hello.from)
         .map_err(|why| format!("cannot authenticate the peer as node {}: {why}", hello.from))?;
     identity.admit(hello)
 }
 
-fn frame_of(reply: Reply) -> Bytes {
+fn encode_reply(reply: Reply) -> Bytes {
     match reply.answer {
         Ok(payload) => encode_frame(reply.id, REPLY_DONE, &payload),
         Err(error) => encode_frame(reply.id, REPLY_FAILED, error.to_string().as_bytes()),

@@ -1,8 +1,9 @@
-//! Host names, and the addresses that they last resolved to.
+//! A DNS cache for the host names of peers.
 //!
-//! Name servers are shared by all nodes, and an election needs new connections. So a connection never waits for a name
-//! that has resolved before: it is made to the last addresses, while the name is looked up again for the next one. A
-//! lookup that fails changes nothing. An old address does no harm, because the hello shows which node answers there.
+//! All nodes depend on the same name servers, and an election needs new connections. So a connection never waits for a
+//! name that has resolved before: it uses the cached addresses, while the name is looked up again for the next
+//! connection. A failed lookup changes nothing. An outdated address is harmless, because the handshake identifies the
+//! node that listens there.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,20 +21,20 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use super::transport::{Connection, Dial};
 use crate::bounds::{HOST_NAMES_MAX, PEER_LINE_INTERVAL};
 
-/// A name is not looked up more often than this.
+/// Minimum interval between lookups of the same name.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
 /// A lookup that takes longer than this is logged.
 const LOOKUP_SLOW: Duration = Duration::from_secs(1);
 
 /// For each `host:port`, the addresses that it last resolved to.
-pub type Resolved = BTreeMap<String, Vec<SocketAddr>>;
+pub type ResolvedNames = BTreeMap<String, Vec<SocketAddr>>;
 
-/// Asks name servers.
+/// Resolves host names.
 pub trait Lookup: Send + Sync + 'static {
-    /// The addresses of `host:port`. The future must end, but may take long.
+    /// Resolves `name`, which is `host:port`. The future may take long, but must complete.
     ///
     /// # Errors
-    /// (of the future) If the name is not known, or no name server answers.
+    /// The future fails if the name is unknown, or no name server responds.
     fn lookup(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
 }
 
@@ -44,7 +45,8 @@ pub struct SystemLookup;
 impl Lookup for SystemLookup {
     fn lookup(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         let (name, (done, found)) = (name.to_owned(), oneshot::channel());
-        // Not one of tokio's threads: the disks need those, and the end of the process would wait for it.
+        // Uses a dedicated thread, because disk I/O needs tokio's blocking threads, and process exit would wait for
+        // them.
         let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
             // The receiver is gone only if the node is being stopped.
             let _ = done.send(name.to_socket_addrs().map(Iterator::collect));
@@ -56,24 +58,24 @@ impl Lookup for SystemLookup {
     }
 }
 
-/// The names that a node uses. Each has at most one lookup at a time. Clones share them.
+/// A cache of resolved host names, with at most one lookup in progress per name. Clones share the cache.
 #[derive(Clone)]
-pub struct Names(Arc<Inner>);
+pub struct DnsCache(Arc<Inner>);
 
 struct Inner {
     lookup: Box<dyn Lookup>,
-    resolved: watch::Sender<Resolved>,
-    /// The last lookup of each name, and when it began.
-    lookups: Mutex<BTreeMap<String, (Instant, Answer)>>,
+    resolved: watch::Sender<ResolvedNames>,
+    /// The last lookup of each name, and when it started.
+    lookups: Mutex<BTreeMap<String, (Instant, SharedLookup)>>,
     failure_lines: LogThrottle,
 }
 
-/// The result of a lookup, for all who wait for it.
-type Answer = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, String>>>;
+/// A DNS lookup whose result is shared by all callers that wait for it.
+type SharedLookup = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, String>>>;
 
-impl Names {
-    /// Begins with what an earlier process had `resolved`.
-    pub fn new(lookup: impl Lookup, resolved: Resolved) -> Self {
+impl DnsCache {
+    /// Creates a cache that starts with the addresses that an earlier process had `resolved`.
+    pub fn new(lookup: impl Lookup, resolved: ResolvedNames) -> Self {
         Self(Arc::new(Inner {
             lookup: Box::new(lookup),
             resolved: watch::Sender::new(resolved),
@@ -82,17 +84,18 @@ impl Names {
         }))
     }
 
-    /// What has been resolved, to be kept for the next process.
-    pub fn resolved(&self) -> watch::Receiver<Resolved> {
+    /// Returns a receiver for the cached addresses, so that they can be saved for the next process.
+    pub fn resolved(&self) -> watch::Receiver<ResolvedNames> {
         self.0.resolved.subscribe()
     }
 
-    /// The last addresses of `host:port`, at once. Waits only for a name that has never resolved.
+    /// Returns the cached addresses of `host:port`, and refreshes them in the background. Waits only if the name has
+    /// never resolved.
     ///
     /// # Errors
-    /// If such a name does not resolve.
-    pub async fn last(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-        let current = self.current(name);
+    /// If the name is not cached and does not resolve.
+    pub async fn resolve_cached(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        let current = self.resolve(name);
         let last = self.0.resolved.borrow().get(name).cloned();
         match last {
             Some(last) => Ok(last),
@@ -100,15 +103,15 @@ impl Names {
         }
     }
 
-    /// The addresses of `host:port` as the name servers have them now. The lookup continues if the future is dropped.
+    /// Resolves `host:port` with the name servers. The lookup continues if the future is dropped.
     ///
     /// # Errors
-    /// (of the future) If the name does not resolve.
-    pub fn current(
+    /// The future fails if the name does not resolve.
+    pub fn resolve(
         &self,
         name: &str,
     ) -> impl Future<Output = io::Result<Vec<SocketAddr>>> + Send + use<> {
-        let address = name.parse().map_err(|_| self.look_up(name));
+        let address = name.parse().map_err(|_| self.start_lookup(name));
         async move {
             match address {
                 Ok(address) => Ok(vec![address]),
@@ -117,8 +120,8 @@ impl Names {
         }
     }
 
-    /// Begins a lookup, unless one is under way or has just begun.
-    fn look_up(&self, name: &str) -> io::Result<Answer> {
+    /// Starts a lookup of `name`, or returns the previous lookup if it is in progress or very recent.
+    fn start_lookup(&self, name: &str) -> io::Result<SharedLookup> {
         let mut lookups = self.lookups();
         match lookups.get(name) {
             Some((at, answer)) if answer.peek().is_none() || at.elapsed() < LOOKUP_INTERVAL => {
@@ -133,14 +136,14 @@ impl Names {
             }
             _ => {}
         }
-        let answer = self.clone().ask(name.to_owned()).boxed().shared();
+        let answer = self.clone().run_lookup(name.to_owned()).boxed().shared();
         lookups.insert(name.to_owned(), (Instant::now(), answer.clone()));
         drop(lookups);
         tokio::spawn(answer.clone());
         Ok(answer)
     }
 
-    async fn ask(self, name: String) -> Result<Vec<SocketAddr>, String> {
+    async fn run_lookup(self, name: String) -> Result<Vec<SocketAddr>, String> {
         let began = Instant::now();
         let found = match self.0.lookup.lookup(&name).await {
             Ok(found) if found.is_empty() => Err(format!("{name} has no address")),
@@ -158,44 +161,45 @@ impl Names {
             );
         }
         if let Ok(found) = &found {
-            self.remember(name, found);
+            self.cache_addresses(name, found);
         }
         found
     }
 
-    fn remember(&self, name: String, found: &[SocketAddr]) {
+    fn cache_addresses(&self, name: String, addresses: &[SocketAddr]) {
         let lookups = self.lookups();
         self.0.resolved.send_if_modified(|resolved| {
-            let before = resolved.insert(name, found.to_vec());
+            let before = resolved.insert(name, addresses.to_vec());
             if resolved.len() > HOST_NAMES_MAX {
                 resolved.retain(|name, _| lookups.contains_key(name));
             }
-            before.as_deref() != Some(found)
+            before.as_deref() != Some(addresses)
         });
     }
 
-    fn lookups(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, Answer)>> {
+    fn lookups(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, SharedLookup)>> {
         self.0.lookups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Dials the last addresses of a name, one after the other.
-pub struct Resolving {
-    /// The names.
-    pub names: Names,
-    /// Gets addresses, and never a name.
+/// A dialer that resolves a host name through the cache, and tries its addresses in turn.
+pub struct ResolvingDial {
+    /// The cache that resolves host names.
+    pub names: DnsCache,
+    /// The underlying dialer, which receives only IP addresses.
     pub dial: Arc<dyn Dial>,
 }
 
-impl Dial for Resolving {
+impl Dial for ResolvingDial {
     fn dial(&self, to: u64, name: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
         let (names, dial, name) = (self.names.clone(), self.dial.clone(), name.to_owned());
         Box::pin(async move {
             let mut failure = io::ErrorKind::AddrNotAvailable.into();
-            for address in names.last(&name).await? {
+            for address in names.resolve_cached(&name).await? {
                 match dial.dial(to, &address.to_string()).await {
                     Ok(connection) => return Ok(connection),
-                    // A node is there, with a wrong certificate. That says more than a later refusal.
+                    // A node listens there, with a wrong certificate. This error is more informative than a later
+                    // refused connection.
                     Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
                     Err(error) => failure = error,
                 }
@@ -216,7 +220,7 @@ mod tests {
 
     const DELAY: Duration = Duration::from_secs(5);
 
-    /// Answers after [`DELAY`] with `port`, or fails if that is 0.
+    /// A name server that replies after [`DELAY`] with `port`, or fails if `port` is 0.
     #[derive(Default)]
     struct Server {
         port: AtomicU16,
@@ -241,10 +245,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_name_keeps_its_last_addresses_until_it_has_others() {
         let server = Arc::new(Server::default());
-        let names = Names::new(server.clone(), Resolved::new());
-        let last = || names.last("a:1").now_or_never().map(Result::unwrap);
-        assert_eq!(names.last("10.0.0.1:7").await.unwrap(), at(7));
-        assert!(names.last("a:1").await.is_err());
+        let names = DnsCache::new(server.clone(), ResolvedNames::new());
+        let last = || names.resolve_cached("a:1").now_or_never().map(Result::unwrap);
+        assert_eq!(names.resolve_cached("10.0.0.1:7").await.unwrap(), at(7));
+        assert!(names.resolve_cached("a:1").await.is_err());
         for (port, before, after) in [(1, None, 1), (0, Some(at(1)), 1), (2, Some(at(1)), 2)] {
             server.port.store(port, Ordering::Relaxed);
             // The lookup before is over, and has the port before.
@@ -259,9 +263,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lookups_and_names_are_bounded() {
         let server = Arc::new(Server { port: 1.into(), ..Server::default() });
-        let names = Names::new(server.clone(), Resolved::new());
+        let names = DnsCache::new(server.clone(), ResolvedNames::new());
         for round in 1..=3 {
-            join_all((0..1000).map(|name| names.current(&format!("{round}-{name}:1")))).await;
+            join_all((0..1000).map(|name| names.resolve(&format!("{round}-{name}:1")))).await;
             assert_eq!(server.asked.load(Ordering::Relaxed), round * HOST_NAMES_MAX);
             assert_eq!(names.resolved().borrow().len(), HOST_NAMES_MAX);
         }

@@ -1,4 +1,4 @@
-//! TCP with TLS: both sides prove which node they are.
+//! TCP with mutual TLS: both sides prove their node id.
 
 use std::io;
 use std::sync::Arc;
@@ -6,11 +6,11 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 
-use tallykeep_tls::{CallerStream, PeerTls};
+use tallykeep_tls::{InboundStream, PeerTls};
 
 use super::transport::{Accept, Caller, Connection, Dial};
 
-/// Dials over TLS, with the current certificates.
+/// Opens TLS connections to peers, with the current certificates.
 pub struct TlsDial(pub Arc<PeerTls>);
 
 impl Dial for TlsDial {
@@ -24,21 +24,21 @@ impl Dial for TlsDial {
     }
 }
 
-/// Accepts over TLS, with the current certificates.
+/// Accepts TLS connections from peers, with the current certificates.
 pub struct TlsListener {
     listener: TcpListener,
     peers: Arc<PeerTls>,
 }
 
 impl TlsListener {
-    /// Accepts the connections of `listener`.
+    /// Wraps `listener`, so that its connections use TLS.
     pub fn new(listener: TcpListener, peers: Arc<PeerTls>) -> Self {
         Self { listener, peers }
     }
 }
 
 impl Accept for TlsListener {
-    type Connection = CallerStream<TcpStream>;
+    type Connection = InboundStream<TcpStream>;
     type Handshake = BoxFuture<'static, io::Result<(Self::Connection, Caller)>>;
 
     async fn accept(&mut self) -> io::Result<Self::Handshake> {

@@ -9,51 +9,52 @@ use tokio::net::{TcpListener, TcpStream};
 
 use tallykeep_tls::PeerCertificate;
 
-/// A connection: bytes both ways, in order, until it breaks.
+/// A bidirectional, ordered byte stream between two nodes.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for C {}
 
-/// Makes connections to peers.
+/// Opens connections to peers.
 pub trait Dial: Send + Sync + 'static {
-    /// A connection to node `to`, which listens at `address`. With TLS, the node has proved that it is `to`.
+    /// Connects to node `to` at `address`. With TLS, the peer must prove that it is node `to`.
     ///
     /// # Errors
-    /// (of the future) If it cannot be made: nothing was sent then.
+    /// The future fails if no connection can be established. Nothing was sent in that case.
     fn dial(&self, to: u64, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>>;
 }
 
-/// Accepts connections of peers.
+/// Accepts connections from peers.
 pub trait Accept: Send + 'static {
     /// An accepted connection.
     type Connection: Connection;
-    /// Completes a connection, such as by a TLS handshake, while others are being accepted.
+    /// A future that completes the setup of a connection, such as its TLS handshake, while other connections are being
+    /// accepted.
     type Handshake: Future<Output = io::Result<(Self::Connection, Caller)>> + Send + 'static;
 
     /// Accepts the next connection.
     ///
     /// # Errors
-    /// (of the future) If this connection could not be accepted. The next one may be.
+    /// The future fails if this connection could not be accepted. Later calls may still succeed.
     fn accept(&mut self) -> impl Future<Output = io::Result<Self::Handshake>> + Send;
 }
 
-/// Who made a connection, as far as the transport has proved it.
+/// The identity of a connecting peer, as far as the transport has verified it.
 pub enum Caller {
-    /// Without TLS, the node believes its hello.
+    /// The connection has no TLS, so the node id in the hello is trusted.
     Unauthenticated,
-    /// It has shown a certificate of the cluster's CA.
+    /// The peer has presented a certificate from the cluster's CA.
     Certified(PeerCertificate),
 }
 
 impl Caller {
-    /// Whether it may be node `id`.
+    /// Checks that the caller may act as node `id`.
     ///
     /// # Errors
-    /// Which node the certificate belongs to instead.
-    pub fn is_node(&self, id: u64) -> Result<(), String> {
+    /// A message that names the node to which the certificate belongs.
+    pub fn check_node_id(&self, id: u64) -> Result<(), String> {
         match self {
             Self::Unauthenticated => Ok(()),
-            Self::Certified(certified) => certified.is_node(id),
+            Self::Certified(certified) => certified.verify_node(id),
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Types for input that must be within bounds. Each type has its bounds, the error for a value outside of them, and the
-//! bounds as JSON Schema.
+//! Input types with bounds. Each type defines its bounds, the error for a value outside of them, and its JSON Schema.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -14,21 +13,21 @@ use crate::bounds::{
     NAME_BYTES_MAX, REQUESTS_MAX, RESERVATION_TTL_MS_MAX, TIME_MS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN,
 };
 
-/// The requests of a limit, or the cost of a check.
+/// The number of requests that a limit allows, or the cost of a check.
 pub type Requests = Integer<0, REQUESTS_MAX>;
 /// The window of a limit, in ms.
 pub type WindowMs = Integer<WINDOW_MS_MIN, WINDOW_MS_MAX>;
-/// How long a reservation is held, in ms.
+/// The lifetime of a reservation, in ms.
 pub type TtlMs = Integer<1, RESERVATION_TTL_MS_MAX>;
 /// A time in ms since the Unix epoch.
 pub type TimeMs = Integer<0, TIME_MS_MAX>;
 
-/// An integer from `MIN` to `MAX`. It must be written as an integer: `1.0` is refused.
+/// An integer from `MIN` to `MAX`. It must be written as an integer: `1.0` is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Integer<const MIN: u64, const MAX: u64>(u64);
 
 impl<const MIN: u64, const MAX: u64> Integer<MIN, MAX> {
-    /// The number.
+    /// Returns the value.
     pub fn get(self) -> u64 {
         self.0
     }
@@ -44,10 +43,10 @@ impl<const MIN: u64, const MAX: u64> Integer<MIN, MAX> {
         }
     }
 
-    /// Reads an optional plain number, for `#[serde(deserialize_with)]`.
+    /// Deserializes an optional `u64` within the bounds, for `#[serde(deserialize_with)]`.
     ///
     /// # Errors
-    /// As [`Self::number`].
+    /// See [`Self::number`].
     pub fn option<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
         match deserializer.is_human_readable() {
             true => Ok(Option::<Self>::deserialize(deserializer)?.map(Self::get)),
@@ -55,14 +54,14 @@ impl<const MIN: u64, const MAX: u64> Integer<MIN, MAX> {
         }
     }
 
-    /// Reads a plain number, for `#[serde(deserialize_with)]`.
+    /// Deserializes a `u64` within the bounds, for `#[serde(deserialize_with)]`.
     ///
     /// # Errors
     /// If the value is not an integer, or out of bounds. Stored values are not checked again, so they stay readable if
     /// the bounds change.
     pub fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
         match deserializer.is_human_readable() {
-            true => deserializer.deserialize_u64(Within::<MIN, MAX>),
+            true => deserializer.deserialize_u64(RangeVisitor::<MIN, MAX>),
             false => u64::deserialize(deserializer),
         }
     }
@@ -83,9 +82,9 @@ impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Integer<MIN, MAX>
     }
 }
 
-struct Within<const MIN: u64, const MAX: u64>;
+struct RangeVisitor<const MIN: u64, const MAX: u64>;
 
-impl<const MIN: u64, const MAX: u64> Visitor<'_> for Within<MIN, MAX> {
+impl<const MIN: u64, const MAX: u64> Visitor<'_> for RangeVisitor<MIN, MAX> {
     type Value = u64;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -128,7 +127,7 @@ impl<const MIN: u64, const MAX: u64> JsonSchema for Integer<MIN, MAX> {
 pub struct Name(String);
 
 impl Name {
-    /// Reads a plain text, for `#[serde(deserialize_with)]`.
+    /// Deserializes an optional `String` that is a valid name, for `#[serde(deserialize_with)]`.
     ///
     /// # Errors
     /// If the text is not a valid name. Stored texts are not checked again.
@@ -194,8 +193,9 @@ impl JsonSchema for Name {
         "Name".into()
     }
 
-    /// JSON Schema counts characters, [`Name::check`] counts bytes. So the schema allows some texts that are refused.
-    /// It also allows the control characters beyond ASCII: PHP, Ruby and Go have no common way to write them in a pattern.
+    /// JSON Schema counts characters, [`Name::check`] counts bytes. So the schema allows some strings that are
+    /// rejected. It also allows the control characters beyond ASCII: PHP, Ruby and Go have no common way to write them
+    /// in a pattern.
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         json_schema!({
             "type": "string", "minLength": 1, "maxLength": NAME_BYTES_MAX,

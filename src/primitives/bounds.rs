@@ -1,7 +1,7 @@
 //! The bounds that several crates share. Each crate has its own in its `bounds.rs`.
 //!
-//! A request that exceeds a bound gets a 4xx that names it. A full queue refuses with 503. Relations between bounds are
-//! asserted at compile time.
+//! A request that exceeds a bound gets a 4xx that names the bound. A full queue rejects requests with 503. Relations
+//! between bounds are asserted at compile time.
 //!
 //! [`REQUESTS_MAX`], [`TIME_MS_MAX`] and [`share`] also decide replicated state: see `machine/format.rs`.
 
@@ -9,87 +9,89 @@ use std::time::Duration;
 
 // --- what a client may send -------------------------------------------------------------------
 
-/// Identifiers, object names, `type`, `action`, `userId`, `ip`: at most this many bytes of UTF-8. In an audit
-/// entry a longer one is cut, everywhere else it is refused.
+/// Maximum length of an identifier, `type`, `action`, `userId` or `ip`, in bytes of UTF-8. A longer value is truncated
+/// in an audit entry, and rejected everywhere else.
 pub const NAME_BYTES_MAX: usize = 512;
-/// When a text in an audit entry is cut, this many bytes at its beginning are kept.
+/// Number of leading bytes that are kept when a string in an audit entry is truncated.
 pub const CUT_BYTES: usize = 256;
-/// An object's name: long enough for `type:identifier`.
+/// Maximum length of an object's name: enough for `type:identifier`.
 pub const OBJECT_NAME_BYTES_MAX: usize = 2 * NAME_BYTES_MAX + 1;
-/// `details` of an audit entry, white space outside strings not counted. In longer ones the largest members are
-/// cut.
+/// Maximum size of an audit entry's `details`, excluding white space outside strings. Above it, the largest fields are
+/// truncated.
 pub const DETAILS_BYTES_MAX: usize = 256 * 1024;
-/// The members of an audit entry except `id`, `timestamp` and `altered`. In a longer one, the largest members are cut.
+/// Maximum size of an audit entry, excluding `id`, `timestamp` and `altered`. Above it, the largest fields are
+/// truncated.
 pub const ENTRY_BYTES_MAX: usize = BODY_BYTES_MAX - 16 * 1024;
-/// The list of changes to an audit entry, `altered`. Changes that do not fit are only counted.
+/// Maximum size of `altered`, the list of changes to an audit entry. Changes that do not fit are only counted.
 pub const ALTERED_BYTES_MAX: usize = 1536;
-/// Bytes of a request body.
+/// Maximum size of a request body.
 pub const BODY_BYTES_MAX: usize = 1024 * 1024;
-/// Nesting of JSON arrays and objects in an audit entry, including the entry itself. Values that are nested deeper are
-/// stored as text.
+/// Maximum nesting depth of JSON arrays and objects in an audit entry, including the entry itself. Deeper values are
+/// stored as strings.
 pub const JSON_DEPTH_MAX: usize = 64;
-/// Checks in one `/check/batch`, entries in one `/log/batch`.
+/// Maximum number of checks in a `/check/batch`, or entries in a `/log/batch`.
 pub const BATCH_ITEMS_MAX: usize = 1000;
-/// `id` of an imported entry: letters, digits, `-` and `_`.
+/// Maximum length of an imported entry's `id`, which consists of letters, digits, `-` and `_`.
 pub const ENTRY_ID_BYTES_MAX: usize = 64;
-/// `Idempotency-Key`, without quotes.
+/// Maximum length of an `Idempotency-Key`, without quotes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
-/// `config.requests`: the largest integer that JavaScript holds exactly.
+/// Maximum `config.requests`: the largest integer that JavaScript represents exactly.
 pub const REQUESTS_MAX: u64 = (1 << 53) - 1;
-/// `config.windowMs`: at least one millisecond.
+/// Minimum `config.windowMs`: one millisecond.
 pub const WINDOW_MS_MIN: u64 = 1;
-/// `config.windowMs`: at most 400 days.
+/// Maximum `config.windowMs`: 400 days.
 pub const WINDOW_MS_MAX: u64 = 400 * 24 * 60 * 60 * 1000;
 /// The shortest window of a metered limit, in ms. Each window writes a statement.
 pub const METERED_WINDOW_MS_MIN: u64 = 1000;
-/// Alerts of one metered limit.
+/// Maximum number of alerts of one metered limit.
 pub const ALERTS_MAX: usize = 8;
-/// The greatest share of a limit for an alert, in percent. Charges can exceed the limit.
+/// Maximum alert threshold, in percent of the limit. It is above 100 because charges can exceed the limit.
 pub const ALERT_PERCENT_MAX: u16 = 1000;
-/// Limits of one check, and of one policy.
+/// Maximum number of limits in one check or policy.
 pub const CHECK_LIMITS_MAX: usize = 8;
-/// The name of a limit. Answers of checks with several limits contain the names, and some answers are stored.
+/// Maximum length of a limit's name. Responses to checks with several limits contain the names, and some responses are
+/// stored.
 pub const LIMIT_NAME_BYTES_MAX: usize = 64;
-/// Times in requests: the last millisecond of the year 9999.
+/// Maximum timestamp in a request: the last millisecond of the year 9999.
 pub const TIME_MS_MAX: u64 = 253_402_300_799_999;
-/// Values of one filter. Each is a stream of the index to read.
+/// Maximum number of values in one filter. Each value needs its own index scan.
 pub const FILTER_VALUES_MAX: usize = 100;
-/// Paths in the filter `details`.
+/// Maximum number of paths in the filter `details`.
 pub const FILTER_PATHS_MAX: usize = 16;
 
 // --- what a client gets -----------------------------------------------------------------------
 
 /// The default `limit` of `/query`.
 pub const QUERY_LIMIT_DEFAULT: usize = 100;
-/// The greatest `limit` of `/query`.
+/// Maximum `limit` of `/query`.
 pub const QUERY_LIMIT_MAX: usize = 10_000;
-/// A page of `/query` ends, with a cursor, once its entries hold this many bytes.
+/// A page of `/query` ends, with a cursor, once its entries reach this size.
 pub const QUERY_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// `waitMs` of `/feed`. Many proxies give up after a minute.
+/// Maximum `waitMs` of `/feed`. Many proxies time out after a minute.
 pub const FEED_WAIT_MS_MAX: u64 = 30_000;
-/// Rows in the first read of a query or an export, when their size is still unknown.
+/// Number of rows in the first read of a query or an export, while the rows' size is still unknown.
 pub const READ_ROWS_FIRST: usize = 32;
-/// Index rows that a query or an export reads at once from one index.
+/// Maximum number of rows that a query or an export reads from one index at a time.
 pub const READ_INDEX_ROWS_MAX: usize = 1024;
-/// Characters of a cursor. Those that this build creates have about half as many.
+/// Maximum length of a cursor. The cursors that this build creates are about half as long.
 pub const CURSOR_CHARS_MAX: usize = 128;
-/// An export or a backup holds a snapshot, so it is aborted if its client has read nothing for this long.
+/// An export or a backup keeps a snapshot open, so it is aborted if its client reads nothing for this long.
 pub const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 // --- what operators inspect -------------------------------------------------------------------
 
-/// The greatest `limit` of these.
+/// Maximum `limit` of a list of objects, or of one object's contents.
 pub const OBJECTS_LIMIT_MAX: usize = 1000;
-/// Periods in a page of `/usage`.
+/// Maximum number of periods in a page of `/usage`.
 pub const USAGE_LIMIT_MAX: usize = 1000;
-/// The greatest `limit` of a list of these limiters.
+/// Maximum `limit` of `/admin/limiters/top`.
 pub const TOP_LIMIT_MAX: usize = 100;
-/// The default `limit` of a list of these limiters.
+/// The default `limit` of `/admin/limiters/top`.
 pub const TOP_LIMIT_DEFAULT: usize = 20;
 
 // --- clients' connections ---------------------------------------------------------------------
 
-/// Open connections of clients.
+/// Maximum number of open client connections.
 pub const CLIENT_CONNECTIONS_MAX: usize = 4096;
 
 // --- proposals --------------------------------------------------------------------------------
@@ -124,34 +126,35 @@ pub const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 
 // --- between nodes ----------------------------------------------------------------------------
 
-/// One frame between peers: a log entry, or many, or a piece of a snapshot.
+/// Maximum size of a frame between peers, which carries log entries or a chunk of a snapshot.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 // --- on disk ----------------------------------------------------------------------------------
 
-/// Files of a snapshot.
+/// Maximum number of files in a snapshot.
 pub const SNAPSHOT_FILES_MAX: usize = 64 * 1024;
 
 // --- the command line's client ----------------------------------------------------------------
 
 /// How long the client waits for a connection.
 pub const CLIENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The longest cursor of a dry run, in characters. It has an entry's id and a hash, in hexadecimal digits.
+/// Maximum length of the cursor of an import's dry run. The cursor contains an entry's id and a hash, in hexadecimal
+/// digits.
 pub const IMPORT_CURSOR_CHARS_MAX: usize = 2 * (ENTRY_ID_BYTES_MAX + 80);
 
-/// How many of `all` units of a shared resource one client may hold while other clients hold `others`: half of the
-/// rest.
+/// Returns how many of the `total` units of a shared resource one client may use while other clients use `others`: half
+/// of the remainder.
 ///
-/// So a single client may hold half, and two greedy ones a third each, and the next client still finds some (Choudhury
-/// and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998).
-pub const fn share(all: u64, others: u64) -> u64 {
+/// So a single client may use half, two greedy clients a third each, and the next client still finds free units
+/// (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998).
+pub const fn share(total: u64, others: u64) -> u64 {
     // Rounded up, so that a client can have the only unit of a resource.
-    all.saturating_sub(others).div_ceil(2)
+    total.saturating_sub(others).div_ceil(2)
 }
 
 const _: () = assert!(
     DETAILS_BYTES_MAX + 64 * NAME_BYTES_MAX < ENTRY_BYTES_MAX,
-    "an entry must have room for details and four fully escaped names"
+    "an entry must have space for details and four fully escaped names"
 );
 const _: () = assert!(CUT_BYTES + 128 < NAME_BYTES_MAX, "a shortened name must fit the size limit");
 const _: () = assert!(WINDOW_MS_MAX < TIME_MS_MAX && REQUESTS_MAX < u64::MAX / 2);

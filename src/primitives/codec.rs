@@ -14,16 +14,16 @@ use serde::de::DeserializeOwned;
 use crate::bounds::FRAME_BYTES_MAX;
 use crate::corruption::Corruption;
 
-/// The format of data folders and backups as a whole. Format 1 is that of tallykeep 0.1.0.
+/// The format version of data directories and backups as a whole. tallykeep 0.1.0 used format 1.
 pub const DATA_FORMAT: u32 = 2;
 /// The version byte of every [`Format`].
 const VERSION: u8 = 1;
 
 const CONFIG: bincode::config::Configuration = bincode::config::standard();
 
-/// Limits on the memory that a value may claim. A value of up to `SMALL` bytes may claim `SMALL_CLAIM`, one of up to
-/// `MEDIUM` bytes `MEDIUM_CLAIM`, and a larger one a whole frame. The claims are larger than the sizes, because bincode
-/// counts a one-byte number as eight bytes.
+/// Limits on the memory that decoding may allocate. A value of up to `SMALL` bytes may allocate `SMALL_CLAIM`, one of
+/// up to `MEDIUM` bytes `MEDIUM_CLAIM`, and a larger one the size of a frame. The limits exceed the sizes, because
+/// bincode counts a one-byte number as eight bytes.
 const SMALL: usize = 4 * 1024;
 const SMALL_CLAIM: usize = 16 * SMALL;
 const MEDIUM: usize = 256 * 1024;
@@ -32,13 +32,13 @@ const MEDIUM_CLAIM: usize = 16 * MEDIUM;
 /// Values up to this size are encoded on the stack.
 const STACK_BYTES: usize = 256;
 
-/// How one kind of value is encoded. Its layout is that of `T` and of all types inside `T`.
+/// The binary encoding of one kind of value. Its layout is determined by `T` and all types inside `T`.
 pub struct Format<T> {
     name: &'static str,
     value: PhantomData<fn() -> T>,
 }
 
-// Derived, these would require that `T` can be copied.
+// Deriving these would require `T: Copy`.
 impl<T> Copy for Format<T> {}
 
 impl<T> Clone for Format<T> {
@@ -56,7 +56,7 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
     /// Encodes `value`.
     ///
     /// # Panics
-    /// As [`encode_as`].
+    /// See [`encode_as`].
     pub fn encode(&self, value: &T) -> Vec<u8> {
         encode_as(VERSION, value)
     }
@@ -85,16 +85,16 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
     /// Decodes a value and encodes it again. For the fuzz targets.
     ///
     /// # Errors
-    /// As [`Self::decode`].
+    /// See [`Self::decode`].
     pub fn recode(&self, bytes: &[u8]) -> io::Result<Vec<u8>> {
         Ok(self.encode(&self.decode(bytes)?))
     }
 }
 
-/// A type that is one kind of value. Where a type is not ours, or is used for several kinds, each has a constant
-/// [`Format`] instead.
+/// A type with exactly one [`Format`]. Foreign types, and types that encode several kinds of values, use `Format`
+/// constants instead.
 pub trait Record: Serialize + DeserializeOwned {
-    /// Its format.
+    /// The type's format.
     const FORMAT: Format<Self>;
 }
 
@@ -108,20 +108,20 @@ macro_rules! records {
     };
 }
 
-/// [`Format::encode`] for a record.
+/// Encodes a record with [`Format::encode`].
 pub fn encode<T: Record>(value: &T) -> Vec<u8> {
     T::FORMAT.encode(value)
 }
 
-/// [`Format::decode`] for a record.
+/// Decodes a record with [`Format::decode`].
 ///
 /// # Errors
-/// As that.
+/// See [`Format::decode`].
 pub fn decode<T: Record>(bytes: &[u8]) -> io::Result<T> {
     T::FORMAT.decode(bytes)
 }
 
-/// [`Format::decode_stored`] for a record.
+/// Decodes a record from this node's own state with [`Format::decode_stored`].
 ///
 /// # Errors
 /// See [`Format::decode_stored`].
@@ -134,7 +134,7 @@ pub fn decode_stored<T: Record>(bytes: &[u8]) -> io::Result<T> {
 /// # Panics
 /// If `value` cannot be encoded. Our own types never cause this, because all of them have a known length.
 pub fn encode_as<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
-    // Most values are small. Written here first, they get as much memory as they need, and at once.
+    // Most values are small. Encoding them on the stack first allows a single allocation of the exact size.
     let mut small = [version; STACK_BYTES];
     if let Ok(length) = bincode::serde::encode_into_slice(value, &mut small[1..], CONFIG) {
         return small[..=length].to_vec();
@@ -151,7 +151,7 @@ pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) {
         .expect("encoding our own types cannot fail");
 }
 
-/// The length of what [`encode_as`] returns.
+/// Returns the length of the output of [`encode_as`], without allocating it.
 pub fn encoded_len<T: Serialize>(value: &T) -> usize {
     let mut size = bincode::enc::write::SizeWriter::default();
     bincode::serde::encode_into_writer(value, &mut size, CONFIG)
@@ -159,19 +159,19 @@ pub fn encoded_len<T: Serialize>(value: &T) -> usize {
     1 + size.bytes_written
 }
 
-/// Decodes what [`encode_as`] wrote with this version.
+/// Decodes a value that [`encode_as`] wrote with the version `expected`.
 ///
 /// # Errors
-/// `InvalidData` if the version is another, the bytes are not such a value, or bytes are left over.
-pub fn decode_as<T: DeserializeOwned>(known: u8, bytes: &[u8]) -> io::Result<T> {
+/// `InvalidData` if the version differs, the bytes are not a valid value, or bytes are left over.
+pub fn decode_as<T: DeserializeOwned>(expected: u8, bytes: &[u8]) -> io::Result<T> {
     let (version, body) = bytes.split_first().ok_or_else(|| invalid("empty value"))?;
-    if *version != known {
+    if *version != expected {
         return Err(invalid(format!(
-            "unsupported version {version}: this build supports versions up to {known}"
+            "unsupported version {version}: this build supports versions up to {expected}"
         )));
     }
     let decoded = if body.len() <= SMALL {
-        decode_within::<T, SMALL_CLAIM>(body)
+        decode_limited::<T, SMALL_CLAIM>(body)
     } else {
         decode_large(body)
     };
@@ -182,11 +182,11 @@ pub fn decode_as<T: DeserializeOwned>(known: u8, bytes: &[u8]) -> io::Result<T> 
     Ok(value)
 }
 
-/// Checks that this build can read a data folder or a backup of format `found`. `what` names it in the error.
+/// Checks that this build can read a data directory or a backup of format `found`. `label` names it in the error.
 ///
 /// # Errors
 /// `Unsupported`, with instructions for the operator. Such data is not corrupt, and must be left unchanged.
-pub fn check_data_format(what: &str, found: u32) -> io::Result<()> {
+pub fn check_data_format(label: &str, found: u32) -> io::Result<()> {
     let advice = match found.cmp(&DATA_FORMAT) {
         Ordering::Equal => return Ok(()),
         Ordering::Greater => "upgrade this node",
@@ -197,7 +197,7 @@ pub fn check_data_format(what: &str, found: u32) -> io::Result<()> {
         }
     };
     let message = format!(
-        "{what} has format {found}, but this build supports format {DATA_FORMAT}: {advice}"
+        "{label} has format {found}, but this build supports format {DATA_FORMAT}: {advice}"
     );
     Err(io::Error::new(io::ErrorKind::Unsupported, message))
 }
@@ -205,19 +205,20 @@ pub fn check_data_format(what: &str, found: u32) -> io::Result<()> {
 /// A value, and the number of bytes that were read.
 type Decoded<T> = Result<(T, usize), bincode::error::DecodeError>;
 
-/// Decodes a value that may claim `LIMIT` bytes. bincode accepts limits only as constants.
-fn decode_within<T: DeserializeOwned, const LIMIT: usize>(body: &[u8]) -> Decoded<T> {
+/// Decodes a value, allocating at most `LIMIT` bytes. bincode accepts limits only as constants.
+fn decode_limited<T: DeserializeOwned, const LIMIT: usize>(body: &[u8]) -> Decoded<T> {
     bincode::serde::decode_from_slice(body, CONFIG.with_limit::<LIMIT>())
 }
 
-/// Apart from the others, so that the compiler can inline the decoder of small values.
+/// Decodes a value larger than `SMALL`. A separate function, so that the compiler can inline the decoder for small
+/// values.
 #[cold]
 #[inline(never)]
 fn decode_large<T: DeserializeOwned>(body: &[u8]) -> Decoded<T> {
     if body.len() <= MEDIUM {
-        decode_within::<T, MEDIUM_CLAIM>(body)
+        decode_limited::<T, MEDIUM_CLAIM>(body)
     } else {
-        decode_within::<T, { FRAME_BYTES_MAX }>(body)
+        decode_limited::<T, { FRAME_BYTES_MAX }>(body)
     }
 }
 

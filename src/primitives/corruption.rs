@@ -8,7 +8,7 @@ use std::io;
 /// or a format of another version.
 ///
 /// It is carried inside an [`io::Error`], because openraft's storage traits and [`io::Read`] require that type. The
-/// error's kind has no meaning: use [`Corruption::of`].
+/// error's kind has no meaning: use [`Corruption::from_io`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Corruption(String);
@@ -20,7 +20,7 @@ impl Corruption {
     }
 
     /// Returns the corruption that `error` carries, or `None` for any other error.
-    pub fn of(error: &io::Error) -> Option<&Self> {
+    pub fn from_io(error: &io::Error) -> Option<&Self> {
         error.get_ref()?.downcast_ref()
     }
 }

@@ -1,4 +1,4 @@
-//! What a request costs in its limits. Commands, the API and the command line share the type.
+//! The cost of a request in each of its limits. Commands, the API and the command line share this type.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,39 +12,39 @@ use crate::bounded::{Name, Requests};
 use crate::bounds::{CHECK_LIMITS_MAX, REQUESTS_MAX};
 use crate::limit::{Algorithm, Limit, LimitName};
 
-/// How much a check counts in its limits.
+/// The amount that a check consumes from each of its limits.
 ///
 /// In JSON, it is a number, or an object with a number for each limit name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cost {
     /// The cost in limits that are not in `by_name`.
     pub requests: u64,
-    /// The cost in limits of these names.
+    /// The cost in named limits, by limit name.
     pub by_name: BTreeMap<String, u64>,
 }
 
 impl Cost {
-    /// The same cost in all limits.
+    /// Creates a cost that is the same in all limits.
     pub const fn new(requests: u64) -> Self {
         Self { requests, by_name: BTreeMap::new() }
     }
 
-    /// The same cost, but 0 in limits that it does not name, if it names any. For a charge or a refund: the request
-    /// itself has been counted before.
+    /// If the cost names any limits, sets it to 0 for all other limits. Used for a charge or a refund, where the
+    /// request itself has already been counted.
     #[must_use]
-    pub fn of_named_only(self) -> Self {
+    pub fn named_only(self) -> Self {
         let requests = if self.by_name.is_empty() { self.requests } else { 0 };
         Self { requests, ..self }
     }
 
-    /// Whether the check counts nothing, whatever its limits are.
+    /// Returns true if the cost is 0 in every limit, and names none.
     pub fn is_zero(&self) -> bool {
         self.requests == 0 && self.by_name.is_empty()
     }
 
-    /// The cost in a limit. However much a request costs, it is one request at a time: a number without a name counts as
-    /// 1 in a limit of concurrent requests.
-    pub fn of(&self, limit: &Limit) -> u64 {
+    /// Returns the cost in `limit`. In a concurrency limit, an unnamed cost counts as at most 1, because even an
+    /// expensive request is a single concurrent request.
+    pub fn for_limit(&self, limit: &Limit) -> u64 {
         let named = limit.name.as_ref().and_then(|name| self.by_name.get(name));
         let other = match limit.algorithm {
             Algorithm::Concurrency => self.requests.min(1),
@@ -60,7 +60,7 @@ impl Default for Cost {
     }
 }
 
-/// `2`, or `tokens=1800,day=1`.
+/// Parses `2`, or `tokens=1800,day=1`.
 impl FromStr for Cost {
     type Err = String;
 
@@ -163,8 +163,9 @@ mod tests {
         let read =
             |text: &str| serde_json::from_str::<Cost>(text).map_err(|error| error.to_string());
         let tokens = Limit { name: Some("tokens".to_owned()), ..Limit::new(1, 1) };
-        let of =
-            |text: &str| [&tokens, &Limit::new(1, 1)].map(|limit| read(text).unwrap().of(limit));
+        let of = |text: &str| {
+            [&tokens, &Limit::new(1, 1)].map(|limit| read(text).unwrap().for_limit(limit))
+        };
         for text in ["3", r#"{"tokens":1800}"#] {
             assert_eq!(serde_json::to_string(&read(text).unwrap()).unwrap(), text);
         }
@@ -179,7 +180,7 @@ mod tests {
         assert_eq!((of("3"), of(r#"{"tokens":1800}"#)), ([3, 3], [1800, 1]));
         let jobs = "jobs=5,concurrency".parse().unwrap();
         assert_eq!(
-            ["0", "3", r#"{"jobs":2}"#].map(|text| read(text).unwrap().of(&jobs)),
+            ["0", "3", r#"{"jobs":2}"#].map(|text| read(text).unwrap().for_limit(&jobs)),
             [0, 1, 2]
         );
         for (text, part) in [

@@ -1,11 +1,11 @@
-//! Lengths of time as people write them: `60s`, `1500ms`, `1h 30m`.
+//! Parses and formats human-readable durations: `60s`, `1500ms`, `1h 30m`.
 
 /// An hour, in ms.
 pub const HOUR_MS: u64 = 60 * 60 * 1000;
 /// A day, in ms.
 pub const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// Parses a length of time in whole ms.
+/// Parses a duration into whole ms.
 ///
 /// # Errors
 /// A message that says what is wrong.

@@ -1,37 +1,37 @@
-//! Why a node's data cannot be trusted.
+//! Integrity faults: the reasons why a node's data cannot be trusted.
 
 use std::fmt;
 
 use crate::corruption::Corruption;
 
-/// Why a node's data cannot be trusted, with one sentence that says what was found.
+/// The reason why a node's data cannot be trusted, with a one-sentence description.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Finding {
+pub enum IntegrityFault {
     /// The data is corrupt. See [`Corruption`].
-    Damaged(String),
-    /// The files are intact, but their history is not the cluster's.
+    Corrupt(String),
+    /// The files are intact, but their history differs from the cluster's.
     Diverged(String),
 }
 
-impl Finding {
-    /// One word for logs.
+impl IntegrityFault {
+    /// Returns the kind of fault as one word, for logs.
     pub fn reason(&self) -> &'static str {
         match self {
-            Self::Damaged(_) => "damaged",
+            Self::Corrupt(_) => "damaged",
             Self::Diverged(_) => "diverged",
         }
     }
 
-    /// What was found.
-    pub fn what(&self) -> &str {
-        let (Self::Damaged(what) | Self::Diverged(what)) = self;
+    /// Returns the description of the fault.
+    pub fn detail(&self) -> &str {
+        let (Self::Corrupt(what) | Self::Diverged(what)) = self;
         what
     }
 
-    /// One sentence for clients and operators.
+    /// Returns a complete sentence for clients and operators.
     pub fn describe(&self) -> String {
         match self {
-            Self::Damaged(what) => format!("this node's data is damaged: {what}"),
+            Self::Corrupt(what) => format!("this node's data is corrupt: {what}"),
             Self::Diverged(what) => {
                 format!("this node's data has diverged from the cluster's: {what}")
             }
@@ -39,14 +39,14 @@ impl Finding {
     }
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for IntegrityFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.what())
+        f.write_str(self.detail())
     }
 }
 
-impl From<&Corruption> for Finding {
+impl From<&Corruption> for IntegrityFault {
     fn from(corruption: &Corruption) -> Self {
-        Self::Damaged(corruption.to_string())
+        Self::Corrupt(corruption.to_string())
     }
 }

@@ -20,16 +20,15 @@ use crate::bounds::{
 use crate::calendar::{Period, TimeZone};
 use crate::duration;
 
-/// How many requests are admitted in which time.
+/// A rate limit: the number of requests that are admitted per window.
 ///
-/// As text, it is `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]`: `100/60s`, or `api=100/60s,token-bucket,burst=20`. A
-/// window can be a calendar period, `1000/day,timezone=Europe/Berlin`. A limit of concurrent requests has none:
-/// `10,concurrency`. One that is billed: `calls=1000/month,anchor=31,metered,alert=80%`.
+/// As text, it is
+/// `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]`: `100/60s`, or `api=100/60s,token-bucket,burst=20`. A window can be a calendar period: `1000/day,timezone=Europe/Berlin`. A concurrency limit has no window: `10,concurrency`. A metered limit for billing: `calls=1000/month,anchor=31,metered,alert=80%`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", remote = "Self")]
 #[schemars(rename = "Limit", example = Self::new(100, 60_000))]
 pub struct Limit {
-    /// Requests that are admitted in `windowMs`.
+    /// Number of requests that are admitted per window.
     #[serde(deserialize_with = "Requests::number")]
     #[schemars(with = "Requests")]
     pub requests: u64,
@@ -38,7 +37,7 @@ pub struct Limit {
     #[serde(default, with = "or_zero")]
     #[schemars(with = "Option<WindowMs>")]
     pub window_ms: u64,
-    /// Instead of `windowMs`: the window is a period of the calendar.
+    /// A calendar period to use as the window, instead of `windowMs`.
     #[serde(default)]
     pub period: Option<Period>,
     /// The time zone of the `period`; by default `UTC`.
@@ -48,11 +47,11 @@ pub struct Limit {
     /// How requests are counted; by default `fixed-window`.
     #[serde(default)]
     pub algorithm: Algorithm,
-    /// Requests that a `token-bucket` admits at once; by default `requests`.
+    /// Maximum number of requests that a `token-bucket` admits at once; by default `requests`.
     #[serde(default, deserialize_with = "Burst::option")]
     #[schemars(with = "Option<Burst>")]
     pub burst: Option<u64>,
-    /// Tells limits apart in answers and in `cost`. Each name counts by itself.
+    /// Identifies the limit in responses and in `cost`. Each name has its own count.
     #[serde(default, deserialize_with = "Name::text")]
     #[schemars(with = "Option<LimitName>")]
     pub name: Option<String>,
@@ -65,7 +64,8 @@ pub struct Limit {
     /// `fixed-window` with a `name`, and a `period` or a window of at least a second.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub metered: bool,
-    /// Shares of a `metered` limit, in percent, in ascending order. The usage log gets an entry when an identifier reaches one.
+    /// Alert thresholds of a `metered` limit, in percent, in ascending order. An entry is written to the usage log when
+    /// an identifier reaches a threshold.
     #[serde(default, deserialize_with = "percents", skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = ALERTS_MAX), inner(range(min = 1, max = ALERT_PERCENT_MAX)))]
     pub alert_percents: Vec<u16>,
@@ -118,7 +118,7 @@ impl<'de> Deserialize<'de> for Limit {
     }
 }
 
-/// A length that may be missing. 0 stands for none.
+/// Serializes an optional duration as a `u64` in which 0 means none.
 mod or_zero {
     use super::*;
 
@@ -177,7 +177,7 @@ impl fmt::Display for Algorithm {
 }
 
 impl Limit {
-    /// A limit of `requests` in a fixed window of `window_ms`, without a name.
+    /// Creates an unnamed limit of `requests` per fixed window of `window_ms`.
     pub const fn new(requests: u64, window_ms: u64) -> Self {
         let algorithm = Algorithm::FixedWindow;
         Self {
@@ -219,8 +219,8 @@ impl Limit {
         })
     }
 
-    /// Checks that the members belong together.
-    fn check(&self) -> Result<(), String> {
+    /// Checks that the fields are consistent with each other.
+    fn validate(&self) -> Result<(), String> {
         let Self { window_ms, period, time_zone, algorithm, burst, name, .. } = self;
         let wrong = match (algorithm, *window_ms > 0, period) {
             (Algorithm::Concurrency, false, None) | (_, true, None) => None,
@@ -244,7 +244,7 @@ impl Limit {
         wrong.map_or_else(|| self.check_billing(), |wrong| Err(wrong.to_owned()))
     }
 
-    /// Whether it has the form of the guide's limits: that of [`Self::new`].
+    /// Returns true if this is an unnamed fixed-window limit with no options, as created by [`Self::new`].
     pub fn is_plain(&self) -> bool {
         *self == Self::new(self.requests, self.window_ms)
     }
@@ -259,7 +259,7 @@ impl Limit {
         title(self) == title(other)
     }
 
-    /// The most requests that are admitted at once.
+    /// Returns the maximum number of requests that are admitted at once.
     pub fn capacity(&self) -> u64 {
         match self.algorithm {
             Algorithm::FixedWindow | Algorithm::SlidingWindow | Algorithm::Concurrency => {
@@ -271,8 +271,8 @@ impl Limit {
         }
     }
 
-    /// Whether a check with this cost could ever be admitted. A cost of 1 is always valid: a limit of 0 refuses the
-    /// check, but that is not an error.
+    /// Returns true if a check with this cost could ever be admitted. A cost of 1 is always valid: a limit of 0 denies
+    /// the check, but that is not an error.
     pub fn can_admit(&self, cost: u64) -> bool {
         cost <= self.capacity().max(1)
     }
@@ -324,7 +324,7 @@ impl FromStr for Limit {
             .map_or((rate, None), |(requests, window)| (requests, Some(window)));
         let requests = requests.parse::<Requests>().map_err(|why| format!("requests: {why}"))?;
         let mut limit = Self { name, ..Self::new(requests.get(), 0) };
-        limit.period = window.and_then(Period::named);
+        limit.period = window.and_then(Period::from_name);
         if let Some(window) = window.filter(|_| limit.period.is_none()) {
             let window_ms = WindowMs::new(duration::parse_ms(window)?);
             let wrong =
@@ -361,16 +361,17 @@ impl FromStr for Limit {
                 "{text:?}: expected requests and a window, such as 100/60s or day=1000/24h"
             ));
         }
-        limit.check().map_err(|why| format!("{text:?}: {why}"))?;
+        limit.validate().map_err(|why| format!("{text:?}: {why}"))?;
         Ok(limit)
     }
 }
 
-/// The limits of one check: 1 to [`CHECK_LIMITS_MAX`], with different names, or without one.
+/// The limits of one check: 1 to [`CHECK_LIMITS_MAX`] limits, whose names, if any, are unique.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits(Vec<Limit>);
 
-/// The form in the log and in the store. Nearly every check has one plain limit, which is decoded on every node.
+/// The binary encoding of limits. It is optimized for a single plain limit, which nearly every check uses and every
+/// node decodes.
 #[derive(Serialize, Deserialize)]
 enum Stored<'a> {
     /// [`Limit::new`] with these arguments.
@@ -396,14 +397,14 @@ impl Serialize for Limits {
     }
 }
 
-/// For `serde(with)`: one limit in the same form as [`Limits`].
+/// Serializes a single limit in the binary encoding of [`Limits`], for `#[serde(with)]`.
 pub mod stored {
     use super::*;
 
     /// Writes the limit.
     ///
     /// # Errors
-    /// Those of `serializer`.
+    /// Any error of `serializer`.
     pub fn serialize<S: Serializer>(limit: &Limit, serializer: S) -> Result<S::Ok, S::Error> {
         Stored::from(std::slice::from_ref(limit)).serialize(serializer)
     }
@@ -411,7 +412,7 @@ pub mod stored {
     /// Reads the limit.
     ///
     /// # Errors
-    /// Those of `deserializer`, and if there is not exactly one limit.
+    /// Any error of `deserializer`; also fails unless there is exactly one limit.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Limit, D::Error> {
         match Stored::deserialize(deserializer)? {
             Stored::Plain(requests, window_ms) => Ok(Limit::new(requests, window_ms)),
@@ -428,7 +429,7 @@ impl Limits {
     /// No limit at all. Only an imported policy has none: see [`crate::descriptor`].
     pub const NONE: Self = Self(Vec::new());
 
-    /// Checks that the limits can be applied together.
+    /// Creates a list of limits, and validates that they can be applied together.
     ///
     /// # Errors
     /// A message that says what is wrong.
@@ -437,7 +438,7 @@ impl Limits {
             return Err(format!("expected 1 to {CHECK_LIMITS_MAX} limits"));
         }
         for (at, limit) in limits.iter().enumerate() {
-            limit.check()?;
+            limit.validate()?;
             let mut earlier = limits[..at].iter().filter(|other| other.name == limit.name);
             match &limit.name {
                 Some(name) if earlier.next().is_some() => {
@@ -501,13 +502,13 @@ impl<'de> Visitor<'de> for OneOrSeveral {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Limits, A::Error> {
-        let limit = Members::read(map)?;
+        let limit = LimitFields::read(map)?;
         Limits::new(vec![limit]).map_err(A::Error::custom)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Limits, A::Error> {
         let mut limits = Vec::new();
-        while let Some(InObject(limit)) = items.next_element()? {
+        while let Some(LimitObject(limit)) = items.next_element()? {
             if limits.len() == CHECK_LIMITS_MAX {
                 return Err(A::Error::invalid_length(CHECK_LIMITS_MAX + 1, &self));
             }
@@ -517,17 +518,17 @@ impl<'de> Visitor<'de> for OneOrSeveral {
     }
 }
 
-/// The members of a limit in JSON. The guide's `config` may have further ones. But one that is probably a misspelt field
-/// is refused, because the limit would silently be another.
-struct Members<A> {
+/// Deserializes the JSON fields of a limit. The guide's `config` may contain unknown fields, which are ignored. But a
+/// probable misspelling is rejected, because it would silently change the limit.
+struct LimitFields<A> {
     map: A,
-    /// The first unknown member, or a misspelt one.
+    /// The first unknown field, or a misspelt one.
     unknown: Option<String>,
-    /// The guide's `RATE_LIMITS` have this member instead of `windowMs`.
+    /// The field `window`, which the guide's `RATE_LIMITS` use instead of `windowMs`.
     window: Option<serde_json::Value>,
 }
 
-impl<'de, A: MapAccess<'de>> Members<A> {
+impl<'de, A: MapAccess<'de>> LimitFields<A> {
     const OPTIONAL: [&'static str; 8] = [
         "period",
         "timeZone",
@@ -557,16 +558,16 @@ impl<'de, A: MapAccess<'de>> Members<A> {
         )))
     }
 
-    /// A `cost` belongs beside the limit.
-    fn is_misspelt(member: &str) -> bool {
-        let member = member.to_lowercase();
+    /// Returns true if `name` resembles an optional field, or is `cost`, which belongs next to the limit.
+    fn is_misspelt(name: &str) -> bool {
+        let name = name.to_lowercase();
         let is_near =
-            |field: &&str| strsim::osa_distance(&member, &field.to_lowercase()) <= field.len() / 4;
-        member == "cost" || Self::OPTIONAL.iter().any(is_near)
+            |field: &&str| strsim::osa_distance(&name, &field.to_lowercase()) <= field.len() / 4;
+        name == "cost" || Self::OPTIONAL.iter().any(is_near)
     }
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Members<A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for LimitFields<A> {
     type Error = A::Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
@@ -598,22 +599,22 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Members<A> {
     }
 }
 
-/// A limit in a list. serde would also take an array of its values.
-struct InObject(Limit);
+/// A limit that must be a JSON object. The derived deserializer would also accept an array of field values.
+struct LimitObject(Limit);
 
-impl<'de> Deserialize<'de> for InObject {
+impl<'de> Deserialize<'de> for LimitObject {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Object;
 
         impl<'de> Visitor<'de> for Object {
-            type Value = InObject;
+            type Value = LimitObject;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 formatter.write_str("a limit")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<InObject, A::Error> {
-                Members::read(map).map(InObject)
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<LimitObject, A::Error> {
+                LimitFields::read(map).map(LimitObject)
             }
         }
 
@@ -646,10 +647,10 @@ impl JsonSchema for Limits {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OnExpiry {
-    /// They are given back.
+    /// The requests are refunded.
     #[default]
     Release,
-    /// They stay counted.
+    /// The requests remain counted.
     Charge,
 }
 

@@ -11,21 +11,21 @@ use serde::ser::{Serialize, Serializer};
 pub struct Scopes(pub u8);
 
 impl Scopes {
-    /// Checks and resets.
+    /// Allows checks and resets.
     pub const CHECK: Self = Self(1);
-    /// New entries of audit logs.
+    /// Allows appending entries to audit logs.
     pub const LOG: Self = Self(2);
-    /// Entries, exports, metrics, and everything under `/admin` that changes nothing, except tokens and backups.
+    /// Allows queries, exports, metrics, and the read-only routes under `/admin`, except tokens and backups.
     pub const READ: Self = Self(4);
-    /// Everything under `/admin`.
+    /// Allows every route under `/admin`.
     pub const ADMIN: Self = Self(8);
-    /// The hashes and the signatures of audit logs, and not the entries.
+    /// Allows reading the hashes and signatures of audit logs, but not their entries.
     pub const VERIFY: Self = Self(16);
-    /// Metrics, and nothing else.
+    /// Allows reading metrics only.
     pub const METRICS: Self = Self(32);
-    /// Backups, which contain all data.
+    /// Allows downloading backups, which contain all data.
     pub const BACKUP: Self = Self(64);
-    /// One machine may become a node. Only join tokens have it.
+    /// Allows one machine to join the cluster. Only join tokens have this scope.
     pub const JOIN: Self = Self(128);
     /// All scopes.
     pub const ALL: Self = Self(255);
@@ -34,25 +34,25 @@ impl Scopes {
     pub const NAMES: &'static [&'static str] =
         &["check", "log", "read", "admin", "verify", "metrics", "backup", "join"];
 
-    /// The union of the two sets.
+    /// Returns the union of the two sets.
     #[must_use]
-    pub const fn and(self, other: Self) -> Self {
+    pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
     /// Whether the two sets have a common scope.
-    pub fn has_any_of(self, others: Self) -> bool {
+    pub fn intersects(self, others: Self) -> bool {
         self.0 & others.0 != 0
     }
 
-    /// The names of the scopes in the set.
+    /// Returns the names of the scopes in the set.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
         let named = Self::NAMES.iter().enumerate();
         named.filter(move |(bit, _)| self.0 & (1 << bit) != 0).map(|(_, name)| *name)
     }
 
-    /// The scope with this name.
-    pub fn named(name: &str) -> Option<Self> {
+    /// Returns the scope with this name, if any.
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::NAMES.iter().position(|known| *known == name).map(|bit| Self(1 << bit))
     }
 }
@@ -73,9 +73,9 @@ impl<'de> Deserialize<'de> for Scopes {
         }
         let names = Vec::<Cow<'_, str>>::deserialize(deserializer)?;
         names.iter().try_fold(Self::default(), |scopes, name| {
-            let scope = Self::named(name);
+            let scope = Self::from_name(name);
             scope
-                .map(|scope| scopes.and(scope))
+                .map(|scope| scopes.union(scope))
                 .ok_or_else(|| Error::unknown_variant(name, Self::NAMES))
         })
     }

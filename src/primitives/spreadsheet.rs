@@ -26,7 +26,7 @@ pub fn unescape(cell: &str) -> &str {
     }
 }
 
-/// Whether a spreadsheet does not treat the cell as a formula.
+/// Returns true if a spreadsheet does not treat the cell as a formula.
 pub fn is_harmless(cell: &str) -> bool {
     !cell.starts_with(TRIGGERS)
 }

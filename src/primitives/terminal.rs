@@ -1,13 +1,12 @@
 //! Escapes text so that it cannot control a terminal.
 //!
-//! An audit log contains text from strangers. Printed as it is, it could move the cursor, hide the text before it, or
-//! reverse the order of letters, and so show something false.
+//! An audit log contains untrusted text. Printed unescaped, it could move the cursor, hide earlier text, or reverse the
+//! order of letters, and so mislead the reader.
 
 use std::borrow::Cow;
 use std::fmt::Write;
 
-/// Escapes all characters that have no visible place of their own on a line: control characters, and those that are
-/// invisible or change the direction of writing.
+/// Escapes control characters, invisible characters, and characters that change the text direction.
 pub fn plain(text: &str) -> Cow<'_, str> {
     if !text.contains(is_hidden) {
         return Cow::Borrowed(text);
@@ -28,8 +27,8 @@ pub fn plain(text: &str) -> Cow<'_, str> {
     Cow::Owned(plain)
 }
 
-/// Characters of Unicode's categories Cc, Zl and Zp, and those of Cf that are invisible or change the direction of
-/// writing.
+/// Returns true for characters in the Unicode categories Cc, Zl and Zp, and for those in Cf that are invisible or
+/// change the text direction.
 fn is_hidden(character: char) -> bool {
     character.is_control()
         || matches!(character,

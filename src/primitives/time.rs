@@ -1,10 +1,10 @@
-//! Converts between times as people write them and ms since the Unix epoch.
+//! Converts between human-readable times and ms since the Unix epoch.
 
 use chrono::{DateTime, NaiveDate, SecondsFormat};
 
 use crate::bounds::TIME_MS_MAX;
 
-/// How a time can be written, for messages.
+/// The error message that lists the accepted time formats.
 const FORMS: &str = "expected `now`, a duration before now like `90m` or `7d`, a date like 2021-10-18 (UTC), \
     RFC 3339 like 2021-10-18T12:00:00Z, or ms since the Unix epoch";
 
@@ -37,12 +37,12 @@ pub fn parse(text: &str, now_ms: u64, is_start: bool) -> Result<u64, String> {
 }
 
 /// Formats a time as `2021-10-18T12:00:00.000Z`, or as a number if it is too large for a date.
-pub fn show(ms: u64) -> String {
+pub fn format_millis(ms: u64) -> String {
     format_rfc3339(ms, SecondsFormat::Millis)
 }
 
-/// Formats a time as [`show`] does, but in whole seconds: `2021-10-18T12:00:00Z`.
-pub fn show_seconds(ms: u64) -> String {
+/// Formats a time like [`format_millis`], but in whole seconds: `2021-10-18T12:00:00Z`.
+pub fn format_seconds(ms: u64) -> String {
     format_rfc3339(ms, SecondsFormat::Secs)
 }
 
@@ -82,7 +82,7 @@ mod tests {
         {
             assert!(parse(wrong, NOON_MS, true).is_err(), "{wrong}");
         }
-        assert_eq!(show(NOON_MS + 7), "2021-10-18T12:00:00.007Z");
-        assert_eq!(show(u64::MAX), u64::MAX.to_string());
+        assert_eq!(format_millis(NOON_MS + 7), "2021-10-18T12:00:00.007Z");
+        assert_eq!(format_millis(u64::MAX), u64::MAX.to_string());
     }
 }

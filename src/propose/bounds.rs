@@ -6,38 +6,40 @@ use tallykeep_primitives::bounds::{
     ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, BODY_BYTES_MAX, FRAME_BYTES_MAX, OBJECT_NAME_BYTES_MAX,
 };
 
-/// Limiters whose refusals a node counts, for `objects top`.
+/// Maximum number of limiters whose denials a node counts, for `objects top`.
 pub const TOP_LIMITERS: usize = 2048;
-/// Objects near their quotas that a node keeps in memory.
+/// Maximum number of quota warnings that a node keeps in memory.
 pub const QUOTA_WARNINGS_MAX: usize = 1024;
 /// How long an object near its quota is reported after it was last written.
 pub const QUOTA_WARNING_MS: u64 = 60 * 60 * 1000;
 /// How long a quota is reported as reached after it has rejected a write.
 pub const QUOTA_REACHED_MS: u64 = 5 * 60 * 1000;
-/// The period over which refusals are counted. The refusals of the previous period are added.
+/// The period over which denials are counted. Reports also include the previous period.
 pub const TOP_PERIOD_MS: u64 = 5 * 60 * 1000;
-/// The pipeline answers this much earlier, so that the client gets a definite error instead of a timeout.
-pub const ANSWER_MARGIN: Duration = Duration::from_millis(250);
-/// Commands that wait on a node to be sent to the leader.
+/// The pipeline returns this long before the request's deadline, so that the client gets a definite error instead of a
+/// timeout.
+pub const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
+/// Maximum number of commands that wait on a node to be sent to the leader.
 pub const PROPOSAL_QUEUE_MAX: usize = 16 * 1024;
-/// Bytes of commands that wait on a node to be sent to the leader.
+/// Maximum total size of the commands that wait on a node to be sent to the leader.
 pub const PROPOSAL_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Operations in one group.
+/// Maximum number of operations in one group.
 pub const GROUP_COMMANDS_MAX: usize = 1024;
-/// Bytes of commands in one group; a single command may exceed it.
+/// Maximum total size of the commands in one group. A single command may exceed it.
 pub const GROUP_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Bytes of a forwarded group: more than any node sends.
+/// Maximum size of a forwarded group that the leader accepts. It is more than any node sends.
 pub const FORWARD_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Bytes of a command. A full group can still be forwarded with it, including the names that a group's size does not count.
+/// Maximum size of one command. A full group with such a command can still be forwarded, including the object names,
+/// which do not count towards a group's size.
 pub const COMMAND_BYTES_MAX: usize =
     FORWARD_BYTES_MAX - GROUP_BYTES_MAX - GROUP_COMMANDS_MAX * 2 * OBJECT_NAME_BYTES_MAX;
-/// Groups of a node, and batches of the leader, that are in flight if the nodes are far apart.
+/// Maximum number of groups per node, and of batches on the leader, that are in flight if the nodes are far apart.
 pub const IN_FLIGHT_MAX: u8 = 24;
-/// Groups that wait on the leader to be proposed.
+/// Maximum number of groups that wait on the leader to be proposed.
 pub const LEADER_QUEUE_MAX: usize = 1024;
-/// Groups in one log entry.
+/// Maximum number of groups in one log entry.
 pub const BATCH_GROUPS_MAX: usize = 64;
-/// A log entry with this many bytes of commands gets no further group.
+/// No further group is added to a batch once its commands reach this size.
 pub const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// How long the leader waits for further groups of the nodes that had groups in the previous log entry.
 pub const GATHER_TIMEOUT: Duration = Duration::from_millis(1);
@@ -53,5 +55,5 @@ const _: () = assert!(
 );
 const _: () = assert!(
     BATCH_ITEMS_MAX <= GROUP_COMMANDS_MAX,
-    "a batch is one command, whose changes a group must have room for"
+    "a batch is one command, whose changes a group must have space for"
 );

@@ -1,7 +1,7 @@
 //! The commands of one group, and the callers that wait for their outcomes.
 //!
-//! A group is applied as a whole, but its callers have different deadlines. Each caller gets an answer by its own
-//! deadline, with what is known then, while the others continue to wait.
+//! A group is applied as a whole, but its callers have different deadlines. Each caller gets a result or an error by
+//! its own deadline, while the other callers continue to wait.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use tallykeep_trace::RequestSpan;
 
 use super::Pending;
 
-/// A group and its callers.
+/// The commands of a group, and the callers that wait for their outcomes.
 pub(super) struct Callers {
     commands: Arc<Vec<Command>>,
-    /// The callers, at the positions of their commands; `None` once answered.
+    /// The callers, at the positions of their commands. `None` for a caller that already has its result.
     waiting: Vec<Option<Caller>>,
     began: Instant,
     /// The leader to which the group was sent, if it is known.
@@ -46,43 +46,43 @@ impl Callers {
         self.commands.clone()
     }
 
-    /// Awaits `step`. Callers whose deadlines pass meanwhile are answered with `late`.
+    /// Awaits `step`. Callers whose deadlines pass in the meantime get the error from `on_timeout`.
     ///
     /// # Errors
-    /// `late` once no caller waits any more.
+    /// The error from `on_timeout`, once no caller is waiting.
     pub(super) async fn wait_for<T>(
         &mut self,
         step: impl Future<Output = T>,
-        late: fn() -> Error,
+        on_timeout: fn() -> Error,
     ) -> Result<T> {
         let mut step = pin!(step);
         loop {
             let deadlines = self.waiting.iter().flatten().map(|caller| caller.deadline);
-            let next = deadlines.min().ok_or_else(late)?;
+            let next = deadlines.min().ok_or_else(on_timeout)?;
             match timeout_at(next, step.as_mut()).await {
                 Ok(done) => return Ok(done),
-                Err(_) => self.expire(late),
+                Err(_) => self.expire(on_timeout),
             }
         }
     }
 
-    /// Removes commands whose callers do not wait any more. Only valid for a group that cannot have been applied,
-    /// because a retry is answered by position.
+    /// Removes the commands whose callers are no longer waiting. This is valid only for a group that cannot have been
+    /// applied, because the outcomes of a retry are matched by position.
     ///
     /// # Errors
-    /// `late` if no command is left.
-    pub(super) fn drop_answered(&mut self, late: fn() -> Error) -> Result<()> {
-        self.expire(late);
+    /// The error from `on_timeout` if no command is left.
+    pub(super) fn drop_abandoned(&mut self, on_timeout: fn() -> Error) -> Result<()> {
+        self.expire(on_timeout);
         if self.waiting.iter().any(Option::is_none) {
             let mut waits = self.waiting.iter().map(Option::is_some);
             Arc::make_mut(&mut self.commands).retain(|_| waits.next().unwrap_or_default());
             self.waiting.retain(Option::is_some);
         }
-        if self.waiting.is_empty() { Err(late()) } else { Ok(()) }
+        if self.waiting.is_empty() { Err(on_timeout()) } else { Ok(()) }
     }
 
-    /// Answers all callers that still wait, with the outcome of their command or with the error.
-    pub(super) fn answer(&mut self, result: Result<Vec<Outcome>>) {
+    /// Sends each waiting caller the outcome of its command, or the error.
+    pub(super) fn reply_all(&mut self, result: Result<Vec<Outcome>>) {
         let expected = self.waiting.len();
         let result = result.and_then(|outcomes| {
             if outcomes.len() == expected {
@@ -98,24 +98,24 @@ impl Callers {
         match result {
             Ok(outcomes) => {
                 for (position, outcome) in outcomes.into_iter().enumerate() {
-                    self.answer_one(position, Ok(outcome));
+                    self.reply_to(position, Ok(outcome));
                 }
             }
-            Err(error) => (0..expected).for_each(|one| self.answer_one(one, Err(error.clone()))),
+            Err(error) => (0..expected).for_each(|one| self.reply_to(one, Err(error.clone()))),
         }
     }
 
-    fn expire(&mut self, late: fn() -> Error) {
+    fn expire(&mut self, on_timeout: fn() -> Error) {
         let now = Instant::now();
         for position in 0..self.waiting.len() {
             let is_over = |caller: &Caller| caller.deadline <= now || caller.reply.is_closed();
             if self.waiting[position].as_ref().is_some_and(is_over) {
-                self.answer_one(position, Err(late()));
+                self.reply_to(position, Err(on_timeout()));
             }
         }
     }
 
-    fn answer_one(&mut self, position: usize, result: Result<Outcome>) {
+    fn reply_to(&mut self, position: usize, result: Result<Outcome>) {
         let Some(Caller { reply, traced, .. }) = self.waiting[position].take() else { return };
         if let Some(traced) = traced {
             // Before the reply, because the request's span may end with it.
@@ -137,7 +137,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a group with these timeouts in seconds, and the receivers of its answers.
+    /// Returns a group with these timeouts in seconds, and the receivers of its results.
     fn group(seconds: &[u64]) -> (Callers, Vec<oneshot::Receiver<Result<Outcome>>>) {
         let since = Instant::now();
         let pending = (0..).zip(seconds).map(|(version, seconds)| {
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_caller_is_answered_by_its_own_deadline() {
+    async fn each_caller_gets_a_result_by_its_own_deadline() {
         let (mut callers, answers) = group(&[4, 1, 2]);
         let began = Instant::now();
         let answered = answers.into_iter().map(|answer| async move {
@@ -160,10 +160,10 @@ mod tests {
         });
         let answered = tokio::spawn(futures_util::future::join_all(answered));
         let outcomes = callers
-            .wait_for(sleep(Duration::from_secs(3)), Error::unknown)
+            .wait_for(sleep(Duration::from_secs(3)), Error::unknown_outcome)
             .await
             .map(|()| vec![Outcome::Done; 3]);
-        callers.answer(outcomes);
+        callers.reply_all(outcomes);
         let unknown = Err(Code::UnknownOutcome);
         let expected = [(3, Ok(Outcome::Done)), (1, unknown.clone()), (2, unknown)];
         assert_eq!(answered.await.unwrap(), expected);
@@ -173,24 +173,24 @@ mod tests {
     async fn waiting_ends_with_the_last_caller() {
         let (mut callers, answers) = group(&[1, 2, 3]);
         let began = Instant::now();
-        let never = callers.wait_for(std::future::pending::<()>(), Error::unknown);
-        assert_eq!(never.await, Err(Error::unknown()));
+        let never = callers.wait_for(std::future::pending::<()>(), Error::unknown_outcome);
+        assert_eq!(never.await, Err(Error::unknown_outcome()));
         assert_eq!(began.elapsed().as_secs(), 3);
         drop(answers);
-        assert!(callers.drop_answered(Error::unknown).is_err());
+        assert!(callers.drop_abandoned(Error::unknown_outcome).is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn commands_of_answered_callers_leave_the_group() {
+    async fn abandoned_commands_leave_the_group() {
         let (mut callers, mut answers) = group(&[2, 1, 2, 2]);
         // This client has disconnected.
         drop(answers.remove(3));
         let nothing_done = || Error::unavailable("no leader");
         callers.wait_for(sleep(Duration::from_millis(1500)), nothing_done).await.unwrap();
-        callers.drop_answered(nothing_done).unwrap();
+        callers.drop_abandoned(nothing_done).unwrap();
         let left = [Command::Raise { version: 0 }, Command::Raise { version: 2 }];
         assert_eq!(*callers.commands(), left);
-        callers.answer(Ok(vec![Outcome::Done, Outcome::Raised { version: 2 }]));
+        callers.reply_all(Ok(vec![Outcome::Done, Outcome::Raised { version: 2 }]));
         let answers = futures_util::future::join_all(answers).await;
         let answers: Vec<_> = answers.into_iter().map(std::result::Result::unwrap).collect();
         let late = Err(nothing_done());

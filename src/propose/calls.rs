@@ -10,11 +10,12 @@ use super::leader::{LeaderQueue, SubmitError};
 use crate::bounds::FORWARD_BYTES_MAX;
 
 tallykeep_peer::calls! {
-    /// A group of commands for the leader. Bounded, because a log entry that exceeds a frame could not be replicated.
+    /// Forwards a group of commands to the leader. Its size is bounded, because a log entry that exceeds a frame could
+    /// not be replicated.
     FORWARD = 32: Group => Result<GroupOutcome, SubmitError>, request_bytes_max(FORWARD_BYTES_MAX);
 }
 
-/// Adds the handlers of these calls.
+/// Registers the handlers of the proposal pipeline's calls.
 pub fn route(router: &mut Router, leader: &LeaderQueue) {
     router.add(FORWARD, leader, async |leader, _, group| {
         // No caller waits longer than this timeout. It frees the connection's slot for other requests.

@@ -1,6 +1,8 @@
-//! The cluster's settings in this node's files: they seed a new cluster, and give a warning where they differ from it.
+//! The cluster settings in this node's configuration files. They seed a new cluster, and cause a warning if they later
+//! differ from the cluster's settings.
 //!
-//! Each node sends its own, so nothing depends on which node leads. [`tallykeep_machine::Seed`] has the rules.
+//! Each node proposes its own settings, so the result does not depend on which node is the leader.
+//! [`tallykeep_machine::Seed`] defines the rules.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -18,42 +20,44 @@ use tallykeep_raft::Node;
 
 use super::Proposer;
 
-/// How soon the files are sent again after a failure.
+/// Delay before the settings are proposed again after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How often they are compared with the state otherwise.
+/// Interval between comparisons of the configured settings with the cluster's.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
 const NOT_AGREED: &str = "the nodes have not agreed on their bindings yet";
 
-/// What this node's files say of the cluster's settings.
+/// The cluster settings that this node's configuration files specify.
 #[derive(Clone, Debug, Default)]
 pub struct NodeFile {
     /// The settings.
     pub settings: FileSettings,
-    /// A binding's name for each namespace whose quota is stated.
+    /// The binding name of each namespace that has a configured quota.
     pub bindings: BTreeMap<NamespaceId, String>,
 }
 
 impl NodeFile {
-    /// The command that sends the files to the cluster, if that would change the state as this node knows it.
-    pub(super) fn seed(&self, node: &Node) -> Option<Command> {
+    /// Returns the command that seeds the cluster with these settings, or `None` if it would not change this node's
+    /// current state.
+    pub(super) fn seed_command(&self, node: &Node) -> Option<Command> {
         let incarnation = node.identity().incarnation().filter(|_| node.has_joined())?.into();
         // If the state cannot be read, apply stops the node.
         let record = SettingsRecord::load(node.state()).ok()?;
         let (voters, mut file) = (node.voters(), self.settings.clone());
         if !record.is_seeding() {
-            // They would be ignored, and may need a later version than the other nodes have.
+            // The policies would be ignored, and may need a newer version than the other nodes support.
             file.policies.clear();
         }
         let seed = Seed { node: node.id(), incarnation, voters, file };
-        (record.seeded(&seed) != record).then(|| Command::Seed(Box::new(seed)))
+        (record.with_seed(&seed) != record).then(|| Command::Seed(Box::new(seed)))
     }
 
-    /// A sentence for each setting that differs, and one if the expiry of audit entries waits for files.
+    /// Returns a warning for each setting or binding that differs from the cluster's, and one if the expiry of audit
+    /// entries is waiting for other nodes' settings.
     pub(super) fn warnings(&self, node: &Node) -> io::Result<Vec<String>> {
         let record = SettingsRecord::load(node.state())?;
         let mut warnings = self.differences(&record);
-        warnings.extend(self.other_bindings(&record));
+        warnings.extend(self.binding_warnings(&record));
         let why = match record.is_seeding() {
             true => "have not started in this cluster",
             false => {
@@ -67,9 +71,9 @@ impl NodeFile {
         Ok(warnings)
     }
 
-    /// Why this node must not serve clients, if one of its names may mean other objects at other nodes. Its requests would
-    /// have counts and logs of their own.
-    pub(super) fn outvoted(&self, record: &SettingsRecord) -> Option<String> {
+    /// Returns the reason why this node must not serve clients, if one of its binding names may refer to different
+    /// objects on other nodes. Its requests would then use separate counts and logs.
+    pub(super) fn binding_conflict(&self, record: &SettingsRecord) -> Option<String> {
         self.settings.bindings.iter().find_map(|(name, own)| {
             let mut others = record.bindings.values().filter_map(|all| all.get(name));
             match record.agreed_bindings.get(name).or_else(|| others.find(|other| *other != own)) {
@@ -82,8 +86,8 @@ impl NodeFile {
         })
     }
 
-    /// A sentence for each voter that binds one of this node's names to other objects.
-    fn other_bindings(&self, record: &SettingsRecord) -> Vec<String> {
+    /// Returns a warning for each voter that binds one of this node's names to different objects.
+    fn binding_warnings(&self, record: &SettingsRecord) -> Vec<String> {
         let of_node = |(id, theirs): (&u64, &BindingKeys)| {
             self.settings.bindings.iter().find_map(|(name, own)| {
                 let other = theirs.get(name).filter(|other| *other != own)?;
@@ -93,7 +97,7 @@ impl NodeFile {
         record.bindings.iter().filter_map(of_node).collect()
     }
 
-    /// A sentence for each setting that the file states, and for which the cluster has another value.
+    /// Returns a warning for each configured setting that has a different value in the cluster.
     fn differences(&self, record: &SettingsRecord) -> Vec<String> {
         if record.is_seeding() {
             return Vec::new();
@@ -102,14 +106,14 @@ impl NodeFile {
             &record.settings;
         let stated = &self.settings.stated;
         let span = |name, stated: Option<u64>, in_force| {
-            difference(name, stated.map(format_ms), Some(format_ms(in_force)))
+            diff_setting(name, stated.map(format_ms), Some(format_ms(in_force)))
         };
         let mut all = vec![
             span("retention", stated.retention_ms, *retention_ms),
-            difference("retention_locked", stated.retention_locked, Some(*retention_locked)),
-            difference("archive.url", stated.archive.as_ref(), archive.as_ref()),
+            diff_setting("retention_locked", stated.retention_locked, Some(*retention_locked)),
+            diff_setting("archive.url", stated.archive.as_ref(), archive.as_ref()),
             span("idempotency.retention", stated.key_retention_ms, idempotency.retention_ms),
-            difference(
+            diff_setting(
                 "idempotency.answers_max",
                 stated.answers_max,
                 Some(idempotency.answers_max),
@@ -122,19 +126,19 @@ impl NodeFile {
             };
             let name = |setting| format!("{setting} of {binding}");
             all.extend([
-                difference(
+                diff_setting(
                     &name("object_bytes_max"),
                     stated.object_bytes_max,
                     quota.object_bytes_max,
                 ),
-                difference(&name("objects_max"), stated.objects_max, quota.objects_max),
+                diff_setting(&name("objects_max"), stated.objects_max, quota.objects_max),
             ]);
         }
         all.into_iter().flatten().collect()
     }
 }
 
-fn difference<T: Display + PartialEq>(
+fn diff_setting<T: Display + PartialEq>(
     name: &str,
     stated: Option<T>,
     in_force: Option<T>,
@@ -144,27 +148,29 @@ fn difference<T: Display + PartialEq>(
     Some(format!("{name} is {stated} in the node's file, but the cluster has {in_force}"))
 }
 
-/// Whether the state has a seed of this incarnation. Until then, a restored state does not wait for files.
+/// Returns true if the settings have been seeded in this incarnation of the cluster. Until then, a restored state does
+/// not wait for the nodes' settings.
 pub(super) fn is_seeded(node: &Node) -> bool {
     let incarnation = node.identity().incarnation().map(u128::from);
     SettingsRecord::load(node.state()).is_ok_and(|record| record.incarnation == incarnation)
 }
 
-/// Sends the files whenever that changes the state, and logs each difference once. Runs for ever.
+/// Proposes this node's settings whenever they would change the state, and logs each difference once. Runs until
+/// dropped.
 pub(super) async fn run(proposer: Proposer) {
     let (node, file) = (&proposer.node, &proposer.file);
     let mut logged = Vec::new();
     loop {
         sleep(RETRY_INTERVAL).await;
         let Ok(record) = SettingsRecord::load(node.state()) else { continue };
-        let (outvoted, is_ready) = (file.outvoted(&record), node.ready().is_ok());
+        let (outvoted, is_ready) = (file.binding_conflict(&record), node.ready().is_ok());
         // The state of a node that is not ready may be old.
         proposer.bindings_agree.store(is_ready && outvoted.is_none(), Ordering::Relaxed);
         if !is_ready {
             continue;
         }
-        if file.seed(node).is_some() {
-            if let Err(error) = proposer.seed().await {
+        if file.seed_command(node).is_some() {
+            if let Err(error) = proposer.seed_settings().await {
                 tracing::debug!(%error, "the cluster does not have this node's settings yet");
             }
             continue;
@@ -173,7 +179,7 @@ pub(super) async fn run(proposer: Proposer) {
         let advised = |one| format!("{one}: edit the file, or use `tallykeep settings set`");
         let differences = file.differences(&record).into_iter().map(advised);
         let differences: Vec<_> =
-            differences.chain(file.other_bindings(&record)).chain(outvoted).collect();
+            differences.chain(file.binding_warnings(&record)).chain(outvoted).collect();
         for difference in differences.iter().filter(|one| !logged.contains(*one)) {
             tracing::warn!("{difference}");
         }

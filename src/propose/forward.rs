@@ -1,8 +1,8 @@
 //! Forwards a group to the leader, on this node or another one, and retries until it has an outcome or its deadline has
 //! passed.
 //!
-//! An attempt ends in one of three ways. *Refused*: nothing was appended, and a retry is safe. *Unknown*: the group may
-//! have been applied. It is retried under the same sequence number, and the state machine then returns the stored
+//! An attempt ends in one of three ways. *Rejected*: nothing was appended, and a retry is safe. *Unknown*: the group
+//! may have been applied. It is retried under the same sequence number, and the state machine then returns the stored
 //! outcome. *Decided*: the state machine has seen the group. These are the at-most-once semantics of Birrell and
 //! Nelson, "Implementing Remote Procedure Calls", 1984.
 
@@ -26,7 +26,7 @@ use super::top_k::TopK;
 /// How long to wait before a retry, unless a new leader is known earlier.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How an attempt ended.
+/// The result of one attempt to submit a group to the leader.
 type Attempt = std::result::Result<GroupOutcome, SubmitError>;
 
 /// Forwards this node's groups to the leader. Several may be in flight, and be applied in any order.
@@ -39,7 +39,7 @@ pub(super) struct Forwarder {
     session: tokio::sync::Mutex<Option<Arc<Session>>>,
 }
 
-/// A session of this node.
+/// This node's session with the state machine, which deduplicates retried groups.
 struct Session {
     number: u64,
     sequences: Mutex<Sequences>,
@@ -48,11 +48,12 @@ struct Session {
 #[derive(Default)]
 struct Sequences {
     last: u64,
-    /// Those of the groups that may still be sent.
+    /// The sequence numbers of the groups that may still be sent.
     in_flight: BTreeSet<u64>,
 }
 
-/// A group's session and sequence number, by which a retry is recognised. Once it is dropped, later groups confirm it.
+/// A group's session and sequence number, which identify its retries. Once this value is dropped, later groups
+/// acknowledge the group's outcome.
 struct GroupId {
     session: Arc<Session>,
     sequence: u64,
@@ -68,40 +69,40 @@ impl Forwarder {
         Self { node, leader, file, top, session: tokio::sync::Mutex::default() }
     }
 
-    /// Applies a group. Each caller gets an answer by its own deadline, with what is known then.
+    /// Gets a group applied by the leader. Each caller receives a result or an error by its own deadline.
     pub(super) async fn deliver(&self, mut callers: Callers) {
-        let result = self.decide(&mut callers).await;
+        let result = self.submit_with_retries(&mut callers).await;
         // Denials are counted here, where the commands are still available, so that no request has to copy its names.
         for (command, outcome) in callers.commands().iter().zip(result.iter().flatten()) {
             self.top.record(command.operations(), outcome);
         }
-        callers.answer(result);
+        callers.reply_all(result);
     }
 
-    /// Returns the outcomes, by position.
+    /// Submits a group, with retries, and returns the outcomes in the order of its commands.
     ///
     /// # Errors
     /// See [`super::Proposer::propose`].
-    async fn decide(&self, callers: &mut Callers) -> Result<Vec<Outcome>> {
+    async fn submit_with_retries(&self, callers: &mut Callers) -> Result<Vec<Outcome>> {
         let mut group_id = self.next_group_id(callers, None).await?;
         // Whether an earlier attempt may have been applied.
         let mut unknown = false;
         loop {
             if !unknown {
-                callers.drop_answered(no_leader)?;
+                callers.drop_abandoned(no_leader)?;
             }
-            let group = group_id.group(callers.commands());
+            let group = group_id.to_group(callers.commands());
             let was = self.node.leadership();
-            callers.leader = self.id_of(was);
-            match callers.wait_for(self.attempt(was, group), Error::unknown).await? {
+            callers.leader = self.leader_id(was);
+            match callers.wait_for(self.attempt(was, group), Error::unknown_outcome).await? {
                 Ok(GroupOutcome::Done(outcomes)) => return Ok(outcomes),
                 Ok(GroupOutcome::SessionUnknown) if !unknown => {
                     // This group was never applied, so a new session is safe.
                     group_id = self.next_group_id(callers, Some(group_id.session.number)).await?;
                     continue;
                 }
-                Ok(GroupOutcome::SessionUnknown | GroupOutcome::Forgotten) => {
-                    return Err(Error::unknown());
+                Ok(GroupOutcome::SessionUnknown | GroupOutcome::Acknowledged) => {
+                    return Err(Error::unknown_outcome());
                 }
                 Ok(GroupOutcome::Stale) => continue,
                 Ok(GroupOutcome::SessionFull) => {}
@@ -112,15 +113,15 @@ impl Forwarder {
                 Err(SubmitError::Unknown) => unknown = true,
             }
             if let Err(error) = self.node.check_quorum() {
-                return Err(if unknown { Error::unknown() } else { error });
+                return Err(if unknown { Error::unknown_outcome() } else { error });
             }
-            let late = if unknown { Error::unknown } else { no_leader };
+            let late = if unknown { Error::unknown_outcome } else { no_leader };
             callers.wait_for(self.wait_to_retry(was), late).await?;
         }
     }
 
-    /// The id of the leader, as far as this node knows.
-    fn id_of(&self, leadership: Leadership) -> Option<u64> {
+    /// Returns the leader's id, if it is known.
+    fn leader_id(&self, leadership: Leadership) -> Option<u64> {
         match leadership {
             Leadership::Local { .. } => Some(self.node.id()),
             Leadership::Remote(leader) => Some(leader),
@@ -129,15 +130,15 @@ impl Forwarder {
     }
 
     /// Waits for [`RETRY_INTERVAL`], or until the leadership has changed.
-    async fn wait_to_retry(&self, was: Leadership) {
+    async fn wait_to_retry(&self, previous: Leadership) {
         tokio::select! {
             () = sleep(RETRY_INTERVAL) => {}
-            () = self.node.leadership_changed_from(was) => {}
+            () = self.node.leadership_changed_from(previous) => {}
         }
     }
 
     async fn attempt(&self, leadership: Leadership, group: Group) -> Attempt {
-        let answer = async {
+        let submitted = async {
             match leadership {
                 Leadership::Local { .. } => self.leader.submit(group).await,
                 Leadership::Remote(leader) => self.forward(leader, &group).await,
@@ -146,8 +147,8 @@ impl Forwarder {
         };
         tokio::select! {
             biased;
-            attempt = answer => attempt,
-            // A partitioned or paused leader does not answer, but its successor will.
+            attempt = submitted => attempt,
+            // A partitioned or paused leader does not reply, but its successor will.
             () = self.node.leadership_changed_from(leadership) => Err(SubmitError::Unknown),
         }
     }
@@ -160,10 +161,11 @@ impl Forwarder {
         })?
     }
 
-    /// The next id in this node's session. Opens a session if there is none, or it is the one that has `ended`.
+    /// Returns the next group id in this node's session. Opens a new session if there is none, or if the current
+    /// session's number is `ended`.
     ///
     /// # Errors
-    /// `NoLeader` if there is no quorum, or no caller waits any more: nothing was changed.
+    /// `NoLeader` if there is no quorum, or no caller is waiting. Nothing was changed.
     async fn next_group_id(&self, callers: &mut Callers, ended: Option<u64>) -> Result<GroupId> {
         let mut current = callers.wait_for(self.session.lock(), no_leader).await?;
         current.take_if(|session| Some(session.number) == ended);
@@ -173,12 +175,13 @@ impl Forwarder {
         let open = Command::OpenSession { node: self.node.id() };
         loop {
             let was = self.node.leadership();
-            // The policies and quotas of this node's files are in force before the first write of its clients.
+            // Seeding first ensures that this node's configured policies and quotas apply to the first write of its
+            // clients.
             let (seed, version) =
-                (self.file.seed(&self.node), self.node.progress().borrow().version);
+                (self.file.seed_command(&self.node), self.node.progress().borrow().version);
             seed.iter().try_for_each(|seed| super::check_version(seed.version(), version))?;
             let commands = seed.into_iter().chain([open.clone()]);
-            // A second session does no harm, so an unknown outcome is treated like a refusal.
+            // A second session is harmless, so an unknown outcome is treated like a rejection.
             let group = Group::outside_session(commands.collect());
             let attempt = callers.wait_for(self.attempt(was, group), no_leader).await?;
             if let Ok(GroupOutcome::Done(outcomes)) = &attempt
@@ -209,11 +212,16 @@ impl Session {
 }
 
 impl GroupId {
-    fn group(&self, commands: Arc<Vec<Command>>) -> Group {
+    fn to_group(&self, commands: Arc<Vec<Command>>) -> Group {
         let Self { session, sequence } = self;
         // Earlier groups have their outcomes, or are not sent again.
         let answered_below = *session.sequences().in_flight.first().unwrap_or(sequence);
-        Group { session: session.number, sequence: *sequence, answered_below, commands }
+        Group {
+            session: session.number,
+            sequence: *sequence,
+            acked_below: answered_below,
+            commands,
+        }
     }
 }
 

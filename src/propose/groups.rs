@@ -1,4 +1,4 @@
-//! This node's queue: groups waiting requests, and answers those that time out in the queue.
+//! This node's proposal queue: collects waiting requests into groups, and fails requests that time out in the queue.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -22,7 +22,7 @@ use crate::bounds::{
     GROUP_BYTES_MAX, GROUP_COMMANDS_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
 };
 
-/// How often the queue is checked for requests that have timed out, while the window has no room.
+/// Interval between checks for timed-out requests while the window is full.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The size of this node's queue.
@@ -33,24 +33,24 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Adds a request. Returns `false` if the queue is full.
-    pub(super) fn enter(&self, bytes: usize) -> bool {
+    /// Reserves space for one request of `bytes` bytes. Returns `false` if the queue is full.
+    pub(super) fn try_reserve(&self, bytes: usize) -> bool {
         let requests = self.requests.fetch_add(1, Ordering::Relaxed);
         let waiting = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let has_room = requests < PROPOSAL_QUEUE_MAX && waiting + bytes <= PROPOSAL_QUEUE_BYTES_MAX;
-        if !has_room {
-            self.leave(1, bytes);
+        let fits = requests < PROPOSAL_QUEUE_MAX && waiting + bytes <= PROPOSAL_QUEUE_BYTES_MAX;
+        if !fits {
+            self.release(1, bytes);
         }
-        has_room
+        fits
     }
 
-    /// Removes this many requests and bytes.
-    fn leave(&self, requests: usize, bytes: usize) {
+    /// Releases the space of this many requests and bytes.
+    fn release(&self, requests: usize, bytes: usize) {
         self.requests.fetch_sub(requests, Ordering::Relaxed);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// The number of requests, and their size in bytes.
+    /// Returns the number of queued requests, and their total size in bytes.
     pub(super) fn size(&self) -> (usize, usize) {
         (self.requests.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
@@ -58,17 +58,18 @@ impl Backlog {
 
 /// The requests that wait on this node, in order.
 pub(super) struct Queue {
-    /// Bounded by the backlog.
+    /// New requests. `backlog` bounds their number and size.
     arriving: mpsc::UnboundedReceiver<Pending>,
-    /// Received, but in no group yet.
+    /// Requests that were received, but are not in a group yet.
     waiting: VecDeque<Pending>,
     backlog: Arc<Backlog>,
 }
 
-/// Sends groups. Requests that arrive while the window has no room form the next one. Runs until the queue is closed.
+/// Forms groups and sends them. Requests that arrive while the window is full form the next group. Runs until the queue
+/// is closed.
 pub(super) async fn run(node: Node, forwarder: Forwarder, mut queue: Queue) {
     let mut window = Window::new(GROUP_BYTES_MAX);
-    while let Some(group) = window.during(queue.next_group()).await {
+    while let Some(group) = window.drive_until(queue.next_group()).await {
         if group.is_empty() {
             continue;
         }
@@ -77,7 +78,7 @@ pub(super) async fn run(node: Node, forwarder: Forwarder, mut queue: Queue) {
         window.push(bytes, forwarder.deliver(Callers::new(group)).map(move |()| bytes));
         tokio::select! {
             biased;
-            () = window.room(node.round_trip()) => {}
+            () = window.wait_for_capacity(node.round_trip()) => {}
             never = queue.expire() => match never {},
         }
     }
@@ -88,8 +89,8 @@ impl Queue {
         Self { arriving, waiting: VecDeque::new(), backlog }
     }
 
-    /// Waits for a request, and groups it with all others that are queued. Leaves out requests whose callers do not
-    /// wait any more. `None` once the queue is closed.
+    /// Waits for a request, and groups it with the other queued requests, up to the size limits. Omits requests whose
+    /// callers are no longer waiting. Returns `None` once the queue is closed.
     async fn next_group(&mut self) -> Option<Vec<Pending>> {
         let first = match self.waiting.pop_front() {
             Some(first) => first,
@@ -110,12 +111,12 @@ impl Queue {
             operations += more;
             group.push(next);
         }
-        self.backlog.leave(group.len(), bytes);
+        self.backlog.release(group.len(), bytes);
         let now = Instant::now();
         Some(group.into_iter().filter_map(|pending| dequeue(pending, now)).collect())
     }
 
-    /// Answers requests that time out in the queue, while this is awaited.
+    /// Fails requests that time out in the queue. Runs until dropped.
     async fn expire(&mut self) -> Infallible {
         loop {
             sleep(EXPIRY_INTERVAL).await;
@@ -123,15 +124,15 @@ impl Queue {
                 self.waiting.push_back(pending);
             }
             let now = Instant::now();
-            if !self.waiting.iter().any(|pending| pending.is_over(now)) {
+            if !self.waiting.iter().any(|pending| pending.is_abandoned(now)) {
                 continue;
             }
             let waiting = std::mem::take(&mut self.waiting).into_iter();
             let still_waiting = waiting.filter_map(|pending| {
-                if !pending.is_over(now) {
+                if !pending.is_abandoned(now) {
                     return Some(pending);
                 }
-                self.backlog.leave(1, pending.bytes);
+                self.backlog.release(1, pending.bytes);
                 dequeue(pending, now)
             });
             self.waiting = still_waiting.collect();
@@ -139,14 +140,14 @@ impl Queue {
     }
 }
 
-/// Records the end of a request's time in the queue. Answers it and returns `None` if it has timed out, or its caller
-/// is gone.
+/// Records how long a request was queued. If it has timed out or its caller has disconnected, fails it and returns
+/// `None`.
 fn dequeue(pending: Pending, now: Instant) -> Option<Pending> {
     metrics().queue_seconds.observe(now.duration_since(pending.since).as_secs_f64());
     if let Some(traced) = &pending.traced {
         traced.add_child("queue", pending.since.into_std(), now.into_std(), None);
     }
-    if !pending.is_over(now) {
+    if !pending.is_abandoned(now) {
         return Some(pending);
     }
     // The receiver is gone if the client has disconnected.
@@ -164,7 +165,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_times_out_in_the_queue_is_answered_while_a_group_is_in_flight() {
+    async fn a_request_times_out_in_the_queue_while_a_group_is_in_flight() {
         let (sender, arriving) = mpsc::unbounded_channel();
         let backlog = Arc::new(Backlog::default());
         let mut queue = Queue::new(arriving, backlog.clone());
@@ -175,7 +176,7 @@ mod tests {
             let (reply, answer) = oneshot::channel();
             let deadline = since + Duration::from_secs(seconds);
             let command = Command::Raise { version: 1 };
-            assert!(backlog.enter(10));
+            assert!(backlog.try_reserve(10));
             let pending = Pending { command, bytes: 10, reply, since, deadline, traced: None };
             sender.send(pending).map_err(|_| "the queue is there").unwrap();
             answers.push(answer);
@@ -196,12 +197,12 @@ mod tests {
     #[test]
     fn the_backlog_is_bounded_in_number_and_in_bytes() {
         let backlog = Backlog::default();
-        assert!(!backlog.enter(PROPOSAL_QUEUE_BYTES_MAX + 1));
-        assert!(backlog.enter(PROPOSAL_QUEUE_BYTES_MAX));
-        assert!(!backlog.enter(1));
-        backlog.leave(1, PROPOSAL_QUEUE_BYTES_MAX);
-        assert!((0..PROPOSAL_QUEUE_MAX).all(|_| backlog.enter(1)));
-        assert!(!backlog.enter(1));
+        assert!(!backlog.try_reserve(PROPOSAL_QUEUE_BYTES_MAX + 1));
+        assert!(backlog.try_reserve(PROPOSAL_QUEUE_BYTES_MAX));
+        assert!(!backlog.try_reserve(1));
+        backlog.release(1, PROPOSAL_QUEUE_BYTES_MAX);
+        assert!((0..PROPOSAL_QUEUE_MAX).all(|_| backlog.try_reserve(1)));
+        assert!(!backlog.try_reserve(1));
         assert_eq!(backlog.size(), (PROPOSAL_QUEUE_MAX, PROPOSAL_QUEUE_MAX));
     }
 }

@@ -1,4 +1,5 @@
-//! The leader's side: waiting groups become one batch, which gets its time stamp and is proposed as one log entry.
+//! The leader's side of the pipeline: waiting groups become one batch, which gets a timestamp and is proposed as one
+//! log entry.
 
 use std::collections::BTreeSet;
 
@@ -9,17 +10,17 @@ use tokio::time::{Instant, timeout_at};
 
 use tallykeep_machine::{Batch, Command, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES};
 use tallykeep_primitives::codec;
-use tallykeep_raft::{Leadership, Node, ProposeError, Stamp};
+use tallykeep_raft::{BatchTime, Leadership, Node, ProposeError};
 use tallykeep_runtime::essential::Tasks;
 use tallykeep_runtime::metrics::metrics;
 
 use super::window::Window;
 use crate::bounds::{BATCH_BYTES_MAX, BATCH_GROUPS_MAX, GATHER_TIMEOUT, LEADER_QUEUE_MAX};
 
-/// Why a group has no outcome.
+/// The reason why a group has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SubmitError {
-    /// This node does not lead: nothing was appended.
+    /// This node is not the leader: nothing was appended.
     NotLeader,
     /// The leader's queue is full: nothing was appended.
     Overloaded,
@@ -28,16 +29,16 @@ pub enum SubmitError {
 }
 
 /// A group in the queue, and the channel for its outcome.
-struct Submitted {
+struct QueuedGroup {
     group: Group,
     bytes: usize,
     reply: oneshot::Sender<Result<GroupOutcome, SubmitError>>,
 }
 
-/// A handle of the leader's queue of groups, from all nodes.
+/// A handle to the leader's queue, which receives the groups of all nodes.
 #[derive(Clone)]
 pub struct LeaderQueue {
-    queue: mpsc::Sender<Submitted>,
+    queue: mpsc::Sender<QueuedGroup>,
 }
 
 impl LeaderQueue {
@@ -55,16 +56,16 @@ impl LeaderQueue {
         let bytes = codec::encoded_len(&group);
         let (reply, outcome) = oneshot::channel();
         self.queue
-            .try_send(Submitted { group, bytes, reply })
+            .try_send(QueuedGroup { group, bytes, reply })
             .map_err(|_| SubmitError::Overloaded)?;
         outcome.await.unwrap_or(Err(SubmitError::Unknown))
     }
 }
 
-/// Proposes batches. Groups that arrive while the window has no room form the next one.
-async fn run(node: Node, mut waiting: mpsc::Receiver<Submitted>) {
+/// Proposes batches. Groups that arrive while the window is full form the next batch.
+async fn run(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
     let (mut window, mut expected) = (Window::new(BATCH_BYTES_MAX), ExpectedGroups::default());
-    while let Some(first) = window.during(waiting.recv()).await {
+    while let Some(first) = window.drive_until(waiting.recv()).await {
         let mut submitted = gather(first, &mut waiting, std::mem::take(&mut expected)).await;
         // Drops groups whose nodes have given up.
         submitted.retain(|submitted| !submitted.reply.is_closed());
@@ -75,24 +76,24 @@ async fn run(node: Node, mut waiting: mpsc::Receiver<Submitted>) {
         let sessions = groups.iter().map(|group| group.session);
         let sessions = sessions.filter(|session| *session != NO_SESSION).collect();
         // A batch that moves the clock is in flight alone, because the time of the next one depends on its result.
-        let is_alone = !node.knows_time() || groups.iter().any(sets_clock);
+        let is_alone = !node.knows_time() || groups.iter().any(is_setting_clock);
         if is_alone {
             window.drain().await;
         }
         let began = Instant::now();
-        let appended = window.during(append(&node, groups)).await;
+        let appended = window.drive_until(append(&node, groups)).await;
         let starts_clock = appended.as_ref().is_ok_and(|(stamp, _)| stamp.start_at_ms.is_some());
         let bytes = submitted.iter().map(|submitted| submitted.bytes).sum();
         window.push(bytes, async move {
             let outcome = async { appended?.1.await }.await;
-            count(submitted.len(), began, &outcome);
-            answer(submitted, outcome);
+            record_metrics(submitted.len(), began, &outcome);
+            reply_all(submitted, outcome);
             bytes
         });
         if is_alone || starts_clock {
             window.drain().await;
         }
-        window.room(node.round_trip()).await;
+        window.wait_for_capacity(node.round_trip()).await;
         if window.is_empty() {
             let deadline = Some(Instant::now() + GATHER_TIMEOUT);
             expected = ExpectedGroups { sessions, deadline };
@@ -100,7 +101,7 @@ async fn run(node: Node, mut waiting: mpsc::Receiver<Submitted>) {
     }
 }
 
-fn sets_clock(group: &Group) -> bool {
+fn is_setting_clock(group: &Group) -> bool {
     let mut operations = group.commands.iter().flat_map(Command::operations);
     operations.any(|operation| matches!(operation, Operation::SetClock { .. }))
 }
@@ -116,12 +117,12 @@ struct ExpectedGroups {
     deadline: Option<Instant>,
 }
 
-/// The next batch: all waiting groups, and the expected ones if they arrive in time.
+/// Collects the next batch: all waiting groups, and the expected groups if they arrive in time.
 async fn gather(
-    first: Submitted,
-    waiting: &mut mpsc::Receiver<Submitted>,
+    first: QueuedGroup,
+    waiting: &mut mpsc::Receiver<QueuedGroup>,
     mut expected: ExpectedGroups,
-) -> Vec<Submitted> {
+) -> Vec<QueuedGroup> {
     let mut bytes = first.bytes;
     expected.sessions.remove(&first.group.session);
     let mut submitted = vec![first];
@@ -143,11 +144,13 @@ async fn gather(
     submitted
 }
 
-/// Makes a batch of `groups`, and appends it to the log. The future has the outcome of each group, by position.
+/// Builds a batch from `groups`, and appends it to the log. The returned future yields the outcome of each group, in
+/// order.
 async fn append(
     node: &Node,
     mut groups: Vec<Group>,
-) -> Result<(Stamp, impl Future<Output = Result<Vec<GroupOutcome>, ProposeError>>), ProposeError> {
+) -> Result<(BatchTime, impl Future<Output = Result<Vec<GroupOutcome>, ProposeError>>), ProposeError>
+{
     let Leadership::Local { term } = node.leadership() else {
         return Err(ProposeError::NotLeader);
     };
@@ -166,7 +169,7 @@ async fn append(
             return Err(ProposeError::NotLeader);
         }
     }
-    let stamp = node.stamp(term).await.ok_or(ProposeError::NotLeader)?;
+    let stamp = node.next_batch_time(term).await.ok_or(ProposeError::NotLeader)?;
     if let Some(at_ms) = stamp.start_at_ms {
         groups.insert(0, Group::outside_session(vec![Command::StartClock { at_ms }]));
     }
@@ -177,7 +180,7 @@ async fn append(
     let applied = node.propose(term, batch).await?;
     Ok((stamp, async move {
         let mut outcomes = applied.await?;
-        node.stamp_applied(stamp);
+        node.on_batch_applied(stamp);
         if stamp.start_at_ms.is_some() {
             outcomes.remove(0);
         }
@@ -185,7 +188,7 @@ async fn append(
     }))
 }
 
-fn count<T>(groups: usize, began: Instant, outcome: &Result<T, ProposeError>) {
+fn record_metrics<T>(groups: usize, began: Instant, outcome: &Result<T, ProposeError>) {
     let metrics = metrics();
     let label = match outcome {
         Ok(_) => {
@@ -199,7 +202,7 @@ fn count<T>(groups: usize, began: Instant, outcome: &Result<T, ProposeError>) {
     metrics.batches.with_label_values(&[label]).inc();
 }
 
-fn answer(submitted: Vec<Submitted>, outcome: Result<Vec<GroupOutcome>, ProposeError>) {
+fn reply_all(submitted: Vec<QueuedGroup>, outcome: Result<Vec<GroupOutcome>, ProposeError>) {
     let error = match outcome {
         Ok(outcomes) => {
             for (submitted, outcome) in submitted.into_iter().zip(outcomes) {

@@ -1,4 +1,4 @@
-//! The proposal pipeline: the one way to change state.
+//! The proposal pipeline, which is the only way to change the replicated state.
 //!
 //! ```text
 //! Proposer ── queue ──► groups.rs ──► forward.rs ──► leader.rs ──► raft
@@ -7,11 +7,11 @@
 //! ```
 //!
 //! The requests that wait on a node become a group, the groups that wait on the leader become a batch, and a batch
-//! becomes one log entry. While one is in flight, the next one fills; `window.rs` says when it is sent. Every queue is
-//! bounded, and a full one refuses.
+//! becomes one log entry. While one group or batch is in flight, the next fills, and `window.rs` decides when it is
+//! sent. Every queue is bounded, and rejects requests when it is full.
 //!
-//! A group with an unknown outcome is retried under the same session and sequence number, while any caller waits. The
-//! state machine applies it once. Each caller is answered by its own deadline.
+//! A group with an unknown outcome is retried under the same session and sequence number, as long as any caller waits.
+//! The state machine applies it only once. Each caller gets a result by its own deadline.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod bounds;
@@ -38,11 +38,11 @@ use tokio::time::Instant;
 
 pub use file::NodeFile;
 pub use leader::{LeaderQueue, SubmitError};
-pub use top_k::LimiterRefusals;
+pub use top_k::LimiterDenials;
 
 use tallykeep_machine::{
-    Answered, Check, Command, IdempotencyKey, NamespaceId, NewEntry, Operation, Outcome, Settings,
-    SettingsRecord,
+    Check, Command, IdempotencyKey, NamespaceId, NewEntry, Operation, OperationResult, Outcome,
+    Settings, SettingsRecord,
 };
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -53,7 +53,7 @@ use tallykeep_runtime::metrics::gauges;
 use tallykeep_trace::{self, RequestSpan};
 
 use crate::bounds::{
-    ANSWER_MARGIN, COMMAND_BYTES_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
+    COMMAND_BYTES_MAX, DEADLINE_MARGIN, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
 };
 use groups::{Backlog, Queue};
 use quota_warnings::QuotaWarnings;
@@ -64,69 +64,74 @@ struct Pending {
     command: Command,
     bytes: usize,
     reply: oneshot::Sender<Result<Outcome>>,
-    /// When it was queued.
+    /// When the command was queued.
     since: Instant,
-    /// The latest time for an answer to the caller.
+    /// The time by which the caller must get a result.
     deadline: Instant,
     /// The span of the client's request, if it is sampled.
     traced: Option<RequestSpan>,
 }
 
 impl Pending {
-    /// Whether it has timed out, or its caller is gone.
-    fn is_over(&self, now: Instant) -> bool {
+    /// Returns true if the command has timed out, or its caller has disconnected.
+    fn is_abandoned(&self, now: Instant) -> bool {
         self.deadline <= now || self.reply.is_closed()
     }
 }
 
-/// A handle through which a node's clients change state. It is cheap to clone.
+/// A handle for proposing changes to the replicated state. It is cheap to clone.
 #[derive(Clone)]
 pub struct Proposer {
     node: Node,
     file: Arc<NodeFile>,
-    /// Whether the last comparison of the bindings found this node's to be the cluster's.
+    /// Whether this node's bindings matched the cluster's at the last comparison.
     bindings_agree: Arc<AtomicBool>,
-    /// Which limiters refuse most.
+    /// The limiters with the most denials.
     top: Arc<TopK>,
     quota_warnings: Arc<QuotaWarnings>,
     queue: mpsc::UnboundedSender<Pending>,
-    /// Bounds the queue.
+    /// The size of the queue, which enforces its bounds.
     backlog: Arc<Backlog>,
 }
 
 impl Proposer {
-    /// Decides a check; with an idempotency key, only once.
+    /// Applies a rate limit check. With an idempotency key, the check is applied only once.
     ///
     /// # Errors
     /// As [`Proposer::execute`].
-    pub async fn check(&self, key: Option<IdempotencyKey>, check: Check) -> Result<Answered> {
+    pub async fn check(
+        &self,
+        key: Option<IdempotencyKey>,
+        check: Check,
+    ) -> Result<OperationResult> {
         self.execute(key, Operation::Check(check)).await
     }
 
-    /// Applies an operation; with an idempotency key, only once. [`Outcome::Refused`] means that nothing was changed.
+    /// Applies an operation through the Raft log. With an idempotency key, it is applied only once. A rejected
+    /// operation changes nothing.
     ///
     /// # Errors
-    /// `Overloaded` if this node's or the leader's queue is full. `NoLeader` if no leader was reached in time, and
-    /// at once if no majority is reachable. `InsufficientStorage` if the operation needs disk space, and too few nodes have
-    /// it. With all of these, nothing was changed. `UnknownOutcome` if no answer came in time: the operation may have been
-    /// applied.
+    /// `Overloaded` if this node's or the leader's queue is full. `NoLeader` if no leader was reached in time, or
+    /// immediately if no majority is reachable. `InsufficientStorage` if the operation needs disk space that too few
+    /// nodes have. In all of these cases, nothing was changed. `UnknownOutcome` if no outcome arrived in time: the
+    /// operation may have been applied.
     pub async fn execute(
         &self,
         key: Option<IdempotencyKey>,
         operation: Operation,
-    ) -> Result<Answered> {
+    ) -> Result<OperationResult> {
         let command = match key {
             None => Command::One(operation),
             Some(_) => Command::Several { key, operations: vec![operation] },
         };
         match self.propose(command).await? {
             Outcome::Several(mut answered) if answered.len() == 1 => Ok(answered.remove(0)),
-            outcome => Ok(Answered { outcome, replayed: false }),
+            outcome => Ok(OperationResult { outcome, replayed: false }),
         }
     }
 
-    /// Applies operations in order and atomically; with an idempotency key, each only once. The outcome is
-    /// [`Outcome::Several`], or [`Outcome::Refused`] if the key cannot be used.
+    /// Applies operations atomically and in order, and returns their outcomes. With an idempotency key, each is applied
+    /// only once, and the whole command is rejected if the key cannot be used.
     ///
     /// # Errors
     /// As [`Proposer::execute`].
@@ -143,13 +148,13 @@ impl Proposer {
     ///
     /// # Errors
     /// As [`Proposer::execute`], but not `InsufficientStorage`.
-    pub async fn record(&self, entry: NewEntry) -> Result<Outcome> {
+    pub async fn append_admin_entry(&self, entry: NewEntry) -> Result<Outcome> {
         self.node.check_quorum()?;
         self.submit(Command::One(Operation::Log(entry))).await
     }
 
-    /// Replaces the cluster's settings, if they have this revision. Works even if the disks are too full for clients'
-    /// writes, because a shorter retention frees space. The outcome is [`Outcome::Configured`] or [`Outcome::Refused`].
+    /// Replaces the cluster's settings if their current revision is `revision`, and otherwise returns a rejection as
+    /// the outcome. Works even if the disks are too full for client writes, because a shorter retention frees space.
     ///
     /// # Errors
     /// As [`Proposer::execute`], but not `InsufficientStorage`.
@@ -166,16 +171,16 @@ impl Proposer {
         self.propose(command).await
     }
 
-    /// Tells the cluster what this node's files say, unless that would change nothing.
+    /// Proposes the cluster settings from this node's configuration files, unless that would change nothing.
     ///
     /// # Errors
     /// As [`Proposer::execute`], but not `InsufficientStorage`.
-    pub async fn seed(&self) -> Result<()> {
-        let Some(seed) = self.file.seed(&self.node) else { return Ok(()) };
+    pub async fn seed_settings(&self) -> Result<()> {
+        let Some(seed) = self.file.seed_command(&self.node) else { return Ok(()) };
         self.propose(seed).await.map(drop)
     }
 
-    /// What an operator should know of the cluster's settings and this node's files, a sentence each.
+    /// Returns warnings about the cluster's settings and this node's configuration files, one sentence each.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -183,26 +188,31 @@ impl Proposer {
         self.file.warnings(&self.node)
     }
 
-    /// Checks that this node's bindings name the same objects as those of the other nodes.
+    /// Checks that this node's bindings refer to the same objects as those of the other nodes.
     ///
     /// # Errors
-    /// `NoLeader` if the cluster binds one of its names otherwise, or has not agreed on any yet.
+    /// `NoLeader` if the cluster binds one of this node's names differently, or has not agreed on any bindings yet.
     pub fn check_bindings(&self) -> Result<()> {
         if self.bindings_agree.load(Ordering::Relaxed) {
             return Ok(());
         }
         let record = SettingsRecord::load(self.node.state()).map_err(Error::unreadable)?;
-        self.file.outvoted(&record).map_or(Ok(()), |why| Err(Error::unavailable(why)))
+        self.file.binding_conflict(&record).map_or(Ok(()), |why| Err(Error::unavailable(why)))
     }
 
-    /// The limiters with the most refusals on this node in the last minutes, of one namespace or of all. Also returns
-    /// the start of that time, in ms since the Unix epoch.
-    pub fn top(&self, namespace: Option<NamespaceId>, limit: usize) -> (u64, Vec<LimiterRefusals>) {
+    /// Returns the start of the counted period, in ms since the Unix epoch, and the limiters with the most denials on
+    /// this node since then. With a `namespace`, only its limiters are included.
+    pub fn top_denied(
+        &self,
+        namespace: Option<NamespaceId>,
+        limit: usize,
+    ) -> (u64, Vec<LimiterDenials>) {
         self.top.list(namespace, limit, self.node.now_ms())
     }
 
-    /// The namespaces that were near a quota in the last hour, and for each whether a quota has recently rejected a write.
-    pub fn near_quota(&self) -> BTreeMap<NamespaceId, bool> {
+    /// Returns the namespaces that were near a quota in the last hour. The value is true if a quota has recently
+    /// rejected a write.
+    pub fn namespaces_near_quota(&self) -> BTreeMap<NamespaceId, bool> {
         self.quota_warnings.namespaces(self.node.steady_ms())
     }
 
@@ -212,8 +222,8 @@ impl Proposer {
         let mut progress = self.node.progress();
         if progress.borrow().version < version && self.node.common_version() >= Some(version) {
             let raised = progress.wait_for(|progress| progress.version >= version);
-            // If it does not come in time, the request is rejected.
-            let _ = tokio::time::timeout_at(deadline::current() - ANSWER_MARGIN, raised).await;
+            // If the version is not raised in time, the request is rejected.
+            let _ = tokio::time::timeout_at(deadline::current() - DEADLINE_MARGIN, raised).await;
         }
         check_version(version, progress.borrow().version)
     }
@@ -238,58 +248,60 @@ impl Proposer {
             let message = "the request is too large for the log: send fewer entries at once";
             return Err(Error::new(Code::BodyTooLarge, message));
         }
-        if !self.backlog.enter(bytes) {
+        if !self.backlog.try_reserve(bytes) {
             return Err(Error::overloaded("this node's queue is full"));
         }
         let (reply, outcome) = oneshot::channel();
         let (since, traced) = (Instant::now(), tallykeep_trace::current());
-        let deadline = deadline::current() - ANSWER_MARGIN;
+        let deadline = deadline::current() - DEADLINE_MARGIN;
         let pending = Pending { command, bytes, reply, since, deadline, traced };
         // Fails only if this node is stopping.
         self.queue.send(pending).map_err(|_| Error::unavailable("this node is stopping"))?;
-        // No timer here: the queue and the group answer by the deadline.
-        let outcome = outcome.await.unwrap_or_else(|_| Err(Error::unknown()))?;
-        observe::count(&outcome);
+        // No timer is needed here, because the queue or the group replies by the deadline.
+        let outcome = outcome.await.unwrap_or_else(|_| Err(Error::unknown_outcome()))?;
+        observe::count_checks(&outcome);
         Ok(outcome)
     }
 
-    /// How full this node's queue is, by requests or by bytes, whichever is more.
+    /// Returns how full this node's queue is, in percent of its request limit or its byte limit, whichever is higher.
     pub fn queue_percent(&self) -> usize {
         let (requests, bytes) = self.backlog.size();
         (requests * 100 / PROPOSAL_QUEUE_MAX).max(bytes * 100 / PROPOSAL_QUEUE_BYTES_MAX)
     }
 
-    /// How long the oldest expired data has waited for its removal; 0 unless this node leads. Also sets its gauge.
+    /// Returns how long the oldest expired data has waited for removal, and updates the gauge for it. Returns 0 unless
+    /// this node is the leader.
     ///
     /// # Errors
     /// If the state cannot be read.
     pub fn expiry_delay_ms(&self) -> io::Result<u64> {
-        observe::alarms(&self.node)
+        observe::update_alarm_delay(&self.node)
     }
 
-    /// Sets the gauges of this node's queue and of the reservations.
-    pub fn observe(&self) {
+    /// Updates the gauges for this node's queue and for open reservations.
+    pub fn update_gauges(&self) {
         gauges().queue_requests.set(i64::try_from(self.backlog.size().0).unwrap_or(i64::MAX));
-        observe::reservations(&self.node);
+        observe::update_reservations(&self.node);
     }
 }
 
-/// Refuses what not all nodes support yet.
+/// Fails with `NotYetSupported` if a command needs a newer version than the log's `version`.
 fn check_version(needed: u8, version: u8) -> Result<()> {
     if needed <= version { Ok(()) } else { Err(Code::NotYetSupported.into()) }
 }
 
 /// The running proposal pipeline of a node.
 pub struct Proposals {
-    /// For the node's clients.
+    /// The handle for the requests of this node's clients.
     pub proposer: Proposer,
-    /// For the groups that other nodes forward.
+    /// The queue for groups that other nodes forward to this node.
     pub leader: LeaderQueue,
     /// The pipeline's tasks; they stop when this is dropped.
     pub tasks: Tasks,
 }
 
-/// Starts a node's queues, its alarm ticker, and the tasks for the log's version and the settings in its `file`.
+/// Starts a node's proposal pipeline: its queues, the alarm ticker, and the tasks that raise the log's version and seed
+/// the settings from `file`.
 pub fn start(node: &Node, file: NodeFile) -> Proposals {
     let file = Arc::new(file);
     let mut tasks = node.essential().tasks();
@@ -308,7 +320,7 @@ pub fn start(node: &Node, file: NodeFile) -> Proposals {
     let warnings = quota_warnings.clone();
     node.on_events(move |now_ms, events| {
         observe::count_events(events);
-        warnings.note(now_ms, events);
+        warnings.record_events(now_ms, events);
     });
     let (node, bindings_agree) = (node.clone(), Arc::default());
     let proposer = Proposer { node, file, bindings_agree, top, quota_warnings, queue, backlog };

@@ -4,28 +4,28 @@ use std::io;
 use std::sync::LazyLock;
 
 use tallykeep_machine::limits::reservation;
-use tallykeep_machine::{Answered, Decision, Event, Outcome, next_alarm};
+use tallykeep_machine::{Decision, Event, OperationResult, Outcome, next_alarm};
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::metrics::{IntCounter, gauges, metrics};
 
 /// Counters that are looked up only once, because every check uses them.
-struct Checks {
+struct CheckCounters {
     admitted: IntCounter,
     admitted_by_shadow: IntCounter,
     refused: IntCounter,
 }
 
-static CHECKS: LazyLock<Checks> = LazyLock::new(|| {
+static CHECKS: LazyLock<CheckCounters> = LazyLock::new(|| {
     let of = |outcome| metrics().checks.with_label_values(&[outcome]);
-    Checks {
+    CheckCounters {
         admitted: of("admitted"),
         admitted_by_shadow: of("admitted_by_shadow"),
         refused: of("refused"),
     }
 });
 
-/// Counts checks. Replayed outcomes were counted before.
-pub(super) fn count(outcome: &Outcome) {
+/// Counts the checks in `outcome`. Skips replayed outcomes, which were counted before.
+pub(super) fn count_checks(outcome: &Outcome) {
     match outcome {
         Outcome::Checked(decision) => count_check(decision),
         Outcome::CheckedAll { decisions, .. } | Outcome::Hit { decisions, .. } => {
@@ -33,13 +33,13 @@ pub(super) fn count(outcome: &Outcome) {
         }
         Outcome::Several(answers) => {
             let now = answers.iter().filter(|answered| !answered.replayed);
-            now.for_each(|Answered { outcome, .. }| count(outcome));
+            now.for_each(|OperationResult { outcome, .. }| count_checks(outcome));
         }
         _ => {}
     }
 }
 
-/// Of checks that are refused together, the others are not counted.
+/// Counts checks that were decided together. If any was denied, only the denied checks are counted.
 fn count_together(decisions: &[Decision]) {
     let is_admitted = decisions.iter().all(|decision| decision.limit_decision.allowed);
     let decided =
@@ -48,7 +48,7 @@ fn count_together(decisions: &[Decision]) {
 }
 
 fn count_check(decision: &Decision) {
-    let counter = match (decision.limit_decision.allowed, decision.would_refuse) {
+    let counter = match (decision.limit_decision.allowed, decision.would_deny) {
         (true, false) => &CHECKS.admitted,
         (true, true) => &CHECKS.admitted_by_shadow,
         (false, _) => &CHECKS.refused,
@@ -70,8 +70,8 @@ pub(super) fn count_events(events: &[Event]) {
     }
 }
 
-/// Sets the gauge of reservations.
-pub(super) fn reservations(node: &Node) {
+/// Updates the gauge of open reservations.
+pub(super) fn update_reservations(node: &Node) {
     match reservation::totals(node.state()) {
         Ok(all) => {
             let reservations = i64::try_from(all.open).unwrap_or(i64::MAX);
@@ -81,8 +81,9 @@ pub(super) fn reservations(node: &Node) {
     }
 }
 
-/// Returns how long the oldest alarm has been due, 0 unless this node leads, and sets its gauge.
-pub(super) fn alarms(node: &Node) -> io::Result<u64> {
+/// Returns how long the oldest alarm has been overdue, in ms, and updates its gauge. Returns 0 unless this node is the
+/// leader.
+pub(super) fn update_alarm_delay(node: &Node) -> io::Result<u64> {
     let alarm = match node.leadership() {
         Leadership::Local { .. } => next_alarm(node.state(), node.steady_ms())?,
         _ => None,

@@ -16,15 +16,15 @@ pub(super) struct QuotaWarnings {
 }
 
 struct Warning {
-    /// When the last write was accepted or refused, in ms since the Unix epoch.
+    /// When the last write was accepted or rejected, in ms since the Unix epoch.
     at_ms: u64,
     /// When the quota last rejected a write, if it has.
     rejected_at_ms: Option<u64>,
 }
 
 impl QuotaWarnings {
-    /// Handles the events of the batch that was stamped `now_ms`.
-    pub(super) fn note(&self, now_ms: u64, events: &[Event]) {
+    /// Updates the warnings from the events of a batch with the timestamp `now_ms`.
+    pub(super) fn record_events(&self, now_ms: u64, events: &[Event]) {
         for event in events {
             match event {
                 // The quotas may have changed. Warnings come back with the next writes.
@@ -48,14 +48,14 @@ impl QuotaWarnings {
         }
         let before = warnings.get(&key).filter(|warning| warning.is_recent(now_ms));
         let rejected_at_ms = before.and_then(|before| before.rejected_at_ms);
-        if before.is_none() || (near.is_refused && rejected_at_ms.is_none()) {
-            log(near);
+        if before.is_none() || (near.is_rejected && rejected_at_ms.is_none()) {
+            log_warning(near);
         }
-        let rejected_at_ms = near.is_refused.then_some(now_ms).or(rejected_at_ms);
+        let rejected_at_ms = near.is_rejected.then_some(now_ms).or(rejected_at_ms);
         warnings.insert(key, Warning { at_ms: now_ms, rejected_at_ms });
     }
 
-    /// The namespaces that are near a quota, and for each whether a quota has recently rejected a write.
+    /// Returns the namespaces that are near a quota. The value is true if a quota has recently rejected a write.
     pub(super) fn namespaces(&self, now_ms: u64) -> BTreeMap<NamespaceId, bool> {
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
         warnings.retain(|_, warning| warning.is_recent(now_ms));
@@ -75,13 +75,13 @@ impl Warning {
     }
 }
 
-fn log(near: &NearQuota) {
-    let NearQuota { namespace, object, name, used, max, is_refused } = near;
+fn log_warning(near: &NearQuota) {
+    let NearQuota { namespace, object, name, used, max, is_rejected: is_refused } = near;
     let namespace = hex::encode(namespace.0);
     let namespace = namespace.as_str();
     let Some(id) = object else {
         let what = match is_refused {
-            true => "a binding has reached objects_max: new objects are refused",
+            true => "a binding has reached objects_max: new objects are rejected",
             false => "a binding has nearly reached objects_max",
         };
         tracing::warn!(namespace, objects = used, objects_max = max, "{what}");
@@ -89,7 +89,7 @@ fn log(near: &NearQuota) {
     };
     let (id, name) = (hex::encode(id.0), name.as_deref());
     let what = match is_refused {
-        true => "an object has reached its quota: writes that make it larger are refused",
+        true => "an object has reached its quota: writes that make it larger are rejected",
         false => "an object has nearly reached its quota",
     };
     let id = id.as_str();
@@ -109,7 +109,7 @@ mod tests {
             name: None,
             used: 8,
             max: 10,
-            is_refused: false,
+            is_rejected: false,
         }
     }
 
@@ -123,11 +123,11 @@ mod tests {
         };
         let note = |now_ms, near: Vec<NearQuota>| {
             let events: Vec<_> = near.into_iter().map(Event::NearQuota).collect();
-            warnings.note(now_ms, &events);
+            warnings.record_events(now_ms, &events);
         };
         assert_eq!(has_rejected(0), None);
         note(5, vec![near(1), near(2), NearQuota { object: None, ..near(0) }]);
-        note(9, vec![NearQuota { is_refused: true, ..near(2) }]);
+        note(9, vec![NearQuota { is_rejected: true, ..near(2) }]);
         assert_eq!((count(9), has_rejected(9)), (3, Some(true)));
         assert_eq!(has_rejected(9 + QUOTA_REACHED_MS), Some(false));
         assert_eq!(count(5 + QUOTA_WARNING_MS), 1);
@@ -138,7 +138,7 @@ mod tests {
         let later_ms = 10 + QUOTA_WARNING_MS;
         note(later_ms, vec![near(u64::MAX)]);
         assert_eq!(count(later_ms), 1);
-        warnings.note(later_ms, &[Event::Configured]);
+        warnings.record_events(later_ms, &[Event::Configured]);
         assert_eq!(count(later_ms), 0);
     }
 }

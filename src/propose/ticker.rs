@@ -11,18 +11,19 @@ use tallykeep_runtime::metrics::metrics;
 use super::file;
 use super::leader::LeaderQueue;
 
-/// How often the next alarm is read, because a command may set an earlier one.
+/// Interval between reads of the next alarm, which a command may have moved to an earlier time.
 const POLL_INTERVAL: Duration = Duration::from_millis(POLL_INTERVAL_MS);
 const POLL_INTERVAL_MS: u64 = 500;
-/// The least time between two ticks, unless the first one has left work. Under load something is always due, and a tick
-/// for each window would cost as much as the checks. Only expired reservations wait for a tick.
+/// Minimum interval between ticks, unless the previous tick left work undone. Under load something is always due, and
+/// one tick per window would cost as much as the checks. Only expired reservations wait for a tick.
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// The longest time between two ticks, in ms. Sessions have no alarms. And after a restart of all nodes, the time since the
-/// last batch counts as skipped, which needs an operator's confirmation if it is long.
+/// Maximum interval between ticks, in ms. Sessions have no alarms, so they need regular ticks. Also, after a restart of
+/// all nodes, the time since the last batch counts as skipped, and a long skip needs an operator's confirmation.
 const TICK_INTERVAL_MS_MAX: u64 = 30_000;
 
-/// Proposes an empty batch if this node leads and has to find out the time. Reads wait for that. Runs for ever.
+/// Proposes an empty batch whenever this node is the leader and has to establish the time, which reads wait for. Runs
+/// until dropped.
 pub(super) async fn start_clock(node: Node, leader: LeaderQueue) {
     loop {
         let was = node.leadership();
@@ -34,7 +35,7 @@ pub(super) async fn start_clock(node: Node, leader: LeaderQueue) {
     }
 }
 
-/// Proposes the ticks. Runs for ever.
+/// Proposes a tick whenever an alarm is due, while this node is the leader. Runs until dropped.
 pub(super) async fn run(node: Node, leader: LeaderQueue) {
     // A new cluster has no time yet. If this fails, the node is stopping.
     let _ = node.progress().wait_for(|progress| progress.steady_ms > 0).await;

@@ -1,9 +1,9 @@
-//! The limiters with the most refusals on this node: a top-k sketch of bounded size.
+//! The limiters with the most denials on this node: a top-k sketch of bounded size.
 //!
-//! The algorithm is Space-Saving (Metwally, Agrawal, El Abbadi 2005). A new limiter replaces the one with the fewest
-//! refusals, and inherits its count as a possible error. So limiters with many refusals are always present, with bounds
-//! of their true counts. Limiters are hashed into small sets, each a sketch with its own lock, so that counting a
-//! refusal is cheap.
+//! The algorithm is Space-Saving (Metwally, Agrawal, El Abbadi 2005). A new limiter replaces the limiter with the
+//! fewest denials, and inherits its count as a possible error. So limiters with many denials are always present, with
+//! bounds on their true counts. Limiters are hashed into small sets, each a sketch with its own lock, so that counting
+//! a denial is cheap.
 //!
 //! Counts cover the current period and the previous one.
 
@@ -17,10 +17,10 @@ use tallykeep_machine::{NamespaceId, ObjectRef, Operation, Outcome};
 
 use crate::bounds::{TOP_LIMITERS, TOP_PERIOD_MS};
 
-/// Limiters in one set.
+/// Maximum number of limiters in one set.
 const SET_SLOTS: usize = 8;
 
-/// The sketch.
+/// A top-k sketch of the limiters with the most denials.
 pub(super) struct TopK {
     sets: Vec<Mutex<Set>>,
     hashes: RandomState,
@@ -37,29 +37,29 @@ struct Slot {
     hash: u64,
     object: ObjectRef,
     identifier: String,
-    now: Tally,
-    before: Tally,
+    now: Estimate,
+    before: Estimate,
 }
 
-/// Refusals of a period.
+/// The number of denials in one period.
 #[derive(Clone, Copy, Default)]
-struct Tally {
+struct Estimate {
     count: u64,
-    /// How many of them may belong to another limiter.
+    /// The part of `count` that may belong to another limiter.
     error: u64,
 }
 
-/// A limiter, and how often it has refused.
+/// A limiter, and the estimated number of checks that it has denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LimiterRefusals {
+pub struct LimiterDenials {
     /// The limiter.
     pub object: ObjectRef,
-    /// The identifier whose requests it refused.
+    /// The identifier whose requests were denied.
     pub identifier: String,
-    /// The upper bound of the number of refusals.
-    pub refused: u64,
-    /// The lower bound of the number of refusals.
-    pub refused_min: u64,
+    /// The upper bound of the number of denials.
+    pub denied: u64,
+    /// The lower bound of the number of denials.
+    pub denied_min: u64,
 }
 
 impl Default for TopK {
@@ -90,16 +90,16 @@ impl TopK {
         };
         for (check, decision) in checks.iter().zip(decisions) {
             if !decision.limit_decision.allowed {
-                self.refused(&check.object, &check.identifier, decision.now_ms);
+                self.record_denial(&check.object, &check.identifier, decision.now_ms);
             }
         }
     }
 
-    /// Counts a refusal at `now_ms` by the cluster's clock.
-    fn refused(&self, object: &ObjectRef, identifier: &str, now_ms: u64) {
+    /// Counts one denial at the cluster time `now_ms`.
+    fn record_denial(&self, object: &ObjectRef, identifier: &str, now_ms: u64) {
         let hash = self.hashes.hash_one((object.id, identifier));
         let mut set = lock(&self.sets[hash as usize % self.sets.len()]);
-        set.turn_to(now_ms / TOP_PERIOD_MS);
+        set.rotate_to(now_ms / TOP_PERIOD_MS);
         if let Some(slot) = set.slots.iter_mut().find(|slot| slot.hash == hash) {
             slot.now.count += 1;
             return;
@@ -112,41 +112,44 @@ impl TopK {
             before,
         };
         if set.slots.len() < SET_SLOTS {
-            set.slots.push(slot(Tally { count: 1, error: 0 }, Tally::default()));
+            set.slots.push(slot(Estimate { count: 1, error: 0 }, Estimate::default()));
             return;
         }
-        let least = set.slots.iter_mut().min_by_key(|slot| slot.refused());
+        let least = set.slots.iter_mut().min_by_key(|slot| slot.denials());
         let least = least.expect("a set that is full is not empty");
         let (now, before) = (least.now.count, least.before.count);
-        *least = slot(Tally { count: now + 1, error: now }, Tally { count: before, error: before });
+        *least = slot(
+            Estimate { count: now + 1, error: now },
+            Estimate { count: before, error: before },
+        );
     }
 
-    /// Returns the start of the counted time, in ms since the Unix epoch, and the limiters with the most refusals, of
-    /// one namespace or of all.
+    /// Returns the start of the counted period, in ms since the Unix epoch, and the limiters with the most denials.
+    /// With a `namespace`, only its limiters are included.
     pub(super) fn list(
         &self,
         namespace: Option<NamespaceId>,
         limit: usize,
         now_ms: u64,
-    ) -> (u64, Vec<LimiterRefusals>) {
+    ) -> (u64, Vec<LimiterDenials>) {
         let period = now_ms / TOP_PERIOD_MS;
         let mut all = Vec::new();
         for set in &self.sets {
             let mut set = lock(set);
-            set.turn_to(period);
+            set.rotate_to(period);
             let wanted = set
                 .slots
                 .iter()
                 .filter(|slot| namespace.is_none_or(|of| of == slot.object.namespace));
-            all.extend(wanted.map(|slot| LimiterRefusals {
+            all.extend(wanted.map(|slot| LimiterDenials {
                 object: slot.object.clone(),
                 identifier: slot.identifier.clone(),
-                refused: slot.refused(),
-                refused_min: slot.refused() - slot.now.error - slot.before.error,
+                denied: slot.denials(),
+                denied_min: slot.denials() - slot.now.error - slot.before.error,
             }));
         }
         all.sort_by(|one, other| {
-            let key = |of: &LimiterRefusals| (of.refused, of.refused_min);
+            let key = |of: &LimiterDenials| (of.denied, of.denied_min);
             key(other).cmp(&key(one)).then_with(|| one.identifier.cmp(&other.identifier))
         });
         all.truncate(limit);
@@ -155,29 +158,30 @@ impl TopK {
 }
 
 impl Set {
-    /// Starts another period. Ignores the one before: this node's clock may be slightly behind.
-    fn turn_to(&mut self, period: u64) {
-        // An even earlier one means that the clock was set back.
+    /// Switches to `period`. Ignores the period just before the current period, because this node's clock may be
+    /// slightly behind.
+    fn rotate_to(&mut self, period: u64) {
+        // An even earlier period means that the clock was set back.
         if period == self.period || period + 1 == self.period {
             return;
         }
         let is_next = period == self.period + 1;
         for slot in &mut self.slots {
-            slot.before = if is_next { slot.now } else { Tally::default() };
-            slot.now = Tally::default();
+            slot.before = if is_next { slot.now } else { Estimate::default() };
+            slot.now = Estimate::default();
         }
-        self.slots.retain(|slot| slot.refused() > 0);
+        self.slots.retain(|slot| slot.denials() > 0);
         self.period = period;
     }
 }
 
 impl Slot {
-    fn refused(&self) -> u64 {
+    fn denials(&self) -> u64 {
         self.now.count + self.before.count
     }
 }
 
-/// Counts are usable even after a panic.
+/// Locks a set, ignoring poisoning, because the counts are usable even after a panic.
 fn lock(set: &Mutex<Set>) -> MutexGuard<'_, Set> {
     set.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -192,22 +196,22 @@ mod tests {
         Namespace::new(namespace).object(name)
     }
 
-    /// There are more limiters than slots, and a few of them have many refusals. These come first, and their true
-    /// counts are between the two bounds.
+    /// There are more limiters than slots, and a few of them have many denials. These come first, and their true counts
+    /// are between the two bounds.
     #[test]
-    fn limiters_with_many_refusals_are_found_among_many() {
+    fn limiters_with_many_denials_are_found_among_many() {
         let top = TopK::default();
         let heavy = 10;
         for round in 0..500_u64 {
             for number in 0..heavy {
-                // The first limiter has the most refusals.
+                // The first limiter has the most denials.
                 if round % (number + 1) == 0 {
-                    top.refused(&object("a", &format!("heavy {number}")), "it", 1_000);
+                    top.record_denial(&object("a", &format!("heavy {number}")), "it", 1_000);
                 }
             }
             for number in 0..20 {
                 let name = format!("light {round} {number}");
-                top.refused(&object("a", &name), "it", 1_000);
+                top.record_denial(&object("a", &name), "it", 1_000);
             }
         }
         let (since_ms, found) = top.list(None, heavy as usize, 1_000);
@@ -217,9 +221,9 @@ mod tests {
             let name = Some(format!("heavy {number}"));
             let one = found.iter().find(|one| one.object.name == name).expect("among the first");
             let truth = 500_u64.div_ceil(number + 1);
-            assert!((one.refused_min..=one.refused).contains(&truth), "{number}: {one:?}");
+            assert!((one.denied_min..=one.denied).contains(&truth), "{number}: {one:?}");
         }
-        assert!(found.is_sorted_by(|one, other| one.refused >= other.refused));
+        assert!(found.is_sorted_by(|one, other| one.denied >= other.denied));
     }
 
     #[test]
@@ -228,15 +232,15 @@ mod tests {
         let period = TOP_PERIOD_MS;
         let counts = |now_ms| {
             let (_, found) = top.list(None, 9, now_ms);
-            found.into_iter().map(|one| (one.identifier, one.refused)).collect::<Vec<_>>()
+            found.into_iter().map(|one| (one.identifier, one.denied)).collect::<Vec<_>>()
         };
         let (one, other) = (object("a", "x"), object("b", "x"));
-        (0..3).for_each(|_| top.refused(&one, "i", period));
-        (0..2).for_each(|_| top.refused(&other, "j", 2 * period));
+        (0..3).for_each(|_| top.record_denial(&one, "i", period));
+        (0..2).for_each(|_| top.record_denial(&other, "j", 2 * period));
         let pair = |name: &str, count| (name.to_owned(), count);
         assert_eq!(counts(2 * period), [pair("i", 3), pair("j", 2)]);
         // A clock that is behind does not return to an earlier period.
-        top.refused(&one, "i", period);
+        top.record_denial(&one, "i", period);
         assert_eq!(counts(2 * period), [pair("i", 4), pair("j", 2)]);
         let (since_ms, of_one) = top.list(Some(one.namespace), 9, 2 * period);
         assert_eq!((since_ms, of_one.len()), (period, 1));

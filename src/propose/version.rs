@@ -9,10 +9,10 @@ use tallykeep_raft::{Leadership, Node};
 
 use super::leader::LeaderQueue;
 
-/// How often the leader compares the log's version with those of the nodes.
+/// Interval at which the leader compares the log's version with the versions that the nodes support.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Raises the version while this node leads. Runs for ever.
+/// Raises the log's version whenever this node is the leader and all nodes support a newer version. Runs until dropped.
 pub(super) async fn run(node: Node, leader: LeaderQueue) {
     loop {
         sleep(POLL_INTERVAL).await;

@@ -1,8 +1,8 @@
-//! The groups of a node, or the batches of the leader, that are in flight.
+//! Flow control for a node's groups and for the leader's batches.
 //!
-//! If the nodes are close, one is in flight and the next one fills meanwhile: a log entry costs as much as twenty checks,
-//! and the processors are what it waits for. If they are apart, it waits for the network. The next one then follows after
-//! a fraction of the round trip, so that no request waits for a whole one before it is even sent.
+//! If the nodes are close, one item is in flight while the next fills, because CPU time is the bottleneck: a log entry
+//! costs as much as twenty checks. If the nodes are far apart, the network is the bottleneck. The next item then
+//! follows after a fraction of the round trip, so that no request waits a whole round trip before it is sent.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::bounds::IN_FLIGHT_MAX;
 
-/// The resolution of timers.
+/// Minimum interval between two sends, which is the resolution of timers.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 
 /// Futures that are in flight. They make progress only while a method of the window is awaited.
@@ -21,7 +21,7 @@ pub(super) struct Window<F> {
     in_flight: FuturesUnordered<F>,
     last_sent: Instant,
     bytes: usize,
-    /// With this many bytes in flight, nothing more is sent. A node's other requests wait behind them on its links.
+    /// Maximum number of bytes in flight. It is bounded because a node's other requests wait behind them on its links.
     bytes_max: usize,
 }
 
@@ -34,16 +34,16 @@ impl<F: Future<Output = usize>> Window<F> {
         self.in_flight.is_empty()
     }
 
-    /// Adds a future that sends this many `bytes`, and returns that number when it is done.
+    /// Adds a future that sends `bytes` bytes. The future must return that number when it completes.
     pub(super) fn push(&mut self, bytes: usize, sent: F) {
         self.in_flight.push(sent);
         self.bytes += bytes;
         self.last_sent = Instant::now();
     }
 
-    /// Waits until the next one may be sent to nodes that are `round_trip` away.
-    pub(super) async fn room(&mut self, round_trip: Duration) {
-        let (size, interval) = pace(round_trip);
+    /// Waits until the next item may be sent, given the `round_trip` time to the other nodes.
+    pub(super) async fn wait_for_capacity(&mut self, round_trip: Duration) {
+        let (size, interval) = window_limits(round_trip);
         while self.in_flight.len() >= size || self.bytes >= self.bytes_max {
             self.finish_one().await;
         }
@@ -68,8 +68,8 @@ impl<F: Future<Output = usize>> Window<F> {
         self.bytes -= self.in_flight.next().await.expect("something is in flight");
     }
 
-    /// Awaits `step`, and lets those in flight go on meanwhile.
-    pub(super) async fn during<T>(&mut self, step: impl Future<Output = T>) -> T {
+    /// Awaits `step`, while also polling the futures in flight.
+    pub(super) async fn drive_until<T>(&mut self, step: impl Future<Output = T>) -> T {
         let mut step = pin!(step);
         tokio::select! {
             biased;
@@ -79,8 +79,9 @@ impl<F: Future<Output = usize>> Window<F> {
     }
 }
 
-/// How many may be in flight, and the least time between two of them. A follower's group takes two round trips.
-fn pace(round_trip: Duration) -> (usize, Duration) {
+/// Returns the maximum number of items in flight, and the minimum interval between two sends. A follower's group takes
+/// two round trips.
+fn window_limits(round_trip: Duration) -> (usize, Duration) {
     if round_trip < 2 * INTERVAL_MIN {
         return (1, Duration::ZERO);
     }
@@ -109,7 +110,7 @@ mod tests {
     ) -> Vec<u128> {
         let (mut window, began, mut sent) = (Window::new(bytes_max), Instant::now(), Vec::new());
         for _ in 0..count {
-            window.room(round_trip).await;
+            window.wait_for_capacity(round_trip).await;
             sent.push(began.elapsed().as_millis());
             window.push(1, sleep(Duration::from_millis(takes_ms)).map(|()| 1));
         }
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_waits_for_the_interval_once_all_are_answered() {
+    async fn nothing_waits_for_the_interval_once_all_are_complete() {
         assert_eq!(sent_ms(Duration::from_millis(60), 1, 3).await, [0, 1, 2]);
     }
 }

@@ -26,21 +26,24 @@ use std::io;
 use tallykeep_machine::{Row, Table};
 use tallykeep_primitives::corruption::Corruption;
 
-pub use audit::archive::{ArchiveTask, archived_until, is_erasing, tasks};
-pub use audit::count::{By, Counts, Group, Grouping, count};
+pub use audit::archive::{ArchiveTask, archive_tasks, archived_until, is_archive_erasing};
+pub use audit::count::{Counts, Group, GroupBy, Grouping, count};
 pub use audit::csv::Csv;
 pub use audit::cursor::Cursor;
 pub use audit::details::{DetailsPath, Scalar};
-pub use audit::expiry::{Expiring, expiring};
+pub use audit::expiry::{ExpiryPreview, preview_expiry};
 pub use audit::filter::{Filter, Order, Scope};
-pub use audit::ledger::{Opened, Redaction, alterations, events, has_text, opened, redactions};
+pub use audit::ledger::{
+    OpenedLog, Redaction, find_alterations, find_opened_logs, is_unredacted, ledger_events,
+    redactions,
+};
 pub use audit::page::{Page, page};
 pub use audit::reader::Match;
-pub use audit::selection::{Selected, Selection};
+pub use audit::selection::{SelectedEntries, Selection};
 pub use audit::walk::Walk;
-pub use tallykeep_machine::{Snapshot, Source};
+pub use tallykeep_machine::{Snapshot, SnapshotSource};
 
-/// The first `limit` rows from `from` (inclusive) to `to` (exclusive), as `order` reads them.
+/// Returns the first `limit` rows in `order` between `from` (inclusive) and `to` (exclusive).
 fn scan(
     snapshot: &dyn Snapshot,
     order: Order,
@@ -59,7 +62,7 @@ fn key_after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-/// The error for an inconsistent state: a fault of the store, not of the query.
+/// Returns the corruption error for an inconsistent state, which is a fault of the store and not of the query.
 fn inconsistent(message: impl Into<String>) -> io::Error {
     Corruption::error(message)
 }

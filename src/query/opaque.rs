@@ -1,11 +1,11 @@
 //! Cursors as text for clients: a value in hexadecimal digits, with a checksum.
 //!
-//! A cursor contains a position but no permissions, which come with each request. So a forged cursor shows nothing that
-//! a request without it would not. That is why cursors have a checksum, against accidents, and no MAC.
+//! A cursor contains a position but no permissions, which are checked on each request. A forged cursor therefore
+//! reveals nothing extra, so cursors have a checksum against accidental changes, but no MAC.
 
 use tallykeep_primitives::codec::{self, Record};
 
-/// Bytes of the checksum at the end.
+/// Length of the trailing checksum.
 const CHECKSUM_BYTES: usize = 4;
 
 /// Encodes a value as text.

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use tallykeep_machine::Field;
-use tallykeep_machine::audit::term;
+use tallykeep_machine::audit::term_hash;
 
 use super::audit::count;
 use super::audit::log::{Log, NAMESPACE, Texts};
-use super::audit::page::{Budget, page_within};
+use super::audit::page::{Budget, page_with_budget};
 use super::*;
 use crate::bounds::{PARSED_BYTES_PER_ROW, READ_BYTES_MAX, READ_ROWS_MAX};
 
@@ -22,9 +22,9 @@ fn namespace() -> Scope {
     Scope::Namespace(NAMESPACE)
 }
 
-/// The model's answer, in the filter's order.
+/// Returns the model's result, in the filter's order.
 fn model(log: &Log, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
-    let mut found = log.naive(day, filter);
+    let mut found = log.brute_force(day, filter);
     if filter.order == Order::Desc {
         found.reverse();
     }
@@ -43,8 +43,10 @@ fn pages(
     let (mut all, mut cursor) = (Vec::new(), None);
     loop {
         let page =
-            page_within(&log.rows, scope, filter, limit, cursor.as_ref(), budget, &mut |_| true)
-                .unwrap();
+            page_with_budget(&log.rows, scope, filter, limit, cursor.as_ref(), budget, &mut |_| {
+                true
+            })
+            .unwrap();
         assert!(page.entries.len() <= limit);
         all.extend(page.entries.iter().map(|body| body.to_vec()));
         let Some(text) = page.cursor else { return all };
@@ -53,7 +55,7 @@ fn pages(
     }
 }
 
-fn walked(log: &Log, scope: &Scope, filter: &Filter) -> Vec<Vec<u8>> {
+fn walk_all(log: &Log, scope: &Scope, filter: &Filter) -> Vec<Vec<u8>> {
     let mut walk = Walk::new(scope, filter.clone());
     let mut all = Vec::new();
     while let Some(chunk) = walk.next_chunk(&log.rows).unwrap() {
@@ -135,7 +137,7 @@ proptest! {
     ) {
         let scope = day.map_or(namespace(), |day| Scope::Object(Log::object(day)));
         let expected = model(&log, day, &filter);
-        prop_assert_eq!(&walked(&log, &scope, &filter), &expected);
+        prop_assert_eq!(&walk_all(&log, &scope, &filter), &expected);
         prop_assert_eq!(pages(&mut log, &scope, &filter, limit, budget, |_| {}), expected);
     }
 
@@ -149,7 +151,7 @@ proptest! {
     ) {
         let interval_ms = NonZeroU64::new(interval_ms);
         let mut expected = BTreeMap::new();
-        for body in log.naive(None, &filter) {
+        for body in log.brute_force(None, &filter) {
             let entry: serde_json::Value = serde_json::from_slice(&body).unwrap();
             let at_ms = entry["timestamp"].as_u64().unwrap();
             let value = by.and_then(|by| entry.pointer(&format!("/{}", by.replace('.', "/"))));
@@ -159,11 +161,11 @@ proptest! {
             };
             *expected.entry(group).or_insert(0) += 1;
         }
-        let grouping = Grouping { interval_ms, by: by.map(|by| By::parse(by).unwrap()) };
+        let grouping = Grouping { interval_ms, by: by.map(|by| GroupBy::parse(by).unwrap()) };
         let (scope, budget) = (namespace(), count::Budget { groups, bytes, rows });
         let (mut all, mut cursor) = (BTreeMap::new(), None);
         loop {
-            let page = count::count_within(&log.rows, &scope, &filter, &grouping, cursor.as_ref(), budget);
+            let page = count::count_with_budget(&log.rows, &scope, &filter, &grouping, cursor.as_ref(), budget);
             let page = page.unwrap();
             prop_assert!(page.groups.len() <= groups);
             page.groups.into_iter().for_each(|(group, n)| *all.entry(group).or_insert(0) += n);
@@ -277,7 +279,7 @@ fn entries_of_any_size_are_read_a_few_at_a_time() {
             assert_eq!(all, model(&log, None, &filter));
             let bytes = all.iter().map(Bytes::len).sum::<usize>();
             assert!(
-                walk.looked_at() >= bytes / PARSED_BYTES_PER_ROW,
+                walk.rows_read() >= bytes / PARSED_BYTES_PER_ROW,
                 "large entries are more work"
             );
         }
@@ -285,7 +287,7 @@ fn entries_of_any_size_are_read_a_few_at_a_time() {
 }
 
 #[test]
-fn a_cursor_goes_on_behind_a_shard_that_was_removed() {
+fn a_cursor_resumes_after_a_removed_shard() {
     for order in [Order::Asc, Order::Desc] {
         let mut log = days(3, 5);
         let filter = Filter { order, ..Filter::default() };
@@ -299,7 +301,7 @@ fn a_cursor_goes_on_behind_a_shard_that_was_removed() {
 }
 
 #[test]
-fn a_cursor_goes_on_behind_entries_that_have_expired() {
+fn a_cursor_resumes_after_expired_entries() {
     for (order, already_read) in [(Order::Asc, 0), (Order::Desc, 4)] {
         let mut log = days(1, 20);
         let filter = Filter { order, ..Filter::default() };
@@ -346,13 +348,13 @@ fn an_entry_under_a_colliding_term_is_not_taken_for_a_match() {
         0,
         2,
         [Some("other"), None, None, None],
-        [Some(term("t")), None, None, None, None],
+        [Some(term_hash("t")), None, None, None, None],
     );
     let filter = Filter::default().with(Field::Type, "t");
     assert_eq!(first_page(&log, &filter, 10).entries, [right]);
 }
 
-/// There are few rare entries among many: the streams skip rows, and the answer is still complete.
+/// With a few rare entries among many, the streams skip rows, and the result is still complete.
 #[test]
 fn a_rare_term_is_found_among_many_common_ones() {
     let mut log = Log::default();
@@ -367,11 +369,12 @@ fn a_rare_term_is_found_among_many_common_ones() {
     for order in [Order::Asc, Order::Desc] {
         let filter = Filter { order, ..Filter::default() };
         let filter = filter.with(Field::Type, "t").with(Field::Action, "rare");
-        assert_eq!(walked(&log, &namespace(), &filter), expected);
+        assert_eq!(walk_all(&log, &namespace(), &filter), expected);
         // The budget is far below the number of rows, but it suffices.
         let budget = Budget { rows: 2_000, ..ALL };
-        let page = page_within(&log.rows, &namespace(), &filter, 100, None, budget, &mut |_| true)
-            .unwrap();
+        let page =
+            page_with_budget(&log.rows, &namespace(), &filter, 100, None, budget, &mut |_| true)
+                .unwrap();
         assert_eq!((page.entries.len(), page.cursor), (4, None));
         expected.reverse();
     }
@@ -383,8 +386,9 @@ fn a_histogram_reads_few_entries_and_a_search_in_details_is_bounded() {
     (0..20_000).for_each(|at_ms| drop(log.append(0, at_ms, TEXTS)));
     let grouping = Grouping { interval_ms: NonZeroU64::new(2_000), by: None };
     let budget = count::Budget { groups: 100, bytes: 100, rows: 2_000 };
-    let count =
-        |filter| count::count_within(&log.rows, &namespace(), &filter, &grouping, None, budget);
+    let count = |filter| {
+        count::count_with_budget(&log.rows, &namespace(), &filter, &grouping, None, budget)
+    };
     let whole = count(Filter::default()).unwrap();
     assert_eq!((Vec::from_iter(whole.groups.into_values()), whole.cursor), (vec![2_000; 10], None));
 
@@ -402,7 +406,7 @@ fn where_a_tenants_page_ends_does_not_depend_on_the_fields_of_others() {
         let filter = filter.with(Field::Tenant, "acme").with(Field::UserId, user);
         let mut walk = Walk::new(&namespace(), filter);
         while walk.next_chunk(&log.rows).unwrap().is_some() {}
-        walk.looked_at()
+        walk.rows_read()
     };
     assert_eq!(rows_read("u"), rows_read("nobody"));
 }
@@ -428,7 +432,7 @@ fn a_lost_entry_is_an_error_and_never_a_gap() {
     log.lose_entry(0, 20);
     for filter in [Filter::default(), Filter::default().with(Field::Type, "t")] {
         let error = page(&log.rows, &namespace(), &filter, 100, None, &mut |_| true).unwrap_err();
-        assert!(tallykeep_primitives::corruption::Corruption::of(&error).is_some(), "{error}");
+        assert!(tallykeep_primitives::corruption::Corruption::from_io(&error).is_some(), "{error}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The calls between the nodes of a cluster: openraft's, and those of the protocol around it.
+//! The RPCs between the nodes of a cluster: those of openraft, and those of the protocol around Raft.
 
 use std::io;
 use std::sync::Arc;
@@ -11,57 +11,59 @@ use openraft::raft::{
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
-use tallykeep_api_types::{Change, Changed};
+use tallykeep_api_types::{Change, MembersResponse};
 use tallykeep_peer::Router;
 
 use super::consensus::read::ReadIndex;
-use super::consensus::snapshot::{Begin, Chunk, End};
-use super::membership::change::Refused;
+use super::consensus::snapshot::{BeginSnapshot, Chunk, EndSnapshot};
+use super::membership::change::ChangeError;
 use super::membership::join::Grant;
 use super::membership::peers::Status;
 use super::node::Node;
-use super::recovery::history::{Compared, Position};
+use super::recovery::history::{CompareReply, Position};
 use super::types::{NodeAddress, TypeConfig};
 
 tallykeep_peer::calls! {
-    /// Entries, or a heartbeat.
+    /// Replicates log entries, or serves as a heartbeat.
     APPEND = 1: AppendEntriesRequest<TypeConfig> => AppendEntriesResponse<TypeConfig>, ordered();
-    /// A vote.
+    /// Requests a vote.
     VOTE = 2: VoteRequest<TypeConfig> => VoteResponse<TypeConfig>;
-    /// A pre-vote.
+    /// Requests a pre-vote.
     PRE_VOTE = 3: VoteRequest<TypeConfig> => VoteResponse<TypeConfig>;
-    /// Start an election now, to take over leadership.
+    /// Asks the peer to start an election now, in order to take over leadership.
     TRANSFER_LEADER = 4: TransferLeaderRequest<TypeConfig> => TransferLeaderResponse<TypeConfig>;
-    /// A snapshot follows.
-    SNAPSHOT_BEGIN = 5: Begin => ();
-    /// A piece of a snapshot's file.
+    /// Starts a snapshot transfer.
+    SNAPSHOT_BEGIN = 5: BeginSnapshot => ();
+    /// Sends one chunk of a snapshot file.
     SNAPSHOT_CHUNK = 6: Chunk => ();
-    /// The snapshot is complete: install it.
-    SNAPSHOT_END = 7: End => SnapshotResponse<TypeConfig>;
-    /// The peer's status. The request says where the caller listens.
+    /// Completes a snapshot transfer, and installs the snapshot.
+    SNAPSHOT_END = 7: EndSnapshot => SnapshotResponse<TypeConfig>;
+    /// Returns the peer's status. The request contains the caller's addresses.
     STATUS = 8: NodeAddress => Json<Status>, periodic();
-    /// The log index that a linearizable read has to see applied, from the leader.
+    /// Returns the log index that must be applied before a linearizable read. Sent to the leader.
     READ_INDEX = 9: () => ReadIndex;
     /// Compares the caller's history with the peer's.
-    COMPARE = 11: Option<Position> => Compared;
-    /// The caller has lost its data and asks to rejoin. The request is the newest command version that it supports.
+    COMPARE = 11: Option<Position> => CompareReply;
+    /// Requests permission to rejoin after a loss of data. The request is the newest command version that the caller
+    /// supports.
     REJOIN = 12: u8 => Option<Grant>;
-    /// A change of the cluster's members, for the leader.
-    CHANGE = 13: Change => Result<Changed, Refused>;
-    /// Answered once the peer does not lead any more. So its followers learn from the connection when its process ends.
+    /// Requests a membership change. Sent to the leader.
+    CHANGE = 13: Change => Result<MembersResponse, ChangeError>;
+    /// Returns once the peer is no longer the leader. Followers keep this call open, so that the broken connection
+    /// alerts them when the leader's process exits.
     RESIGNED = 19: () => ();
-    /// The peer's status, if the machine of its leader refuses its connections too.
+    /// Returns the peer's status if its connections to the leader are also refused, and fails otherwise.
     LEADER_GONE = 20: () => Json<Status>;
 }
 
-/// Adds the handlers of these calls. A snapshot replaces the state only after `before_install` has succeeded.
+/// Registers the handlers of Raft's calls. A snapshot replaces the state only after `before_install` has succeeded.
 pub fn route(
     router: &mut Router,
     node: &Node,
     before_install: impl Fn() -> BoxFuture<'static, io::Result<()>> + Send + Sync + 'static,
 ) {
     let inner = &node.inner;
-    router.add(APPEND, inner, async |inner, _, request| inner.append(request).await);
+    router.add(APPEND, inner, async |inner, _, request| inner.handle_append(request).await);
     router.add(VOTE, inner, async |inner, _, request| {
         inner.gate.check_may_vote()?;
         inner.raft.vote(request).await.map_err(io::Error::other)
@@ -69,7 +71,7 @@ pub fn route(
     router.add(PRE_VOTE, inner, async |inner, from, request| {
         inner.gate.check_may_vote()?;
         let voted = inner.raft.pre_vote(request).await.map_err(io::Error::other)?;
-        inner.tie_breaker.answered(from, &voted);
+        inner.tie_breaker.record_reply(from, &voted);
         Ok(voted)
     });
     router.add(TRANSFER_LEADER, inner, async |inner, _, request| {
@@ -88,14 +90,15 @@ pub fn route(
     });
     router.add(STATUS, inner, async |inner, from, address| {
         inner.addresses.set_reported(from, address);
-        Ok(Json(Status { memory: inner.memory_of(from), ..inner.status() }))
+        Ok(Json(Status { memory: inner.peer_record(from), ..inner.status() }))
     });
     router.add(READ_INDEX, node.reads(), async |reads, _, ()| reads.read_index_for_peer().await);
-    router.add(COMPARE, inner, async |inner, _, position| Ok(inner.history.answer(position)));
+    router
+        .add(COMPARE, inner, async |inner, _, position| Ok(inner.history.handle_compare(position)));
     router.add(REJOIN, inner, async |inner, from, version_max| {
         inner.grant_rejoin(from, version_max).await
     });
-    router.add(CHANGE, inner, async |inner, _, change| Ok(inner.change(change).await));
+    router.add(CHANGE, inner, async |inner, _, change| Ok(inner.execute_change(change).await));
     router.add(RESIGNED, inner, async |inner, _, ()| {
         inner.wait_for_step_down().await;
         Ok(())
@@ -104,7 +107,7 @@ pub fn route(
         .add(LEADER_GONE, inner, async |inner, _, ()| inner.confirm_leader_gone().await.map(Json));
 }
 
-/// A value that is sent as JSON, so that builds with more or fewer fields understand each other.
+/// A value that is sent as JSON, so that builds with more or fewer fields remain compatible.
 #[derive(Debug)]
 pub struct Json<T>(pub T);
 

@@ -1,11 +1,11 @@
-//! The cluster's steady time, as this node measures it. [`tallykeep_machine::Clock`] makes the date of it.
+//! This node's measurement of the cluster's steady time. [`tallykeep_machine::Clock`] converts steady time to a date.
 //!
-//! Steady time advances with the monotonic clock. Followers take it from the leader's status, and a node that has just
-//! started takes it from any node that knows it. So it outlives leaders and restarts, and no jump of a wall clock moves
-//! it. Wall clocks count only if a majority agrees, and only in two ways:
+//! Steady time advances with the monotonic clock. Followers adopt it from the leader's status, and a node that has just
+//! started adopts it from any node that knows it. So it survives leader changes and restarts, and is unaffected by wall
+//! clock jumps. Wall clocks are used only if a majority of them agrees, and only in two ways:
 //!
-//! - If no node knows the time, because all were off, the leader moves the date forward to theirs.
-//! - The leader slews: it lets the time run a little faster or slower while their date is near, but not the same.
+//! - If no node knows the time, because all were down, the leader moves the date forward to the agreed wall clock time.
+//! - The leader slews: it runs the time slightly faster or slower to close a small gap to the agreed wall clock time.
 
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,25 +21,25 @@ use super::consensus::apply::Progress;
 use super::membership::members::Members;
 use super::node::{Inner, Leadership, Node};
 
-/// How often the time is compared with the leader's, or with the wall clocks.
+/// Interval between comparisons of this node's time with the leader's time or with the wall clocks.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Slewing changes the pace by one part in this many.
+/// Slewing changes the clock rate by at most 1 / `SLEW_ONE_IN`.
 const SLEW_ONE_IN: u32 = 20;
-/// How wrong a peer's time may be because of the time that its status took, in ms.
+/// Maximum error in a peer's reported time that is attributed to network delay, in ms.
 const SAMPLE_ERROR_MS_MAX: u64 = 250;
 
-/// The steady time on a node.
+/// A node's reading of the cluster's steady time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SteadyTime {
     /// The time, in ms.
     pub ms: u64,
     /// See [`tallykeep_machine::Clock::moves`].
     pub moves: u64,
-    /// Whether it was measured without a gap. If not, it only goes on from the last stamp.
+    /// Whether the time was measured without a gap. If not, it only continues from the last batch's timestamp.
     pub is_known: bool,
 }
 
-/// A peer's clocks, advanced by the time since it reported them.
+/// A peer's clock readings, advanced by the time that has elapsed since it reported them.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PeerClock {
     pub(super) id: u64,
@@ -47,16 +47,17 @@ pub(super) struct PeerClock {
     pub(super) steady: SteadyTime,
 }
 
-/// The time for a batch.
+/// The timestamp that the leader assigns to a batch.
 #[derive(Clone, Copy, Debug)]
-pub struct Stamp {
+pub struct BatchTime {
     /// The steady time, in ms.
     pub steady_ms: u64,
-    /// The date to which the batch has to move the clock first, in ms since the Unix epoch, because no node knows the time.
+    /// The date to which the batch must first move the clock, in ms since the Unix epoch. Set only if no node knows the
+    /// time.
     pub start_at_ms: Option<u64>,
     term: u64,
     moves: u64,
-    /// When it was made, by the monotonic clock.
+    /// When this timestamp was taken, by the monotonic clock.
     made_at: Duration,
 }
 
@@ -65,25 +66,25 @@ pub struct Stamp {
 pub(super) struct Timekeeper {
     /// The steady time at `read_at`.
     steady: Duration,
-    /// When it was last read, by the monotonic clock.
+    /// When `steady` was last updated, by the monotonic clock.
     read_at: Duration,
-    /// What slewing has yet to add, in µs.
+    /// The correction that slewing still has to apply, in µs.
     slew_us: i64,
-    /// The moves of the clock that `steady` comes after.
+    /// Number of moves of the cluster's clock that `steady` reflects.
     moves: u64,
-    /// Whether `steady` was measured without a gap. If not, it only goes on from the last stamp.
+    /// Whether `steady` was measured without a gap. If not, it only continues from the last batch's timestamp.
     is_known: bool,
-    /// The last term in which this node has led, and a batch of its own was applied.
+    /// The last term in which this node was the leader and applied one of its own batches.
     stamped_term: u64,
 }
 
 impl Timekeeper {
-    /// Brings the time up to `now`, by the monotonic clock, and to what was applied.
+    /// Advances the time to the monotonic time `now`, and at least to the timestamp of the last applied batch.
     fn advance(&mut self, now: Duration, progress: &Progress) {
         let passed = now.saturating_sub(self.read_at);
         self.read_at = self.read_at.max(now);
         if millis(passed) > CLOCK_ERROR_MS_MAX {
-            // A running node reads the time all along. So it was suspended, or its monotonic clock has jumped.
+            // A running node reads the time regularly, so this node was suspended or its monotonic clock has jumped.
             self.is_known = false;
         } else {
             let most_us = i64::try_from((passed / SLEW_ONE_IN).as_micros()).unwrap_or(i64::MAX);
@@ -100,7 +101,8 @@ impl Timekeeper {
         self.steady = self.steady.max(stamp);
     }
 
-    /// Takes the leader's time, unless this node knows better; or that of any peer that knows better.
+    /// Adopts the time of any peer that knows the time while this node does not. Otherwise adopts the leader's time,
+    /// unless this node knows the time and the leader does not.
     fn adopt(&mut self, peers: &[PeerClock], leader: Option<u64>) {
         let times = peers.iter().map(|peer| (Some(peer.id) == leader, peer.steady));
         let usable = times.filter(|(is_leader, time)| {
@@ -113,8 +115,9 @@ impl Timekeeper {
         }
     }
 
-    /// Slews from the date `date_ms` towards `wall_ms`, if that is near.
-    fn steer(&mut self, date_ms: u64, wall_ms: Option<u64>) {
+    /// Starts slewing from the cluster's date `date_ms` towards `wall_ms`. Stops slewing if the difference is too
+    /// large.
+    fn slew_towards(&mut self, date_ms: u64, wall_ms: Option<u64>) {
         let near = wall_ms.filter(|wall_ms| wall_ms.abs_diff(date_ms) <= CLOCK_ERROR_MS_MAX);
         self.slew_us = near.map_or(0, |wall_ms| wall_ms.wrapping_sub(date_ms).cast_signed() * 1000);
     }
@@ -124,8 +127,9 @@ impl Timekeeper {
     }
 }
 
-/// The wall clock on which a majority of the voters agrees, in ms since the Unix epoch. `own` is this node's id and clock.
-fn agreed(own: (u64, u64), peers: &[PeerClock], members: &Members) -> Option<u64> {
+/// Returns the wall clock time on which a majority of the voters agrees, in ms since the Unix epoch. `own` is this
+/// node's id and wall clock time.
+fn majority_wall_ms(own: (u64, u64), peers: &[PeerClock], members: &Members) -> Option<u64> {
     let mut all: Vec<_> = peers.iter().map(|peer| (peer.id, peer.wall_ms)).chain([own]).collect();
     all.retain(|(id, _)| members.is_voter(*id));
     all.sort_unstable_by_key(|(_, wall_ms)| *wall_ms);
@@ -136,7 +140,8 @@ fn agreed(own: (u64, u64), peers: &[PeerClock], members: &Members) -> Option<u64
     has_quorum.then_some(if is_own_as_good { own.1 } else { median_ms })
 }
 
-/// Whether a cluster whose date is at least `date_ms` can start at `wall_ms`. If not, the wall clocks are not set yet.
+/// Returns true if a cluster whose date is at least `date_ms` can resume at `wall_ms`. Otherwise the wall clocks are
+/// assumed not to be set yet.
 fn is_plausible(wall_ms: u64, date_ms: u64) -> bool {
     wall_ms >= CLOCK_SET_SINCE_MS && date_ms.saturating_sub(wall_ms) <= CLOCK_ERROR_MS_MAX
 }
@@ -146,28 +151,28 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl Node {
-    /// The cluster's date, in ms since the Unix epoch. It goes back only if an operator sets it back.
+    /// Returns the cluster's date, in ms since the Unix epoch. It decreases only if an operator sets the clock back.
     pub fn now_ms(&self) -> u64 {
         self.inner.now_ms()
     }
 
-    /// The cluster's steady time, in ms. It is for measuring how much time has passed.
+    /// Returns the cluster's steady time, in ms. Use it to measure elapsed time.
     pub fn steady_ms(&self) -> u64 {
         self.inner.timekeeper().0.steady_ms()
     }
 
-    /// The cluster's clock and the wall clocks, as this node sees them.
+    /// Returns this node's view of the cluster's clock and of the wall clocks.
     pub fn clock_report(&self) -> api::Clock {
         self.inner.clock_report()
     }
 
-    /// As [`Node::clock_report`], after asking the peers for their clocks.
+    /// Queries the peers' clocks, and then returns [`Node::clock_report`].
     pub async fn fresh_clock_report(&self) -> api::Clock {
-        self.inner.peers.ask_all().await;
+        self.inner.peers.refresh_all().await;
         self.inner.clock_report()
     }
 
-    /// Whether this node leads, does not know the time, and a batch would help.
+    /// Returns true if this node is the leader, does not know the time, and proposing a batch could establish it.
     pub fn clock_needs_batch(&self) -> bool {
         let inner = &self.inner;
         let Leadership::Local { term } = inner.leadership() else { return false };
@@ -175,17 +180,19 @@ impl Node {
         !is_known && (inner.timekeeper().0.stamped_term != term || inner.start_at_ms().is_some())
     }
 
-    /// Whether this node has measured the time without a gap. If not, the next batch may have to move the clock.
+    /// Returns true if this node has measured the time without a gap. If not, the next batch may have to move the
+    /// clock.
     pub fn knows_time(&self) -> bool {
         self.inner.steady_time().is_known
     }
 
-    /// The time for the next batch in `term`. All batches of earlier terms, and all that move the clock, must be applied
-    /// here, and [`Node::stamp_applied`] must follow. `None` in a new cluster, until a majority of the wall clocks agrees.
-    pub async fn stamp(&self, term: u64) -> Option<Stamp> {
+    /// Returns the timestamp for the next batch in `term`. This node must already have applied all batches of earlier
+    /// terms and all batches that move the clock, and [`Node::on_batch_applied`] must be called afterwards. In a new
+    /// cluster, returns `None` until a majority of the wall clocks agrees.
+    pub async fn next_batch_time(&self, term: u64) -> Option<BatchTime> {
         let inner = &self.inner;
         if !inner.steady_time().is_known && inner.timekeeper().0.stamped_term != term {
-            inner.peers.ask_all().await;
+            inner.peers.refresh_all().await;
         }
         let mut start_at_ms = None;
         if !inner.steady_time().is_known {
@@ -201,11 +208,12 @@ impl Node {
         let (keeper, progress) = inner.timekeeper();
         let (steady_ms, moves, made_at) =
             (keeper.steady_ms(), progress.clock.moves, keeper.read_at);
-        Some(Stamp { steady_ms, start_at_ms, term, moves, made_at })
+        Some(BatchTime { steady_ms, start_at_ms, term, moves, made_at })
     }
 
-    /// Notes that the batch with this stamp is applied here. If it has moved the clock, time is measured from there.
-    pub fn stamp_applied(&self, stamp: Stamp) {
+    /// Records that this node has applied the batch with this timestamp. If the batch moved the clock, time is measured
+    /// from the new value.
+    pub fn on_batch_applied(&self, stamp: BatchTime) {
         let (mut keeper, progress) = self.inner.timekeeper();
         keeper.stamped_term = stamp.term;
         let passed = keeper.read_at.saturating_sub(stamp.made_at);
@@ -217,7 +225,7 @@ impl Node {
 }
 
 impl Inner {
-    /// The timekeeper, up to date, and the progress that it goes by.
+    /// Locks the timekeeper and brings it up to date. Also returns the apply progress that was used for the update.
     fn timekeeper(&self) -> (MutexGuard<'_, Timekeeper>, Progress) {
         let mut keeper = self.timekeeper.lock().unwrap_or_else(PoisonError::into_inner);
         let progress = *self.progress.borrow();
@@ -242,12 +250,13 @@ impl Inner {
         SteadyTime { ms: keeper.steady_ms(), moves: keeper.moves, is_known: keeper.is_known }
     }
 
-    /// Takes the time that `peer` has just reported, if it knows better.
-    pub(super) fn learn_time(&self, peer: u64, steady: SteadyTime) {
+    /// Adopts the time that `peer` has just reported, if the peer knows the time and this node does not.
+    pub(super) fn adopt_peer_time(&self, peer: u64, steady: SteadyTime) {
         self.timekeeper().0.adopt(&[PeerClock { id: peer, wall_ms: 0, steady }], None);
     }
 
-    /// The steady time for reads, in ms, if this node leads in `term`. `None` while its first batch may move the clock.
+    /// Returns the steady time for reads, in ms, on the leader of `term`. Returns `None` while the leader's first batch
+    /// may still move the clock.
     pub(super) fn steady_ms_for_reads(&self, term: u64) -> Option<u64> {
         let (keeper, _) = self.timekeeper();
         (keeper.is_known || keeper.stamped_term == term).then_some(keeper.steady_ms())
@@ -255,10 +264,10 @@ impl Inner {
 
     fn agreed_wall_ms(&self) -> Option<u64> {
         let (members, peers) = (self.members(), self.peers.clocks());
-        agreed((self.settings.id, self.clock.wall_ms()), &peers, &members)
+        majority_wall_ms((self.settings.id, self.clock.wall_ms()), &peers, &members)
     }
 
-    /// The date with which to go on if no node knows the time.
+    /// Returns the date at which the cluster's clock resumes if no node knows the time.
     fn start_at_ms(&self) -> Option<u64> {
         self.agreed_wall_ms().filter(|wall_ms| is_plausible(*wall_ms, self.now_ms()))
     }
@@ -274,15 +283,16 @@ impl Inner {
         }
     }
 
-    /// Follows the leader's time, or slews towards the wall clocks, and logs what is wrong. Runs for ever.
-    pub(super) async fn keep_time(&self) {
+    /// Keeps this node's time in step with the leader's, or on the leader with the wall clocks, and logs clock
+    /// warnings. Runs until dropped.
+    pub(super) async fn synchronize_time(&self) {
         let mut logged = Vec::new();
         loop {
             let (leadership, report) = (self.leadership(), self.clock_report());
             {
                 let (mut keeper, _) = self.timekeeper();
                 let leads = matches!(leadership, Leadership::Local { .. });
-                keeper.steer(report.time, report.majority_time.filter(|_| leads));
+                keeper.slew_towards(report.time, report.majority_time.filter(|_| leads));
                 if let Leadership::Remote(leader) = leadership {
                     keeper.adopt(&self.peers.clocks(), Some(leader));
                 }
@@ -290,15 +300,15 @@ impl Inner {
             // Before a node is ready, its date may be an old one. But a new cluster waits for the clocks.
             let is_new = self.progress.borrow().steady_ms == 0;
             if self.ready().is_ok() || (is_new && leadership != Leadership::Unknown) {
-                log(&report, &mut logged);
+                log_warnings(&report, &mut logged);
             }
             sleep(INTERVAL).await;
         }
     }
 }
 
-/// Logs the warnings of a report that are not `logged` yet.
-fn log(report: &api::Clock, logged: &mut Vec<&'static str>) {
+/// Logs the warnings of `report` that are not yet in `logged`.
+fn log_warnings(report: &api::Clock, logged: &mut Vec<&'static str>) {
     let api::Clock { time, wall_time, unconfirmed_ms, .. } = *report;
     let warnings = report.warnings();
     for warning in warnings.iter().filter(|warning| !logged.contains(warning)) {
@@ -323,13 +333,13 @@ mod tests {
         Timekeeper { steady, is_known: true, ..Timekeeper::default() }
     }
 
-    /// How far the time has got from the true one after `seconds`, if the wall clocks are `off_ms(second)` away from it.
+    /// Returns the drift from true time after `seconds`, if the wall clocks are off by `off_ms(second)`.
     fn drift_ms(seconds: u64, off_ms: impl Fn(i64) -> i64) -> i64 {
         let mut keeper = known();
         for second in 0..seconds {
             let true_ms = NOW_MS + second * 1000;
             let wall_ms = true_ms.saturating_add_signed(off_ms(second.cast_signed()));
-            keeper.steer(keeper.steady_ms(), Some(wall_ms));
+            keeper.slew_towards(keeper.steady_ms(), Some(wall_ms));
             keeper.advance(Duration::from_secs(second + 1), &Progress::default());
         }
         keeper.steady_ms().cast_signed() - (NOW_MS + seconds * 1000).cast_signed()
@@ -375,14 +385,19 @@ mod tests {
 
     #[test]
     fn wall_clocks_count_only_if_a_majority_agrees() {
-        let members = Members::all(&(1..=3).map(|id| (id, NodeAddress::default())).collect());
+        let members =
+            Members::all_voters(&(1..=3).map(|id| (id, NodeAddress::default())).collect());
         let of = |own_ms, peers_ms: &[u64]| {
             let peer = |(id, wall_ms): (u64, &u64)| PeerClock {
                 id,
                 wall_ms: *wall_ms,
                 steady: SteadyTime::default(),
             };
-            agreed((1, own_ms), &(2..).zip(peers_ms).map(peer).collect::<Vec<_>>(), &members)
+            majority_wall_ms(
+                (1, own_ms),
+                &(2..).zip(peers_ms).map(peer).collect::<Vec<_>>(),
+                &members,
+            )
         };
         assert_eq!(of(NOW_MS, &[]), None);
         assert_eq!(of(NOW_MS, &[NOW_MS + HOUR_MS]), None);

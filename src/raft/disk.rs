@@ -1,8 +1,8 @@
-//! What a node does while its disk fills up.
+//! Monitoring of free disk space.
 //!
 //! A write that fails for lack of space stops the node, because it is unknown how much of the write is on disk. So each
-//! node keeps a reserve of free space, below which it accepts only what it must. The reserve is for writes that still
-//! have to happen, such as the removal of expired rows. Once there is space again, the node resumes by itself.
+//! node keeps a reserve of free space for essential writes, such as the removal of expired rows. The node resumes
+//! automatically once there is space again.
 //!
 //! | disk | free | what changes |
 //! |---|---|---|
@@ -11,8 +11,8 @@
 //! | low | less than the reserve | the node does not lead while another can |
 //! | full | less than a quarter of the reserve | it accepts no entries from the leader either, and no snapshots |
 //!
-//! Clients' writes need a majority of nodes whose disks are not low. Without one, every node refuses them before
-//! anything is changed. Reads still work. This module measures the level, and the supervisor acts on it.
+//! Client writes need a majority of nodes whose disks are not low. Otherwise every node rejects them before anything is
+//! changed. Reads still work. This module measures the level, and the supervisor acts on it.
 
 use std::time::Duration;
 
@@ -24,16 +24,16 @@ use tallykeep_storage::{DiskSpace, disk_space};
 
 use super::node::Inner;
 
-/// Extra free space that a disk needs to leave a level: an eighth of the reserve, but at most this much.
+/// Upper bound of the hysteresis. To leave a level, a disk needs an eighth of the reserve as extra free space.
 const HYSTERESIS_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// How often free disk space is measured.
+/// Interval between measurements of free disk space.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The level of a disk that had level `was` before. A level ends only with extra space, to avoid flapping.
-fn state_of(DiskSpace { free, size }: DiskSpace, reserve: u64, was: Disk) -> Disk {
+/// Returns the level of a disk, given its `previous` level. Leaving a level requires extra space, to avoid flapping.
+fn disk_level(DiskSpace { free, size }: DiskSpace, reserve: u64, previous: Disk) -> Disk {
     let hysteresis = (reserve / 8).min(HYSTERESIS_BYTES_MAX);
     let threshold =
-        |is: Disk, bytes: u64| if was < is { bytes } else { bytes.saturating_add(hysteresis) };
+        |is: Disk, bytes: u64| if previous < is { bytes } else { bytes.saturating_add(hysteresis) };
     if free < threshold(Disk::Full, reserve / 4) {
         Disk::Full
     } else if free < threshold(Disk::Low, reserve) {
@@ -46,7 +46,7 @@ fn state_of(DiskSpace { free, size }: DiskSpace, reserve: u64, was: Disk) -> Dis
 }
 
 impl Inner {
-    /// The level of this node's disk, as last measured.
+    /// Returns the last measured level of this node's disk.
     pub(super) fn disk(&self) -> Disk {
         *self.disk.borrow()
     }
@@ -69,14 +69,14 @@ impl Inner {
 
     fn record_space(&self, space: DiskSpace) {
         let (DiskSpace { free, size }, reserve) = (space, self.settings.disk_reserve_bytes);
-        let level = state_of(space, reserve, self.disk());
+        let level = disk_level(space, reserve, self.disk());
         match (self.disk.send_replace(level), level) {
             (previous, _) if previous == level => {}
             (Disk::Ample, Disk::Filling) => tracing::warn!(
                 free,
                 size,
                 reserve,
-                "the disk is filling up: free space or shorten the retention before writes are refused"
+                "the disk is filling up: free space or shorten the retention before writes are rejected"
             ),
             (_, Disk::Ample | Disk::Filling) => {
                 tracing::info!(free, size, reserve, "the disk has space again");
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_disk_is_low_below_the_reserve_and_full_below_a_quarter_of_it() {
-        let of = |free, was| state_of(DiskSpace { free, size: 100_000 }, 800, was);
+        let of = |free, was| disk_level(DiskSpace { free, size: 100_000 }, 800, was);
         assert_eq!(of(800, Disk::Filling), Disk::Filling);
         assert_eq!(of(799, Disk::Filling), Disk::Low);
         assert_eq!(of(200, Disk::Ample), Disk::Low);
@@ -106,12 +106,12 @@ mod tests {
         assert_eq!(of(900, Disk::Low), Disk::Filling);
         assert_eq!(of(900, Disk::Full), Disk::Filling);
         let none = DiskSpace { free: 0, size: 0 };
-        assert_eq!(state_of(none, 0, Disk::Ample), Disk::Ample, "no reserve, no refusal");
+        assert_eq!(disk_level(none, 0, Disk::Ample), Disk::Ample, "no reserve, no refusal");
     }
 
     #[test]
     fn a_disk_is_filling_long_before_it_is_low() {
-        let of = |free, size, was| state_of(DiskSpace { free, size }, 800, was);
+        let of = |free, size, was| disk_level(DiskSpace { free, size }, 800, was);
         assert_eq!(of(20_000, 100_000, Disk::Ample), Disk::Ample);
         assert_eq!(of(19_999, 100_000, Disk::Ample), Disk::Filling);
         assert_eq!(of(20_099, 100_000, Disk::Filling), Disk::Filling);

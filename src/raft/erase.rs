@@ -1,4 +1,4 @@
-//! Erases rows from this node's files: those of the state, the snapshots and the log.
+//! Physically erases rows from this node's state, snapshot and log files.
 
 use std::future::ready;
 use std::io;
@@ -11,31 +11,32 @@ use tallykeep_storage::{EraseError, KeyRange};
 
 use super::node::{Inner, Node};
 
-/// How long each step waits for what it needs.
+/// Timeout for each step of an erasure.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Node {
-    /// Erases what was overwritten or deleted in `ranges` until now, and the log up to here. When this returns, no file of
-    /// this node has it any more. A node that lacks entries of this log then needs a snapshot.
+    /// Physically erases all overwritten or deleted values in `ranges`, and purges the log up to the last applied
+    /// entry. When this returns, none of this node's files contains the values. A node that lacks the purged entries
+    /// then needs a snapshot.
     ///
     /// # Errors
     /// [`EraseError::Busy`] if a query, a backup, or a node that is catching up still needs an older state after the
     /// timeout.
     pub async fn erase(&self, ranges: Vec<KeyRange>) -> Result<(), EraseError> {
         let inner = &self.inner;
-        // This is looked at again below. The rest would be in vain now.
-        retry(|| ready(inner.check_unused())).await?;
-        // Not the progress: the caller may have seen an entry in the state before that is published.
-        let applied = inner.state.marks().index.unwrap_or(0);
+        // Checked again below. This early check avoids wasted work.
+        retry(|| ready(inner.check_old_data_unused())).await?;
+        // Read from the state, because the caller may have seen an entry there that `progress` does not include yet.
+        let applied = inner.state.position().index.unwrap_or(0);
         let state = inner.state.clone();
         blocking(move || Ok(state.erase(&ranges))).await??;
-        // One may have been begun before, with the older files.
+        // Two snapshots, because the first may already have been in progress, using the older files.
         for _ in 0..2 {
             let before = inner.snapshot_number();
             retry(|| inner.request_snapshot_after(before)).await?;
         }
-        retry(|| ready(inner.check_unused())).await?;
+        retry(|| ready(inner.check_old_data_unused())).await?;
         retry(|| inner.request_purge(applied)).await?;
         let log = inner.log.clone();
         blocking(move || Ok(log.erase_purged())).await?
@@ -44,14 +45,14 @@ impl Node {
 
 /// The steps of an erasure. Each fails with [`EraseError::Busy`] until its goal is reached.
 impl Inner {
-    /// Checks that nothing needs an older snapshot or older entries.
-    fn check_unused(&self) -> Result<(), EraseError> {
-        if let Some(node) = self.catching_up() {
-            return Err(not_yet(format!("node {node} is catching up")));
+    /// Checks that no follower, backup or transfer needs an older snapshot or older log entries.
+    fn check_old_data_unused(&self) -> Result<(), EraseError> {
+        if let Some(node) = self.lagging_follower() {
+            return Err(busy_error(format!("node {node} is catching up")));
         }
-        match self.snapshots.is_only_newest()? {
+        match self.snapshots.has_only_newest()? {
             true => Ok(()),
-            false => Err(not_yet("a snapshot or a backup is being made or transferred")),
+            false => Err(busy_error("a snapshot or a backup is being created or transferred")),
         }
     }
 
@@ -59,22 +60,24 @@ impl Inner {
         self.snapshots.newest().map(|newest| newest.number())
     }
 
-    /// Asks each time, because openraft drops the request until it has learned that the last snapshot is complete.
+    /// Succeeds if there is a snapshot newer than `before`, and otherwise requests one. The request is repeated on each
+    /// call, because openraft ignores it until it has learned that the previous snapshot is complete.
     async fn request_snapshot_after(&self, before: Option<u64>) -> Result<(), EraseError> {
         if self.snapshot_number() > before {
             return Ok(());
         }
         self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
-        Err(not_yet("there is no new snapshot"))
+        Err(busy_error("there is no new snapshot"))
     }
 
-    /// Asks each time, because openraft purges no further than to the last snapshot that it has learned of.
+    /// Succeeds if the log is purged up to `index`, and otherwise requests a purge. The request is repeated on each
+    /// call, because openraft purges only up to the last snapshot that it has learned of.
     async fn request_purge(&self, index: u64) -> Result<(), EraseError> {
         if self.log.purged_to() >= Some(index) {
             return Ok(());
         }
         self.raft.trigger().purge_log(index).await.map_err(io::Error::other)?;
-        Err(not_yet("the log is not purged"))
+        Err(busy_error("the log is not purged"))
     }
 }
 
@@ -87,7 +90,7 @@ async fn retry<F: Future<Output = Result<(), EraseError>>>(
         match step().await {
             Err(EraseError::Busy(reason)) => {
                 if Instant::now() > deadline {
-                    return Err(not_yet(format!("{reason} after {} s", TIMEOUT.as_secs())));
+                    return Err(busy_error(format!("{reason} after {} s", TIMEOUT.as_secs())));
                 }
             }
             done => return done,
@@ -96,6 +99,6 @@ async fn retry<F: Future<Output = Result<(), EraseError>>>(
     }
 }
 
-fn not_yet(message: impl Into<String>) -> EraseError {
+fn busy_error(message: impl Into<String>) -> EraseError {
     EraseError::Busy(message.into())
 }

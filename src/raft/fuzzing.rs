@@ -1,4 +1,4 @@
-//! The decoders of what Raft stores, for the fuzz targets.
+//! Exposes the decoders of Raft's stored values to the fuzz targets.
 
 use std::io;
 
@@ -11,17 +11,17 @@ pub enum Stored {
     Entry,
     /// The vote.
     Vote,
-    /// A mark: what is applied, committed or purged.
+    /// A log id: the last applied, committed or purged entry.
     LogId,
-    /// The membership beside the state.
+    /// The membership that is stored with the state.
     Membership,
     /// The metadata of a snapshot.
     SnapshotMeta,
 }
 
 /// Decodes a stored value and encodes it again.
-pub fn stored(what: Stored, bytes: &[u8]) -> io::Result<Vec<u8>> {
-    match what {
+pub fn stored(kind: Stored, bytes: &[u8]) -> io::Result<Vec<u8>> {
+    match kind {
         Stored::Entry => ENTRY.recode(bytes),
         Stored::Vote => VOTE.recode(bytes),
         Stored::LogId => LOG_ID.recode(bytes),

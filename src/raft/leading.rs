@@ -1,4 +1,4 @@
-//! The leader's heartbeats, and the lease that their replies give it.
+//! The leader's heartbeats, and the lease that it gains from their replies.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use tokio::time::{sleep, timeout};
 use super::node::{Inner, Leadership, Node};
 
 impl Node {
-    /// Waits until this leader has its lease, without which it cannot propose. Gives up after the time of one lease, or
-    /// if no majority can be reached.
+    /// Waits until this leader has a lease, which it needs in order to propose. Returns after one lease duration at the
+    /// latest, or as soon as no majority is reachable.
     ///
-    /// If the followers are far away, the lease lasts only for a moment after each of their replies. A follower whose
-    /// write is refused tries again one round trip later, and would miss that moment each time.
+    /// If the followers are far away, the lease is valid only briefly after each of their replies. A follower whose
+    /// write is rejected retries one round trip later, and would miss that window each time.
     pub async fn wait_for_lease(&self) {
         let inner = &self.inner;
         if inner.has_lease() {
@@ -26,13 +26,13 @@ impl Node {
                 && metrics.changed().await.is_ok()
             {}
         };
-        // Without a lease, the proposal is refused.
-        let _ = timeout(inner.lease(), renewed).await;
+        // Without a lease, the proposal is rejected.
+        let _ = timeout(inner.lease_duration(), renewed).await;
     }
 }
 
 impl Inner {
-    /// Sends heartbeats whenever this node leads. Runs until dropped.
+    /// Sends heartbeats whenever this node is the leader. Runs until dropped.
     pub(super) async fn send_heartbeats(&self) {
         loop {
             match self.leadership() {
@@ -49,7 +49,7 @@ impl Inner {
     /// Checks that the leader is not stalled.
     ///
     /// # Errors
-    /// One sentence, if it is.
+    /// One sentence that reports the stall.
     pub(super) fn check_leader_commits(&self) -> Result<(), String> {
         match self.leadership() {
             Leadership::Local { .. } if self.verdict().is_stalled => {
@@ -62,14 +62,15 @@ impl Inner {
         }
     }
 
-    /// How long openraft takes writes after it has sent something that a majority has acknowledged.
-    fn lease(&self) -> Duration {
+    /// Returns the lease duration: how long openraft accepts writes after sending a request that a majority has
+    /// acknowledged.
+    fn lease_duration(&self) -> Duration {
         Duration::from_millis(self.settings.election_max_ms)
     }
 
     pub(super) fn has_lease(&self) -> bool {
         let acknowledged = self.raft.metrics().borrow_watched().last_quorum_acked;
-        acknowledged.is_some_and(|at| at.elapsed() < self.lease())
+        acknowledged.is_some_and(|at| at.elapsed() < self.lease_duration())
             || self.members().has_quorum(|id| id == self.settings.id)
     }
 }

@@ -1,4 +1,4 @@
-//! Consensus: the only crate that knows openraft.
+//! Consensus. This is the only crate that uses openraft.
 //!
 //! What openraft requires, and what this crate adds:
 //!
@@ -39,8 +39,8 @@
 //! | `recovery/survivor.rs` | | disaster recovery: one survivor continues alone |
 //! | `recovery/salvage.rs` | | the audit entries of a data directory that may be corrupt |
 //!
-//! Invariants: a node does not vote before its gate is open. A proposal is appended in the term in which it was
-//! stamped, or not at all. An error of the storage or of apply stops the node.
+//! Invariants: a node does not vote before it has joined its cluster. A proposal is appended in the term in which it
+//! got its timestamp, or not at all. An error in storage, or while applying an entry, stops the node.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod bounds;
@@ -67,16 +67,18 @@ use std::path::PathBuf;
 
 use openraft::{Config, SnapshotPolicy};
 
-pub use clock::{Stamp, SteadyTime};
+pub use clock::{BatchTime, SteadyTime};
 pub use consensus::apply::{Progress, StateMachine};
 pub use consensus::read::Reads;
 pub use membership::change::check as check_change;
-pub use membership::join::{DurableWatermark, Ended, Founders, JoinState, Memory, Report};
+pub use membership::join::{
+    DurableWatermark, Founders, JoinExit, JoinReport, JoinState, PeerRecord,
+};
 pub use membership::metadata::initialize_founder;
 pub use membership::peers::Status;
 pub use node::{Leadership, Node, ProposeError};
 pub use recovery::backup::Backup;
-pub use recovery::corruption::set_aside;
+pub use recovery::corruption::quarantine_when_safe;
 pub use recovery::restore::{Stores, initialize_restored};
 pub use recovery::salvage::{Salvage, SalvagedLog};
 pub use recovery::survivor::{LastEntry, Survivor};
@@ -93,11 +95,11 @@ pub struct RaftSettings {
     pub cluster: String,
     /// This node's id.
     pub id: u64,
-    /// All nodes, this one included.
+    /// The addresses of all nodes, including this node, by id.
     pub members: BTreeMap<u64, NodeAddress>,
-    /// Whether an empty data folder may begin a new cluster with `members`.
+    /// Whether a node with an empty data directory may bootstrap a new cluster with `members`.
     pub bootstrap: bool,
-    /// The node's data folder.
+    /// The node's data directory.
     pub dir: PathBuf,
     /// The leader's heartbeat interval, in ms.
     pub heartbeat_ms: u64,
@@ -105,22 +107,22 @@ pub struct RaftSettings {
     pub election_min_ms: u64,
     /// The maximum of the random election timeout, in ms.
     pub election_max_ms: u64,
-    /// Bytes of log after which a snapshot is made and the log is purged.
+    /// Number of bytes by which the log may grow before a snapshot is taken and the log is purged.
     pub snapshot_log_bytes: u64,
-    /// Disk space that clients' writes leave free, in bytes.
+    /// Free disk space below which client writes are rejected, in bytes.
     pub disk_reserve_bytes: u64,
     /// The newest command version that this node supports.
     pub version_max: u8,
 }
 
 impl RaftSettings {
-    /// How long the reply to a heartbeat may take, in ms. openraft requires less than the election timeout.
+    /// Returns the timeout for the reply to a heartbeat, in ms. openraft requires it to be below the election timeout.
     fn heartbeat_timeout_ms(&self) -> u64 {
         self.election_min_ms * 4 / 5
     }
 }
 
-fn config(settings: &RaftSettings) -> io::Result<Config> {
+fn openraft_config(settings: &RaftSettings) -> io::Result<Config> {
     let config = Config {
         cluster_name: settings.cluster.clone(),
         // openraft also takes its interval as the timeout of a heartbeat, which has to be longer than a round trip.
@@ -130,7 +132,8 @@ fn config(settings: &RaftSettings) -> io::Result<Config> {
         election_timeout_min: settings.election_min_ms,
         election_timeout_max: settings.election_max_ms,
         enable_pre_vote: Some(true),
-        // Not before the node has joined. What is in its log until then may be from a time when it was alone.
+        // Elections are enabled once the node has joined. Until then, its log may date from when it was the only
+        // member.
         enable_elect: false,
         // A restarted leader has to be elected again, like any other node.
         enable_leader_restore: Some(false),

@@ -1,4 +1,4 @@
-//! The handle of a Raft node, for the other crates: proposals, reads, and calls to peers.
+//! The public handle of a Raft node: proposals, reads, and calls to peers.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,20 +25,20 @@ use tallykeep_primitives::codec::Record;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::clock::Clock;
-use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::damage::CorruptionMonitor;
 use tallykeep_runtime::deadline;
-use tallykeep_runtime::essential::Essential;
+use tallykeep_runtime::essential::TaskMonitor;
 use tallykeep_storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
 
 use super::clock::Timekeeper;
 use super::consensus::apply::{EventListener, Progress, StateMachine};
-use super::consensus::log::{Log, Synced, get_stored, put_synced};
+use super::consensus::log::{Log, SyncTracker, put_synced, read_meta};
 use super::consensus::network::{Network, PreVoteTieBreaker};
 use super::consensus::read::{LastRead, Reads};
 use super::consensus::transfers::IncomingSnapshots;
 use super::membership::addresses::AddressBook;
 use super::membership::join::{
-    self, DurableWatermark, Ended, Gate, JoinState, Memory, PeerWatermarks,
+    self, DurableWatermark, Gate, JoinExit, JoinState, PeerRecord, PeerWatermarks,
 };
 use super::membership::members::Members;
 use super::membership::metadata::Metadata;
@@ -48,29 +48,29 @@ use super::recovery::history::History;
 use super::recovery::reconcile::reconcile;
 use super::supervisor::Verdict;
 use super::types::{EncodedBatch, Raft, TypeConfig};
-use super::{RaftSettings, config};
+use super::{RaftSettings, openraft_config};
 
-/// How often a node checks whether Raft still runs.
+/// Interval between checks that Raft is still running.
 const RAFT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The current leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leadership {
-    /// This node.
+    /// This node is the leader.
     Local {
-        /// Its term.
+        /// The term in which this node leads.
         term: u64,
     },
-    /// Another node.
+    /// The node with this id is the leader.
     Remote(u64),
     /// There is no leader, or this node does not know it.
     Unknown,
 }
 
-/// Why a proposal has no outcome.
+/// The reason why a proposal has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposeError {
-    /// This node does not lead in that term, or has no lease: nothing was appended.
+    /// This node is not the leader of the proposal's term, or has no lease. Nothing was appended.
     NotLeader,
     /// This node lost leadership after it appended the batch, which may or may not be applied.
     Unknown,
@@ -78,9 +78,9 @@ pub enum ProposeError {
     Stopped,
 }
 
-type Proposed<T> = std::result::Result<T, ProposeError>;
+type ProposeResult<T> = std::result::Result<T, ProposeError>;
 
-/// The handle of a Raft node. Clones share it.
+/// A handle to a Raft node. Clones refer to the same node.
 #[derive(Clone)]
 pub struct Node {
     pub(super) inner: Arc<Inner>,
@@ -90,8 +90,8 @@ pub struct Node {
 /// The state that this crate's modules share.
 pub(crate) struct Inner {
     pub(super) settings: RaftSettings,
-    pub(super) essential: Essential,
-    pub(super) damage: Damage,
+    pub(super) essential: TaskMonitor,
+    pub(super) damage: CorruptionMonitor,
     pub(super) raft: Raft,
     pub(super) identity: Identity,
     pub(super) gate: Gate,
@@ -101,7 +101,7 @@ pub(crate) struct Inner {
     pub(super) verdict: watch::Sender<Verdict>,
     pub(super) disk: watch::Sender<Disk>,
     pub(super) log: Arc<dyn LogStorage>,
-    pub(super) synced: Arc<Synced>,
+    pub(super) synced: Arc<SyncTracker>,
     pub(super) state: Arc<dyn StateStorage>,
     pub(super) snapshots: Snapshots,
     pub(super) progress: watch::Receiver<Progress>,
@@ -111,7 +111,7 @@ pub(crate) struct Inner {
     pub(super) timekeeper: Mutex<Timekeeper>,
     pub(super) draining: AtomicBool,
     pub(super) last_read: Mutex<LastRead>,
-    /// Held during a membership change.
+    /// Locked during a membership change.
     pub(super) changing: tokio::sync::Mutex<()>,
     pub(super) tie_breaker: Arc<PreVoteTieBreaker>,
     pub(super) transfers: IncomingSnapshots,
@@ -119,10 +119,10 @@ pub(crate) struct Inner {
 }
 
 impl Node {
-    /// Starts Raft with the data in the stores. `dial` makes its connections to the other nodes.
+    /// Starts Raft on the data in the given stores. `dial` opens the connections to other nodes.
     ///
     /// # Errors
-    /// If the stores cannot be read, or hold data that this build does not understand.
+    /// If the stores cannot be read, or contain data that this build does not support.
     pub fn start(
         settings: RaftSettings,
         clock: Arc<dyn Clock>,
@@ -144,12 +144,12 @@ impl Node {
         snapshots: Snapshots,
     ) -> io::Result<Self> {
         let (cluster, id) = (settings.cluster.as_str(), settings.id);
-        let damage = state.damage().clone();
+        let damage = state.corruption_monitor().clone();
         let mut metadata = Metadata::open(cluster, id, &*log, &*state, &snapshots).await?;
-        // A node that has set data aside has belonged to a cluster, so it never helps to start an empty one.
-        let may_found = (settings.bootstrap || metadata.join.restored.is_some())
-            && !Quarantine::of(&settings.dir).was_used();
-        if metadata.join.state == JoinState::New && !may_found {
+        // A node with quarantined data has belonged to a cluster, so it must never bootstrap an empty cluster.
+        let may_bootstrap = (settings.bootstrap || metadata.join.restored.is_some())
+            && !Quarantine::new(&settings.dir).was_used();
+        if metadata.join.state == JoinState::New && !may_bootstrap {
             metadata.join.state = JoinState::Rejoining;
         }
         let identity = Identity::new(cluster, id, metadata.join.incarnation);
@@ -159,13 +159,13 @@ impl Node {
             StateMachine::open(state.clone(), snapshots.clone(), version_max)?;
         let (token_changes, listener) = (machine.token_changes(), machine.listener());
         let history = machine.history();
-        let mut raft_log = Log::new(log.clone()).reading_ahead(machine.read_ahead());
+        let mut raft_log = Log::new(log.clone()).with_read_ahead(machine.read_ahead());
         reconcile(&mut raft_log, &mut machine).await?;
-        let found = stored_promises(&metadata, &*log, &*state).await?;
+        let found = startup_watermark(&metadata, &*log, &*state).await?;
         let gate = Gate::new(metadata, found, log.clone(), identity.clone());
-        let essential = Essential::default();
-        // The membership in the log replaces this one before the first round.
-        let members = Members::all(&settings.members);
+        let essential = TaskMonitor::default();
+        // These members are replaced by the membership in the log before the first round of status requests.
+        let members = Members::all_voters(&settings.members);
         let remembered = PeerWatermarks::open(log.clone(), &identity)?;
         let peers = Arc::new(Peers::new(
             identity.clone(),
@@ -186,9 +186,9 @@ impl Node {
             progress.clone(),
             damage.clone(),
         );
-        let config = Arc::new(config(&settings)?);
+        let config = Arc::new(openraft_config(&settings)?);
         let synced = raft_log.synced();
-        synced.set(found.term, found.committed);
+        synced.record_initial(found.term, found.committed);
         let raft = Raft::new(settings.id, config, network, raft_log, machine)
             .await
             .map_err(io::Error::other)?;
@@ -227,26 +227,28 @@ impl Node {
         Ok(Self { inner, reads })
     }
 
-    /// Joins the cluster: finds out whether this node is new, restored, restarted or has lost its data. Returns only if
-    /// this process must end, because of a later process of the same node. The listener for peers must be running.
+    /// Joins the cluster, after determining whether this node is new, restored, restarted or has lost its data. Returns
+    /// only if this process must exit because a later process has run as the same node. The peer listener must be
+    /// running.
     ///
     /// # Errors
-    /// If the data folder cannot be written, if Raft has stopped, or if this node was restored from a backup and
-    /// another node's cluster did not begin with that backup.
-    pub fn join(&self) -> BoxFuture<'_, io::Result<Ended>> {
+    /// If the data directory cannot be written, if Raft has stopped, or if this node was restored from a backup and
+    /// another node's cluster did not start from that backup.
+    pub fn join(&self) -> BoxFuture<'_, io::Result<JoinExit>> {
         Box::pin(join::run(&self.inner, &self.reads))
     }
 
-    /// Runs the supervisor, the measurements that it observes, and the node's routine work, until dropped.
-    pub fn maintain(&self) -> BoxFuture<'_, ()> {
+    /// Runs the node's background work, such as the supervisor, heartbeats and log compaction, until the future is
+    /// dropped.
+    pub fn run_background(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             tokio::join!(
                 self.inner.supervise(),
                 self.inner.measure_disk(),
-                self.inner.peers.watch(|| self.inner.status_targets()),
-                self.reads.probe(),
-                self.inner.keep_time(),
-                self.inner.synced.keep_committed(&*self.inner.log),
+                self.inner.peers.monitor(|| self.inner.status_targets()),
+                self.reads.run_readiness_probe(),
+                self.inner.synchronize_time(),
+                self.inner.synced.persist_committed(&*self.inner.log),
                 self.inner.compact_when_due(),
                 self.inner.send_heartbeats(),
                 self.inner.replace_dead_leaders(),
@@ -256,20 +258,22 @@ impl Node {
         })
     }
 
-    /// The tasks that this node needs. If one of them ends, [`Node::stopped`] returns.
-    pub fn essential(&self) -> &Essential {
+    /// Returns the set of tasks that this node cannot run without. If one of them ends, [`Node::wait_until_stopped`]
+    /// returns.
+    pub fn essential(&self) -> &TaskMonitor {
         &self.inner.essential
     }
 
-    /// Returns the reason once this node cannot continue: Raft has stopped, or an essential task has ended.
-    pub async fn stopped(&self) -> String {
+    /// Waits until this node cannot continue, because Raft has stopped or an essential task has ended. Returns the
+    /// reason.
+    pub async fn wait_until_stopped(&self) -> String {
         tokio::select! {
-            reason = self.raft_stopped() => reason,
-            reason = self.inner.essential.ended() => reason,
+            reason = self.wait_for_raft_exit() => reason,
+            reason = self.inner.essential.wait_for_exit() => reason,
         }
     }
 
-    async fn raft_stopped(&self) -> String {
+    async fn wait_for_raft_exit(&self) -> String {
         let mut metrics = self.inner.raft.metrics();
         loop {
             if let Err(fatal) = &metrics.borrow_watched().running_state {
@@ -295,32 +299,33 @@ impl Node {
         &self.inner.settings.cluster
     }
 
-    /// The nodes that vote, by the newest membership in this node's log.
+    /// Returns the ids of the voters in the newest membership in this node's log.
     pub fn voters(&self) -> BTreeSet<u64> {
         self.inner.members().voters.into_iter().flatten().collect()
     }
 
-    /// Whether this node has joined its cluster. Until then, its log may lack members.
+    /// Returns true if this node has joined its cluster. Until then, the membership in its log may be incomplete.
     pub fn has_joined(&self) -> bool {
         self.inner.gate.is_open()
     }
 
-    /// All nodes of the cluster, by the newest membership in this node's log.
+    /// Returns the ids of all nodes in the newest membership in this node's log.
     pub fn members(&self) -> BTreeSet<u64> {
         self.inner.members().nodes.into_keys().collect()
     }
 
-    /// How this node identifies itself to its peers.
+    /// Returns the identity that this node presents to its peers.
     pub fn identity(&self) -> Identity {
         self.inner.identity.clone()
     }
 
-    /// Linearizable reads.
+    /// Returns the handle for linearizable reads.
     pub fn reads(&self) -> &Reads {
         &self.reads
     }
 
-    /// Reads from this node's state, once it holds everything that any node had acknowledged when this was called.
+    /// Performs a linearizable read: calls `read` once this node has applied every write that was acknowledged before
+    /// this call.
     ///
     /// # Errors
     /// As [`Reads::barrier`]; `Internal` if the state cannot be read.
@@ -329,63 +334,63 @@ impl Node {
         read(self.state()).map_err(Error::unreadable)
     }
 
-    /// The newest state of this node, which may be behind the leader's. Clients' reads need [`Node::reads`].
+    /// Returns this node's local state, which may lag behind the leader's. Reads for clients must use [`Node::reads`].
     pub fn state(&self) -> &dyn StateStorage {
         &*self.inner.state
     }
 
-    /// Reads a value that only this node has, and that is not part of the cluster's state.
+    /// Reads a node-local value, which is not part of the replicated state.
     ///
     /// # Errors
-    /// If it cannot be read.
-    pub fn stored<T: Record>(&self, meta: Meta) -> io::Result<Option<T>> {
-        get_stored(&*self.inner.log, meta, T::FORMAT)
+    /// If the value cannot be read.
+    pub fn read_local<T: Record>(&self, meta: Meta) -> io::Result<Option<T>> {
+        read_meta(&*self.inner.log, meta, T::FORMAT)
     }
 
-    /// Stores such a value. It is on disk when this returns.
+    /// Writes a node-local value, which is not part of the replicated state, and syncs it to disk.
     ///
     /// # Errors
-    /// If it cannot be written.
-    pub async fn store<T: Record>(&self, meta: Meta, value: &T) -> io::Result<()> {
+    /// If the value cannot be written.
+    pub async fn write_local<T: Record>(&self, meta: Meta, value: &T) -> io::Result<()> {
         put_synced(&*self.inner.log, meta, T::FORMAT, value).await
     }
 
-    /// Calls `on_events` with the steady time, in ms, and the events of each batch that is applied here
-    /// from now on. Only the first listener counts.
+    /// Registers a callback that receives the steady time, in ms, and the events of each batch that this node applies
+    /// from now on. Only the first registration has an effect.
     pub fn on_events(&self, on_events: impl Fn(u64, &[Event]) + Send + Sync + 'static) {
         self.inner.listener.set(on_events);
     }
 
-    /// How far this node has applied the log.
+    /// Returns a receiver that tracks how far this node has applied the log.
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.inner.progress.clone()
     }
 
-    /// How many times an API token was stored or revoked, as of the last entry applied here.
+    /// Returns a receiver that tracks the number of API token creations and revocations that this node has applied.
     pub fn token_changes(&self) -> watch::Receiver<u64> {
         self.inner.token_changes.clone()
     }
 
-    /// The current leader, as far as this node knows.
+    /// Returns the current leader, as far as this node knows.
     pub fn leadership(&self) -> Leadership {
         self.inner.leadership()
     }
 
-    /// Returns once the leadership differs from `was`.
-    pub async fn leadership_changed_from(&self, was: Leadership) {
-        self.inner.leadership_changed_from(was).await;
+    /// Waits until the leadership differs from `previous`.
+    pub async fn leadership_changed_from(&self, previous: Leadership) {
+        self.inner.leadership_changed_from(previous).await;
     }
 
     /// Checks that this node's data is trusted, and that a majority is reachable.
     ///
     /// # Errors
-    /// `NoLeader` if this node knows that one of them is not so.
+    /// `NoLeader` if this node's data is untrusted, or if a majority is known to be unreachable.
     pub fn check_quorum(&self) -> Result<()> {
         self.inner.check_trusted()?;
         self.inner.check_quorum()
     }
 
-    /// Checks that clients may write.
+    /// Checks that enough nodes have free disk space to accept client writes.
     ///
     /// # Errors
     /// `InsufficientStorage` if no majority of the nodes has enough disk space.
@@ -398,13 +403,13 @@ impl Node {
         Ok(())
     }
 
-    /// The round trip to the farthest peer that answers, without the time in queues.
+    /// Returns the round-trip time to the farthest reachable peer, excluding queueing delays.
     pub fn round_trip(&self) -> Duration {
         self.inner.peers.round_trip()
     }
 
-    /// Proposes a batch in `term`, behind those of earlier calls. The future has an outcome per group once the batch is
-    /// applied here.
+    /// Proposes a batch in `term`. Batches are appended in call order. The returned future yields one outcome per group
+    /// once this node has applied the batch.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -412,7 +417,7 @@ impl Node {
         &self,
         term: u64,
         batch: Vec<u8>,
-    ) -> Proposed<impl Future<Output = Proposed<Vec<GroupOutcome>>> + use<>> {
+    ) -> ProposeResult<impl Future<Output = ProposeResult<Vec<GroupOutcome>>> + use<>> {
         self.inner.check_trusted().map_err(|_| ProposeError::NotLeader)?;
         let (responder, done) = ProgressResponder::complete_only();
         let batch = EncodedBatch(Bytes::from(batch));
@@ -428,7 +433,7 @@ impl Node {
         })
     }
 
-    /// Sends a request to a peer, over its link for everything except entries and snapshots.
+    /// Sends a request to a peer over the shared link, which carries everything except log entries and snapshots.
     ///
     /// # Errors
     /// See [`tallykeep_peer::Link::call`]. A node that is not a member is unreachable.
@@ -449,21 +454,21 @@ impl Node {
         link.call(call, request).await
     }
 
-    /// Checks that this node can serve clients, by the last readiness probe.
+    /// Checks that this node can serve clients, according to the last readiness probe.
     ///
     /// # Errors
-    /// One sentence that says why it cannot.
+    /// One sentence that explains why the node is not ready.
     pub fn ready(&self) -> std::result::Result<(), String> {
         self.inner.ready()
     }
 
-    /// The cluster's status, for operators.
+    /// Returns the cluster's status report for operators.
     pub async fn report(&self) -> tallykeep_api_types::View {
         self.inner.report().await
     }
 
-    /// The index of the last applied entry, and the SHA-256 of all rows of the state, in hexadecimal. The hashes of all
-    /// nodes are equal at the same index. Reads the whole state; stops once `is_wanted` returns false.
+    /// Returns the index of the last applied entry, and the hex-encoded SHA-256 of all rows of the state. All nodes
+    /// have the same hash at the same index. Reads the whole state, and aborts once `is_wanted` returns false.
     ///
     /// # Errors
     /// If the state cannot be read, or the hash is no longer wanted.
@@ -480,8 +485,8 @@ impl Node {
 }
 
 impl Inner {
-    /// Reads the channel that [`Self::leadership_changed_from`] waits on, because openraft updates its channels one
-    /// after the other.
+    /// Returns the current leader. Reads the same channel that [`Self::leadership_changed_from`] waits on, because
+    /// openraft does not update its channels atomically.
     pub(super) fn leadership(&self) -> Leadership {
         let server = self.server.borrow_watched();
         let vote = &server.vote;
@@ -493,9 +498,9 @@ impl Inner {
         }
     }
 
-    pub(super) async fn leadership_changed_from(&self, was: Leadership) {
+    pub(super) async fn leadership_changed_from(&self, previous: Leadership) {
         let mut server = self.server.clone();
-        while self.leadership() == was {
+        while self.leadership() == previous {
             if server.changed().await.is_err() {
                 // Raft has stopped, and nothing will change any more.
                 return std::future::pending().await;
@@ -503,7 +508,7 @@ impl Inner {
         }
     }
 
-    /// The supervisor's latest verdict.
+    /// Returns the supervisor's latest verdict.
     pub(super) fn verdict(&self) -> Verdict {
         *self.verdict.borrow()
     }
@@ -515,45 +520,47 @@ impl Inner {
         Ok(())
     }
 
-    /// What is durable on this node's disk.
+    /// Returns the start number, term and commit index that are durable on this node's disk.
     pub(super) fn watermark(&self) -> DurableWatermark {
-        let (term, last) = self.synced.get();
+        let (term, last) = self.synced.term_and_index();
         let applied = self.progress.borrow().applied.unwrap_or(0);
         DurableWatermark {
-            starts: self.gate.join().record.starts,
+            starts: self.gate.state().record.starts,
             term,
             committed: applied.min(last),
         }
     }
 
-    /// What this node knows of another node. A leader also knows what that node has acknowledged since its last report.
-    pub(super) fn memory_of(&self, node: u64) -> Memory {
+    /// Returns this node's record of another node. On a leader, it includes the entries that `node` has acknowledged
+    /// since its last status report.
+    pub(super) fn peer_record(&self, node: u64) -> PeerRecord {
         let replication = self.raft.metrics().borrow_watched().replication.clone();
         let matching = replication.and_then(|matching| matching.get(&node).copied().flatten());
         let applied = self.progress.borrow().applied.unwrap_or(0);
         let acknowledged = matching.map_or(0, |last| last.index.min(applied));
-        let known = self.peers.remembered(node).unwrap_or_default();
-        Memory {
+        let known = self.peers.watermark_of(node).unwrap_or_default();
+        PeerRecord {
             watermark: DurableWatermark { committed: known.committed.max(acknowledged), ..known },
-            start: self.identity.starts_of(node),
-            displaced: self.identity.displaced(node),
+            start: self.identity.start_count(node),
+            displaced: self.identity.displaced_start(node),
             may_run_twice: self.identity.may_run_twice(node),
         }
     }
 }
 
-/// What is on a node's disk at its start. Stores `metadata` first, which syncs the log: after a crash of the process, some of it may be only in memory.
-async fn stored_promises(
+/// Returns the watermark of the data on disk at startup. Writes `metadata` first in order to sync the log, because
+/// after a process crash part of the log may be only in the page cache.
+async fn startup_watermark(
     metadata: &Metadata,
     log: &dyn LogStorage,
     state: &dyn StateStorage,
 ) -> io::Result<DurableWatermark> {
     metadata.write(log).await?;
-    let vote = get_stored(log, Meta::Vote, VOTE)?;
+    let vote = read_meta(log, Meta::Vote, VOTE)?;
     let last = log.last()?.map(|(index, _)| index);
     Ok(DurableWatermark {
         starts: metadata.join.starts,
         term: vote.map_or(0, |vote| vote.leader_id.term),
-        committed: last.max(state.marks().index).max(log.purged_to()).unwrap_or(0),
+        committed: last.max(state.position().index).max(log.purged_to()).unwrap_or(0),
     })
 }

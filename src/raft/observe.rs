@@ -16,69 +16,70 @@ const ROLES: [Role; 5] =
     [Role::Leader, Role::Follower, Role::Candidate, Role::Learner, Role::Joining];
 
 impl Node {
-    /// Sets the gauges of Raft and of the disk.
+    /// Updates the Raft and disk space gauges.
     ///
     /// # Errors
     /// If the disk cannot be read.
-    pub async fn observe(&self) -> Result<()> {
-        self.inner.observe_raft();
+    pub async fn update_gauges(&self) -> Result<()> {
+        self.inner.update_raft_gauges();
         let dir = self.inner.settings.dir.clone();
         let space = blocking(move || disk_space(&dir));
         let space = space.await.map_err(|error| Error::internal(error.to_string()))?;
-        gauges().disk_free_bytes.set(number(Some(space.free)));
-        gauges().disk_reserve_bytes.set(number(Some(self.inner.settings.disk_reserve_bytes)));
+        gauges().disk_free_bytes.set(to_gauge(Some(space.free)));
+        gauges().disk_reserve_bytes.set(to_gauge(Some(self.inner.settings.disk_reserve_bytes)));
         Ok(())
     }
 
-    /// Sets the gauges of the stores, and returns whether one of them has stopped writes. May wait for the disk.
+    /// Updates the gauges of the log and state stores. Returns true if either store has stopped writes. May block on
+    /// disk I/O.
     ///
     /// # Errors
     /// If a store cannot be read.
-    pub fn observe_stores(&self) -> io::Result<bool> {
-        self.inner.log.observe()?;
-        self.inner.state.observe()?;
+    pub fn update_store_gauges(&self) -> io::Result<bool> {
+        self.inner.log.update_metrics()?;
+        self.inner.state.update_metrics()?;
         let is_stopped = |db| gauges().write_stopped.with_label_values(&[db]).get() > 0;
         Ok(is_stopped("log") || is_stopped("state"))
     }
 
-    /// Counts the quarantined copies in the data folder. May wait for the disk.
+    /// Counts the quarantined copies in the data directory. May block on disk I/O.
     ///
     /// # Errors
-    /// If their folder cannot be read.
+    /// If the quarantine directory cannot be read.
     pub fn count_quarantined_copies(&self) -> io::Result<usize> {
-        Ok(Quarantine::of(&self.inner.settings.dir).copies()?.len())
+        Ok(Quarantine::new(&self.inner.settings.dir).copies()?.len())
     }
 }
 
 impl Inner {
-    fn observe_raft(&self) {
+    fn update_raft_gauges(&self) {
         let (gauges, status) = (gauges(), self.status());
         let metrics = self.raft.metrics().borrow_watched().clone();
         gauges.ready.set(i64::from(status.ready));
-        gauges.raft_term.set(number(Some(status.term)));
+        gauges.raft_term.set(to_gauge(Some(status.term)));
         for role in ROLES {
             gauges.raft_role.with_label_values(&[role.name()]).set(i64::from(role == status.role));
         }
-        gauges.raft_leader.set(number(status.leader));
-        gauges.raft_last_log.set(number(status.last_log));
-        gauges.raft_applied.set(number(status.applied));
-        gauges.raft_snapshot.set(number(metrics.snapshot.map(|id| id.index)));
-        gauges.raft_purged.set(number(metrics.purged.map(|id| id.index)));
+        gauges.raft_leader.set(to_gauge(status.leader));
+        gauges.raft_last_log.set(to_gauge(status.last_log));
+        gauges.raft_applied.set(to_gauge(status.applied));
+        gauges.raft_snapshot.set(to_gauge(metrics.snapshot.map(|id| id.index)));
+        gauges.raft_purged.set(to_gauge(metrics.purged.map(|id| id.index)));
         gauges.command_version.set(i64::from(self.progress.borrow().version));
-        // Only the leader knows how far the others are.
+        // Only the leader tracks the replication progress of other nodes.
         gauges.raft_lag_entries.reset();
         let last = status.last_log.unwrap_or(0);
         for (node, matching) in metrics.replication.into_iter().flatten() {
             if node != self.settings.id {
                 let lag = last.saturating_sub(matching.map_or(0, |id| id.index));
                 let lag_of = gauges.raft_lag_entries.with_label_values(&[&node.to_string()]);
-                lag_of.set(number(Some(lag)));
+                lag_of.set(to_gauge(Some(lag)));
             }
         }
     }
 }
 
-/// A gauge's value; 0 for `None`.
-fn number(value: Option<u64>) -> i64 {
+/// Converts an optional number to a gauge value. `None` becomes 0.
+fn to_gauge(value: Option<u64>) -> i64 {
     i64::try_from(value.unwrap_or(0)).unwrap_or(i64::MAX)
 }

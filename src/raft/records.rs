@@ -1,5 +1,5 @@
-//! The formats of the values that this crate stores. Most are types of openraft, so a new release of it may change
-//! the format of the data folder.
+//! The formats of the values that this crate stores. Most are openraft types, so a new openraft release may change the
+//! format of the data directory.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,10 +10,10 @@ use super::membership::metadata::Metadata;
 use super::recovery::history::Epoch;
 use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, Vote};
 
-/// An entry of the log. A batch inside it has a version of its own.
+/// The format of a log entry. The batch inside an entry is versioned separately.
 pub(super) const ENTRY: Format<Entry> = Format::new("a log entry");
 pub(super) const EPOCHS: Format<VecDeque<Epoch>> = Format::new("the history of the state");
-/// What is applied, committed or purged.
+/// The format of the id of the last applied, committed or purged entry.
 pub(super) const LOG_ID: Format<LogId> = Format::new("a position in the log");
 pub(super) const MEMBERSHIP: Format<StoredMembership> = Format::new("the membership");
 pub(super) const METADATA: Format<Metadata> = Format::new("the node's metadata");

@@ -1,4 +1,4 @@
-//! Whether a node can serve, and the status of the cluster.
+//! This node's readiness, and the cluster's status report.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use tallykeep_api_types::{Member, Role, StateHash, View};
 
-use super::membership::join::Memory;
+use super::membership::join::PeerRecord;
 use super::membership::peers::Status;
 use super::node::{Inner, Node};
 
@@ -17,7 +17,7 @@ impl Node {
         self.inner.raft.metrics().borrow_watched().current_term
     }
 
-    /// The newest command version that all nodes of the cluster support. `None` if a node's version is not known.
+    /// Returns the newest command version that all nodes support, or `None` if any node's version is unknown.
     pub fn common_version(&self) -> Option<u8> {
         let inner = &self.inner;
         let reachable = inner.peers.reachable();
@@ -51,7 +51,7 @@ impl Inner {
         // waits between them.
         let applied = self.progress.borrow().applied;
         let ready = self.ready().is_ok();
-        let join = self.gate.join().report();
+        let join = self.gate.state().report();
         let (steady, wall_ms) = (self.steady_time(), self.clock.wall_ms());
         let metrics = self.raft.metrics().borrow_watched().clone();
         Status {
@@ -65,15 +65,15 @@ impl Inner {
             wall_ms,
             steady,
             disk: self.disk(),
-            disk_hangs: self.synced.hangs(),
+            disk_hangs: self.synced.is_hanging(),
             is_stalled: self.verdict().is_stalled,
-            reaches: self.peers.reached(),
+            reaches: self.peers.participating(),
             members: self.members().nodes,
             reported_addresses: self.addresses.reported(),
             version_max: self.settings.version_max,
             join,
             watermark: self.watermark(),
-            memory: Memory::default(),
+            memory: PeerRecord::default(),
         }
     }
 
@@ -100,7 +100,7 @@ impl Inner {
             let status = of(*id);
             let known = match *id == own.id {
                 true => Some(own.watermark),
-                false => self.peers.remembered(*id),
+                false => self.peers.watermark_of(*id),
             };
             tallykeep_api_types::Node {
                 member: Member {
@@ -128,7 +128,7 @@ impl Inner {
             term: own.term,
             version: progress.version,
             removed: self.gate.is_open() && self.is_removed(),
-            membership: self.membership(),
+            membership: self.membership_position(),
             nodes: nodes.collect(),
             state_hash: StateHash {
                 applied: progress.applied.unwrap_or(0),

@@ -1,4 +1,4 @@
-//! openraft's generic types, spelled out in this file alone.
+//! The type configuration for openraft, and aliases for its generic types.
 
 use std::fmt;
 
@@ -31,12 +31,12 @@ impl fmt::Display for EncodedBatch {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied(pub Vec<GroupOutcome>);
 
-/// Where a node listens.
+/// The addresses on which a node listens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddress {
-    /// For clients: `host:port`.
+    /// The address for clients, as `host:port`.
     pub http: String,
-    /// For peers: `host:port`.
+    /// The address for peers, as `host:port`.
     pub peer: String,
 }
 

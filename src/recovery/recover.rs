@@ -1,48 +1,48 @@
-//! `tallykeep recover`: a cluster that has lost most of its machines goes on with what one has.
+//! `tallykeep recover`: continues a cluster from one surviving node after a majority is lost.
 
 use std::io;
 use std::sync::Arc;
 
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_primitives::finding::Finding;
+use tallykeep_primitives::finding::IntegrityFault;
 use tallykeep_storage::Quarantine;
 
 use crate::config::Settings;
 use crate::os;
-use crate::server::{members, open_stores};
+use crate::server::{configured_members, open_stores};
 
-/// Shows what the stopped node has; with `forget`, makes it a cluster of itself.
+/// Prints the last log entry of the stopped node. With `forget_others`, also turns the node into a single-node cluster.
 ///
 /// # Errors
-/// If the node runs, has no whole data, or its data cannot be read or written.
-pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
+/// If the node is running, or its data is incomplete, corrupt, unreadable or unwritable.
+pub async fn run(settings: Settings, forget_others: bool) -> io::Result<()> {
     if !settings.data.is_dir() {
         return Err(io::Error::other(format!(
-            "the folder {} does not exist",
+            "the directory {} does not exist",
             settings.data.display()
         )));
     }
-    if let Some(finding) = Quarantine::of(&settings.data).finding() {
-        return Err(unusable(&finding));
+    if let Some(finding) = Quarantine::new(&settings.data).finding() {
+        return Err(unusable_data_error(&finding));
     }
     os::check_owner(&settings.data)?;
     let (log, state, snapshots) = open_stores(&settings).await?;
     let survivor =
         tallykeep_raft::Survivor { log: Arc::new(log), state: Arc::new(state), snapshots };
-    survivor.verify().await.map_err(|error| match Corruption::of(&error) {
-        Some(corruption) => unusable(&corruption.into()),
+    survivor.verify().await.map_err(|error| match Corruption::from_io(&error) {
+        Some(corruption) => unusable_data_error(&corruption.into()),
         None => error,
     })?;
     let id = settings.id;
     let held = survivor.last_entry().await?;
     println!("node {id} has the log up to index {} of term {}", held.index, held.term);
-    if forget {
-        let node = members(&settings).remove(&id).unwrap_or_default();
+    if forget_others {
+        let node = configured_members(&settings).remove(&id).unwrap_or_default();
         survivor.force_new_cluster(id, node).await?;
         println!(
             "node {id} is now a single-node cluster: start it, and add new nodes to it.\n\
              The former members are rejected if they start with their old data:\n\
-             move their data folders aside first."
+             move their data directories away first."
         );
     } else {
         println!(
@@ -57,7 +57,7 @@ pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
     closed.await.map_err(io::Error::other)?
 }
 
-fn unusable(finding: &Finding) -> io::Error {
+fn unusable_data_error(finding: &IntegrityFault) -> io::Error {
     let advice = "use another node, or see docs/operations/recovery.md";
     io::Error::other(format!("{}; {advice}", finding.describe()))
 }

@@ -1,68 +1,68 @@
-//! `tallykeep restore`: nodes that are new begin with the state of a backup.
+//! `tallykeep restore`: initializes new nodes with the state in a backup file.
 
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
 
 use indicatif::HumanBytes;
 
-use tallykeep_api_types::cluster::backup::{Contents, Reader, verify};
+use tallykeep_api_types::cluster::backup::{BackupManifest, Reader, verify};
 use tallykeep_backup_scheduler::{BackupFile, find};
-use tallykeep_cli::bar;
+use tallykeep_cli::transfer_bar;
 use tallykeep_machine::check_version;
 use tallykeep_primitives::time;
 use tallykeep_raft::{self, Stores};
 use tallykeep_runtime::background::blocking;
 use tallykeep_storage::{
-    Crc32c, FileEntry, LogStorage, Manifest, Restoring, StateStorage, disk_space,
+    Crc32c, FileEntry, LogStorage, Manifest, RestoreGuard, StateStorage, disk_space,
 };
 
 use crate::config::Settings;
 use crate::os;
-use crate::server::{members, open_any_stores};
+use crate::server::{configured_members, open_stores_unchecked};
 
-/// What an operator must know after a restore.
-pub(crate) const AFTERWARDS: &str = "Texts that were redacted after this backup are back, and later legal holds are gone. \
+/// The notice that is printed for the operator after a restore.
+pub(crate) const RESTORE_NOTICE: &str = "Texts that were redacted after this backup are back, and later legal holds are gone. \
     Before clients return, run `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger. See \
     docs/operations/backup.md.";
 
-/// Reads all of a backup, and says what it holds. `source` is a file, a folder or a URL: see [`find`].
+/// Verifies a whole backup and prints a summary of its contents. `source` is a file, a directory or a URL: see
+/// [`find`].
 ///
 /// # Errors
-/// If it cannot be read; `InvalidData`, with the place, if it is not whole and unaltered.
-pub async fn check(source: &Path) -> io::Result<()> {
+/// If the backup cannot be read; `InvalidData`, with the location, if it is incomplete or corrupt.
+pub async fn verify_backup(source: &Path) -> io::Result<()> {
     let file = find(source, None).await?;
-    let (contents, id) = read(&file, verify).await?;
+    let (contents, id) = read_backup(&file, verify).await?;
     println!("file        {file}");
     println!("cluster     {}", contents.cluster);
     println!("entry       {} of term {}", contents.applied, contents.term);
-    println!("clock       {}", time::show(contents.clock_ms));
+    println!("clock       {}", time::format_millis(contents.clock_ms));
     println!("state hash  {}", contents.state_hash);
     println!("state       {}", HumanBytes(contents.state_bytes()));
-    println!("made by     node {}, tallykeep {}", contents.node, contents.tallykeep);
+    println!("created by  node {}, tallykeep {}", contents.node, contents.tallykeep);
     println!("id          {id}");
     println!("The backup is intact.");
     Ok(())
 }
 
-/// Puts the state of a backup in the data folder of a node that is new, as one of a cluster of all the
-/// nodes that the settings list. `source` is a file, a folder or a URL: see [`find`].
+/// Restores a backup into the data directory of a new node. The new cluster consists of all nodes that the settings
+/// list. `source` is a file, a directory or a URL: see [`find`].
 ///
 /// # Errors
-/// If there is data already, the backup is not whole and unaltered or not of the cluster that the
-/// settings name (unless `any_cluster`), or something cannot be written. The data folder is then as it
-/// was.
+/// If the data directory is not empty, the backup is incomplete or corrupt, the backup is from another cluster (unless
+/// `any_cluster` is set), or a write fails. The data directory is then left unchanged.
 pub async fn run(settings: Settings, source: &Path, any_cluster: bool) -> io::Result<()> {
     let file = find(source, (!any_cluster).then_some(&settings.cluster)).await?;
     os::check_owner(&settings.data)?;
     let (contents, id, hash) = restore(&settings, &file, any_cluster).await?;
-    let ids: Vec<String> = members(&settings).keys().map(u64::to_string).collect();
+    let ids: Vec<String> = configured_members(&settings).keys().map(u64::to_string).collect();
     let node = settings.id;
     println!(
         "node {node} has the state of cluster {:?} at entry {} of term {}, {}",
         contents.cluster,
         contents.applied,
         contents.term,
-        time::show(contents.clock_ms)
+        time::format_millis(contents.clock_ms)
     );
     println!("file        {file}");
     println!("backup      {id}");
@@ -73,20 +73,20 @@ pub async fn run(settings: Settings, source: &Path, any_cluster: bool) -> io::Re
          this backup and started.",
         ids.join(", ")
     );
-    println!("{AFTERWARDS}");
+    println!("{RESTORE_NOTICE}");
     Ok(())
 }
 
-/// Fills the data folder from `file`. Returns what the backup holds, its id, and the hash of the restored state.
+/// Restores `file` into the data directory. Returns the backup's contents, its id, and the hash of the restored state.
 pub(crate) async fn restore(
     settings: &Settings,
     file: &BackupFile,
     any_cluster: bool,
-) -> io::Result<(Contents, String, [u8; 32])> {
-    let reader = read(file, Reader::open).await?;
-    let contents = reader.contents().clone();
-    check_fit(settings, &contents, any_cluster)?;
-    let restoring = Restoring::begin(&settings.data)?;
+) -> io::Result<(BackupManifest, String, [u8; 32])> {
+    let reader = read_backup(file, Reader::open).await?;
+    let contents = reader.manifest().clone();
+    check_compatible(settings, &contents, any_cluster)?;
+    let restoring = RestoreGuard::begin(&settings.data)?;
     let (free, wanted) = (disk_space(&settings.data)?.free, contents.state_bytes());
     if free < wanted {
         let message = format!(
@@ -97,19 +97,19 @@ pub(crate) async fn restore(
         );
         return Err(io::Error::new(ErrorKind::StorageFull, message));
     }
-    let stores = open_any_stores(settings).await?;
+    let stores = open_stores_unchecked(settings).await?;
     let unpacked = tokio::task::spawn_blocking(move || {
         let id = unpack(reader, &stores)?;
         Ok::<_, io::Error>((id, stores))
     });
     let unpacked = unpacked.await.map_err(io::Error::other)?;
-    let (id, stores) = unpacked.map_err(|error| of(file, &error))?;
-    let (node, nodes) = (settings.id, members(settings));
+    let (id, stores) = unpacked.map_err(|error| with_file_name(file, &error))?;
+    let (node, nodes) = (settings.id, configured_members(settings));
     let whose = (settings.cluster.as_str(), node);
     tallykeep_raft::initialize_restored(&stores, id.clone(), &contents, whose, nodes).await?;
     let closed = tokio::task::spawn_blocking(move || {
         let (log, state, _) = stores;
-        // Every row is read, so that none is damaged.
+        // Hashing reads every row, and so detects corruption.
         let (_, hash) = state.content_hash(&|| true)?;
         log.close()?;
         Ok::<_, io::Error>(hash)
@@ -119,13 +119,17 @@ pub(crate) async fn restore(
     Ok((contents, id, hash))
 }
 
-/// The name of the cluster whose backup this is.
-pub(crate) async fn cluster_of(file: &BackupFile) -> io::Result<String> {
-    Ok(read(file, Reader::open).await?.contents().cluster.clone())
+/// Returns the name of the cluster that created a backup file.
+pub(crate) async fn read_cluster_name(file: &BackupFile) -> io::Result<String> {
+    Ok(read_backup(file, Reader::open).await?.manifest().cluster.clone())
 }
 
-/// Whether a backup is for the cluster of these settings.
-fn check_fit(settings: &Settings, contents: &Contents, any_cluster: bool) -> io::Result<()> {
+/// Checks that a backup's cluster name and version are compatible with the settings.
+fn check_compatible(
+    settings: &Settings,
+    contents: &BackupManifest,
+    any_cluster: bool,
+) -> io::Result<()> {
     if settings.cluster != contents.cluster && !any_cluster {
         let message = format!(
             "this is a backup of cluster {:?}, but the configuration is for {:?}: use --any-cluster to \
@@ -137,9 +141,9 @@ fn check_fit(settings: &Settings, contents: &Contents, any_cluster: bool) -> io:
     check_version(contents.version, settings.version_max)
 }
 
-/// Puts the state in the place of the empty one, and gives the backup's id.
+/// Replaces the empty state with the state in the backup, and returns the backup's id.
 fn unpack(reader: Reader<impl Read>, (_, state, snapshots): &Stores) -> io::Result<String> {
-    let files = reader.contents().files.iter();
+    let files = reader.manifest().files.iter();
     let files =
         files.map(|file| FileEntry { name: file.name.clone(), bytes: file.bytes, crc32c: 0 });
     let manifest = Manifest { meta: Vec::new(), files: files.collect() };
@@ -149,7 +153,7 @@ fn unpack(reader: Reader<impl Read>, (_, state, snapshots): &Stores) -> io::Resu
         incoming.write(&file.name, offset, piece)?;
         crc.update(piece);
         if offset + piece.len() as u64 == file.bytes {
-            // What was read is about to be proven; this proves what was written.
+            // The reader verifies the bytes that were read. This checksum verifies the bytes that were written.
             incoming.set_checksum(&file.name, std::mem::take(&mut crc).value());
         }
         Ok(())
@@ -159,20 +163,20 @@ fn unpack(reader: Reader<impl Read>, (_, state, snapshots): &Stores) -> io::Resu
     Ok(id)
 }
 
-/// Opens a backup, and calls `with` where it may block. Progress goes to stderr.
-async fn read<T: Send + 'static>(
+/// Opens a backup file and passes it to `consume` on a blocking thread. Progress goes to stderr.
+async fn read_backup<T: Send + 'static>(
     file: &BackupFile,
-    with: fn(Box<dyn Read + Send>) -> io::Result<T>,
+    consume: fn(Box<dyn Read + Send>) -> io::Result<T>,
 ) -> io::Result<T> {
     let opened = file.clone();
     let read = blocking(move || {
         let (from, bytes) = opened.open()?;
-        with(Box::new(BufReader::new(bar(bytes).wrap_read(from))))
+        consume(Box::new(BufReader::new(transfer_bar(bytes).wrap_read(from))))
     });
-    read.await.map_err(|error| of(file, &error))
+    read.await.map_err(|error| with_file_name(file, &error))
 }
 
-/// `error`, with the file that it is about.
-fn of(file: &BackupFile, error: &io::Error) -> io::Error {
+/// Prefixes an error message with the name of the backup file.
+fn with_file_name(file: &BackupFile, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{file}: {error}"))
 }

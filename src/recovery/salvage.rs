@@ -1,4 +1,5 @@
-//! `tallykeep salvage`: exports the audit entries that a copy of a node's data has, and the running cluster lacks.
+//! `tallykeep salvage`: exports the audit entries that exist in a copy of a node's data, but are missing from the
+//! running cluster.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -7,21 +8,22 @@ use std::process::ExitCode;
 
 use tallykeep_cli::{ClusterLogs, Endpoints, Error, exit};
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, day_at, id_in, named_day};
+use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, entry_id, parse_day, utc_day};
 use tallykeep_raft::Salvage;
 use tallykeep_storage::{Quarantine, SalvageReader};
 
-/// Entries that are compared with the cluster's at once.
-const ENTRIES: u64 = 4096;
-/// The characters of a log's name that its file has. A number makes the file's name unique.
+/// Number of entries that are compared with the cluster in one batch.
+const BATCH_ENTRIES: u64 = 4096;
+/// Maximum number of characters of a log's name in the name of its output file. A numeric suffix makes the file name
+/// unique.
 const NAME_CHARS_MAX: usize = 100;
 
 /// Arguments of `tallykeep salvage`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// A copy that was set aside, such as DATA/set-aside/1, or the data folder of a node that is stopped.
+    /// A quarantined copy, such as DATA/set-aside/1, or the data directory of a stopped node.
     folder: PathBuf,
-    /// The folder to create. It gets one file for each log that lacks entries.
+    /// The directory to create. It receives one file for each log with missing entries.
     output: PathBuf,
     /// Also export entries that are older than the cluster's retention.
     #[arg(long)]
@@ -36,11 +38,11 @@ pub struct Args {
     endpoints: Endpoints,
 }
 
-/// Writes the files, and prints for each the command that loads it. The exit code is 1 if something could not be read, or
-/// was left out unasked.
+/// Exports the missing entries, and prints the command that loads each file. The exit code is 1 if some data was
+/// unreadable, or was omitted without the operator's consent.
 ///
 /// # Errors
-/// If the folder has no usable data or is in use, the cluster does not answer, or a file cannot be written.
+/// If the directory contains no usable data or is in use, the cluster does not respond, or a file cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let mut is_whole = true;
     let mut lost = |what: String| {
@@ -51,35 +53,35 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let remains = SalvageReader::open(&args.folder, &mut lost).map_err(unreadable)?;
     let copy = Salvage::new(&remains, &mut lost).map_err(unreadable)?;
     let bindings = copy.bindings();
-    let cluster = ClusterLogs::of(&args.endpoints).await?;
-    let is_expired = cluster.expiry().await?;
-    fs::create_dir(&args.output).map_err(unwritten(&args.output))?;
+    let cluster = ClusterLogs::fetch(&args.endpoints).await?;
+    let is_expired = cluster.expiry_predicate().await?;
+    fs::create_dir(&args.output).map_err(write_error(&args.output))?;
     let (mut exported, mut expired) = (0, 0);
     for (log, number) in copy.logs(&mut lost).iter().zip(1..) {
         let title = log.object.title();
         let path = args.output.join(format!("{title:.NAME_CHARS_MAX$}.{number}.ndjson"));
-        let mut file = Output { path, ..Output::default() };
-        let day = log.object.name.as_deref().and_then(named_day);
-        // `import` goes by an entry's time, and a client may log to any day.
+        let mut file = OutputFile { path, ..OutputFile::default() };
+        let day = log.object.name.as_deref().and_then(parse_day);
+        // `import` chooses the log by an entry's timestamp, but a client may write to the log of any day.
         let mut is_of_day = true;
-        // Statements have another retention.
+        // Usage statements have their own retention.
         let is_expired = |at_ms| log.object.namespace != usage_log::NAMESPACE && is_expired(at_ms);
-        for first in log.sequences.clone().step_by(ENTRIES as usize) {
-            let wanted = first..log.sequences.end.min(first + ENTRIES);
+        for first in log.sequences.clone().step_by(BATCH_ENTRIES as usize) {
+            let wanted = first..log.sequences.end.min(first + BATCH_ENTRIES);
             let entries = copy.entries(log, wanted, &mut lost);
-            for (at_ms, entry) in lacking(&cluster, &log.object, entries).await? {
+            for (at_ms, entry) in missing_entries(&cluster, &log.object, entries).await? {
                 if !args.keep_expired && is_expired(at_ms) {
                     expired += 1;
                 } else {
                     file.has_expired |= is_expired(at_ms);
-                    is_of_day &= day == Some(day_at(at_ms));
-                    file.add(&entry).map_err(unwritten(&file.path))?;
+                    is_of_day &= day == Some(utc_day(at_ms));
+                    file.add(&entry).map_err(write_error(&file.path))?;
                 }
             }
         }
-        if file.finish().map_err(unwritten(&file.path))? {
+        if file.finish().map_err(write_error(&file.path))? {
             exported += file.entries;
-            print_loading(&file, &log.object, &bindings, is_of_day);
+            print_load_command(&file, &log.object, &bindings, is_of_day);
         }
     }
     println!("{exported} entries that the cluster lacks were exported.");
@@ -90,19 +92,24 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         is_whole = false;
         eprintln!("tallykeep: add --keep-expired to export them, or --skip-expired to accept that");
     }
-    if Quarantine::of(&args.folder).copies().map_or(true, |copies| !copies.is_empty()) {
+    if Quarantine::new(&args.folder).copies().map_or(true, |copies| !copies.is_empty()) {
         is_whole = false;
-        eprintln!("tallykeep: this folder has copies in set-aside/: salvage each of them too");
+        eprintln!("tallykeep: this directory has copies in set-aside/: salvage each of them too");
     }
     if !is_whole {
         eprintln!("tallykeep: keep {}: it may have more entries", args.folder.display());
     }
-    Ok(exit::of(is_whole))
+    Ok(exit::from_success(is_whole))
 }
 
-/// Prints what `file` has, and the command that loads it into the log `object`. `is_of_day`: the log is that of the day
-/// of each entry.
-fn print_loading(file: &Output, object: &ObjectRef, bindings: &BindingKeys, is_of_day: bool) {
+/// Prints a summary of `file`, and the command that loads it into the log `object`. `is_of_day` is true if every
+/// entry's timestamp falls on that log's day.
+fn print_load_command(
+    file: &OutputFile,
+    object: &ObjectRef,
+    bindings: &BindingKeys,
+    is_of_day: bool,
+) {
     let all = bindings.iter().map(|(name, key)| (name, Namespace::new(key)));
     let (routes, own): (Vec<_>, Vec<_>) = all
         .filter(|(_, namespace)| namespace.id() == object.namespace)
@@ -118,12 +125,12 @@ fn print_loading(file: &Output, object: &ObjectRef, bindings: &BindingKeys, is_o
         return;
     };
     println!("of {binding}");
-    if object.name.as_deref() == Some(tallykeep_http::bindings::RECORD) {
+    if object.name.as_deref() == Some(tallykeep_http::bindings::ADMIN_LOG) {
         println!("  keep this file: only the nodes write to this log");
         return;
     }
-    let path = quoted(&path);
-    // `import` knows only the binding of `/log`.
+    let path = shell_quote(&path);
+    // `import` supports only the binding of `/log`.
     if is_of_day && !routes.is_empty() {
         println!(
             "  tallykeep import {path}{}",
@@ -132,42 +139,43 @@ fn print_loading(file: &Output, object: &ObjectRef, bindings: &BindingKeys, is_o
         return;
     }
     let object = match object.name.as_deref().filter(|name| !name.contains(char::is_control)) {
-        Some(name) => format!("--object={}", quoted(name)),
+        Some(name) => format!("--object={}", shell_quote(name)),
         None => format!("--object-id={}", namespace.hex(object.id)),
     };
-    let (binding, key) = (quoted(binding), quoted(&format!("{}.{}", file.first_id, file.entries)));
+    let (binding, key) =
+        (shell_quote(binding), shell_quote(&format!("{}.{}", file.first_id, file.entries)));
     println!("  tallykeep log --batch {path} --binding={binding} {object} --idempotency-key={key}");
 }
 
-/// `text` as one word of a shell.
-fn quoted(text: &str) -> String {
+/// Quotes `text` as a single shell word, if necessary.
+fn shell_quote(text: &str) -> String {
     match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:".contains(&byte)) {
         true => text.to_owned(),
         false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }
 
-/// Those of the `entries` of a log, each with its time, that the cluster does not have.
-async fn lacking(
+/// Returns the `entries` (timestamp and JSON) that are missing from the cluster's copy of the log `object`.
+async fn missing_entries(
     cluster: &ClusterLogs,
     object: &ObjectRef,
     mut entries: Vec<(u64, Vec<u8>)>,
 ) -> Result<Vec<(u64, Vec<u8>)>, Error> {
     let times_ms = || entries.iter().map(|(at_ms, _)| *at_ms);
     if let Some((first_ms, last_ms)) = times_ms().min().zip(times_ms().max()) {
-        let known = cluster.ids(&hex::encode(object.id.0), first_ms..=last_ms).await?;
-        entries.retain(|(_, entry)| !known.contains(&*String::from_utf8_lossy(id_in(entry))));
+        let known = cluster.entry_ids(&hex::encode(object.id.0), first_ms..=last_ms).await?;
+        entries.retain(|(_, entry)| !known.contains(&*String::from_utf8_lossy(entry_id(entry))));
     }
     Ok(entries)
 }
 
-fn unwritten(path: &Path) -> impl FnOnce(io::Error) -> Error {
+fn write_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
     |source| Error::Write { path: path.to_owned(), source }
 }
 
-/// The file of one log, which is created with its first entry.
+/// The output file for one log. The file is created when the first entry is added.
 #[derive(Default)]
-struct Output {
+struct OutputFile {
     path: PathBuf,
     file: Option<BufWriter<File>>,
     entries: u64,
@@ -176,12 +184,12 @@ struct Output {
     has_expired: bool,
 }
 
-impl Output {
+impl OutputFile {
     fn add(&mut self, entry: &[u8]) -> io::Result<()> {
         let file = match &mut self.file {
             Some(file) => file,
             none => {
-                self.first_id = String::from_utf8_lossy(id_in(entry)).into_owned();
+                self.first_id = String::from_utf8_lossy(entry_id(entry)).into_owned();
                 none.insert(BufWriter::new(File::create_new(&self.path)?))
             }
         };
@@ -189,7 +197,7 @@ impl Output {
         file.write_all(entry).and_then(|()| file.write_all(b"\n"))
     }
 
-    /// Makes the file durable. Returns whether there is one.
+    /// Syncs the file to disk. Returns false if no file was created.
     fn finish(&mut self) -> io::Result<bool> {
         let Some(file) = self.file.take() else { return Ok(false) };
         file.into_inner()?.sync_all().map(|()| true)

@@ -1,6 +1,7 @@
-//! Threads for work that blocks, and for long work, which gives way to requests.
+//! Runs blocking work, and long low-priority work, outside the async runtime's worker threads.
 //!
-//! On a single-threaded runtime, what a task waits for runs in place, because the simulation relies on the order of events.
+//! On a single-threaded runtime, awaited work runs inline instead, because the simulation relies on a deterministic
+//! order of events.
 
 use std::{io, thread};
 
@@ -8,9 +9,10 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
 use tokio::task::{block_in_place, spawn_blocking};
 
-/// How much lower their priority is.
+/// Nice increment of background threads.
 const NICE: i32 = 10;
-/// How much lower it is for work that others wait for: a third of a request's share of a busy processor.
+/// Nice increment for work that a caller is blocked on. It gives the thread a third of a request thread's share of a
+/// busy CPU.
 const NICE_AWAITED: i32 = 5;
 
 /// Runs `work`, which may block, on a thread for blocking work.
@@ -20,13 +22,13 @@ const NICE_AWAITED: i32 = 5;
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    if runs_in_place() {
+    if runs_inline() {
         return work();
     }
     spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Runs `work` as [`spawn`] does, and returns its result.
+/// Runs `work` on a new low-priority thread, and returns its result.
 ///
 /// # Errors
 /// The error of `work`, or if it panics or the thread cannot be started.
@@ -34,20 +36,20 @@ pub async fn run<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    if runs_in_place() {
+    if runs_inline() {
         return work();
     }
     let (done, result) = oneshot::channel();
-    // Nobody waits for it if the node is being stopped.
+    // The receiver is gone if the node is shutting down.
     spawn(name, move || drop(done.send(work())));
     result.await.map_err(io::Error::other)?
 }
 
-/// Runs `work`, which may take seconds of processor time, on a thread of its own: a thread cannot raise its priority again. If
-/// it cannot be started, `work` is dropped.
+/// Runs `work`, which may take seconds of CPU time, on a new low-priority thread. Threads are not reused, because a
+/// thread cannot raise its priority again. If the thread cannot be started, `work` is dropped.
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
     let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
-        give_way(NICE);
+        lower_priority(NICE);
         work();
     });
     if let Err(error) = started {
@@ -55,22 +57,23 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Runs `work`, which takes long, for a task of the runtime. The other tasks go on meanwhile.
+/// Runs long `work` on a low-priority thread, and blocks the calling task until it finishes. The runtime's other tasks
+/// keep running.
 ///
 /// # Panics
-/// As [`wait_for`].
+/// If `work` panics, or the thread cannot be started.
 pub fn run_blocking<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
-    if runs_in_place() { work() } else { block_in_place(|| wait_for(name, work)) }
+    if runs_inline() { work() } else { block_in_place(|| wait_for(name, work)) }
 }
 
-/// Runs `work` on a thread of its own, and waits for it.
+/// Runs `work` on a new low-priority thread, and blocks until it finishes.
 ///
 /// # Panics
 /// If `work` panics, or the thread cannot be started.
 pub fn wait_for<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, || {
-            give_way(NICE_AWAITED);
+            lower_priority(NICE_AWAITED);
             work()
         });
         let done = thread.expect("a thread can be started").join();
@@ -78,12 +81,12 @@ pub fn wait_for<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-fn runs_in_place() -> bool {
+fn runs_inline() -> bool {
     Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
 }
 
 /// Lowers the priority of the calling thread.
-fn give_way(nice: i32) {
+fn lower_priority(nice: i32) {
     // On Linux, this applies to the calling thread alone.
     if let Err(error) = rustix::process::nice(nice) {
         tracing::debug!(%error, "cannot lower the priority of background work");

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 pub trait Clock: Send + Sync + 'static {
     /// The wall clock, in ms since the Unix epoch.
     fn wall_ms(&self) -> u64;
-    /// The time since some fixed moment. It never goes back, and does not depend on the wall clock.
+    /// Returns the time since an arbitrary fixed moment. It never decreases, and does not depend on the wall clock.
     fn monotonic(&self) -> Duration;
 }
 
-/// The wall clock at a past `moment`, since the Unix epoch. Wrong if the wall clock was changed since.
-pub fn wall_at(moment: Instant) -> Duration {
+/// Converts a past `moment` to the time since the Unix epoch. The result is wrong if the wall clock has been adjusted
+/// since then.
+pub fn to_unix_time(moment: Instant) -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     now.saturating_sub(moment.elapsed())
 }

@@ -1,6 +1,6 @@
-//! The one place to which everything reports that this node's data cannot be trusted.
+//! Collects all reports that this node's data is corrupt or has diverged.
 //!
-//! `raft/recovery/corruption.rs` says what follows from a report.
+//! `raft/recovery/corruption.rs` describes how the node reacts to a report.
 
 use std::io;
 use std::sync::Arc;
@@ -8,17 +8,18 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_primitives::finding::Finding;
+use tallykeep_primitives::finding::IntegrityFault;
 
-/// The first finding about one node's data. It is never taken back. Clones share it.
+/// Records the first finding that a node's data is corrupt or has diverged. The finding is never cleared. Clones share
+/// it.
 #[derive(Clone, Debug, Default)]
-pub struct Damage {
-    first: Arc<watch::Sender<Option<Finding>>>,
+pub struct CorruptionMonitor {
+    first: Arc<watch::Sender<Option<IntegrityFault>>>,
 }
 
-impl Damage {
-    /// Reports a finding. From now on the node answers no client, and sends no snapshot.
-    pub fn report(&self, finding: Finding) {
+impl CorruptionMonitor {
+    /// Reports a finding. From then on the node serves no clients and sends no snapshots.
+    pub fn report(&self, finding: IntegrityFault) {
         self.first.send_if_modified(|first| {
             let is_first = first.is_none();
             first.get_or_insert(finding);
@@ -26,21 +27,21 @@ impl Damage {
         });
     }
 
-    /// Reports `error` if it is a [`Corruption`], and returns it. All other errors are only returned.
-    pub fn note(&self, error: io::Error) -> io::Error {
-        if let Some(corruption) = Corruption::of(&error) {
+    /// Reports `error` if it is a [`Corruption`]. Always returns `error` unchanged.
+    pub fn report_if_corrupt(&self, error: io::Error) -> io::Error {
+        if let Some(corruption) = Corruption::from_io(&error) {
             self.report(corruption.into());
         }
         error
     }
 
     /// The first finding, if there is any.
-    pub fn finding(&self) -> Option<Finding> {
+    pub fn finding(&self) -> Option<IntegrityFault> {
         self.first.borrow().clone()
     }
 
-    /// Returns the first finding, once there is one.
-    pub async fn found(&self) -> Finding {
+    /// Waits until a finding is reported, and returns the first one.
+    pub async fn wait_for_finding(&self) -> IntegrityFault {
         let mut first = self.first.subscribe();
         let found = first.wait_for(Option::is_some).await.map(|found| found.clone());
         found.ok().flatten().expect("the sender is alive, and the finding is set")
@@ -55,7 +56,7 @@ mod tests {
 
     #[test]
     fn only_corruption_is_reported() {
-        let (damage, format) = (Damage::default(), Format::<u64>::new("a number"));
+        let (damage, format) = (CorruptionMonitor::default(), Format::<u64>::new("a number"));
         let truncated = &format.encode(&u64::MAX)[..3];
         for unrelated in [
             io::Error::new(io::ErrorKind::InvalidData, "invalid certificate"),
@@ -65,10 +66,10 @@ mod tests {
             // A row of a newer build.
             format.decode_stored(&encode_as(2, &7u64)).unwrap_err(),
         ] {
-            assert_eq!(damage.note(unrelated).kind(), io::ErrorKind::InvalidData);
+            assert_eq!(damage.report_if_corrupt(unrelated).kind(), io::ErrorKind::InvalidData);
             assert_eq!(damage.finding(), None);
         }
-        damage.note(format.decode_stored(truncated).unwrap_err());
-        assert!(matches!(damage.finding(), Some(Finding::Damaged(_))));
+        damage.report_if_corrupt(format.decode_stored(truncated).unwrap_err());
+        assert!(matches!(damage.finding(), Some(IntegrityFault::Corrupt(_))));
     }
 }

@@ -11,22 +11,22 @@ use tokio::time::Instant;
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
 tokio::task_local! {
-    /// The deadline of the request that this task answers; `None` until it is first needed.
+    /// The deadline of the request that this task is handling; `None` until it is first needed.
     static CURRENT: Cell<Option<Instant>>;
 }
 
-/// Awaits `future`, which answers one request.
+/// Runs `future`, the handler of one request, with its own deadline.
 pub fn scope<F: Future>(future: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(Cell::new(None), future)
 }
 
-/// Lets `future` run in another task with the deadline of this task's request.
-pub fn shared<F: Future>(future: F) -> impl Future<Output = F::Output> {
+/// Wraps `future` so that it keeps the current request's deadline when it runs in another task.
+pub fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(Cell::new(Some(current())), future)
 }
 
-/// The deadline of the request that this task answers: [`REQUEST_TIMEOUT`] after this function was first
-/// called for it. Outside of requests it is that long from now.
+/// Returns the current request's deadline: [`REQUEST_TIMEOUT`] after the first call of this function for that request.
+/// Outside a request, returns the timeout counted from now.
 pub fn current() -> Instant {
     let fresh = || Instant::now() + REQUEST_TIMEOUT;
     CURRENT
@@ -38,8 +38,8 @@ pub fn current() -> Instant {
         .unwrap_or_else(|_| fresh())
 }
 
-/// Awaits `future`, which waits for the client. That time does not count: the deadline is extended by it.
-pub async fn paused<F: Future>(future: F) -> F::Output {
+/// Awaits `future`, which waits for the client, and extends the request's deadline by the time spent waiting.
+pub async fn pause_during<F: Future>(future: F) -> F::Output {
     let Ok(Some(deadline)) = CURRENT.try_with(Cell::get) else { return future.await };
     let began = Instant::now();
     let output = future.await;
@@ -60,12 +60,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn all_steps_of_a_request_have_one_deadline() {
         let request = async {
-            paused(sleep(SECOND)).await;
+            pause_during(sleep(SECOND)).await;
             let deadline = current();
             assert_eq!(deadline, Instant::now() + REQUEST_TIMEOUT);
             sleep(SECOND).await;
             assert_eq!(current(), deadline);
-            paused(sleep(SECOND)).await;
+            pause_during(sleep(SECOND)).await;
             assert_eq!(current(), deadline + SECOND, "the client took that second");
         };
         scope(request).await;

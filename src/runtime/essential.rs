@@ -1,7 +1,7 @@
 //! Essential tasks: if one of them ends or panics, the node stops, with a message that names the task.
 //!
-//! In tokio a panic only ends its own task. Otherwise a node without its proposal pipeline would stay leader and ready,
-//! and refuse every change.
+//! In tokio a panic only ends its own task. Without this supervision, a node that has lost its proposal pipeline would
+//! stay leader and ready, but reject every write.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -10,41 +10,41 @@ use std::thread;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Which of a node's essential tasks ended first. Clones share it.
+/// Supervises a node's essential tasks, and records which one exited first. Clones share the record.
 #[derive(Clone, Debug, Default)]
-pub struct Essential {
+pub struct TaskMonitor {
     ended: Arc<watch::Sender<Option<String>>>,
 }
 
-impl Essential {
-    /// An empty set of tasks that are essential to this node.
+impl TaskMonitor {
+    /// Creates an empty set of supervised tasks.
     pub fn tasks(&self) -> Tasks {
         Tasks { essential: self.clone(), running: JoinSet::new() }
     }
 
-    /// Watches `task`, which may end, but must not panic.
-    pub fn unless_panicked<F: Future>(
+    /// Wraps `task` so that a panic in it stops the node. The task may finish normally.
+    pub fn watch_for_panic<F: Future>(
         &self,
         name: &'static str,
         task: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        self.watched(name, true, task)
+        self.supervise(name, true, task)
     }
 
-    /// Returns once an essential task has ended or panicked, with a message that names it.
-    pub async fn ended(&self) -> String {
+    /// Waits until an essential task exits or panics, and returns a message that names the task.
+    pub async fn wait_for_exit(&self) -> String {
         let mut ended = self.ended.subscribe();
         let reason = ended.wait_for(Option::is_some).await.map(|reason| reason.clone());
         reason.ok().flatten().expect("the sender is alive, and the reason is set")
     }
 
-    fn watched<F: Future>(
+    fn supervise<F: Future>(
         &self,
         name: &'static str,
         may_end: bool,
         task: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        let end = End { essential: self.clone(), name, may_end };
+        let end = ExitGuard { essential: self.clone(), name, may_end };
         async move {
             let _end = end;
             task.await
@@ -55,18 +55,18 @@ impl Essential {
 /// A set of essential tasks. They are aborted when this is dropped.
 #[derive(Debug)]
 pub struct Tasks {
-    essential: Essential,
+    essential: TaskMonitor,
     running: JoinSet<()>,
 }
 
 impl Tasks {
-    /// Starts `task`. The node's last message has its `name` if it ends.
+    /// Spawns `task`. If it exits, the node stops with a message that contains `name`.
     pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        self.running.spawn(self.essential.watched(name, false, task));
+        self.running.spawn(self.essential.supervise(name, false, task));
     }
 
     /// Waits until all tasks have ended by themselves.
-    pub async fn finished(&mut self) {
+    pub async fn join_all(&mut self) {
         while self.running.join_next().await.is_some() {}
     }
 
@@ -76,21 +76,21 @@ impl Tasks {
     }
 }
 
-/// Reports the end of a task when it is dropped with it.
-struct End {
-    essential: Essential,
+/// A guard that a task owns. Dropping it reports the task's exit to the monitor.
+struct ExitGuard {
+    essential: TaskMonitor,
     name: &'static str,
     may_end: bool,
 }
 
-impl Drop for End {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
         let how = match (thread::panicking(), self.may_end) {
             (true, _) => "panicked",
             (false, false) => "ended",
             (false, true) => return,
         };
-        // The first one is the cause of any others.
+        // Only the first exit is recorded, because it is the cause of any others.
         self.essential.ended.send_if_modified(|reason| {
             let is_first = reason.is_none();
             reason.get_or_insert_with(|| format!("its task \"{}\" has {how}", self.name));
@@ -107,28 +107,28 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_task_that_ends_is_named_with_how_it_ended() {
-        let essential = Essential::default();
+        let essential = TaskMonitor::default();
         let mut tasks = essential.tasks();
         tasks.spawn("endless", std::future::pending());
-        assert!(essential.ended().now_or_never().is_none());
+        assert!(essential.wait_for_exit().now_or_never().is_none());
         tasks.spawn("broken", async { panic!("a panic that is expected") });
-        assert_eq!(essential.ended().await, "its task \"broken\" has panicked");
+        assert_eq!(essential.wait_for_exit().await, "its task \"broken\" has panicked");
         tasks.shutdown().await;
-        assert_eq!(essential.ended().await, "its task \"broken\" has panicked");
+        assert_eq!(essential.wait_for_exit().await, "its task \"broken\" has panicked");
 
-        let essential = Essential::default();
+        let essential = TaskMonitor::default();
         essential.tasks().spawn("brief", async {});
-        assert_eq!(essential.ended().await, "its task \"brief\" has ended");
+        assert_eq!(essential.wait_for_exit().await, "its task \"brief\" has ended");
     }
 
     #[tokio::test]
     async fn a_task_that_is_not_needed_any_more_may_end_but_not_panic() {
-        let essential = Essential::default();
-        essential.unless_panicked("link", async {}).await;
-        assert!(essential.ended().now_or_never().is_none());
+        let essential = TaskMonitor::default();
+        essential.watch_for_panic("link", async {}).await;
+        assert!(essential.wait_for_exit().now_or_never().is_none());
         let broken =
-            essential.unless_panicked("link", async { panic!("a panic that is expected") });
+            essential.watch_for_panic("link", async { panic!("a panic that is expected") });
         assert!(tokio::spawn(broken).await.is_err());
-        assert_eq!(essential.ended().await, "its task \"link\" has panicked");
+        assert_eq!(essential.wait_for_exit().await, "its task \"link\" has panicked");
     }
 }

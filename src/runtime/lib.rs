@@ -1,4 +1,5 @@
-//! What the parts of a running node share: the clock, tasks, deadlines, metrics, partial files, and the report of damage.
+//! Runtime services that all parts of a node share: the clock, tasks, deadlines, metrics, partial files, and corruption
+//! reports.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod background;

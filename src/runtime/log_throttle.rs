@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Decides which lines of one kind are written, and counts those that are left out.
+/// Limits the rate of one kind of log line, and counts the suppressed lines.
 #[derive(Debug)]
 pub struct LogThrottle {
     lines_max: u32,
@@ -18,28 +18,29 @@ struct State {
     /// When the first line of the current interval was written.
     since: Option<Instant>,
     lines: u32,
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl LogThrottle {
-    /// Allows `lines_max` lines in each `interval`, which begins with its first line.
+    /// Creates a throttle that allows `lines_max` lines per `interval`. An interval starts with its first line.
     pub const fn new(lines_max: u32, interval: Duration) -> Self {
-        let state = Mutex::new(State { since: None, lines: 0, left_out: 0 });
+        let state = Mutex::new(State { since: None, lines: 0, suppressed: 0 });
         Self { lines_max, interval, state }
     }
 
-    /// Returns how many lines were left out since the last one, or `None` if no line may be written now.
+    /// If a line may be logged now, returns the number of lines suppressed since the previous one. Otherwise returns
+    /// `None`.
     pub fn allow(&self) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.since.is_none_or(|since| since.elapsed() >= self.interval) {
             (state.since, state.lines) = (Some(Instant::now()), 0);
         }
         if state.lines == self.lines_max {
-            state.left_out += 1;
+            state.suppressed += 1;
             return None;
         }
         state.lines += 1;
-        Some(std::mem::take(&mut state.left_out))
+        Some(std::mem::take(&mut state.suppressed))
     }
 }
 

@@ -1,18 +1,18 @@
-//! Files that get their names only once they are complete and synced to disk.
+//! Files that are renamed to their final names only once they are complete and synced.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// The end of a file's name until it is complete.
+/// The suffix of a file's name while it is being written.
 pub const SUFFIX: &str = ".partial";
 
-/// Refuses to replace an existing file, unless `force` is set.
+/// Checks that `file` does not exist yet, unless `force` is set.
 ///
 /// # Errors
-/// `AlreadyExists`.
-pub fn check_free(file: &Path, force: bool) -> io::Result<()> {
+/// `AlreadyExists` if the file exists.
+pub fn check_overwrite(file: &Path, force: bool) -> io::Result<()> {
     if !force && file.symlink_metadata().is_ok() {
         let message = "the file exists; use --force to replace it";
         return Err(io::Error::new(ErrorKind::AlreadyExists, message));
@@ -20,30 +20,30 @@ pub fn check_free(file: &Path, force: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// A file that does not have its final name yet. If it is dropped before that, it is removed.
-pub struct Partial {
+/// A file that is being written under a temporary name. If it is dropped before it is finished, it is removed.
+pub struct PartialFile {
     /// Open for writing, and locked.
     pub file: File,
     path: PathBuf,
-    wanted: PathBuf,
+    target: PathBuf,
 }
 
-impl Partial {
-    /// Creates `wanted`.partial as an empty file.
+impl PartialFile {
+    /// Creates an empty file whose name is `target` followed by [`SUFFIX`].
     ///
     /// # Errors
-    /// If it cannot be written, or another process is writing it.
-    pub fn create(wanted: &Path) -> io::Result<Self> {
-        Self::with_mode(wanted, 0o666)
+    /// If the file cannot be written, or another process is writing it.
+    pub fn create(target: &Path) -> io::Result<Self> {
+        Self::with_mode(target, 0o666)
     }
 
-    /// As [`Partial::create`], for a file that only its owner may read.
+    /// Creates a partial file for `target` that only its owner may read.
     ///
     /// # Errors
-    /// As [`Partial::create`].
-    pub fn create_private(wanted: &Path) -> io::Result<Self> {
-        let partial = Self::with_mode(wanted, 0o600)?;
-        // A file that was left keeps its mode. Some file systems have no modes, and refuse this.
+    /// See [`PartialFile::create`].
+    pub fn create_private(target: &Path) -> io::Result<Self> {
+        let partial = Self::with_mode(target, 0o600)?;
+        // A leftover file keeps its old mode. This call fails on file systems without modes, which is ignored.
         let _ = partial.file.set_permissions(Permissions::from_mode(0o600));
         Ok(partial)
     }
@@ -62,28 +62,28 @@ impl Partial {
         file.try_lock()
             .map_err(|_| named(io::Error::other("another process is writing this file")))?;
         file.set_len(0).map_err(named)?;
-        Ok(Self { file, path, wanted: wanted.to_owned() })
+        Ok(Self { file, path, target: wanted.to_owned() })
     }
 
-    /// Where the file is until it is finished.
+    /// Returns the file's temporary path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Gives the file its final name. It must be synced already.
+    /// Renames the file to its final name, and syncs its directory. The file itself must already be synced.
     ///
     /// # Errors
-    /// The system's error.
+    /// If the rename or the sync fails.
     pub fn finish(self) -> io::Result<()> {
-        fs::rename(&self.path, &self.wanted)?;
-        let folder = self.wanted.parent().filter(|folder| !folder.as_os_str().is_empty());
+        fs::rename(&self.path, &self.target)?;
+        let folder = self.target.parent().filter(|folder| !folder.as_os_str().is_empty());
         File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
-        // After the renaming it does not exist any more.
+        // After a successful rename, the file no longer exists.
         let _ = fs::remove_file(&self.path);
     }
 }

@@ -2,22 +2,22 @@
 
 use std::sync::LazyLock;
 
-use crate::config::{Memory, Settings};
+use crate::config::{MemoryPlan, Settings};
 use crate::os::cgroup;
 
-/// Read once, so that all parts of a node are sized for the same limit.
+/// The cgroup's memory limit. It is read once, so that all parts of a node are sized for the same limit.
 static LIMIT_BYTES: LazyLock<Option<u64>> = LazyLock::new(cgroup::memory_limit);
 
-/// The sizes that this process uses.
-pub(super) fn of(settings: &Settings) -> Memory {
-    Memory::within(settings, *LIMIT_BYTES)
+/// Returns the memory sizes that fit this process's cgroup limit.
+pub(super) fn plan(settings: &Settings) -> MemoryPlan {
+    MemoryPlan::fit_to_limit(settings, *LIMIT_BYTES)
 }
 
-/// Logs the sizes if there is a limit, and warns if they do not fit it.
-pub(super) fn announce(settings: &Settings) {
+/// Logs the memory sizes if the cgroup has a limit, and warns if they exceed it.
+pub(super) fn log_plan(settings: &Settings) {
     let Some(limit_bytes) = *LIMIT_BYTES else { return };
-    let memory = of(settings);
-    let is_reduced = memory != Memory::within(settings, None);
+    let memory = plan(settings);
+    let is_reduced = memory != MemoryPlan::fit_to_limit(settings, None);
     tracing::info!(
         limit_bytes,
         block_cache_bytes = memory.block_cache_bytes,
@@ -31,12 +31,12 @@ pub(super) fn announce(settings: &Settings) {
         "the cgroup limits memory, and the defaults are {}",
         if is_reduced { "reduced" } else { "kept" }
     );
-    if memory.bytes() > limit_bytes {
+    if memory.total_bytes() > limit_bytes {
         tracing::warn!(
             limit_bytes,
-            needed_bytes = memory.bytes(),
+            needed_bytes = memory.total_bytes(),
             "this node may need more memory than its cgroup allows, and be killed: raise the limit, or \
-             state smaller sizes in [storage] (docs/operations/sizing.md#memory-limits)"
+             set smaller sizes in [storage] (docs/operations/sizing.md#memory-limits)"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! A node whose data cannot be trusted stays up without its stores, and says why (`raft/recovery/corruption.rs`).
+//! Keeps a node with untrusted data running without its stores, and reports the reason to clients (see
+//! `raft/recovery/corruption.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,79 +10,82 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
 use tallykeep_http::Telemetry;
-use tallykeep_primitives::finding::Finding;
+use tallykeep_primitives::finding::IntegrityFault;
 use tallykeep_storage::Quarantine;
 use tallykeep_trace::Tracer;
 
-use super::{Checked, ServeError, addresses, connections, listen, raft_settings};
+use super::{LoadedConfig, ServeError, addresses, connection_limits, listen, raft_settings};
 use crate::config::Settings;
 
-/// How often a mark that could not be written is tried again.
+/// Retry interval for writing the quarantine marker.
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Logs a new finding, and marks the data with it, if the disk allows that.
-pub(super) fn announce(settings: &Settings, finding: &Finding) {
+/// Logs a new finding and writes the quarantine marker. A failed write is only logged.
+pub(super) fn report_finding(settings: &Settings, finding: &IntegrityFault) {
     tracing::error!(reason = finding.reason(), "{}; it stops serving", finding.describe());
-    if let Err(error) = Quarantine::of(&settings.data).mark(finding) {
+    if let Err(error) = Quarantine::new(&settings.data).mark(finding) {
         tracing::warn!(%error, "cannot mark this node's data");
     }
 }
 
-/// Waits until the data is marked, because a new process would forget the finding. Returns false after `shutdown`.
-pub(super) async fn until_marked(
+/// Retries until the quarantine marker is written, because a restart would otherwise lose the finding. Returns false if
+/// `shutdown` resolves first.
+pub(super) async fn wait_for_marker(
     settings: &Settings,
-    finding: &Finding,
+    finding: &IntegrityFault,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<bool, ServeError> {
-    let quarantine = Quarantine::of(&settings.data);
+    let quarantine = Quarantine::new(&settings.data);
     if quarantine.finding().is_some() {
         return Ok(true);
     }
-    let marking = async |waiting: &watch::Sender<String>, _: &Checked| {
+    let marking = async |waiting: &watch::Sender<String>, _: &LoadedConfig| {
         while let Err(error) = quarantine.mark(finding) {
             waiting.send_replace(error.to_string());
             sleep(MARK_INTERVAL).await;
         }
     };
-    refusing(settings, finding, shutdown, marking).await
+    reject_clients_during(settings, finding, shutdown, marking).await
 }
 
-/// Waits until marked data is set aside, if there is any. Returns false after `shutdown`.
-pub(super) async fn until_set_aside(
+/// Waits until data that is marked as untrusted, if any, has been quarantined. Returns false if `shutdown` resolves
+/// first.
+pub(super) async fn wait_for_quarantine(
     settings: &Settings,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<bool, ServeError> {
-    let Some(finding) = Quarantine::of(&settings.data).finding() else { return Ok(true) };
+    let Some(finding) = Quarantine::new(&settings.data).finding() else { return Ok(true) };
     tracing::warn!(reason = finding.reason(), "{}", finding.describe());
-    let moving = async |waiting: &watch::Sender<String>, checked: &Checked| {
-        let dial = checked.certificates.dial(&addresses::load(&settings.data).await);
-        tallykeep_raft::set_aside(&raft_settings(settings), dial, waiting).await;
+    let moving = async |waiting: &watch::Sender<String>, checked: &LoadedConfig| {
+        let dial = checked.certificates.dialer(&addresses::load(&settings.data).await);
+        tallykeep_raft::quarantine_when_safe(&raft_settings(settings), dial, waiting).await;
     };
-    refusing(settings, &finding, shutdown, moving).await
+    reject_clients_during(settings, &finding, shutdown, moving).await
 }
 
-/// Refuses clients' requests during `work`, which says what it waits for. Returns false if `shutdown` comes first.
-async fn refusing(
+/// Rejects client requests while `work` runs. `work` publishes what it is waiting for, which the rejections include.
+/// Returns false if `shutdown` resolves first.
+async fn reject_clients_during(
     settings: &Settings,
-    finding: &Finding,
+    finding: &IntegrityFault,
     shutdown: &mut BoxFuture<'static, ()>,
-    work: impl AsyncFnOnce(&watch::Sender<String>, &Checked),
+    work: impl AsyncFnOnce(&watch::Sender<String>, &LoadedConfig),
 ) -> Result<bool, ServeError> {
-    let mut checked = Checked::of(settings)?;
+    let mut checked = LoadedConfig::load(settings)?;
     let (waiting, why) = watch::channel("asking the other nodes".to_owned());
     let found = finding.describe();
     let why = Arc::new(move || format!("{found}; it waits to be rebuilt: {}", *why.borrow()));
     let (stop, stopping) = oneshot::channel::<()>();
     let serving = tallykeep_http::serve_untrusted(
-        listen("clients", &addresses::load(&settings.data).await, settings.http()).await?,
+        listen("clients", &addresses::load(&settings.data).await, settings.http_address()).await?,
         checked.certificates.clients.clone(),
-        connections(settings),
+        connection_limits(settings),
         &checked.bindings,
         why,
         Telemetry { tracer: Tracer::default(), slow_request: settings.telemetry.slow_request() },
         Box::pin(stopping.map(drop)),
     );
-    // The wait may outlast a certificate.
+    // Keep renewing certificates, because the wait may be longer than their lifetime.
     let mut renewing = tokio::task::JoinSet::new();
     let watched = std::mem::take(&mut checked.certificates.watched);
     if !watched.is_empty() {

@@ -1,4 +1,4 @@
-//! `tallykeep config`: what a node's file says, without starting the node.
+//! `tallykeep config`: validates and prints a node's configuration without starting the node.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,14 +9,14 @@ use crate::config::{self, Overrides, Settings, SettingsError};
 use crate::manual;
 use crate::server::{self, ServeError};
 
-/// The commands.
+/// The subcommands of `tallykeep config`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
     /// Check a configuration file, and print all settings, including defaults.
     ///
-    /// The file is checked as `serve` does when it starts, with the `TALLYKEEP__…` variables, the `wrangler` file and the
-    /// certificates. No port is opened, and the data folder is not used. The output is a configuration file with the same
-    /// meaning. The exit code is 1 if `serve` would not start with this file.
+    /// The file is checked as `serve` does when it starts, with the `TALLYKEEP__…` variables, the `wrangler` file and
+    /// the certificates. No port is opened, and the data directory is not used. The output is an equivalent
+    /// configuration file. The exit code is 1 if `serve` would not start with this file.
     Check {
         /// The node's configuration file.
         file: PathBuf,
@@ -34,44 +34,44 @@ pub enum Command {
     Settings,
 }
 
-/// Why there is nothing to print.
+/// The reason why a `tallykeep config` command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file cannot be read or used.
     #[error("{0}")]
     Settings(#[from] SettingsError),
-    /// A node would not start with it.
+    /// A node would not start with this configuration.
     #[error("{}: {source}", file.display())]
-    Refused {
-        /// The file, as it was named.
+    Invalid {
+        /// The path of the configuration file, as given.
         file: PathBuf,
-        /// Why.
+        /// The error with which the node would fail.
         source: ServeError,
     },
-    /// What was printed could not be.
+    /// The output cannot be written.
     #[error("{0}")]
     Output(#[from] io::Error),
 }
 
-/// Carries a command out.
+/// Runs a `tallykeep config` command.
 ///
 /// # Errors
-/// If the file is no good, or the output cannot be written.
+/// If the configuration is invalid, or the output cannot be written.
 pub fn run(command: Command) -> Result<(), Error> {
     let text = match command {
-        Command::Settings => config::page(),
+        Command::Settings => config::render_reference(),
         Command::Check { file, overrides, insecure, json } => {
             let settings = Settings::load(&file, overrides)?.with_insecure(insecure);
-            let certificates = server::check(&settings)
-                .map_err(|source| Error::Refused { file: file.clone(), source })?;
-            let in_force = settings.in_force().map_err(io::Error::other)?;
+            let certificates = server::validate_settings(&settings)
+                .map_err(|source| Error::Invalid { file: file.clone(), source })?;
+            let in_force = settings.to_toml().map_err(io::Error::other)?;
             if json {
-                as_json(&in_force)?
+                toml_to_json(&in_force)?
             } else {
                 let mut text =
                     format!("# {} is valid. All settings:\n\n{in_force}", file.display());
                 for certificate in certificates {
-                    let until = time::show_seconds(certificate.expiry().certificate_ms);
+                    let until = time::format_seconds(certificate.expiry().certificate_ms);
                     text += &format!(
                         "\n# the certificate of [tls.{}] is valid until {until}\n",
                         certificate.listener()
@@ -84,7 +84,7 @@ pub fn run(command: Command) -> Result<(), Error> {
     Ok(manual::print(text.as_bytes())?)
 }
 
-fn as_json(file: &str) -> Result<String, Error> {
+fn toml_to_json(file: &str) -> Result<String, Error> {
     let table: toml::Table = file.parse().map_err(io::Error::other)?;
     let json = serde_json::to_string_pretty(&table).map_err(io::Error::other)?;
     Ok(json + "\n")

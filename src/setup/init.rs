@@ -1,4 +1,4 @@
-//! `tallykeep init`
+//! `tallykeep init`: sets up the first node of a new cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -18,14 +18,14 @@ use tallykeep_runtime::clock::{Clock, SystemClock};
 use tallykeep_storage::LogStorage;
 use tallykeep_tls::{Authority, check_cluster_name};
 
-use super::machine::{Machine, check_free};
-use super::{Options, failed, service};
+use super::machine::{Machine, check_ports_free};
+use super::{Options, service, write_error};
 use crate::config::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, Settings, wrangler_name};
 use crate::recovery::restore;
 use crate::server::open_stores;
 
-/// An address that only the default route leads to (RFC 5737).
-const ELSEWHERE: (Ipv4Addr, u16) = (Ipv4Addr::new(203, 0, 113, 1), 1);
+/// A documentation address (RFC 5737), which is reachable only through the default route.
+const DEFAULT_ROUTE_PROBE: (Ipv4Addr, u16) = (Ipv4Addr::new(203, 0, 113, 1), 1);
 
 /// Arguments of `tallykeep init`.
 #[derive(Clone, Debug, clap::Args)]
@@ -34,16 +34,16 @@ pub struct Init {
     #[arg(long, value_name = "NAME")]
     #[arg(value_parser = |text: &str| check_cluster_name(text).map(|()| text.to_owned()))]
     cluster: Option<String>,
-    /// How many nodes the cluster is to have. The command prints a join token for each of the others.
+    /// The planned number of nodes. The command prints a join token for each additional node.
     #[arg(long, value_name = "COUNT", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=NODES_MAX as u64))]
     nodes: u64,
     /// Where all nodes keep their scheduled backups: `file:///folder` or `s3://bucket/prefix`.
     ///
-    /// By default, it is the folder `backups` beside this node's data, and the same path on each other machine.
-    #[arg(long, value_name = "URL", value_parser = |url: &str| Location::at(url).map(|_| url.to_owned()))]
+    /// By default, it is the directory `backups` beside this node's data, and the same path on each other machine.
+    #[arg(long, value_name = "URL", value_parser = |url: &str| Location::parse(url).map(|_| url.to_owned()))]
     backups: Option<String>,
-    /// Begin with the state of a backup: a file, or the newest one in a folder or at a URL.
+    /// Start with the state of a backup: a file, or the newest backup in a directory or at a URL.
     #[arg(long, value_name = "BACKUP")]
     restore: Option<PathBuf>,
     /// Serve the bindings in this wrangler.toml or wrangler.jsonc, which is copied.
@@ -54,8 +54,8 @@ pub struct Init {
 }
 
 impl Init {
-    /// What the cluster begins with, in one line.
-    fn origin(&self) -> String {
+    /// Describes the source of the cluster's initial state in one line.
+    fn describe_origin(&self) -> String {
         self.restore
             .as_ref()
             .map_or("no backup".to_owned(), |source| format!("the backup {source:?}"))
@@ -71,36 +71,37 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
     if args.restore.is_none() {
         machine.check_no_ca()?;
     }
-    if let Some(origin) = machine.note()?.filter(|noted| *noted != args.origin()) {
+    if let Some(origin) = machine.read_note()?.filter(|noted| *noted != args.describe_origin()) {
         return Err(Error::Setting(format!(
-            "an unfinished init has begun with {origin}: repeat that command, or stop the node, and move the folder of {} \
+            "an unfinished init was started with {origin}: repeat that command, or stop the node, and move the directory of {} \
              and the data away",
             machine.config.display()
         )));
     }
-    let settings = match machine.settings()? {
+    let settings = match machine.load_settings()? {
         Some(earlier) => {
             eprintln!(
-                "Going on with the settings of an unfinished init, in {}.",
+                "Resuming with the settings of an unfinished init, in {}.",
                 machine.config.display()
             );
             earlier
         }
-        None => prepare(&mut machine, &args).await?,
+        None => prepare_node(&mut machine, &args).await?,
     };
     let token = machine.read_file(OPERATOR_TOKEN)?;
     let cluster = service::start(&machine, &settings, "readyz", token.trim()).await?;
     let mut commands = String::new();
     for _ in 1..args.nodes {
-        let command = cluster.join_command(&NewJoinToken { replaces: None, ttl_ms: None }).await?;
+        let command =
+            cluster.create_join_command(&NewJoinToken { replaces: None, ttl_ms: None }).await?;
         commands += &format!("  {command}\n\n");
     }
-    let ca = machine.file(CA_CERTIFICATE);
+    let ca = machine.file_path(CA_CERTIFICATE);
     machine.finish()?;
     println!(
         "This machine is node 1 of the cluster {}, at https://{}.\n",
         settings.cluster,
-        settings.node().http
+        settings.own_node().http
     );
     if !commands.is_empty() {
         print!(
@@ -109,27 +110,27 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
     }
     println!("An application needs {}, and a token from `tallykeep tokens create`.", ca.display());
     if args.restore.is_some() {
-        println!("{}", restore::AFTERWARDS);
+        println!("{}", restore::RESTORE_NOTICE);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the secrets, the data folder and the configuration.
-async fn prepare(machine: &mut Machine, args: &Init) -> Result<Settings, Error> {
+/// Writes the secrets, the data directory and the configuration.
+async fn prepare_node(machine: &mut Machine, args: &Init) -> Result<Settings, Error> {
     let unusable = |error: io::Error| Error::Setting(error.to_string());
-    let node = args.options.node(1, SocketAddr::from(ELSEWHERE))?;
-    check_free(&node)?;
+    let node = args.options.to_node(1, SocketAddr::from(DEFAULT_ROUTE_PROBE))?;
+    check_ports_free(&node)?;
     let (backup, cluster) = match &args.restore {
         None => (None, args.cluster.as_deref().unwrap_or("tallykeep").to_owned()),
         Some(source) => {
             let file = find(source, args.cluster.as_deref()).await.map_err(unusable)?;
-            let cluster = restore::cluster_of(&file).await.map_err(unusable)?;
+            let cluster = restore::read_cluster_name(&file).await.map_err(unusable)?;
             (Some(file), args.cluster.clone().unwrap_or(cluster))
         }
     };
-    machine.mark()?;
+    machine.create_marker()?;
     let hash = write_secrets(machine, &cluster)?;
-    let own_folder = || Url::from_file_path(machine.home().join("backups")).map(String::from);
+    let own_folder = || Url::from_file_path(machine.home_dir().join("backups")).map(String::from);
     let backups = args.backups.clone().or_else(|| own_folder().ok()).unwrap_or_default();
     let mut shared: Table = toml! {
         cluster = cluster
@@ -149,43 +150,45 @@ async fn prepare(machine: &mut Machine, args: &Init) -> Result<Settings, Error> 
         machine.write_file(&wrangler_name(path), &text)?;
         shared.insert("wrangler".to_owned(), wrangler_name(path).into());
     }
-    let (text, settings) = machine.compose(node.id, &[node], &shared.to_string())?;
+    let (text, settings) = machine.build_config(node.id, &[node], &shared.to_string())?;
     match backup {
-        _ if machine.note()?.is_some() => {}
-        None => found(&settings).await.map_err(failed(&machine.data))?,
+        _ if machine.read_note()?.is_some() => {}
+        None => bootstrap(&settings).await.map_err(write_error(&machine.data))?,
         Some(file) => {
             restore::restore(&settings, &file, false).await.map_err(unusable)?;
             eprintln!("Restored {file}.");
         }
     }
-    machine.set_note(&args.origin())?;
-    machine.hand_over().map_err(failed(&machine.data))?;
+    machine.set_note(&args.describe_origin())?;
+    machine.chown_data().map_err(write_error(&machine.data))?;
     machine.write_config(&text)?;
     Ok(settings)
 }
 
-/// Returns the hash of the operator's token. A CA and a token that are there are kept, so that clients of a restored cluster
-/// need no new ones.
+/// Writes the CA and the operator's token, and returns the token's hash. An existing CA and token are kept, so that the
+/// clients of a restored cluster need no new ones.
 fn write_secrets(machine: &Machine, cluster: &str) -> Result<String, Error> {
-    if !machine.file(CA_KEY).exists() {
+    if !machine.file_path(CA_KEY).exists() {
         let created = Authority::create(cluster, SystemClock::new().wall_ms());
         let (_, ca) = created.map_err(Error::Setting)?;
         machine.write_file(CA_CERTIFICATE, &ca.certificate)?;
         machine.write_file(CA_KEY, &ca.key)?;
     }
-    if !machine.file(OPERATOR_TOKEN).exists() {
-        let token = Secret::generate(OPERATOR).map_err(failed(&machine.file(OPERATOR_TOKEN)))?;
+    if !machine.file_path(OPERATOR_TOKEN).exists() {
+        let token =
+            Secret::generate(OPERATOR).map_err(write_error(&machine.file_path(OPERATOR_TOKEN)))?;
         machine.write_file(OPERATOR_TOKEN, &format!("{}\n", token.text()))?;
     }
-    // Those that were kept may not be readable for the node.
+    // Rewrite the files, because existing ones may not be readable by the node's user.
     for name in [CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN] {
         machine.write_file(name, &machine.read_file(name)?)?;
     }
     Ok(hex::encode(secret::sha256(machine.read_file(OPERATOR_TOKEN)?.trim())))
 }
 
-/// Prepares the data folder of the cluster's only node. With `bootstrap = false`, the node would not do that itself.
-async fn found(settings: &Settings) -> io::Result<()> {
+/// Initializes the data directory of the cluster's first node. With `bootstrap = false`, the node would not do so
+/// itself.
+async fn bootstrap(settings: &Settings) -> io::Result<()> {
     let stores = open_stores(settings).await?;
     tallykeep_raft::initialize_founder(&stores, &settings.cluster, settings.id).await?;
     let closed = tokio::task::spawn_blocking(move || stores.0.close()).await;

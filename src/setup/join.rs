@@ -1,4 +1,4 @@
-//! `tallykeep join`
+//! `tallykeep join`: sets up this machine as a new node of a running cluster.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -7,14 +7,14 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use tallykeep_api_types::{Admission, Candidate, JoinToken, Member, Place};
+use tallykeep_api_types::{Admission, Candidate, JoinToken, Member, NodeAssignment};
 use tallykeep_cli::Error;
 use tallykeep_cli::bounds::CLIENT_TIMEOUT;
-use tallykeep_cli::cluster::join::Cluster;
+use tallykeep_cli::cluster::join::SetupClient;
 use tallykeep_peer::check_address;
-use tallykeep_tls::pinned_ca;
+use tallykeep_tls::fetch_pinned_ca;
 
-use super::machine::{Machine, check_free};
+use super::machine::{Machine, check_ports_free};
 use super::{Options, service};
 use crate::config::Node;
 
@@ -39,37 +39,37 @@ pub struct Join {
 /// Makes this machine a node of a running cluster.
 ///
 /// # Errors
-/// If the cluster refuses or cannot be reached, or the node does not start. The command can then be repeated.
+/// If the cluster rejects the request or is unreachable, or the node does not start. The command can then be repeated.
 pub async fn join(args: Join) -> Result<ExitCode, Error> {
     let token: JoinToken =
         args.token.parse().map_err(|why: &str| Error::Setting(why.to_owned()))?;
     let mut machine = Machine::inspect(&args.options, "join")?;
     machine.check_no_ca()?;
-    let (ca, towards) = trust(&args.cluster, &token).await?;
-    let earlier = machine.settings()?;
-    let mut own = args.options.node(0, towards)?;
+    let (ca, towards) = download_ca(&args.cluster, &token).await?;
+    let earlier = machine.load_settings()?;
+    let mut own = args.options.to_node(0, towards)?;
     match &earlier {
-        None => check_free(&own)?,
-        Some(earlier) if (&earlier.node().http, &earlier.node().peer) == (&own.http, &own.peer) => {
-        }
+        None => check_ports_free(&own)?,
+        Some(earlier)
+            if (&earlier.own_node().http, &earlier.own_node().peer) == (&own.http, &own.peer) => {}
         Some(earlier) => {
             return Err(Error::Setting(format!(
                 "an unfinished join has set this node up at {}: repeat it with the same options, or stop the node, \
                  and remove {} and its data",
-                earlier.node().http,
+                earlier.own_node().http,
                 machine.config.display()
             )));
         }
     }
 
-    let cluster = Cluster::new(&[&args.cluster], &ca, &token.secret)?;
-    let place = earlier.as_ref().zip(machine.note()?);
-    let place = place.map(|(earlier, incarnation)| Place { id: earlier.id, incarnation });
-    let secret = machine.mark()?;
+    let cluster = SetupClient::new(&[&args.cluster], &ca, &token.secret)?;
+    let place = earlier.as_ref().zip(machine.read_note()?);
+    let place = place.map(|(earlier, incarnation)| NodeAssignment { id: earlier.id, incarnation });
+    let secret = machine.create_marker()?;
     let candidate = Candidate { secret, place, http: own.http.clone(), peer: own.peer.clone() };
     let Admission { place, members, settings, files } = match cluster.admit(&candidate).await {
         Err(error @ Error::Rejected(_)) => {
-            machine.unmark();
+            machine.remove_marker();
             return Err(error);
         }
         admitted => admitted?,
@@ -88,7 +88,7 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
             }
             let node = |Member { id, http, peer, .. }: Member| Node { id, http, peer };
             let nodes: Vec<_> = members.iter().cloned().map(node).chain([own]).collect();
-            let (text, settings) = machine.compose(id, &nodes, &settings)?;
+            let (text, settings) = machine.build_config(id, &nodes, &settings)?;
             machine.write_config(&text)?;
             settings
         }
@@ -98,7 +98,7 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     eprintln!("Node {id} runs, and is catching up.");
     let others = members.iter().map(|member| &*member.http).filter(|http| *http != args.cluster);
     let addresses: Vec<_> = [&*args.cluster].into_iter().chain(others).collect();
-    let cluster = Cluster::new(&addresses, &ca, &token.secret)?;
+    let cluster = SetupClient::new(&addresses, &ca, &token.secret)?;
     let table = cluster.promote(&candidate, Duration::from_secs(args.timeout)).await.inspect_err(|_| {
         eprintln!("The join is not finished. You can run this command again, with this token or a new one.");
     })?;
@@ -107,18 +107,19 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the CA that the token pins, as PEM, and the node's IP address. The token's secret is not sent.
-async fn trust(address: &str, token: &JoinToken) -> Result<(String, SocketAddr), Error> {
+/// Fetches the CA certificate that the token pins. Returns it as PEM, with the socket address of the node. The token's
+/// secret is not sent.
+async fn download_ca(address: &str, token: &JoinToken) -> Result<(String, SocketAddr), Error> {
     let fetch = async {
         let stream = TcpStream::connect(address).await?;
         let towards = stream.peer_addr()?;
-        std::io::Result::Ok((pinned_ca(stream, token.ca_sha256).await?, towards))
+        std::io::Result::Ok((fetch_pinned_ca(stream, token.ca_sha256).await?, towards))
     };
     match timeout(CLIENT_TIMEOUT, fetch).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok((Some(ca), towards)) => Ok((ca, towards)),
         Ok((None, _)) => Err(Error::Rejected(format!(
-            "{address} does not have the CA that the token names: the token is for another cluster, or somebody is \
-             in between. Nothing was sent or changed"
+            "{address} does not have the CA that the token names: the token is for another cluster, or the connection is \
+             being intercepted. Nothing was sent or changed"
         ))),
         Err(error) => Err(Error::Cluster(format!(
             "cannot connect to {address}: {error}. Nothing was changed"

@@ -16,156 +16,161 @@ use tallykeep_api_types::cluster::secret::Secret;
 use tallykeep_cli::Error;
 
 use super::service::has_unit;
-use super::{Options, failed};
+use super::{Options, write_error};
 use crate::config::{CA_CERTIFICATE, CA_KEY, Node, Overrides, Settings};
 
-/// Readable by everybody.
-const PUBLIC: u32 = 0o644;
-/// Readable by the node too, if that runs as another user.
-const SHARED_SECRET: u32 = 0o640;
-const SECRET: u32 = 0o600;
+/// File mode of world-readable files.
+const PUBLIC_MODE: u32 = 0o644;
+/// File mode of secrets that the node must read as another user.
+const SHARED_SECRET_MODE: u32 = 0o640;
+const SECRET_MODE: u32 = 0o600;
 
-/// This machine, on its way to be a node.
+/// The files of a node that `init` or `join` is setting up on this machine.
 pub(super) struct Machine {
     pub config: PathBuf,
     pub data: PathBuf,
-    /// Exists until the command has finished, and holds a secret by which the cluster recognizes this machine. Its
-    /// second line is a note for a later attempt.
+    /// The path of the marker file, which exists until the command has finished. Its first line is a secret by which
+    /// the cluster recognizes this machine. Its second line is a note for a later attempt.
     marker: PathBuf,
-    /// Whether an earlier attempt has left the marker.
+    /// Whether the marker file of an earlier attempt exists.
     pub is_resumed: bool,
-    /// The folders that this attempt has created.
+    /// The directories that this attempt has created.
     created: Vec<PathBuf>,
 }
 
 impl Machine {
-    /// Checks that this machine is no node yet, unless an interrupted `command` has made it one. Changes nothing.
+    /// Checks that this machine has no node yet, except from an interrupted run of `command`. Changes nothing.
     pub fn inspect(options: &Options, command: &str) -> Result<Self, Error> {
-        let config = absolute(&options.config).map_err(failed(&options.config))?;
-        let data = absolute(&options.data).map_err(failed(&options.data))?;
-        let marker = marker(&config, command);
+        let config = absolute(&options.config).map_err(write_error(&options.config))?;
+        let data = absolute(&options.data).map_err(write_error(&options.data))?;
+        let marker = marker_path(&config, command);
         let is_resumed = marker.exists();
         if config.exists() && !is_resumed {
             return Err(Error::Setting(format!(
-                "this machine already has a node, in {}. To set it up again, stop the node, and move that folder and \
+                "this machine already has a node, in {}. To set it up again, stop the node, and move that directory and \
                  its data away",
                 config.display()
             )));
         }
-        if !is_resumed && !is_empty(&data).map_err(failed(&data))? {
+        if !is_resumed && !is_empty_dir(&data).map_err(write_error(&data))? {
             let message = format!("{} is not empty: move it away, or give --data", data.display());
             return Err(Error::Setting(message));
         }
         let machine = Self { config, data, marker, is_resumed, created: Vec::new() };
         if machine.other_owner().is_none() && has_unit(&machine.config) {
-            let home = machine.home().display();
+            let home = machine.home_dir().display();
             return Err(Error::Setting(format!(
-                "run this command as root. The folder above the data, {home}, must belong to the node's user, as after \
+                "run this command as root. The directory above the data, {home}, must belong to the node's user, as after \
                  `install -d -o tallykeep -g tallykeep -m 0700 /srv/tallykeep` and with `--data /srv/tallykeep/data`"
             )));
         }
         Ok(machine)
     }
 
-    /// Checks that no other command has left a CA's key here.
+    /// Checks that the configuration directory contains no CA key from an earlier setup.
     pub fn check_no_ca(&self) -> Result<(), Error> {
-        let key = self.file(CA_KEY);
+        let key = self.file_path(CA_KEY);
         if self.is_resumed || !key.exists() {
             return Ok(());
         }
         Err(Error::Setting(format!(
-            "this machine has the CA of a cluster, in {}: move that folder away first. If that cluster still runs, use \
+            "this machine has the CA of a cluster, in {}: move that directory away first. If that cluster still runs, use \
              `tallykeep join`, because `init` starts another one",
             key.display()
         )))
     }
 
-    /// The path of a file beside the configuration.
-    pub fn file(&self, name: &str) -> PathBuf {
+    /// Returns the path of the named file in the configuration directory.
+    pub fn file_path(&self, name: &str) -> PathBuf {
         self.config.with_file_name(name)
     }
 
-    /// The folder above the data, which belongs to the node's user.
-    pub fn home(&self) -> &Path {
+    /// Returns the parent of the data directory, which belongs to the node's user.
+    pub fn home_dir(&self) -> &Path {
         self.data.parent().unwrap_or(&self.data)
     }
 
-    /// The ids of the node's user and group, unless that is the user of this process.
+    /// Returns the user and group id of the node's user, or `None` if that user runs this process.
     pub fn other_owner(&self) -> Option<(u32, u32)> {
-        let home = self.home().metadata().ok()?;
+        let home = self.home_dir().metadata().ok()?;
         (home.uid() != rustix::process::geteuid().as_raw()).then_some((home.uid(), home.gid()))
     }
 
-    /// The settings, if an earlier attempt or this one has written them.
-    pub fn settings(&self) -> Result<Option<Settings>, Error> {
+    /// Loads the settings, if this attempt or an earlier one has written them.
+    pub fn load_settings(&self) -> Result<Option<Settings>, Error> {
         let load = || Settings::load(&self.config, Overrides::default());
         let loaded = self.config.exists().then(load).transpose();
         loaded.map_err(|error| Error::Setting(error.to_string()))
     }
 
-    /// Marks the machine, unless it is marked, and returns its secret.
-    pub fn mark(&mut self) -> Result<String, Error> {
-        for (folder, mode) in [(self.file(""), 0o755), (self.home().to_owned(), 0o700)] {
+    /// Creates the marker file unless it exists, and returns the secret in it.
+    pub fn create_marker(&mut self) -> Result<String, Error> {
+        for (folder, mode) in [(self.file_path(""), 0o755), (self.home_dir().to_owned(), 0o700)] {
             if !folder.exists() {
                 let mut builder = DirBuilder::new();
-                builder.recursive(true).mode(mode).create(&folder).map_err(failed(&folder))?;
+                builder.recursive(true).mode(mode).create(&folder).map_err(write_error(&folder))?;
                 self.created.push(folder);
             }
         }
         if !self.is_resumed {
-            let secret = Secret::generate("machine").map_err(failed(&self.marker))?;
-            self.write(&self.marker, SECRET, secret.text())?;
+            let secret = Secret::generate("machine").map_err(write_error(&self.marker))?;
+            self.write_atomic(&self.marker, SECRET_MODE, secret.text())?;
         }
         Ok(self.marker_line(0)?.unwrap_or_default())
     }
 
-    /// What an earlier attempt has noted.
-    pub fn note(&self) -> Result<Option<String>, Error> {
+    /// Returns the note that an earlier attempt stored in the marker file.
+    pub fn read_note(&self) -> Result<Option<String>, Error> {
         if self.is_resumed { self.marker_line(1) } else { Ok(None) }
     }
 
-    /// Leaves one line for a later attempt. The machine must be marked.
+    /// Stores a one-line note for a later attempt in the marker file, which must exist.
     pub fn set_note(&self, note: &str) -> Result<(), Error> {
         let secret = self.marker_line(0)?.unwrap_or_default();
-        self.write(&self.marker, SECRET, &format!("{secret}\n{note}\n"))
+        self.write_atomic(&self.marker, SECRET_MODE, &format!("{secret}\n{note}\n"))
     }
 
     fn marker_line(&self, index: usize) -> Result<Option<String>, Error> {
-        let text = fs::read_to_string(&self.marker).map_err(failed(&self.marker))?;
+        let text = fs::read_to_string(&self.marker).map_err(write_error(&self.marker))?;
         Ok(text.lines().nth(index).map(str::to_owned))
     }
 
-    /// Undoes [`Self::mark`], if this attempt is the first.
-    pub fn unmark(self) {
+    /// Undoes [`Self::create_marker`], unless an earlier attempt created the marker.
+    pub fn remove_marker(self) {
         if !self.is_resumed {
-            // What is left does not hinder another attempt.
+            // Ignore errors, because leftovers do not block another attempt.
             let _ = fs::remove_file(&self.marker);
             self.created.iter().for_each(|folder| drop(fs::remove_dir(folder)));
         }
     }
 
-    /// From now on both commands refuse to run.
+    /// Completes the setup by removing the marker files. Afterwards, `init` and `join` fail on this machine.
     pub fn finish(self) -> Result<(), Error> {
-        let markers = ["init", "join"].map(|command| marker(&self.config, command));
+        let markers = ["init", "join"].map(|command| marker_path(&self.config, command));
         let mut left = markers.iter().filter(|path| path.exists());
-        left.try_for_each(|path| fs::remove_file(path).map_err(failed(path)))
+        left.try_for_each(|path| fs::remove_file(path).map_err(write_error(path)))
     }
 
-    /// Reads a file beside the configuration.
+    /// Reads a file in the configuration directory.
     pub fn read_file(&self, name: &str) -> Result<String, Error> {
-        let path = self.file(name);
+        let path = self.file_path(name);
         fs::read_to_string(&path).map_err(|source| Error::File { path, source })
     }
 
-    /// Writes a file beside the configuration. All but the CA's certificate are secrets.
+    /// Writes a file in the configuration directory. Every file except the CA's certificate gets the permissions of a
+    /// secret.
     pub fn write_file(&self, name: &str, text: &str) -> Result<(), Error> {
-        let secret = if self.other_owner().is_some() { SHARED_SECRET } else { SECRET };
-        self.write(&self.file(name), if name == CA_CERTIFICATE { PUBLIC } else { secret }, text)
+        let secret = if self.other_owner().is_some() { SHARED_SECRET_MODE } else { SECRET_MODE };
+        self.write_atomic(
+            &self.file_path(name),
+            if name == CA_CERTIFICATE { PUBLIC_MODE } else { secret },
+            text,
+        )
     }
 
-    /// The configuration of node `id`, with the settings in TOML that all nodes share, if that is valid: its text, and
-    /// what that means.
-    pub fn compose(
+    /// Builds and validates the configuration of node `id`. `shared` is the TOML of the settings that all nodes share.
+    /// Returns the file's text and the parsed settings.
+    pub fn build_config(
         &self,
         id: u64,
         nodes: &[Node],
@@ -191,19 +196,21 @@ impl Machine {
         );
         let settings = Settings::from_text(&self.config, &text)
             .map_err(|error| Error::Setting(error.to_string()))?;
-        crate::server::check(&settings).map_err(|error| Error::Setting(error.to_string()))?;
+        crate::server::validate_settings(&settings)
+            .map_err(|error| Error::Setting(error.to_string()))?;
         Ok((text, settings))
     }
 
-    /// Writes the configuration. It comes last: a later attempt that finds it only starts the node.
+    /// Writes the configuration file. This must be the last step, because a later attempt that finds the file only
+    /// starts the node.
     pub fn write_config(&self, text: &str) -> Result<(), Error> {
-        self.write(&self.config, PUBLIC, text)
+        self.write_atomic(&self.config, PUBLIC_MODE, text)
     }
 
-    /// Replaces a file, so that it is complete even after a power cut.
-    fn write(&self, path: &Path, mode: u32, text: &str) -> Result<(), Error> {
+    /// Replaces a file atomically and durably.
+    fn write_atomic(&self, path: &Path, mode: u32, text: &str) -> Result<(), Error> {
         let write = || {
-            let folder = self.file("");
+            let folder = self.file_path("");
             let mut file = tempfile::NamedTempFile::new_in(&folder)?;
             fchown(file.as_file(), None, self.other_owner().map(|(_, group)| group))?;
             file.as_file().set_permissions(Permissions::from_mode(mode))?;
@@ -212,20 +219,21 @@ impl Machine {
             file.persist(path)?;
             File::open(folder)?.sync_all()
         };
-        write().map_err(failed(path))
+        write().map_err(write_error(path))
     }
 
-    /// Gives the data folder, and all that is in it, to the node's user.
-    pub fn hand_over(&self) -> io::Result<()> {
+    /// Recursively changes the owner of the data directory to the node's user.
+    pub fn chown_data(&self) -> io::Result<()> {
         self.other_owner().map_or(Ok(()), |owner| change_owner(CWD, &self.data, owner))
     }
 }
 
-fn marker(config: &Path, command: &str) -> PathBuf {
+fn marker_path(config: &Path, command: &str) -> PathBuf {
     config.with_file_name(format!("{command}.unfinished"))
 }
 
-/// Follows no link: the new owner could put one there meanwhile.
+/// Recursively changes the owner of a file or directory. Does not follow symbolic links, which the new owner could
+/// create in the meantime.
 fn change_owner(parent: BorrowedFd<'_>, name: &Path, (user, group): (u32, u32)) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(openat(parent, name, flags, Mode::empty())?);
@@ -241,16 +249,16 @@ fn change_owner(parent: BorrowedFd<'_>, name: &Path, (user, group): (u32, u32)) 
     fchown(&file, Some(user), Some(group))
 }
 
-/// Whether a folder does not exist, or is as empty as a new file system.
-fn is_empty(folder: &Path) -> io::Result<bool> {
-    match fs::read_dir(folder) {
+/// Returns true if a directory does not exist, or contains at most `lost+found`.
+fn is_empty_dir(dir: &Path) -> io::Result<bool> {
+    match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
         read => Ok(read?.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))),
     }
 }
 
-/// Checks that a node could listen on its addresses now.
-pub(super) fn check_free(node: &Node) -> Result<(), Error> {
+/// Checks that the node's client and peer addresses can be bound.
+pub(super) fn check_ports_free(node: &Node) -> Result<(), Error> {
     let bind = |address: &String| {
         TcpListener::bind(address).map_err(|error| {
             Error::Setting(format!(

@@ -1,4 +1,4 @@
-//! Starts the node: with the package's systemd unit, or else as a process in the background.
+//! Starts the node with the package's systemd unit, or else as a background process.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
@@ -7,37 +7,37 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use tallykeep_cli::Error;
-use tallykeep_cli::cluster::join::Cluster;
+use tallykeep_cli::cluster::join::SetupClient;
 
-use super::machine::{Machine, check_free};
-use super::{CONFIG, failed};
+use super::machine::{Machine, check_ports_free};
+use super::{CONFIG, write_error};
 use crate::config::{CA_CERTIFICATE, Settings};
 
-/// Starts the node, unless an earlier attempt has, and waits until it passes `probe`. Returns a client of it, which sends
-/// `token`.
+/// Starts the node unless it is already running, and waits until it passes `probe`. Returns a client for the node that
+/// authenticates with `token`.
 pub(super) async fn start(
     machine: &Machine,
     settings: &Settings,
     probe: &str,
     token: &str,
-) -> Result<Cluster, Error> {
-    let log = machine.home().join("tallykeep.log");
+) -> Result<SetupClient, Error> {
+    let log = machine.home_dir().join("tallykeep.log");
     let has_unit = has_unit(&machine.config);
     if has_unit {
         systemctl(&["enable", "--now", "--quiet"], Stdio::inherit())?;
-    } else if !machine.is_resumed || check_free(settings.node()).is_ok() {
-        spawn(machine, &log)?;
+    } else if !machine.is_resumed || check_ports_free(settings.own_node()).is_ok() {
+        spawn_node(machine, &log)?;
     }
     let ca = machine.read_file(CA_CERTIFICATE)?;
-    let own = Cluster::new(&[&settings.node().http], &ca, token)?;
-    if own.passes(probe).await {
+    let own = SetupClient::new(&[&settings.own_node().http], &ca, token)?;
+    if own.passes_probe(probe).await {
         return Ok(own);
     }
     let log = if has_unit { "`journalctl -u tallykeep`".into() } else { log.display().to_string() };
     Err(Error::Cluster(format!("the node did not start: see {log}, and run this command again")))
 }
 
-/// Whether systemd runs, and has the package's unit, which starts a node with this configuration.
+/// Returns true if systemd is running and has the package's unit, and that unit uses the configuration at `config`.
 pub(super) fn has_unit(config: &Path) -> bool {
     config == Path::new(CONFIG)
         && Path::new("/run/systemd/system").exists()
@@ -55,23 +55,23 @@ fn systemctl(arguments: &[&str], errors: Stdio) -> Result<(), Error> {
     }
 }
 
-fn spawn(machine: &Machine, log: &Path) -> Result<(), Error> {
-    let program = std::env::current_exe().map_err(failed(Path::new("this program")))?;
-    // The folder may belong to another user, who could have put a link there.
+fn spawn_node(machine: &Machine, log: &Path) -> Result<(), Error> {
+    let program = std::env::current_exe().map_err(write_error(Path::new("this program")))?;
+    // The directory may belong to another user, who could have placed a symbolic link there.
     let mut options = OpenOptions::new();
     options.append(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW);
-    let errors = options.open(log).map_err(failed(log))?;
-    // The process writes its own id, so that none runs without that file.
+    let errors = options.open(log).map_err(write_error(log))?;
+    // The process writes its own PID file, so that no node ever runs without one.
     let mut command = Command::new("sh");
     command.args(["-c", r#"echo $$ >"$1" && exec "$2" serve --config "$3""#, "sh"]);
     command.args([&log.with_extension("pid"), &program, &machine.config]).current_dir("/");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
-    // So that Ctrl-C does not end it.
+    // Use a separate process group, so that Ctrl-C does not stop the node.
     command.process_group(0);
     if let Some((user, group)) = machine.other_owner() {
         command.uid(user).gid(group);
     }
-    let pid = command.spawn().map_err(failed(&program))?.id();
+    let pid = command.spawn().map_err(write_error(&program))?.id();
     eprintln!(
         "There is no systemd unit for this node, so it runs in the background, as process {pid}. It logs to {}.\n\
          To start it after a crash or a reboot, have your service manager run: tallykeep serve --config {}",

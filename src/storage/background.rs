@@ -11,13 +11,13 @@ type Job = Option<Box<dyn FnOnce() + Send>>;
 
 /// A thread that runs jobs in order. Dropping it waits for the accepted jobs.
 pub(super) struct Background {
-    jobs: Jobs,
+    jobs: JobSender,
     thread: Option<JoinHandle<()>>,
 }
 
-/// The sender of jobs to a [`Background`].
+/// A handle that submits jobs to a [`Background`] thread.
 #[derive(Clone)]
-pub(super) struct Jobs(SyncSender<Job>);
+pub(super) struct JobSender(SyncSender<Job>);
 
 impl Background {
     pub(super) fn start(name: &str) -> io::Result<Self> {
@@ -25,18 +25,18 @@ impl Background {
         let thread = thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || queue.into_iter().map_while(|job| job).for_each(|job| job()))?;
-        Ok(Self { jobs: Jobs(jobs), thread: Some(thread) })
+        Ok(Self { jobs: JobSender(jobs), thread: Some(thread) })
     }
 
-    pub(super) fn jobs(&self) -> Jobs {
+    pub(super) fn jobs(&self) -> JobSender {
         self.jobs.clone()
     }
 }
 
-impl Jobs {
-    /// Queues a job, or returns false if the queue is full. A job that frees disk space may be refused, because
+impl JobSender {
+    /// Queues a job, or returns false if the queue is full. Dropping a job that frees disk space is harmless, because
     /// RocksDB's own compactions free the space later.
-    pub(super) fn offer(&self, job: impl FnOnce() + Send + 'static) -> bool {
+    pub(super) fn try_submit(&self, job: impl FnOnce() + Send + 'static) -> bool {
         let is_accepted = self.0.try_send(Some(Box::new(job))).is_ok();
         if !is_accepted {
             tracing::debug!("the background queue is full");
@@ -47,7 +47,8 @@ impl Jobs {
 
 impl Drop for Background {
     fn drop(&mut self) {
-        // Other senders may exist, so the end is sent. If the thread has ended already, the join below shows it.
+        // Other senders may exist, so an explicit stop message is sent. If the thread has already exited, the join
+        // below reports that.
         let _ = self.jobs.0.send(None);
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()

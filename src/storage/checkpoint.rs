@@ -1,4 +1,4 @@
-//! A checkpoint's manifest: which files it has, so that it can be sent and checked.
+//! A checkpoint's manifest, which lists its files so that they can be sent and verified.
 
 use std::fs;
 use std::io;
@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::bounds::SNAPSHOT_FILES_MAX;
 use tallykeep_primitives::codec::{self, Format};
-use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::damage::CorruptionMonitor;
 
 use super::files;
-use super::verify::{self, Verified};
+use super::verify::{self, VerifyingReader};
 
-/// The manifest's file, beside the files that it lists.
+/// Name of the manifest file, which is stored next to the files that it lists.
 const MANIFEST: &str = "CHECKPOINT";
 const NAME_BYTES_MAX: usize = 255;
-/// How much of a file is verified at once.
-const PIECE_BYTES: usize = 256 * 1024;
+/// Size of the chunks in which a file is read for verification.
+const CHUNK_BYTES: usize = 256 * 1024;
 
-/// The content of a checkpoint. It is stored beside the files, followed by a CRC-32, and sent before them.
+/// The list of a checkpoint's files. It is stored next to the files, followed by a CRC-32, and is sent before them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The caller's data about the checkpoint.
+    /// Opaque metadata that the checkpoint's creator supplied.
     pub meta: Vec<u8>,
     /// All files, sorted by name.
     pub files: Vec<FileEntry>,
@@ -31,18 +31,18 @@ pub struct Manifest {
 /// A file of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileEntry {
-    /// A plain file name.
+    /// The file's name, without a directory.
     pub name: String,
-    /// Its length.
+    /// The file's length in bytes.
     pub bytes: u64,
-    /// The CRC-32C of all its bytes. For a table file it is the one from when the file was written.
+    /// The CRC-32C of the file. For a table file, this is the checksum that RocksDB computed while writing it.
     pub crc32c: u32,
 }
 
 tallykeep_primitives::records! { Manifest = Format::new("the manifest of a checkpoint"); }
 
 impl Manifest {
-    /// Bytes of all files together.
+    /// Returns the total size of all files, in bytes.
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
     }
@@ -53,11 +53,11 @@ impl Manifest {
         self.files.get(found)
     }
 
-    /// Refuses invalid and duplicate names, and more files than any state has, because a manifest may come from another
-    /// machine.
+    /// Validates the manifest, which may come from another machine. Rejects invalid, duplicate or unsorted names, and
+    /// more files than any state can have.
     ///
     /// # Errors
-    /// `InvalidData`.
+    /// `InvalidData` if the manifest is invalid.
     pub fn check(&self) -> io::Result<()> {
         let invalid = |message| Err(io::Error::new(io::ErrorKind::InvalidData, message));
         if self.files.len() > SNAPSHOT_FILES_MAX {
@@ -80,36 +80,37 @@ impl Manifest {
     }
 }
 
-/// Describes the files of the checkpoint in `dir`. Reads only the small ones: tables have their checksums already.
+/// Lists the files of the checkpoint in `dir` with their checksums. Table files are not read, because RocksDB has
+/// already stored their checksums.
 ///
 /// # Errors
-/// If the files cannot be read. `Corruption` if the checkpoint's `MANIFEST` is damaged.
-pub(super) fn describe(dir: &Path) -> io::Result<Vec<FileEntry>> {
+/// If the files cannot be read. `Corruption` if the checkpoint's `MANIFEST` is corrupt.
+pub(super) fn list_files(dir: &Path) -> io::Result<Vec<FileEntry>> {
     let mut found = Vec::new();
-    for name in files::names(dir)? {
+    for name in files::list_names(dir)? {
         if name != MANIFEST && !name.ends_with(".sst") {
             let (bytes, crc32c) = files::checksum(&dir.join(&name))?;
             found.push(FileEntry { name, bytes, crc32c });
         }
     }
-    // This verifies the others, so it comes after their checksums.
-    found.extend(verify::tables_at(dir)?);
+    // This call verifies the other files, so it must come after their checksums are computed.
+    found.extend(verify::checkpoint_tables(dir)?);
     found.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     Ok(found)
 }
 
-/// Makes the manifest of the files in `dir`, and writes it beside them, durably.
+/// Builds the manifest of the files in `dir`, and durably writes it next to them.
 ///
 /// # Errors
-/// As [`describe`], or if the manifest cannot be written.
+/// See [`list_files`]. Also fails if the manifest cannot be written.
 pub(super) fn write_manifest(dir: &Path, meta: Vec<u8>) -> io::Result<Manifest> {
-    let manifest = Manifest { meta, files: describe(dir)? };
+    let manifest = Manifest { meta, files: list_files(dir)? };
     manifest.check()?;
     store_manifest(dir, &manifest)?;
     Ok(manifest)
 }
 
-/// Writes a manifest, and makes it durable together with the names of the files in `dir`.
+/// Durably writes `manifest` into `dir`, and syncs the directory.
 pub(super) fn store_manifest(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     let mut bytes = codec::encode(manifest);
     let crc = crc32fast::hash(&bytes).to_le_bytes();
@@ -124,38 +125,38 @@ pub(super) fn store_manifest(dir: &Path, manifest: &Manifest) -> io::Result<()> 
 /// If there is none (`NotFound`), or it is corrupt (`Corruption`).
 pub(super) fn read_manifest(dir: &Path) -> io::Result<Manifest> {
     let path = dir.join(MANIFEST);
-    let bytes = fs::read(&path).map_err(|error| files::fault("read", &path, error))?;
+    let bytes = fs::read(&path).map_err(|error| files::with_context("read", &path, error))?;
     let manifest = match bytes.split_last_chunk() {
         Some((body, crc)) if crc32fast::hash(body).to_le_bytes() == *crc => {
-            codec::decode::<Manifest>(body).map_err(|error| files::damaged(&path, error))?
+            codec::decode::<Manifest>(body).map_err(|error| files::corruption(&path, error))?
         }
-        _ => return Err(files::damaged(&path, "checksum mismatch")),
+        _ => return Err(files::corruption(&path, "checksum mismatch")),
     };
-    manifest.check().map_err(|error| files::damaged(&path, error))?;
+    manifest.check().map_err(|error| files::corruption(&path, error))?;
     Ok(manifest)
 }
 
-/// Checks that `dir` holds the files of `manifest`, complete and unchanged, and no others, because RocksDB might read
-/// those too. The tables must also be as they were written, whoever has made the manifest.
+/// Checks that `dir` contains the files of `manifest`, complete and unchanged, and no others, because RocksDB might
+/// read those too. Table files must also match RocksDB's own checksums, regardless of who built the manifest.
 ///
 /// # Errors
 /// If a file cannot be read; `Corruption`, naming the file, if it is not as listed.
 pub(super) fn verify(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     manifest.check()?;
-    let names = files::names(dir)?;
+    let names = files::list_names(dir)?;
     if let Some(other) =
         names.iter().find(|name| *name != MANIFEST && manifest.file(name).is_none())
     {
-        return Err(files::damaged(&dir.join(other), "not in the manifest"));
+        return Err(files::corruption(&dir.join(other), "not in the manifest"));
     }
     for file in &manifest.files {
         // The caller decides whether to report a corruption.
-        let mut file = Verified::open(dir, file, &Damage::default())?;
-        while !file.piece(PIECE_BYTES)?.is_empty() {}
+        let mut file = VerifyingReader::open(dir, file, &CorruptionMonitor::default())?;
+        while !file.read_chunk(CHUNK_BYTES)?.is_empty() {}
     }
-    let tables = verify::tables_at(dir)?;
+    let tables = verify::checkpoint_tables(dir)?;
     match tables.iter().find(|table| manifest.file(&table.name) != Some(table)) {
-        Some(table) => Err(files::damaged(&dir.join(&table.name), "checksum mismatch")),
+        Some(table) => Err(files::corruption(&dir.join(&table.name), "checksum mismatch")),
         None => Ok(()),
     }
 }
@@ -166,14 +167,14 @@ mod tests {
 
     use super::*;
 
-    fn folder() -> TempDir {
+    fn checkpoint_dir() -> TempDir {
         let dir = TempDir::new().unwrap();
         fs::write(dir.path().join("000012.dat"), vec![7; 300_000]).unwrap();
         fs::write(dir.path().join("CURRENT"), b"MANIFEST-000005\n").unwrap();
         dir
     }
 
-    fn refusal(result: io::Result<()>) -> String {
+    fn invalid_data_message(result: io::Result<()>) -> String {
         let error = result.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
         error.to_string()
@@ -181,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_manifest_describes_its_folder() {
-        let dir = folder();
+        let dir = checkpoint_dir();
         assert_eq!(read_manifest(dir.path()).unwrap_err().kind(), io::ErrorKind::NotFound);
         let written = write_manifest(dir.path(), b"meta".to_vec()).unwrap();
         assert_eq!(read_manifest(dir.path()).unwrap(), written);
@@ -191,10 +192,10 @@ mod tests {
 
     #[test]
     fn every_alteration_is_found() {
-        let dir = folder();
+        let dir = checkpoint_dir();
         let manifest = write_manifest(dir.path(), Vec::new()).unwrap();
         let table = dir.path().join("000012.dat");
-        let check = || refusal(verify(dir.path(), &manifest));
+        let check = || invalid_data_message(verify(dir.path(), &manifest));
 
         let mut bytes = fs::read(&table).unwrap();
         bytes[299_999] ^= 1;
@@ -214,17 +215,21 @@ mod tests {
         let mut bytes = fs::read(&path).unwrap();
         bytes[5] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert!(refusal(read_manifest(dir.path()).map(drop)).contains("checksum mismatch"));
+        assert!(
+            invalid_data_message(read_manifest(dir.path()).map(drop)).contains("checksum mismatch")
+        );
     }
 
     #[test]
-    fn names_that_lead_elsewhere_are_refused() {
+    fn unsafe_file_names_are_rejected() {
         for name in ["", "..", ".hidden", "a/b", "a\\b", "/etc/passwd", "a\0", MANIFEST] {
             let file = FileEntry { name: name.to_owned(), bytes: 0, crc32c: 0 };
             let manifest = Manifest { meta: Vec::new(), files: vec![file] };
-            refusal(manifest.check());
+            invalid_data_message(manifest.check());
         }
         let file = FileEntry { name: "twice".to_owned(), bytes: 0, crc32c: 0 };
-        refusal(Manifest { meta: Vec::new(), files: vec![file.clone(), file] }.check());
+        invalid_data_message(
+            Manifest { meta: Vec::new(), files: vec![file.clone(), file] }.check(),
+        );
     }
 }

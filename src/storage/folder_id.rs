@@ -1,4 +1,4 @@
-//! The id of the data folder, in a file in `state/` and in `snapshots/`.
+//! The id of the data directory, which is stored in a file in both `state/` and `snapshots/`.
 
 use std::io;
 use std::path::Path;
@@ -7,28 +7,28 @@ use super::files;
 
 const NAME: &str = "FOLDER_ID";
 
-/// The id in `dir`, if it has one.
+/// Reads the data directory id from `dir`. Returns `None` if no id has been written.
 ///
 /// # Errors
-/// If it cannot be read; `Corruption` if it is not an id.
+/// If the file cannot be read; `Corruption` if it does not contain a valid id.
 pub(super) fn read(dir: &Path) -> io::Result<Option<u128>> {
     let path = dir.join(NAME);
-    let Some(bytes) = files::read_if_there(&path)? else { return Ok(None) };
+    let Some(bytes) = files::read_if_exists(&path)? else { return Ok(None) };
     let id = std::str::from_utf8(&bytes).ok().and_then(|text| text.split(' ').next());
     let id = id.and_then(|id| u128::from_str_radix(id, 16).ok());
-    let id = id.filter(|id| line(*id).as_bytes() == bytes);
-    id.map(Some).ok_or_else(|| files::damaged(&path, "invalid data folder id"))
+    let id = id.filter(|id| format_id(*id).as_bytes() == bytes);
+    id.map(Some).ok_or_else(|| files::corruption(&path, "invalid data directory id"))
 }
 
 /// Durably writes the id into `dir`.
 ///
 /// # Errors
-/// If it cannot be written.
+/// If the file cannot be written.
 pub(super) fn write(dir: &Path, id: u128) -> io::Result<()> {
-    files::replace(dir, NAME, line(id).as_bytes())
+    files::replace(dir, NAME, format_id(id).as_bytes())
 }
 
-/// The id and its checksum, which tells a damaged id from that of another folder.
-fn line(id: u128) -> String {
+/// Formats the id with a checksum, which distinguishes a corrupt id from the id of another data directory.
+fn format_id(id: u128) -> String {
     format!("{id:032x} {:08x}\n", crc32fast::hash(&id.to_be_bytes()))
 }

@@ -1,7 +1,7 @@
-//! The format of a data folder as a whole, which the file `FORMAT` names.
+//! The format version of a data directory, which is stored in the file `FORMAT`.
 //!
-//! A build cannot tell files of another format from corrupt ones, and would quarantine them. So it checks this file before
-//! it opens or locks anything else.
+//! A build cannot distinguish files of another format from corrupt ones, and would quarantine them. So it checks this
+//! file before it opens or locks anything else.
 
 use std::path::Path;
 use std::{fs, io};
@@ -15,51 +15,56 @@ use super::quarantine::PARTS;
 use super::restoring::LOST_AND_FOUND;
 
 const FILE: &str = "FORMAT";
-/// The format of data without that file, which tallykeep 0.1.0 did not write.
+/// The format of a data directory without a `FORMAT` file. tallykeep 0.1.0 did not write that file.
 const UNMARKED_FORMAT: u32 = 1;
-/// RocksDB's `format_version`. Its default grows with its releases, and an earlier build could not read such tables.
+/// RocksDB's `format_version`. It is pinned because new RocksDB releases raise the default, and an earlier build could
+/// not read such tables.
 const TABLE_FORMAT: i32 = 7;
 
-/// Checks that this build can open the data folder, which need not exist. Changes nothing.
+/// Checks that this build can open the data directory, which need not exist. Writes nothing.
 ///
 /// # Errors
-/// `Unsupported`, with instructions for the operator, if the folder has another format. Also if `FORMAT` is unreadable.
-pub fn check_format(data: &Path) -> io::Result<()> {
-    let path = data.join(FILE);
+/// `Unsupported`, with instructions for the operator, if the directory has another format. An I/O error if `FORMAT` is
+/// unreadable.
+pub fn check_format(data_dir: &Path) -> io::Result<()> {
+    let path = data_dir.join(FILE);
     let found = if path.exists() {
-        let text = fs::read_to_string(&path).map_err(|error| files::fault("read", &path, error))?;
+        let text =
+            fs::read_to_string(&path).map_err(|error| files::with_context("read", &path, error))?;
         let invalid = |_| io::Error::other(format!("{} does not contain a number", path.display()));
         text.trim().parse().map_err(invalid)?
-    } else if contains_data(data) {
+    } else if contains_data(data_dir) {
         UNMARKED_FORMAT
     } else {
         return Ok(());
     };
-    check_data_format("the data folder", found)
+    check_data_format("the data directory", found)
 }
 
-/// Checks the format of a data folder. A new folder is created, and durably marked before any data is written to it.
+/// Checks the format of a data directory. If the directory is new, creates it and durably writes `FORMAT` before any
+/// data.
 ///
 /// # Errors
-/// As [`check_format`], and if the folder cannot be written.
-pub fn prepare_folder(data: &Path) -> io::Result<()> {
-    check_format(data)?;
-    files::create_dirs(data)?;
-    if data.join(FILE).exists() { Ok(()) } else { write_format(data) }
+/// See [`check_format`]. Also fails if the directory cannot be written.
+pub fn prepare_data_dir(dir: &Path) -> io::Result<()> {
+    check_format(dir)?;
+    files::create_dirs(dir)?;
+    if dir.join(FILE).exists() { Ok(()) } else { write_format(dir) }
 }
 
-/// Durably marks the folder `data` with this build's format.
-pub(super) fn write_format(data: &Path) -> io::Result<()> {
-    files::replace(data, FILE, format!("{DATA_FORMAT}\n").as_bytes())
+/// Durably writes this build's format version into the data directory.
+pub(super) fn write_format(data_dir: &Path) -> io::Result<()> {
+    files::replace(data_dir, FILE, format!("{DATA_FORMAT}\n").as_bytes())
 }
 
-/// Whether a node has written to the folder. An empty part does not count, because it may be a mount point.
-fn contains_data(data: &Path) -> bool {
-    let parts = PARTS.iter().filter_map(|part| fs::read_dir(data.join(part)).ok());
+/// Returns true if a node has written to the data directory. Empty subdirectories are ignored, because they may be
+/// mount points.
+fn contains_data(data_dir: &Path) -> bool {
+    let parts = PARTS.iter().filter_map(|part| fs::read_dir(data_dir.join(part)).ok());
     parts.flatten().flatten().any(|entry| entry.file_name() != LOST_AND_FOUND)
 }
 
-/// The options from which those of every table file begin.
+/// Returns the base options of all table files.
 pub(super) fn table_options() -> BlockBasedOptions {
     let mut options = BlockBasedOptions::default();
     options.set_format_version(TABLE_FORMAT);
@@ -74,7 +79,7 @@ mod tests {
     fn a_folder_with_only_new_volumes_is_new() {
         let data = tempfile::tempdir().unwrap();
         fs::create_dir_all(data.path().join("log").join(LOST_AND_FOUND)).unwrap();
-        prepare_folder(data.path()).unwrap();
+        prepare_data_dir(data.path()).unwrap();
         fs::write(data.path().join("log/CURRENT"), "").unwrap();
         check_format(data.path()).unwrap();
     }

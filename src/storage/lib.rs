@@ -1,46 +1,45 @@
-//! Storage: what a node has on disk. The only crate that knows RocksDB.
+//! A node's on-disk storage. This is the only crate that uses RocksDB.
 //!
-//! A data folder holds two RocksDB instances and the snapshots:
+//! A data directory contains two RocksDB instances and the snapshots:
 //!
 //! ```text
 //! log/                  the Raft log and the vote; its write-ahead log is synced               (LogStore)
 //! state/CURRENT_STATE   the number of the current state                                        (StateStore)
 //! state/<n>/            the machine's tables; no write-ahead log
 //! snapshots/<n>/        complete checkpoints of the state, each with its manifest              (Snapshots)
-//! incoming/             checkpoints being made or received; emptied at every start
-//! …/FOLDER_ID           the data folder's id, in state/ and snapshots/; the log has it too
-//! FORMAT                the format of the folder; written first
+//! incoming/             checkpoints being built or received; emptied at every start
+//! …/FOLDER_ID           the data directory's id, in state/ and snapshots/; also stored in the log
+//! FORMAT                the format version of the directory; written first
 //! RESTORING             exists while a backup is being restored: all other files are invalid   (Restoring)
 //! DAMAGED, DIVERGED     the data cannot be trusted                                             (Quarantine)
-//! set-aside/<n>/        earlier data that could not be trusted                                 (Quarantine)
+//! set-aside/<n>/        quarantined copies of untrusted data                                   (Quarantine)
 //! ```
 //!
-//! This crate stores what Raft writes as opaque bytes. It knows log indexes, but not Raft. Raft uses the log and the
-//! state through [`LogStorage`] and [`StateStorage`], which the simulation implements too.
+//! This crate stores Raft's data as opaque bytes. It uses log indexes, but does not depend on Raft. Raft accesses the
+//! log and the state through [`LogStorage`] and [`StateStorage`], which the simulation implements too.
 //!
 //! # Invariants
 //!
-//! 1. What [`LogStore`] has reported as done is on disk. Entries and votes are one ordered stream of writes, so a sync
-//!    covers everything that was written before it.
+//! 1. A write that [`LogStore`] has reported as synced is on disk. Entries and votes are one ordered stream of writes,
+//!    so a sync covers everything that was written before it.
 //! 2. After a failed write or sync of the log, every later call fails. It is then unknown what is on disk, and a second
 //!    sync that succeeds would prove nothing.
 //! 3. The log has no gaps: its entries run from the one after the last purged entry to the last one. Each has a
-//!    checksum over its index and bytes. A log that is shorter after a restart than it was on disk is refused
-//!    (`synced.rs`).
-//! 4. The state on disk is always the state after one log entry. RocksDB flushes all tables together, never by itself,
-//!    and only while it has all effects of an entry and its mark (`current.rs`). A state that lacks some is marked as
-//!    partial, and refused.
-//! 5. The log is never purged past what the state on disk contains ([`Flushed`]). So a crash loses only what the log
-//!    still holds, and a replay from the mark results in the same bytes.
-//! 6. A folder is a snapshot, or the current state, only once it is complete and synced. The last step is the rename of
-//!    one file or folder.
+//!    checksum of its index and contents. A log that has lost synced entries is rejected at startup (`log/synced.rs`).
+//! 4. The state on disk is always the state after some log entry. RocksDB flushes all tables together, only on request,
+//!    and only while it contains all effects of an entry and that entry's position (`state/current.rs`). A state that
+//!    lacks some effects is marked as partial, and rejected.
+//! 5. The log is never purged past the flushed state ([`Flushed`]). So a crash loses only effects whose entries are
+//!    still in the log, and replaying them from the stored position produces the same bytes.
+//! 6. A directory becomes a snapshot, or the current state, only once it is complete and synced. The last step is the
+//!    rename of one file or directory.
 //! 7. A table file in a snapshot or a backup has the checksum from when it was written (`verify.rs`). A read that finds
 //!    corruption returns a [`tallykeep_primitives::corruption::Corruption`], and reports it ([`tallykeep_runtime::damage`]).
 //!
 //! # Deliberately absent
 //!
-//! A write-ahead log of the state (the Raft log replaces it), partial snapshots, and the repair of damaged entries: a
-//! damaged node sets its data aside and gets a snapshot from its peers.
+//! A write-ahead log for the state (the Raft log replaces it), partial snapshots, and the repair of corrupt entries: a
+//! node with corrupt data quarantines it and receives a snapshot from its peers.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod background;
@@ -63,16 +62,16 @@ mod verify;
 
 pub use checkpoint::{FileEntry, Manifest};
 pub use files::REBUILD;
-pub use format::{check_format, prepare_folder};
-pub use log::sync::Done;
+pub use format::{check_format, prepare_data_dir};
+pub use log::sync::SyncCallback;
 pub use log::{LogStore, Meta};
 pub use quarantine::Quarantine;
-pub use restoring::Restoring;
-pub use salvage::{Base, SalvageReader};
+pub use restoring::RestoreGuard;
+pub use salvage::{BaseState, SalvageReader};
 pub use snapshots::{Incoming, SnapshotDir, Snapshots, TempCheckpoint};
 pub use space::{DiskSpace, disk_space};
-pub use state::db::Marks;
+pub use state::db::StatePosition;
 pub use state::flushed::Flushed;
 pub use state::{StateOptions, StateStore};
 pub use traits::{EraseError, KeyRange, LogStorage, StateStorage};
-pub use verify::{Crc32c, TableFiles, Verified};
+pub use verify::{Crc32c, TableFiles, VerifyingReader};

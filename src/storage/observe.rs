@@ -8,11 +8,12 @@ use tallykeep_runtime::metrics::{IntGaugeVec, gauges};
 
 use super::rocks;
 
-/// Sets the gauges that both instances have. `name` is the instance, `families` are all its column families.
-pub(super) fn instance(name: &str, db: &DB, families: &[&ColumnFamily]) -> io::Result<()> {
+/// Updates the gauges of one RocksDB instance. `name` is its label value, and `families` must be all of its column
+/// families.
+pub(super) fn update_db_gauges(name: &str, db: &DB, families: &[&ColumnFamily]) -> io::Result<()> {
     let gauges = gauges();
     let sum = |property| -> io::Result<u64> {
-        families.iter().map(|family| property_of(db, family, property)).sum()
+        families.iter().map(|family| int_property(db, family, property)).sum()
     };
     let set = |gauge: &IntGaugeVec, value: u64| {
         gauge.with_label_values(&[name]).set(i64::try_from(value).unwrap_or(i64::MAX));
@@ -21,7 +22,7 @@ pub(super) fn instance(name: &str, db: &DB, families: &[&ColumnFamily]) -> io::R
     set(&gauges.pending_compaction_bytes, sum(properties::ESTIMATE_PENDING_COMPACTION_BYTES)?);
     // These belong to the instance, so any family returns them.
     if let Some(family) = families.first() {
-        let of = |property| property_of(db, family, property);
+        let of = |property| int_property(db, family, property);
         set(&gauges.running_compactions, of(properties::NUM_RUNNING_COMPACTIONS)?);
         set(&gauges.running_flushes, of(properties::NUM_RUNNING_FLUSHES)?);
         set(&gauges.write_stopped, of(properties::IS_WRITE_STOPPED)?);
@@ -30,20 +31,25 @@ pub(super) fn instance(name: &str, db: &DB, families: &[&ColumnFamily]) -> io::R
 }
 
 /// Sets the gauges of one table of the state.
-pub(super) fn table(name: &str, db: &DB, family: &ColumnFamily) -> io::Result<()> {
+pub(super) fn update_table_gauges(name: &str, db: &DB, family: &ColumnFamily) -> io::Result<()> {
     let gauges = gauges();
     for (gauge, property) in [
         (&gauges.table_rows, properties::ESTIMATE_NUM_KEYS),
         (&gauges.table_bytes, properties::TOTAL_SST_FILES_SIZE),
     ] {
-        let value = property_of(db, family, property)?;
+        let value = int_property(db, family, property)?;
         gauge.with_label_values(&[name]).set(i64::try_from(value).unwrap_or(i64::MAX));
     }
     Ok(())
 }
 
-fn property_of(db: &DB, family: &ColumnFamily, property: &properties::PropName) -> io::Result<u64> {
+fn int_property(
+    db: &DB,
+    family: &ColumnFamily,
+    property: &properties::PropName,
+) -> io::Result<u64> {
     let value = db.property_int_value_cf(family, property);
-    let value = value.map_err(|error| rocks::fault("read a property of", db.path(), &error))?;
+    let value =
+        value.map_err(|error| rocks::to_io_error("read a property of", db.path(), &error))?;
     Ok(value.unwrap_or(0))
 }

@@ -1,4 +1,4 @@
-//! What the two RocksDB instances have in common: their errors and their basic options.
+//! Code that both RocksDB instances share: error conversion, integrity checks and base options.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,19 +17,19 @@ use tallykeep_primitives::corruption::Corruption;
 use super::files;
 use super::traits::EraseError;
 
-/// How much lower the priority of RocksDB's threads is: a third of a request's share of a busy processor. With much less,
-/// compactions would fall behind for so long that RocksDB stops all writes.
+/// Nice increment of RocksDB's threads. It gives them a third of a request thread's share of a busy CPU. With a much
+/// smaller share, compactions would fall so far behind that RocksDB stops all writes.
 const NICE: i32 = 5;
 /// How long [`erase`] waits for readers of older rows.
 const READERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Files that [`inspect`] keeps open.
-const LOOK_FILES_MAX: i32 = 64;
+/// Maximum number of files that [`inspect`] keeps open.
+const INSPECT_FILES_MAX: i32 = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// RocksDB's error as an I/O error that names the instance and the attempted action. It is a [`Corruption`] if stored
-/// data is lost.
-pub(super) fn fault(attempt: &str, path: &Path, error: &rocksdb::Error) -> io::Error {
-    let message = format!("cannot {attempt} {}: {error}", path.display());
+/// Converts a RocksDB error to an I/O error that names the failed action and the database path. The result is a
+/// [`Corruption`] if stored data is lost.
+pub(super) fn to_io_error(action: &str, path: &Path, error: &rocksdb::Error) -> io::Error {
+    let message = format!("cannot {action} {}: {error}", path.display());
     if error.kind() == ErrorKind::Corruption || is_unreadable(error.as_ref()) {
         return Corruption::error(message);
     }
@@ -38,26 +38,26 @@ pub(super) fn fault(attempt: &str, path: &Path, error: &rocksdb::Error) -> io::E
     io::Error::new(if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other }, message)
 }
 
-/// Whether RocksDB's message says that a file which it has written is missing, or has an unreadable sector. A failed write
-/// is not damage: nothing that was on disk is lost.
+/// Returns true if a RocksDB error message reports a missing file or an unreadable sector. A failed write is not
+/// corruption, because no data that was on disk is lost.
 fn is_unreadable(message: &str) -> bool {
     let has = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
     has(&["While pread", "While reading", "for random read", "for sequentially read"])
         && has(&[files::IO_ERROR, "No such file"])
 }
 
-/// Refuses an instance that has lost the file which names its `MANIFEST`. RocksDB would create a new one, and delete all
-/// tables. Also refuses what [`check_record_types`] does.
+/// Fails if the database has table files but has lost `CURRENT`, the file that names its `MANIFEST`. RocksDB would
+/// create a new database and delete all tables. Also runs [`check_record_types`].
 pub(super) fn check_current(dir: &Path) -> io::Result<()> {
-    if dir.exists() && !dir.join("CURRENT").exists() && !tables_in(dir)?.is_empty() {
-        return Err(files::damaged(&dir.join("CURRENT"), "file is missing"));
+    if dir.exists() && !dir.join("CURRENT").exists() && !table_names(dir)?.is_empty() {
+        return Err(files::corruption(&dir.join("CURRENT"), "file is missing"));
     }
     check_record_types(dir)
 }
 
-/// Refuses a `MANIFEST` with a record of a type that none is written with. One flipped bit gives a type of recycled logs,
-/// and RocksDB then reads this record again for ever, before it looks at its checksum (`db/log_reader.cc`). It finds all
-/// other damage by itself.
+/// Fails if the `MANIFEST` contains a record type that RocksDB never writes there. One flipped bit can produce a record
+/// type of recycled logs, and RocksDB then rereads that record forever without verifying its checksum
+/// (`db/log_reader.cc`). RocksDB detects all other corruption itself.
 fn check_record_types(dir: &Path) -> io::Result<()> {
     const BLOCK_BYTES: usize = 32 * 1024;
     const PADDING: u8 = 0;
@@ -71,7 +71,7 @@ fn check_record_types(dir: &Path) -> io::Result<()> {
             && *kind != PADDING
         {
             if *kind > TYPE_MAX {
-                return Err(files::damaged(&path, format!("unknown record type {kind}")));
+                return Err(files::corruption(&path, format!("unknown record type {kind}")));
             }
             block = rest.get(usize::from(u16::from_le_bytes([*low, *high]))..).unwrap_or_default();
         }
@@ -79,41 +79,42 @@ fn check_record_types(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens the instance in `dir`, which no process writes to, and reads from it without changing it.
-pub(super) fn inspect<T>(dir: &Path, look: impl FnOnce(DB) -> io::Result<T>) -> io::Result<T> {
-    look(open_read_only(&inspect_options(), dir)?)
+/// Opens the database in `dir` read-only and passes it to `read`. No process may be writing to the database.
+pub(super) fn inspect<T>(dir: &Path, read: impl FnOnce(DB) -> io::Result<T>) -> io::Result<T> {
+    read(open_read_only(&inspect_options(), dir)?)
 }
 
-/// Options with which tables are opened only when they are read.
+/// Returns options that open table files lazily, when they are first read.
 pub(super) fn inspect_options() -> Options {
     let mut options = Options::default();
-    options.set_max_open_files(LOOK_FILES_MAX);
+    options.set_max_open_files(INSPECT_FILES_MAX);
     options.set_skip_stats_update_on_db_open(true);
-    // As the log is written. Otherwise RocksDB wants to remove a tracked file from the `MANIFEST`, which crashes the
-    // process if it is read-only.
+    // Must match the option that the log is written with. Otherwise RocksDB tries to remove a tracked file from the
+    // `MANIFEST`, which crashes the process in read-only mode.
     options.set_track_and_verify_wals_in_manifest(true);
     options
 }
 
-/// Opens all column families of the instance in `dir`.
+/// Opens the database in `dir` read-only, with all of its column families.
 pub(super) fn open_read_only(options: &Options, dir: &Path) -> io::Result<DB> {
     check_record_types(dir)?;
-    let failed = |error| fault("open", dir, &error);
+    let failed = |error| to_io_error("open", dir, &error);
     let families = DB::list_cf(options, dir).map_err(failed)?;
     DB::open_cf_for_read_only(options, dir, families, false).map_err(failed)
 }
 
-/// A column family that was opened with the instance.
+/// Returns the column family `name`, which must have been opened with the database.
 pub(super) fn family<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
     db.cf_handle(name).expect("every column family is opened with its instance")
 }
 
-/// Removes from the files what was overwritten or deleted in these ranges. Everything must be flushed.
+/// Physically removes overwritten and deleted rows in these ranges from the table files. The database must be flushed
+/// first.
 ///
 /// # Errors
 /// [`EraseError::Busy`] if the older rows are still being read.
 pub(super) fn erase(db: &DB, ranges: &[(&ColumnFamily, &[u8], &[u8])]) -> Result<(), EraseError> {
-    let failed = |error| fault("erase rows from", db.path(), &error);
+    let failed = |error| to_io_error("erase rows from", db.path(), &error);
     // A compaction keeps what an open snapshot can read.
     let now = db.latest_sequence_number();
     wait_until(|| {
@@ -127,24 +128,24 @@ pub(super) fn erase(db: &DB, ranges: &[(&ColumnFamily, &[u8], &[u8])]) -> Result
         db.compact_range_cf_opt(*family, Some(from), Some(to), &options);
     }
     // Files that were replaced are removed later, by the last reader or in the background.
-    let mut replaced: BTreeSet<String> = tables_in(db.path())?;
+    let mut replaced: BTreeSet<String> = table_names(db.path())?;
     wait_until(|| {
         let live = db.live_files().map_err(failed)?;
         let live: BTreeSet<_> = live.iter().map(|file| file.name.trim_start_matches('/')).collect();
-        let there = tables_in(db.path())?;
+        let there = table_names(db.path())?;
         replaced.retain(|name| there.contains(name) && !live.contains(&name[..]));
         Ok(replaced.is_empty())
     })
 }
 
-/// The names of the instance's files with rows.
-pub(super) fn tables_in(folder: &Path) -> io::Result<BTreeSet<String>> {
-    Ok(files::names(folder)?.into_iter().filter(|name| name.ends_with(".sst")).collect())
+/// Returns the names of the table (SST) files in `dir`.
+pub(super) fn table_names(dir: &Path) -> io::Result<BTreeSet<String>> {
+    Ok(files::list_names(dir)?.into_iter().filter(|name| name.ends_with(".sst")).collect())
 }
 
-fn wait_until(mut is_so: impl FnMut() -> io::Result<bool>) -> Result<(), EraseError> {
+fn wait_until(mut condition: impl FnMut() -> io::Result<bool>) -> Result<(), EraseError> {
     let deadline = Instant::now() + READERS_TIMEOUT;
-    while !is_so()? {
+    while !condition()? {
         if Instant::now() > deadline {
             return Err(EraseError::Busy("older rows are still being read".to_owned()));
         }
@@ -153,15 +154,15 @@ fn wait_until(mut is_so: impl FnMut() -> io::Result<bool>) -> Result<(), EraseEr
     Ok(())
 }
 
-/// Gives the threads of flushes and compactions a lower priority. They need seconds of processor time at once. All
-/// instances of a process share them, and they exist as soon as one is open.
+/// Lowers the priority of RocksDB's flush and compaction threads, which use seconds of CPU time in bursts. All
+/// databases of a process share these threads, and they exist as soon as one database is open.
 ///
 /// # Errors
 /// If a priority cannot be set.
 pub(super) fn lower_priority() -> io::Result<()> {
-    // Only Linux has this folder, and priorities of single threads.
+    // Only Linux has this directory, and per-thread priorities.
     let Ok(threads) = fs::read_dir("/proc/self/task") else { return Ok(()) };
-    // Lower than the process's own, which somebody may have lowered: only root may raise a priority.
+    // Relative to the process's priority, which an operator may have lowered: only root may raise a priority.
     let nice = getpriority_process(Some(getpid()))? + NICE;
     for thread in threads {
         let thread = thread?;
@@ -177,14 +178,14 @@ pub(super) fn lower_priority() -> io::Result<()> {
 
 /// The options for which the `rocksdb` crate has no method.
 ///
-/// - A file that is closed gives back what was preallocated and not needed. On a disk that is mounted with `discard`,
-///   that delays the syncs of other files.
-/// - Closing must not flush the state, see `current.rs`. The log has nothing to flush then.
+/// - Closing a file releases its unused preallocated space. On a disk that is mounted with `discard`, that delays the
+///   syncs of other files.
+/// - Closing must not flush the state, see `state/current.rs`. The log has nothing to flush at that point.
 /// - Each table file gets a checksum while it is written, see `verify.rs`.
 const OTHER_OPTIONS: &str = "allow_fallocate=false;avoid_flush_during_shutdown=true;\
     file_checksum_gen_factory=FileChecksumGenCrc32cFactory";
 
-/// The options that both instances have in common.
+/// Returns the base options of both RocksDB instances.
 pub(super) fn options() -> Options {
     let options = Options::default().get_options_from_string(OTHER_OPTIONS);
     let mut options = options.expect("RocksDB knows these options");
@@ -212,15 +213,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unreadable_sector_is_damage_and_a_failed_write_or_a_refusal_is_not() {
-        for (message, is_damage) in [
+    fn only_an_unreadable_sector_counts_as_corruption() {
+        for (message, is_corrupt) in [
             ("IO error: While pread offset 0 len 9: 7.sst: Input/output error", true),
             ("IO error: While reading file sequentially: 4.log: Input/output error", true),
             ("IO error: While appending to file: 4.log: Input/output error", false),
             ("IO error: While open a file for random read: 7.sst: Permission denied", false),
             ("IO error: While open a file for random read: 7.sst: Too many open files", false),
         ] {
-            assert_eq!(is_unreadable(message), is_damage, "{message}");
+            assert_eq!(is_unreadable(message), is_corrupt, "{message}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads what is left in a data folder that may be damaged, without changing it.
+//! Reads the recoverable data from a possibly corrupt data directory, without modifying it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -12,87 +12,88 @@ use tempfile::TempDir;
 use tallykeep_machine::{Row, Table, View};
 
 use super::format::check_format;
-use super::log::synced::Synced;
+use super::log::synced::SyncMarker;
 use super::state::db::{Direction, StateDb};
 use super::{files, log, rocks};
 
-/// A write-ahead log consists of such blocks. Each begins with a header, also if it continues a record.
+/// Block size of a write-ahead log. Each block starts with a header, even if it continues a record.
 const WAL_BLOCK_BYTES: usize = 32 * 1024;
 const WAL_HEADER_BYTES: usize = 11;
 
 /// Entries of the Raft log, by index.
 type Entries = BTreeMap<u64, Vec<u8>>;
 
-/// The states and the log in a data folder.
+/// The readable states and log entries of a possibly corrupt data directory.
 pub struct SalvageReader {
     /// Each state that can be opened: those in `state/`, then the snapshots, then those whose `MANIFEST` was rebuilt.
-    pub bases: Vec<Base>,
+    pub bases: Vec<BaseState>,
     /// The readable entries of the Raft log, by index. There may be gaps.
     pub entries: BTreeMap<u64, Vec<u8>>,
-    /// Dropped after the instances that may be in it.
+    /// Declared after `bases`, so that it outlives the databases that may be stored in it.
     scratch: TempDir,
     _lock: Option<File>,
 }
 
-/// A state to which the log can be applied. Any of its rows may be unreadable.
-pub struct Base {
-    /// The index of the first log entry that it lacks.
+/// A salvaged state on which log entries can be replayed. Any of its rows may be unreadable.
+pub struct BaseState {
+    /// The index of the first log entry that has not been applied to this state.
     pub next: u64,
     state: StateDb,
 }
 
 impl SalvageReader {
-    /// Opens as much as possible in the data folder `data`, and tells `lost` what is not. Gaps in the log are not told,
-    /// because a state may cover them.
+    /// Opens everything that is readable in the data directory, and calls `on_loss` with a description of each part
+    /// that is not. Gaps in the log are not reported, because a state may cover them.
     ///
     /// # Errors
-    /// `NotFound` if it has no state, snapshots or log; `WouldBlock` if a node runs on it; `Unsupported` if it has
-    /// another format.
-    pub fn open(data: &Path, lost: &mut dyn FnMut(String)) -> io::Result<Self> {
-        let [states, snapshots, log] = ["state", "snapshots", "log"].map(|name| data.join(name));
+    /// `NotFound` if the directory has no state, snapshots or log; `WouldBlock` if a node is using it; `Unsupported` if
+    /// it has another format.
+    pub fn open(data_dir: &Path, on_loss: &mut dyn FnMut(String)) -> io::Result<Self> {
+        let [states, snapshots, log] =
+            ["state", "snapshots", "log"].map(|name| data_dir.join(name));
         if ![&states, &snapshots, &log].iter().any(|dir| dir.is_dir()) {
-            let message = format!("{} has no state/, snapshots/ or log/", data.display());
+            let message = format!("{} has no state/, snapshots/ or log/", data_dir.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, message));
         }
-        check_format(data)?;
+        check_format(data_dir)?;
         let lock = states.is_dir().then(|| files::lock_dir(&states)).transpose()?;
         let (bases, entries) = (Vec::new(), Entries::new());
         let mut remains = Self { bases, entries, scratch: TempDir::new()?, _lock: lock };
-        let mut dirs = numbered(&states, lost);
+        let mut dirs = numbered_dirs(&states, on_loss);
         if dirs.is_empty() {
-            lost(format!("the whole state: none was found in {}", states.display()));
+            on_loss(format!("the whole state: none was found in {}", states.display()));
         }
-        dirs.extend(numbered(&snapshots, lost));
-        let bases: Vec<_> = dirs.iter().map(|dir| Base::open(dir)).collect();
-        remains.read_log(&log, bases.iter().flatten().map(|base| base.next).min(), lost);
+        dirs.extend(numbered_dirs(&snapshots, on_loss));
+        let bases: Vec<_> = dirs.iter().map(|dir| BaseState::open(dir)).collect();
+        remains.read_log(&log, bases.iter().flatten().map(|base| base.next).min(), on_loss);
         let mut repaired = Vec::new();
         for (dir, base) in dirs.iter().zip(bases) {
             let next = base.as_ref().map(|base| base.next).ok();
-            // A `MANIFEST` that has lost its end is valid, and lacks the newest tables. That shows as a gap before the log.
+            // A truncated `MANIFEST` is still valid, but lacks the newest tables. That appears as a gap before the log.
             let first = remains.entries.range(next.unwrap_or(0)..).next().map(|(index, _)| *index);
             if next.is_none() || first > next {
-                let newer = remains.repair(dir).and_then(|dir| Base::open(&dir)).ok();
+                let newer = remains.repair(dir).and_then(|dir| BaseState::open(&dir)).ok();
                 if let Some(newer) = newer.filter(|newer| Some(newer.next) > next) {
-                    lost(format!(
+                    on_loss(format!(
                         "the list of files in {}, so all files found there are read",
                         dir.display()
                     ));
                     repaired.push(newer);
                 }
             }
-            remains.bases.extend(base.map_err(|error| lost(error.to_string())));
+            remains.bases.extend(base.map_err(|error| on_loss(error.to_string())));
         }
         remains.bases.extend(repaired);
         Ok(remains)
     }
 
-    /// Reads the log in `dir`, which is needed from the index `needed` on.
-    fn read_log(&mut self, dir: &Path, needed: Option<u64>, lost: &mut dyn FnMut(String)) {
+    /// Reads the log in `dir`. If entries from the index `needed` on are missing, also searches the raw files for them.
+    fn read_log(&mut self, dir: &Path, needed: Option<u64>, on_loss: &mut dyn FnMut(String)) {
         let read = rocks::open_read_only(&options(), dir).and_then(|db| {
-            log::remaining(&db, &mut self.entries)?;
+            log::salvage_entries(&db, &mut self.entries)?;
             log::check_synced(&db, dir)?;
-            let unmarked = || files::damaged(dir, "the SYNCED file is missing or damaged");
-            Synced::read(dir)?.map(drop).ok_or_else(unmarked)
+            let unmarked = || files::corruption(dir, "the SYNCED file is missing or corrupt");
+            SyncMarker::read(dir)?.map(drop).ok_or_else(unmarked)
         });
         let indexes = self.entries.range(needed.unwrap_or(0)..).map(|(index, _)| *index);
         let end = self.entries.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -102,48 +103,49 @@ impl SalvageReader {
         // Errors of this second attempt are ignored: missing entries are reported as a gap, or as a lost end.
         let mut found = Entries::new();
         let _ = self.repair(dir).and_then(|repaired| {
-            log::remaining(&rocks::open_read_only(&options(), &repaired)?, &mut found)
+            log::salvage_entries(&rocks::open_read_only(&options(), &repaired)?, &mut found)
         });
-        let mut names = files::names(dir).unwrap_or_default();
+        let mut names = files::list_names(dir).unwrap_or_default();
         names.retain(|name| name.ends_with(".log"));
         names.sort_by_key(|name| (name.len(), name.clone()));
         for name in names {
             search_wal(&fs::read(dir.join(name)).unwrap_or_default(), &mut found);
         }
         match read {
-            // Files may still have entries that a later leader has replaced or cut off.
+            // The files may still contain entries that a later leader has replaced or truncated.
             Ok(()) => found.retain(|index, _| *index < end && !self.entries.contains_key(index)),
-            Err(error) => lost(format!("possibly the end of the log: {error}")),
+            Err(error) => on_loss(format!("possibly the end of the log: {error}")),
         }
         self.entries.extend(found);
     }
 
-    /// Has RocksDB rebuild the `MANIFEST` of the instance in `dir`, from links to its files. Returns the new folder.
+    /// Rebuilds the `MANIFEST` of the database in `dir` in a scratch directory, from symlinks to its files. Returns the
+    /// scratch directory.
     fn repair(&self, dir: &Path) -> io::Result<PathBuf> {
         let dir = fs::canonicalize(dir)?;
         let scratch = TempDir::new_in(&self.scratch)?.keep();
-        for name in files::names(&dir)? {
+        for name in files::list_names(&dir)? {
             if name.ends_with(".sst") || name.ends_with(".log") {
                 symlink(dir.join(&name), scratch.join(&name))?;
             }
         }
         let repaired = DB::repair(&Options::default(), &scratch);
-        repaired.map_err(|error| rocks::fault("repair a copy of", &dir, &error))?;
+        repaired.map_err(|error| rocks::to_io_error("repair a copy of", &dir, &error))?;
         Ok(scratch)
     }
 }
 
-impl Base {
+impl BaseState {
     fn open(dir: &Path) -> io::Result<Self> {
         let state = StateDb::read_only(rocks::open_read_only(&options(), dir)?)?;
-        let next = state.marks(ReadOptions::default())?.index.map_or(0, |index| index + 1);
+        let next = state.position(ReadOptions::default())?.index.map_or(0, |index| index + 1);
         Ok(Self { next, state })
     }
 
-    /// Whether all tables exist, and all of their rows can be read. Reads the whole state.
+    /// Returns true if all tables exist and all of their rows are readable. Reads the entire state.
     pub fn is_readable(&self) -> bool {
         let read = |table| {
-            self.state.each(
+            self.state.for_each_row(
                 table,
                 (&[], None),
                 Direction::Ascending,
@@ -151,11 +153,11 @@ impl Base {
                 |_, _| true,
             )
         };
-        Table::ALL.into_iter().all(|table| self.state.has(table) && read(table).is_ok())
+        Table::ALL.into_iter().all(|table| self.state.has_table(table) && read(table).is_ok())
     }
 }
 
-impl View for Base {
+impl View for BaseState {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         View::get(&self.state, table, key)
     }
@@ -172,23 +174,23 @@ fn options() -> Options {
     options
 }
 
-/// The numbered folders in `dir`, if it exists.
-fn numbered(dir: &Path, lost: &mut dyn FnMut(String)) -> Vec<PathBuf> {
-    let numbers = if dir.exists() { files::numbers(dir) } else { Ok(BTreeSet::new()) };
-    let numbers = numbers.map_err(|error| lost(error.to_string())).unwrap_or_default();
+/// Returns the numbered subdirectories of `dir`, which need not exist.
+fn numbered_dirs(dir: &Path, on_loss: &mut dyn FnMut(String)) -> Vec<PathBuf> {
+    let numbers = if dir.exists() { files::list_numbers(dir) } else { Ok(BTreeSet::new()) };
+    let numbers = numbers.map_err(|error| on_loss(error.to_string())).unwrap_or_default();
     numbers.iter().map(|number| dir.join(number.to_string())).collect()
 }
 
-/// Adds the entries in the bytes of a write-ahead log to `found`. RocksDB drops the rest of a block after a damaged record.
-/// But each entry has a checksum of its own, so it can be recognised anywhere.
-fn search_wal(file: &[u8], found: &mut Entries) {
+/// Scans the raw bytes of a write-ahead log and adds the log entries in it to `entries`. RocksDB drops the rest of a
+/// block after a corrupt record, but each entry has its own checksum, so it can be recognised at any offset.
+fn search_wal(file: &[u8], entries: &mut Entries) {
     let blocks = file.chunks(WAL_BLOCK_BYTES).filter_map(|block| block.get(WAL_HEADER_BYTES..));
     let bytes = blocks.collect::<Vec<_>>().concat();
     let mut rest = &bytes[..];
     while !rest.is_empty() {
-        rest = match entry_at(rest) {
+        rest = match parse_entry(rest) {
             Some((index, entry, after)) => {
-                found.insert(index, entry);
+                entries.insert(index, entry);
                 after
             }
             None => &rest[1..],
@@ -196,11 +198,12 @@ fn search_wal(file: &[u8], found: &mut Entries) {
     }
 }
 
-/// The index and the entry with which `bytes` begin, if any, and the bytes after them. A write batch has a row as a tag,
-/// the column family, and the key and the value, each after its length as a varint.
-fn entry_at(bytes: &[u8]) -> Option<(u64, Vec<u8>, &[u8])> {
+/// Parses a log entry at the start of `bytes`, and returns its index, its contents and the remaining bytes. A write
+/// batch encodes a row as a tag, the column family, the key and the value. The key and the value are each prefixed with
+/// a varint length.
+fn parse_entry(bytes: &[u8]) -> Option<(u64, Vec<u8>, &[u8])> {
     const PUT: u8 = 5;
-    // No index has a first byte other than 0, and no other key has that.
+    // Every log index starts with a zero byte, and no other key does.
     let [PUT, _, 8, 0, ..] = bytes else { return None };
     let (key, rest) = bytes[3..].split_first_chunk()?;
     let digits = rest.iter().take(5).position(|byte| byte & 0x80 == 0)? + 1;

@@ -1,8 +1,8 @@
-//! The snapshots of a node: complete checkpoints, made here or received.
+//! A node's Raft snapshots: complete RocksDB checkpoints, built locally or received from a peer.
 //!
-//! Incomplete ones are in `incoming/`. Once a snapshot is complete, verified and synced, it is renamed to
-//! `snapshots/<n>`. A higher number is newer. Only the newest is kept, and older ones while they are being sent or
-//! installed. A checkpoint for a backup stays in `incoming/` until it is removed.
+//! Incomplete snapshots are in `incoming/`. Once a snapshot is complete, verified and synced, it is renamed to
+//! `snapshots/<n>`. A higher number is newer. Only the newest snapshot is kept, plus older ones while they are being
+//! sent or installed. A checkpoint for a backup stays in `incoming/` until it is removed.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,7 +20,7 @@ use super::folder_id;
 const COMPLETE: &str = "snapshots";
 const INCOMING: &str = "incoming";
 
-/// The snapshots of one node. Clones share them.
+/// The on-disk store of a node's snapshots. Clones share the store.
 #[derive(Clone)]
 pub struct Snapshots {
     shared: Arc<Shared>,
@@ -29,8 +29,8 @@ pub struct Snapshots {
 struct Shared {
     complete: PathBuf,
     incoming: PathBuf,
-    /// The number of the next folder in `incoming/`.
-    begun: AtomicU64,
+    /// The number of the next directory in `incoming/`.
+    next_draft: AtomicU64,
     newest: Mutex<Newest>,
 }
 
@@ -40,15 +40,15 @@ struct Newest {
     next: u64,
 }
 
-/// A complete snapshot. Clones share it. Its folder is removed once a newer snapshot has replaced it and the last clone
-/// is dropped.
+/// A shared handle to a complete snapshot. The snapshot's directory is removed once a newer snapshot has replaced it
+/// and the last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct SnapshotDir {
-    folder: Arc<Folder>,
+    folder: Arc<StoredSnapshot>,
 }
 
 #[derive(Debug)]
-struct Folder {
+struct StoredSnapshot {
     number: u64,
     path: PathBuf,
     manifest: Manifest,
@@ -58,34 +58,34 @@ struct Folder {
 /// A snapshot that is being received. If it is dropped before it is finished, its files are removed.
 pub struct Incoming {
     snapshots: Snapshots,
-    draft: Draft,
+    draft: DraftDir,
     manifest: Manifest,
-    /// The file of the last write, because successive pieces are usually of the same file.
+    /// The most recently written file. It is kept open because consecutive chunks usually belong to the same file.
     open: Option<(String, File)>,
 }
 
 /// A temporary checkpoint, which is not a snapshot of the node. Its files are removed when it is dropped.
 pub struct TempCheckpoint {
-    draft: Draft,
+    draft: DraftDir,
 }
 
-/// A folder in `incoming/`. It is removed when this is dropped, unless it was renamed before.
-struct Draft {
+/// A directory in `incoming/`. It is removed on drop, unless it has been renamed.
+struct DraftDir {
     path: PathBuf,
 }
 
 impl Snapshots {
-    /// Opens the snapshots in the data folder `data`, and removes incomplete ones.
+    /// Opens the snapshots in the data directory, and removes incomplete ones.
     ///
     /// # Errors
-    /// If the folders cannot be read or written.
-    pub fn open(data: &Path) -> io::Result<Self> {
-        let (complete, incoming) = (data.join(COMPLETE), data.join(INCOMING));
+    /// If the directories cannot be read or written.
+    pub fn open(data_dir: &Path) -> io::Result<Self> {
+        let (complete, incoming) = (data_dir.join(COMPLETE), data_dir.join(INCOMING));
         files::create_dirs(&complete)?;
         files::remove_dir(&incoming)?;
         files::create_dirs(&incoming)?;
-        files::sync_dir(data)?;
-        let numbers = files::numbers(&complete)?;
+        files::sync_dir(data_dir)?;
+        let numbers = files::list_numbers(&complete)?;
         let next = numbers.last().map_or(1, |last| last + 1);
         let mut snapshot = None;
         for number in numbers.into_iter().rev() {
@@ -95,9 +95,9 @@ impl Snapshots {
                     snapshot = Some(SnapshotDir::new(number, path, manifest));
                     continue;
                 }
-                // A damaged snapshot is not needed, because the state has its data.
+                // A corrupt snapshot can be removed, because the state contains the same data.
                 Err(error) if snapshot.is_none() => {
-                    tracing::warn!(%error, "removing a damaged snapshot");
+                    tracing::warn!(%error, "removing a corrupt snapshot");
                 }
                 // An older snapshot. It may be incomplete, if the node stopped while it removed it.
                 _ => {}
@@ -105,35 +105,36 @@ impl Snapshots {
             files::remove_dir(&path)?;
         }
         let newest = Mutex::new(Newest { snapshot, next });
-        let shared = Shared { complete, incoming, begun: AtomicU64::new(0), newest };
+        let shared = Shared { complete, incoming, next_draft: AtomicU64::new(0), newest };
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Whether they have belonged to a data folder, even if there is no snapshot yet.
+    /// Returns true if a snapshot exists, or the snapshot directory has been assigned a data directory id.
     ///
     /// # Errors
-    /// If their folder cannot be read.
-    pub fn were_used(&self) -> io::Result<bool> {
+    /// If the snapshot directory cannot be read.
+    pub fn is_initialized(&self) -> io::Result<bool> {
         Ok(self.newest().is_some() || folder_id::read(&self.shared.complete)?.is_some())
     }
 
-    /// Removes the snapshots if they belong to another data folder than `id`. The state does not need them.
+    /// Removes the snapshots unless they belong to the data directory `id`. This is safe because the state does not
+    /// depend on them.
     ///
     /// # Errors
-    /// If a folder cannot be read or written.
+    /// If a directory cannot be read or written.
     pub fn remove_foreign(&self, id: u128) -> io::Result<()> {
         let folder = &self.shared.complete;
         let known = match folder_id::read(folder) {
-            Err(error) if Corruption::of(&error).is_some() => None,
+            Err(error) if Corruption::from_io(&error).is_some() => None,
             known => known?,
         };
         if known == Some(id) {
             return Ok(());
         }
-        if let Some(other) = self.newest_lock().snapshot.take() {
+        if let Some(other) = self.lock_newest().snapshot.take() {
             if known.is_some() {
                 let path = other.path().display();
-                tracing::warn!(%path, "removing a snapshot of another data folder");
+                tracing::warn!(%path, "removing a snapshot of another data directory");
             }
             files::remove_dir(other.path())?;
         }
@@ -142,22 +143,22 @@ impl Snapshots {
 
     /// The newest complete snapshot, if there is any.
     pub fn newest(&self) -> Option<SnapshotDir> {
-        self.newest_lock().snapshot.clone()
+        self.lock_newest().snapshot.clone()
     }
 
-    /// Whether there is no other snapshot or checkpoint beside the newest snapshot.
+    /// Returns true if no snapshot or checkpoint other than the newest snapshot exists on disk.
     ///
     /// # Errors
-    /// If a folder cannot be read.
-    pub fn is_only_newest(&self) -> io::Result<bool> {
+    /// If a directory cannot be read.
+    pub fn has_only_newest(&self) -> io::Result<bool> {
         let newest = self.newest().map(|newest| newest.number());
-        let complete = files::numbers(&self.shared.complete)?;
+        let complete = files::list_numbers(&self.shared.complete)?;
         Ok(complete.iter().all(|number| Some(*number) == newest)
-            && files::names(&self.shared.incoming)?.is_empty())
+            && files::list_names(&self.shared.incoming)?.is_empty())
     }
 
-    /// Makes a snapshot. `write` creates the folder at the path that it gets, with all files synced (as
-    /// [`super::StateStorage::checkpoint`] does), and returns the manifest's `meta`.
+    /// Builds a snapshot. `write` must create a directory at the given path with all files synced (as
+    /// [`super::StateStorage::checkpoint`] does), and return the manifest's `meta`.
     ///
     /// # Errors
     /// The error of `write`, or if the snapshot cannot be completed.
@@ -165,50 +166,51 @@ impl Snapshots {
         &self,
         write: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
     ) -> io::Result<SnapshotDir> {
-        let draft = self.draft();
+        let draft = self.new_draft();
         let meta = write(&draft.path)?;
         let manifest = checkpoint::write_manifest(&draft.path, meta)?;
-        self.complete(draft, manifest)
+        self.publish(draft, manifest)
     }
 
-    /// Makes a temporary checkpoint beside the newest snapshot. `write` creates the folder at the path that it gets.
-    /// Its result is returned too.
+    /// Creates a temporary checkpoint, which does not replace the newest snapshot. `write` must create a directory at
+    /// the given path. Returns the checkpoint and the result of `write`.
     ///
     /// # Errors
     /// The error of `write`.
-    pub fn temporary<T>(
+    pub fn build_temporary<T>(
         &self,
         write: impl FnOnce(&Path) -> io::Result<T>,
     ) -> io::Result<(TempCheckpoint, T)> {
-        let checkpoint = TempCheckpoint { draft: self.draft() };
+        let checkpoint = TempCheckpoint { draft: self.new_draft() };
         let written = write(&checkpoint.draft.path)?;
         Ok((checkpoint, written))
     }
 
-    /// Begins to receive the snapshot that `manifest` describes.
+    /// Starts receiving the snapshot that `manifest` describes.
     ///
     /// # Errors
-    /// `InvalidData` if the manifest is invalid, see [`Manifest::check`]. Also if the folder cannot be created.
+    /// `InvalidData` if the manifest is invalid, see [`Manifest::check`]. An I/O error if the directory cannot be
+    /// created.
     pub fn receive(&self, manifest: Manifest) -> io::Result<Incoming> {
         manifest.check()?;
-        let draft = self.draft();
+        let draft = self.new_draft();
         files::create_dirs(&draft.path)?;
         for file in &manifest.files {
-            // Empty files too, because no piece of them will arrive.
+            // Creates every file now, because no chunk will arrive for an empty one.
             let path = draft.path.join(&file.name);
-            File::create(&path).map_err(|error| files::fault("create", &path, error))?;
+            File::create(&path).map_err(|error| files::with_context("create", &path, error))?;
         }
         Ok(Incoming { snapshots: self.clone(), draft, manifest, open: None })
     }
 
-    fn draft(&self) -> Draft {
-        let number = self.shared.begun.fetch_add(1, Ordering::Relaxed);
-        Draft { path: self.shared.incoming.join(number.to_string()) }
+    fn new_draft(&self) -> DraftDir {
+        let number = self.shared.next_draft.fetch_add(1, Ordering::Relaxed);
+        DraftDir { path: self.shared.incoming.join(number.to_string()) }
     }
 
-    /// Makes a draft the newest snapshot. Its files and their names must be synced.
-    fn complete(&self, draft: Draft, manifest: Manifest) -> io::Result<SnapshotDir> {
-        let mut newest = self.newest_lock();
+    /// Publishes a draft as the newest snapshot. Its files and its directory must already be synced.
+    fn publish(&self, draft: DraftDir, manifest: Manifest) -> io::Result<SnapshotDir> {
+        let mut newest = self.lock_newest();
         let path = self.shared.complete.join(newest.next.to_string());
         files::rename_synced(&draft.path, &path, &self.shared.complete)?;
         let snapshot = SnapshotDir::new(newest.next, path, manifest);
@@ -219,7 +221,7 @@ impl Snapshots {
         Ok(snapshot)
     }
 
-    fn newest_lock(&self) -> MutexGuard<'_, Newest> {
+    fn lock_newest(&self) -> MutexGuard<'_, Newest> {
         self.shared.newest.lock().expect("the lock is not poisoned")
     }
 }
@@ -227,39 +229,39 @@ impl Snapshots {
 impl SnapshotDir {
     fn new(number: u64, path: PathBuf, manifest: Manifest) -> Self {
         let superseded = AtomicBool::new(false);
-        Self { folder: Arc::new(Folder { number, path, manifest, superseded }) }
+        Self { folder: Arc::new(StoredSnapshot { number, path, manifest, superseded }) }
     }
 
-    /// Its number on this node. A later snapshot has a higher one.
+    /// Returns the snapshot's sequence number on this node. Later snapshots have higher numbers.
     pub fn number(&self) -> u64 {
         self.folder.number
     }
 
-    /// Its folder.
+    /// Returns the snapshot's directory.
     pub fn path(&self) -> &Path {
         &self.folder.path
     }
 
-    /// The manifest of its files.
+    /// Returns the manifest that lists the snapshot's files.
     pub fn manifest(&self) -> &Manifest {
         &self.folder.manifest
     }
 
-    /// Its maker's data about it.
+    /// Returns the opaque metadata that the snapshot's creator stored with it.
     pub fn meta(&self) -> &[u8] {
         &self.folder.manifest.meta
     }
 
-    /// Checks its files against its manifest.
+    /// Verifies the snapshot's files against its manifest.
     ///
     /// # Errors
-    /// If a file cannot be read. `Corruption` if one is missing or damaged.
+    /// If a file cannot be read. `Corruption` if a file is missing or corrupt.
     pub fn verify(&self) -> io::Result<()> {
         checkpoint::verify(self.path(), self.manifest())
     }
 
-    /// The size of the files that no other folder has, in bytes: what was copied to make the snapshot. The others are
-    /// hard links to the state's files, as long as the state uses these.
+    /// Returns the total size of the snapshot's files that have no other hard link. Files that are still shared with
+    /// the state are not counted, so this is the amount that was copied to build the snapshot.
     ///
     /// # Errors
     /// If the metadata of a file cannot be read.
@@ -267,7 +269,8 @@ impl SnapshotDir {
         let mut copied = 0;
         for file in &self.manifest().files {
             let path = self.path().join(&file.name);
-            let found = fs::metadata(&path).map_err(|error| files::fault("read", &path, error))?;
+            let found =
+                fs::metadata(&path).map_err(|error| files::with_context("read", &path, error))?;
             if found.nlink() == 1 {
                 copied += file.bytes;
             }
@@ -277,17 +280,17 @@ impl SnapshotDir {
 }
 
 impl TempCheckpoint {
-    /// Its folder.
+    /// Returns the checkpoint's directory.
     pub fn path(&self) -> &Path {
         &self.draft.path
     }
 
-    /// Its files, in the order of their names.
+    /// Returns the checkpoint's files, sorted by name.
     ///
     /// # Errors
-    /// If they cannot be read. `Corruption` if RocksDB's list of them is damaged.
+    /// If the files cannot be read. `Corruption` if RocksDB's `MANIFEST` is corrupt.
     pub fn files(&self) -> io::Result<Vec<FileEntry>> {
-        checkpoint::describe(&self.draft.path)
+        checkpoint::list_files(&self.draft.path)
     }
 }
 
@@ -304,21 +307,22 @@ impl Incoming {
         }
     }
 
-    /// Writes a piece of the file `name` at `offset`. A piece may be written twice.
+    /// Writes a chunk of the file `name` at `offset`. Writing a chunk twice is harmless.
     ///
     /// # Errors
-    /// `InvalidData` if the manifest lists no such file, or a shorter one. Also if the piece cannot be written.
-    pub fn write(&mut self, name: &str, offset: u64, piece: &[u8]) -> io::Result<()> {
+    /// `InvalidData` if the manifest lists no such file, or the chunk extends past its end. An I/O error if the write
+    /// fails.
+    pub fn write(&mut self, name: &str, offset: u64, chunk: &[u8]) -> io::Result<()> {
         let path = self.draft.path.join(name);
-        let end = offset.checked_add(piece.len() as u64);
+        let end = offset.checked_add(chunk.len() as u64);
         let fits =
             self.manifest.file(name).is_some_and(|file| end.is_some_and(|end| end <= file.bytes));
         if !fits {
             let message =
-                format!("{} bytes at offset {offset} do not match the manifest", piece.len());
+                format!("{} bytes at offset {offset} do not match the manifest", chunk.len());
             return Err(files::invalid(&path, message));
         }
-        let failed = |error| files::fault("write", &path, error);
+        let failed = |error| files::with_context("write", &path, error);
         let file = match &mut self.open {
             Some((open, file)) if open == name => file,
             open => {
@@ -326,11 +330,11 @@ impl Incoming {
                 &mut open.insert((name.to_owned(), file)).1
             }
         };
-        // Each piece is synced. A single sync of the whole snapshot would delay the syncs of all logs on this disk.
-        file.write_all_at(piece, offset).and_then(|()| file.sync_data()).map_err(failed)
+        // Each chunk is synced. A single sync of the whole snapshot would delay the syncs of all logs on this disk.
+        file.write_all_at(chunk, offset).and_then(|()| file.sync_data()).map_err(failed)
     }
 
-    /// Verifies the received files, makes them durable, and makes them the newest snapshot.
+    /// Syncs and verifies the received files, and publishes them as the newest snapshot.
     ///
     /// # Errors
     /// If a file does not match the manifest, or the disk fails. This is never a [`Corruption`], because the files are not
@@ -342,11 +346,11 @@ impl Incoming {
         checkpoint::verify(&self.draft.path, &self.manifest)
             .map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
         checkpoint::store_manifest(&self.draft.path, &self.manifest)?;
-        self.snapshots.complete(self.draft, self.manifest)
+        self.snapshots.publish(self.draft, self.manifest)
     }
 }
 
-impl Drop for Draft {
+impl Drop for DraftDir {
     fn drop(&mut self) {
         if let Err(error) = files::remove_dir(&self.path) {
             tracing::warn!(%error, "cannot remove an incomplete snapshot: it stays until the next start");
@@ -354,7 +358,7 @@ impl Drop for Draft {
     }
 }
 
-impl Drop for Folder {
+impl Drop for StoredSnapshot {
     fn drop(&mut self) {
         if *self.superseded.get_mut()
             && let Err(error) = fs::remove_dir_all(&self.path)
@@ -370,11 +374,11 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::Verified;
+    use crate::VerifyingReader;
 
-    fn open(snapshot: &SnapshotDir, name: &str) -> Verified {
+    fn open(snapshot: &SnapshotDir, name: &str) -> VerifyingReader {
         let file = snapshot.manifest().file(name).unwrap();
-        Verified::open(snapshot.path(), file, &Default::default()).unwrap()
+        VerifyingReader::open(snapshot.path(), file, &Default::default()).unwrap()
     }
 
     fn build(snapshots: &Snapshots, text: &str) -> SnapshotDir {
@@ -397,7 +401,7 @@ mod tests {
         let second = build(&snapshots, "second");
         assert!(second.number() > first.number());
         drop(first);
-        assert_eq!(open(&sending, "text").piece(100).unwrap(), b"first");
+        assert_eq!(open(&sending, "text").read_chunk(100).unwrap(), b"first");
         let path = sending.path().to_owned();
         drop(sending);
         assert!(!path.exists());
@@ -420,19 +424,19 @@ mod tests {
             files::write_synced(&path.join("text"), b"123456789")?;
             Ok(path.to_owned())
         };
-        let (checkpoint, path) = snapshots.temporary(write).unwrap();
+        let (checkpoint, path) = snapshots.build_temporary(write).unwrap();
         // The well-known check value of CRC-32C.
         let text = FileEntry { name: "text".to_owned(), bytes: 9, crc32c: 0xe306_9283 };
         assert_eq!(checkpoint.files().unwrap(), [text]);
         drop(checkpoint);
         assert!(!path.exists());
         assert_eq!(snapshots.newest().unwrap().path(), newest.path());
-        let failed = snapshots.temporary(|path| {
+        let failed = snapshots.build_temporary(|path| {
             files::create_dirs(path)?;
             Err::<(), _>(io::Error::other("disk"))
         });
         assert_eq!(failed.err().unwrap().to_string(), "disk");
-        assert_eq!(files::names(&data.path().join(INCOMING)).unwrap(), [""; 0]);
+        assert_eq!(files::list_names(&data.path().join(INCOMING)).unwrap(), [""; 0]);
     }
 
     #[test]
@@ -446,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_removes_what_is_incomplete_damaged_or_old() {
+    fn opening_removes_incomplete_corrupt_and_old_snapshots() {
         let data = TempDir::new().unwrap();
         let snapshots = Snapshots::open(data.path()).unwrap();
         let held = build(&snapshots, "first");
@@ -463,8 +467,8 @@ mod tests {
 
         let snapshots = Snapshots::open(data.path()).unwrap();
         assert_eq!(snapshots.newest().unwrap().meta(), b"second");
-        assert_eq!(files::names(&data.path().join(COMPLETE)).unwrap(), ["2"]);
-        assert_eq!(files::names(&data.path().join(INCOMING)).unwrap(), [""; 0]);
+        assert_eq!(files::list_names(&data.path().join(COMPLETE)).unwrap(), ["2"]);
+        assert_eq!(files::list_names(&data.path().join(INCOMING)).unwrap(), [""; 0]);
         assert_eq!(build(&snapshots, "fourth").number(), 4);
     }
 
@@ -477,7 +481,7 @@ mod tests {
         for file in &sent.manifest().files {
             let (mut offset, mut from) = (0, open(&sent, &file.name));
             loop {
-                let piece = from.piece(5).unwrap();
+                let piece = from.read_chunk(5).unwrap();
                 if piece.is_empty() {
                     break;
                 }
@@ -492,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_outside_the_manifest_and_wrong_bytes_are_refused() {
+    fn chunks_outside_the_manifest_and_wrong_bytes_are_rejected() {
         let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         let sent = build(&Snapshots::open(there.path()).unwrap(), "words");
         let snapshots = Snapshots::open(here.path()).unwrap();
@@ -505,8 +509,8 @@ mod tests {
         incoming.write("text", 0, b"W").unwrap();
         let error = incoming.finish().unwrap_err();
         assert!(error.to_string().contains("text: checksum mismatch"), "{error}");
-        assert_eq!(Corruption::of(&error), None);
+        assert_eq!(Corruption::from_io(&error), None);
         assert!(snapshots.newest().is_none());
-        assert_eq!(files::names(&here.path().join(INCOMING)).unwrap(), [""; 0]);
+        assert_eq!(files::list_names(&here.path().join(INCOMING)).unwrap(), [""; 0]);
     }
 }

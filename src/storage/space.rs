@@ -1,4 +1,4 @@
-//! How much space the disk of the data folder has left.
+//! Free space on the disk that contains the data directory.
 
 use std::io;
 use std::path::Path;
@@ -6,16 +6,16 @@ use std::path::Path;
 /// The space of a file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// What a process without privileges may still write.
+    /// Number of bytes that an unprivileged process can still write.
     pub free: u64,
     /// The total size.
     pub size: u64,
 }
 
-/// The space of the file system of `dir`.
+/// Returns the free and total space of the file system that contains `dir`.
 ///
 /// # Errors
-/// If there is no such folder.
+/// If the directory does not exist.
 pub fn disk_space(dir: &Path) -> io::Result<DiskSpace> {
     let found = rustix::fs::statvfs(dir)?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);

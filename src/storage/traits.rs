@@ -1,5 +1,5 @@
-//! What Raft needs from a node's disk. A node implements it with RocksDB ([`LogStore`], [`StateStore`]), the simulation
-//! in memory.
+//! The storage interfaces that Raft uses. A node implements them with RocksDB ([`LogStore`], [`StateStore`]), and the
+//! simulation implements them in memory.
 //!
 //! [`LogStore`]: super::LogStore
 //! [`StateStore`]: super::StateStore
@@ -8,28 +8,29 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use tallykeep_machine::{Effects, Machine, Source, Table, View};
-use tallykeep_runtime::damage::Damage;
+use tallykeep_machine::{Effects, Machine, SnapshotSource, Table, View};
+use tallykeep_runtime::damage::CorruptionMonitor;
 
 use super::log::Meta;
-use super::log::sync::Done;
-use super::state::db::Marks;
+use super::log::sync::SyncCallback;
+use super::state::db::StatePosition;
 use super::verify::TableFiles;
 
-/// A log whose writes are readable at once, and durable in order. Callbacks report when they are durable.
+/// Storage for the Raft log. Writes are readable immediately and become durable in order. Callbacks report when they
+/// are durable.
 pub trait LogStorage: Send + Sync + 'static {
-    /// Appends entries, each with its index, which must follow the last one. They are readable when this returns.
-    /// `done` is called when they are on disk.
+    /// Appends `(index, entry)` pairs, whose indexes must continue the log without gaps. The entries are readable when
+    /// this returns, and `done` is called when they are on disk.
     ///
     /// # Errors
     /// If the entries do not follow the last one (`InvalidInput`) or cannot be written. `done` is not called then.
-    fn append(&self, entries: Vec<(u64, Vec<u8>)>, done: Done) -> io::Result<()>;
+    fn append(&self, entries: Vec<(u64, Vec<u8>)>, done: SyncCallback) -> io::Result<()>;
 
-    /// The existing entries in `range`, in ascending order. Stops after the entry that reaches `max_bytes`, so it
-    /// returns at least one entry if there is any.
+    /// Returns the stored entries in `range`, in ascending order. Stops once their total size reaches `max_bytes`, but
+    /// returns at least one entry if any exists.
     ///
     /// # Errors
-    /// If the log cannot be read; `Corruption`, naming the index, for a damaged or missing entry.
+    /// If the log cannot be read; `Corruption`, naming the index, for a corrupt or missing entry.
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<(u64, Vec<u8>)>>;
 
     /// The last entry; `None` if the log has no entries.
@@ -44,13 +45,13 @@ pub trait LogStorage: Send + Sync + 'static {
     /// If `index` is already purged (`InvalidInput`), or the log cannot be written.
     fn truncate_from(&self, index: u64) -> io::Result<()>;
 
-    /// Removes the entries up to and including `index`, which may be greater than the last index. Stores `mark` as
+    /// Removes the entries up to and including `index`, which may be greater than the last index. Stores `marker` as
     /// [`Meta::Purged`] in the same write. Memory and disk space are freed later.
     ///
     /// # Errors
     /// `InvalidInput` if the state on disk lacks the effects of one of these entries, see [`super::Flushed`]. Also if
     /// the log cannot be written.
-    fn purge_to(&self, index: u64, mark: &[u8]) -> io::Result<()>;
+    fn purge_to(&self, index: u64, marker: &[u8]) -> io::Result<()>;
 
     /// Stores `bytes` under `meta`. The next sync makes them durable.
     ///
@@ -62,7 +63,7 @@ pub trait LogStorage: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`LogStorage::put_meta`]. `done` is not called then.
-    fn put_meta_synced(&self, meta: Meta, bytes: &[u8], done: Done) -> io::Result<()> {
+    fn put_meta_synced(&self, meta: Meta, bytes: &[u8], done: SyncCallback) -> io::Result<()> {
         self.put_meta(meta, bytes)?;
         self.sync(done)
     }
@@ -76,7 +77,7 @@ pub trait LogStorage: Send + Sync + 'static {
     /// The index of the last purged entry, if any was purged.
     fn purged_to(&self) -> Option<u64>;
 
-    /// Removes the bytes of purged and truncated entries from the files too. A log in memory has none.
+    /// Physically removes purged and truncated entries from the log's files. Does nothing for an in-memory log.
     ///
     /// # Errors
     /// [`EraseError::Busy`] while older entries are still being read.
@@ -88,7 +89,7 @@ pub trait LogStorage: Send + Sync + 'static {
     ///
     /// # Errors
     /// If the log has failed or is closed. `done` is not called then.
-    fn sync(&self, done: Done) -> io::Result<()>;
+    fn sync(&self, done: SyncCallback) -> io::Result<()>;
 
     /// The approximate size of the entries from `index` on, in bytes.
     fn bytes_since(&self, index: u64) -> u64;
@@ -99,19 +100,19 @@ pub trait LogStorage: Send + Sync + 'static {
     /// If the log has failed, now or before.
     fn close(&self) -> io::Result<()>;
 
-    /// The table files in use, as they were written. A log in memory has none.
+    /// Returns the log's live table files with their original checksums. An in-memory log has no files.
     ///
     /// # Errors
-    /// If they cannot be listed.
+    /// If the files cannot be listed.
     fn table_files(&self) -> io::Result<TableFiles> {
         Ok(TableFiles::default())
     }
 
-    /// Sets the metrics of the log. A log in memory has none.
+    /// Updates the log's gauges. Does nothing for an in-memory log.
     ///
     /// # Errors
     /// If the log cannot be read.
-    fn observe(&self) -> io::Result<()> {
+    fn update_metrics(&self) -> io::Result<()> {
         Ok(())
     }
 }
@@ -130,11 +131,11 @@ pub enum EraseError {
     Io(#[from] io::Error),
 }
 
-/// The machine's tables, and their position in the log. A commit is readable at once, and on disk after the next flush.
-pub trait StateStorage: View + Source {
-    /// Writes the effects of the entries up to `index`, together with the marks of that entry: `applied` and, if it has
-    /// changed, `membership`. They are readable at once, and on disk after a flush. A crash before the flush leaves all
-    /// of them or none.
+/// Storage for the state machine's tables and their position in the log. A commit is readable immediately, and on disk
+/// after the next flush.
+pub trait StateStorage: View + SnapshotSource {
+    /// Atomically writes the effects of the entries up to `index`, together with that entry's metadata: `applied` and,
+    /// if it has changed, `membership`. The write is readable immediately, and on disk after a flush.
     ///
     /// # Errors
     /// If the state cannot be written: the node must stop.
@@ -146,8 +147,9 @@ pub trait StateStorage: View + Source {
         membership: Option<Vec<u8>>,
     ) -> io::Result<()>;
 
-    /// Loads these limiter cells into memory, together, because that costs less than one by one. The keys are sorted. Returns
-    /// how many were not there; a state in memory has all. Several threads may load cells while others are committed.
+    /// Prefetches limiter cells into the cache in one batch, which is cheaper than reading them one by one. The keys
+    /// must be sorted. Returns the number of cache misses, which is 0 for an in-memory state. Safe to call from several
+    /// threads during commits.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -156,28 +158,28 @@ pub trait StateStorage: View + Source {
     }
 
     /// The position of the state in the log.
-    fn marks(&self) -> Marks;
+    fn position(&self) -> StatePosition;
 
-    /// The id of the data folder that this state belongs to; `None` if it was never set. A log with another id belongs
-    /// to another node, or to an older data folder.
+    /// Returns the id of the data directory that this state belongs to, or `None` if it was never set. A log with
+    /// another id belongs to another node, or to an older data directory.
     ///
     /// # Errors
-    /// If it cannot be read; `Corruption` if it is not an id.
-    fn folder_id(&self) -> io::Result<Option<u128>>;
+    /// If the id cannot be read; `Corruption` if it is invalid.
+    fn data_dir_id(&self) -> io::Result<Option<u128>>;
 
-    /// Durably assigns this state to the data folder `id`.
+    /// Durably assigns this state to the data directory `id`.
     ///
     /// # Errors
-    /// If it cannot be written.
-    fn set_folder_id(&self, id: u128) -> io::Result<()>;
+    /// If the id cannot be written.
+    fn set_data_dir_id(&self, id: u128) -> io::Result<()>;
 
-    /// The SHA-256 of all rows of all tables, and their position in the log. Equal states have equal hashes, even if
-    /// their files differ. The marks are not part of the hash. Calls `is_wanted` from time to time, and stops when it
-    /// returns false.
+    /// Returns the state's position in the log and the SHA-256 of all rows of all tables. Equal states have equal
+    /// hashes, even if their files differ. The position is not hashed. Polls `keep_going` periodically, and stops when
+    /// it returns false.
     ///
     /// # Errors
-    /// If the state cannot be read or written; `Interrupted` if `is_wanted` returned false.
-    fn content_hash(&self, is_wanted: &dyn Fn() -> bool) -> io::Result<(Marks, [u8; 32])>;
+    /// If the state cannot be read or written; `Interrupted` if `keep_going` returned false.
+    fn content_hash(&self, keep_going: &dyn Fn() -> bool) -> io::Result<(StatePosition, [u8; 32])>;
 
     /// Flushes everything that was committed before. Blocks until it is on disk.
     ///
@@ -185,38 +187,38 @@ pub trait StateStorage: View + Source {
     /// If the state cannot be written.
     fn flush(&self) -> io::Result<()>;
 
-    /// Flushes, and makes a checkpoint in the folder `into`, which must not exist. Writes continue meanwhile. Returns
-    /// the position of the checkpoint in the log.
+    /// Flushes the state and creates a checkpoint in `dir`, which must not exist. Writes continue meanwhile. Returns
+    /// the checkpoint's position in the log.
     ///
     /// # Errors
-    /// If the checkpoint cannot be made. Part of `into` may exist then.
-    fn checkpoint(&self, into: &Path) -> io::Result<Marks>;
+    /// If the checkpoint cannot be created. `dir` may then be partly written.
+    fn checkpoint(&self, dir: &Path) -> io::Result<StatePosition>;
 
-    /// Loads the machine from a checkpoint that was made here.
+    /// Loads the state machine from a checkpoint that this store created.
     ///
     /// # Errors
     /// If the checkpoint cannot be read.
-    fn machine_at(&self, checkpoint: &Path) -> io::Result<Machine>;
+    fn load_machine(&self, checkpoint: &Path) -> io::Result<Machine>;
 
-    /// Replaces the state by the checkpoint in `verified`, which is left unchanged. The caller must have verified its
-    /// manifest. Readers of the old state continue to read from it. A crash at any point leaves the old state or the
-    /// new one.
+    /// Replaces the state with a copy of the checkpoint in `dir`. The caller must have verified the checkpoint against
+    /// its manifest. Existing readers continue to see the old state. A crash at any point leaves either the old state
+    /// or the new one.
     ///
     /// Nothing may be committed meanwhile.
     ///
     /// # Errors
-    /// If the checkpoint cannot be opened. `InvalidInput` if it is behind the state that is flushed here, because the
-    /// log may be purged up to there. The old state then stays the current one.
-    fn install(&self, verified: &Path) -> io::Result<()>;
+    /// If the checkpoint cannot be opened. `InvalidInput` if it is behind the flushed state, because the log may
+    /// already be purged up to that position. The old state then remains current.
+    fn install(&self, dir: &Path) -> io::Result<()>;
 
-    /// The number of this state's files. A state that is installed has other files, and a higher number. A state in memory
-    /// has no files.
-    fn number(&self) -> u64 {
+    /// Returns the generation of the state's files, which increases each time a snapshot is installed. Returns 0 for an
+    /// in-memory state.
+    fn generation(&self) -> u64 {
         0
     }
 
-    /// Removes from the files what was overwritten or deleted in these ranges until now. Snapshots and checkpoints may still
-    /// have it. A state in memory has no files.
+    /// Physically removes overwritten and deleted rows in these ranges from the state's files. Snapshots and
+    /// checkpoints may still contain the rows. Does nothing for an in-memory state.
     ///
     /// # Errors
     /// [`EraseError::Busy`] while a query or an export still reads an earlier state.
@@ -224,22 +226,22 @@ pub trait StateStorage: View + Source {
         Ok(())
     }
 
-    /// The table files in use, as they were written. A state in memory has none.
+    /// Returns the state's live table files with their original checksums. An in-memory state has no files.
     ///
     /// # Errors
-    /// If they cannot be listed.
+    /// If the files cannot be listed.
     fn table_files(&self) -> io::Result<TableFiles> {
         Ok(TableFiles::default())
     }
 
-    /// Where this state, and everything else on its node, reports damage.
-    fn damage(&self) -> &Damage;
+    /// Returns the monitor to which this state, and every other part of its node, reports corruption.
+    fn corruption_monitor(&self) -> &CorruptionMonitor;
 
-    /// Sets the metrics of the state. A state in memory has none.
+    /// Updates the state's gauges. Does nothing for an in-memory state.
     ///
     /// # Errors
     /// If the state cannot be read.
-    fn observe(&self) -> io::Result<()> {
+    fn update_metrics(&self) -> io::Result<()> {
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
-//! Compares files with the checksums from when they were written.
+//! Verifies files against the checksums that were computed when they were written.
 //!
-//! RocksDB computes the CRC-32C of each table file while it writes it, and keeps it in its `MANIFEST`, whose records have
-//! checksums of their own. A checksum that was computed later, such as for a copy, would also fit damaged bytes.
+//! RocksDB computes the CRC-32C of each table file while writing it, and stores it in the `MANIFEST`, whose records
+//! have their own checksums. A checksum computed later, for example during a copy, would also match corrupt bytes.
 
 use std::ffi::{CStr, c_char};
 use std::fs::File;
@@ -13,12 +13,12 @@ use crc_fast::{CrcAlgorithm, Digest};
 use librocksdb_sys as ffi;
 use rocksdb::{AsRawPtr, DB};
 
-use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::damage::CorruptionMonitor;
 
 use super::checkpoint::FileEntry;
 use super::{files, rocks};
 
-/// The checksum of whole files.
+/// An incremental CRC-32C, used to checksum entire files.
 pub struct Crc32c(Digest);
 
 impl Default for Crc32c {
@@ -28,7 +28,7 @@ impl Default for Crc32c {
 }
 
 impl Crc32c {
-    /// Adds bytes.
+    /// Feeds `bytes` into the checksum.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
@@ -39,23 +39,23 @@ impl Crc32c {
     }
 }
 
-/// A file that is compared with its checksum while it is read. If it differs, its last bytes are never returned: the read
-/// fails with a `Corruption`, which is also reported.
-pub struct Verified {
+/// A file reader that verifies the file's checksum. On a mismatch, the last bytes are never returned: the read fails
+/// with a `Corruption`, which is also reported to the monitor.
+pub struct VerifyingReader {
     path: PathBuf,
     file: File,
     left: u64,
     expected: u32,
     found: Crc32c,
-    damage: Damage,
+    damage: CorruptionMonitor,
 }
 
-impl Verified {
+impl VerifyingReader {
     /// Opens the file in `dir` that `entry` describes.
     ///
     /// # Errors
-    /// If it cannot be opened. `Corruption` if it is missing, or has another length.
-    pub fn open(dir: &Path, entry: &FileEntry, damage: &Damage) -> io::Result<Self> {
+    /// If the file cannot be opened. `Corruption` if it is missing or has the wrong length.
+    pub fn open(dir: &Path, entry: &FileEntry, damage: &CorruptionMonitor) -> io::Result<Self> {
         let path = dir.join(&entry.name);
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
         let error = match opened {
@@ -70,36 +70,36 @@ impl Verified {
                     damage: damage.clone(),
                 });
             }
-            Ok((bytes, _)) => files::damaged(
+            Ok((bytes, _)) => files::corruption(
                 &path,
                 format!("size mismatch: {bytes} bytes, but {} were written", entry.bytes),
             ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                files::damaged(&path, "file is missing")
+                files::corruption(&path, "file is missing")
             }
-            Err(error) => files::unreadable(&path, error),
+            Err(error) => files::read_error(&path, error),
         };
-        Err(damage.note(error))
+        Err(damage.report_if_corrupt(error))
     }
 
-    /// Reads the next `bytes`, or fewer at the end. Returns no bytes after the end.
+    /// Reads the next chunk of up to `bytes` bytes. Returns an empty chunk at the end of the file.
     ///
     /// # Errors
-    /// If the file cannot be read, or differs.
-    pub fn piece(&mut self, bytes: usize) -> io::Result<Vec<u8>> {
-        let mut piece = vec![0; self.at_most(bytes)];
+    /// If the file cannot be read, or its checksum does not match.
+    pub fn read_chunk(&mut self, bytes: usize) -> io::Result<Vec<u8>> {
+        let mut piece = vec![0; self.chunk_len(bytes)];
         self.read_exact(&mut piece)?;
         Ok(piece)
     }
 
-    fn at_most(&self, bytes: usize) -> usize {
+    fn chunk_len(&self, bytes: usize) -> usize {
         usize::try_from(self.left).map_or(bytes, |left| left.min(bytes))
     }
 }
 
-impl Read for Verified {
+impl Read for VerifyingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.at_most(buffer.len());
+        let bytes = self.chunk_len(buffer.len());
         let piece = &mut buffer[..bytes];
         let error = match self.file.read_exact(piece) {
             Ok(()) => {
@@ -108,46 +108,48 @@ impl Read for Verified {
                 if self.left > 0 || self.found.value() == self.expected {
                     return Ok(bytes);
                 }
-                files::damaged(&self.path, "checksum mismatch")
+                files::corruption(&self.path, "checksum mismatch")
             }
-            Err(error) => files::unreadable(&self.path, error),
+            Err(error) => files::read_error(&self.path, error),
         };
-        Err(self.damage.note(error))
+        Err(self.damage.report_if_corrupt(error))
     }
 }
 
-/// The table files that an open instance uses, as they were written.
+/// The live table files of an open database, with their original sizes and checksums.
 #[derive(Debug, Default)]
 pub struct TableFiles {
-    /// Their folder.
+    /// The directory that contains the files.
     pub dir: PathBuf,
-    /// The files.
+    /// The name, size and checksum of each file.
     pub files: Vec<FileEntry>,
 }
 
-/// The table files of the checkpoint in `dir`, as they were written. Verifies its `MANIFEST`, but reads no table.
+/// Returns the table files of the checkpoint in `dir`, with their original checksums. Verifies the `MANIFEST`, but
+/// reads no table.
 ///
 /// # Errors
-/// If it cannot be opened. `Corruption` if its `MANIFEST` is damaged, or does not list exactly the tables in `dir`.
-pub(super) fn tables_at(dir: &Path) -> io::Result<Vec<FileEntry>> {
-    let there = rocks::tables_in(dir)?;
+/// If the checkpoint cannot be opened. `Corruption` if its `MANIFEST` is corrupt, or does not list exactly the tables
+/// in `dir`.
+pub(super) fn checkpoint_tables(dir: &Path) -> io::Result<Vec<FileEntry>> {
+    let there = rocks::table_names(dir)?;
     if there.is_empty() {
         return Ok(Vec::new());
     }
-    let listed = rocks::inspect(dir, |db| Ok(tables_of(&db)?.files))?;
-    // A `MANIFEST` that has lost its end is valid, and describes an earlier state.
+    let listed = rocks::inspect(dir, |db| Ok(live_tables(&db)?.files))?;
+    // A truncated `MANIFEST` is still valid, but describes an earlier state.
     if listed.len() != there.len() || listed.iter().any(|table| !there.contains(&table.name)) {
-        return Err(files::damaged(dir, "the MANIFEST does not list the table files"));
+        return Err(files::corruption(dir, "the MANIFEST does not list the table files"));
     }
     Ok(listed)
 }
 
-/// The table files of `db`. Flushes nothing.
+/// Returns the live table files of `db`, without flushing it.
 ///
 /// # Errors
-/// If they cannot be listed, or one was written without a checksum.
+/// If the files cannot be listed, or a file was written without a checksum.
 #[expect(unsafe_code, reason = "the rocksdb crate has no method for the checksums of files")]
-pub(super) fn tables_of(db: &DB) -> io::Result<TableFiles> {
+pub(super) fn live_tables(db: &DB) -> io::Result<TableFiles> {
     let mut tables = Vec::new();
     let mut error: *mut c_char = ptr::null_mut();
     // SAFETY: `db` is open throughout. The options, the list and the error are each freed once, after their last use.
@@ -179,7 +181,7 @@ pub(super) fn tables_of(db: &DB) -> io::Result<TableFiles> {
         }
     };
     let dir = db.path().to_owned();
-    let failed = |why| files::fault("list the tables in", db.path(), io::Error::other(why));
+    let failed = |why| files::with_context("list the tables in", db.path(), io::Error::other(why));
     if let Some(failure) = failure {
         return Err(failed(failure));
     }

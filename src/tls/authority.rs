@@ -1,4 +1,4 @@
-//! A cluster's own CA, and what it signs: ECDSA on P-256, which every TLS library supports.
+//! A cluster's own CA, and the certificates that it issues. Keys are ECDSA on P-256, which every TLS library supports.
 
 use std::time::Duration;
 
@@ -11,19 +11,19 @@ use rustls::pki_types::CertificateDer;
 use tallykeep_primitives::duration::DAY_MS;
 
 use super::certificate::Certificate;
-use super::files::{Error, FileContents, Files, certificates};
+use super::files::{Error, FileContents, Files, parse_certificates};
 use super::name::node_name;
 use crate::bounds::CA_DAYS;
 
-/// How a CA's common name begins. A random number follows, so that a client that does not know the CA reports an unknown
-/// issuer, and not a bad signature.
+/// The prefix of a CA's common name. A random number follows, so that a client that does not know the CA reports an
+/// unknown issuer, and not a bad signature.
 const NAME: &str = "tallykeep CA ";
-/// A CA is valid from so long before it was created, for machines whose clocks are behind.
+/// How far a new CA's validity is backdated, for machines whose clocks are behind.
 const BACKDATED_MS: u64 = 60 * 60 * 1000;
 
 /// A certificate and its private key, as PEM.
 #[derive(Clone)]
-pub struct Pair {
+pub struct PemPair {
     /// The certificate.
     pub certificate: String,
     /// The private key.
@@ -40,20 +40,20 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Creates a CA for the nodes of `cluster`. Also returns the contents of its files.
+    /// Creates a CA for the nodes of `cluster`. Also returns its certificate and key as PEM.
     ///
     /// # Errors
-    /// One sentence, if no key can be generated.
-    pub fn create(cluster: &str, now_ms: u64) -> Result<(Self, Pair), String> {
-        let key = KeyPair::generate().map_err(not_created)?;
+    /// If no key can be generated.
+    pub fn create(cluster: &str, now_ms: u64) -> Result<(Self, PemPair), String> {
+        let key = KeyPair::generate().map_err(creation_error)?;
         let name = format!("{NAME}{:08x}", rand::random::<u32>());
         let not_before_ms = now_ms.saturating_sub(BACKDATED_MS);
         let not_after_ms = now_ms + u64::from(CA_DAYS) * DAY_MS;
         let mut params = params(&name, cluster, not_before_ms, not_after_ms);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let signed = params.self_signed(&key).map_err(not_created)?;
-        let pair = Pair { certificate: signed.pem(), key: key.serialize_pem() };
+        let signed = params.self_signed(&key).map_err(creation_error)?;
+        let pair = PemPair { certificate: signed.pem(), key: key.serialize_pem() };
         let (issuer, cluster) = (Issuer::new(params, key), cluster.to_owned());
         Ok((
             Self { issuer, certificate: signed.into(), cluster, not_before_ms, not_after_ms },
@@ -61,7 +61,7 @@ impl Authority {
         ))
     }
 
-    /// Reads a CA that [`Self::create`] has made. The certificate's file may have other CAs too.
+    /// Loads a CA that [`Self::create`] generated. The certificate file may contain other CAs too.
     ///
     /// # Errors
     /// If the files cannot be read, do not belong together, or the CA has expired at `now_ms`.
@@ -77,8 +77,8 @@ impl Authority {
         let refused = |why: &str| Error::new(&files.certificate, why);
         let key = KeyPair::from_pem(&String::from_utf8_lossy(&contents.key))
             .map_err(|_| Error::new(&files.key, "contains no private key of a CA in PEM format"))?;
-        let all = certificates(&files.certificate, &contents.certificate)?.into_iter();
-        let mut all = all.filter_map(|der| Some((Certificate::of(&der).ok()?, der)));
+        let all = parse_certificates(&files.certificate, &contents.certificate)?.into_iter();
+        let mut all = all.filter_map(|der| Some((Certificate::from_der(&der).ok()?, der)));
         let (found, certificate) = all
             .find(|(one, _)| one.public_key == key.public_key_raw())
             .ok_or_else(|| refused("does not match the private key"))?;
@@ -93,7 +93,7 @@ impl Authority {
         if not_after_ms <= now_ms {
             return Err(refused("has expired"));
         }
-        // Only the name goes into what it signs.
+        // Only the CA's name is copied into the certificates that it signs.
         let issuer = Issuer::new(params(&name, &cluster, not_before_ms, not_after_ms), key);
         Ok(Self { issuer, certificate, cluster, not_before_ms, not_after_ms })
     }
@@ -103,32 +103,33 @@ impl Authority {
         &self.cluster
     }
 
-    /// A new key and certificate for node `id` of `cluster`, for both sides of a connection. Clients can reach the node at
-    /// `hosts`. It expires at `not_after_ms`, in ms since the Unix epoch, or with the CA.
+    /// Issues a new key and certificate to node `id` of `cluster`, for both server and client authentication. `hosts`
+    /// are the names at which clients reach the node. The certificate expires at `not_after_ms`, in ms since the Unix
+    /// epoch, or with the CA if that is earlier.
     ///
-    /// It is valid since the CA is. So a clock that is ahead does no harm.
+    /// Its validity starts together with the CA's, so a clock that is ahead does no harm.
     ///
     /// # Errors
-    /// One sentence, if a host is not ASCII or no key can be generated.
+    /// If a host is not ASCII, or no key can be generated.
     pub fn issue(
         &self,
         (cluster, id): (&str, u64),
         hosts: &[String],
         not_after_ms: u64,
-    ) -> Result<Pair, String> {
-        let key = KeyPair::generate().map_err(not_created)?;
+    ) -> Result<PemPair, String> {
+        let key = KeyPair::generate().map_err(creation_error)?;
         let name = node_name(cluster, id);
         let not_after_ms = not_after_ms.min(self.not_after_ms);
         let mut params = params(&name, cluster, self.not_before_ms, not_after_ms);
         let names = [&name].into_iter().chain(hosts.iter().filter(|host| **host != name));
         let names = CertificateParams::new(names.cloned().collect::<Vec<_>>());
-        params.subject_alt_names = names.map_err(not_created)?.subject_alt_names;
+        params.subject_alt_names = names.map_err(creation_error)?.subject_alt_names;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(not_created)?;
-        Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
+        let certificate = params.signed_by(&key, &self.issuer).map_err(creation_error)?;
+        Ok(PemPair { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 }
 
@@ -143,6 +144,6 @@ fn params(subject: &str, cluster: &str, from_ms: u64, to_ms: u64) -> Certificate
     params
 }
 
-fn not_created(error: rcgen::Error) -> String {
+fn creation_error(error: rcgen::Error) -> String {
     format!("cannot create a certificate: {error}")
 }

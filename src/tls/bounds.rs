@@ -1,8 +1,8 @@
-//! This crate's bounds. Those that it shares with others are in [`tallykeep_primitives::bounds`].
+//! This crate's limits. Limits that several crates share are in [`tallykeep_primitives::bounds`].
 
 use std::time::Duration;
 
-/// Bytes of a PEM file.
+/// Maximum size of a PEM file.
 pub const PEM_BYTES_MAX: u64 = 1024 * 1024;
 /// How often a node checks whether its certificate files have changed.
 pub const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! The fields of a certificate, for commands and warnings.
+//! Parses X.509 certificates for CLI output and expiry warnings.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -22,31 +22,31 @@ pub struct Certificate {
     pub organization: Option<String>,
     /// The issuer, as a distinguished name.
     pub issuer: String,
-    /// Its serial number, in hexadecimal.
+    /// The serial number, in hexadecimal.
     pub serial: String,
     /// The DNS names and IP addresses in its subject alternative names.
     pub names: Vec<String>,
     /// Whether it is a CA certificate.
     pub is_ca: bool,
-    /// The bytes of its public key.
+    /// The raw bytes of the subject's public key.
     pub public_key: Vec<u8>,
-    /// The first moment at which it is valid, in ms since the Unix epoch.
+    /// The start of the validity period, in ms since the Unix epoch.
     pub not_before_ms: u64,
-    /// The last moment at which it is valid, in ms since the Unix epoch.
+    /// The end of the validity period (inclusive), in ms since the Unix epoch.
     pub not_after_ms: u64,
 }
 
 impl Certificate {
-    /// All certificates of a PEM file, at least one, in their order.
+    /// Reads all certificates in a PEM file, in order. Fails if there are none.
     ///
     /// # Errors
     /// If the file cannot be read, or something in it is not a certificate.
     pub fn load(path: &Path) -> Result<Vec<Self>, Error> {
         let read = load_certificates(path)?;
-        read.iter().map(|der| Self::of(der).map_err(|why| Error::new(path, why))).collect()
+        read.iter().map(|der| Self::from_der(der).map_err(|why| Error::new(path, why))).collect()
     }
 
-    pub(super) fn of(der: &CertificateDer<'_>) -> Result<Self, String> {
+    pub(super) fn from_der(der: &CertificateDer<'_>) -> Result<Self, String> {
         let broken = |error| format!("invalid certificate: {error}");
         let certificate = x509_cert::Certificate::from_der(der).map_err(broken)?;
         let certificate = certificate.tbs_certificate();
@@ -61,17 +61,17 @@ impl Certificate {
             organization: organization.map(|name| name.value().into_owned()),
             issuer: certificate.issuer().to_string(),
             serial: hex::encode(certificate.serial_number().as_bytes()),
-            names: names.iter().flat_map(|(_, names)| &names.0).filter_map(name).collect(),
+            names: names.iter().flat_map(|(_, names)| &names.0).filter_map(format_name).collect(),
             is_ca: constraints.is_some_and(|(_, constraints)| constraints.ca),
             public_key: key.raw_bytes().to_vec(),
-            not_before_ms: ms(certificate.validity().not_before),
-            not_after_ms: ms(certificate.validity().not_after),
+            not_before_ms: to_unix_ms(certificate.validity().not_before),
+            not_after_ms: to_unix_ms(certificate.validity().not_after),
         })
     }
 }
 
-/// A DNS name or IP address; `None` for other kinds of names.
-fn name(name: &GeneralName) -> Option<String> {
+/// Formats a DNS name or an IP address. Returns `None` for other kinds of names.
+fn format_name(name: &GeneralName) -> Option<String> {
     match name {
         GeneralName::DnsName(name) => Some(name.as_str().to_owned()),
         GeneralName::IpAddress(address) => {
@@ -84,6 +84,6 @@ fn name(name: &GeneralName) -> Option<String> {
     }
 }
 
-fn ms(time: Time) -> u64 {
+fn to_unix_ms(time: Time) -> u64 {
     u64::try_from(time.to_unix_duration().as_millis()).unwrap_or(u64::MAX)
 }

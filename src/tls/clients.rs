@@ -22,17 +22,17 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
-    /// Reads the files; also returns their contents, for [`super::watch`].
+    /// Loads the certificate and key files. Also returns their contents, to be passed to [`super::watch`].
     ///
     /// # Errors
     /// If a file cannot be read, or the key does not belong to the certificate.
     pub fn load(files: Files) -> Result<(Self, FileContents), Error> {
         let contents = files.read()?;
-        let current = RwLock::new(make(&files, &contents)?);
+        let current = RwLock::new(build_config(&files, &contents)?);
         Ok((Self { files, current }, contents))
     }
 
-    /// Does the handshake with a client.
+    /// Performs the TLS handshake with a client.
     ///
     /// # Errors
     /// If the handshake fails.
@@ -45,14 +45,17 @@ impl ClientTls {
     }
 }
 
-/// Whether the first byte of a connection is that of a TLS handshake.
-pub fn speaks_tls(first: u8) -> bool {
-    first == 0x16
+/// Returns true if a connection that starts with `first_byte` is a TLS handshake.
+pub fn is_tls_handshake(first_byte: u8) -> bool {
+    first_byte == 0x16
 }
 
-fn make(files: &Files, contents: &FileContents) -> Result<(Arc<ServerConfig>, Expiry), Error> {
+fn build_config(
+    files: &Files,
+    contents: &FileContents,
+) -> Result<(Arc<ServerConfig>, Expiry), Error> {
     let parsed = files.parse(contents)?;
-    let expiry = Expiry::of(&parsed, files)?;
+    let expiry = Expiry::from_files(&parsed, files)?;
     let config =
         client_listener_config(parsed).map_err(|why| Error::new(&files.certificate, why))?;
     Ok((config, expiry))
@@ -68,7 +71,7 @@ impl Reloadable for ClientTls {
     }
 
     fn reload(&self, contents: &FileContents) -> Result<(), Error> {
-        let made = make(&self.files, contents)?;
+        let made = build_config(&self.files, contents)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = made;
         Ok(())
     }

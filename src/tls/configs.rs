@@ -10,7 +10,7 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, DEFAULT_VERSIONS, RootCertStore, ServerConfig};
 
-use super::files::{Ca, Parsed};
+use super::files::{Ca, ParsedFiles};
 
 /// Protocols of the listener for clients, in order of preference.
 const ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
@@ -19,7 +19,8 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Gives this provider to libraries that make their own connections. To call it again changes nothing.
+/// Installs `ring` as the default crypto provider, for libraries that open their own connections. Repeated calls have
+/// no effect.
 pub fn install_provider() {
     // An error means that there is one already.
     let _ = ring::default_provider().install_default();
@@ -36,9 +37,9 @@ impl PeerConfigs {
     /// Builds both configurations. First verifies this node's own certificate as its peers will do.
     ///
     /// # Errors
-    /// One sentence.
-    pub(super) fn new(parsed: Parsed, name: &ServerName<'static>) -> Result<Self, String> {
-        let Parsed { ca, chain, key, .. } = parsed;
+    /// If peers would reject the certificate, or the key does not match it.
+    pub(super) fn new(parsed: ParsedFiles, name: &ServerName<'static>) -> Result<Self, String> {
+        let ParsedFiles { ca, chain, key, .. } = parsed;
         let Ca { roots, .. } = ca.ok_or("peers need a CA")?;
         let provider = provider();
         let text = |error: rustls::Error| error.to_string();
@@ -51,7 +52,7 @@ impl PeerConfigs {
             .map_err(|error| error.to_string())?;
         let (own, between) = chain.split_first().ok_or("no certificate")?;
         let now = UnixTime::now();
-        let own_side = |error: rustls::Error| format!("peers would refuse this node: {error}");
+        let own_side = |error: rustls::Error| format!("peers would reject this node: {error}");
         called.verify_server_cert(own, between, name, &[], now).map_err(own_side)?;
         callers.verify_client_cert(own, between, now).map_err(own_side)?;
 
@@ -75,8 +76,8 @@ impl PeerConfigs {
     }
 }
 
-/// The listener for clients: TLS 1.2 or 1.3, without client certificates.
-pub(super) fn client_listener_config(parsed: Parsed) -> Result<Arc<ServerConfig>, String> {
+/// Builds the configuration of the client listener: TLS 1.2 or 1.3, without client certificates.
+pub(super) fn client_listener_config(parsed: ParsedFiles) -> Result<Arc<ServerConfig>, String> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(DEFAULT_VERSIONS)
         .and_then(|builder| {
@@ -87,7 +88,7 @@ pub(super) fn client_listener_config(parsed: Parsed) -> Result<Arc<ServerConfig>
     Ok(Arc::new(config))
 }
 
-/// A client without a certificate that trusts `roots`.
+/// Builds a client configuration that trusts `roots` and presents no certificate.
 pub(super) fn client_config(roots: Arc<RootCertStore>) -> Result<ClientConfig, String> {
     ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(DEFAULT_VERSIONS)

@@ -1,22 +1,22 @@
-//! When certificates expire, and how urgent that is.
+//! Certificate expiry times, and the urgency of renewal.
 
 use tallykeep_primitives::duration::DAY_MS;
 
 use super::certificate::Certificate;
-use super::files::{Error, Files, Parsed};
+use super::files::{Error, Files, ParsedFiles};
 use super::pin::Fingerprint;
 
-/// With less than this many days left, the log has a warning …
+/// A warning is logged when fewer than this many days of validity are left.
 const WARN_DAYS: u64 = 30;
-/// … and with less than this many an error.
+/// An error is logged when fewer than this many days of validity are left.
 const ERROR_DAYS: u64 = 7;
 
 /// When the certificates in use expire, in ms since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expiry {
-    /// The certificate, or an intermediate one that expires earlier.
+    /// Expiry of the node's certificate, or of an intermediate certificate if that is earlier.
     pub certificate_ms: u64,
-    /// The CA; of several, the one that issues the node's certificates, or else the one that expires last.
+    /// Expiry of the CA that issues the node's certificates, or otherwise of the trusted CA that expires last.
     pub ca_ms: Option<u64>,
     /// The certificate's serial number, in hexadecimal.
     pub serial: String,
@@ -24,12 +24,12 @@ pub struct Expiry {
     pub issued: Option<Issued>,
 }
 
-/// A certificate that a node has issued to itself.
+/// Renewal information for a certificate that a node issued to itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Issued {
     /// When the node renews it, in ms since the Unix epoch.
     pub renew_ms: u64,
-    /// The CA that has signed it.
+    /// The fingerprint of the CA that signed the certificate.
     pub ca_sha256: Fingerprint,
 }
 
@@ -45,9 +45,9 @@ pub enum Urgency {
 }
 
 impl Expiry {
-    pub(super) fn of(parsed: &Parsed, files: &Files) -> Result<Self, Error> {
+    pub(super) fn from_files(parsed: &ParsedFiles, files: &Files) -> Result<Self, Error> {
         let refused = |why| Error::new(&files.certificate, why);
-        let chain = parsed.chain.iter().map(Certificate::of).collect::<Result<Vec<_>, _>>();
+        let chain = parsed.chain.iter().map(Certificate::from_der).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(refused)?;
         let certificate_ms = chain.iter().map(|one| one.not_after_ms).min().unwrap_or(0);
         let issuer_ms = parsed.issued.and(chain.last()).map(|issuer| issuer.not_after_ms);
@@ -55,7 +55,7 @@ impl Expiry {
         let mut ca_ms = None;
         if let (Some(ca), Some(path)) = (&parsed.ca, &files.ca) {
             for der in &ca.certificates {
-                let one = Certificate::of(der).map_err(|why| Error::new(path, why))?;
+                let one = Certificate::from_der(der).map_err(|why| Error::new(path, why))?;
                 ca_ms = ca_ms.max(Some(one.not_after_ms));
             }
         }
@@ -63,8 +63,8 @@ impl Expiry {
         Ok(Self { certificate_ms, ca_ms, serial, issued: parsed.issued })
     }
 
-    /// How urgent a renewal is at `now_ms`, with a message.
-    pub fn at(&self, now_ms: u64) -> (Urgency, String) {
+    /// Returns how urgent a renewal is at `now_ms`, and a message that describes the expiry.
+    pub fn urgency_at(&self, now_ms: u64) -> (Urgency, String) {
         // A certificate that the node issues to itself needs an operator only if its renewal has failed.
         let renews = self.issued.is_some() && now_ms <= self.certificate_ms;
         let ca = self.ca_ms.filter(|ca_ms| *ca_ms < self.certificate_ms || renews);
@@ -99,7 +99,7 @@ mod tests {
                 serial: String::new(),
                 issued: None,
             };
-            expiry.at(at)
+            expiry.urgency_at(at)
         };
         assert_eq!(ends(30, None).0, Urgency::None);
         assert_eq!(ends(29, None), (Urgency::Warn, "the certificate expires in 29 days".into()));
@@ -108,6 +108,6 @@ mod tests {
         assert_eq!(ends(365, Some(6)), (Urgency::Error, "the CA expires in 6 days".into()));
         let over =
             Expiry { certificate_ms: at - 1, ca_ms: None, serial: String::new(), issued: None };
-        assert_eq!(over.at(at), (Urgency::Error, "the certificate has expired".into()));
+        assert_eq!(over.urgency_at(at), (Urgency::Error, "the certificate has expired".into()));
     }
 }

@@ -25,11 +25,11 @@ pub struct Files {
     pub certificate: PathBuf,
     /// The certificate's private key.
     pub key: PathBuf,
-    /// If present, `certificate` and `key` are those of a CA, and the listener's own certificate is issued by that.
+    /// If set, `certificate` and `key` belong to a CA, which the node uses to issue the listener's own certificate.
     pub issuance: Option<Issuance>,
 }
 
-/// The certificate that a node issues to itself.
+/// The parameters of the certificate that a node issues to itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issuance {
     /// The cluster's name.
@@ -56,7 +56,8 @@ impl Error {
     }
 }
 
-/// The contents of [`Files`], compared to detect changes. Has no `Debug`, because it holds a private key.
+/// The contents of [`Files`], compared to detect changes. It does not implement `Debug`, because it contains a private
+/// key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct FileContents {
     ca: Option<Vec<u8>>,
@@ -64,15 +65,15 @@ pub struct FileContents {
     pub(super) key: Vec<u8>,
 }
 
-/// Parsed [`FileContents`].
-pub(super) struct Parsed {
+/// The certificates and the private key parsed from [`FileContents`].
+pub(super) struct ParsedFiles {
     pub(super) ca: Option<Ca>,
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PrivateKeyDer<'static>,
     pub(super) issued: Option<Issued>,
 }
 
-/// The CAs of a file.
+/// The CA certificates from one PEM file.
 pub(super) struct Ca {
     pub(super) certificates: Vec<CertificateDer<'static>>,
     pub(super) roots: Arc<RootCertStore>,
@@ -88,40 +89,41 @@ impl Files {
         })
     }
 
-    /// Parses the files' contents. With an issuance, each call makes a new key and certificate.
-    pub(super) fn parse(&self, contents: &FileContents) -> Result<Parsed, Error> {
+    /// Parses the files' contents. If `issuance` is set, each call generates a new key and certificate.
+    pub(super) fn parse(&self, contents: &FileContents) -> Result<ParsedFiles, Error> {
         let ca = match (&self.ca, &contents.ca) {
-            (Some(path), Some(bytes)) => Some(authorities(path, bytes)?),
+            (Some(path), Some(bytes)) => Some(parse_authorities(path, bytes)?),
             _ => None,
         };
         let Some(Issuance { cluster, id, hosts, lifetime_ms }) = &self.issuance else {
-            let (chain, key) = self.pair(&contents.certificate, &contents.key)?;
-            return Ok(Parsed { ca, chain, key, issued: None });
+            let (chain, key) = self.parse_key_pair(&contents.certificate, &contents.key)?;
+            return Ok(ParsedFiles { ca, chain, key, issued: None });
         };
         let now_ms = SystemClock::new().wall_ms();
         let authority = Authority::parse(self, contents, now_ms)?;
         let own = authority.issue((cluster, *id), hosts, now_ms + lifetime_ms);
         let own = own.map_err(|why| Error::new(&self.certificate, why))?;
-        let (mut chain, key) = self.pair(own.certificate.as_bytes(), own.key.as_bytes())?;
-        // Early, so that the clock may be behind by two thirds of the lifetime.
+        let (mut chain, key) =
+            self.parse_key_pair(own.certificate.as_bytes(), own.key.as_bytes())?;
+        // Renews early, which tolerates a clock that is behind by two thirds of the lifetime.
         let renew_ms = now_ms + lifetime_ms / 3;
         let issued = Issued { renew_ms, ca_sha256: fingerprint(&authority.certificate) };
         chain.push(authority.certificate);
-        Ok(Parsed { ca, chain, key, issued: Some(issued) })
+        Ok(ParsedFiles { ca, chain, key, issued: Some(issued) })
     }
 
-    fn pair(
+    fn parse_key_pair(
         &self,
         certificate: &[u8],
         key: &[u8],
     ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Error> {
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|error| Error::new(&self.key, describe(&error, "private key")))?;
-        Ok((certificates(&self.certificate, certificate)?, key))
+        Ok((parse_certificates(&self.certificate, certificate)?, key))
     }
 
-    /// Whether other users than the key file's owner and group can access it.
-    pub(super) fn key_is_open(&self) -> bool {
+    /// Returns true if users other than the key file's owner and group can access the file.
+    pub(super) fn is_key_exposed(&self) -> bool {
         use std::os::unix::fs::PermissionsExt;
         std::fs::metadata(&self.key).is_ok_and(|file| file.permissions().mode() & 0o007 != 0)
     }
@@ -140,17 +142,20 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
     Ok(bytes)
 }
 
-/// The certificates in a file, at least one.
+/// Reads the certificates in a PEM file. Fails if there are none.
 pub(super) fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    certificates(path, &read(path)?)
+    parse_certificates(path, &read(path)?)
 }
 
-/// The CAs in a file, at least one.
+/// Reads the CA certificates in a PEM file. Fails if there are none.
 pub(super) fn load_authorities(path: &Path) -> Result<Ca, Error> {
-    authorities(path, &read(path)?)
+    parse_authorities(path, &read(path)?)
 }
 
-pub(super) fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
+pub(super) fn parse_certificates(
+    path: &Path,
+    pem: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, Error> {
     let read = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
     match read {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
@@ -159,8 +164,8 @@ pub(super) fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer
     }
 }
 
-fn authorities(path: &Path, pem: &[u8]) -> Result<Ca, Error> {
-    let certificates = certificates(path, pem)?;
+fn parse_authorities(path: &Path, pem: &[u8]) -> Result<Ca, Error> {
+    let certificates = parse_certificates(path, pem)?;
     let mut roots = RootCertStore::empty();
     for certificate in &certificates {
         roots.add(certificate.clone()).map_err(|error| Error::new(path, error))?;
@@ -168,12 +173,12 @@ fn authorities(path: &Path, pem: &[u8]) -> Result<Ca, Error> {
     Ok(Ca { certificates, roots: Arc::new(roots) })
 }
 
-/// Describes a parse error of a file that should hold a `what`, without quoting the file.
-fn describe(error: &PemError, what: &str) -> String {
+/// Describes a PEM parse error without quoting the file. `expected` names the item that the file should contain.
+fn describe(error: &PemError, expected: &str) -> String {
     match error {
-        PemError::NoItemsFound => format!("contains no {what} in PEM format"),
-        PemError::Base64Decode(_) => format!("contains a {what} with invalid Base64"),
-        PemError::MissingSectionEnd { .. } => format!("contains a truncated {what}"),
+        PemError::NoItemsFound => format!("contains no {expected} in PEM format"),
+        PemError::Base64Decode(_) => format!("contains a {expected} with invalid Base64"),
+        PemError::MissingSectionEnd { .. } => format!("contains a truncated {expected}"),
         _ => "is not in PEM format".to_owned(),
     }
 }

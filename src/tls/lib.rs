@@ -1,14 +1,14 @@
 //! TLS between nodes, and between nodes and clients. The only crate that uses rustls.
 //!
-//! Between nodes both sides have a certificate ([`PeerTls`]). It must be signed by a CA in the node's own file, and
-//! valid for the name that [`node_name`] returns. So other certificates of the same CA, and those of other clusters,
-//! are refused. Clients verify the node's certificate and need none themselves ([`ClientTls`]).
+//! Between nodes, both sides present a certificate ([`PeerTls`]). It must be signed by a CA in the node's own CA file,
+//! and valid for the name that [`node_name`] returns. So other certificates from the same CA, and those of other
+//! clusters, are rejected. Clients verify the node's certificate and need none themselves ([`ClientTls`]).
 //!
 //! Certificates are PEM files ([`Files`]), which may be replaced while the node runs: [`watch`] reloads them, and keeps
 //! the old ones if the new ones are invalid. A node that has the key of the cluster's own CA ([`Authority`]) needs no
 //! certificate: it issues one to itself, keeps it only in memory, and renews it in time.
 //!
-//! Decisions 0030 and 0066 have the reasons.
+//! See decisions 0030 and 0066 for the rationale.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod authority;
@@ -27,15 +27,15 @@ mod tests;
 mod trust;
 mod watch;
 
-pub use authority::{Authority, Pair};
+pub use authority::{Authority, PemPair};
 pub use certificate::Certificate;
-pub use clients::{ClientStream, ClientTls, speaks_tls};
+pub use clients::{ClientStream, ClientTls, is_tls_handshake};
 pub use configs::install_provider;
 pub use expiry::{Expiry, Issued, Urgency};
 pub use files::{Error, FileContents, Files, Issuance};
 pub use name::{check_cluster_name, check_host, node_name};
-pub use peers::{CalledStream, CallerStream, PeerCertificate, PeerTls};
-pub use pin::{Fingerprint, pinned_ca};
-pub use refusal::Refusal;
+pub use peers::{InboundStream, OutboundStream, PeerCertificate, PeerTls};
+pub use pin::{Fingerprint, fetch_pinned_ca};
+pub use refusal::TlsRejection;
 pub use trust::{Trust, TrustedStream};
 pub use watch::{Reloadable, watch};

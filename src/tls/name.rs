@@ -15,7 +15,7 @@ pub fn node_name(cluster: &str, id: u64) -> String {
 /// does not matter.
 ///
 /// # Errors
-/// One sentence that names the cluster.
+/// If the name is invalid. The message quotes it.
 pub fn check_cluster_name(cluster: &str) -> Result<(), String> {
     server_name(cluster, u64::MAX).map(|_| ()).map_err(|_| {
         format!(
@@ -28,7 +28,7 @@ pub fn check_cluster_name(cluster: &str) -> Result<(), String> {
 /// Checks that `host` is a DNS name or an IP address, so that a certificate can be issued for it.
 ///
 /// # Errors
-/// One sentence that names it.
+/// If the host is invalid. The message quotes it.
 pub fn check_host(host: &str) -> Result<(), String> {
     ServerName::try_from(host)
         .map(|_| ())

@@ -14,11 +14,11 @@ use super::name::server_name;
 use super::watch::Reloadable;
 
 /// An accepted connection of a peer.
-pub type CallerStream<S> = server::TlsStream<S>;
-/// A connection to a peer.
-pub type CalledStream<S> = client::TlsStream<S>;
+pub type InboundStream<S> = server::TlsStream<S>;
+/// An outgoing TLS connection to a peer.
+pub type OutboundStream<S> = client::TlsStream<S>;
 
-/// Makes and accepts TLS connections between nodes, with certificates that can be reloaded.
+/// Opens and accepts TLS connections between nodes, with certificates that can be reloaded.
 pub struct PeerTls {
     cluster: String,
     /// This node's own name.
@@ -33,14 +33,15 @@ struct Current {
 }
 
 impl PeerTls {
-    /// Reads the files of node `id` of `cluster`; also returns their contents, for [`super::watch`].
+    /// Loads the certificate files of node `id` of `cluster`. Also returns their contents, to be passed to
+    /// [`super::watch`].
     ///
     /// # Errors
-    /// If a file cannot be read, or peers would refuse the certificate.
+    /// If a file cannot be read, or peers would reject the certificate.
     pub fn load(files: Files, cluster: &str, id: u64) -> Result<(Self, FileContents), Error> {
         let name = server_name(cluster, id).map_err(|why| Error::new(&files.certificate, why))?;
         let contents = files.read()?;
-        let current = make(&files, &contents, &name)?;
+        let current = build_configs(&files, &contents, &name)?;
         let cluster = cluster.to_owned();
         Ok((Self { cluster, name, files, current: RwLock::new(current) }, contents))
     }
@@ -49,15 +50,15 @@ impl PeerTls {
         self.current.read().unwrap_or_else(PoisonError::into_inner).configs.clone()
     }
 
-    /// Does the handshake with a caller, whose certificate must be signed by a CA of this cluster. Which node it
-    /// belongs to has to be checked with [`PeerCertificate::is_node`].
+    /// Performs the handshake with a connecting peer, whose certificate must be signed by a CA of this cluster. The
+    /// caller must then verify the peer's node id with [`PeerCertificate::verify_node`].
     ///
     /// # Errors
-    /// If the caller has no such certificate, or the handshake fails.
+    /// If the peer has no such certificate, or the handshake fails.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
-    ) -> io::Result<(CallerStream<S>, PeerCertificate)> {
+    ) -> io::Result<(InboundStream<S>, PeerCertificate)> {
         let stream = TlsAcceptor::from(self.configs().server.clone()).accept(stream).await?;
         let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let certificate =
@@ -65,29 +66,29 @@ impl PeerTls {
         Ok((stream, PeerCertificate { certificate, cluster: self.cluster.clone() }))
     }
 
-    /// Does the handshake on a connection to node `to`.
+    /// Performs the handshake on an outgoing connection to node `peer_id`.
     ///
     /// # Errors
-    /// If the certificate of the other side is not that of node `to`. If the other side refuses this node's
-    /// certificate, only the first read fails.
+    /// If the server's certificate does not belong to node `peer_id`. If the server rejects this node's certificate,
+    /// the error only appears on the first read.
     pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        to: u64,
+        peer_id: u64,
         stream: S,
-    ) -> io::Result<CalledStream<S>> {
-        let name = server_name(&self.cluster, to).map_err(io::Error::other)?;
+    ) -> io::Result<OutboundStream<S>> {
+        let name = server_name(&self.cluster, peer_id).map_err(io::Error::other)?;
         TlsConnector::from(self.configs().client.clone()).connect(name, stream).await
     }
 }
 
 /// Parses and checks the files.
-fn make(
+fn build_configs(
     files: &Files,
     contents: &FileContents,
     name: &ServerName<'static>,
 ) -> Result<Current, Error> {
     let parsed = files.parse(contents)?;
-    let expiry = Expiry::of(&parsed, files)?;
+    let expiry = Expiry::from_files(&parsed, files)?;
     let configs =
         PeerConfigs::new(parsed, name).map_err(|why| Error::new(&files.certificate, why))?;
     Ok(Current { configs: Arc::new(configs), expiry })
@@ -103,7 +104,7 @@ impl Reloadable for PeerTls {
     }
 
     fn reload(&self, contents: &FileContents) -> Result<(), Error> {
-        let made = make(&self.files, contents, &self.name)?;
+        let made = build_configs(&self.files, contents, &self.name)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = made;
         Ok(())
     }
@@ -113,7 +114,7 @@ impl Reloadable for PeerTls {
     }
 }
 
-/// A caller's certificate, signed by a CA of this cluster.
+/// The certificate of a connecting peer, signed by a CA of this cluster.
 pub struct PeerCertificate {
     certificate: CertificateDer<'static>,
     cluster: String,
@@ -123,8 +124,8 @@ impl PeerCertificate {
     /// Checks that the certificate belongs to node `id` of this cluster.
     ///
     /// # Errors
-    /// The expected name, and the names that the certificate has instead.
-    pub fn is_node(&self, id: u64) -> Result<(), String> {
+    /// If it does not. The message contains the expected name and the certificate's actual names.
+    pub fn verify_node(&self, id: u64) -> Result<(), String> {
         check_name(&self.certificate, &server_name(&self.cluster, id)?)
     }
 }

@@ -1,7 +1,8 @@
 //! Gets a cluster's CA from a node that is not trusted yet, by the CA's fingerprint.
 //!
-//! A node that issues its own certificate sends the CA after it. This proves nothing about the node: anybody can send
-//! that CA. So the connection is dropped, and the caller makes a new one that is verified as usual.
+//! A node that issues its own certificate sends the CA after it. This proves nothing about the node, because an
+//! attacker can send the same CA. So the connection is dropped, and the caller opens a new one that is verified as
+//! usual.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -24,15 +25,16 @@ pub(super) fn fingerprint(certificate: &CertificateDer<'_>) -> Fingerprint {
     Sha256::digest(certificate).into()
 }
 
-/// Begins a handshake on `stream`, and returns the certificate with this fingerprint as PEM, if the other side sends it.
+/// Starts a handshake on `stream`, and returns the CA certificate whose fingerprint is `pin` as PEM, if the server
+/// sends it.
 ///
 /// # Errors
 /// If the other side sends no certificate at all.
-pub async fn pinned_ca<S: AsyncRead + AsyncWrite + Unpin>(
+pub async fn fetch_pinned_ca<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     pin: Fingerprint,
 ) -> io::Result<Option<String>> {
-    let finder = Arc::new(Finder { pin, found: OnceLock::new() });
+    let finder = Arc::new(CaFinder { pin, found: OnceLock::new() });
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
@@ -53,14 +55,14 @@ pub async fn pinned_ca<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// Looks at a server's certificates, and accepts none.
+/// A verifier that captures the pinned CA from a server's certificate chain, and then rejects the server.
 #[derive(Debug)]
-struct Finder {
+struct CaFinder {
     pin: Fingerprint,
     found: OnceLock<Option<CertificateDer<'static>>>,
 }
 
-impl ServerCertVerifier for Finder {
+impl ServerCertVerifier for CaFinder {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -1,16 +1,16 @@
-//! Why a TLS client has refused a server.
+//! The reasons for which a TLS client rejects a server.
 
 use std::error::Error;
 use std::io;
 
 use rustls::CertificateError;
 
-/// Why a TLS client has refused a server.
+/// The reason why a TLS client rejected a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum TlsRejection {
     /// No trusted CA has signed the certificate.
     UnknownCa,
-    /// The certificate is for other names than the one that the client has connected to.
+    /// The certificate is not valid for the host name that the client connected to.
     WrongName,
     /// The certificate has expired, by the client's clock.
     Expired,
@@ -20,17 +20,17 @@ pub enum Refusal {
     NoTls,
 }
 
-impl Refusal {
-    /// The refusal among the causes of `error`, if there is one.
-    pub fn of(error: &(dyn Error + 'static)) -> Option<Self> {
+impl TlsRejection {
+    /// Searches `error` and its sources for a TLS rejection.
+    pub fn from_error(error: &(dyn Error + 'static)) -> Option<Self> {
         // `source` of an I/O error skips the error that it wraps.
         if let Some(error) = error.downcast_ref::<io::Error>() {
-            return Self::of(error.get_ref()?);
+            return Self::from_error(error.get_ref()?);
         }
         let certificate = match error.downcast_ref() {
             Some(rustls::Error::InvalidCertificate(certificate)) => certificate,
             Some(rustls::Error::InvalidMessage(_)) => return Some(Self::NoTls),
-            _ => return Self::of(error.source()?),
+            _ => return Self::from_error(error.source()?),
         };
         match certificate {
             // The signature is bad if a trusted CA has the same name as the issuer, but another key.

@@ -58,7 +58,10 @@ fn node(id: u64, ca: &Issuer) -> PeerTls {
 }
 
 /// Connects `caller` to `called` as node 2. Returns the result of each side.
-async fn meet(caller: &PeerTls, called: &PeerTls) -> (io::Result<PeerCertificate>, io::Result<()>) {
+async fn handshake(
+    caller: &PeerTls,
+    called: &PeerTls,
+) -> (io::Result<PeerCertificate>, io::Result<()>) {
     let (there, here) = duplex(64 * 1024);
     let accept = async {
         let (mut stream, certified) = called.accept(here).await?;
@@ -79,63 +82,63 @@ async fn meet(caller: &PeerTls, called: &PeerTls) -> (io::Result<PeerCertificate
 #[tokio::test]
 async fn nodes_of_one_ca_know_each_other_by_name() {
     let ca = ca("one");
-    let (certified, heard) = meet(&node(1, &ca), &node(2, &ca)).await;
+    let (certified, heard) = handshake(&node(1, &ca), &node(2, &ca)).await;
     heard.unwrap();
     let certified = certified.unwrap();
-    certified.is_node(1).unwrap();
-    let why = certified.is_node(3).unwrap_err();
+    certified.verify_node(1).unwrap();
+    let why = certified.verify_node(3).unwrap_err();
     assert!(why.contains("node-3.test.tallykeep.internal"), "{why}");
 }
 
 #[tokio::test]
-async fn another_node_at_the_expected_address_is_refused() {
+async fn another_node_at_the_expected_address_is_rejected() {
     let ca = ca("one");
-    let (_, heard) = meet(&node(1, &ca), &node(3, &ca)).await;
+    let (_, heard) = handshake(&node(1, &ca), &node(3, &ca)).await;
     let why = heard.unwrap_err();
     assert!(why.to_string().contains("node-2.test.tallykeep.internal"), "{why}");
     assert_eq!(why.kind(), io::ErrorKind::InvalidData);
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_ca_is_refused_on_both_sides() {
+async fn a_certificate_of_another_ca_is_rejected_on_both_sides() {
     let (one, other) = (ca("one"), ca("other"));
-    let (certified, heard) = meet(&node(1, &one), &node(2, &other)).await;
+    let (certified, heard) = handshake(&node(1, &one), &node(2, &other)).await;
     assert!(certified.is_err());
     assert!(heard.unwrap_err().to_string().contains("UnknownIssuer"));
 
-    // The caller trusts both CAs, so the other node has to refuse.
+    // The caller trusts both CAs, so the other node must reject the connection.
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params(&[&node_name("test", 1)]), &other, &[&one, &other]);
     let (caller, _) = PeerTls::load(files, "test", 1).unwrap();
-    let (certified, heard) = meet(&caller, &node(2, &one)).await;
+    let (certified, heard) = handshake(&caller, &node(2, &one)).await;
     assert!(certified.err().unwrap().to_string().contains("UnknownIssuer"));
     assert!(heard.is_err());
 }
 
-/// Why node 1 of cluster `test` would not start with this certificate.
-fn refusal(params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]) -> String {
+/// Returns the error with which node 1 of cluster `test` rejects this certificate at startup.
+fn load_error(params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params, ca, trusted);
     PeerTls::load(files, "test", 1).err().expect("it is refused").to_string()
 }
 
 #[test]
-fn a_certificate_that_peers_would_refuse_is_not_used() {
+fn a_certificate_that_peers_would_reject_is_not_used() {
     let (one, other) = (ca("one"), ca("other"));
     let own = node_name("test", 1);
-    let why = refusal(params(&[&node_name("test", 2)]), &one, &[&one]);
+    let why = load_error(params(&[&node_name("test", 2)]), &one, &[&one]);
     assert!(why.contains(&own) && why.contains("node.crt"), "{why}");
-    assert!(refusal(params(&[&node_name("prod", 1)]), &one, &[&one]).contains(&own));
-    assert!(refusal(params(&[&own]), &other, &[&one]).contains("UnknownIssuer"));
+    assert!(load_error(params(&[&node_name("prod", 1)]), &one, &[&one]).contains(&own));
+    assert!(load_error(params(&[&own]), &other, &[&one]).contains("UnknownIssuer"));
 
     let mut expired = params(&[&own]);
     expired.not_after = date_time_ymd(2020, 1, 1);
-    assert!(refusal(expired, &one, &[&one]).contains("expired"));
+    assert!(load_error(expired, &one, &[&one]).contains("expired"));
     for usage in [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth] {
         let mut one_sided = params(&[&own]);
         one_sided.extended_key_usages = vec![usage];
-        let why = refusal(one_sided, &one, &[&one]);
-        assert!(why.contains("peers would refuse this node"), "{why}");
+        let why = load_error(one_sided, &one, &[&one]);
+        assert!(why.contains("peers would reject this node"), "{why}");
     }
 }
 
@@ -184,15 +187,15 @@ async fn a_ca_is_replaced_without_an_interruption() {
     for (ca, trusted) in [(&old, &both[..]), (&new, &both[..]), (&new, &[&new][..])] {
         for id in [1, 2] {
             reload(id, ca, trusted).unwrap();
-            let (certified, heard) = meet(&nodes[0], &nodes[1]).await;
-            certified.unwrap().is_node(1).unwrap();
+            let (certified, heard) = handshake(&nodes[0], &nodes[1]).await;
+            certified.unwrap().verify_node(1).unwrap();
             heard.unwrap();
         }
     }
-    // A node refuses to skip a step, and keeps its old certificates.
+    // A node rejects files that skip a step, and keeps its old certificates.
     assert!(reload(1, &old, &[&new]).is_err());
-    let (certified, _) = meet(&nodes[0], &nodes[1]).await;
-    certified.unwrap().is_node(1).unwrap();
+    let (certified, _) = handshake(&nodes[0], &nodes[1]).await;
+    certified.unwrap().verify_node(1).unwrap();
 }
 
 #[tokio::test]
@@ -201,7 +204,7 @@ async fn clients_know_a_node_by_its_host_and_trust_it_by_its_ca() {
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params(&["127.0.0.1", "one.example"]), &one, &[&one]);
     let clients = Arc::new(ClientTls::load(Files { ca: None, ..files.clone() }).unwrap().0);
-    let trust = Trust::file(files.ca.as_deref().unwrap()).unwrap();
+    let trust = Trust::from_file(files.ca.as_deref().unwrap()).unwrap();
     let greet = |trust: Trust, host: &'static str| {
         let clients = clients.clone();
         async move {
@@ -223,5 +226,5 @@ async fn clients_know_a_node_by_its_host_and_trust_it_by_its_ca() {
         assert_eq!(greet(trust.clone(), host).await.unwrap(), "hello");
     }
     assert!(greet(trust, "two.example").await.is_err());
-    assert!(greet(Trust::nobody(), "127.0.0.1").await.is_err());
+    assert!(greet(Trust::empty(), "127.0.0.1").await.is_err());
 }

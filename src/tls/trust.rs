@@ -22,32 +22,32 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// The CAs in a PEM file, and no others.
+    /// Trusts only the CAs in a PEM file.
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub fn file(path: &Path) -> Result<Self, Error> {
+    pub fn from_file(path: &Path) -> Result<Self, Error> {
         let roots = load_authorities(path)?.roots;
-        Self::in_roots(roots).map_err(|why| Error::new(path, why))
+        Self::from_roots(roots).map_err(|why| Error::new(path, why))
     }
 
-    /// The CAs that the operating system trusts.
+    /// Trusts the operating system's CAs.
     ///
     /// # Errors
-    /// One sentence, if it has none.
+    /// If the system has no CA certificates.
     pub fn system() -> Result<Self, String> {
-        Self::in_roots(Arc::new(system_roots()?))
+        Self::from_roots(Arc::new(system_roots()?))
     }
 
-    /// No CA: for clients that do not use TLS.
+    /// Trusts no CA. This is for clients that do not use TLS.
     ///
     /// # Panics
     /// Never: the provider has ciphers.
-    pub fn nobody() -> Self {
-        Self::in_roots(Arc::new(RootCertStore::empty())).expect("the provider has ciphers")
+    pub fn empty() -> Self {
+        Self::from_roots(Arc::new(RootCertStore::empty())).expect("the provider has ciphers")
     }
 
-    fn in_roots(roots: Arc<RootCertStore>) -> Result<Self, String> {
+    fn from_roots(roots: Arc<RootCertStore>) -> Result<Self, String> {
         Ok(Self { config: Arc::new(client_config(roots)?) })
     }
 
@@ -56,7 +56,7 @@ impl Trust {
         ClientConfig::clone(&self.config)
     }
 
-    /// Does the handshake on a connection to `host`, a name or an address.
+    /// Performs the TLS handshake on a connection to `host`, a DNS name or an IP address.
     ///
     /// # Errors
     /// If the certificate of the other side is not valid for that host.

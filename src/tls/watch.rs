@@ -14,23 +14,24 @@ use super::expiry::{Expiry, Urgency};
 use super::files::{Error, FileContents, Files};
 use crate::bounds::{CERTIFICATE_POLL_INTERVAL, CERTIFICATE_WARN_INTERVAL_MS};
 
-/// The TLS configuration of a listener, made from [`Files`].
+/// A listener's TLS configuration, which can be reloaded from its [`Files`].
 pub trait Reloadable: Send + Sync + 'static {
-    /// The listener: `peers` or `clients`.
+    /// Returns the listener's name: `peers` or `clients`.
     fn listener(&self) -> &'static str;
-    /// The paths of its files.
+    /// Returns the paths of the listener's certificate files.
     fn files(&self) -> &Files;
-    /// Uses new contents from now on.
+    /// Replaces the configuration with one that is built from `contents`.
     ///
     /// # Errors
-    /// If they are invalid: the old ones stay in use.
+    /// If the contents are invalid. The old configuration stays in use.
     fn reload(&self, contents: &FileContents) -> Result<(), Error>;
-    /// When its certificates expire.
+    /// Returns the expiry times of the certificates in use.
     fn expiry(&self) -> Expiry;
 }
 
-/// Reloads the files of all `watched` listeners when they change, for ever. Each comes with its current contents. Also
-/// renews what the node has issued, and warns before a certificate expires, at the start and then every day.
+/// Reloads the certificate files of the `watched` listeners whenever they change. Each listener is paired with the file
+/// contents that it currently uses. Also renews self-issued certificates, and warns about upcoming expiry at startup
+/// and then daily. Runs forever.
 pub async fn watch(watched: Vec<(Arc<dyn Reloadable>, FileContents)>, clock: Arc<dyn Clock>) {
     let mut watches: Vec<FileWatch> =
         watched.into_iter().map(|(one, used)| FileWatch::new(one, used)).collect();
@@ -39,7 +40,7 @@ pub async fn watch(watched: Vec<(Arc<dyn Reloadable>, FileContents)>, clock: Arc
         return;
     };
     for watch in &watches {
-        if watch.watched.files().key_is_open() {
+        if watch.watched.files().is_key_exposed() {
             let key = watch.watched.files().key.display().to_string();
             tracing::warn!(
                 key,
@@ -59,40 +60,40 @@ pub async fn watch(watched: Vec<(Arc<dyn Reloadable>, FileContents)>, clock: Arc
             let read = tokio::task::spawn_blocking(move || watched.files().read()).await;
             let Ok(read) = read else { return };
             watch.update(read, immediately);
-            watch.renew(clock.wall_ms());
-            watch.warn(clock.wall_ms());
+            watch.renew_if_due(clock.wall_ms());
+            watch.warn_if_expiring(clock.wall_ms());
         }
     }
 }
 
-/// The files of one listener.
+/// The reload state of one listener's certificate files.
 struct FileWatch {
     watched: Arc<dyn Reloadable>,
     /// The contents in use.
     used: FileContents,
     /// The result of the last read.
     last: Result<FileContents, Error>,
-    /// Whether those contents were refused, which is logged once.
-    refused: bool,
+    /// Whether the contents in `last` were rejected. A rejection is logged only once.
+    rejected: bool,
     /// When the next warning about the expiry is due, in ms since the Unix epoch.
     warn_at_ms: u64,
 }
 
 impl FileWatch {
     fn new(watched: Arc<dyn Reloadable>, used: FileContents) -> Self {
-        Self { watched, last: Ok(used.clone()), used, refused: false, warn_at_ms: 0 }
+        Self { watched, last: Ok(used.clone()), used, rejected: false, warn_at_ms: 0 }
     }
 
     fn update(&mut self, read: Result<FileContents, Error>, immediately: bool) {
         let is_unchanged = self.last == read;
         if !is_unchanged {
-            self.refused = false;
+            self.rejected = false;
             self.last = read;
         }
         if self.last.as_ref().is_ok_and(|last| *last == self.used) {
             return;
         }
-        if !immediately && (self.refused || !is_unchanged) {
+        if !immediately && (self.rejected || !is_unchanged) {
             return;
         }
         let whom = self.watched.listener();
@@ -104,14 +105,14 @@ impl FileWatch {
                 tracing::info!(whom, serial, "new certificates are in use");
             }
             Err(error) => {
-                self.refused = true;
+                self.rejected = true;
                 tracing::error!(whom, %error, "cannot use the new certificate files: still using the old ones");
             }
         }
     }
 
-    /// Issues a new certificate, if the node has issued the one in use and that is due.
-    fn renew(&self, now_ms: u64) {
+    /// Renews the certificate if it is self-issued and due for renewal.
+    fn renew_if_due(&self, now_ms: u64) {
         let is_due = self.watched.expiry().issued.is_some_and(|issued| issued.renew_ms <= now_ms);
         let whom = self.watched.listener();
         match is_due.then(|| self.watched.reload(&self.used)) {
@@ -124,12 +125,12 @@ impl FileWatch {
         }
     }
 
-    fn warn(&mut self, now_ms: u64) {
+    fn warn_if_expiring(&mut self, now_ms: u64) {
         if now_ms < self.warn_at_ms {
             return;
         }
         self.warn_at_ms = now_ms + CERTIFICATE_WARN_INTERVAL_MS;
-        let (urgency, why) = self.watched.expiry().at(now_ms);
+        let (urgency, why) = self.watched.expiry().urgency_at(now_ms);
         let (whom, certificate) =
             (self.watched.listener(), self.watched.files().certificate.display().to_string());
         match urgency {
@@ -191,7 +192,7 @@ mod tests {
         let mut watch = FileWatch::new(fake.clone(), files.read().unwrap());
         let mut seen = |immediately| {
             watch.update(files.read(), immediately);
-            (*fake.taken.lock().unwrap(), watch.refused)
+            (*fake.taken.lock().unwrap(), watch.rejected)
         };
         assert_eq!(seen(true), (0, false));
         put("two");
@@ -204,7 +205,7 @@ mod tests {
         assert_eq!(seen(false), (2, false));
         assert_eq!(seen(false), (2, true));
         assert_eq!(seen(false), (2, true));
-        // The file is missing for a moment, as when its folder is replaced.
+        // The file is missing for a moment, as when its directory is replaced.
         fs::remove_file(&files.certificate).unwrap();
         assert_eq!(seen(false), (2, false));
         put("four");

@@ -27,7 +27,7 @@ pub struct Context {
     pub is_sampled: bool,
 }
 
-/// Makes unique ids from one random seed, because every request needs one and a system call is slow.
+/// Generates unique ids from one random seed, because every request needs an id and a system call is slow.
 struct IdGenerator {
     /// Random, and not 0.
     process: u64,
@@ -59,15 +59,15 @@ impl TraceId {
         Self((u128::from(IDS.process) << 64) | u128::from(IDS.next()))
     }
 
-    /// Its 32 hexadecimal digits.
-    pub fn digits(self) -> [u8; 32] {
+    /// Returns the id as 32 hexadecimal digits.
+    pub fn to_hex(self) -> [u8; 32] {
         let mut digits = [0; 32];
         hex::encode_to_slice(self.0.to_be_bytes(), &mut digits).expect("two digits a byte");
         digits
     }
 
-    /// The half that decides whether a trace is sampled.
-    pub(super) fn low(self) -> u64 {
+    /// Returns the low 64 bits of the id, which decide whether the trace is sampled.
+    pub(super) fn low_bits(self) -> u64 {
         self.0 as u64
     }
 }
@@ -95,7 +95,7 @@ impl Context {
     /// Parses the value of a `traceparent` header. A malformed one is ignored, as the standard demands.
     pub fn parse(value: &[u8]) -> Option<Self> {
         let (fields, rest) = value.split_at_checked(FIELDS_BYTES)?;
-        let version = number(&fields[..2])?;
+        let version = parse_hex(&fields[..2])?;
         // Later versions have the same four fields, and may add more after another dash.
         let is_whole = match version {
             0 => rest.is_empty(),
@@ -106,9 +106,9 @@ impl Context {
         if !is_whole || dashes != [b'-'; 3] {
             return None;
         }
-        let trace = number(&fields[3..35])?;
-        let span = u64::try_from(number(&fields[36..52])?).ok()?;
-        let flags = number(&fields[53..])?;
+        let trace = parse_hex(&fields[3..35])?;
+        let span = u64::try_from(parse_hex(&fields[36..52])?).ok()?;
+        let flags = parse_hex(&fields[53..])?;
         (trace != 0 && span != 0).then_some(Self {
             trace: TraceId(trace),
             span: SpanId(span),
@@ -118,7 +118,7 @@ impl Context {
 }
 
 /// Parses at most 32 lower-case hexadecimal digits.
-fn number(digits: &[u8]) -> Option<u128> {
+fn parse_hex(digits: &[u8]) -> Option<u128> {
     digits.iter().try_fold(0, |number, digit| {
         let digit = match digit {
             b'0'..=b'9' => digit - b'0',
@@ -151,7 +151,7 @@ mod tests {
         ] {
             let context = Context::parse(value.as_bytes()).unwrap_or_else(|| panic!("{value}"));
             assert_eq!(context.trace.to_string(), TRACE);
-            assert_eq!(context.trace.digits(), TRACE.as_bytes());
+            assert_eq!(context.trace.to_hex(), TRACE.as_bytes());
             assert_eq!(context.span.to_string(), SPAN);
             assert_eq!(context.is_sampled, sampled, "{value}");
         }
@@ -192,8 +192,8 @@ mod tests {
         for _ in 0..10_000 {
             let id = TraceId::unique();
             assert!(seen.insert(id.0), "{id}");
-            low_halves += u32::from(id.low() < 1 << 63);
-            let digits = String::from_utf8(id.digits().to_vec()).unwrap();
+            low_halves += u32::from(id.low_bits() < 1 << 63);
+            let digits = String::from_utf8(id.to_hex().to_vec()).unwrap();
             assert_eq!(digits, id.to_string());
         }
         // As with 10,000 tosses of a coin. Six standard deviations are 300.

@@ -1,8 +1,8 @@
 //! Exports spans to the collector in the background: OTLP over HTTP, in batches.
 //!
-//! If the collector is unavailable, a batch is retried with exponential backoff for [`SPANS_RETRY_TIMEOUT`]. A
-//! `Retry-After` of the collector holds for later batches too. Meanwhile the queue fills, and further spans are
-//! dropped. The log has a line for the beginning and the end of an outage.
+//! If the collector is unavailable, a batch is retried with exponential backoff for [`SPANS_RETRY_TIMEOUT`]. The
+//! collector's `Retry-After` also applies to later batches. Meanwhile the queue fills, and further spans are dropped.
+//! The start and the end of an outage are logged.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use tallykeep_primitives::bounds::CLIENT_CONNECT_TIMEOUT;
 use tallykeep_runtime::metrics::metrics;
 
 use super::otlp;
-use super::outage::{Outage, truncated};
+use super::outage::{Outage, truncate_reason};
 use super::reply::{self, ExportError, Reply};
-use super::tracer::{Export, FinishedSpan};
+use super::tracer::{ExportConfig, FinishedSpan};
 use crate::bounds::{
     SPANS_BACKOFF_MAX, SPANS_BACKOFF_MIN, SPANS_BATCH_MAX, SPANS_EXPORT_TIMEOUT, SPANS_LINGER,
     SPANS_RETRY_AFTER_MAX, SPANS_RETRY_TIMEOUT,
@@ -33,17 +33,17 @@ const PATH: [&str; 2] = ["v1", "traces"];
 /// Checks the URL of a collector. Does not connect to it.
 ///
 /// # Errors
-/// One sentence that says what is wrong.
+/// If the URL is invalid. The message explains why.
 pub fn check_endpoint(endpoint: &str) -> Result<(), String> {
-    url(endpoint).map(drop)
+    traces_url(endpoint).map(drop)
 }
 
 /// Whether an endpoint uses TLS, so that its certificate is verified.
 pub fn is_secure(endpoint: &str) -> bool {
-    url(endpoint).is_ok_and(|url| url.scheme() == "https")
+    traces_url(endpoint).is_ok_and(|url| url.scheme() == "https")
 }
 
-fn url(endpoint: &str) -> Result<Url, String> {
+fn traces_url(endpoint: &str) -> Result<Url, String> {
     // Without the URL, which may have a password.
     let wrong = |why: &str| format!("the collector's URL {why}");
     let mut url = Url::parse(endpoint).map_err(|error| wrong(&format!("is invalid: {error}")))?;
@@ -61,7 +61,7 @@ fn url(endpoint: &str) -> Result<Url, String> {
     Ok(url)
 }
 
-/// Exports the spans in the queue, while it runs.
+/// Sends the queued spans to the collector, see [`Exporter::run`].
 pub struct Exporter {
     queue: mpsc::Receiver<FinishedSpan>,
     client: Client,
@@ -74,7 +74,7 @@ pub struct Exporter {
 
 impl Exporter {
     pub(super) fn new(
-        export: &Export,
+        export: &ExportConfig,
         queue: mpsc::Receiver<FinishedSpan>,
     ) -> Result<Self, String> {
         let client = Client::builder()
@@ -85,12 +85,12 @@ impl Exporter {
             .no_proxy()
             .build()
             .map_err(|error| {
-                format!("cannot create the HTTP client for the collector: {}", reasons(&error))
+                format!("cannot create the HTTP client for the collector: {}", error_chain(&error))
             })?;
         Ok(Self {
             queue,
             client,
-            url: url(&export.endpoint)?,
+            url: traces_url(&export.endpoint)?,
             resource: Arc::new(otlp::resource(&export.cluster, export.node)),
             not_before: Instant::now(),
             outage: Outage::default(),
@@ -115,7 +115,7 @@ impl Exporter {
     }
 
     async fn deliver(&mut self, batch: Vec<FinishedSpan>) {
-        let spans: u64 = batch.iter().map(FinishedSpan::spans).sum();
+        let spans: u64 = batch.iter().map(FinishedSpan::span_count).sum();
         let failed = self.send_with_retries(batch, spans).await;
         let count = |what| metrics().spans.with_label_values(&[what]);
         count("exported").inc_by(spans - failed);
@@ -131,10 +131,10 @@ impl Exporter {
         sleep_until(self.not_before).await;
         let resource = self.resource.clone();
         // Encoding a full batch takes tens of milliseconds, which would block a worker thread.
-        let body = match spawn_blocking(move || otlp::body(&resource, &batch)).await {
+        let body = match spawn_blocking(move || otlp::encode_batch(&resource, &batch)).await {
             Ok(body) => Bytes::from(body),
             Err(error) => {
-                self.refused(&format!("encoding failed: {error}"));
+                self.log_failure(&format!("encoding failed: {error}"));
                 return spans;
             }
         };
@@ -144,19 +144,19 @@ impl Exporter {
             match self.send(body.clone()).await {
                 Ok(Reply { partial_success: Some(partial) }) if partial.rejected() > 0 => {
                     let (count, why) = (partial.rejected(), partial.error_message.escape_debug());
-                    self.refused(&format!("it rejected {count} of {spans} spans: {why}"));
+                    self.log_failure(&format!("it rejected {count} of {spans} spans: {why}"));
                     return count.min(spans);
                 }
                 Ok(_) => {
-                    self.taken();
+                    self.log_recovery();
                     return 0;
                 }
                 Err(ExportError::Permanent(why)) => {
-                    self.refused(&why);
+                    self.log_failure(&why);
                     return spans;
                 }
                 Err(ExportError::Retryable(why, said)) => {
-                    self.refused(&why);
+                    self.log_failure(&why);
                     let now = Instant::now();
                     if let Some(wait) = said {
                         self.not_before = now + wait.min(SPANS_RETRY_AFTER_MAX);
@@ -178,26 +178,26 @@ impl Exporter {
         let request = request.header(CONTENT_TYPE, "application/json").body(body);
         match request.send().await {
             Ok(response) => reply::read(response).await,
-            Err(error) => Err(ExportError::Retryable(reasons(&error.without_url()), None)),
+            Err(error) => Err(ExportError::Retryable(error_chain(&error.without_url()), None)),
         }
     }
 
-    fn refused(&mut self, why: &str) {
-        if self.outage.begins() {
-            let (collector, why) = (self.url.as_str(), truncated(why));
-            tracing::warn!(collector, "cannot send spans to the collector: {why}");
+    fn log_failure(&mut self, reason: &str) {
+        if self.outage.on_failure() {
+            let (collector, reason) = (self.url.as_str(), truncate_reason(reason));
+            tracing::warn!(collector, "cannot send spans to the collector: {reason}");
         }
     }
 
-    fn taken(&mut self) {
-        if self.outage.ends() {
+    fn log_recovery(&mut self) {
+        if self.outage.on_success() {
             tracing::info!("the collector accepts spans again");
         }
     }
 }
 
-/// An error and its sources, in one line.
-fn reasons(error: &dyn Error) -> String {
+/// Formats an error and its sources as one line.
+fn error_chain(error: &dyn Error) -> String {
     let chain = std::iter::successors(Some(error), |&error| error.source());
     chain.map(|error| error.to_string()).collect::<Vec<_>>().join(": ")
 }

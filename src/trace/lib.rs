@@ -1,11 +1,11 @@
 //! Tracing: spans of requests, exported to an OpenTelemetry collector.
 //!
-//! Ids are those of W3C Trace Context. `http` begins a span ([`RequestSpan`]) for each sampled request, and ends it
-//! with the answer. `propose` adds child spans. Ended spans wait in a bounded queue, from which an [`Exporter`] sends
-//! them by OTLP over HTTP. No request waits for the collector: if the queue is full, spans are dropped and counted.
-//! Without an exporter, a request costs a few comparisons.
+//! Ids follow W3C Trace Context. `http` starts a span ([`RequestSpan`]) for each sampled request, and ends it with the
+//! response. `propose` adds child spans. Finished spans wait in a bounded queue, from which an [`Exporter`] sends them
+//! by OTLP over HTTP. No request waits for the collector: if the queue is full, spans are dropped and counted. Without
+//! an exporter, a request costs a few comparisons.
 //!
-//! Decision 0036 has the reasons.
+//! See decision 0036 for the rationale.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod bounds;
@@ -22,4 +22,4 @@ mod tracer;
 pub use context::{Context, SpanId, TraceId};
 pub use export::{Exporter, check_endpoint, is_secure};
 pub use span::{RequestSpan, current};
-pub use tracer::{Export, RequestInfo, Tracer, start};
+pub use tracer::{ExportConfig, RequestInfo, Tracer, start};

@@ -22,30 +22,30 @@ const SAMPLED: u32 = 0x001;
 const HAS_IS_REMOTE: u32 = 0x100;
 const PARENT_IS_REMOTE: u32 = 0x200;
 
-/// The process that the spans come from.
+/// Returns the OTLP resource that describes this process.
 pub(super) fn resource(cluster: &str, node: u64) -> Value {
     json!({"attributes": [
-        text("service.name", "tallykeep"),
-        text("service.namespace", cluster),
-        text("service.instance.id", &node.to_string()),
-        text("service.version", env!("CARGO_PKG_VERSION")),
+        string_attr("service.name", "tallykeep"),
+        string_attr("service.namespace", cluster),
+        string_attr("service.instance.id", &node.to_string()),
+        string_attr("service.version", env!("CARGO_PKG_VERSION")),
     ]})
 }
 
-/// The body of a request to the collector.
-pub(super) fn body(resource: &Value, batch: &[FinishedSpan]) -> Vec<u8> {
-    let spans: Vec<Value> = batch.iter().flat_map(spans).collect();
+/// Encodes a batch of spans as the body of an export request.
+pub(super) fn encode_batch(resource: &Value, batch: &[FinishedSpan]) -> Vec<u8> {
+    let spans: Vec<Value> = batch.iter().flat_map(encode_spans).collect();
     let scope = json!({"name": "tallykeep", "version": env!("CARGO_PKG_VERSION")});
     let scoped = json!([{"scope": scope, "spans": spans}]);
     let body = json!({"resourceSpans": [{"resource": resource, "scopeSpans": scoped}]});
     serde_json::to_vec(&body).expect("a value serializes to JSON")
 }
 
-/// A request's span, and its child spans.
-fn spans(finished: &FinishedSpan) -> Vec<Value> {
+/// Encodes a request's span and its child spans.
+fn encode_spans(finished: &FinishedSpan) -> Vec<Value> {
     let FinishedSpan { traced, children, ended, ended_at, request } = finished;
     let span = traced.span();
-    let at = |moment: Instant| nanoseconds(*ended_at, ended.saturating_duration_since(moment));
+    let at = |moment: Instant| unix_nanos(*ended_at, ended.saturating_duration_since(moment));
     let trace = span.trace.to_string();
     let one = |id: SpanId, name: &str, kind: u8, began: Instant, ended: Instant| {
         json!({
@@ -63,17 +63,17 @@ fn spans(finished: &FinishedSpan) -> Vec<Value> {
     }
     whole["flags"] = json!(flags);
     let mut attributes = vec![
-        text("http.request.method", request.method),
-        text("http.route", &request.endpoint),
-        integer("http.response.status_code", request.status.into()),
-        text("tallykeep.request_id", &request.request_id),
+        string_attr("http.request.method", request.method),
+        string_attr("http.route", &request.endpoint),
+        int_attr("http.response.status_code", request.status.into()),
+        string_attr("tallykeep.request_id", &request.request_id),
     ];
     if let Some([binding, class]) = &request.binding {
-        attributes.push(text("tallykeep.binding", binding));
-        attributes.push(text("tallykeep.class", class));
+        attributes.push(string_attr("tallykeep.binding", binding));
+        attributes.push(string_attr("tallykeep.class", class));
     }
     if request.status >= 500 {
-        attributes.push(text("error.type", &request.status.to_string()));
+        attributes.push(string_attr("error.type", &request.status.to_string()));
         whole["status"] = json!({"code": STATUS_ERROR});
     }
     whole["attributes"] = json!(attributes);
@@ -84,22 +84,22 @@ fn spans(finished: &FinishedSpan) -> Vec<Value> {
         of["parentSpanId"] = json!(span.id.to_string());
         of["flags"] = json!(SAMPLED | HAS_IS_REMOTE);
         if let Some(leader) = child.leader {
-            of["attributes"] = json!([integer("tallykeep.leader_id", leader)]);
+            of["attributes"] = json!([int_attr("tallykeep.leader_id", leader)]);
         }
         spans.push(of);
     }
     spans
 }
 
-/// The time `before` ahead of `at`, in ns since the Unix epoch.
-fn nanoseconds(at: Duration, before: Duration) -> String {
+/// Formats `at - before` as nanoseconds since the Unix epoch.
+fn unix_nanos(at: Duration, before: Duration) -> String {
     at.saturating_sub(before).as_nanos().to_string()
 }
 
-fn text(key: &str, value: &str) -> Value {
+fn string_attr(key: &str, value: &str) -> Value {
     json!({"key": key, "value": {"stringValue": value}})
 }
 
-fn integer(key: &str, value: u64) -> Value {
+fn int_attr(key: &str, value: u64) -> Value {
     json!({"key": key, "value": {"intValue": value.to_string()}})
 }

@@ -7,7 +7,7 @@ use crate::bounds::{SPANS_LINE_INTERVAL, SPANS_REASON_CHARS_MAX};
 /// Decides when to log that an outage begins or ends.
 #[derive(Debug)]
 pub(super) struct Outage {
-    /// Limits the lines that say that an outage begins.
+    /// Limits the log lines that report the start of an outage.
     lines: LogThrottle,
     /// Whether the beginning of the current outage was logged.
     is_open: bool,
@@ -20,9 +20,9 @@ impl Default for Outage {
 }
 
 impl Outage {
-    /// Spans were refused. Returns whether to log it: once per outage, and at most once in
+    /// Records a failed export. Returns true if it should be logged: once per outage, and at most once per
     /// [`SPANS_LINE_INTERVAL`].
-    pub(super) fn begins(&mut self) -> bool {
+    pub(super) fn on_failure(&mut self) -> bool {
         if self.is_open || self.lines.allow().is_none() {
             return false;
         }
@@ -30,16 +30,16 @@ impl Outage {
         true
     }
 
-    /// Spans were accepted. Returns whether to log it: at the end of each outage whose beginning was logged.
-    pub(super) fn ends(&mut self) -> bool {
+    /// Records a successful export. Returns true if it ends an outage whose start was logged.
+    pub(super) fn on_success(&mut self) -> bool {
         std::mem::take(&mut self.is_open)
     }
 }
 
-/// The reason, cut to [`SPANS_REASON_CHARS_MAX`] characters.
-pub(super) fn truncated(why: &str) -> &str {
-    let rest = why.char_indices().nth(SPANS_REASON_CHARS_MAX);
-    rest.map_or(why, |(end, _)| &why[..end])
+/// Truncates `reason` to [`SPANS_REASON_CHARS_MAX`] characters.
+pub(super) fn truncate_reason(reason: &str) -> &str {
+    let rest = reason.char_indices().nth(SPANS_REASON_CHARS_MAX);
+    rest.map_or(reason, |(end, _)| &reason[..end])
 }
 
 #[cfg(test)]
@@ -49,26 +49,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_outage_is_logged_once_in_an_interval_and_so_is_its_end() {
         let mut outage = Outage::default();
-        assert!(!outage.ends(), "there is none");
-        assert!(outage.begins());
-        assert!(!outage.begins(), "it goes on");
-        assert!(outage.ends());
+        assert!(!outage.on_success(), "there is none");
+        assert!(outage.on_failure());
+        assert!(!outage.on_failure(), "it goes on");
+        assert!(outage.on_success());
         for _ in 0..100 {
-            assert!(!outage.begins() && !outage.ends(), "neither, since it comes and goes");
+            assert!(
+                !outage.on_failure() && !outage.on_success(),
+                "neither, since it comes and goes"
+            );
         }
         tokio::time::advance(SPANS_LINE_INTERVAL).await;
-        assert!(outage.begins());
+        assert!(outage.on_failure());
         tokio::time::advance(SPANS_LINE_INTERVAL).await;
-        assert!(!outage.begins(), "it goes on");
-        assert!(outage.ends() && !outage.ends());
-        assert!(outage.begins(), "the last line of one is old enough");
+        assert!(!outage.on_failure(), "it goes on");
+        assert!(outage.on_success() && !outage.on_success());
+        assert!(outage.on_failure(), "the last line of one is old enough");
     }
 
     #[test]
     fn a_reason_is_cut_between_characters() {
         let whole = "é".repeat(SPANS_REASON_CHARS_MAX);
-        assert_eq!(truncated(&whole), whole);
-        assert_eq!(truncated(&format!("{whole}é")), whole);
-        assert_eq!(truncated(""), "");
+        assert_eq!(truncate_reason(&whole), whole);
+        assert_eq!(truncate_reason(&format!("{whole}é")), whole);
+        assert_eq!(truncate_reason(""), "");
     }
 }

@@ -1,4 +1,4 @@
-//! The collector's answer to a batch, by OTLP over HTTP.
+//! Parses the collector's OTLP/HTTP response to a batch.
 
 use std::time::{Duration, Instant};
 
@@ -12,15 +12,15 @@ use tallykeep_runtime::clock;
 
 use crate::bounds::SPANS_REPLY_BYTES_MAX;
 
-/// Why a batch was refused.
+/// The reason why the export of a batch failed.
 pub(super) enum ExportError {
     /// A retry would fail too.
     Permanent(String),
-    /// It can be retried, after the time that the collector asks for, if it does.
+    /// The export can be retried, after the collector's `Retry-After` delay if it sent one.
     Retryable(String, Option<Duration>),
 }
 
-/// The fields of the answer that are used.
+/// The fields of the collector's response that the exporter uses.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Reply {
@@ -42,13 +42,13 @@ impl PartialSuccess {
     }
 }
 
-/// Reads the answer to a batch.
+/// Reads the collector's response to a batch.
 pub(super) async fn read(response: Response) -> Result<Reply, ExportError> {
     let status = response.status();
     if status.is_success() {
-        return Ok(taken(response).await);
+        return Ok(read_success(response).await);
     }
-    let why = format!("it answers {status}");
+    let why = format!("it returned {status}");
     // The statuses that OTLP defines as retryable.
     Err(match status {
         StatusCode::TOO_MANY_REQUESTS
@@ -57,15 +57,15 @@ pub(super) async fn read(response: Response) -> Result<Reply, ExportError> {
         | StatusCode::GATEWAY_TIMEOUT => {
             let said = response.headers().get(RETRY_AFTER);
             let said = said.and_then(|value| value.to_str().ok());
-            let now = clock::wall_at(Instant::now());
+            let now = clock::to_unix_time(Instant::now());
             ExportError::Retryable(why, said.and_then(|value| retry_after(value, now)))
         }
         _ => ExportError::Permanent(why),
     })
 }
 
-/// Reads the body of a successful answer. If it is malformed or too long, the whole batch counts as accepted.
-async fn taken(mut response: Response) -> Reply {
+/// Reads the body of a successful response. If it is malformed or too long, the whole batch counts as accepted.
+async fn read_success(mut response: Response) -> Reply {
     let mut body = Vec::new();
     while let Ok(Some(piece)) = response.chunk().await {
         body.extend_from_slice(&piece);
@@ -76,8 +76,9 @@ async fn taken(mut response: Response) -> Reply {
     serde_json::from_slice(&body).unwrap_or_default()
 }
 
-/// How long `Retry-After` asks to wait: a number of seconds, or a date (RFC 9110, 10.2.3) in the form that HTTP
-/// prescribes for senders, which is RFC 2822's too. `now` is the time since the Unix epoch. `None` if it is neither.
+/// Parses `Retry-After` into a delay, or returns `None` if it is invalid. The value is a number of seconds, or a date
+/// (RFC 9110, 10.2.3) in the format that HTTP prescribes for senders, which RFC 2822 also accepts. `now` is the time
+/// since the Unix epoch.
 fn retry_after(value: &str, now: Duration) -> Option<Duration> {
     let value = value.trim();
     if let Ok(seconds) = value.parse() {

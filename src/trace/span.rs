@@ -8,7 +8,7 @@ use super::context::{SpanId, TraceId};
 use crate::bounds::SPAN_CHILDREN_MAX;
 
 tokio::task_local! {
-    /// The span of the request that this task answers, if it is sampled.
+    /// The span of the request that this task is handling, if it is sampled.
     static CURRENT: RequestSpan;
 }
 
@@ -33,7 +33,7 @@ pub(super) struct ChildSpan {
     pub(super) name: &'static str,
     pub(super) began: Instant,
     pub(super) ended: Instant,
-    /// The leader that took part in it, if it is known.
+    /// The id of the leader that handled this step, if it is known.
     pub(super) leader: Option<u64>,
 }
 
@@ -50,7 +50,7 @@ impl RequestSpan {
         }))
     }
 
-    /// The trace to which it belongs.
+    /// Returns the id of the trace that this span belongs to.
     pub fn trace(&self) -> TraceId {
         self.0.trace
     }
@@ -84,13 +84,13 @@ impl SpanData {
         self.children.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The child spans so far.
+    /// Removes and returns the child spans that were added so far.
     pub(super) fn take_children(&self) -> Vec<ChildSpan> {
         std::mem::take(&mut self.children())
     }
 }
 
-/// The span of the request that this task answers; `None` if it is not sampled.
+/// Returns the span of the request that this task is handling, or `None` if it is not sampled.
 pub fn current() -> Option<RequestSpan> {
     CURRENT.try_with(RequestSpan::clone).ok()
 }

@@ -17,19 +17,19 @@ use tallykeep_tls::Trust;
 use super::*;
 use crate::bounds::{SPAN_CHILDREN_MAX, SPANS_QUEUE_MAX, SPANS_RETRY_AFTER_MAX};
 
-/// A collector's answer: a status, `Retry-After` if it is not empty, and a body.
-type Said = (StatusCode, &'static str, &'static str);
+/// A collector's response: a status, `Retry-After` if it is not empty, and a body.
+type CannedResponse = (StatusCode, &'static str, &'static str);
 
 #[derive(Default)]
 struct Collector {
     received: Mutex<Vec<Value>>,
     /// When it received each request.
     at: Mutex<Vec<Instant>>,
-    /// Its answers, in reverse order. After them it answers 200.
-    says: Mutex<Vec<Said>>,
+    /// The responses to send, in reverse order. Once they are used up, the collector responds with 200.
+    responses: Mutex<Vec<CannedResponse>>,
 }
 
-async fn take(
+async fn handle_export(
     State(collector): State<Arc<Collector>>,
     headers: HeaderMap,
     body: Bytes,
@@ -38,7 +38,8 @@ async fn take(
     collector.at.lock().unwrap().push(Instant::now());
     collector.received.lock().unwrap().push(serde_json::from_slice(&body).unwrap());
     let all_taken = (StatusCode::OK, "", r#"{"partialSuccess":{}}"#);
-    let (status, retry_after, body) = collector.says.lock().unwrap().pop().unwrap_or(all_taken);
+    let (status, retry_after, body) =
+        collector.responses.lock().unwrap().pop().unwrap_or(all_taken);
     let mut headers = HeaderMap::new();
     if !retry_after.is_empty() {
         headers.insert("retry-after", HeaderValue::from_static(retry_after));
@@ -46,19 +47,20 @@ async fn take(
     (status, headers, body)
 }
 
-/// A collector with these answers, and its URL.
-async fn collector(says: &[Said]) -> (Arc<Collector>, String) {
+/// Starts a collector that sends these responses, and returns it with its URL.
+async fn collector(responses: &[CannedResponse]) -> (Arc<Collector>, String) {
     let collector = Arc::new(Collector::default());
-    collector.says.lock().unwrap().extend(says.iter().rev());
-    let router = Router::new().route("/base/v1/traces", post(take)).with_state(collector.clone());
+    collector.responses.lock().unwrap().extend(responses.iter().rev());
+    let router =
+        Router::new().route("/base/v1/traces", post(handle_export)).with_state(collector.clone());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/base/", listener.local_addr().unwrap());
     tokio::spawn(async move { axum::serve(listener, router).await });
     (collector, url)
 }
 
-fn export(endpoint: String, sampling_ratio: f64) -> Export {
-    Export { endpoint, trust: Trust::nobody(), sampling_ratio, cluster: "c".into(), node: 7 }
+fn export(endpoint: String, sampling_ratio: f64) -> ExportConfig {
+    ExportConfig { endpoint, trust: Trust::empty(), sampling_ratio, cluster: "c".into(), node: 7 }
 }
 
 fn request(status: u16) -> RequestInfo {
@@ -155,7 +157,7 @@ async fn a_request_and_its_parts_arrive() {
         assert_eq!(attribute(child, "tallykeep.leader_id"), leader, "{child}");
     }
     // Within a minute of this machine's clock.
-    let now = tallykeep_runtime::clock::wall_at(Instant::now()).as_nanos();
+    let now = tallykeep_runtime::clock::to_unix_time(Instant::now()).as_nanos();
     assert!(now.abs_diff(time(request, "endTimeUnixNano")) < 60_000_000_000);
 }
 
@@ -220,7 +222,7 @@ async fn only_retryable_failures_are_retried() {
     let running = tokio::spawn(exporter.run());
     let [exported, failed] = ["exported", "failed"].map(spans);
     let is_received = |count| collector.received.lock().unwrap().len() == count;
-    // The first batch is retried and then refused. The second one is accepted, except for one span.
+    // The first batch is retried and then rejected. The second one is accepted, except for one span.
     for (received, lost) in [(2, 1), (3, 2)] {
         tracer.end(tracer.begin(None, None).unwrap(), request(200));
         let is_done = || is_received(received) && spans("failed") >= failed + lost;

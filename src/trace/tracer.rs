@@ -16,7 +16,7 @@ use crate::bounds::SPANS_QUEUE_MAX;
 
 /// Settings of the export.
 #[derive(Clone, Debug)]
-pub struct Export {
+pub struct ExportConfig {
     /// The collector's base URL, without `/v1/traces`.
     pub endpoint: String,
     /// The CAs that may sign the collector's certificate.
@@ -34,13 +34,13 @@ pub struct Export {
 pub struct Tracer(Option<Arc<Shared>>);
 
 struct Shared {
-    /// A trace is sampled if its low half is below this; 2^64 samples all.
+    /// A trace is sampled if the low 64 bits of its id are below this value. 2^64 samples all traces.
     threshold: u128,
     queue: mpsc::Sender<FinishedSpan>,
     dropped: IntCounter,
 }
 
-/// The attributes of an answered request.
+/// The span attributes of a completed request.
 #[derive(Debug)]
 pub struct RequestInfo {
     /// The HTTP method, or `_OTHER`.
@@ -49,13 +49,13 @@ pub struct RequestInfo {
     pub endpoint: String,
     /// The binding and its class.
     pub binding: Option<[String; 2]>,
-    /// The status of the answer.
+    /// The HTTP status of the response.
     pub status: u16,
     /// The request's id.
     pub request_id: String,
 }
 
-/// The span of an answered request.
+/// The span of a completed request.
 #[derive(Debug)]
 pub(super) struct FinishedSpan {
     pub(super) traced: RequestSpan,
@@ -67,17 +67,17 @@ pub(super) struct FinishedSpan {
 }
 
 impl FinishedSpan {
-    /// The number of spans, with its child spans.
-    pub(super) fn spans(&self) -> u64 {
+    /// Returns the number of spans, including child spans.
+    pub(super) fn span_count(&self) -> u64 {
         1 + self.children.len() as u64
     }
 }
 
-/// A tracer, and the exporter that sends its spans to the collector while it is run.
+/// Creates a tracer and its exporter. The caller must run the exporter to send spans to the collector.
 ///
 /// # Errors
-/// One sentence, if the settings cannot be used.
-pub fn start(export: Export) -> Result<(Tracer, Exporter), String> {
+/// If the settings are invalid.
+pub fn start(export: ExportConfig) -> Result<(Tracer, Exporter), String> {
     let (queue, waiting) = mpsc::channel(SPANS_QUEUE_MAX);
     let exporter = Exporter::new(&export, waiting)?;
     // Exact, because the factor is a power of two.
@@ -87,29 +87,29 @@ pub fn start(export: Export) -> Result<(Tracer, Exporter), String> {
 }
 
 impl Tracer {
-    /// Begins a request's span, if it is sampled. The client decides that if it has sent a `parent`. Otherwise the
-    /// sampling ratio does, and the trace gets the id `own`, or a new one.
-    pub fn begin(&self, parent: Option<Context>, own: Option<TraceId>) -> Option<RequestSpan> {
+    /// Starts a request's span if the request is sampled. If the client sent a `parent`, its flag decides. Otherwise
+    /// the sampling ratio decides, and the trace gets the id `trace_id`, or a new one.
+    pub fn begin(&self, parent: Option<Context>, trace_id: Option<TraceId>) -> Option<RequestSpan> {
         let shared = self.0.as_ref()?;
         match parent {
             Some(Context { trace, span, is_sampled }) => {
                 is_sampled.then(|| RequestSpan::new(trace, Some(span)))
             }
             None => {
-                let trace = own.unwrap_or_else(TraceId::unique);
-                let is_sampled = u128::from(trace.low()) < shared.threshold;
+                let trace = trace_id.unwrap_or_else(TraceId::unique);
+                let is_sampled = u128::from(trace.low_bits()) < shared.threshold;
                 is_sampled.then(|| RequestSpan::new(trace, None))
             }
         }
     }
 
-    /// Ends the span of a request that was answered just now.
+    /// Ends the span of a request that has just completed, and queues it for export.
     pub fn end(&self, traced: RequestSpan, request: RequestInfo) {
         let Some(shared) = &self.0 else { return };
         let ended = Instant::now();
-        let (children, ended_at) = (traced.span().take_children(), clock::wall_at(ended));
+        let (children, ended_at) = (traced.span().take_children(), clock::to_unix_time(ended));
         let finished = FinishedSpan { traced, children, ended, ended_at, request };
-        let spans = finished.spans();
+        let spans = finished.span_count();
         if shared.queue.try_send(finished).is_err() {
             shared.dropped.inc_by(spans);
         }

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::mutation::mutated;
+use super::mutation::mutate;
 use super::targets::{TARGETS, Verdict};
 
-/// How many mutations of the corpus each target gets, the same ones in every run. `tools/fuzz.sh` tries more.
+/// Number of mutations for each target. They are the same in every run; `tools/fuzz.sh` tries more.
 const MUTATIONS: u64 = 10_000;
 /// The inputs in a target's corpus, sorted by name.
-pub fn kept(target: &str) -> Vec<(String, Vec<u8>)> {
-    let dir = folder(target);
+pub fn read_inputs(target: &str) -> Vec<(String, Vec<u8>)> {
+    let dir = directory(target);
     let entries = fs::read_dir(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     let mut inputs: Vec<_> = entries
         .map(|entry| {
@@ -27,30 +27,30 @@ pub fn kept(target: &str) -> Vec<(String, Vec<u8>)> {
     inputs
 }
 
-/// The folder of a target's corpus.
-pub fn folder(target: &str) -> PathBuf {
+/// Returns the directory of a target's corpus.
+pub fn directory(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target)
 }
 
 /// Runs a target over its corpus and over mutations of it.
 ///
 /// # Panics
-/// If an assertion of the target fails, or if the corpus has no accepted or no refused input: such
-/// a corpus would show nothing.
-pub fn hold(target: &str) {
+/// If an assertion of the target fails, or if the corpus lacks either accepted or rejected inputs: such a corpus would
+/// prove nothing.
+pub fn check_target(target: &str) {
     let (_, body) = TARGETS.into_iter().find(|(name, _)| *name == target).expect("a target");
-    let inputs = kept(target);
+    let inputs = read_inputs(target);
     let mut verdicts: Vec<Verdict> = Vec::new();
     for (name, input) in &inputs {
         verdicts.push(run(target, name, input, body));
     }
-    for wanted in [Verdict::Taken, Verdict::Refused] {
-        assert!(verdicts.contains(&wanted), "no input of fuzz/corpus/{target} is {wanted:?}");
+    for verdict in [Verdict::Accepted, Verdict::Rejected] {
+        assert!(verdicts.contains(&verdict), "no input of fuzz/corpus/{target} is {verdict:?}");
     }
     let seeds: Vec<&[u8]> = inputs.iter().map(|(_, input)| &input[..]).collect();
     for number in 0..MUTATIONS {
         // Each mutation has its own generator, so it can be reproduced without those before it.
-        let input = mutated(&mut StdRng::seed_from_u64(number), &seeds);
+        let input = mutate(&mut StdRng::seed_from_u64(number), &seeds);
         run(target, &format!("mutation {number}"), &input, body);
     }
 }

@@ -1,4 +1,4 @@
-//! Damaged files of a node: they open with contents that they once had, or not at all.
+//! Corrupt files of a node: they either open with contents that they once had, or fail to open.
 
 use std::fs;
 use std::io;
@@ -16,8 +16,8 @@ use tallykeep_storage::{
     Flushed, LogStorage, LogStore, Meta, Snapshots, StateOptions, StateStorage, StateStore,
 };
 
-/// How many damaged data folders are tested, the same ones in every run.
-const FOLDERS: u64 = 60;
+/// Number of corrupt data directories to test. They are the same in every run.
+const DIRECTORIES: u64 = 60;
 const ENTRIES: u64 = 24;
 /// The log is purged up to and including this index.
 const PURGED: u64 = 5;
@@ -28,7 +28,7 @@ const OPTIONS: StateOptions = StateOptions {
 };
 const LOG_BYTES: u64 = 1 << 16;
 
-/// The data folder of a stopped node.
+/// The data directory of a stopped node.
 static DATA: LazyLock<TempDir> = LazyLock::new(|| {
     let dir = TempDir::new().unwrap();
     let state = StateStore::open(&dir.path().join("state"), OPTIONS).unwrap();
@@ -54,7 +54,7 @@ static DATA: LazyLock<TempDir> = LazyLock::new(|| {
     log.put_meta(Meta::Vote, b"a vote").unwrap();
     state.flush().unwrap();
     log.purge_to(PURGED, b"purged").unwrap();
-    synced(&log);
+    sync_log(&log);
     log.close().unwrap();
     drop((log, state, snapshots));
     dir
@@ -68,13 +68,13 @@ fn put(key: &str, value: u64) -> Write {
     Write::Put { table: Table::Cell, key: key.into(), value: value.to_be_bytes().to_vec() }
 }
 
-fn synced(log: &LogStore) {
-    let (done, told) = mpsc::channel();
+fn sync_log(log: &LogStore) {
+    let (done, receiver) = mpsc::channel();
     log.sync(Box::new(move |result| done.send(result).expect("the test waits"))).unwrap();
-    told.recv().expect("the sync thread lives").unwrap();
+    receiver.recv().expect("the sync thread lives").unwrap();
 }
 
-/// All files in a folder and its subfolders.
+/// Lists all files in a directory, recursively.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
@@ -85,8 +85,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// A copy of the folder with one to three changes in one of its files, and a description of them.
-fn damaged(random: &mut StdRng) -> (TempDir, String) {
+/// Returns a copy of the data directory with one to three changes in one file, and a description of the changes.
+fn corrupt_copy(random: &mut StdRng) -> (TempDir, String) {
     let dir = TempDir::new().unwrap();
     let source = DATA.path();
     for file in files(source) {
@@ -104,7 +104,7 @@ fn damaged(random: &mut StdRng) -> (TempDir, String) {
     let mut bytes = fs::read(file).unwrap();
     // Most of a file may be preallocated space.
     let used = bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1);
-    let mut told = String::new();
+    let mut offsets = String::new();
     for _ in 0..random.random_range(1..=3) {
         let at = random.random_range(0..used.min(bytes.len()).max(1));
         match random.random_range(0..3) {
@@ -112,40 +112,40 @@ fn damaged(random: &mut StdRng) -> (TempDir, String) {
             1 if at < bytes.len() => bytes[at..].iter_mut().take(64).for_each(|byte| *byte = 0),
             _ => bytes.truncate(at),
         }
-        told += &format!("{at} ");
+        offsets += &format!("{at} ");
     }
     fs::write(file, bytes).unwrap();
     let name = file.strip_prefix(dir.path()).unwrap().display().to_string();
-    (dir, format!("{name} changed at {told}"))
+    (dir, format!("{name} changed at {offsets}"))
 }
 
 /// Opens the log and reads all of it. Either this fails, or everything that was on disk is there.
-fn read_log(dir: &Path, what: &str) -> io::Result<()> {
+fn read_log(dir: &Path, context: &str) -> io::Result<()> {
     let flushed = Flushed::default();
-    flushed.raise(ENTRIES);
+    flushed.advance(ENTRIES);
     let log = LogStore::open(&dir.join("log"), flushed, LOG_BYTES)?;
     let purged = log.purged_to();
     let entries = log.read(0..u64::MAX, usize::MAX)?;
     let vote = log.get_meta(Meta::Vote)?;
     let mark = log.get_meta(Meta::Purged)?;
     let expected: Vec<_> = (PURGED + 1..ENTRIES).map(|index| (index, entry(index))).collect();
-    assert_eq!(purged, Some(PURGED), "{what}");
-    assert_eq!(entries, expected, "{what}: entries are gone or altered, and nobody says so");
-    assert_eq!(vote.as_deref(), Some(&b"a vote"[..]), "{what}: a vote is forgotten");
-    assert_eq!(mark.as_deref(), Some(&b"purged"[..]), "{what}");
+    assert_eq!(purged, Some(PURGED), "{context}");
+    assert_eq!(entries, expected, "{context}: entries are gone or altered, and nobody says so");
+    assert_eq!(vote.as_deref(), Some(&b"a vote"[..]), "{context}: a vote is forgotten");
+    assert_eq!(mark.as_deref(), Some(&b"purged"[..]), "{context}");
     Ok(())
 }
 
 /// Opens the state and reads all of it. Either this fails, or it is the state after some entry.
-fn read_state(dir: &Path, what: &str) -> io::Result<()> {
+fn read_state(dir: &Path, context: &str) -> io::Result<()> {
     let state = StateStore::open(&dir.join("state"), OPTIONS)?;
-    let marks = state.marks();
+    let marks = state.position();
     let mut expected = Vec::new();
     // The log no longer has the entries up to `PURGED`: if the state lacked them, the node could
     // not continue.
-    assert!(marks.index >= Some(PURGED), "{what}: the state has forgotten what the log has");
+    assert!(marks.index >= Some(PURGED), "{context}: the state has forgotten what the log has");
     if let Some(index) = marks.index {
-        assert!(index < ENTRIES, "{what}: {index}");
+        assert!(index < ENTRIES, "{context}: {index}");
         expected.push((b"count".to_vec(), index.to_be_bytes().to_vec()));
         expected.extend(
             (0..=index)
@@ -153,39 +153,39 @@ fn read_state(dir: &Path, what: &str) -> io::Result<()> {
         );
     }
     let rows = state.scan(Table::Cell, &[], &[0xff], usize::MAX)?;
-    assert_eq!(rows, expected, "{what}: the state of no entry");
+    assert_eq!(rows, expected, "{context}: the state of no entry");
     Ok(())
 }
 
 /// Opens the snapshots. Either this fails, or the old snapshot is there, or none is.
-fn read_snapshots(dir: &Path, what: &str) -> io::Result<()> {
+fn read_snapshots(dir: &Path, context: &str) -> io::Result<()> {
     if let Some(snapshot) = Snapshots::open(dir)?.newest() {
-        assert_eq!(snapshot.meta(), b"of this test", "{what}");
+        assert_eq!(snapshot.meta(), b"of this test", "{context}");
         snapshot.manifest().check().expect("it was checked");
     }
     Ok(())
 }
 
 #[test]
-fn damaged_files_are_refused_or_read_as_they_were() {
-    let (mut refused, mut read) = (0, 0);
-    for number in 0..FOLDERS {
-        let (dir, what) = damaged(&mut StdRng::seed_from_u64(number));
-        let what = format!("folder {number}, {what}");
+fn corrupt_files_are_rejected_or_read_as_they_were() {
+    let (mut rejected, mut read) = (0, 0);
+    for number in 0..DIRECTORIES {
+        let (dir, context) = corrupt_copy(&mut StdRng::seed_from_u64(number));
+        let context = format!("directory {number}, {context}");
         for result in [
-            read_log(dir.path(), &what),
-            read_state(dir.path(), &what),
-            read_snapshots(dir.path(), &what),
+            read_log(dir.path(), &context),
+            read_state(dir.path(), &context),
+            read_snapshots(dir.path(), &context),
         ] {
             match result {
                 Ok(()) => read += 1,
                 Err(error) => {
-                    assert!(!error.to_string().is_empty(), "{what}");
-                    refused += 1;
+                    assert!(!error.to_string().is_empty(), "{context}");
+                    rejected += 1;
                 }
             }
         }
     }
     // Both must happen, or the test shows nothing.
-    assert!(refused > 0 && read > 0, "{refused} refused, {read} read");
+    assert!(rejected > 0 && read > 0, "{rejected} rejected, {read} read");
 }

@@ -17,7 +17,7 @@ macro_rules! targets {
         $(
             #[test]
             fn $name() {
-                corpus::hold(stringify!($name));
+                corpus::check_target(stringify!($name));
             }
         )*
 

@@ -1,10 +1,10 @@
-//! Makes new inputs from existing ones.
+//! Generates new inputs by mutating existing ones.
 
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-/// The most changes that one input gets.
+/// Maximum number of changes to one input.
 const CHANGES_MAX: usize = 4;
 /// Pieces for which decoders have special cases: lengths, ends of ranges, and the tokens of JSON
 /// and paths.
@@ -50,7 +50,7 @@ const PIECES: &[&[u8]] = &[
 ];
 
 /// A copy of one of `seeds` with a few changes.
-pub fn mutated(random: &mut StdRng, seeds: &[&[u8]]) -> Vec<u8> {
+pub fn mutate(random: &mut StdRng, seeds: &[&[u8]]) -> Vec<u8> {
     let mut input = seeds.choose(random).expect("a seed").to_vec();
     for _ in 0..random.random_range(1..=CHANGES_MAX) {
         let at = random.random_range(0..=input.len());

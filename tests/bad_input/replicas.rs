@@ -12,11 +12,11 @@ use tempfile::TempDir;
 
 use tallykeep_machine::limits::policy::Exception;
 use tallykeep_machine::{
-    Batch, Check, CheckAll, CheckLimits, Command, FileSettings, Group, GroupOutcome, Hits,
-    IdempotencyKey, Import, ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewPolicy,
-    NewToken, ObjectId, ObjectRef, Operation, Purpose, Quota, Quotas, RANDOM_BYTES, Refund,
-    RefundScope, Reserve, Reset, Seed, SetException, SetPolicy, Settings, ShardRef, Stated, Table,
-    Token, TokenId, View,
+    Batch, Check, CheckAll, CheckLimits, Command, ExplicitSettings, FileSettings, GatewayChecks,
+    Group, GroupOutcome, IdempotencyKey, Import, ImportedEntry, KeySettings, Machine, NamespaceId,
+    NewEntry, NewPolicy, NewToken, ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES,
+    Refund, RefundScope, Reserve, Reset, Seed, SetException, SetPolicy, Settings, ShardRef, Table,
+    Token, TokenId, TokenPurpose, View,
 };
 use tallykeep_primitives::calendar::Period;
 use tallykeep_primitives::codec;
@@ -25,7 +25,7 @@ use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_storage::{Snapshots, StateOptions, StateStorage, StateStore};
 
-use super::targets::same_everywhere;
+use super::targets::assert_deterministic;
 
 const OPTIONS: StateOptions = StateOptions {
     block_cache_bytes: 1 << 20,
@@ -100,7 +100,7 @@ fn limits() -> BoxedStrategy<Limits> {
 }
 
 /// The frequent operations, on any of the objects.
-fn often() -> BoxedStrategy<Operation> {
+fn frequent_operation() -> BoxedStrategy<Operation> {
     let by_limit = prop_oneof![2 => limits().prop_map(CheckLimits::Own), 1 => identifier().prop_map(CheckLimits::Policy)];
     let cost = prop_oneof![4 => Just(1), 1 => number()].prop_map(Cost::new);
     let check = (object(), identifier(), cost, by_limit)
@@ -112,7 +112,7 @@ fn often() -> BoxedStrategy<Operation> {
     let check = check.boxed();
     let several = (prop::collection::vec(check.clone(), 1..4), reserve, 0..6u8).prop_map(
         |(checks, reserve, kind)| match kind {
-            0 | 1 => Operation::Hit(Hits { checks, is_charged: kind == 0 }),
+            0 | 1 => Operation::Hit(GatewayChecks { checks, is_charged: kind == 0 }),
             _ => Operation::CheckAll(CheckAll { checks, reserve }),
         },
     );
@@ -140,7 +140,7 @@ fn often() -> BoxedStrategy<Operation> {
                 true => ShardRef::Day { key },
                 false => ShardRef::Object { object, key },
             };
-            Operation::Log(NewEntry { shard, terms, members: Bytes::from(members) })
+            Operation::Log(NewEntry { shard, terms, fields: Bytes::from(members) })
         },
     );
     prop_oneof![
@@ -188,7 +188,7 @@ fn key() -> impl Strategy<Value = IdempotencyKey> {
     })
 }
 
-/// Imports of any day and time, and with bodies that no node makes.
+/// Imports of any day and time, including bodies that no node produces.
 fn import() -> BoxedStrategy<Operation> {
     let body = prop_oneof![
         4 => prop::sample::select(vec![r#"{"id":"a"}"#, r#"{"id":"b"}"#, r#"{"id":"b"} "#])
@@ -220,7 +220,7 @@ fn token() -> BoxedStrategy<Operation> {
             expires_ms,
             requests_per_second,
             sha256: [scopes; 32],
-            purpose: Purpose::General,
+            purpose: TokenPurpose::General,
         },
     );
     let new = (id(), token).prop_map(|(id, token)| Operation::CreateToken(NewToken { id, token }));
@@ -229,14 +229,16 @@ fn token() -> BoxedStrategy<Operation> {
 
 fn command() -> BoxedStrategy<Command> {
     let one = prop_oneof![
-        15 => often(),
+        15 => frequent_operation(),
         4 => import(),
         3 => set_policy().prop_map(Operation::SetPolicy).boxed(),
         2 => set_exception().prop_map(Operation::SetException).boxed(),
         2 => token(),
     ];
-    let operations =
-        prop::collection::vec(prop_oneof![9 => often(), 1 => import(), 1 => token()], 0..4);
+    let operations = prop::collection::vec(
+        prop_oneof![9 => frequent_operation(), 1 => import(), 1 => token()],
+        0..4,
+    );
     let several = (prop::option::weighted(0.8, key()), operations)
         .prop_map(|(key, operations)| Command::Several { key, operations });
     let settings = (number(), number(), number(), quotas()).prop_map(
@@ -249,7 +251,7 @@ fn command() -> BoxedStrategy<Command> {
     let policies = prop::collection::vec(set_policy(), 0..3);
     let file = (prop::option::of(number()), quotas(), policies).prop_map(
         |(retention_ms, default_quotas, policies)| {
-            let stated = Stated { retention_ms, ..Stated::default() };
+            let stated = ExplicitSettings { retention_ms, ..ExplicitSettings::default() };
             FileSettings { stated, default_quotas, policies, ..FileSettings::default() }
         },
     );
@@ -290,7 +292,7 @@ fn group() -> BoxedStrategy<Group> {
         .prop_map(|(session, sequence, answered_below, commands)| Group {
             session,
             sequence,
-            answered_below,
+            acked_below: answered_below,
             commands: Arc::new(commands),
         })
         .boxed()
@@ -330,10 +332,10 @@ proptest! {
     /// In memory, also if the machine is loaded again before every batch, or every group has its own batch.
     #[test]
     fn hostile_batches_come_to_the_same_everywhere(batches in batches()) {
-        same_everywhere(&batches);
+        assert_deterministic(&batches);
     }
 
-    /// Damaged or invented bytes that still decode to a list of batches.
+    /// Corrupt or random bytes that still decode to a list of batches.
     #[test]
     fn whatever_decodes_comes_to_the_same_everywhere(
         batches in batches(),
@@ -345,7 +347,7 @@ proptest! {
             bytes[at] = byte;
         }
         if let Ok(batches) = codec::decode_as::<Vec<Batch>>(1, &bytes) {
-            same_everywhere(&batches);
+            assert_deterministic(&batches);
         }
     }
 }
@@ -397,8 +399,8 @@ impl Node {
     }
 
     /// The index of the first batch that is not in the state.
-    fn next(&self) -> u64 {
-        self.store.marks().index.map_or(0, |index| index + 1)
+    fn next_index(&self) -> u64 {
+        self.store.position().index.map_or(0, |index| index + 1)
     }
 
     fn restarted(self) -> Self {
@@ -407,13 +409,13 @@ impl Node {
         Self::open(dir)
     }
 
-    /// Makes a snapshot, which is also the state that survives a kill.
-    fn keep(&self, snapshots: &Snapshots) {
+    /// Builds a snapshot, which is also the state that survives a kill.
+    fn build_snapshot(&self, snapshots: &Snapshots) {
         snapshots.build(|path| self.store.checkpoint(path).map(|_| Vec::new())).unwrap();
     }
 
     /// A node with the newest snapshot and nothing else.
-    fn of(snapshots: &Snapshots) -> Self {
+    fn from_snapshot(snapshots: &Snapshots) -> Self {
         let node = Self::open(TempDir::new().unwrap());
         if let Some(kept) = snapshots.newest() {
             node.store.install(kept.path()).unwrap();
@@ -428,34 +430,34 @@ proptest! {
     /// The state on disk equals the state in memory, through restarts, crashes and snapshots.
     #[test]
     fn a_node_on_disk_comes_to_what_one_in_memory_does(batches in batches(), events in events()) {
-        let (expected, rows) = same_everywhere(&batches);
-        let folder = TempDir::new().unwrap();
-        let snapshots = Snapshots::open(folder.path()).unwrap();
-        let mut node = Node::of(&snapshots);
+        let (expected, rows) = assert_deterministic(&batches);
+        let dir = TempDir::new().unwrap();
+        let snapshots = Snapshots::open(dir.path()).unwrap();
+        let mut node = Node::from_snapshot(&snapshots);
         for (index, (batch, event)) in (0..).zip(batches.iter().zip(events.iter().cycle())) {
             let outcomes = node.apply(index, batch);
             node = match event {
                 Event::Nothing => node,
                 Event::Keep => {
-                    node.keep(&snapshots);
+                    node.build_snapshot(&snapshots);
                     node
                 }
                 Event::Restart => node.restarted(),
                 Event::Kill => {
-                    let mut after = Node::of(&snapshots);
-                    for again in after.next()..=index {
+                    let mut after = Node::from_snapshot(&snapshots);
+                    for again in after.next_index()..=index {
                         let position = usize::try_from(again).unwrap();
-                        let answers = after.apply(again, &batches[position]);
-                        prop_assert!(again < index || answers == outcomes, "another answer");
+                        let replayed = after.apply(again, &batches[position]);
+                        prop_assert!(again < index || replayed == outcomes, "a different outcome");
                     }
                     after
                 }
                 Event::Replace => {
-                    node.keep(&snapshots);
-                    Node::of(&snapshots)
+                    node.build_snapshot(&snapshots);
+                    Node::from_snapshot(&snapshots)
                 }
             };
-            prop_assert_eq!(node.next(), index + 1);
+            prop_assert_eq!(node.next_index(), index + 1);
         }
         prop_assert_eq!(&node.machine, &expected);
         for table in Table::ALL {

@@ -15,22 +15,22 @@ use openraft::{EntryPayload, Membership};
 use serde::Serialize;
 
 use tallykeep_api_types::cluster::backup;
-use tallykeep_api_types::{Change, Changed, Disk, Member, Role};
+use tallykeep_api_types::{Change, Disk, Member, MembersResponse, Role};
 use tallykeep_cosign::calls::{COSIGN, ERASED, HEAD, LOG_KEY};
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::feed::Extent;
 use tallykeep_machine::cluster::idempotency::{KeyRecord, KeysRecord};
 use tallykeep_machine::cluster::session::SessionRecord;
 use tallykeep_machine::limits::limiter::{
-    Cell, Concurrency, Counter, Counters, Meters, MetersRecord, Tally, Window,
+    Cell, Concurrency, Counter, Counters, LimitCounter, Meters, MetersRecord, Window,
 };
 use tallykeep_machine::limits::sweep::SweepRecord;
 use tallykeep_machine::{
-    Answered, Batch, Check, CheckLimits, Command, Decision, Group, GroupOutcome, IdempotencyKey,
-    Import, ImportedEntry, KeySettings, LimitDecision, LimiterUsage, Machine, Namespace,
-    NamespaceUsage, NewEntry, ObjectRecord, ObjectState, Operation, Outcome, Placed, Quota, Quotas,
-    RANDOM_BYTES, Refusal, Reset, Settings, SettingsRecord, Shard, ShardRef, Table, Ticked, View,
-    keys,
+    Batch, Check, CheckLimits, Command, Decision, Group, GroupOutcome, IdempotencyKey, Import,
+    ImportStatus, ImportedEntry, KeySettings, LimitDecision, LimiterSize, Machine, Namespace,
+    NamespaceSize, NewEntry, ObjectRecord, ObjectState, Operation, OperationResult, Outcome, Quota,
+    Quotas, RANDOM_BYTES, Rejection, Reset, Settings, SettingsRecord, Shard, ShardRef, Table,
+    TickStats, View, keys,
 };
 use tallykeep_memory::Memory;
 use tallykeep_peer::{Identity, Start};
@@ -41,7 +41,7 @@ use tallykeep_propose::SubmitError;
 use tallykeep_propose::calls::FORWARD;
 use tallykeep_raft::calls::{self, Json};
 use tallykeep_raft::{
-    DurableWatermark, EncodedBatch, JoinState, NodeAddress, Report, Status, TypeConfig,
+    DurableWatermark, EncodedBatch, JoinReport, JoinState, NodeAddress, Status, TypeConfig,
 };
 use tallykeep_storage::{FileEntry, Manifest};
 use tallykeep_tlog::Frontier;
@@ -55,8 +55,8 @@ type Seed = (&'static str, &'static str, Vec<u8>);
 #[test]
 #[ignore = "writes fuzz/corpus"]
 fn write_seeds() {
-    for (target, name, bytes) in all() {
-        let dir = corpus::folder(target);
+    for (target, name, bytes) in all_seeds() {
+        let dir = corpus::directory(target);
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join(name), bytes).unwrap();
     }
@@ -64,26 +64,26 @@ fn write_seeds() {
 
 #[test]
 fn the_corpus_holds_the_seeds_as_they_are_now() {
-    for (target, name, bytes) in all() {
-        let kept = fs::read(corpus::folder(target).join(name)).ok();
+    for (target, name, bytes) in all_seeds() {
+        let kept = fs::read(corpus::directory(target).join(name)).ok();
         assert_eq!(kept.as_ref(), Some(&bytes), "{target}/{name}: see the top of seeds.rs");
     }
 }
 
-fn is_read(target: &str, bytes: &[u8]) -> bool {
+fn is_accepted(target: &str, bytes: &[u8]) -> bool {
     let (_, read) = TARGETS.iter().find(|(name, _)| *name == target).expect("a target");
-    read(bytes) == Verdict::Taken
+    read(bytes) == Verdict::Accepted
 }
 
 #[test]
 fn every_request_and_reply_with_content_has_a_valid_seed() {
-    let seeds = all();
+    let seeds = all_seeds();
     let services =
         [calls::DECODERS, tallykeep_propose::calls::DECODERS, tallykeep_cosign::calls::DECODERS];
     for call in services.into_iter().flatten() {
         for (kind, decode) in [(call.kind, call.request), (call.kind | 0x80, call.reply)] {
             let is_seed = |(target, _, bytes): &Seed| {
-                *target == "peer_message" && bytes[0] == kind && is_read(target, bytes)
+                *target == "peer_message" && bytes[0] == kind && is_accepted(target, bytes)
             };
             assert!(decode(&encoded(&())).is_ok() || seeds.iter().any(is_seed), "kind {kind}");
         }
@@ -93,13 +93,13 @@ fn every_request_and_reply_with_content_has_a_valid_seed() {
 #[test]
 fn the_corpus_stays_small() {
     let targets = TARGETS.into_iter().map(|(target, _)| target);
-    let inputs = targets.flat_map(corpus::kept);
+    let inputs = targets.flat_map(corpus::read_inputs);
     let bytes: usize = inputs.map(|(_, input)| input.len()).sum();
     assert!(bytes <= 200 * 1024, "{bytes} bytes");
 }
 
-fn all() -> Vec<Seed> {
-    [texts(), messages(), values(), lists(), cursors(), archives()].concat()
+fn all_seeds() -> Vec<Seed> {
+    [texts(), messages(), values(), manifests(), cursors(), archives()].concat()
 }
 
 /// Texts that are computed. All others exist only as files in `fuzz/corpus`.
@@ -120,8 +120,8 @@ fn texts() -> Vec<Seed> {
 }
 
 fn cursors() -> Vec<Seed> {
-    let forged = |what: u8, has_day: u8, day: u32, shard: u64, boundary: u64| {
-        let head = [what, 2, 1, has_day];
+    let forged = |selector: u8, has_day: u8, day: u32, shard: u64, boundary: u64| {
+        let head = [selector, 2, 1, has_day];
         [&head[..], &day.to_be_bytes(), &shard.to_be_bytes(), &boundary.to_be_bytes()].concat()
     };
     let other = |value: Vec<u8>| [vec![0; 3], value].concat();
@@ -163,7 +163,7 @@ fn membership() -> Membership<u64, NodeAddress> {
 }
 
 fn entries() -> Vec<EntryOf<TypeConfig>> {
-    let batch = EncodedBatch(encoded(&plain()).into());
+    let batch = EncodedBatch(encoded(&plain_batch()).into());
     [EntryPayload::Blank, EntryPayload::Normal(batch), EntryPayload::Membership(membership())]
         .into_iter()
         .zip(7..)
@@ -180,7 +180,7 @@ fn messages() -> Vec<Seed> {
     let forwarded = Group {
         session: 4,
         sequence: 2,
-        answered_below: 1,
+        acked_below: 1,
         commands: Arc::new(vec![
             Command::OpenSession { node: 2 },
             Command::One(Operation::Check(check(5, 1_000))),
@@ -201,8 +201,8 @@ fn messages() -> Vec<Seed> {
         ]),
     };
     add("hello", 0, encoded(&Identity::new("black-box", 2, None).hello(1)));
-    add("welcome", REPLY, encoded(&Ok::<Option<Start>, tallykeep_peer::Refusal>(None)));
-    let refusal = tallykeep_peer::Refusal::from("this is node 1".to_owned());
+    add("welcome", REPLY, encoded(&Ok::<Option<Start>, tallykeep_peer::HelloRejection>(None)));
+    let refusal = tallykeep_peer::HelloRejection::from("this is node 1".to_owned());
     add("unwelcome", REPLY, encoded(&Err::<Option<Start>, _>(refusal)));
     let append = AppendEntriesRequest::<TypeConfig> {
         vote: vote(),
@@ -218,8 +218,9 @@ fn messages() -> Vec<Seed> {
         leader_commit: None,
     };
     add("heartbeat", calls::APPEND.kind(), encoded(&heartbeat));
-    let ask = VoteRequest::<TypeConfig>::new(VoteOf::<TypeConfig>::new(4, 2), Some(log_id(9)));
-    add("vote", calls::VOTE.kind(), encoded(&ask));
+    let vote_request =
+        VoteRequest::<TypeConfig>::new(VoteOf::<TypeConfig>::new(4, 2), Some(log_id(9)));
+    add("vote", calls::VOTE.kind(), encoded(&vote_request));
     let transfer = TransferLeaderRequest::<TypeConfig>::new(vote(), 2, Some(log_id(9)));
     add("transfer", calls::TRANSFER_LEADER.kind(), encoded(&transfer));
     add("snapshot-begin", calls::SNAPSHOT_BEGIN.kind(), encoded(&(vote(), files())));
@@ -235,16 +236,16 @@ fn messages() -> Vec<Seed> {
     add("unknown-kind", 99, Vec::new());
     // Its length field claims a name of 2^30 bytes.
     add("claims-a-gigabyte", calls::SNAPSHOT_CHUNK.kind(), vec![1, 252, 0, 0, 0, 64, 1]);
-    // It claims 32 MiB: a frame could hold that, but this one does not.
+    // It claims 32 MiB, which would fit in a frame, but this frame is shorter.
     add("claims-a-frame", calls::SNAPSHOT_CHUNK.kind(), vec![1, 252, 0, 0, 0, 2, 1]);
 
     let reply = |kind: u8| kind | REPLY;
-    for (name, answer) in [
+    for (name, response) in [
         ("append-done", AppendEntriesResponse::<TypeConfig>::Success),
         ("append-part", AppendEntriesResponse::PartialSuccess(Some(log_id(7)))),
         ("append-late", AppendEntriesResponse::HigherVote(vote())),
     ] {
-        add(name, reply(calls::APPEND.kind()), encoded(&answer));
+        add(name, reply(calls::APPEND.kind()), encoded(&response));
     }
     let voted = VoteResponse::<TypeConfig>::new(vote(), Some(log_id(9)), true);
     add("voted", reply(calls::VOTE.kind()), encoded(&voted));
@@ -256,7 +257,7 @@ fn messages() -> Vec<Seed> {
         http: "127.0.0.1:7004".to_owned(),
         peer: "127.0.0.1:7104".to_owned(),
     };
-    let changed = Ok::<_, ()>(Changed { members: vec![member] });
+    let changed = Ok::<_, ()>(MembersResponse { members: vec![member] });
     add("changed", reply(calls::CHANGE.kind()), encoded(&changed));
     let status = Status {
         id: 2,
@@ -275,7 +276,7 @@ fn messages() -> Vec<Seed> {
         members: membership().nodes().map(|(id, node)| (*id, node.clone())).collect(),
         reported_addresses: membership().nodes().map(|(id, node)| (*id, node.clone())).collect(),
         version_max: 3,
-        join: Report {
+        join: JoinReport {
             folder: 0xa5,
             restored: Some("00".repeat(32)),
             state: JoinState::Member,
@@ -300,16 +301,16 @@ fn messages() -> Vec<Seed> {
     add("decided", reply(FORWARD.kind()), encoded(&decided));
     let refused = Err::<GroupOutcome, _>(SubmitError::NotLeader);
     add("refused", reply(FORWARD.kind()), encoded(&refused));
-    add("pre-vote", calls::PRE_VOTE.kind(), encoded(&ask));
+    add("pre-vote", calls::PRE_VOTE.kind(), encoded(&vote_request));
     add("pre-voted", reply(calls::PRE_VOTE.kind()), encoded(&voted));
     let transferred: TransferLeaderResponse<TypeConfig> = Ok(());
     add("transferred", reply(calls::TRANSFER_LEADER.kind()), encoded(&transferred));
     add("leader-gone", reply(calls::LEADER_GONE.kind()), status);
 
-    let wanted = (Namespace::new("n").object("log"), 7u64, 300u64, true, Some(9u64));
-    add("head", HEAD.kind(), encoded(&wanted));
+    let head_request = (Namespace::new("n").object("log"), 7u64, 300u64, true, Some(9u64));
+    add("head", HEAD.kind(), encoded(&head_request));
     add("headed", reply(HEAD.kind()), encoded(&"a checkpoint"));
-    add("cosign", COSIGN.kind(), encoded(&wanted));
+    add("cosign", COSIGN.kind(), encoded(&head_request));
     add("cosigned", reply(COSIGN.kind()), encoded(&(Some([1u8; 32]), Some(vec![2u8; 76]))));
     add("log-key", LOG_KEY.kind(), encoded(&vec![[3u8; 32]]));
     add("log-keys", reply(LOG_KEY.kind()), encoded(&vec![[3u8; 32], [4; 32]]));
@@ -327,7 +328,7 @@ fn files() -> Manifest {
     Manifest { meta: encoded(&meta), files }
 }
 
-fn lists() -> Vec<Seed> {
+fn manifests() -> Vec<Seed> {
     let other = |change: fn(&mut Manifest)| {
         let mut manifest = files();
         change(&mut manifest);
@@ -351,7 +352,7 @@ fn archives() -> Vec<Seed> {
         .into_iter()
         .zip(BODIES)
         .map(|(name, body)| backup::File { name: name.to_owned(), bytes: body.len() as u64 });
-    let contents = backup::Contents {
+    let contents = backup::BackupManifest {
         format: backup::FORMAT,
         tallykeep: "0.1.0".to_owned(),
         cluster: "test".to_owned(),
@@ -363,7 +364,7 @@ fn archives() -> Vec<Seed> {
         version: 3,
         files: files.collect(),
     };
-    let archive = |contents: &backup::Contents| {
+    let archive = |contents: &backup::BackupManifest| {
         let mut bytes = Vec::new();
         let mut bodies = BODIES.into_iter();
         backup::write(contents, |_| Ok(bodies.next().unwrap()), &mut bytes).unwrap();
@@ -372,7 +373,7 @@ fn archives() -> Vec<Seed> {
     let whole = archive(&contents);
     let mut flipped = whole.clone();
     flipped[whole.len() / 2] ^= 1;
-    let later = backup::Contents { format: backup::FORMAT + 1, ..contents.clone() };
+    let later = backup::BackupManifest { format: backup::FORMAT + 1, ..contents.clone() };
     let mut elsewhere = whole.clone();
     let name = whole.windows(7).position(|window| window == b"CURRENT").unwrap();
     elsewhere[name..name + 7].copy_from_slice(b"../../x");
@@ -397,30 +398,36 @@ fn outcomes() -> Vec<Outcome> {
         retry_ms: now_ms,
     };
     let limits = vec![(None, limit_decision), (Some("day".to_owned()), limit_decision)];
-    let decision = Decision { limit_decision, limits, would_refuse: false, now_ms };
+    let decision = Decision { limit_decision, limits, would_deny: false, now_ms };
     vec![
         Outcome::SessionOpened { session: 4 },
         Outcome::Checked(decision.clone()),
         Outcome::Reset { existed: true },
         Outcome::Logged { id: [7; 16] },
-        Outcome::Ticked(Ticked { windows: 1, reservations: 4, entries: 2, shards: 3, more: true }),
-        Outcome::Refused(Refusal::OtherClass),
+        Outcome::Ticked(TickStats {
+            windows: 1,
+            reservations: 4,
+            entries: 2,
+            shards: 3,
+            more: true,
+        }),
+        Outcome::Rejected(Rejection::OtherClass),
         Outcome::Raised { version: 3 },
         Outcome::Several(vec![
-            Answered { outcome: Outcome::Checked(decision), replayed: true },
-            Answered { outcome: Outcome::Reset { existed: true }, replayed: false },
-            Answered { outcome: Outcome::Logged { id: [7; 16] }, replayed: false },
-            Answered { outcome: Outcome::Refused(Refusal::OtherClass), replayed: false },
+            OperationResult { outcome: Outcome::Checked(decision), replayed: true },
+            OperationResult { outcome: Outcome::Reset { existed: true }, replayed: false },
+            OperationResult { outcome: Outcome::Logged { id: [7; 16] }, replayed: false },
+            OperationResult { outcome: Outcome::Rejected(Rejection::OtherClass), replayed: false },
         ]),
-        Outcome::Refused(Refusal::KeyReused),
-        Outcome::Refused(Refusal::KeysFull),
+        Outcome::Rejected(Rejection::KeyReused),
+        Outcome::Rejected(Rejection::KeysFull),
         Outcome::Imported(vec![
-            Placed::Added,
-            Placed::Present,
-            Placed::Refused(Refusal::ImportOrder),
-            Placed::Refused(Refusal::ImportConflict),
-            Placed::Refused(Refusal::ImportExpired),
-            Placed::Refused(Refusal::ImportFuture),
+            ImportStatus::Added,
+            ImportStatus::Present,
+            ImportStatus::Rejected(Rejection::ImportOrder),
+            ImportStatus::Rejected(Rejection::ImportConflict),
+            ImportStatus::Rejected(Rejection::ImportExpired),
+            ImportStatus::Rejected(Rejection::ImportFuture),
         ]),
     ]
 }
@@ -435,7 +442,7 @@ fn values() -> Vec<Seed> {
     let until_ms = BTreeMap::from([(61_000, 2)]);
     let jobs = Counter::Concurrency(Concurrency { first: 1, until_ms });
     let tallies = [("5/1s", counter.clone()), ("day=9/day", counter), ("jobs=2,concurrency", jobs)];
-    let tallies = tallies.map(|(limit, counter)| Tally {
+    let tallies = tallies.map(|(limit, counter)| LimitCounter {
         limit: limit.parse().expect("a limit"),
         origin: tallykeep_machine::limits::limiter::Origin::Config,
         counter,
@@ -443,7 +450,7 @@ fn values() -> Vec<Seed> {
     let counters = Counters(tallies.into());
     add("cell", 0, encoded(&Cell { alarm_ms: 61_000, offset_ms: 0, counters }));
     let record = |state| ObjectRecord { name: Some("wix:1".into()), created_ms: 1_000, state };
-    let limiter = LimiterUsage { cells: 2, bytes: 150 };
+    let limiter = LimiterSize { cells: 2, bytes: 150 };
     add("limiter", 1, encoded(&record(ObjectState::Limiter(limiter))));
     let shard = Shard {
         number: 1,
@@ -463,7 +470,7 @@ fn values() -> Vec<Seed> {
         tree: Frontier::default(),
     };
     add("shard", 1, encoded(&record(ObjectState::Shard(shard))));
-    add("session", 2, encoded(&SessionRecord { node: 1, used_ms: 1_000, answered_below: 7 }));
+    add("session", 2, encoded(&SessionRecord { node: 1, used_ms: 1_000, acked_below: 7 }));
     add("answer", 3, encoded(&outcomes()));
     let terms = [Some(1), None, Some(u64::MAX), None, None];
     add("entry", 4, EntryRecord::new(258, terms, [5; 16], br#"{"id":"a"}"#).encode());
@@ -475,7 +482,7 @@ fn values() -> Vec<Seed> {
         add(name, 6, encoded(&entry));
     }
     let namespace = Namespace::new("n").id();
-    let usage = BTreeMap::from([(namespace, NamespaceUsage { objects: 2, bytes: 300 })]);
+    let usage = BTreeMap::from([(namespace, NamespaceSize { objects: 2, bytes: 300 })]);
     add("usage", 17, encoded(&usage));
     let quota = Quota { object_bytes_max: Some(70_000), objects_max: Some(9), exempt: None };
     let quotas = Quotas::from([(namespace, quota)]);
@@ -500,7 +507,7 @@ fn values() -> Vec<Seed> {
         expires_ms: 61_000,
         removed_ms: 61_440,
         operations: 3,
-        answers: BTreeMap::from([
+        outcomes: BTreeMap::from([
             (0, Outcome::Logged { id: [7; 16] }),
             (2, Outcome::Reset { existed: true }),
         ]),
@@ -531,8 +538,8 @@ fn encoded<T: Serialize>(value: &T) -> Vec<u8> {
 fn sessions() -> Memory {
     let mut store = Memory::default();
     let mut machine = Machine::load(&store).unwrap();
-    let (_, effects) = machine.apply(&store, &plain()).unwrap();
-    store.make(&effects);
+    let (_, effects) = machine.apply(&store, &plain_batch()).unwrap();
+    store.apply(&effects);
     store
 }
 
@@ -563,7 +570,7 @@ fn log_to(name: &str) -> Operation {
 
 fn entry(shard: ShardRef) -> Operation {
     let members = Bytes::from_static(br#""type":"t","action":"a","details":{}"#);
-    Operation::Log(NewEntry { shard, terms: [Some(1), Some(2), None, None, None], members })
+    Operation::Log(NewEntry { shard, terms: [Some(1), Some(2), None, None, None], fields: members })
 }
 
 fn import(keep_expired: bool, entries: &[(u64, &str)]) -> Operation {
@@ -579,29 +586,29 @@ fn import(keep_expired: bool, entries: &[(u64, &str)]) -> Operation {
 
 fn group(sequence: u64, operations: Vec<Operation>) -> Group {
     let commands = Arc::new(operations.into_iter().map(Command::One).collect());
-    Group { session: 1, sequence, answered_below: 0, commands }
+    Group { session: 1, sequence, acked_below: 0, commands }
 }
 
 fn batch(at_ms: u64, groups: Vec<Group>) -> Batch {
     Batch { at_ms, random: [7; RANDOM_BYTES], groups }
 }
 
-fn plain() -> Batch {
+fn plain_batch() -> Batch {
     let open = Group::outside_session(vec![Command::OpenSession { node: 1 }]);
     let check = || Operation::Check(check(2, 1_000));
     let work = vec![check(), check(), check(), reset(), log(false), log_to("tenant")];
     batch(1_000, vec![open, group(1, work)])
 }
 
-/// For each key, one command with two checks and a log entry.
-fn once(sequence: u64, keys: &[(u8, u8)]) -> Group {
+/// Builds a group with one command for each idempotency key. Each command has two checks and a log entry.
+fn idempotent_group(sequence: u64, keys: &[(u8, u8)]) -> Group {
     let commands = keys.iter().map(|(id, fingerprint)| {
         let (client, fingerprint) = ([id % 2; 16], [*fingerprint; 16]);
         let key = IdempotencyKey { id: [*id; 16], client, fingerprint, ttl_ms: None };
         let check = Operation::Check(check(2, 1_000));
         Command::Several { key: Some(key), operations: vec![check.clone(), log(false), check] }
     });
-    Group { session: 1, sequence, answered_below: 0, commands: Arc::new(commands.collect()) }
+    Group { session: 1, sequence, acked_below: 0, commands: Arc::new(commands.collect()) }
 }
 
 fn configure(retention_ms: u64, answers_max: u64) -> Command {
@@ -623,13 +630,16 @@ fn batches() -> Vec<(&'static str, Vec<Batch>)> {
     let checks =
         || vec![Operation::Check(check(u64::MAX, u64::MAX)), Operation::Check(check(1, 0))];
     vec![
-        ("plain", vec![plain(), one(1_500, tick(10_000)), one(2_500, tick(1_000))]),
-        ("again", vec![plain(), plain(), one(900, tick(0))]),
-        ("last-millisecond", vec![plain(), one(u64::MAX, tick(0)), one(u64::MAX, tick(u64::MAX))]),
+        ("plain", vec![plain_batch(), one(1_500, tick(10_000)), one(2_500, tick(1_000))]),
+        ("again", vec![plain_batch(), plain_batch(), one(900, tick(0))]),
+        (
+            "last-millisecond",
+            vec![plain_batch(), one(u64::MAX, tick(0)), one(u64::MAX, tick(u64::MAX))],
+        ),
         (
             "no-window",
             vec![
-                plain(),
+                plain_batch(),
                 batch(1_000, vec![tick(0), group(2, checks()), tick(0)]),
                 one(1_001, group(u64::MAX, checks())),
                 one(60_000, tick(0)),
@@ -638,7 +648,7 @@ fn batches() -> Vec<(&'static str, Vec<Batch>)> {
         (
             "of-another-class",
             vec![
-                plain(),
+                plain_batch(),
                 one(
                     1_001,
                     group(
@@ -654,19 +664,19 @@ fn batches() -> Vec<(&'static str, Vec<Batch>)> {
         (
             "under-keys",
             vec![
-                plain(),
+                plain_batch(),
                 one(1_000, Group::outside_session(vec![configure(10_000, 3)])),
-                one(1_001, once(2, &[(1, 2), (1, 2), (1, 3)])),
-                one(1_002, once(3, &[(2, 2)])),
+                one(1_001, idempotent_group(2, &[(1, 2), (1, 2), (1, 3)])),
+                one(1_002, idempotent_group(3, &[(2, 2)])),
                 one(1_050, tick(10_000)),
-                one(1_101, once(4, &[(1, 2)])),
+                one(1_101, idempotent_group(4, &[(1, 2)])),
                 one(9_000, tick(10_000)),
             ],
         ),
         (
             "imported",
             vec![
-                plain(),
+                plain_batch(),
                 one(1_001, tick(200)),
                 one(1_001, group(2, vec![import(false, &[(10, "a"), (900, "b"), (900, "b")])])),
                 one(1_002, group(3, vec![import(true, &[(900, "a"), (900, "c"), (1_002, "d")])])),

@@ -1,7 +1,7 @@
 //! The HTTP API on three real processes: every endpoint, bound and error, on every node.
 //!
-//! The expected answers come from SPEC sections 2 and 3 and from the guide. They are written out as bytes, so a change
-//! of the program cannot change them.
+//! The expected responses come from SPEC sections 2 and 3 and from the guide. They are written out as bytes, so a
+//! change of the program cannot change them.
 
 mod checks;
 mod errors;

@@ -67,11 +67,11 @@ async fn each_mix_is_accounted_for() {
     // The last request was due 1,498 ms after the first.
     assert!(mixed["elapsed_ms"].as_f64() > Some(1498.0), "{mixed}");
 
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 #[tokio::test]
-async fn endpoints_where_nobody_listens_are_told() {
+async fn unreachable_endpoints_are_reported() {
     let free = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its number");
     let endpoint = format!("http://{free}");
     let (code, stdout, stderr) = run(&["bench", "--endpoint", &endpoint]).output().await;

@@ -28,7 +28,7 @@ fn write(path: &Path, bindings: &[&str], migrations: &[&str]) {
 /// A migration that deletes a class keeps its objects: no configuration file deletes an audit log.
 #[tokio::test]
 async fn a_migration_deletes_no_objects() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let wrangler = dir.path().join("wrangler.toml");
     write(&wrangler, &[LIMITS, LOG], &[FIRST]);
     let setting = format!("wrangler = {:?}", wrangler.display().to_string());
@@ -45,7 +45,7 @@ async fn a_migration_deletes_no_objects() {
 
     write(&wrangler, &[LIMITS], &[FIRST, SECOND]);
     cluster.start_node(1).await;
-    cluster.api().check(1, "u", 1, 60_000).await.admitted(1, 0);
+    cluster.api().check(1, "u", 1, 60_000).await.assert_allowed(1, 0);
     cluster.api().get(1, "/export").await.problem(404, "not_found");
     cluster.terminate(1).await;
 
@@ -58,14 +58,14 @@ async fn a_migration_deletes_no_objects() {
 /// With other bindings, a node would have counts and logs of its own: each limit would be there twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let wrangler = dir.path().join("wrangler.toml");
     write(&wrangler, &[LIMITS, LOG], &[FIRST]);
     let setting = format!("wrangler = {:?}", wrangler.display().to_string());
     let mut cluster = TestCluster::start_as(Setup::with(&setting)).await;
     let api = cluster.api().clone();
     for id in 1..=3 {
-        api.check(id, "u", 3, 600_000).await.admitted(3, 3 - id);
+        api.check(id, "u", 3, 600_000).await.assert_allowed(3, 3 - id);
     }
 
     for loses_disk in [false, true] {
@@ -77,13 +77,13 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
         cluster.restart(3);
         let check = json!({"identifier": "u", "config": {"requests": 3, "windowMs": 600_000}});
         wait_until("node 3 says why it refuses, and node 1 warns", async || {
-            let answer = api.try_post(3, "/check", check.to_string()).await;
-            let answer = answer.map_err(|error| error.to_string())?;
-            assert_eq!(answer.status, 503, "{}", answer.text());
+            let response = api.try_post(3, "/check", check.to_string()).await;
+            let response = response.map_err(|error| error.to_string())?;
+            assert_eq!(response.status, 503, "{}", response.text());
             let warnings = api.get(1, "/admin/cluster").await.text();
-            let is_said = answer.text().contains("the cluster to gate-RateLimiter")
+            let is_said = response.text().contains("the cluster to gate-RateLimiter")
                 && warnings.contains("binds /check to gate-RateLimiter, and node 3 to");
-            if is_said { Ok(()) } else { Err(answer.text() + &warnings) }
+            if is_said { Ok(()) } else { Err(response.text() + &warnings) }
         })
         .await;
         for path in ["/readyz", "/export"] {
@@ -119,5 +119,5 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
     cluster.reconfigure(1, &setting, "");
     cluster.restart(1);
     cluster.wait_ready_one(3).await;
-    api.check(3, "u", 3, 600_000).await.admitted(3, 2);
+    api.check(3, "u", 3, 600_000).await.assert_allowed(3, 2);
 }

@@ -34,7 +34,7 @@ async fn asking(urls: &[&str], arguments: &[&str]) -> (Option<i32>, String, Stri
 }
 
 /// Runs [`tallykeep`] against all nodes. It must succeed; returns its standard output.
-async fn told(cluster: &TestCluster, arguments: &[&str]) -> String {
+async fn run_ok(cluster: &TestCluster, arguments: &[&str]) -> String {
     let (code, told, complaint) = tallykeep(cluster, &[1, 2, 3], arguments).await;
     assert_eq!(code, Some(0), "{arguments:?}: {told}{complaint}");
     told
@@ -42,7 +42,7 @@ async fn told(cluster: &TestCluster, arguments: &[&str]) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_do_what_they_say() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let cluster = TestCluster::start().await;
     limits::a_check_is_counted_once_and_its_exit_code_is_the_verdict(&cluster).await;
     limits::a_limiter_can_be_named(&cluster).await;
@@ -53,14 +53,14 @@ async fn commands_do_what_they_say() {
     logs::nobody_stays_out_by_his_name(&cluster).await;
     logs::a_file_under_a_key_is_logged_once(&cluster, &dir).await;
     logs::pages_are_followed(&cluster).await;
-    logs::nobody_has_to_read_to_the_end(&cluster).await;
+    logs::output_need_not_be_read_to_the_end(&cluster).await;
     logs::an_export_is_what_a_node_sends(&cluster, &dir).await;
     logs::an_export_that_breaks_off_is_begun_again_or_leaves_nothing(&cluster, &dir).await;
-    what_the_cluster_does_not_take_is_told(&cluster).await;
-    cluster.equal_state().await;
+    rejections_by_the_cluster_are_reported(&cluster).await;
+    cluster.assert_equal_state().await;
 }
 
-async fn what_the_cluster_does_not_take_is_told(cluster: &TestCluster) {
+async fn rejections_by_the_cluster_are_reported(cluster: &TestCluster) {
     let long = "x".repeat(600);
     for (arguments, why) in [
         (&["check", &long, "--limit", "1/1s"][..], "identifier: "),
@@ -78,7 +78,7 @@ async fn what_the_cluster_does_not_take_is_told(cluster: &TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_are_down_are_passed_over_and_told() {
+async fn nodes_that_are_down_are_skipped_and_reported() {
     let mut cluster = TestCluster::start().await;
     let leader = cluster.leader().await;
     cluster.kill(leader);
@@ -102,7 +102,7 @@ async fn nodes_that_are_down_are_passed_over_and_told() {
             assert!(complaint.contains(cluster.api().url(id)), "{complaint}");
         }
         assert!(complaint.contains("Connection refused"), "{complaint}");
-        assert!(complaint.contains("answered 503: "), "{complaint}");
+        assert!(complaint.contains("returned 503: "), "{complaint}");
         assert!(complaint.contains("TALLYKEEP_ENDPOINT"), "{complaint}");
     }
     let (code, _, _) = tallykeep(&cluster, &nodes, &["status"]).await;
@@ -124,10 +124,10 @@ async fn shells_and_man_know_the_commands() {
         assert!(told.contains(word) && told.contains("--idempotency-key"), "{told}");
     }
     let page = run(&["man"]).succeeds().await;
-    for word in [".TH tallykeep 1", "tallykeep\\-export(1)", "no node answered"] {
+    for word in [".TH tallykeep 1", "tallykeep\\-export(1)", "no node responded"] {
         assert!(page.contains(word), "{word} in {page}");
     }
-    let folder = TempDir::new().expect("a folder");
+    let folder = TempDir::new().expect("a directory");
     let to = folder.path().join("man/man1");
     let arguments = ["man".as_ref(), "--to".as_ref(), to.as_path()];
     let (code, told, complaint) = run(&arguments).output().await;
@@ -136,7 +136,7 @@ async fn shells_and_man_know_the_commands() {
         let page = fs::read_to_string(to.join(format!("tallykeep-{command}.1"))).expect("a page");
         assert!(page.contains(".SH SYNOPSIS"), "{page}");
     }
-    // If nobody reads its output, the command ends without a panic.
+    // If its output is not read, the command exits without a panic.
     let mut command = Command::new(env!("CARGO_BIN_EXE_tallykeep"));
     let pipe = std::io::pipe().expect("a pipe");
     drop(pipe.0);

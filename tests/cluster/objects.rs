@@ -1,4 +1,5 @@
-//! Inspection by operators: the list of objects, their contents, the state of limiters, and which limiters refuse most.
+//! Inspection by operators: the list of objects, their contents, the state of limiters, and which limiters deny the
+//! most checks.
 
 use std::collections::BTreeSet;
 
@@ -46,12 +47,12 @@ async fn objects_are_listed_by_prefix_page_by_page() {
     let mut expected: BTreeSet<String> = odd.iter().map(|name| (*name).to_owned()).collect();
     for name in odd {
         let path = format!("/do/RATE_LIMITER/name/{}/check", encoded(name));
-        api.post(1, &path, check_body(name, 5, WINDOW_MS)).await.admitted(5, 4);
+        api.post(1, &path, check_body(name, 5, WINDOW_MS)).await.assert_allowed(5, 4);
     }
     for number in 0..40_u64 {
         let identifier = format!("10.0.0.{number}");
         let body = a_check(&identifier, Some("wix"), 5);
-        api.post(1, "/check", body).await.admitted(5, 4);
+        api.post(1, "/check", body).await.assert_allowed(5, 4);
         expected.insert(format!("wix:{identifier}"));
     }
     let all = listed(&api, "binding=RATE_LIMITER&limit=7").await;
@@ -97,7 +98,7 @@ async fn objects_are_listed_by_prefix_page_by_page() {
 async fn an_object_is_shown_as_it_is_stored() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
-    api.post(1, "/check", a_check("u", Some("wix"), 5)).await.admitted(5, 4);
+    api.post(1, "/check", a_check("u", Some("wix"), 5)).await.assert_allowed(5, 4);
     let path = "/admin/objects/RATE_LIMITER/name/wix%3Au";
     let shown = api.get_json(2, path).await;
     let id = shown["id"].as_str().expect("an id").to_owned();
@@ -110,7 +111,7 @@ async fn an_object_is_shown_as_it_is_stored() {
     for count in 2..=5 {
         api.post(count % 3 + 1, "/check", a_check("u", Some("wix"), 5))
             .await
-            .admitted(5, 5 - count);
+            .assert_allowed(5, 5 - count);
         for node in api.ids() {
             let shown = api.get_json(node, &format!("/admin/objects/RATE_LIMITER/id/{id}")).await;
             assert_eq!((&shown["storage"], &shown["name"]), (&row(count), &json!("wix:u")));
@@ -122,7 +123,7 @@ async fn an_object_is_shown_as_it_is_stored() {
     let secret = shown["id"].as_str().expect("an id").to_owned();
     let by_id = format!("/do/RATE_LIMITER/id/{secret}/check");
     for identifier in ["b", "a", "é"] {
-        api.post(3, &by_id, check_body(identifier, 5, WINDOW_MS)).await.admitted(5, 4);
+        api.post(3, &by_id, check_body(identifier, 5, WINDOW_MS)).await.assert_allowed(5, 4);
     }
     let list = api.get_json(2, "/admin/objects?binding=RATE_LIMITER").await;
     let objects = list["objects"].as_array().expect("objects");
@@ -161,9 +162,9 @@ async fn an_object_is_shown_as_it_is_stored() {
     assert!(bindings["bindings"][1]["bytes"].as_u64().expect("bytes") > 50);
 }
 
-/// The state of a limiter matches the answers to checks, on every node, and reading it counts nothing.
+/// The state of a limiter matches the responses to checks, on every node, and reading it counts nothing.
 #[tokio::test]
-async fn a_limiter_stands_as_checks_were_answered() {
+async fn limiter_state_matches_check_responses() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     api.put(1, "/admin/policies/wix", &json!({"limits": {"requests": 3, "windowMs": WINDOW_MS}}))
@@ -173,7 +174,7 @@ async fn a_limiter_stands_as_checks_were_answered() {
     let body = json!({"identifier": "::1", "type": "wix"}).to_string();
     for remaining in (0..3_u64).rev() {
         let reset_ms =
-            api.post(remaining % 3 + 1, "/check", body.clone()).await.admitted(3, remaining);
+            api.post(remaining % 3 + 1, "/check", body.clone()).await.assert_allowed(3, remaining);
         for node in api.ids() {
             for _ in 0..2 {
                 let state = api.get_json(node, path).await;
@@ -185,7 +186,8 @@ async fn a_limiter_stands_as_checks_were_answered() {
         }
     }
     // Without a policy, the count and the end of the window are known, but no limit.
-    let reset_ms = api.post(1, "/check", a_check("own", Some("gamma"), 9)).await.admitted(9, 8);
+    let reset_ms =
+        api.post(1, "/check", a_check("own", Some("gamma"), 9)).await.assert_allowed(9, 8);
     let state = api.get_json(2, "/admin/limiters/RATE_LIMITER/name/gamma%3Aown").await;
     let counted = &state["limits"][0];
     assert_eq!((&counted["count"], &counted["limit"]), (&json!(1), &Value::Null));
@@ -199,19 +201,19 @@ async fn a_limiter_stands_as_checks_were_answered() {
 
 /// Each node knows its own denials, of single checks and in batches. The command adds them up.
 #[tokio::test]
-async fn who_refuses_most_is_told_by_each_node_and_added_up_by_the_command() {
+async fn top_denials_are_reported_per_node_and_summed_by_the_command() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     for node in api.ids() {
         for number in 0..node * 2 {
-            let answer = api.post(node, "/check", a_check("often", Some("wix"), 0)).await;
-            assert_eq!(answer.status, 429, "{number}");
+            let response = api.post(node, "/check", a_check("often", Some("wix"), 0)).await;
+            assert_eq!(response.status, 429, "{number}");
         }
     }
     let item: Value = serde_json::from_str(&a_check("batch", None, 0)).expect("JSON");
     let batch = json!({"checks": [item, item, item]}).to_string();
     assert_eq!(api.post(2, "/check/batch", batch).await.status, 200);
-    api.post(2, "/check", a_check("fine", None, 5)).await.admitted(5, 4);
+    api.post(2, "/check", a_check("fine", None, 5)).await.assert_allowed(5, 4);
     for node in api.ids() {
         let top = api.get_json(node, "/admin/limiters/top?binding=RATE_LIMITER").await;
         assert_eq!(top["node"], node);
@@ -232,7 +234,7 @@ async fn who_refuses_most_is_told_by_each_node_and_added_up_by_the_command() {
     assert_eq!(
         lines,
         [
-            "REFUSED  BINDING       NAME       IDENTIFIER",
+            "DENIALS  BINDING       NAME       IDENTIFIER",
             "12       RATE_LIMITER  wix:often  often",
             "3        RATE_LIMITER  batch      batch",
         ]
@@ -250,44 +252,44 @@ async fn what_is_given_back_is_admitted_by_the_next_check_on_every_node() {
     let check = async |node: u64| api.post(node, "/check", a_check("u", Some("wix"), 3)).await;
     let mut reset_ms = 0;
     for remaining in (0..3).rev() {
-        reset_ms = check(1).await.admitted(3, remaining);
+        reset_ms = check(1).await.assert_allowed(3, remaining);
     }
     for node in api.ids() {
-        check(node).await.refused(3);
+        check(node).await.assert_denied(3);
         assert_eq!(api.post(node % 3 + 1, "/refund", body(1)).await.text(), r#"{"refunded":1}"#);
-        assert_eq!(check(node).await.admitted(3, 0), reset_ms, "the window stays");
+        assert_eq!(check(node).await.assert_allowed(3, 0), reset_ms, "the window stays");
     }
 
     // A refund that is sent twice counts once.
     let refund = |node, amount| api.post_with_key(node, "/refund", "refund-1", body(amount));
     let first = refund(1, 2).await;
     assert_eq!((first.status, first.header("idempotency-replayed")), (200, ""));
-    check(2).await.admitted(3, 1);
+    check(2).await.assert_allowed(3, 1);
     for node in api.ids() {
         let again = refund(node, 2).await;
         assert_eq!((again.text(), again.header("idempotency-replayed")), (first.text(), "true"));
     }
     refund(2, 1).await.problem(422, "idempotency_key_reused");
-    check(3).await.admitted(3, 0);
+    check(3).await.assert_allowed(3, 0);
 
     // More than the count gives back the count, and leaves the window. A charge also counts beyond the limit.
     assert_eq!(api.post(2, "/refund", body(100)).await.text(), r#"{"refunded":3}"#);
     assert_eq!(api.post(3, "/refund", body(1)).await.text(), r#"{"refunded":0}"#);
     let charge = json!({"identifier": "u", "type": "wix", "cost": 5,
         "config": {"requests": 3, "windowMs": WINDOW_MS}});
-    assert_eq!(api.post(1, "/charge", charge.to_string()).await.admitted(3, 0), reset_ms);
-    check(2).await.refused(3);
+    assert_eq!(api.post(1, "/charge", charge.to_string()).await.assert_allowed(3, 0), reset_ms);
+    check(2).await.assert_denied(3);
     assert_eq!(api.post(1, "/refund", body(3)).await.text(), r#"{"refunded":3}"#);
-    check(3).await.admitted(3, 0);
+    check(3).await.assert_allowed(3, 0);
     let path = "/do/RATE_LIMITER/name/wix%3Au/refund";
     assert_eq!(api.post(1, path, body(1)).await.text(), r#"{"refunded":1}"#);
     let nobody = json!({"identifier": "nobody", "amount": 1}).to_string();
     assert_eq!(api.post(1, "/refund", nobody).await.text(), r#"{"refunded":0}"#);
 
-    // A name that has no count is reported. It is refused once a policy says which names there are.
+    // A name without a count is reported. It is rejected once a policy defines the valid names.
     let misspelt = json!({"identifier": "u", "type": "chat", "amount": {"tokns": 1}}).to_string();
-    let answer = api.post(1, "/refund", misspelt.clone()).await;
-    assert_eq!(answer.text(), r#"{"refunded":0,"unmatched":["tokns"]}"#);
+    let response = api.post(1, "/refund", misspelt.clone()).await;
+    assert_eq!(response.text(), r#"{"refunded":0,"unmatched":["tokns"]}"#);
     let policy = json!({"limits": {"name": "tokens", "requests": 3, "windowMs": WINDOW_MS}});
     api.put(1, "/admin/policies/chat", &policy).await;
     api.post(2, "/refund", misspelt).await.problem(400, "unknown_limit");
@@ -304,7 +306,7 @@ async fn what_is_given_back_is_admitted_by_the_next_check_on_every_node() {
     api.get(1, "/refund").await.problem(405, "method_not_allowed");
     api.post(1, "/do/AUDIT_LOGGER/name/2024-01-15/refund", body(1)).await.problem(404, "not_found");
 
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 /// The command, as an operator uses it.
@@ -313,7 +315,9 @@ async fn the_command_lists_and_shows() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     for number in 0..5 {
-        api.post(1, "/check", a_check(&format!("u{number}"), Some("wix"), 5)).await.admitted(5, 4);
+        api.post(1, "/check", a_check(&format!("u{number}"), Some("wix"), 5))
+            .await
+            .assert_allowed(5, 4);
     }
     let list = "objects list --binding RATE_LIMITER --prefix wix:";
     let (code, out, err) = cluster.command(&format!("{list} --all")).await;

@@ -39,7 +39,7 @@ fn in_force(path: &Path, more: &[&str], variables: Variables) -> (serde_json::Va
 }
 
 /// The error for an invalid file. Nothing may be printed on standard output.
-fn refusal(path: &Path, text: &str) -> String {
+fn config_error(path: &Path, text: &str) -> String {
     fs::write(path, text).unwrap();
     let output = check(path, &[]);
     assert_eq!(output.status.code(), Some(1), "{text}");
@@ -71,7 +71,7 @@ fn what_is_in_force_is_printed_as_a_file_that_means_the_same() {
 }
 
 #[test]
-fn what_serve_would_refuse_is_told_with_its_place() {
+fn invalid_settings_are_reported_with_their_location() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("node.toml");
     for (text, told) in [
@@ -82,7 +82,7 @@ fn what_serve_would_refuse_is_told_with_its_place() {
         (format!("http = \"0.0.0.0:7001\"\n{FILE}"), "0.0.0.0:7001"),
         (format!("{FILE}\n[tls.clients]\ncertificate = \"none.crt\"\nkey = \"none.key\""), "none."),
     ] {
-        let said = refusal(&path, &text);
+        let said = config_error(&path, &text);
         assert!(said.contains(told) && said.contains("node.toml"), "{text}\n{said}");
     }
     fs::write(&path, format!("http = \"0.0.0.0:7001\"\n{FILE}")).unwrap();

@@ -15,17 +15,17 @@ struct Builder;
 
 impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Log, StateMachine), StorageError<TypeConfig>> {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let options = StateOptions {
             block_cache_bytes: 1 << 20,
             write_buffer_bytes: 1 << 20,
             limiter_cache_bytes: 1 << 20,
         };
         let state = StateStore::open(&dir.path().join("state"), options).expect("a new state");
-        // The suite purges entries that it has not applied, which our log refuses. So this log is
-        // told that all of them are flushed.
+        // The suite purges entries that it has not applied, which our log rejects. So all entries of this log are
+        // marked as flushed.
         let flushed = Flushed::default();
-        flushed.raise(1_000);
+        flushed.advance(1_000);
         let log = LogStore::open(&dir.path().join("log"), flushed, 1 << 20).expect("a new log");
         let snapshots = Snapshots::open(dir.path()).expect("no snapshots");
         let (machine, _) =

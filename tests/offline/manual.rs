@@ -90,7 +90,7 @@ fn resolve(page: &Path, link: &str) -> PathBuf {
     target
 }
 
-/// Whether there is such a file or folder, with such a heading.
+/// Whether there is such a file or directory, with such a heading.
 fn exists(target: &Path, anchor: &str) -> bool {
     Path::new(ROOT).join(target).exists()
         && (anchor.is_empty() || Page::read(target).anchors.contains(anchor))

@@ -12,7 +12,7 @@ fn read(path: &str) -> String {
 }
 
 /// The metrics of docs/reference/metrics.md, which a test of `src/runtime/metrics` compares with the code.
-fn told() -> BTreeSet<String> {
+fn documented_metrics() -> BTreeSet<String> {
     let page = read("docs/reference/metrics.md");
     let words = page.split('`').skip(1).step_by(2);
     let names = words.filter_map(|word| word.split('{').next());
@@ -34,7 +34,7 @@ fn named(text: &str) -> BTreeSet<String> {
 
 #[test]
 fn what_is_asked_for_is_there() {
-    let told = told();
+    let told = documented_metrics();
     assert!(told.len() > 40, "the page of metrics was not found");
     for file in [
         "cluster/grafana/tallykeep.json",

@@ -59,7 +59,9 @@ fn imports<'a>(path: &str, names: &[&'a str]) -> BTreeSet<&'a str> {
     if let Ok(manifest) = fs::read_to_string(path.join("Cargo.toml")) {
         let manifest: toml::Table = manifest.parse().unwrap();
         let dependencies = manifest["dependencies"].as_table().unwrap();
-        return names.filter(|name| dependencies.contains_key(&format!("tallykeep-{name}"))).collect();
+        return names
+            .filter(|name| dependencies.contains_key(&format!("tallykeep-{name}")))
+            .collect();
     }
     let mut files = if path.exists() { sources(&path) } else { Vec::new() };
     files.extend(Some(path.with_extension("rs")).filter(|file| file.exists()));

@@ -34,7 +34,7 @@ fn commands_need_no_other_package() {
 }
 
 #[test]
-fn the_sandbox_hides_neither_folders_nor_process_metrics() {
+fn the_sandbox_hides_neither_directories_nor_process_metrics() {
     assert_ne!(setting("ProtectSystem"), Some("strict"));
     for name in ["ProcSubset", "PrivateTmp", "DynamicUser"] {
         assert_eq!(setting(name), None, "{name}");

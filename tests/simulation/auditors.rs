@@ -1,5 +1,5 @@
-//! Auditors: clients that log secrets, ask for receipts, checkpoints and bundles, and have entries redacted. Each answer is judged
-//! at once.
+//! Auditors: clients that log secrets, request receipts, checkpoints and bundles, and redact entries. Each response is
+//! verified immediately.
 //!
 //! Invariants: whatever is signed verifies under the trust policy. After the last fault, signing, witnessing and erasure finish within a
 //! bounded time.
@@ -20,19 +20,19 @@ use tallykeep_cosign::Cosign;
 use tallykeep_machine::audit::archive::ArchiveRecord;
 use tallykeep_machine::audit::{self, ledger};
 use tallykeep_machine::{
-    Field, IdempotencyKey, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact, Redacted,
-    Shard, ShardRef, Terms,
+    Field, IdempotencyKey, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact,
+    RedactStatus, Shard, ShardRef, Terms,
 };
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::Scope;
-use tallykeep_query::audit::tree::{self, Found};
+use tallykeep_query::audit::tree::{self, LocatedEntry};
 use tallykeep_tlog::{Entry, Extra, Proof, SignedCheckpoint, TrustPolicy};
 
-use crate::clients::{internal, refused};
+use crate::clients::{classify_error, internal_error};
 use crate::environment::host::{Host, Process};
 use crate::environment::witness;
 use crate::environment::world::{World, lock};
-use crate::invariants::liveness::PATIENCE;
+use crate::invariants::liveness::RECOVERY_TIMEOUT;
 use crate::invariants::{erased, trees};
 
 pub const AUDITORS: u64 = 2;
@@ -43,7 +43,7 @@ pub const ERASURE_FINISHES: &str = "erasure finishes";
 
 /// The longest time between two requests of an auditor.
 const THINK_MS_MAX: u64 = 600;
-/// A node keeps the files of a snapshot that has stopped coming for up to two minutes.
+/// A node keeps the files of an interrupted snapshot transfer for up to two minutes.
 const ERASURE_MAX: Duration = Duration::from_secs(150);
 /// A node pauses for up to 30 s after the witness was silent.
 const WITNESSING_MAX: Duration = Duration::from_secs(45);
@@ -51,7 +51,7 @@ const WITNESSING_MAX: Duration = Duration::from_secs(45);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the auditors were told.
+/// The secrets that the auditors have logged and redacted.
 #[derive(Default)]
 pub struct Secrets {
     sent: u64,
@@ -59,7 +59,7 @@ pub struct Secrets {
     redacted: BTreeMap<Secret, Redaction>,
 }
 
-/// Later ones are greater.
+/// An acknowledged redaction. Later redactions compare as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Redaction {
     /// The number of the erasure that removes the text from the nodes.
@@ -68,7 +68,7 @@ struct Redaction {
     event: u64,
 }
 
-/// An acknowledged entry, with a text that no other one has.
+/// An acknowledged entry with a unique text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Secret {
     number: u64,
@@ -82,24 +82,25 @@ fn text(number: u64) -> String {
 
 /// A request of an auditor.
 #[derive(Clone, Copy, Debug)]
-pub enum Ask {
+pub enum AuditRequest {
     /// Logs a secret, in the day's log or in a named one.
     Log {
         is_named: bool,
     },
     Receipt(Secret),
-    /// Of the log that has the secret, or else of the ledger.
+    /// Requests a checkpoint of the log that contains the secret, or of the ledger if `None`.
     Checkpoint(Option<Secret>),
-    /// Of the log that has the secret, from the secret on or as a whole; or else of the ledger.
+    /// Requests a bundle of the log that contains the secret, or of the ledger if `None`. If the flag is set, the
+    /// bundle starts at the secret.
     Bundle(Option<(Secret, bool)>),
-    /// Whether the witness has cosigned this many events of the ledger.
+    /// Queries whether the witness has cosigned this many events of the ledger.
     Witnessed(u64),
     Redact(Secret),
-    /// Logs a secret, has it redacted, sends it again, and has it redacted again.
+    /// Logs a secret, redacts it, retries the same log request, and redacts it again.
     RedactRetried {
         is_named: bool,
     },
-    /// Which nodes still have a secret that was redacted.
+    /// Queries which nodes still store a redacted secret.
     Pending(Secret),
 }
 
@@ -108,47 +109,54 @@ pub async fn run(world: Arc<World>, hosts: Arc<Vec<Host>>, mut rng: StdRng, stop
     while !stop.load(Ordering::Relaxed) {
         sleep(Duration::from_millis(rng.random_range(0..=THINK_MS_MAX))).await;
         let host = hosts.iter().filter(|host| host.is_enlisted()).choose(&mut rng);
-        let ask = choose(&lock(&world.secrets), &mut rng);
-        if let (Some(host), Some(ask)) = (host, ask) {
-            ask_of(&world, &hosts, host, ask).await;
+        let request = choose(&lock(&world.secrets), &mut rng);
+        if let (Some(host), Some(request)) = (host, request) {
+            send_audit_request(&world, &hosts, host, request).await;
         }
     }
 }
 
-fn choose(secrets: &Secrets, rng: &mut StdRng) -> Option<Ask> {
+fn choose(secrets: &Secrets, rng: &mut StdRng) -> Option<AuditRequest> {
     let some = secrets.logged.choose(rng).copied();
     let last = secrets.logged.last().copied();
     Some(match rng.random_range(0..100) {
-        0..30 => Ask::Log { is_named: rng.random() },
-        30..40 => Ask::Receipt(some?),
-        40..52 => Ask::Receipt(last?),
-        52..58 => Ask::Checkpoint(some),
-        58..66 => Ask::Checkpoint(None),
-        66..69 => Ask::Redact(some?),
-        69..72 => Ask::Redact(last?),
-        72..78 => Ask::Bundle(Some((some?, rng.random()))),
-        78..80 => Ask::Bundle(None),
-        80..82 => Ask::RedactRetried { is_named: rng.random() },
-        _ => Ask::Pending(*secrets.redacted.iter().max_by_key(|(_, redaction)| **redaction)?.0),
+        0..30 => AuditRequest::Log { is_named: rng.random() },
+        30..40 => AuditRequest::Receipt(some?),
+        40..52 => AuditRequest::Receipt(last?),
+        52..58 => AuditRequest::Checkpoint(some),
+        58..66 => AuditRequest::Checkpoint(None),
+        66..69 => AuditRequest::Redact(some?),
+        69..72 => AuditRequest::Redact(last?),
+        72..78 => AuditRequest::Bundle(Some((some?, rng.random()))),
+        78..80 => AuditRequest::Bundle(None),
+        80..82 => AuditRequest::RedactRetried { is_named: rng.random() },
+        _ => AuditRequest::Pending(
+            *secrets.redacted.iter().max_by_key(|(_, redaction)| **redaction)?.0,
+        ),
     })
 }
 
-/// Sends one request to one host, and judges the answer. Returns whether it is done.
-pub async fn ask_of(world: &World, hosts: &[Host], host: &Host, ask: Ask) -> bool {
+/// Sends one request to one host, and verifies the response. Returns whether the request is complete.
+pub async fn send_audit_request(
+    world: &World,
+    hosts: &[Host],
+    host: &Host,
+    request: AuditRequest,
+) -> bool {
     let Some(process) = host.process() else { return false };
     let cosign = process.cosign.as_ref().expect("the plan has evidence");
     let auditor = Auditor { world, hosts, process: &process, cosign };
-    let told = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = process.life.ended() => return false,
-        told = auditor.execute(ask) => match told {
+        () = process.lifecycle.wait_for_end() => return false,
+        result = auditor.execute(request) => match result {
             // The entry has moved to the archive, so nothing is left to do for it.
             Err(error) if error.code == Code::UnknownEntry => Ok(true),
-            told => told.map_err(|error| refused(world, &error)),
+            result => result.map_err(|error| classify_error(world, &error)),
         },
     };
-    world.note(format_args!("auditor at node {}: {ask:?} {told:?}", host.id));
-    told == Ok(true)
+    world.record_event(format_args!("auditor at node {}: {request:?} {result:?}", host.id));
+    result == Ok(true)
 }
 
 /// Waits until every node proves the last secret and signs the ledger, and until all redactions are done. Call this after
@@ -157,10 +165,13 @@ pub async fn ask_of(world: &World, hosts: &[Host], host: &Host, ask: Ask) -> boo
 /// # Errors
 /// The invariant and an explanation, if that takes too long.
 pub async fn finish(world: &World, hosts: &[Host]) -> Result<(), (&'static str, String)> {
-    let until = async |host: &Host, ask, invariant, deadline: Instant| {
-        while !ask_of(world, hosts, host, ask).await {
+    let until = async |host: &Host, request, invariant, deadline: Instant| {
+        while !send_audit_request(world, hosts, host, request).await {
             if Instant::now() > deadline {
-                return Err((invariant, format!("node {}: {ask:?} is not done in time", host.id)));
+                return Err((
+                    invariant,
+                    format!("node {}: {request:?} is not done in time", host.id),
+                ));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -170,25 +181,29 @@ pub async fn finish(world: &World, hosts: &[Host]) -> Result<(), (&'static str, 
     let began = Instant::now();
     let last = lock(&world.secrets).logged.last().copied();
     for host in &members {
-        for ask in last.map(Ask::Receipt).into_iter().chain([Ask::Checkpoint(None)]) {
-            until(host, ask, SIGNING_FINISHES, began + PATIENCE).await?;
+        for request in
+            last.map(AuditRequest::Receipt).into_iter().chain([AuditRequest::Checkpoint(None)])
+        {
+            until(host, request, SIGNING_FINISHES, began + RECOVERY_TIMEOUT).await?;
         }
     }
     let events = lock(&world.trees).size(ledger::NUMBER);
     for host in &members {
-        until(host, Ask::Witnessed(events), WITNESSING_FINISHES, began + WITNESSING_MAX).await?;
+        until(host, AuditRequest::Witnessed(events), WITNESSING_FINISHES, began + WITNESSING_MAX)
+            .await?;
     }
     let redacted = lock(&world.secrets).redacted.clone();
     let by_erasure = redacted.iter().max_by_key(|(_, redaction)| redaction.erasure);
     let by_event = redacted.iter().max_by_key(|(_, redaction)| redaction.event);
     for (secret, _) in by_erasure.into_iter().chain(by_event) {
-        until(members[0], Ask::Pending(*secret), ERASURE_FINISHES, began + ERASURE_MAX).await?;
+        until(members[0], AuditRequest::Pending(*secret), ERASURE_FINISHES, began + ERASURE_MAX)
+            .await?;
     }
     Ok(())
 }
 
 /// The secret that was acknowledged last.
-pub fn last(world: &World) -> Secret {
+pub fn last_secret(world: &World) -> Secret {
     *lock(&world.secrets).logged.last().expect("one was logged")
 }
 
@@ -209,38 +224,38 @@ struct Auditor<'a> {
 }
 
 impl Auditor<'_> {
-    async fn execute(&self, ask: Ask) -> Result<bool> {
-        match ask {
-            Ask::Log { is_named } => {
+    async fn execute(&self, request: AuditRequest) -> Result<bool> {
+        match request {
+            AuditRequest::Log { is_named } => {
                 let secret = self.log(self.next_number(), is_named).await?;
                 lock(&self.world.secrets).logged.push(secret);
             }
-            Ask::Receipt(secret) => self.receipt(secret).await?,
-            Ask::Checkpoint(Some(secret)) => {
+            AuditRequest::Receipt(secret) => self.receipt(secret).await?,
+            AuditRequest::Checkpoint(Some(secret)) => {
                 self.checkpoint(self.find(secret).await?.object).await?
             }
-            Ask::Checkpoint(None) => self.checkpoint(ledger::object()).await?,
-            Ask::Bundle(Some((secret, is_segment))) => {
-                let Found { object, sequence, .. } = self.find(secret).await?;
+            AuditRequest::Checkpoint(None) => self.checkpoint(ledger::object()).await?,
+            AuditRequest::Bundle(Some((secret, is_segment))) => {
+                let LocatedEntry { object, sequence, .. } = self.find(secret).await?;
                 self.bundle(object, if is_segment { sequence } else { 0 }).await?;
             }
-            Ask::Bundle(None) => self.bundle(ledger::object(), 0).await?,
-            Ask::Witnessed(events) => {
+            AuditRequest::Bundle(None) => self.bundle(ledger::object(), 0).await?,
+            AuditRequest::Witnessed(events) => {
                 let last = self.cosign.last_witnessed().await?;
                 return Ok(last.is_some_and(|last| {
                     last.checkpoint.size >= events && witness::has_cosigned(&last)
                 }));
             }
-            Ask::Redact(secret) => return self.redact_and_ask(secret).await,
-            Ask::RedactRetried { is_named } => {
+            AuditRequest::Redact(secret) => return self.redact_and_poll(secret).await,
+            AuditRequest::RedactRetried { is_named } => {
                 let number = self.next_number();
                 let secret = self.log(number, is_named).await?;
                 self.redact(secret).await?;
                 sleep(RETRY_DELAY).await;
                 self.log(number, is_named).await?;
-                return self.redact_and_ask(secret).await;
+                return self.redact_and_poll(secret).await;
             }
-            Ask::Pending(secret) => return self.is_erased(secret).await,
+            AuditRequest::Pending(secret) => return self.is_erased(secret).await,
         }
         Ok(true)
     }
@@ -256,11 +271,11 @@ impl Auditor<'_> {
         let (object, key) = (named_log(), *namespace().key());
         let shard = if is_named { ShardRef::Object { object, key } } else { ShardRef::Day { key } };
         let mut terms = Terms::default();
-        terms[Field::Type as usize] = Some(audit::term("secret"));
-        terms[Field::Action as usize] = Some(audit::term("told"));
+        terms[Field::Type as usize] = Some(audit::term_hash("secret"));
+        terms[Field::Action as usize] = Some(audit::term_hash("told"));
         let members =
             format!(r#""type":"secret","action":"told","details":{{"text":"{}"}}"#, text(number));
-        let log = Operation::Log(NewEntry { shard, terms, members: Bytes::from(members) });
+        let log = Operation::Log(NewEntry { shard, terms, fields: Bytes::from(members) });
         let id = u128::from(number).to_be_bytes();
         let key = IdempotencyKey { id, client: [1; 16], fingerprint: [0; 16], ttl_ms: None };
         match self.process.proposer.execute(Some(key), log).await?.outcome {
@@ -269,14 +284,14 @@ impl Auditor<'_> {
         }
     }
 
-    async fn find(&self, secret: Secret) -> Result<Found> {
+    async fn find(&self, secret: Secret) -> Result<LocatedEntry> {
         let snapshot = self.process.node.reads().snapshot().await?;
         let scope = match secret.is_named {
             true => Scope::Object(named_log()),
             false => Scope::Namespace(namespace().id()),
         };
         let id = secret.id.to_string();
-        let found = tree::find(&*snapshot, &scope, time_ms(secret), &id).map_err(internal)?;
+        let found = tree::find(&*snapshot, &scope, time_ms(secret), &id).map_err(internal_error)?;
         found.ok_or_else(|| self.missing(secret))
     }
 
@@ -290,24 +305,25 @@ impl Auditor<'_> {
 
     async fn receipt(&self, secret: Secret) -> Result<()> {
         let found = self.find(secret).await?;
-        let before = self.policy().await?;
+        let before = self.trust_policy().await?;
         let receipt = self.cosign.prove(found).await?.to_text();
         let receipt = Proof::parse(&receipt).ok_or_else(|| Error::internal("a bad receipt"))?;
         let extra = Extra::parse(&receipt.extra).ok_or_else(|| Error::internal("a bad receipt"))?;
         let leaf = extra.entry.leaf().map_err(Error::internal)?;
-        if leaf.id != secret.id.to_string() || !receipt.has(leaf.to_text().as_bytes()) {
+        if leaf.id != secret.id.to_string() || !receipt.proves_inclusion(leaf.to_text().as_bytes())
+        {
             self.world.violate(VERIFIES, format!("the receipt of {secret:?} is another entry's"));
         }
-        self.judge_events(extra.entry.redaction(), extra.redaction.as_slice());
+        self.verify_events(extra.entry.redaction_event(), extra.redaction.as_slice());
         let proofs = extra.redaction.iter().chain([&receipt]);
-        self.judge(proofs.map(|proof| &proof.signed), &before).await
+        self.verify_checkpoints(proofs.map(|proof| &proof.signed), &before).await
     }
 
     async fn bundle(&self, object: ObjectRef, from: u64) -> Result<()> {
-        let before = self.policy().await?;
+        let before = self.trust_policy().await?;
         let Some(mut bundle) = self.cosign.bundle(&object, from).await? else { return Ok(()) };
         let mut file = Vec::new();
-        while let Some(lines) = bundle.read().map_err(internal)? {
+        while let Some(lines) = bundle.next_lines().map_err(internal_error)? {
             lines.iter().for_each(|line| file.extend([line, &b"\n"[..]].concat()));
         }
         let read = match trees::read_bundle(&file) {
@@ -318,59 +334,62 @@ impl Auditor<'_> {
             }
         };
         let entries = read.items.iter().filter_map(|item| item.entry.as_ref());
-        self.judge_events(entries.filter_map(Entry::redaction), &read.receipts);
+        self.verify_events(entries.filter_map(Entry::redaction_event), &read.receipts);
         let receipts = read.receipts.iter().map(|receipt| &receipt.signed);
-        self.judge(receipts.chain([&read.header.signed]), &before).await
+        self.verify_checkpoints(receipts.chain([&read.header.signed]), &before).await
     }
 
     async fn checkpoint(&self, object: ObjectRef) -> Result<()> {
         let Some(shard) = self.shard(&object).await? else { return Ok(()) };
-        let before = self.policy().await?;
-        let signed = self.cosign.signed(&object, shard.number, shard.next_sequence).await?;
-        self.judge([&signed], &before).await
+        let before = self.trust_policy().await?;
+        let signed = self.cosign.checkpoint(&object, shard.number, shard.next_sequence).await?;
+        self.verify_checkpoints([&signed], &before).await
     }
 
     async fn shard(&self, object: &ObjectRef) -> Result<Option<Shard>> {
-        tree::shard(&*self.process.node.reads().snapshot().await?, object).map_err(internal)
+        tree::load_shard(&*self.process.node.reads().snapshot().await?, object)
+            .map_err(internal_error)
     }
 
-    /// The current keys of the log and of the nodes.
-    async fn policy(&self) -> Result<TrustPolicy> {
+    /// Returns the trust policy with the current keys of the log and the nodes.
+    async fn trust_policy(&self) -> Result<TrustPolicy> {
         let ledger = self.shard(&ledger::object()).await?;
         let ledger = ledger.ok_or_else(|| Error::unavailable("there is no ledger yet"))?;
         // The ledger's own policy also demands the witness, which may be silent.
-        self.cosign.policy(&Shard { number: 1, title: "any".to_owned(), ..ledger }).await
+        self.cosign.trust_policy(&Shard { number: 1, title: "any".to_owned(), ..ledger }).await
     }
 
-    /// `before` is the trust policy from before the request. Keys and members change, so it counts only if it still holds.
-    async fn judge(
+    /// Verifies signed checkpoints against the reference model and `before`, the trust policy from before the request.
+    /// Keys and members change, so a rejection counts only if that trust policy is still current.
+    async fn verify_checkpoints(
         &self,
         all: impl IntoIterator<Item = &SignedCheckpoint>,
         before: &TrustPolicy,
     ) -> Result<()> {
-        let mut refusal = None;
+        let mut rejection = None;
         for signed in all {
-            if let Err(what) = lock(&self.world.trees).check(&signed.checkpoint) {
-                self.world.violate(trees::INVARIANT, what);
+            if let Err(details) = lock(&self.world.trees).check(&signed.checkpoint) {
+                self.world.violate(trees::INVARIANT, details);
             }
             let checked = before.check(signed);
-            refusal = refusal.or(checked.err().map(|why| format!("{why}\n{}", signed.to_text())));
+            rejection =
+                rejection.or(checked.err().map(|reason| format!("{reason}\n{}", signed.to_text())));
         }
-        if let Some(refusal) = refusal
-            && self.policy().await? == *before
+        if let Some(rejection) = rejection
+            && self.trust_policy().await? == *before
         {
-            self.world.violate(VERIFIES, format!("{refusal}{}", before.to_text()));
+            self.world.violate(VERIFIES, format!("{rejection}{}", before.to_text()));
         }
         Ok(())
     }
 
     /// Checks that `receipts` prove these events of the ledger.
-    fn judge_events(&self, events: impl IntoIterator<Item = u64>, receipts: &[Proof]) {
+    fn verify_events(&self, events: impl IntoIterator<Item = u64>, receipts: &[Proof]) {
         for event in events {
             let proves = |receipt: &Proof| {
                 let leaf = Extra::parse(&receipt.extra).and_then(|extra| extra.entry.leaf().ok());
                 receipt.index == event
-                    && leaf.is_some_and(|leaf| receipt.has(leaf.to_text().as_bytes()))
+                    && leaf.is_some_and(|leaf| receipt.proves_inclusion(leaf.to_text().as_bytes()))
             };
             if !receipts.iter().any(proves) {
                 self.world.violate(VERIFIES, format!("event {event} of the ledger is not proven"));
@@ -379,30 +398,31 @@ impl Auditor<'_> {
     }
 
     async fn redact(&self, secret: Secret) -> Result<Redaction> {
-        let Found { object, sequence, .. } = self.find(secret).await?;
+        let LocatedEntry { object, sequence, .. } = self.find(secret).await?;
         let entries =
             vec![tallykeep_tlog::RedactedEntry { index: sequence, id: secret.id.to_string() }];
         let execute = |operation| self.process.proposer.execute(None, operation);
         let redacted = execute(Operation::Redact(Redact { object, entries })).await?.outcome;
         match (redacted, execute(Operation::Erase).await?.outcome) {
             (Outcome::Redacted(results), Outcome::Erasing { erasure }) => match results[0] {
-                Redacted::Now { ledger } | Redacted::Earlier { ledger } => {
+                RedactStatus::Now { ledger } | RedactStatus::Earlier { ledger } => {
                     Ok(Redaction { erasure, event: ledger })
                 }
-                Redacted::Refused(_) => Err(self.missing(secret)),
+                RedactStatus::Rejected(_) => Err(self.missing(secret)),
             },
             other => Err(Error::internal(format!("a redaction came to {other:?}"))),
         }
     }
 
-    /// Has a secret redacted, and asks whether that is done.
-    async fn redact_and_ask(&self, secret: Secret) -> Result<bool> {
+    /// Redacts a secret, and returns whether its erasure is complete.
+    async fn redact_and_poll(&self, secret: Secret) -> Result<bool> {
         let redaction = self.redact(secret).await?;
         lock(&self.world.secrets).redacted.insert(secret, redaction);
         self.is_erased(secret).await
     }
 
-    /// Whether the node reports a redaction as done. Then so are all earlier ones.
+    /// Returns whether the node reports the secret's redaction as done. If so, checks that all earlier redactions are
+    /// done too.
     async fn is_erased(&self, secret: Secret) -> Result<bool> {
         let redacted = lock(&self.world.secrets).redacted.clone();
         let Redaction { erasure, event } = redacted[&secret];
@@ -411,21 +431,21 @@ impl Auditor<'_> {
             done.map(|(secret, _)| text(secret.number)).collect()
         };
         let archive = self.process.node.read(ArchiveRecord::load).await?;
-        if let Err(what) =
+        if let Err(details) =
             erased::check_archive(self.world, &texts(&|it| it.event < archive.erased))
         {
-            self.world.violate(erased::INVARIANT, what);
+            self.world.violate(erased::INVARIANT, details);
         }
         let members: BTreeSet<u64> = self.process.node.members();
         let members = self.hosts.iter().filter(|host| members.contains(&host.id));
-        let asked: Vec<_> = members.filter_map(|host| Some((host, host.process()?))).collect();
-        if !self.cosign.not_erased(erasure).await.is_empty() {
+        let running: Vec<_> = members.filter_map(|host| Some((host, host.process()?))).collect();
+        if !self.cosign.nodes_pending_erasure(erasure).await.is_empty() {
             return Ok(false);
         }
-        // The disk of a process that has ended may have been replaced since it answered.
-        for (host, _) in asked.iter().filter(|(_, process)| !process.life.has_ended()) {
-            if let Err(what) = erased::check(host, &texts(&|it| it.erasure <= erasure)) {
-                self.world.violate(erased::INVARIANT, what);
+        // The disk of a process that has exited may have been replaced since it replied.
+        for (host, _) in running.iter().filter(|(_, process)| !process.lifecycle.has_ended()) {
+            if let Err(details) = erased::check(host, &texts(&|it| it.erasure <= erasure)) {
+                self.world.violate(erased::INVARIANT, details);
             }
         }
         Ok(self.world.plan.retention_ms.is_none() || event < archive.erased)

@@ -1,4 +1,4 @@
-//! The requests of clients, with their times and answers.
+//! The history of client requests, with their times and responses.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,22 +7,22 @@ use tallykeep_machine::Decision;
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum Request {
     /// A check that is always admitted: its `remaining` shows its position among all of `key`.
     Count { key: u64 },
     /// A check against a small limit that is never reset.
     Limited { key: u64 },
     /// A check against a small limit with a long window.
     Contended { key: u64 },
-    /// Resets such a limiter.
+    /// Resets a contended limiter.
     Reset { key: u64 },
-    /// Gives back requests of such a limiter.
+    /// Refunds requests to a contended limiter.
     Refund { key: u64 },
     /// A reservation of a few requests.
     Reserve { key: u64 },
-    /// Sets the real cost of a reservation, perhaps again.
+    /// Commits the actual cost of a reservation, which may already be committed.
     Commit { id: [u8; 16] },
-    /// An audit entry with its own number.
+    /// Logs an audit entry with a unique number.
     Log { number: u64 },
     /// Reads the count of `key`.
     ReadCount { key: u64 },
@@ -32,10 +32,10 @@ pub enum Ask {
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum Response {
     Decided(Decision),
     Reset,
-    /// The number of requests that were given back.
+    /// The number of requests that were refunded.
     Refunded(u64),
     Reserved([u8; 16]),
     Committed,
@@ -44,38 +44,38 @@ pub enum Told {
     Found(bool),
     /// The node reported that nothing was changed.
     Unchanged(&'static str),
-    /// It may have been carried out or not, or still may be.
+    /// The request may or may not have been applied, or may still be applied later.
     Unknown,
 }
 
-/// A request and its answer. `asked_at` and `told_at` are positions in the order of all such events, which show that
-/// one request ended before another began.
+/// A request and its response. `start_event` and `end_event` are positions in the global order of such events, which
+/// shows whether one request ended before another started.
 #[derive(Clone)]
 pub struct Call {
     pub client: u64,
     pub node: u64,
-    pub ask: Ask,
-    pub asked: Duration,
-    pub asked_at: u64,
-    pub told: Told,
+    pub request: Request,
+    pub started: Duration,
+    pub start_event: u64,
+    pub response: Response,
     /// `None` as long as the request is not known to have ended.
-    pub told_at: Option<u64>,
+    pub end_event: Option<u64>,
 }
 
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { client, node, ask, asked, asked_at, told, told_at } = self;
-        let told_at = told_at.map_or_else(String::new, |at| format!(", told as event {at}"));
+        let Self { client, node, request, started, start_event, response, end_event } = self;
+        let end_event = end_event.map_or_else(String::new, |at| format!(", ended as event {at}"));
         write!(
             f,
-            "client {client} at node {node} after {} ms: {ask:?} (event {asked_at}{told_at}) came to \
-             {told:?}",
-            asked.as_millis()
+            "client {client} at node {node} after {} ms: {request:?} (event {start_event}{end_event}) came to \
+             {response:?}",
+            started.as_millis()
         )
     }
 }
 
-/// All requests, in the order in which they were asked.
+/// All requests, in the order in which they were sent.
 #[derive(Default)]
 pub struct History {
     pub calls: Vec<Call>,
@@ -85,45 +85,59 @@ pub struct History {
 }
 
 impl History {
-    fn event(&mut self) -> u64 {
+    fn next_event(&mut self) -> u64 {
         self.events += 1;
         self.events
     }
 
     /// Records the start of a request. Returns its position.
-    pub fn ask(&mut self, client: u64, node: u64, ask: Ask, asked: Duration) -> usize {
-        let asked_at = self.event();
-        let told = Told::Unknown;
-        self.calls.push(Call { client, node, ask, asked, asked_at, told, told_at: None });
+    pub fn record_request(
+        &mut self,
+        client: u64,
+        node: u64,
+        request: Request,
+        started: Duration,
+    ) -> usize {
+        let start_event = self.next_event();
+        let response = Response::Unknown;
+        self.calls.push(Call {
+            client,
+            node,
+            request,
+            started,
+            start_event,
+            response,
+            end_event: None,
+        });
         self.calls.len() - 1
     }
 
     /// Records the outcome of a request.
-    pub fn tell(&mut self, position: usize, told: Told) {
-        let event = self.event();
+    pub fn record_response(&mut self, position: usize, response: Response) {
+        let event = self.next_event();
         let call = &mut self.calls[position];
         // A request with an unknown outcome may still be running.
-        call.told_at = (told != Told::Unknown).then_some(event);
-        call.told = told;
-        if let Told::Reserved(id) = call.told {
+        call.end_event = (response != Response::Unknown).then_some(event);
+        call.response = response;
+        if let Response::Reserved(id) = call.response {
             self.reserved.push(id);
         }
-        if let (Ask::Log { number }, Told::Logged) = (&call.ask, &call.told) {
+        if let (Request::Log { number }, Response::Logged) = (&call.request, &call.response) {
             self.logged.push(*number);
         }
     }
 
-    /// A number for the next entry.
+    /// Returns a number for the next entry.
     pub fn next_number(&self) -> u64 {
         self.calls.len() as u64
     }
 
-    /// The reservations.
+    /// Returns the ids of the acknowledged reservations.
     pub fn reserved(&self) -> &[[u8; 16]] {
         &self.reserved
     }
 
-    /// The acknowledged entries.
+    /// Returns the numbers of the acknowledged entries.
     pub fn logged(&self) -> &[u64] {
         &self.logged
     }

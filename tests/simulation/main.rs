@@ -1,26 +1,15 @@
-//! A whole cluster in one thread: the product's own code, from the proposer to Raft and the peer protocol, on a
-//! simulated network, clock and disk, all from one seed.
+//! Deterministic simulation of a whole cluster in one thread. The product's own code, from the proposer to Raft and the
+//! peer protocol, runs on a simulated network, clock and disk. One seed determines the entire run.
 //!
-//! | file | contents |
+//! | path | contents |
 //! |---|---|
-//! | `world.rs`, `clock.rs`, `entropy.rs`, `life.rs` | time, randomness, and the events of a run |
-//! | `network.rs`, `pipe.rs` | connections that are slow, cut, or break |
-//! | `disk.rs`, `log_disk.rs`, `state_disk.rs` | disks that lose what was not synced |
-//! | `outside.rs`, `witness.rs`, `bucket.rs` | a witness and an archive, and their faults |
-//! | `host.rs` | a machine, and the node that runs on it |
-//! | `faults.rs`, `folders.rs`, `rot.rs`, `membership.rs` | faults, and machines that are added and removed |
-//! | `lasting.rs` | faults that last, and the invariant that a healthy majority serves meanwhile |
-//! | `majority.rs` | that invariant with chosen faults |
-//! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests and the answers |
-//! | `limits.rs`, `once.rs`, `linearizable.rs`, `search.rs`, `replicas.rs`, `clocks.rs`, `leaders.rs`, `settings.rs`, `liveness.rs` | one invariant each |
-//! | `auditors.rs` | clients that ask for receipts, bundles and redactions, and judge the answers |
-//! | `trees.rs`, `erased.rs`, `archived.rs` | one invariant of the audit log each |
-//! | `evidence.rs` | those invariants with chosen faults and planted bugs |
-//! | `health.rs` | single faults, and what nodes report about themselves meanwhile |
-//! | `histories.rs` | nodes that have different histories |
-//! | `wrong_clocks.rs` | clocks that are wrong on all nodes, and the real cases that look alike |
-//! | `planted.rs` | known bugs that the simulation must find |
-//! | `run.rs`, `many.rs` | one seed, and many |
+//! | `environment/` | simulated machines, disks, network, clocks, randomness, witness and archive |
+//! | `faults/` | random faults, membership changes, and planted bugs that the simulation must detect |
+//! | `invariants/` | the invariants that every run must satisfy, one in each file |
+//! | `scenarios/` | tests that inject specific faults instead of random ones |
+//! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests, and the recorded responses |
+//! | `auditors.rs` | clients that request receipts, bundles and redactions, and verify the responses |
+//! | `run.rs`, `many.rs` | the runners for one seed and for many seeds |
 //!
 //! `SIMULATION_SEEDS=1000` sets the number of seeds, which then run on all cores, and `SIMULATION_FROM` the first one.
 //! A failure prints its seed; `SIMULATION_SEED` replays it, and `SIMULATION_LOG=tallykeep=debug` shows the nodes' logs.
@@ -47,60 +36,60 @@ const PLANTED_SEEDS: u64 = 300;
 
 #[test]
 fn every_seed_holds_every_invariant() {
-    if let Some(seed) = many::told_seed() {
-        return many::run_here(seed);
+    if let Some(seed) = many::seed_from_env() {
+        return many::run_in_process(seed);
     }
     let began = Instant::now();
-    let (mut sum, mut failures) = (many::Sum::default(), Vec::new());
-    many::run_each(many::wanted_seeds(SEEDS), |told| {
-        sum.add(&told);
-        if !told.passed {
-            println!("{}\n", told.failure());
-            failures.push(told.seed);
+    let (mut sum, mut failures) = (many::Totals::default(), Vec::new());
+    many::run_each(many::seed_range(SEEDS), |result| {
+        sum.add(&result);
+        if !result.passed {
+            println!("{}\n", result.failure());
+            failures.push(result.seed);
         }
     });
     failures.sort_unstable();
-    println!("{}", sum.line(began.elapsed()));
+    println!("{}", sum.summary(began.elapsed()));
     assert!(failures.is_empty(), "seeds that failed: {failures:?}");
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in [1, 2] {
-        let (first, second) = (many::run_apart(seed, ""), many::run_apart(seed, ""));
+        let (first, second) = (many::run_in_child(seed, ""), many::run_in_child(seed, ""));
         assert!(first.number("events") > 1_000, "{}", first.failure());
         assert_eq!(first.values, second.values);
     }
 }
 
-/// Runs seeds until one finds a planted bug. Without the bug, the same seed must pass.
-fn find(planted: &str) {
-    let found = (0..PLANTED_SEEDS).map(|seed| many::run_apart(seed, planted));
-    let Some(found) = found.into_iter().find(|told| !told.passed) else {
+/// Runs seeds until one detects the planted bug. Without the bug, the same seed must pass.
+fn assert_detected(planted: &str) {
+    let found = (0..PLANTED_SEEDS).map(|seed| many::run_in_child(seed, planted));
+    let Some(found) = found.into_iter().find(|result| !result.passed) else {
         panic!("{planted} was not found by {PLANTED_SEEDS} seeds");
     };
     println!("seed {} finds the planted bug {planted}", found.seed);
     assert!(found.number("events") > 0, "the run did not end:\n{}", found.failure());
-    let without = many::run_apart(found.seed, "");
+    let without = many::run_in_child(found.seed, "");
     assert!(without.passed, "{}", without.failure());
 }
 
 #[test]
 fn an_acknowledgement_before_the_disk_has_it_is_found() {
-    find(Planted::NAMES[0]);
+    assert_detected(Planted::NAMES[0]);
 }
 
 #[test]
 fn a_retry_that_counts_twice_is_found() {
-    find(Planted::NAMES[1]);
+    assert_detected(Planted::NAMES[1]);
 }
 
 #[test]
 fn a_read_from_a_deposed_leader_is_found() {
-    find(Planted::NAMES[2]);
+    assert_detected(Planted::NAMES[2]);
 }
 
 #[test]
-fn a_disk_that_went_back_in_time_and_that_nobody_remembers_is_found() {
-    find(Planted::NAMES[3]);
+fn a_disk_rollback_that_no_peer_notices_is_found() {
+    assert_detected(Planted::NAMES[3]);
 }

@@ -1,4 +1,4 @@
-//! Many seeds: each runs in a process of its own, so that earlier runs do not affect it.
+//! Runs many seeds, each in a separate process so that earlier runs do not affect it.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -8,9 +8,9 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 
 use crate::faults::planted::Planted;
-use crate::run::{self, Ran};
+use crate::run::{self, RunResult};
 
-/// The seed to run, in the environment of the process that runs it.
+/// The environment variable that selects a single seed.
 const SEED: &str = "SIMULATION_SEED";
 const SEEDS: &str = "SIMULATION_SEEDS";
 const PLANTED: &str = "SIMULATION_PLANTED";
@@ -19,49 +19,49 @@ pub const TEST: &str = "every_seed_holds_every_invariant";
 /// The start of the line in which a process reports the result of its seed.
 const MARK: &str = "simulated:";
 
-/// The seed in this process's environment, if any.
-pub fn told_seed() -> Option<u64> {
+/// Returns the seed selected in this process's environment, if any.
+pub fn seed_from_env() -> Option<u64> {
     let seed = std::env::var(SEED).ok()?;
     Some(seed.parse().expect("SIMULATION_SEED is a number"))
 }
 
-/// The seeds to run, by default the first `otherwise`.
-pub fn wanted_seeds(otherwise: u64) -> Range<u64> {
-    let number = |name: &str, otherwise| {
-        let wanted = std::env::var(name).ok();
-        wanted.map_or(otherwise, |wanted| wanted.parse().expect("a number of seeds"))
+/// Returns the seeds to run: by default, the first `default_count`.
+pub fn seed_range(default_count: u64) -> Range<u64> {
+    let number = |name: &str, default_count| {
+        let value = std::env::var(name).ok();
+        value.map_or(default_count, |value| value.parse().expect("a number of seeds"))
     };
     let from = number("SIMULATION_FROM", 0);
-    from..from + number(SEEDS, otherwise)
+    from..from + number(SEEDS, default_count)
 }
 
 /// Runs one seed in this process, and prints the result.
 ///
 /// # Panics
 /// If an invariant does not hold.
-pub fn run_here(seed: u64) {
+pub fn run_in_process(seed: u64) {
     let planted = std::env::var(PLANTED).unwrap_or_default();
-    let ran = run::run(seed, Planted::named(&planted));
-    let Ran { trace, events, simulated, operations, acknowledged, unknown, .. } = &ran;
+    let result = run::run(seed, Planted::named(&planted));
+    let RunResult { trace, events, simulated, operations, acknowledged, unknown, .. } = &result;
     let mut line = format!(
         "{MARK} seed={seed} trace={trace:016x} events={events} ms={} operations={operations} \
          acknowledged={acknowledged} unknown={unknown} entries={} terms={} given-up={}",
         simulated.as_millis(),
-        ran.entries,
-        ran.terms,
-        ran.searches_given_up,
+        result.entries,
+        result.terms,
+        result.searches_given_up,
     );
-    for (kind, count) in &ran.faults {
+    for (kind, count) in &result.faults {
         line.push_str(&format!(" fault:{}={count}", kind.replace(' ', "-")));
     }
     println!("\n{line}");
-    if let Some(violation) = ran.violation {
-        panic!("seed {seed}, {}: {}", violation.invariant, violation.what);
+    if let Some(violation) = result.violation {
+        panic!("seed {seed}, {}: {}", violation.invariant, violation.details);
     }
 }
 
 /// The result of one seed's process.
-pub struct Told {
+pub struct SeedResult {
     pub seed: u64,
     pub passed: bool,
     /// The line after [`MARK`], as names and values.
@@ -70,7 +70,7 @@ pub struct Told {
 }
 
 /// Runs one seed in a process of its own.
-pub fn run_apart(seed: u64, planted: &str) -> Told {
+pub fn run_in_child(seed: u64, planted: &str) -> SeedResult {
     let this = std::env::current_exe().expect("a test has a file");
     let mut child = Command::new(this);
     child.args(["--exact", TEST, "--nocapture", "--test-threads=1"]);
@@ -81,34 +81,34 @@ pub fn run_apart(seed: u64, planted: &str) -> Told {
     let line = output.lines().find_map(|line| line.strip_prefix(MARK)).unwrap_or_default();
     let values = line.split_whitespace().filter_map(|part| part.split_once('='));
     let values = values.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-    Told { seed, passed: ended.status.success(), values, output }
+    SeedResult { seed, passed: ended.status.success(), values, output }
 }
 
-/// Runs each seed in a process of its own, and passes on the results as they come. Uses all cores if the number of
-/// seeds is set. Otherwise other tests need them.
-pub fn run_each(seeds: Range<u64>, on_told: impl FnMut(Told)) {
+/// Runs each seed in a separate process, and calls `on_result` as each one finishes. Uses all cores only if
+/// `SIMULATION_SEEDS` is set, because otherwise other tests need them.
+pub fn run_each(seeds: Range<u64>, on_result: impl FnMut(SeedResult)) {
     let cores = std::env::var_os(SEEDS).and_then(|_| thread::available_parallelism().ok());
     let seeds = Mutex::new(seeds);
     let next = || seeds.lock().expect("no thread panics with the lock").next();
-    let (results, told) = mpsc::channel();
+    let (results, receiver) = mpsc::channel();
     thread::scope(|scope| {
         for results in std::iter::repeat_n(results, cores.map_or(1, NonZero::get)) {
             scope.spawn(move || {
                 while let Some(seed) = next() {
-                    results.send(run_apart(seed, "")).expect("the results are read");
+                    results.send(run_in_child(seed, "")).expect("the results are read");
                 }
             });
         }
-        told.into_iter().for_each(on_told);
+        receiver.into_iter().for_each(on_result);
     });
 }
 
-impl Told {
+impl SeedResult {
     pub fn number(&self, name: &str) -> u64 {
         self.values.get(name).and_then(|value| value.parse().ok()).unwrap_or(0)
     }
 
-    /// The violation, and how to reproduce it.
+    /// Describes the violation and how to reproduce it.
     pub fn failure(&self) -> String {
         let tail: Vec<&str> = self.output.lines().rev().take(40).collect();
         let tail: Vec<&str> = tail.into_iter().rev().collect();
@@ -123,21 +123,21 @@ impl Told {
 
 /// The sums over the results of many seeds.
 #[derive(Default)]
-pub struct Sum {
+pub struct Totals {
     seeds: u64,
     values: BTreeMap<String, u64>,
 }
 
-impl Sum {
-    pub fn add(&mut self, told: &Told) {
+impl Totals {
+    pub fn add(&mut self, result: &SeedResult) {
         self.seeds += 1;
-        for name in told.values.keys().filter(|name| !["seed", "trace"].contains(&&***name)) {
-            *self.values.entry(name.clone()).or_default() += told.number(name);
+        for name in result.values.keys().filter(|name| !["seed", "trace"].contains(&&***name)) {
+            *self.values.entry(name.clone()).or_default() += result.number(name);
         }
     }
 
-    /// The sums, as one line.
-    pub fn line(&self, elapsed: std::time::Duration) -> String {
+    /// Formats the totals as one line.
+    pub fn summary(&self, elapsed: std::time::Duration) -> String {
         let value = |name: &str| self.values.get(name).copied().unwrap_or(0);
         let faults = self
             .values

@@ -20,18 +20,18 @@ use crate::environment::{entropy, outside, witness};
 use crate::faults::Faults;
 use crate::faults::planted::Planted;
 use crate::faults::{lasting, membership};
-use crate::history::Told;
+use crate::history::Response;
 use crate::invariants::{archived, clocks, limits, linearizable, liveness, once, reserved, search};
 use crate::{auditors, clients, workload};
 
 /// How long the cluster is watched after the last fault.
 const WATCHED: Duration = Duration::from_secs(5);
-/// The longest real time of a run. Runs take less than a tenth of it.
+/// Maximum real time for a run. Runs normally take less than a tenth of it.
 const REAL_TIME_MAX: Duration = Duration::from_secs(150);
 
 /// The result of a run.
 #[derive(Debug)]
-pub struct Ran {
+pub struct RunResult {
     pub trace: u64,
     pub events: u64,
     pub simulated: Duration,
@@ -46,26 +46,26 @@ pub struct Ran {
 }
 
 /// Runs `seed` on a thread of its own.
-pub fn run(seed: u64, planted: Planted) -> Ran {
-    log();
+pub fn run(seed: u64, planted: Planted) -> RunResult {
+    init_logging();
     watch_panics();
     watch_real_time(seed);
     in_simulated_time(seed, move |dir| simulate(seed, planted, dir))
 }
 
-/// Runs `happen` on a thread of its own, with simulated time and randomness. It gets a folder for its files.
+/// Runs `body` on a separate thread, with simulated time and randomness. `body` receives a temporary directory.
 pub fn in_simulated_time<T: Send + 'static, F: Future<Output = T>>(
     seed: u64,
-    happen: impl FnOnce(PathBuf) -> F + Send + 'static,
+    body: impl FnOnce(PathBuf) -> F + Send + 'static,
 ) -> T {
     let dir = tempfile::Builder::new().prefix("tallykeep-simulation-").tempdir_in(memory_dir());
-    let dir = dir.expect("a temporary folder");
+    let dir = dir.expect("a temporary directory");
     let path = dir.path().to_owned();
     let thread = std::thread::Builder::new().name(format!("seed {seed}")).spawn(move || {
         entropy::seed_this_thread(seed);
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
-        runtime.block_on(happen(path))
+        runtime.block_on(body(path))
     });
     thread.expect("a thread").join().expect("the simulation itself does not panic")
 }
@@ -81,7 +81,7 @@ fn watch_panics() {
     }));
 }
 
-/// Ends the process if simulated time stands still, because a task runs forever without waiting.
+/// Aborts the process if simulated time stops advancing because a task runs forever without yielding.
 fn watch_real_time(seed: u64) {
     std::thread::spawn(move || {
         std::thread::sleep(REAL_TIME_MAX);
@@ -90,27 +90,27 @@ fn watch_real_time(seed: u64) {
     });
 }
 
-/// A folder in memory, if there is one, because the files of snapshots are synced many times.
+/// Returns a memory-backed directory if there is one, because snapshot files are synced often.
 fn memory_dir() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
     if memory.is_dir() { memory } else { std::env::temp_dir() }
 }
 
 /// Writes the nodes' logs to standard error, with the filter in `SIMULATION_LOG`: `openraft=debug,tallykeep=debug`.
-fn log() {
+fn init_logging() {
     if let Ok(filter) = std::env::var("SIMULATION_LOG") {
         let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
         logs.init();
     }
 }
 
-async fn simulate(seed: u64, planted: Planted, dir: PathBuf) -> Ran {
+async fn simulate(seed: u64, planted: Planted, dir: PathBuf) -> RunResult {
     let world = Arc::new(World::new(seed, planted, dir));
     let given_up = tokio::select! {
         biased;
-        _ = world.violated() => 0,
-        ended = go_through(&world) => ended.unwrap_or_else(|(invariant, what)| {
-            world.violate(invariant, what);
+        _ = world.wait_for_violation() => 0,
+        ended = run_phases(&world) => ended.unwrap_or_else(|(invariant, details)| {
+            world.violate(invariant, details);
             0
         }),
     };
@@ -118,16 +118,19 @@ async fn simulate(seed: u64, planted: Planted, dir: PathBuf) -> Ran {
         world.violate("nothing panics", panic);
     }
     let history = lock(&world.history);
-    let count =
-        |is: fn(&Told) -> bool| history.calls.iter().filter(|call| is(&call.told)).count() as u64;
+    let count = |is: fn(&Response) -> bool| {
+        history.calls.iter().filter(|call| is(&call.response)).count() as u64
+    };
     let (trace, events) = world.trace();
-    Ran {
+    RunResult {
         trace,
         events,
         simulated: world.now(),
         operations: history.calls.len() as u64,
-        acknowledged: count(|told| !matches!(told, Told::Unknown | Told::Unchanged(_))),
-        unknown: count(|told| *told == Told::Unknown),
+        acknowledged: count(|response| {
+            !matches!(response, Response::Unknown | Response::Unchanged(_))
+        }),
+        unknown: count(|response| *response == Response::Unknown),
         entries: lock(&world.replicas).entries() as u64,
         terms: lock(&world.leaders).terms() as u64,
         searches_given_up: given_up,
@@ -136,99 +139,112 @@ async fn simulate(seed: u64, planted: Planted, dir: PathBuf) -> Ran {
     }
 }
 
-/// Returns how many searches were given up, or the violated invariant with an explanation.
-async fn go_through(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
-    let of = |invariant| move |what| (invariant, what);
+/// Runs all phases of a simulation. Returns the number of abandoned linearizability searches, or the violated invariant
+/// with an explanation.
+async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
+    let violates = |invariant| move |details| (invariant, details);
     let network = Network::new(world.clone());
     let hosts = (1..=NODES + SPARES).map(|id| Host::new(id, world.clone(), network.clone()));
     let hosts: Arc<Vec<Host>> = Arc::new(hosts.collect());
     for host in &*hosts {
         host.start().await;
     }
-    liveness::service(world, &hosts).await.map_err(of("a cluster starts"))?;
+    liveness::wait_for_service(world, &hosts).await.map_err(violates("a cluster starts"))?;
 
     let stop = Arc::new(AtomicBool::new(false));
-    let mut asking = JoinSet::new();
+    let mut client_tasks = JoinSet::new();
     for client in 1..=world.plan.clients {
         let rng = world.fork_rng();
-        asking.spawn(clients::run(world.clone(), hosts.clone(), client, rng, stop.clone()));
+        client_tasks.spawn(clients::run(world.clone(), hosts.clone(), client, rng, stop.clone()));
     }
     for _ in 0..if world.plan.has_evidence { auditors::AUDITORS } else { 0 } {
-        asking.spawn(auditors::run(world.clone(), hosts.clone(), world.fork_rng(), stop.clone()));
+        client_tasks.spawn(auditors::run(
+            world.clone(),
+            hosts.clone(),
+            world.fork_rng(),
+            stop.clone(),
+        ));
     }
     let has_changed = tokio::select! {
         biased;
         has_changed = Faults::new(world.clone(), hosts.clone(), network.clone()).run() => has_changed,
-        () = outside::cause_faults(world), if world.plan.has_evidence => unreachable!("it runs for ever"),
+        () = outside::inject_faults(world), if world.plan.has_evidence => unreachable!("it runs forever"),
     };
-    outside::mend(world);
+    outside::heal(world);
     if has_changed {
-        membership::settle(&hosts).await.map_err(of("the members come to rest"))?;
+        membership::settle(&hosts).await.map_err(violates("the members come to rest"))?;
     }
 
     if world.plan.has_lasting_faults {
-        liveness::service(world, &hosts).await.map_err(of("service returns"))?;
-        lasting::run(world, &hosts, &network).await.map_err(of("a healthy majority serves"))?;
+        liveness::wait_for_service(world, &hosts).await.map_err(violates("service returns"))?;
+        lasting::run(world, &hosts, &network)
+            .await
+            .map_err(violates("a healthy majority serves"))?;
     }
 
-    let first = liveness::service(world, &hosts).await.map_err(of("service returns"))?;
+    let first =
+        liveness::wait_for_service(world, &hosts).await.map_err(violates("service returns"))?;
     sleep(WATCHED).await;
-    let last = liveness::service(world, &hosts).await.map_err(of("service goes on"))?;
+    let last =
+        liveness::wait_for_service(world, &hosts).await.map_err(violates("service goes on"))?;
     stop.store(true, Ordering::Relaxed);
-    while asking.join_next().await.is_some() {}
+    while client_tasks.join_next().await.is_some() {}
     if world.plan.has_evidence {
         auditors::finish(world, &hosts).await?;
     }
-    liveness::agreement(&hosts).await.map_err(of("the nodes come to agree"))?;
-    let end = liveness::end(&hosts).await.map_err(of("everything can be read"))?;
+    liveness::wait_for_agreement(&hosts).await.map_err(violates("the nodes come to agree"))?;
+    let end =
+        liveness::read_final_state(&hosts).await.map_err(violates("everything can be read"))?;
 
-    clocks::check_goes_on(first, last).map_err(of("the clock goes on"))?;
+    clocks::check_advances(first, last).map_err(violates("the clock goes on"))?;
     let searches_given_up = check_history(world, &end)?;
-    clocks::check_right(world, &hosts, &end).await.map_err(of("the clock is right in the end"))?;
+    clocks::check_accuracy(world, &hosts, &end)
+        .await
+        .map_err(violates("the clock is right in the end"))?;
     if world.plan.retention_ms.is_some() {
         archived::finish(world, &hosts).await?;
     }
-    check_alarms(world).map_err(of("no false alarm"))?;
+    check_alarms(world).map_err(violates("no false alarm"))?;
     Ok(searches_given_up)
 }
 
-/// Checks that no node has reported a forgery. The counters are those of the process, which has only this run.
+/// Checks that no node has reported a forgery. The metrics are process-wide, and this process executes only one run.
 fn check_alarms(world: &World) -> Result<(), String> {
     let conflicts = metrics().witness_requests.with_label_values(&[witness::NAME, "conflict"]);
     if conflicts.get() > 0 {
         return Err("a node has reported a conflict with the witness".to_owned());
     }
     // A file that cannot be read is reported in the same way.
-    if metrics().audit_differences.get() > 0 && !world.faults().contains_key("damaged file") {
+    if metrics().audit_differences.get() > 0 && !world.faults().contains_key("corrupt file") {
         return Err("a node has reported that an audit log differs".to_owned());
     }
     Ok(())
 }
 
-/// Checks what the clients were told. Returns as [`go_through`].
-fn check_history(world: &World, end: &liveness::End) -> Result<u64, (&'static str, String)> {
-    let of = |invariant| move |what| (invariant, what);
+/// Checks the responses that the clients received. Returns the same kind of result as [`run_phases`].
+fn check_history(world: &World, end: &liveness::FinalState) -> Result<u64, (&'static str, String)> {
+    let violates = |invariant| move |details| (invariant, details);
     let history = lock(&world.history);
-    clocks::check_order(&history).map_err(of("the clock never goes back"))?;
-    limits::check(&history).map_err(of("never over a limit"))?;
-    once::check_counts(&history, &end.counts).map_err(of("exactly once"))?;
+    clocks::check_order(&history).map_err(violates("the clock never goes back"))?;
+    limits::check(&history).map_err(violates("never over a limit"))?;
+    once::check_counts(&history, &end.counts).map_err(violates("exactly once"))?;
     for (stored, now_ms) in &end.reserved {
-        reserved::check(&history, stored, *now_ms).map_err(of("settled exactly once"))?;
+        reserved::check(&history, stored, *now_ms).map_err(violates("settled exactly once"))?;
     }
-    // With an archive, entries have left the nodes. `archived.rs` checks where they are.
+    // With an archive, entries have left the nodes. `invariants/archived.rs` checks where they are.
     let logged = world.plan.retention_ms.map(|_| logged_by_clients(world));
     for (node, entries) in &end.entries {
         let entries = logged.as_ref().unwrap_or(entries);
-        once::check_entries(&history, *node, entries).map_err(of("exactly once"))?;
+        once::check_entries(&history, *node, entries).map_err(violates("exactly once"))?;
     }
-    linearizable::check_counters(&history).map_err(of("linearizable"))?;
-    linearizable::check_reads_of_entries(&history).map_err(of("linearizable"))?;
-    search::check(&history).map_err(of("linearizable"))
+    linearizable::check_counters(&history).map_err(violates("linearizable"))?;
+    linearizable::check_reads_of_entries(&history).map_err(violates("linearizable"))?;
+    search::check(&history).map_err(violates("linearizable"))
 }
 
-/// The texts of the clients' entries that were ever on a disk, oldest first.
+/// Returns the texts of all client entries that were ever written to a disk, oldest first.
 fn logged_by_clients(world: &World) -> Vec<Bytes> {
     let trees = lock(&world.trees);
     let texts = trees.entries().iter().map(|entry| entry.text.clone());
-    texts.filter(|text| workload::number_in(text).is_some()).collect()
+    texts.filter(|text| workload::entry_number(text).is_some()).collect()
 }

@@ -13,23 +13,23 @@ use tallykeep_query::Scope;
 
 /// A limit that is never reached.
 pub const COUNT_LIMIT: u64 = 1_000_000_000;
-/// No window of such a limiter ends before the simulation does.
+/// A window length that exceeds the duration of any simulation.
 const LONG_MS: u64 = 24 * 60 * 60 * 1000;
 
 pub const COUNTERS: u64 = 2;
-/// Limiters whose requests are reserved.
+/// Number of limiters that clients create reservations on.
 pub const RESERVERS: u64 = 2;
-/// The requests of a reservation.
+/// Number of requests in each reservation.
 pub const RESERVED: u64 = 3;
-/// Most reservations are committed sooner.
+/// Time to live of a reservation. Most reservations are committed sooner.
 const RESERVED_MS: u64 = 4_000;
 pub const LIMITERS: u64 = 6;
 pub const CONTENDED: u64 = 4;
-/// The amount of a refund, which is more than some of the limiters can count.
+/// The amount of a refund. It exceeds the limit of some limiters.
 pub const REFUNDED: u64 = 2;
 
-/// The limit and the window, in ms, of a limiter that is never reset. Half of the windows are long.
-pub fn limited(key: u64) -> (u64, u64) {
+/// Returns the limit and the window, in ms, of a limiter that is never reset.
+pub fn limit_and_window(key: u64) -> (u64, u64) {
     match key {
         0 => (5, LONG_MS),
         1 => (40, LONG_MS),
@@ -40,8 +40,8 @@ pub fn limited(key: u64) -> (u64, u64) {
     }
 }
 
-/// The limit of a limiter that is reset and refunded.
-pub fn contended(key: u64) -> u64 {
+/// Returns the limit of a limiter that clients reset and refund.
+pub fn contended_limit(key: u64) -> u64 {
     key + 1
 }
 
@@ -60,12 +60,12 @@ pub fn count_check(key: u64) -> Check {
 }
 
 pub fn limited_check(key: u64) -> Check {
-    let (requests, window_ms) = limited(key);
+    let (requests, window_ms) = limit_and_window(key);
     check("limited", key, requests, window_ms)
 }
 
 pub fn contended_check(key: u64) -> Check {
-    check("contended", key, contended(key), LONG_MS)
+    check("contended", key, contended_limit(key), LONG_MS)
 }
 
 pub fn reserved_check(key: u64) -> Check {
@@ -78,12 +78,12 @@ pub fn reserve(key: u64) -> CheckAll {
     CheckAll { checks: vec![reserved_check(key)], reserve: Some(reserve) }
 }
 
-/// The limiter of a reservation that is not settled, or of any other.
-pub fn reserver(record: &ReservationRecord) -> Option<usize> {
+/// Returns the key of the limiter that a reservation belongs to.
+pub fn reservation_key(record: &ReservationRecord) -> Option<usize> {
     (0..RESERVERS).position(|key| record.object == Some(reserved_check(key).object.id))
 }
 
-/// What the requests of a reservation really cost: nothing, less than was reserved, or more.
+/// Returns the actual cost of a reservation: zero, or less or more than was reserved.
 pub fn real_cost(id: &[u8; 16]) -> u64 {
     id.iter().map(|byte| u64::from(*byte)).sum::<u64>() % 5
 }
@@ -113,13 +113,13 @@ fn audit_namespace() -> Namespace {
     Namespace::new("simulation-AuditLogger")
 }
 
-/// The `action` of an entry.
+/// Returns the `action` field of the entry with this number.
 pub fn action(number: u64) -> String {
     format!("action-{number}")
 }
 
-/// The number in an entry's body.
-pub fn number_in(body: &[u8]) -> Option<u64> {
+/// Extracts the entry number from an entry's body.
+pub fn entry_number(body: &[u8]) -> Option<u64> {
     let body: serde_json::Value = serde_json::from_slice(body).ok()?;
     body["action"].as_str()?.strip_prefix("action-")?.parse().ok()
 }
@@ -127,17 +127,17 @@ pub fn number_in(body: &[u8]) -> Option<u64> {
 pub fn log(number: u64) -> Operation {
     let namespace = audit_namespace();
     let mut terms = Terms::default();
-    terms[Field::Type as usize] = Some(audit::term("simulated"));
-    terms[Field::Action as usize] = Some(audit::term(&action(number)));
+    terms[Field::Type as usize] = Some(audit::term_hash("simulated"));
+    terms[Field::Action as usize] = Some(audit::term_hash(&action(number)));
     // Some entries need more than one packet.
     let text = "x".repeat(if number.is_multiple_of(8) { 2_000 } else { 0 });
     let members =
         format!(r#""type":"simulated","action":"{}","details":{{"x":"{text}"}}"#, action(number));
     let shard = ShardRef::Day { key: *namespace.key() };
-    Operation::Log(NewEntry { shard, terms, members: Bytes::from(members) })
+    Operation::Log(NewEntry { shard, terms, fields: Bytes::from(members) })
 }
 
-/// All entries.
+/// Returns the query scope that covers all of the clients' entries.
 pub fn all_entries() -> Scope {
     Scope::Namespace(audit_namespace().id())
 }

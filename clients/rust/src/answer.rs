@@ -1,4 +1,4 @@
-//! Answers of nodes.
+//! Responses from nodes.
 
 use bytes::Bytes;
 use reqwest::StatusCode;
@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::fallback::Policy;
 use crate::limiter::{Decision, Reserved};
 
-/// A node's answer to a [`Request`](crate::Request): a result or an error.
+/// A node's response to a [`Request`](crate::Request): a result or an error.
 #[derive(Debug)]
 pub struct Answer {
     pub(crate) status: u16,
@@ -25,7 +25,7 @@ impl Answer {
         Self { status, body, stream: None, is_from_leader: false, existed: None }
     }
 
-    /// Whether a reset at the root has found a count; `None` for other requests.
+    /// Returns whether the limiter had a count, for a response to `POST /reset`. Returns `None` for other requests.
     pub fn existed(&self) -> Option<bool> {
         self.existed
     }
@@ -43,51 +43,52 @@ impl Answer {
     /// Parses the body of a 200 as JSON.
     ///
     /// # Errors
-    /// [`ErrorKind::Request`](crate::ErrorKind::Request) if the request was refused,
+    /// [`ErrorKind::Request`](crate::ErrorKind::Request) if the request was rejected,
     /// [`ErrorKind::Protocol`](crate::ErrorKind::Protocol) if the body does not match `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         self.refuse()?;
-        self.any_json()
+        self.parse_body()
     }
 
-    /// Parses the decision of a check. A refused check has one too.
+    /// Parses the decision of a check, whether it was allowed or denied.
     ///
     /// # Errors
     /// Same as [`Answer::json`].
     pub fn decision(&self) -> Result<Decision> {
-        self.decided(|decision: &Decision| decision.allowed)
+        self.parse_decision(|decision: &Decision| decision.allowed)
     }
 
-    /// Parses the answer to `POST /reserve`, which has a decision too.
+    /// Parses the response to `POST /reserve`, which includes a decision.
     ///
     /// # Errors
     /// Same as [`Answer::json`].
     pub fn reserved(&self) -> Result<Reserved> {
-        self.decided(|reserved: &Reserved| reserved.decision.allowed)
+        self.parse_decision(|reserved: &Reserved| reserved.decision.allowed)
     }
 
-    /// Whether a 429 is a limiter's, and not that of a token's or a proxy's rate limit.
+    /// Returns true if the body contains a limiter's decision. This distinguishes a denial from a 429 of a token's or a
+    /// proxy's rate limit.
     pub(crate) fn has_decision(&self) -> bool {
         #[derive(Deserialize)]
         struct Decided {
             allowed: Option<IgnoredAny>,
         }
-        self.any_json::<Decided>().is_ok_and(|decided| decided.allowed.is_some())
+        self.parse_body::<Decided>().is_ok_and(|decided| decided.allowed.is_some())
     }
 
-    fn decided<T: DeserializeOwned>(&self, is_allowed: impl Fn(&T) -> bool) -> Result<T> {
+    fn parse_decision<T: DeserializeOwned>(&self, is_allowed: impl Fn(&T) -> bool) -> Result<T> {
         if self.status != 429 || !self.has_decision() {
             self.refuse()?;
         }
-        let decided = self.any_json()?;
+        let decided = self.parse_body()?;
         if is_allowed(&decided) != (self.status == 200) {
-            return Err(self.foreign("contradicts its status"));
+            return Err(self.protocol_error("contradicts its status"));
         }
         Ok(decided)
     }
 
-    /// Parses the results of a batch of `count` items. Each result has the form of a single
-    /// request's answer, plus its `status`.
+    /// Parses the results of a batch of `count` items. Each result has the form of a single request's response, plus
+    /// its `status`.
     ///
     /// # Errors
     /// Same as [`Answer::json`].
@@ -107,40 +108,41 @@ impl Answer {
             policies: Vec<Policy>,
         }
         self.refuse()?;
-        let Results { results, policies } = self.any_json()?;
+        let Results { results, policies } = self.parse_body()?;
         match results.len() == count {
             true => Ok((results, policies)),
             false => {
-                Err(self.foreign("has a different number of results than the batch has items"))
+                Err(self
+                    .protocol_error("has a different number of results than the batch has items"))
             }
         }
     }
 
-    /// Returns the answer's error, unless its status is 200.
+    /// Returns an error unless the response's status is 200.
     pub fn refuse(&self) -> Result<()> {
         let status = self.status;
         if status == 200 {
             return Ok(());
         }
         let (detail, code) = self.problem();
-        let message = format!("tallykeep answered {status}: {detail}");
-        Err(Error::of_answer(message, status, code).with_detail(detail))
+        let message = format!("tallykeep returned {status}: {detail}");
+        Err(Error::from_status(message, status, code).with_detail(detail))
     }
 
     /// Parses the body, whatever the status.
-    pub(crate) fn any_json<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
+    pub(crate) fn parse_body<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
         serde_json::from_slice(&self.body)
-            .map_err(|error| self.foreign("has an unexpected format").with_source(error))
+            .map_err(|error| self.protocol_error("has an unexpected format").with_source(error))
     }
 
-    /// The error of an answer that no tallykeep node sends.
-    pub(crate) fn foreign(&self, what: &str) -> Error {
-        let message = format!("the answer {what}: it did not come from tallykeep");
-        Error::of_foreign(message, self.status)
+    /// Returns the error for a response that no tallykeep node would send.
+    pub(crate) fn protocol_error(&self, reason: &str) -> Error {
+        let message = format!("the response {reason}: it did not come from tallykeep");
+        Error::protocol(message, self.status)
     }
 
-    /// The `detail` and the `code` of a problem (RFC 9457). If an answer has no `detail`, such as a
-    /// proxy's, its status phrase is used.
+    /// Returns the `detail` and the `code` of a problem response (RFC 9457). If there is no `detail`, as in a proxy's
+    /// response, the status phrase is used.
     pub(crate) fn problem(&self) -> (String, Option<String>) {
         #[derive(Default, Deserialize)]
         struct Problem {

@@ -1,4 +1,4 @@
-//! Checks or entries that wait to travel together, and the result of each. No I/O.
+//! Queues checks or entries into batches, and splits the batch responses. No I/O.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,22 +12,22 @@ use crate::answer::Answer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fallback::Policy;
 
-/// A node accepts no more items in a batch.
+/// Maximum number of items that a node accepts in a batch.
 const ITEMS_MAX: usize = 1_000;
 /// A node accepts bodies of 1 MiB. The rest is for the JSON around the items.
 const BYTES_MAX: usize = (1 << 20) - 2 * ITEMS_MAX;
 const IN_FLIGHT_MAX: usize = 4;
 const WAITING_MAX: usize = 100;
 
-/// What an item would have got as a single request, and the policies that its batch has listed.
+/// The response that an item would have received as a single request, and the policies listed in its batch's response.
 pub(crate) type Outcome = (Answer, Arc<[Policy]>);
 
-/// The JSON of a check or an entry, and the way to its caller.
+/// The JSON of a check or an entry, and the channel that returns its outcome to the caller.
 pub(crate) type Item = (Vec<u8>, oneshot::Sender<Result<Outcome>>);
 
 pub(crate) struct Batch {
     pub(crate) items: Vec<Item>,
-    /// That of its first item. Batches are sent in order, so none waits beyond its deadline.
+    /// The deadline of the first item. Batches are sent in order, so no item waits beyond its deadline.
     pub(crate) deadline: Instant,
     bytes: usize,
 }
@@ -35,7 +35,7 @@ pub(crate) struct Batch {
 #[derive(Default)]
 pub(crate) struct Queue {
     waiting: VecDeque<Batch>,
-    /// The tasks that send batches, each one at a time.
+    /// Number of tasks that send batches. Each task sends one batch at a time.
     senders: usize,
 }
 
@@ -63,7 +63,7 @@ impl Queue {
         Ok(needs_sender)
     }
 
-    /// The oldest batch. If there is none, the task that has asked must end.
+    /// Removes and returns the oldest batch. If this returns `None`, the calling task must exit.
     pub(crate) fn pop(&mut self) -> Option<Batch> {
         let batch = self.waiting.pop_front();
         self.senders -= usize::from(batch.is_none());
@@ -71,7 +71,7 @@ impl Queue {
     }
 }
 
-/// Splits the answer to a batch of `count` items.
+/// Splits the response to a batch of `count` items into one outcome per item.
 pub(crate) fn split(answer: &Answer, count: usize) -> Result<Vec<Outcome>> {
     #[derive(Deserialize)]
     struct Status {
@@ -80,8 +80,9 @@ pub(crate) fn split(answer: &Answer, count: usize) -> Result<Vec<Outcome>> {
     let (results, policies) = answer.batch::<&RawValue>(count)?;
     let policies = Arc::from(policies);
     let outcome = |result: &RawValue| {
-        let Status { status } = serde_json::from_str(result.get())
-            .map_err(|error| answer.foreign("has a result without status").with_source(error))?;
+        let Status { status } = serde_json::from_str(result.get()).map_err(|error| {
+            answer.protocol_error("has a result without status").with_source(error)
+        })?;
         let body = answer.body.slice_ref(result.get().as_bytes());
         Ok((Answer::new(status, body), Arc::clone(&policies)))
     };

@@ -10,7 +10,7 @@ use crate::calls::Calls;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::failover::Nodes;
-use crate::fallback::{Fallback, Local};
+use crate::fallback::{Fallback, FallbackLimiter};
 use crate::limiter::{Limit, check_limits};
 use crate::transport::Transport;
 
@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const HEDGE_DELAY: Duration = Duration::from_secs(2);
 const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// Covers the 5 s in which a node carries out a request or gives up, and the difference between clocks.
+/// Covers the 5 s within which a node executes a request or gives up, plus clock skew.
 const KEY_MARGIN: Duration = Duration::from_secs(60);
 /// Shorter than the 75 s after which a node closes an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(60);
@@ -69,14 +69,14 @@ impl Builder {
         self
     }
 
-    /// What decides a check if the cluster does not: [`Fallback::Local`] by default.
+    /// Sets how checks are decided during an outage: [`Fallback::Local`] by default.
     pub fn fallback(mut self, fallback: Fallback) -> Self {
         self.fallback = fallback;
         self
     }
 
-    /// The limits by which [`Fallback::Local`] counts a type whose policy this client has never seen in
-    /// an answer. By default, such checks are refused.
+    /// Sets the limits that [`Fallback::Local`] uses for a type whose policy this client has never seen in a response.
+    /// By default, such checks are denied.
     pub fn fallback_limit(mut self, limits: impl IntoIterator<Item = Limit>) -> Self {
         self.fallback_limits = limits.into_iter().collect();
         self
@@ -94,14 +94,15 @@ impl Builder {
         self
     }
 
-    /// How long a query, an export or a [`Request`](crate::Request) without a key waits for a node before
-    /// the next is asked too: 1 ms to 600 s, 2 s by default.
+    /// Sets how long a query, an export or a [`Request`](crate::Request) without a key waits for a node before it is
+    /// also sent to the next node: 1 ms to 600 s, 2 s by default.
     pub fn hedge_delay(mut self, delay: Duration) -> Self {
         self.hedge_delay = delay;
         self
     }
 
-    /// Whether calls continue until their timeout while no node accepts a connection. By default, they end.
+    /// Sets whether calls keep retrying until their timeout while no node accepts a connection. By default, they fail
+    /// immediately.
     pub fn wait_for_ready(mut self, wait: bool) -> Self {
         self.wait_for_ready = wait;
         self
@@ -132,7 +133,7 @@ impl Builder {
         }
         let mut endpoints = Vec::with_capacity(self.endpoints.len());
         for text in &self.endpoints {
-            let endpoint = endpoint(text)?;
+            let endpoint = parse_endpoint(text)?;
             if endpoints.contains(&endpoint) {
                 return Err(Error::argument("duplicate endpoint"));
             }
@@ -158,10 +159,10 @@ impl Builder {
             })?;
             Ok(Transport::new(http, self.token.clone(), key_ttl))
         };
-        Ok(Client::of(Calls {
+        Ok(Client::from_calls(Calls {
             api: self.api,
             nodes: Nodes::new(endpoints, self.hedge_delay, self.wait_for_ready),
-            local: Local::new(self.fallback, self.fallback_limits),
+            local: FallbackLimiter::new(self.fallback, self.fallback_limits),
             timeout: self.timeout,
             new_transport: Box::new(new_transport),
             outage: Mutex::default(),
@@ -175,7 +176,7 @@ impl Builder {
         // Without this, reqwest needs the program's default crypto provider, and panics if there is none.
         let config = match has_tls {
             true => crate::tls::config(self.ca_pem.as_deref())?,
-            false => crate::tls::nobody(),
+            false => crate::tls::untrusting_config(),
         };
         Ok(move |http: ClientBuilder| http.tls_backend_preconfigured(config.clone()))
     }
@@ -189,11 +190,11 @@ impl Builder {
     }
 }
 
-/// Follows no redirects, because other servers must not get the token. Ignores proxies of the
-/// environment, because the endpoints say where calls go.
+/// Returns the base HTTP client settings. Redirects are not followed, because other servers must not receive the token.
+/// Proxy environment variables are ignored, because the endpoints determine where calls go.
 fn default_http() -> ClientBuilder {
     reqwest::Client::builder()
-        // The same, whatever features of reqwest other crates turn on.
+        // Keeps the protocol fixed, whichever features of reqwest other crates enable.
         .http1_only()
         .redirect(redirect::Policy::none())
         .no_proxy()
@@ -201,7 +202,7 @@ fn default_http() -> ClientBuilder {
         .user_agent(concat!("tallykeep-rust/", env!("CARGO_PKG_VERSION")))
 }
 
-fn endpoint(text: &str) -> Result<String> {
+fn parse_endpoint(text: &str) -> Result<String> {
     let url = Url::parse(text)
         .ok()
         .filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host())
@@ -260,7 +261,7 @@ mod tests {
         for key in ["", "é", "a\n", &"k".repeat(256)] {
             assert_eq!(client.with_idempotency_key(key).unwrap_err().kind(), ErrorKind::Argument);
         }
-        assert_eq!(endpoint("http://A:1/").unwrap(), "http://a:1");
-        assert_eq!(endpoint("https://b/base/").unwrap(), "https://b/base");
+        assert_eq!(parse_endpoint("http://A:1/").unwrap(), "http://a:1");
+        assert_eq!(parse_endpoint("https://b/base/").unwrap(), "https://b/base");
     }
 }

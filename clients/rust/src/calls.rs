@@ -13,37 +13,37 @@ use crate::api::{Api, Check, Kind};
 use crate::batch::{self, Batch, Outcome, Queue};
 use crate::error::{Error, Result};
 use crate::failover::Nodes;
-use crate::fallback::Local;
+use crate::fallback::FallbackLimiter;
 use crate::lock;
 use crate::outage::Outage;
 use crate::request::Request;
 use crate::transport::Transport;
 
-/// The most single requests in flight. Each needs a connection.
+/// Maximum number of unbatched requests in flight. Each needs its own connection.
 const SINGLES_MAX: usize = 64;
 
-/// What the clones of a client share.
+/// The state that all clones of a client share.
 pub(crate) struct Calls {
     pub(crate) api: Api,
     pub(crate) nodes: Nodes,
-    pub(crate) local: Local,
+    pub(crate) local: FallbackLimiter,
     pub(crate) timeout: Duration,
     pub(crate) new_transport: Box<dyn Fn() -> Result<Transport> + Send + Sync>,
     pub(crate) outage: Mutex<Outage>,
     pub(crate) sessions: Mutex<Vec<Arc<Session>>>,
-    /// The process that made the client.
+    /// The id of the process that created the client.
     pub(crate) process_id: u32,
 }
 
-/// What belongs to one Tokio runtime. Connections and batches are driven by its tasks, so they would
-/// stand still for the calls of another runtime whenever this one is not running.
+/// The connections and batch queues of one Tokio runtime. That runtime's tasks drive them, so sharing them with another
+/// runtime would stall its calls whenever this one is not running.
 pub(crate) struct Session {
     runtime: runtime::Id,
     /// A task that ends only with the runtime.
     sentinel: AbortHandle,
     transport: Transport,
     singles: Semaphore,
-    /// By [`Kind`].
+    /// One queue for each [`Kind`].
     queues: [Mutex<Queue>; 2],
 }
 
@@ -54,7 +54,7 @@ impl Drop for Session {
 }
 
 impl Calls {
-    /// Fails after a fork: the parent has the same connections, and could read the child's answers.
+    /// Fails after a fork, because the parent has the same connections and could read the child's responses.
     pub(crate) fn check_process(&self) -> Result<()> {
         let message =
             "this client was created before the process forked: create a new one after the fork";
@@ -80,19 +80,27 @@ impl Calls {
         Ok(session)
     }
 
-    /// Sends a request by itself: to any node, or once to this `node`.
-    pub(crate) async fn single(&self, request: &Request, node: Option<usize>) -> Result<Answer> {
+    /// Sends a request without batching: with failover across all nodes, or exactly once to `node` if given.
+    pub(crate) async fn send_single(
+        &self,
+        request: &Request,
+        node: Option<usize>,
+    ) -> Result<Answer> {
         let (session, deadline) = (self.session()?, Instant::now() + self.timeout);
         let permit = timeout_at(deadline, session.singles.acquire()).await;
         let _permit = permit.map_err(|_| Error::unsent())?;
         match node {
-            None => self.ask(&session, request, deadline).await,
-            Some(node) => self.nodes.ask_one(node, &session.transport, request, deadline).await,
+            None => self.send(&session, request, deadline).await,
+            Some(node) => self.nodes.send_to(node, &session.transport, request, deadline).await,
         }
     }
 
-    /// Sends an item in a batch. A task of its own does that, so that no caller depends on another.
-    pub(crate) async fn batched(self: &Arc<Self>, kind: Kind, item: Vec<u8>) -> Result<Outcome> {
+    /// Sends an item as part of a batch. A separate task sends the batch, so that no caller depends on another.
+    pub(crate) async fn send_batched(
+        self: &Arc<Self>,
+        kind: Kind,
+        item: Vec<u8>,
+    ) -> Result<Outcome> {
         let (session, (sender, receiver)) = (self.session()?, oneshot::channel());
         let deadline = Instant::now() + self.timeout;
         if lock(&session.queues[kind as usize]).push((item, sender), deadline)? {
@@ -116,11 +124,11 @@ impl Calls {
         if items.is_empty() {
             return;
         }
-        let answer = self.ask(session, &self.api.batch(kind, &items), batch.deadline).await;
+        let answer = self.send(session, &self.api.batch(kind, &items), batch.deadline).await;
         let outcomes = match answer.and_then(|answer| batch::split(&answer, items.len())) {
             Ok(outcomes) => outcomes.into_iter().map(Ok).collect::<Vec<_>>(),
             Err(error) => {
-                // With the key of a whole batch, none of its calls could be repeated.
+                // The key belongs to the whole batch, so it cannot be used to retry a single call.
                 let error = if items.len() == 1 { error } else { error.without_key() };
                 items.iter().map(|_| Err(error.clone())).collect()
             }
@@ -131,9 +139,14 @@ impl Calls {
         }
     }
 
-    async fn ask(&self, session: &Session, request: &Request, deadline: Instant) -> Result<Answer> {
-        let answer = self.nodes.ask(&session.transport, request, deadline).await;
-        // A request whose deadline passed while it waited for its turn says nothing about the cluster.
+    async fn send(
+        &self,
+        session: &Session,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Answer> {
+        let answer = self.nodes.send(&session.transport, request, deadline).await;
+        // A request that timed out in the client's queue is no evidence of an outage.
         let is_unsent = answer.as_ref().is_err_and(|error| error.nodes().is_empty());
         if request.asks_for_decision && !is_unsent {
             lock(&self.outage).record(answer.as_ref().err(), Instant::now());
@@ -141,18 +154,19 @@ impl Calls {
         answer
     }
 
-    /// In a known outage, returns its error, and probes for its end with `check` at no cost.
+    /// During a known outage, returns the outage's error, and probes for recovery in the background by sending `check`
+    /// with a cost of 0.
     pub(crate) fn check_outage(self: &Arc<Self>, check: &Check<'_>) -> Result<()> {
         let (mut outage, now) = (lock(&self.outage), Instant::now());
-        let Some(error) = outage.known(now).cloned() else { return Ok(()) };
+        let Some(error) = outage.current_error(now).cloned() else { return Ok(()) };
         let deadline = now + self.timeout;
         if outage.begin_probe(now, deadline) {
             drop(outage);
             let (calls, session) = (Arc::clone(self), self.session()?);
             let request = self.api.batch(Kind::Checks, &[check.probe()]);
             tokio::spawn(async move {
-                // All that matters of the result is in `outage`.
-                let _ = calls.ask(&session, &request, deadline).await;
+                // `send` records the result in `outage`.
+                let _ = calls.send(&session, &request, deadline).await;
                 lock(&calls.outage).end_probe(now);
             });
         }

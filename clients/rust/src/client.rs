@@ -24,16 +24,16 @@ use crate::stream::Stream;
 
 const KEY_BYTES_MAX: usize = 255;
 
-/// A client of a tallykeep cluster. Create it once and reuse it: it keeps connections open, knows the
-/// leader, and has the counts of the [`Fallback`]. Clones share all that.
+/// A client of a tallykeep cluster. Create it once and reuse it: it keeps connections open, tracks the leader, and
+/// stores the counts of the [`Fallback`]. Clones share all of that.
 ///
-/// Calls need a Tokio runtime with time and I/O enabled. Checks and entries that are made at the same
-/// time travel together. The cluster may still carry out a call that is dropped.
+/// Calls need a Tokio runtime with time and I/O enabled. Concurrent checks and log entries are sent in batches. The
+/// cluster may still execute a call whose future is dropped.
 ///
 /// A process that forks must create its client after the fork, like its runtime. In the child, all
 /// calls of an older client fail with [`ErrorKind::Argument`].
 ///
-/// The [`ErrorKind`] of an error says what went wrong. With [`ErrorKind::Argument`] nothing was sent.
+/// An error's [`ErrorKind`] classifies the failure. With [`ErrorKind::Argument`], nothing was sent.
 ///
 /// [`ErrorKind`]: crate::ErrorKind
 /// [`ErrorKind::Argument`]: crate::ErrorKind::Argument
@@ -42,19 +42,19 @@ pub struct Client {
     calls: Arc<Calls>,
     /// The `Idempotency-Key`, if the caller chose it.
     key: Option<String>,
-    /// The index of the endpoint to ask, if the client asks only one.
+    /// The index of the endpoint to use, if this clone is pinned to one node.
     node: Option<usize>,
 }
 
 impl Client {
-    pub(crate) fn of(calls: Calls) -> Self {
+    pub(crate) fn from_calls(calls: Calls) -> Self {
         Self { calls: Arc::new(calls), key: None, node: None }
     }
 
     /// Creates a client of these nodes with default settings. [`Client::builder`] can change them.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::Argument`] if the endpoints are not valid. Its message says what they must be.
+    /// [`crate::ErrorKind::Argument`] if the endpoints are invalid. The message describes the expected form.
     pub fn new<I>(endpoints: I) -> Result<Self>
     where
         I: IntoIterator<Item: Into<String>>,
@@ -71,9 +71,9 @@ impl Client {
         Builder::new(endpoints.into_iter().map(Into::into).collect())
     }
 
-    /// Returns a clone that sends every change by itself, with this key: `check`, `charge`, `refund`,
-    /// `reserve`, `reset` and `log`. The cluster carries out calls with the same key and the same arguments
-    /// once. Use the clone for one call and its repetitions.
+    /// Returns a clone that sends each write unbatched, with this idempotency key: `check`, `charge`, `refund`,
+    /// `reserve`, `reset` and `log`. The cluster executes calls with the same key and the same arguments only once. Use
+    /// the clone for one call and its retries.
     ///
     /// # Errors
     /// [`crate::ErrorKind::Argument`] unless the key has 1 to 255 printable ASCII characters.
@@ -87,8 +87,8 @@ impl Client {
         Ok(Self { key: Some(key.to_owned()), ..self.clone() })
     }
 
-    /// Returns, for each endpoint, its URL and a clone that asks only this node, without retries.
-    /// Use it to check the state of each node.
+    /// Returns, for each endpoint, its URL and a clone that sends requests only to that node, without retries. Use it
+    /// to check the state of each node.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, Self)> {
         let of_node = |(index, endpoint)| (endpoint, Self { node: Some(index), ..self.clone() });
         self.calls.nodes.endpoints.iter().map(String::as_str).enumerate().map(of_node)
@@ -97,20 +97,21 @@ impl Client {
     /// Sends a request to any endpoint of the API, with the same retries as the other methods.
     ///
     /// # Errors
-    /// Any [`crate::ErrorKind`], but not for a refused request: [`Answer::json`] returns that error.
+    /// Any [`crate::ErrorKind`]. A rejected request is not an error here: [`Answer::json`] returns that error.
     pub async fn call(&self, request: &Request) -> Result<Answer> {
         let keyed = self.key.as_ref().filter(|_| request.has_own_key).map(|key| Request {
             key: Some(key.clone()),
             has_own_key: false,
             ..request.clone()
         });
-        self.calls.single(keyed.as_ref().unwrap_or(request), self.node).await
+        self.calls.send_single(keyed.as_ref().unwrap_or(request), self.node).await
     }
 
-    /// Like [`Client::call`], but streams the answer: for `/admin/backup` and `/admin/tail`.
+    /// Sends a request like [`Client::call`], but streams the response body. Use it for `/admin/backup` and
+    /// `/admin/tail`.
     ///
     /// # Errors
-    /// Any [`crate::ErrorKind`], until the answer begins. [`Stream::next`] returns later errors.
+    /// Any [`crate::ErrorKind`], until the response starts. [`Stream::next`] returns later errors.
     pub async fn stream(&self, request: &Request) -> Result<Stream> {
         let answer = self.call(&Request { is_streamed: true, ..request.clone() }).await?;
         answer.refuse()?;
@@ -120,15 +121,15 @@ impl Client {
 
     /// Counts a request against the limiter `type:identifier`, or `identifier` without a `type_`.
     ///
-    /// `type_` is a name that you choose, of 1 to 512 bytes. Limits with the same `type_` share one
-    /// count. `limits` is a [`Limit`], or up to 8 with different names or windows: a request is counted in
-    /// all of them, or in none. With `None`, the cluster applies its stored policy for `type_`
-    /// (`tallykeep policy`), and it is an error if there is none. Outsiders may choose the `identifier`,
-    /// so one that the cluster would refuse is counted under another name: an empty one becomes `-`,
-    /// control characters are escaped, and a text over 512 bytes is cut and gets its digest.
+    /// `type_` is a name that you choose, of 1 to 512 bytes. Limits with the same `type_` share one count. `limits` is
+    /// a [`Limit`], or up to 8 with different names or windows: a request is counted in all of them, or in none. With
+    /// `None`, the cluster applies its stored policy for `type_` (`tallykeep policy`), and it is an error if there is
+    /// none. The `identifier` may be untrusted input, so one that the cluster would reject is sanitized: an empty one
+    /// becomes `-`, control characters are escaped, and a text over 512 bytes is truncated and suffixed with its
+    /// digest.
     ///
     /// # Errors
-    /// A mistake, such as a wrong token. A request over the limit is not an error, and in an outage the
+    /// A usage error, such as a wrong token. A request over the limit is not an error, and in an outage the
     /// [`Fallback`] decides.
     pub async fn check(
         &self,
@@ -143,8 +144,8 @@ impl Client {
     /// limit name, such as `[("tokens", 1_800)]`.
     ///
     /// # Errors
-    /// As [`Client::check`]. A cost that is higher than a limit is refused. So is one with a name that
-    /// no limit has, but with [`Fallback::Fail`] that is an error.
+    /// See [`Client::check`]. A cost that exceeds a limit is denied. A cost with a name that no limit has is denied
+    /// too, or is an error with [`Fallback::Fail`].
     pub async fn check_with_cost(
         &self,
         identifier: &str,
@@ -156,66 +157,65 @@ impl Client {
         Ok(self.decide(&check).await?.decision)
     }
 
-    /// Decides a check or a reservation: by the cluster, or else by the fallback.
+    /// Gets the decision on a check or a reservation from the cluster, or from the fallback in an outage.
     async fn decide(&self, check: &Check<'_>) -> Result<Reserved> {
         self.calls.check_process()?;
         let local = &self.calls.local;
-        // Outsiders may choose a cost, so one that can never be admitted is no mistake.
-        let refuse_name = |error| match local.fallback {
+        // A cost may be untrusted input, so one that can never be admitted is a denial, not an error.
+        let deny_name = |error| match local.fallback {
             Fallback::Fail => Err(error),
-            _ => Ok(local.refuse(&error)),
+            _ => Ok(local.deny_cost(&error)),
         };
         if let Err(error) = check.cost.validate("cost") {
-            return Ok(local.refuse(&error));
+            return Ok(local.deny_cost(&error));
         }
         if let Err(error) = check.cost.validate_names() {
-            return refuse_name(error);
+            return deny_name(error);
         }
-        match self.ask_cluster(check).await {
-            Err(error) if error.code() == Some("cost_exceeds_limit") => Ok(local.refuse(&error)),
-            Err(error) if error.code() == Some("unknown_limit") => refuse_name(error),
-            // The first answer was lost, and the reservation expired before a retry arrived.
+        match self.decide_remotely(check).await {
+            Err(error) if error.code() == Some("cost_exceeds_limit") => Ok(local.deny_cost(&error)),
+            Err(error) if error.code() == Some("unknown_limit") => deny_name(error),
+            // The first response was lost, and the reservation expired before a retry arrived.
             Err(error) if error.code() == Some("reservation_expired") => local.decide(check, error),
             Err(error) if error.is_outage() => local.decide(check, error),
             decided => decided,
         }
     }
 
-    async fn ask_cluster(&self, check: &Check<'_>) -> Result<Reserved> {
+    async fn decide_remotely(&self, check: &Check<'_>) -> Result<Reserved> {
         let Calls { api, local, .. } = &*self.calls;
         if local.fallback != Fallback::Fail {
             self.calls.check_outage(check)?;
         }
         if check.ttl_ms.is_some() {
-            let answer = self.call(&api.for_decision(&["reserve"], json(check))).await?;
+            let answer = self.call(&api.decision_request(&["reserve"], json(check))).await?;
             let reserved = answer.reserved()?;
-            local.learn(check, &api::policies(&answer)?);
+            local.cache_policies(check, &api::parse_policies(&answer)?);
             return Ok(reserved);
         }
-        let (answer, policies) = self.batched(Kind::Checks, json(check)).await?;
-        local.learn(check, &policies);
+        let (answer, policies) = self.send_item(Kind::Checks, json(check)).await?;
+        local.cache_policies(check, &policies);
         Ok(Reserved { decision: answer.decision()?, reservation: None })
     }
 
-    /// Sends an item with others, unless this clone has a key or a node of its own.
-    async fn batched(&self, kind: Kind, item: Vec<u8>) -> Result<Outcome> {
+    /// Sends an item in a shared batch, or alone if this clone has its own idempotency key or is pinned to a node.
+    async fn send_item(&self, kind: Kind, item: Vec<u8>) -> Result<Outcome> {
         if self.key.is_none() && self.node.is_none() {
-            return self.calls.batched(kind, item).await;
+            return self.calls.send_batched(kind, item).await;
         }
         let answer = self.call(&self.calls.api.batch(kind, &[item])).await?;
         Ok(batch::split(&answer, 1)?.remove(0))
     }
 
-    /// Like [`Client::check_with_cost`], but always counts the whole `cost`, also beyond the limit:
-    /// `allowed` is always true. Use it for a cost that is known only afterwards. Checks are then
-    /// refused until there is room again.
+    /// Counts the whole `cost` unconditionally, even beyond the limit: `allowed` is always true. Use it for a cost that
+    /// is known only afterwards. Checks are then denied until the limit has capacity again. The arguments are those of
+    /// [`Client::check_with_cost`].
     ///
-    /// Limits that a `cost` by name does not name count nothing, because the check has counted the request already.
+    /// With a `cost` by name, unlisted limits count nothing, because the check has already counted the request.
     ///
     /// # Errors
-    /// Any [`crate::ErrorKind`]. In an outage the cost may be missing, or it may have been counted all
-    /// the same ([`Error::may_be_carried_out`]). To repeat the call safely, use the same key
-    /// ([`Error::idempotency_key`]).
+    /// Any [`crate::ErrorKind`]. In an outage the cost may or may not have been counted
+    /// ([`Error::may_be_carried_out`]). To retry safely, use the same key ([`Error::idempotency_key`]).
     pub async fn charge(
         &self,
         identifier: &str,
@@ -225,14 +225,14 @@ impl Client {
     ) -> Result<Decision> {
         let charge = Check::new(identifier, type_.into(), limits, cost.into())?;
         charge.cost.validate("cost")?;
-        self.call(&self.calls.api.to_limiters(&["charge"], json(&charge))).await?.decision()
+        self.call(&self.calls.api.limiter_request(&["charge"], json(&charge))).await?.decision()
     }
 
-    /// Gives back requests that a check or a charge has counted, and never more than that. Returns
-    /// how many: of several limits, the most that one gave back. Windows stay the same.
+    /// Refunds requests that a check or a charge has counted, but never more than were counted. Returns the number
+    /// refunded; with several limits, the largest such number. Window boundaries do not change.
     ///
-    /// `amount` is a number for all limits, or one for each limit name, such as `[("tokens", 300)]`.
-    /// Limits that are not in it give nothing back.
+    /// `amount` is a number for all limits, or one for each limit name, such as `[("tokens", 300)]`. Unlisted limits
+    /// are not refunded.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]. In an outage, the same applies as to [`Client::charge`].
@@ -244,13 +244,13 @@ impl Client {
     ) -> Result<u64> {
         let (type_, amount) = (type_.into(), amount.into());
         amount.validate("amount")?;
-        let body = api::correction(&api::limiter(identifier, type_)?, type_, Some(amount));
-        api::refunded(&self.call(&self.calls.api.to_limiters(&["refund"], body)).await?)
+        let body =
+            api::correction_body(&api::limiter_identifier(identifier, type_)?, type_, Some(amount));
+        api::parse_refunded(&self.call(&self.calls.api.limiter_request(&["refund"], body)).await?)
     }
 
-    /// Counts `cost` requests for up to `ttl` (1 ms to a day), if the limits allow that. Afterwards,
-    /// [`Client::commit`] sets what they have really cost. A reservation that is not committed or released
-    /// in time is released by the cluster.
+    /// Reserves `cost` requests for up to `ttl` (1 ms to a day), if the limits allow it. Afterwards, [`Client::commit`]
+    /// sets the actual cost. The cluster releases a reservation that is not committed or released in time.
     ///
     /// # Errors
     /// As [`Client::check`]. A reservation of the [`Fallback`] is settled like any other, with this client.
@@ -266,9 +266,8 @@ impl Client {
         self.decide(&Check { ttl_ms: Some(api::ttl_ms(ttl)?), ..check }).await
     }
 
-    /// Sets what the requests of a reservation have really cost. What they cost less is given back;
-    /// what they cost more is counted too, also beyond the limit. Limits that a `cost` by name does not
-    /// name have cost what was reserved.
+    /// Settles a reservation at its actual cost. Any unused amount is refunded, and any excess is counted, even beyond
+    /// the limit. With a `cost` by name, unlisted limits keep the reserved amount.
     ///
     /// A commit is counted once, however often it is repeated.
     ///
@@ -282,7 +281,7 @@ impl Client {
         self.settle(reservation, "commit", json!({"cost": cost}), locally).await
     }
 
-    /// Gives back everything that a reservation has counted.
+    /// Releases a reservation, and refunds everything that it has counted.
     ///
     /// # Errors
     /// As [`Client::commit`].
@@ -291,7 +290,7 @@ impl Client {
         self.settle(reservation, "release", json!({}), locally).await
     }
 
-    /// Lets a reservation expire `ttl` from now on.
+    /// Sets a reservation to expire `ttl` from now.
     ///
     /// # Errors
     /// As [`Client::commit`]; `reservation_expired` if it has expired.
@@ -304,7 +303,7 @@ impl Client {
     async fn settle(
         &self,
         reservation: &str,
-        what: &str,
+        action: &str,
         body: serde_json::Value,
         locally: impl FnOnce(&mut Counts, u64),
     ) -> Result<()> {
@@ -314,20 +313,20 @@ impl Client {
             locally(&mut local.counts(), local.now_ms());
             return Ok(());
         }
-        self.call(&api.settle(reservation, what, &body)).await?.json::<IgnoredAny>().map(drop)
+        self.call(&api.settle(reservation, action, &body)).await?.json::<IgnoredAny>().map(drop)
     }
 
-    /// Resets the count of a limiter, if it has one. That of the [`Fallback`] is reset even if the call fails.
+    /// Resets a limiter's count, if it has one. The local count of the [`Fallback`] is reset even if the call fails.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn reset(&self, identifier: &str, type_: impl Into<Option<&str>>) -> Result<()> {
         self.calls.check_process()?;
         let type_ = type_.into();
-        let identifier = api::limiter(identifier, type_)?;
+        let identifier = api::limiter_identifier(identifier, type_)?;
         self.calls.local.counts().reset(type_, &identifier);
-        let body = api::correction(&identifier, type_, None);
-        api::success(&self.call(&self.calls.api.to_limiters(&["reset"], body)).await?)
+        let body = api::correction_body(&identifier, type_, None);
+        api::check_success(&self.call(&self.calls.api.limiter_request(&["reset"], body)).await?)
     }
 
     /// Logs an entry. Returns its id once the entry is on the disks of a majority.
@@ -335,7 +334,7 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn log(&self, entry: &NewEntry) -> Result<String> {
-        api::id(&self.batched(Kind::Entries, entry.to_json()).await?.0)
+        api::parse_id(&self.send_item(Kind::Entries, entry.to_json()).await?.0)
     }
 
     /// Returns a page of the entries that match a filter.
@@ -343,7 +342,7 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`]. A filter out of bounds is a [`crate::ErrorKind::Request`].
     pub async fn query(&self, query: &Query) -> Result<Page> {
-        self.call(&self.calls.api.to_log(Request::query(query))).await?.json()
+        self.call(&self.calls.api.log_request(Request::query(query))).await?.json()
     }
 
     /// Starts an export of all entries that match a filter, from one snapshot.
@@ -351,7 +350,7 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn export(&self, format: Format, filter: &Filter) -> Result<Export> {
-        let request = self.calls.api.to_log(Request::export(format, filter)?);
+        let request = self.calls.api.log_request(Request::export(format, filter)?);
         Ok(Export::new(self.stream(&request).await?, format))
     }
 }

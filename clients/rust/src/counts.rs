@@ -1,4 +1,4 @@
-//! The count in the process, by the rules of `docs/guide/clients.md`. No I/O, and no clock.
+//! The fallback's in-process counts, which follow the rules in `docs/guide/clients.md`. No I/O, and no clock.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -6,12 +6,12 @@ use std::hash::{BuildHasher, RandomState};
 use crate::api::Check;
 use crate::limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Period};
 
-/// The most own counts, the most shared counts, and the most unsettled reservations.
+/// Maximum number of per-identifier counts, of shared counts, and of unsettled reservations, each.
 const COUNTS_MAX: usize = 100_000;
 const SHARED_PER_LIMIT: u64 = 16_384;
-/// A flood must not make each check search for counts that have ended.
+/// Minimum time between two sweeps for expired counts, so that a flood does not cause one per check.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
-/// How long after its expiry a reservation can be settled, as in the cluster, unless its room is needed.
+/// How long a reservation can still be settled after it expires, as in the cluster, unless the table is full.
 const SETTLE_MS: u64 = 300_000;
 const DAY_MS: u64 = 86_400_000;
 
@@ -21,12 +21,12 @@ type Key = (u64, u64);
 /// A fixed window, or a token bucket.
 #[derive(Clone, Copy)]
 struct Count {
-    /// Requests. In a bucket, 1/`window_ms` requests, so that nothing is rounded.
+    /// Number of requests used. A token bucket counts in units of 1/`window_ms` requests, so that nothing is rounded.
     used: u128,
     /// When the window began, or the bucket was last refilled.
     since_ms: u64,
     window_ms: u64,
-    /// What a bucket refills in a ms. 0 in a window.
+    /// Units that a token bucket refills per ms; 0 for a fixed window.
     rate: u64,
 }
 
@@ -39,7 +39,7 @@ impl Count {
         u128::from(to_ms.saturating_sub(from_ms)) * u128::from(self.rate)
     }
 
-    /// When `units` of what is used are available again.
+    /// Returns the time at which `units` of the used amount are available again.
     fn available_ms(&self, units: u128) -> u64 {
         let wait_ms = match self.rate {
             0 => self.window_ms,
@@ -52,7 +52,8 @@ impl Count {
         now_ms < self.available_ms(self.used)
     }
 
-    /// When a request can be tried again, if it is refused. With a cost of 0, it needs room for 1.
+    /// Returns the earliest retry time if a request of this `cost` is denied, or `None` if it is allowed. A cost of 0
+    /// needs capacity for 1.
     fn retry_ms(&self, limit: &Limit, cost: u64) -> Option<u64> {
         let needed = self.used + self.units(cost.max(1));
         match (limit.capacity(), needed.saturating_sub(self.units(limit.capacity()))) {
@@ -63,8 +64,8 @@ impl Count {
     }
 }
 
-/// What a reservation has counted in one limit.
-struct Hold {
+/// The amount that a check or a reservation counts against one limit.
+struct LimitCharge {
     key: Key,
     limit: Limit,
     cost: u64,
@@ -75,16 +76,16 @@ struct Hold {
 pub(crate) struct Counts {
     hasher: RandomState,
     own: BTreeMap<Key, Count>,
-    /// For identifiers that find `own` full. Evicting a count instead would let a flood clear it.
+    /// Counts that identifiers share once `own` is full. Evicting a count instead would let a flood reset it.
     shared: BTreeMap<Key, Count>,
-    /// By id, with the time at which each expires.
-    reservations: BTreeMap<String, (Vec<Hold>, u64)>,
+    /// The unsettled reservations by id, each with its expiry time.
+    reservations: BTreeMap<String, (Vec<LimitCharge>, u64)>,
     next_sweep_ms: u64,
 }
 
 impl Counts {
-    /// Decides a check, or a reservation with this id, and counts it in all `limits` or in none.
-    pub(crate) fn take(
+    /// Decides a check, or a reservation with the given id, and counts it against all `limits` or none.
+    pub(crate) fn decide(
         &mut self,
         check: &Check<'_>,
         limits: &[Limit],
@@ -93,47 +94,50 @@ impl Counts {
     ) -> Decision {
         self.sweep(now_ms);
         let owner = self.hasher.hash_one((check.type_, &*check.identifier));
-        let hold = |limit: &Limit| {
+        let charge = |limit: &Limit| {
             let key = (owner, self.hasher.hash_one((check.type_, &limit.name, limit.window())));
             let count = self.count(key, limit, window_ms(limit, check.ttl_ms), now_ms);
-            Hold { key, limit: limit.clone(), cost: check.cost.of(limit), count }
+            LimitCharge { key, limit: limit.clone(), cost: check.cost.for_limit(limit), count }
         };
-        let mut holds: Vec<_> = limits.iter().map(hold).collect();
+        let mut charges: Vec<_> = limits.iter().map(charge).collect();
         let is_full = reservation.is_some() && self.reservations.len() >= COUNTS_MAX;
-        if is_full || !holds.iter().all(|hold| self.has_room(hold.key, holds.len())) {
-            return Decision::refused(now_ms);
+        if is_full || !charges.iter().all(|charge| self.has_capacity(charge.key, charges.len())) {
+            return Decision::deny(now_ms);
         }
-        let retries: Vec<_> =
-            holds.iter().map(|hold| hold.count.retry_ms(&hold.limit, hold.cost)).collect();
+        let retries: Vec<_> = charges
+            .iter()
+            .map(|charge| charge.count.retry_ms(&charge.limit, charge.cost))
+            .collect();
         let is_allowed = retries.iter().all(Option::is_none);
-        for hold in holds.iter_mut().filter(|hold| is_allowed && hold.cost > 0) {
-            hold.count = self.add(hold, hold.count, hold.cost, now_ms);
+        for charge in charges.iter_mut().filter(|charge| is_allowed && charge.cost > 0) {
+            charge.count = self.add(charge, charge.count, charge.cost, now_ms);
         }
-        let decision = decision(&holds, &retries, now_ms);
+        let decision = build_decision(&charges, &retries, now_ms);
         if let Some(id) = reservation.filter(|_| is_allowed) {
             let expires_ms = now_ms.saturating_add(check.ttl_ms.unwrap_or(0));
-            self.reservations.insert(id.to_owned(), (holds, expires_ms));
+            self.reservations.insert(id.to_owned(), (charges, expires_ms));
         }
         decision
     }
 
-    /// Corrects the counts of a reservation to what it has really cost. A repetition changes nothing.
-    pub(crate) fn settle(&mut self, reservation: &str, real: &Cost, now_ms: u64) {
-        let Some((holds, _)) = self.reservations.remove(reservation) else { return };
-        for hold in holds {
-            let mut count = self.count(hold.key, &hold.limit, hold.count.window_ms, now_ms);
-            let real = match hold.limit.algorithm {
+    /// Corrects the counts of a reservation to its actual cost. Repeated calls have no effect.
+    pub(crate) fn settle(&mut self, reservation: &str, actual: &Cost, now_ms: u64) {
+        let Some((charges, _)) = self.reservations.remove(reservation) else { return };
+        for charge in charges {
+            let mut count = self.count(charge.key, &charge.limit, charge.count.window_ms, now_ms);
+            let actual = match charge.limit.algorithm {
                 Algorithm::Concurrency => 0,
-                _ => real.named(&hold.limit).unwrap_or(hold.cost),
+                _ => actual.explicit_for(&charge.limit).unwrap_or(charge.cost),
             };
-            if real > hold.cost {
-                self.add(&hold, count, real - hold.cost, now_ms);
-            } else if count.used > 0 && (count.rate > 0 || count.since_ms == hold.count.since_ms) {
-                // What time has given back must not be given back again.
-                let refilled = count.refill(hold.count.since_ms, now_ms);
-                let surplus = count.units(hold.cost - real).saturating_sub(refilled);
+            if actual > charge.cost {
+                self.add(&charge, count, actual - charge.cost, now_ms);
+            } else if count.used > 0 && (count.rate > 0 || count.since_ms == charge.count.since_ms)
+            {
+                // Tokens that have already been refilled must not be refunded again.
+                let refilled = count.refill(charge.count.since_ms, now_ms);
+                let surplus = count.units(charge.cost - actual).saturating_sub(refilled);
                 count.used = count.used.saturating_sub(surplus);
-                self.store(hold.key, count, now_ms);
+                self.store(charge.key, count, now_ms);
             }
         }
     }
@@ -149,11 +153,12 @@ impl Counts {
         self.own.extract_if((owner, 0)..=(owner, u64::MAX), |_, _| true).for_each(drop);
     }
 
-    /// The count of `key` at `now_ms`. A new count starts as a copy of the shared one, which may have its requests.
+    /// Returns the count of `key` at `now_ms`. A new count starts as a copy of the shared count, which may include this
+    /// key's requests.
     fn count(&self, key: Key, limit: &Limit, window_ms: u64, now_ms: u64) -> Count {
-        let stored = [self.own.get(&key), self.shared.get(&shared(key))];
+        let stored = [self.own.get(&key), self.shared.get(&shared_key(key))];
         match stored.into_iter().flatten().find(|count| count.is_live(now_ms)) {
-            None => Count { used: 0, since_ms: now_ms, window_ms, rate: rate(limit) },
+            None => Count { used: 0, since_ms: now_ms, window_ms, rate: refill_rate(limit) },
             Some(window @ Count { rate: 0, .. }) => *window,
             Some(bucket) => {
                 let used = bucket.used.saturating_sub(bucket.refill(bucket.since_ms, now_ms));
@@ -162,29 +167,32 @@ impl Counts {
         }
     }
 
-    fn add(&mut self, hold: &Hold, count: Count, cost: u64, now_ms: u64) -> Count {
-        let count =
-            Count { used: count.used + count.units(cost), rate: rate(&hold.limit), ..count };
-        self.store(hold.key, count, now_ms);
+    fn add(&mut self, charge: &LimitCharge, count: Count, cost: u64, now_ms: u64) -> Count {
+        let count = Count {
+            used: count.used + count.units(cost),
+            rate: refill_rate(&charge.limit),
+            ..count
+        };
+        self.store(charge.key, count, now_ms);
         count
     }
 
     fn store(&mut self, key: Key, mut count: Count, now_ms: u64) {
         if self.own.len() < COUNTS_MAX || self.own.contains_key(&key) {
             self.own.insert(key, count);
-        } else if self.has_room(key, 1) {
+        } else if self.has_capacity(key, 1) {
             // An identifier with a higher rate must not refill the bucket for the others.
-            let before = self.shared.get(&shared(key)).filter(|before| before.is_live(now_ms));
+            let before = self.shared.get(&shared_key(key)).filter(|before| before.is_live(now_ms));
             count.rate = before.map_or(count.rate, |before| before.rate.min(count.rate));
-            self.shared.insert(shared(key), count);
+            self.shared.insert(shared_key(key), count);
         }
     }
 
-    /// Whether the count of `key` can be stored, if the check adds up to `new` counts.
-    fn has_room(&self, key: Key, new: usize) -> bool {
+    /// Returns true if the count of `key` can be stored, given that the check adds up to `new` counts.
+    fn has_capacity(&self, key: Key, new: usize) -> bool {
         self.own.len().min(self.shared.len()) + new <= COUNTS_MAX
             || self.own.contains_key(&key)
-            || self.shared.contains_key(&shared(key))
+            || self.shared.contains_key(&shared_key(key))
     }
 
     fn sweep(&mut self, now_ms: u64) {
@@ -198,11 +206,11 @@ impl Counts {
     }
 }
 
-fn shared((owner, limit): Key) -> Key {
+fn shared_key((owner, limit): Key) -> Key {
     (owner % SHARED_PER_LIMIT, limit)
 }
 
-fn rate(limit: &Limit) -> u64 {
+fn refill_rate(limit: &Limit) -> u64 {
     if limit.algorithm == Algorithm::TokenBucket { limit.requests.max(1) } else { 0 }
 }
 
@@ -211,15 +219,16 @@ fn window_ms(limit: &Limit, ttl_ms: Option<u64>) -> u64 {
         (Some(Period::Day), _) => DAY_MS,
         (Some(Period::Week), _) => 7 * DAY_MS,
         (Some(Period::Month), _) => 31 * DAY_MS,
-        // A check has no end. If it counts at all, it does so like a reservation by default.
+        // A plain check is never released. If it counts at all, it counts like a reservation with the default TTL.
         (None, Algorithm::Concurrency) => ttl_ms.unwrap_or(60_000),
         (None, _) => limit.window_ms.max(1),
     }
 }
 
-/// The decision of the limit with the longest wait, or else with the fewest requests left.
-fn decision(holds: &[Hold], retries: &[Option<u64>], now_ms: u64) -> Decision {
-    let of_limit = |(Hold { limit, count, .. }, retry_ms): (&Hold, &Option<u64>)| {
+/// Combines the per-limit results into one decision, led by the limit with the longest wait, or else with the fewest
+/// requests left.
+fn build_decision(charges: &[LimitCharge], retries: &[Option<u64>], now_ms: u64) -> Decision {
+    let of_limit = |(LimitCharge { limit, count, .. }, retry_ms): (&LimitCharge, &Option<u64>)| {
         let used = u64::try_from(count.used.div_ceil(count.units(1))).unwrap_or(u64::MAX);
         LimitDecision {
             name: limit.name.clone(),
@@ -230,18 +239,11 @@ fn decision(holds: &[Hold], retries: &[Option<u64>], now_ms: u64) -> Decision {
             retry_after_s: retry_ms.map(|at_ms| (at_ms - now_ms).div_ceil(1000)),
         }
     };
-    let limits: Vec<_> = holds.iter().zip(retries).map(of_limit).collect();
+    let limits: Vec<_> = charges.iter().zip(retries).map(of_limit).collect();
     let deciding = limits.iter().zip(retries);
     let deciding = deciding.min_by_key(|(one, at_ms)| (std::cmp::Reverse(**at_ms), one.remaining));
-    let Some((one, _)) = deciding else { return Decision::allowed(&[], now_ms) };
+    let Some((one, _)) = deciding else { return Decision::allow(&[], now_ms) };
     let LimitDecision { allowed, remaining, reset_time_ms, retry_after_s, .. } = *one;
     let limits = if limits.len() > 1 { limits } else { Vec::new() };
-    Decision {
-        allowed,
-        remaining,
-        reset_time_ms,
-        retry_after_s,
-        limits,
-        ..Decision::refused(now_ms)
-    }
+    Decision { allowed, remaining, reset_time_ms, retry_after_s, limits, ..Decision::deny(now_ms) }
 }

@@ -4,65 +4,65 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::fit::{ENTRY_BYTES_MAX, fit};
-use crate::members::Members;
+use crate::fit::{ENTRY_BYTES_MAX, shrink_to_limit};
+use crate::members::RawFields;
 
 /// An entry to log.
 ///
-/// Text that outsiders choose never keeps an entry out of the log. The cluster accepts any text, and
-/// lists its changes in the entry's `altered`. This client replaces a value that does not become
-/// JSON by a text that says so, and cuts the largest values of an entry over 1,000,000 bytes.
+/// Untrusted text never keeps an entry out of the log. The cluster accepts any text, and lists its changes in the
+/// entry's `altered` field. This client replaces a value that cannot be serialized with an explanatory text, and
+/// truncates the largest values of an entry over 1,000,000 bytes.
 #[derive(Clone, Debug, Serialize)]
 #[serde(transparent)]
 pub struct NewEntry {
-    members: Members,
+    members: RawFields,
 }
 
 impl NewEntry {
     /// Creates an entry. `type` and `action` are names that you choose, and must not be empty.
     pub fn new(type_: impl Into<String>, action: impl Into<String>) -> Self {
-        let entry = Self { members: Members::default() };
+        let entry = Self { members: RawFields::default() };
         entry.member("type", &type_.into()).member("action", &action.into())
     }
 
-    /// The user who did it.
+    /// Sets the user who performed the action.
     pub fn user_id(self, user_id: impl Into<String>) -> Self {
         self.member("userId", &user_id.into())
     }
 
-    /// The user's IP address.
+    /// Sets the user's IP address.
     pub fn ip(self, ip: impl Into<String>) -> Self {
         self.member("ip", &ip.into())
     }
 
-    /// The customer whose entry it is. The cluster refuses the entry unless this has 1 to 512 bytes and no
-    /// control characters.
+    /// Sets the tenant that the entry belongs to. The cluster rejects the entry unless the tenant has 1 to 512 bytes
+    /// and no control characters.
     pub fn tenant(self, tenant: impl Into<String>) -> Self {
         self.member("tenant", &tenant.into())
     }
 
-    /// Details that serialize to a JSON object.
+    /// Sets the entry's details, which must serialize to a JSON object.
     pub fn details(self, details: &impl Serialize) -> Self {
         self.member("details", details)
     }
 
-    /// Adds another member. The log renames `timestamp`, `id` and `altered` to `clientTime`,
-    /// `clientId` and `clientAltered`.
+    /// Sets a custom top-level field. The log renames `timestamp`, `id` and `altered` to `clientTime`, `clientId` and
+    /// `clientAltered`.
     pub fn member(mut self, name: &str, value: &impl Serialize) -> Self {
         self.members.set(name, value);
         self
     }
 
-    /// The JSON of the entry. If it is too large, the largest values are cut.
+    /// Serializes the entry. If it is too large, its largest values are truncated.
     pub(crate) fn to_json(&self) -> Vec<u8> {
         let json =
-            |members: &Members| serde_json::to_vec(members).expect("values are JSON already");
+            |members: &RawFields| serde_json::to_vec(members).expect("values are already JSON");
         let whole = json(&self.members);
         if whole.len() <= ENTRY_BYTES_MAX {
             return whole;
         }
         let mut members = self.members.clone();
-        fit(&mut members);
+        shrink_to_limit(&mut members);
         json(&members)
     }
 }
@@ -78,7 +78,7 @@ pub struct Entry {
     pub type_: String,
     /// The action that the client logged.
     pub action: String,
-    /// The user who did it.
+    /// The user who performed the action.
     pub user_id: Option<String>,
     /// The user's IP address.
     pub ip: Option<String>,
@@ -88,7 +88,7 @@ pub struct Entry {
     pub client_id: Option<Box<RawValue>>,
     /// The changes that the log made to store the entry: a JSON array.
     pub altered: Option<Box<RawValue>>,
-    /// Further members, such as `clientTime`, in the log's order.
+    /// All other fields, such as `clientTime`, in the order in which the log stores them.
     pub members: Vec<(String, Box<RawValue>)>,
 }
 
@@ -105,7 +105,7 @@ impl Entry {
 /// Not derived, because serde's `flatten` cannot keep the original text of a value.
 impl<'de> Deserialize<'de> for Entry {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
-        let mut members = Members::deserialize(deserializer)?;
+        let mut members = RawFields::deserialize(deserializer)?;
         Ok(Self {
             id: members.take("id")?,
             timestamp_ms: members.take("timestamp")?,
@@ -121,7 +121,7 @@ impl<'de> Deserialize<'de> for Entry {
     }
 }
 
-/// One page of the answer to a query.
+/// One page of the results of a query.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Page {
     /// The entries, in the requested order.

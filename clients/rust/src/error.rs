@@ -13,19 +13,19 @@ const QUOTA_CODES: [&str; 3] = ["object_full", "objects_full", "reservations_ful
 /// The kind of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// An argument is out of bounds, or the client was made before a fork. Nothing was sent.
+    /// An argument is out of bounds, or the client was created before a fork. Nothing was sent.
     Argument,
-    /// No node could be reached, none answered in time, too many calls wait, or an export broke off.
-    /// Has no status.
+    /// No node was reachable, no node responded in time, too many calls are queued, or an export was interrupted. The
+    /// error has no status.
     NoAnswer,
-    /// The last answer was a 5xx, like 503 `no_leader` or 507 `insufficient_storage`.
+    /// The last response was a 5xx, like 503 `no_leader` or 507 `insufficient_storage`.
     Server,
-    /// The cluster refused the request, and the message says why: an unknown policy, a wrong token
-    /// (4xx), or a full quota (507 `object_full`, `objects_full`). Only a 429 of the token's
-    /// or a proxy's rate limit, a 408, `slow_body` and `broken_body` are retryable.
+    /// The cluster rejected the request, and the message explains why: an unknown policy, a wrong token (4xx), or a
+    /// full storage quota (507 `object_full`, `objects_full`). Only a 429 of the token's or a proxy's rate limit, a
+    /// 408, `slow_body` and `broken_body` are retryable.
     Request,
-    /// The answer is not from tallykeep: another server is at the endpoint or in between, or its
-    /// certificate is not trusted.
+    /// The response is not from tallykeep: another server is at the endpoint or in between, or its certificate is not
+    /// trusted.
     Protocol,
 }
 
@@ -39,7 +39,7 @@ pub struct Error {
     detail: Option<Box<str>>,
     is_retryable: bool,
     may_be_carried_out: bool,
-    /// What is known of the call's attempts.
+    /// The per-node errors and the idempotency key of the call's attempts.
     attempts: Option<Arc<Attempts>>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
@@ -72,13 +72,17 @@ impl Error {
         Self::new(ErrorKind::Argument, message)
     }
 
-    /// The error of a call whose deadline has passed in the client.
+    /// Returns the error for a call whose deadline passed before it was sent.
     pub(crate) fn unsent() -> Self {
         Self::new(ErrorKind::NoAnswer, "the call could not be sent to tallykeep in time")
     }
 
-    /// The error of an answer whose status is not 200.
-    pub(crate) fn of_answer(message: impl Into<String>, status: u16, code: Option<String>) -> Self {
+    /// Returns the error for a response whose status is not 200.
+    pub(crate) fn from_status(
+        message: impl Into<String>,
+        status: u16,
+        code: Option<String>,
+    ) -> Self {
         let is_quota = code.as_deref().is_some_and(|code| QUOTA_CODES.contains(&code));
         let kind = match status {
             500.. if !is_quota => ErrorKind::Server,
@@ -88,8 +92,8 @@ impl Error {
         Self { status: Some(status), code, ..Self::new(kind, message) }
     }
 
-    /// The error of an answer that tallykeep does not send.
-    pub(crate) fn of_foreign(message: impl Into<String>, status: u16) -> Self {
+    /// Returns the error for a response that tallykeep would not send.
+    pub(crate) fn protocol(message: impl Into<String>, status: u16) -> Self {
         Self { status: Some(status), ..Self::new(ErrorKind::Protocol, message) }
     }
 
@@ -102,7 +106,7 @@ impl Error {
         self
     }
 
-    /// Marks a request that may have been carried out: its answer was lost or reports an unknown outcome.
+    /// Marks that the request may have been executed: its response was lost, or reports an unknown outcome.
     pub(crate) fn with_unknown_outcome(mut self, is_unknown: bool) -> Self {
         self.may_be_carried_out |= is_unknown;
         self
@@ -132,10 +136,10 @@ impl Error {
         self.kind
     }
 
-    /// Whether load or a failure can be the cause: no answer, a 5xx, a full quota, a request that arrived
-    /// too slowly or in part, or the token's or a proxy's rate limit. Checks then use the
-    /// [`Fallback`](crate::Fallback). Every other error is a mistake in the program or its configuration,
-    /// and lasts until somebody fixes it.
+    /// Returns true if load or a failure may have caused the error: no response, a 5xx, a full storage quota, a request
+    /// that arrived too slowly or incompletely, or the token's or a proxy's rate limit. Checks then use the
+    /// [`Fallback`](crate::Fallback). Every other error is a mistake in the program or its configuration, and persists
+    /// until it is fixed.
     pub fn is_outage(&self) -> bool {
         matches!(self.kind, ErrorKind::NoAnswer | ErrorKind::Server)
             || self.is_quota()
@@ -146,40 +150,40 @@ impl Error {
         self.kind == ErrorKind::Request && self.status == Some(507)
     }
 
-    /// The status of the last answer, if there was one.
+    /// Returns the HTTP status of the last response, if there was one.
     pub fn status(&self) -> Option<u16> {
         self.status
     }
 
-    /// The stable code of the last answer's problem (RFC 9457): `no_leader`, `overloaded`, …
+    /// Returns the stable error code of the last response (RFC 9457): `no_leader`, `overloaded`, …
     pub fn code(&self) -> Option<&str> {
         self.code.as_deref()
     }
 
-    /// The `detail` of the last answer's problem: the node's own words, without the endpoint and the status.
+    /// Returns the `detail` of the last response: the node's own message, without the endpoint and the status.
     pub fn detail(&self) -> Option<&str> {
         self.detail.as_deref()
     }
 
-    /// Whether a retry may succeed later. The first call may have been carried out by now: send both
-    /// with the same key ([`crate::Client::with_idempotency_key`]), and the cluster counts them once.
+    /// Returns true if a retry may succeed later. The first call may have been executed by then: send both with the
+    /// same key ([`crate::Client::with_idempotency_key`]), and the cluster counts them once.
     pub fn is_retryable(&self) -> bool {
         self.is_retryable
     }
 
-    /// Whether the call may have been carried out, or still may be, because an answer was lost.
-    /// Otherwise nothing was changed.
+    /// Returns true if the call may have been executed, or still may be, because a response was lost. If false, nothing
+    /// was changed.
     pub fn may_be_carried_out(&self) -> bool {
         self.may_be_carried_out
     }
 
-    /// The key of the call, if it has one. Repeat the call with this key within a minute
-    /// ([`crate::Client::with_idempotency_key`]), and the cluster carries it out once.
+    /// Returns the call's idempotency key, if it has one. If you retry with this key within a minute
+    /// ([`crate::Client::with_idempotency_key`]), the cluster executes the call only once.
     pub fn idempotency_key(&self) -> Option<&str> {
         self.attempts.as_ref()?.key.as_deref()
     }
 
-    /// The last error of each node that was asked, one line each.
+    /// Returns the last error of each node that was tried, one line each.
     pub fn nodes(&self) -> &[String] {
         self.attempts.as_ref().map_or(&[], |attempts| &attempts.said)
     }
@@ -198,7 +202,7 @@ impl StdError for Error {
 }
 
 /// The message of an error's innermost source, because reqwest's own message has no reason.
-pub(crate) fn reason(error: &(dyn StdError + 'static)) -> String {
+pub(crate) fn root_cause(error: &(dyn StdError + 'static)) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
         innermost = source;

@@ -101,12 +101,13 @@ pub struct Export {
 }
 
 impl Export {
-    /// Reads the answer to a [`Request::export`] of this format.
+    /// Wraps the streamed response to a [`Request::export`] in this format.
     pub fn new(stream: Stream, format: Format) -> Self {
         Self { stream, format, tail: Vec::new() }
     }
 
-    /// As [`Page::archived_until_ms`](crate::Page::archived_until_ms).
+    /// Returns the time, in ms since the Unix epoch, up to which entries may be only in the cluster's archive. See
+    /// [`Page::archived_until_ms`](crate::Page::archived_until_ms).
     pub fn archived_until_ms(&self) -> Option<u64> {
         self.stream.header("x-archived-until")?.parse().ok()
     }
@@ -114,13 +115,13 @@ impl Export {
     /// Returns the next chunk, or `None` at the end of a complete export.
     ///
     /// # Errors
-    /// [`ErrorKind::NoAnswer`]: the export broke off, or no chunk arrived within the client's
-    /// `timeout`. The client does not restart it, because the rest would come from another snapshot.
+    /// [`ErrorKind::NoAnswer`] if the export was interrupted, or no chunk arrived within the client's `timeout`. The
+    /// client does not restart the export, because the rest would come from another snapshot.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         let broke_off = |why: &str| {
             Error::new(ErrorKind::NoAnswer, format!("the export was interrupted: {why}"))
         };
-        if !self.stream.has_end() {
+        if !self.stream.is_framed() {
             return Err(broke_off("it has no length, so truncation cannot be detected"));
         }
         let part = self.stream.next().await;

@@ -1,7 +1,7 @@
-//! Asks one node after the other, until one answers or the deadline has passed.
+//! Tries one node after another, until one responds or the deadline passes.
 //!
-//! All attempts have the same bytes and the same `Idempotency-Key`. So the cluster carries the request
-//! out once, and it is safe to ask a further node while one is merely slow.
+//! All attempts have the same body and the same `Idempotency-Key`. So the cluster executes the request once, and it is
+//! safe to try another node while one is merely slow.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -18,15 +18,15 @@ use crate::transport::{Failure, Retry, Transport};
 
 /// How long [`Hedge::Soon`] waits for a node.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
-/// The pause before a request asks a failed node again. It doubles each time.
+/// The initial backoff before a request retries a failed node. It doubles with each retry.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long a node is asked last after it has failed, or was overtaken.
+/// How long a node is tried last after it has failed, or after a later attempt at another node finished first.
 const AVOID_TIME: Duration = Duration::from_secs(5);
 
-/// The nodes of a cluster, and what the client knows of them.
+/// The nodes of a cluster, and the order in which the client tries them.
 pub(crate) struct Nodes {
-    /// Their URLs, without a trailing slash.
+    /// The nodes' URLs, without a trailing slash.
     pub(crate) endpoints: Vec<String>,
     /// How long [`Hedge::Late`] waits for a node.
     late_hedge_delay: Duration,
@@ -41,7 +41,7 @@ struct Ranking {
     avoided_until: Vec<Instant>,
 }
 
-/// A node, as one request sees it.
+/// The state of one request's attempts at one node.
 struct Candidate {
     node: usize,
     state: State,
@@ -53,7 +53,7 @@ struct Candidate {
 #[derive(Clone, Copy)]
 enum State {
     ReadyAt(Instant),
-    AskedAt(Instant),
+    SentAt(Instant),
     GivenUp,
 }
 
@@ -67,8 +67,8 @@ impl Nodes {
         Self { endpoints, late_hedge_delay, wait_for_ready, ranking: Mutex::new(ranking) }
     }
 
-    /// Returns the first answer that is not a [`Failure`].
-    pub(crate) async fn ask(
+    /// Sends a request with failover and hedging, and returns the first response that is not a [`Failure`].
+    pub(crate) async fn send(
         &self,
         transport: &Transport,
         request: &Request,
@@ -78,13 +78,13 @@ impl Nodes {
         let mut attempts = FuturesUnordered::new();
         let (mut hedge_at, mut last_error, mut is_unknown) = (Instant::now(), None, false);
         while Instant::now() < deadline {
-            let next = next(&candidates).map(|(at, place)| (at.max(hedge_at), place));
+            let next = next_ready(&candidates).map(|(at, index)| (at.max(hedge_at), index));
             let next = next.filter(|(at, _)| *at < deadline);
             let now = Instant::now();
-            if let Some((_, place)) = next.filter(|(at, _)| *at <= now) {
-                candidates[place].state = State::AskedAt(now);
-                let endpoint = &self.endpoints[candidates[place].node];
-                attempts.push(async move { (place, transport.send(endpoint, request).await) });
+            if let Some((_, index)) = next.filter(|(at, _)| *at <= now) {
+                candidates[index].state = State::SentAt(now);
+                let endpoint = &self.endpoints[candidates[index].node];
+                attempts.push(async move { (index, transport.send(endpoint, request).await) });
                 hedge_at = match request.hedge {
                     Hedge::Soon => now + HEDGE_DELAY,
                     Hedge::Late => now + self.late_hedge_delay,
@@ -92,25 +92,25 @@ impl Nodes {
                 };
                 continue;
             }
-            let (place, Failure { error, retry }) = match (next, attempts.is_empty()) {
+            let (index, Failure { error, retry }) = match (next, attempts.is_empty()) {
                 (None, true) => break,
                 (Some((at, _)), true) => {
                     tokio::time::sleep_until(at).await;
                     continue;
                 }
                 _ => match timeout_at(next.map_or(deadline, |(at, _)| at), attempts.next()).await {
-                    Ok(Some((place, Ok(answer)))) => {
-                        self.rank(first, &candidates, place, answer.is_from_leader);
+                    Ok(Some((index, Ok(answer)))) => {
+                        self.update_ranking(first, &candidates, index, answer.is_from_leader);
                         return Ok(answer);
                     }
-                    Ok(Some((place, Err(failure)))) => (place, failure),
+                    Ok(Some((index, Err(failure)))) => (index, failure),
                     Ok(None) | Err(_) => continue,
                 },
             };
             hedge_at = Instant::now();
             is_unknown |= error.may_be_carried_out();
-            self.avoid(candidates[place].node);
-            candidates[place].fail(error.clone(), retry);
+            self.avoid(candidates[index].node);
+            candidates[index].fail(error.clone(), retry);
             last_error = Some(error);
             let waits = self.wait_for_ready || request.wait_for_ready;
             if retry == Retry::Nowhere
@@ -120,11 +120,11 @@ impl Nodes {
                 break;
             }
         }
-        Err(self.give_up(candidates, last_error, request).with_unknown_outcome(is_unknown))
+        Err(self.final_error(candidates, last_error, request).with_unknown_outcome(is_unknown))
     }
 
-    /// Asks one node, once.
-    pub(crate) async fn ask_one(
+    /// Sends a request to one node, without retries.
+    pub(crate) async fn send_to(
         &self,
         node: usize,
         transport: &Transport,
@@ -134,11 +134,11 @@ impl Nodes {
         let began = Instant::now();
         match timeout_at(deadline, transport.send(&self.endpoints[node], request)).await {
             Ok(answer) => answer.map_err(|failure| failure.error),
-            Err(_) => Err(self.silent(node, began)),
+            Err(_) => Err(self.timeout_error(node, began)),
         }
     }
 
-    /// [`Ranking::first`], and the nodes in the order in which they are asked.
+    /// Returns [`Ranking::first`], and the nodes in the order in which they are tried.
     fn candidates(&self) -> (usize, Vec<Candidate>) {
         let (ranking, now, count) = (lock(&self.ranking), Instant::now(), self.endpoints.len());
         let candidate = |offset| Candidate {
@@ -153,11 +153,18 @@ impl Nodes {
         (ranking.first, candidates)
     }
 
-    /// Learns from an answer. `first` was [`Ranking::first`] when the request began.
-    fn rank(&self, first: usize, candidates: &[Candidate], winner: usize, is_leader: bool) {
+    /// Updates the ranking after the candidate `winner` responded. `first` is the value of [`Ranking::first`] when the
+    /// request started.
+    fn update_ranking(
+        &self,
+        first: usize,
+        candidates: &[Candidate],
+        winner: usize,
+        is_leader: bool,
+    ) {
         let winner = &candidates[winner];
         for other in candidates {
-            if other.asked_at().is_some_and(|at| Some(at) < winner.asked_at()) {
+            if other.sent_at().is_some_and(|at| Some(at) < winner.sent_at()) {
                 self.avoid(other.node);
             }
         }
@@ -175,34 +182,41 @@ impl Nodes {
         lock(&self.ranking).avoided_until[node] = Instant::now() + AVOID_TIME;
     }
 
-    /// The error of a request, with what each node has said.
-    fn give_up(&self, all: Vec<Candidate>, mut last: Option<Error>, request: &Request) -> Error {
-        let (mut said, mut is_unknown) = (Vec::new(), false);
-        for mut one in all {
-            if let Some(asked_at) = one.asked_at() {
+    /// Builds the final error of a failed request, including the last error of each node.
+    fn final_error(
+        &self,
+        all: Vec<Candidate>,
+        mut last: Option<Error>,
+        request: &Request,
+    ) -> Error {
+        let (mut errors, mut is_unknown) = (Vec::new(), false);
+        for mut candidate in all {
+            if let Some(asked_at) = candidate.sent_at() {
                 is_unknown = true;
-                let error = one.error.get_or_insert_with(|| self.silent(one.node, asked_at));
+                let error = candidate
+                    .error
+                    .get_or_insert_with(|| self.timeout_error(candidate.node, asked_at));
                 // A node that was cut off by the deadline may be tallykeep, whatever the others are.
                 last.take_if(|last| !last.is_outage());
                 last.get_or_insert_with(|| error.clone());
             }
-            said.extend(one.error.map(|error| error.to_string()));
+            errors.extend(candidate.error.map(|error| error.to_string()));
         }
         let error = last.unwrap_or_else(Error::unsent);
-        error.with_unknown_outcome(is_unknown).with_attempts(said, request.key.clone())
+        error.with_unknown_outcome(is_unknown).with_attempts(errors, request.key.clone())
     }
 
-    fn silent(&self, node: usize, asked_at: Instant) -> Error {
-        let (endpoint, waited_ms) = (&self.endpoints[node], asked_at.elapsed().as_millis());
-        let message = format!("tallykeep at {endpoint} sent no answer within {waited_ms} ms");
+    fn timeout_error(&self, node: usize, sent_at: Instant) -> Error {
+        let (endpoint, waited_ms) = (&self.endpoints[node], sent_at.elapsed().as_millis());
+        let message = format!("tallykeep at {endpoint} sent no response within {waited_ms} ms");
         Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(true)
     }
 }
 
 impl Candidate {
-    fn asked_at(&self) -> Option<Instant> {
+    fn sent_at(&self) -> Option<Instant> {
         match self.state {
-            State::AskedAt(at) => Some(at),
+            State::SentAt(at) => Some(at),
             State::ReadyAt(_) | State::GivenUp => None,
         }
     }
@@ -221,11 +235,11 @@ impl Candidate {
     }
 }
 
-/// When the next candidate may be asked, and its place.
-fn next(candidates: &[Candidate]) -> Option<(Instant, usize)> {
-    let ready = |(place, one): (usize, &Candidate)| match one.state {
-        State::ReadyAt(at) => Some((at, place)),
-        State::AskedAt(_) | State::GivenUp => None,
+/// Returns the earliest time at which a candidate may be tried, and that candidate's index.
+fn next_ready(candidates: &[Candidate]) -> Option<(Instant, usize)> {
+    let ready = |(index, one): (usize, &Candidate)| match one.state {
+        State::ReadyAt(at) => Some((at, index)),
+        State::SentAt(_) | State::GivenUp => None,
     };
     candidates.iter().enumerate().filter_map(ready).min()
 }

@@ -1,4 +1,4 @@
-//! Decides a check if the cluster does not, and remembers the policies that this needs.
+//! Decides checks locally during an outage, and caches the policies that this requires.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -14,27 +14,28 @@ use crate::error::{Error, Result};
 use crate::limiter::{Cost, Decision, Limit, Reserved};
 use crate::lock;
 
-/// The most types, and the most identifiers with exceptions, whose limits are remembered.
+/// Maximum number of cached policies. It applies separately to types and to identifiers with exceptions.
 const POLICIES_MAX: usize = 10_000;
 const LOG_INTERVAL_MS: u64 = 10_000;
-/// The beginning of the ids of reservations that the cluster does not know.
+/// The id prefix of reservations that the fallback created, which are unknown to the cluster.
 pub(crate) const LOCAL_PREFIX: &str = "local-";
 
-/// What decides a check or a reservation in an [outage](Error::is_outage).
+/// How checks and reservations are decided during an [outage](Error::is_outage).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fallback {
-    /// A count in this client, by the same limits. A flood gets at most one more limit in each window.
+    /// The client counts requests itself, with the same limits. A flood gets at most one extra limit's worth per
+    /// window.
     #[default]
     Local,
-    /// The request is allowed. A flood gets everything.
+    /// Every request is allowed, even during a flood.
     Allow,
-    /// The request is refused.
+    /// Every request is denied.
     Refuse,
-    /// Nothing: every call waits for the cluster, and returns the error. For tools and batch jobs.
+    /// No fallback: every call waits for the cluster, and returns the error. Use this for tools and batch jobs.
     Fail,
 }
 
-/// The limits of a type, or of an identifier's exception, as an answer lists them.
+/// The limits of a type, or of an identifier's exception, as listed in a response.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub(crate) struct Policy {
     #[serde(rename = "type")]
@@ -45,30 +46,32 @@ pub(crate) struct Policy {
     expires_ms: Option<u64>,
 }
 
-/// What the client needs to decide by itself.
-pub(crate) struct Local {
+/// The state with which the client decides checks during an outage.
+pub(crate) struct FallbackLimiter {
     pub(crate) fallback: Fallback,
-    /// For a type whose policy is not known.
+    /// The limits for a type whose policy is not cached.
     fallback_limits: Vec<Limit>,
-    /// A moment, and its ms since the Unix epoch. Windows do not move if the system's clock is set.
+    /// An instant, and its time in ms since the Unix epoch. Time is measured from here, so that windows do not move if
+    /// the system clock is set.
     origin: (Instant, u64),
     counts: Mutex<Counts>,
-    memory: Mutex<Memory>,
+    memory: Mutex<PolicyCache>,
 }
 
-/// Policies are found by hashes, so that an answer that changes nothing allocates nothing.
+/// The cached policies and exceptions. They are keyed by hash, so that a response that changes nothing causes no
+/// allocation.
 #[derive(Default)]
-struct Memory {
+struct PolicyCache {
     hasher: RandomState,
     types: HashMap<u64, Vec<Policy>>,
-    /// Each identifier's, from the top down.
+    /// Each identifier's exceptions, in order of precedence.
     exceptions: HashMap<u64, Vec<Policy>>,
     next_fallback_log_ms: u64,
-    /// Separate, so that outsiders' costs cannot keep an outage out of the log.
+    /// Throttled separately, so that warnings about untrusted costs cannot suppress the warning about an outage.
     next_cost_log_ms: u64,
 }
 
-impl Local {
+impl FallbackLimiter {
     pub(crate) fn new(fallback: Fallback, fallback_limits: Vec<Limit>) -> Self {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let origin = (Instant::now(), millis(wall));
@@ -89,8 +92,8 @@ impl Local {
         lock(&self.counts)
     }
 
-    /// Remembers what an answer says about the policy and the exceptions of a check.
-    pub(crate) fn learn(&self, check: &Check<'_>, listed: &[Policy]) {
+    /// Caches the policy and the exceptions that a response listed for `check`.
+    pub(crate) fn cache_policies(&self, check: &Check<'_>, listed: &[Policy]) {
         let Some(type_) = check.type_.filter(|_| check.limits.is_empty()) else { return };
         let of_type = listed.iter().filter(|one| one.type_ == type_);
         let policy = of_type.clone().filter(|one| one.identifier.is_none());
@@ -100,17 +103,17 @@ impl Local {
         let exceptions = of_type.filter(|one| one.identifier.as_deref() == Some(&check.identifier));
         let mut memory = lock(&self.memory);
         let (type_key, exception_key) = memory.keys(check);
-        remember(&mut memory.types, type_key, policy);
-        remember(&mut memory.exceptions, exception_key, exceptions);
+        update_cache(&mut memory.types, type_key, policy);
+        update_cache(&mut memory.exceptions, exception_key, exceptions);
     }
 
-    /// Refuses a check or a reservation whose cost can never be admitted.
-    pub(crate) fn refuse(&self, why: &Error) -> Reserved {
+    /// Denies a check or a reservation whose cost can never be admitted.
+    pub(crate) fn deny_cost(&self, reason: &Error) -> Reserved {
         let now_ms = self.now_ms();
         if is_log_due(&mut lock(&self.memory).next_cost_log_ms, now_ms) {
-            log::warn!("a check is refused because of its cost: {why}");
+            log::warn!("a check is denied because of its cost: {reason}");
         }
-        Reserved { decision: Decision::refused(now_ms), reservation: None }
+        Reserved { decision: Decision::deny(now_ms), reservation: None }
     }
 
     /// Decides a check or a reservation that got `error` instead of a decision.
@@ -123,16 +126,16 @@ impl Local {
             }),
             own => Some(own),
         };
-        let is_too_high = |limit: &Limit| check.cost.of(limit) > limit.capacity().max(1);
+        let is_too_high = |limit: &Limit| check.cost.for_limit(limit) > limit.capacity().max(1);
         let id = check.ttl_ms.map(|_| format!("{LOCAL_PREFIX}{}", Uuid::now_v7()));
         let decision = match (self.fallback, limits) {
-            (_, Some(limits)) if limits.iter().any(is_too_high) => Decision::refused(now_ms),
+            (_, Some(limits)) if limits.iter().any(is_too_high) => Decision::deny(now_ms),
             (Fallback::Fail, _) => return Err(error),
-            _ if memory.has_unknown_name(check, now_ms) => Decision::refused(now_ms),
-            (Fallback::Allow, _) => Decision::allowed(limits.unwrap_or_default(), now_ms),
-            (Fallback::Refuse, _) | (Fallback::Local, None) => Decision::refused(now_ms),
+            _ if memory.has_unknown_name(check, now_ms) => Decision::deny(now_ms),
+            (Fallback::Allow, _) => Decision::allow(limits.unwrap_or_default(), now_ms),
+            (Fallback::Refuse, _) | (Fallback::Local, None) => Decision::deny(now_ms),
             (Fallback::Local, Some(limits)) => {
-                self.counts().take(check, limits, id.as_deref(), now_ms)
+                self.counts().decide(check, limits, id.as_deref(), now_ms)
             }
         };
         drop(memory);
@@ -143,7 +146,7 @@ impl Local {
     }
 }
 
-impl Memory {
+impl PolicyCache {
     fn keys(&self, check: &Check<'_>) -> (u64, u64) {
         (self.hasher.hash_one(check.type_), self.hasher.hash_one((check.type_, &check.identifier)))
     }
@@ -156,8 +159,8 @@ impl Memory {
         Some(&layers.flatten().find(applies)?.limits)
     }
 
-    /// Whether the cost has a name that the cluster would not know. An exception may lack a name of its
-    /// policy. The names of a policy that was never listed, or without limits, are not known here.
+    /// Returns true if the cost names a limit that the cluster would not recognize. An exception may omit a limit name
+    /// of its policy. Returns false if the policy is not cached or has no limits.
     fn has_unknown_name(&self, check: &Check<'_>, now_ms: u64) -> bool {
         let Cost::ByName(costs) = &check.cost else { return false };
         let known =
@@ -182,18 +185,19 @@ fn is_log_due(next_ms: &mut u64, now_ms: u64) -> bool {
     is_due
 }
 
-/// Only operators make policies, so it does not matter which one is forgotten to make room.
-fn remember<'a>(
-    known: &mut HashMap<u64, Vec<Policy>>,
+/// Stores the `listed` policies under `key`, and evicts an arbitrary entry if the cache is full. Any entry will do,
+/// because only operators create policies.
+fn update_cache<'a>(
+    cache: &mut HashMap<u64, Vec<Policy>>,
     key: u64,
     listed: impl Iterator<Item = &'a Policy> + Clone,
 ) {
     if listed.clone().next().is_none() {
-        known.remove(&key);
-    } else if !known.get(&key).is_some_and(|old| old.iter().eq(listed.clone())) {
-        known.insert(key, listed.cloned().collect());
+        cache.remove(&key);
+    } else if !cache.get(&key).is_some_and(|old| old.iter().eq(listed.clone())) {
+        cache.insert(key, listed.cloned().collect());
     }
-    if known.len() > POLICIES_MAX {
-        known.extract_if(|other, _| *other != key).next();
+    if cache.len() > POLICIES_MAX {
+        cache.extract_if(|other, _| *other != key).next();
     }
 }

@@ -18,24 +18,24 @@ pub enum Order {
     Asc,
 }
 
-/// A filter. Entries must match all fields that are set, with one of the values of each. An empty list
-/// is an error.
+/// A filter for audit log entries. An entry must match every field that is set, by equalling one of the field's values.
+/// An empty list is an error.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Filter {
-    /// The first time, in milliseconds since the Unix epoch, inclusive.
+    /// The earliest timestamp, in milliseconds since the Unix epoch, inclusive.
     #[serde(rename = "startTime", skip_serializing_if = "Option::is_none")]
     pub start_time_ms: Option<u64>,
-    /// The last time, inclusive.
+    /// The latest timestamp, in milliseconds since the Unix epoch, inclusive.
     #[serde(rename = "endTime", skip_serializing_if = "Option::is_none")]
     pub end_time_ms: Option<u64>,
-    /// The type. This and the other texts must match exactly.
+    /// The entry types to match. Like all text filters, they must match exactly.
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub type_: Option<Vec<String>>,
     /// The action that was logged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub action: Option<Vec<String>>,
-    /// The user who did it.
+    /// The users who performed the action.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_id: Option<Vec<String>>,
     /// The user's IP address.
@@ -57,7 +57,7 @@ pub struct Query {
     /// The filter.
     #[serde(flatten)]
     pub filter: Filter,
-    /// The most entries in the page: 0 to 10,000, 100 by default.
+    /// Maximum number of entries in the page: 0 to 10,000, 100 by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<u32>,
     /// The cursor of the previous page, which must have the same filter.

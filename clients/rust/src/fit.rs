@@ -1,22 +1,22 @@
 //! Shortens entries that are larger than a node accepts.
 //!
-//! An outsider who chooses a logged value must not be able to keep the entry out of the log by its
-//! size. So the largest values are cut, and the entry lists them.
+//! An attacker who controls a logged value must not be able to keep the entry out of the log by making it too large. So
+//! the largest values are truncated, and the entry lists them.
 
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::members::Members;
-use crate::outside::{cut, name, sha256};
+use crate::members::RawFields;
+use crate::outside::{sanitize_name, sha256, truncate};
 
-/// The most bytes of an entry's JSON. A node accepts 1 MiB.
+/// Maximum size of an entry's JSON. A node accepts 1 MiB.
 pub(crate) const ENTRY_BYTES_MAX: usize = 1_000_000;
-/// How many values are cut one by one, before `details` are cut as a whole.
+/// Maximum number of values that are truncated individually, before `details` is truncated as a whole.
 const CUTS_MAX: usize = 16;
-/// Values with fewer bytes of JSON are not cut, because they might not get shorter.
+/// Values with fewer bytes of JSON are not truncated, because they might not get shorter.
 const CUT_BYTES_MIN: usize = 2_048;
 const DETAILS: &str = "details";
-/// Members that the log treats as names.
+/// Fields that the log treats as names.
 const NAMES: [&str; 4] = ["type", "action", "userId", "ip"];
 
 /// A change of a value, in the format of the log's own `altered`.
@@ -25,16 +25,16 @@ struct Altered {
     /// A JSON Pointer.
     path: String,
     how: &'static str,
-    /// The size of the original value: of a text its UTF-8, of another value its JSON.
+    /// The size of the original value: its UTF-8 length for a string, and its JSON length otherwise.
     bytes: usize,
     sha256: String,
 }
 
-/// Cuts values until the entry is small enough to log.
-pub(crate) fn fit(entry: &mut Members) {
-    let mut bytes = size(entry);
+/// Truncates values until the entry is small enough to log.
+pub(crate) fn shrink_to_limit(entry: &mut RawFields) {
+    let mut bytes = json_size(entry);
     let whole = entry.get(DETAILS).map(ToOwned::to_owned);
-    let mut details: Members =
+    let mut details: RawFields =
         whole.as_ref().and_then(|whole| serde_json::from_str(whole.get()).ok()).unwrap_or_default();
     let mut altered = Vec::new();
     while bytes > ENTRY_BYTES_MAX && altered.len() < CUTS_MAX {
@@ -55,7 +55,7 @@ pub(crate) fn fit(entry: &mut Members) {
         entry.set(DETAILS, &details);
     }
     entry.set("altered", &altered);
-    if let Some(mut whole) = whole.filter(|_| size(entry) > ENTRY_BYTES_MAX) {
+    if let Some(mut whole) = whole.filter(|_| json_size(entry) > ENTRY_BYTES_MAX) {
         altered.retain(|one| !one.path.starts_with("/details/"));
         altered.push(shorten("/details".to_owned(), &mut whole, false));
         entry.set(DETAILS, &serde_json::json!({ "value": whole }));
@@ -65,11 +65,11 @@ pub(crate) fn fit(entry: &mut Members) {
 
 fn shorten(path: String, value: &mut Box<RawValue>, is_name: bool) -> Altered {
     let text = serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned());
-    let short = if is_name { name(&text).into_owned() } else { cut(&text) };
-    *value = to_raw_value(&short).expect("a text serializes to JSON");
+    let short = if is_name { sanitize_name(&text).into_owned() } else { truncate(&text) };
+    *value = to_raw_value(&short).expect("a string serializes to JSON");
     Altered { path, how: "cut", bytes: text.len(), sha256: sha256(&text) }
 }
 
-fn size(entry: &Members) -> usize {
+fn json_size(entry: &RawFields) -> usize {
     serde_json::to_vec(entry).expect("JSON values become JSON").len()
 }

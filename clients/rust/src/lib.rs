@@ -1,9 +1,8 @@
 //! Exact rate limits and an audit log, kept by a tallykeep cluster.
 //!
-//! [`Client`] makes the calls. Those that are made at the same time travel together. If a node does not
-//! answer, the client asks the next with the same `Idempotency-Key`, so that the cluster counts the
-//! request once. If none does, the [`Fallback`] decides checks, and warns through the crate `log`. The
-//! README has examples.
+//! [`Client`] provides the calls, and batches concurrent ones. If a node does not respond, the client tries the next
+//! one with the same `Idempotency-Key`, so that the cluster counts the request once. If no node responds, the
+//! [`Fallback`] decides checks, and logs a warning through the `log` crate. The README has examples.
 
 #![warn(missing_docs)]
 
@@ -51,7 +50,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Needs the repository's `tests/vectors.json`, like the other tests in that folder need its server.
+/// These tests need the repository's `tests/vectors.json`, just as the other tests in that directory need its server.
 #[cfg(test)]
 #[path = "../tests/unit/mod.rs"]
 mod tests;

@@ -10,12 +10,12 @@ use crate::error::{Error, Result};
 
 const REQUESTS_MAX: u64 = (1 << 53) - 1;
 const WINDOW_MS_MAX: u64 = 400 * 24 * 60 * 60 * 1000;
-/// The most limits of one check.
+/// Maximum number of limits in one check.
 const LIMITS_MAX: usize = 8;
-/// The most bytes of a limit's name.
+/// Maximum size of a limit's name.
 const LIMIT_NAME_BYTES_MAX: usize = 64;
 
-/// How many requests are admitted in which time.
+/// A rate limit: how many requests are admitted in a time window.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Limit {
@@ -24,7 +24,7 @@ pub struct Limit {
     /// 1 to 34,560,000,000 (400 days); 0 with a `period`, and for [`Algorithm::Concurrency`].
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub window_ms: u64,
-    /// Instead of `window_ms`, a period of the calendar.
+    /// A calendar period, used instead of `window_ms`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub period: Option<Period>,
     /// The time zone of the `period`, such as `Europe/Berlin`; by default UTC.
@@ -36,10 +36,10 @@ pub struct Limit {
     /// How requests are counted.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub algorithm: Algorithm,
-    /// Requests that a token bucket admits at once: 1 to 2^53-1, and by default `requests`.
+    /// Maximum number of requests that a token bucket admits at once: 1 to 2^53-1, and by default `requests`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub burst: Option<u64>,
-    /// Each name has its own count. 1 to 64 bytes.
+    /// The limit's name, of 1 to 64 bytes. Each name has its own count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }
@@ -51,7 +51,7 @@ pub enum Algorithm {
     /// A window starts at its first admitted request. When it ends, the next one starts from 0.
     #[default]
     FixedWindow,
-    /// Counts the current window, and as much of the one before as the last `window_ms` overlap.
+    /// Counts the current window, plus the share of the previous window that overlaps the last `window_ms`.
     SlidingWindow,
     /// `requests` are refilled evenly over `window_ms`, up to `burst`.
     TokenBucket,
@@ -76,7 +76,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Reads `null` like a missing member.
+/// Deserializes `null` like a missing field.
 fn or_default<'de, T: Default + Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> std::result::Result<T, D::Error> {
@@ -99,19 +99,19 @@ impl Limit {
         }
     }
 
-    /// What a count belongs to, beside the name.
+    /// Returns the window settings that, together with the name, identify this limit's count.
     pub(crate) fn window(&self) -> (Algorithm, u64, Option<Period>, &str, u8) {
         let zone = self.time_zone.as_deref().unwrap_or("UTC");
         (self.algorithm, self.window_ms, self.period, zone, self.anchor_day.unwrap_or(1))
     }
 
-    /// The most requests that are admitted at once.
+    /// Returns the maximum number of requests that are admitted at once.
     pub(crate) fn capacity(&self) -> u64 {
         self.burst.filter(|_| self.requests > 0).unwrap_or(self.requests)
     }
 
-    /// Whether the cluster could not tell the two apart in one check.
-    fn is_like(&self, other: &Self) -> bool {
+    /// Returns true if the cluster could not distinguish the two limits within one check.
+    fn conflicts_with(&self, other: &Self) -> bool {
         self.name == other.name && (self.name.is_some() || self.window() == other.window())
     }
 
@@ -162,7 +162,7 @@ pub(crate) fn check_limits(limits: &[Limit]) -> Result<()> {
     if limits.len() > LIMITS_MAX {
         return Err(Error::argument(format!("there must be at most {LIMITS_MAX} limits")));
     }
-    if (0..limits.len()).any(|at| limits[..at].iter().any(|one| one.is_like(&limits[at]))) {
+    if (0..limits.len()).any(|at| limits[..at].iter().any(|one| one.conflicts_with(&limits[at]))) {
         let why = "limits must have different names, or without names different windows";
         return Err(Error::argument(why));
     }
@@ -173,31 +173,31 @@ pub(crate) fn check_limits(limits: &[Limit]) -> Result<()> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum Cost {
-    /// The same in all limits: 0 to 2^53-1. With 0, the check counts nothing, and only shows whether a
-    /// request would be allowed.
+    /// The same cost for all limits: 0 to 2^53-1. With 0, the check counts nothing, and only reports whether a request
+    /// would be allowed.
     All(u64),
-    /// By limit name. Limits that are not in it count 1.
+    /// A cost for each limit name. Limits that are not listed count 1.
     ByName(BTreeMap<String, u64>),
 }
 
 impl Cost {
-    /// The cost in a limit, if this says one.
-    pub(crate) fn named(&self, limit: &Limit) -> Option<u64> {
+    /// Returns the cost that is explicitly specified for `limit`, if any.
+    pub(crate) fn explicit_for(&self, limit: &Limit) -> Option<u64> {
         match self {
             Self::All(cost) => Some(*cost),
             Self::ByName(costs) => costs.get(limit.name.as_ref()?).copied(),
         }
     }
 
-    /// What a check counts in a limit. However much a request costs, it is one request at a time.
-    pub(crate) fn of(&self, limit: &Limit) -> u64 {
+    /// Returns the amount that a check counts against `limit`. A concurrency limit counts at most 1, whatever the cost.
+    pub(crate) fn for_limit(&self, limit: &Limit) -> u64 {
         match (self, limit.algorithm) {
             (Self::All(cost), Algorithm::Concurrency) => 1.min(*cost),
-            _ => self.named(limit).unwrap_or(1),
+            _ => self.explicit_for(limit).unwrap_or(1),
         }
     }
 
-    /// Checks that limits can have these names.
+    /// Checks that the cost's keys are valid limit names.
     pub(crate) fn validate_names(&self) -> Result<()> {
         let Self::ByName(costs) = self else { return Ok(()) };
         if !(1..=LIMITS_MAX).contains(&costs.len()) {
@@ -230,7 +230,7 @@ impl<const N: usize> From<[(&str, u64); N]> for Cost {
     }
 }
 
-/// Checks a name that the program chose.
+/// Checks that a name chosen by the application has 1 to `bytes_max` bytes.
 pub(crate) fn check_name(field: &str, name: &str, bytes_max: usize) -> Result<()> {
     match (1..=bytes_max).contains(&name.len()) {
         true => Ok(()),
@@ -269,12 +269,11 @@ pub struct Decision {
     /// limit with the longest wait, or if the request is allowed, with the fewest requests left.
     #[serde(default)]
     pub limits: Vec<LimitDecision>,
-    /// Whether the limits refuse the request, and it is only allowed because its policy is a shadow
-    /// policy.
+    /// Whether the limits would deny the request, and it is allowed only because its policy is a shadow policy.
     #[serde(default)]
     pub would_refuse: bool,
-    /// Whether this is from the cluster's count. It is false if the [`Fallback`](crate::Fallback) has
-    /// decided, or the cost can never be admitted.
+    /// Whether the decision is based on the cluster's count. It is false if the [`Fallback`](crate::Fallback) decided,
+    /// or if the cost can never be admitted.
     #[serde(skip, default = "yes")]
     pub counted: bool,
 }
@@ -284,8 +283,8 @@ fn yes() -> bool {
 }
 
 impl Decision {
-    /// A refusal without a count.
-    pub(crate) fn refused(now_ms: u64) -> Self {
+    /// Creates a denial that is not based on the cluster's count.
+    pub(crate) fn deny(now_ms: u64) -> Self {
         Self {
             allowed: false,
             remaining: 0,
@@ -297,21 +296,21 @@ impl Decision {
         }
     }
 
-    /// An admission without a count.
-    pub(crate) fn allowed(limits: &[Limit], now_ms: u64) -> Self {
+    /// Creates an admission that is not based on the cluster's count.
+    pub(crate) fn allow(limits: &[Limit], now_ms: u64) -> Self {
         let remaining = limits.iter().map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
-        let refused = Self::refused(now_ms);
+        let refused = Self::deny(now_ms);
         Self { allowed: true, remaining, reset_time_ms: now_ms, retry_after_s: None, ..refused }
     }
 }
 
-/// The answer to `POST /reserve`.
+/// The response to `POST /reserve`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Reserved {
     /// Whether the request is within the limit.
     #[serde(flatten)]
     pub decision: Decision,
-    /// The id of the reservation; `None` if the request is refused.
+    /// The id of the reservation; `None` if the request is denied.
     pub reservation: Option<String>,
 }
 
@@ -321,7 +320,7 @@ pub struct Reserved {
 pub struct LimitDecision {
     /// The limit's name, if it has one.
     pub name: Option<String>,
-    /// The most requests that are admitted at once.
+    /// Maximum number of requests that are admitted at once.
     pub limit: u64,
     /// Whether the request is within this limit.
     pub allowed: bool,

@@ -1,4 +1,4 @@
-//! Whether the cluster is known to give no decisions, and when to look again. No I/O.
+//! Tracks whether the cluster is in an outage, and when to probe it again. No I/O.
 
 use std::time::Duration;
 
@@ -6,31 +6,32 @@ use tokio::time::Instant;
 
 use crate::error::Error;
 
-/// How long an outage is known after a request got no decision.
-const KNOWN_TIME: Duration = Duration::from_secs(5);
+/// How long the client assumes an outage after a request received no decision.
+const OUTAGE_TTL: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(crate) struct Outage {
-    /// The last error, and until when the outage is known.
+    /// The last error, and the time until which the outage is assumed to last.
     known: Option<(Error, Instant)>,
     /// While a probe is in flight, this is its deadline. A flag would stay set if its runtime stopped.
     next_probe_at: Option<Instant>,
 }
 
 impl Outage {
-    pub(crate) fn known(&self, now: Instant) -> Option<&Error> {
+    pub(crate) fn current_error(&self, now: Instant) -> Option<&Error> {
         self.known.as_ref().filter(|(_, until)| now < *until).map(|(error, _)| error)
     }
 
-    /// Records how a request for decisions has ended. A full quota is no reason to stop asking for
-    /// other limiters, and a mistake must not be hidden by a fallback.
+    /// Records the result of a request for decisions. A full storage quota is not recorded as an outage, because other
+    /// limiters may still work. Neither is a usage error, because a fallback must not hide it.
     pub(crate) fn record(&mut self, error: Option<&Error>, now: Instant) {
         let error = error.filter(|error| error.is_outage() && !error.is_quota());
-        self.known = error.map(|error| (error.clone(), now + KNOWN_TIME));
+        self.known = error.map(|error| (error.clone(), now + OUTAGE_TTL));
     }
 
-    /// Whether a probe is due. If so, the outage is known until it ends.
+    /// Starts a probe if one is due, and returns true in that case. The outage is then assumed to last at least until
+    /// `deadline`.
     pub(crate) fn begin_probe(&mut self, now: Instant, deadline: Instant) -> bool {
         let is_due = self.next_probe_at.is_none_or(|at| at <= now);
         if let Some((_, until)) = self.known.as_mut().filter(|_| is_due) {

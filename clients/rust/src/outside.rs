@@ -1,34 +1,34 @@
-//! Converts texts that outsiders choose to names that the cluster accepts.
+//! Converts untrusted text to names that the cluster accepts.
 //!
-//! The log and the other clients follow the same rule (`docs/reference/api.md`), so an identifier has one
-//! count, whichever client sends it.
+//! The audit log and the other clients follow the same rule (`docs/reference/api.md`), so an identifier has one count,
+//! whichever client sends it.
 
 use std::borrow::Cow;
 
 use sha2::{Digest, Sha256};
 
-/// The most bytes of an identifier or another name.
+/// Maximum size of an identifier or another name.
 pub(crate) const NAME_BYTES_MAX: usize = 512;
-/// The most bytes that are kept of a text that is cut.
+/// Maximum size of the prefix that is kept of a truncated text.
 const KEPT_BYTES: usize = 256;
 
 /// The name under which an identifier is counted. An empty one becomes `-`.
 pub(crate) fn identifier(text: &str) -> Cow<'_, str> {
-    if text.is_empty() { Cow::Borrowed("-") } else { name(text) }
+    if text.is_empty() { Cow::Borrowed("-") } else { sanitize_name(text) }
 }
 
-/// Escapes control characters, and cuts a text over 512 bytes. Most names stay unchanged.
-pub(crate) fn name(text: &str) -> Cow<'_, str> {
+/// Escapes control characters, and truncates a text over 512 bytes. Most names stay unchanged.
+pub(crate) fn sanitize_name(text: &str) -> Cow<'_, str> {
     let name = if text.contains(char::is_control) {
-        Cow::Owned(escaped(text))
+        Cow::Owned(escape_controls(text))
     } else {
         Cow::Borrowed(text)
     };
-    if name.len() > NAME_BYTES_MAX { Cow::Owned(cut(&name)) } else { name }
+    if name.len() > NAME_BYTES_MAX { Cow::Owned(truncate(&name)) } else { name }
 }
 
-/// The beginning of a text, and the digest of the whole.
-pub(crate) fn cut(text: &str) -> String {
+/// Returns a prefix of `text`, followed by the SHA-256 of the full text.
+pub(crate) fn truncate(text: &str) -> String {
     let kept = &text[..text.floor_char_boundary(KEPT_BYTES)];
     format!("{kept}...sha256:{}", sha256(text))
 }
@@ -38,7 +38,7 @@ pub(crate) fn sha256(text: &str) -> String {
     Sha256::digest(text.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn escaped(text: &str) -> String {
+fn escape_controls(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len() + 8);
     for char in text.chars() {
         match char {

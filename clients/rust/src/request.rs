@@ -33,43 +33,43 @@ pub struct Request {
     pub(crate) hedge: Hedge,
     /// Whether the request continues while no node accepts a connection.
     pub(crate) wait_for_ready: bool,
-    /// Whether its failure begins an outage, and its answer ends one.
+    /// Whether a failure of this request starts an outage, and a response to it ends one.
     pub(crate) asks_for_decision: bool,
     /// Whether the caller gets a 200 with its body unread.
     pub(crate) is_streamed: bool,
 }
 
-/// When a further node is asked while one has not answered.
+/// When a request is also sent to another node while the first has not responded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hedge {
     Soon,
-    /// For what may rightly take long, such as a query.
+    /// After the configured hedge delay. This is for requests that may legitimately be slow, such as queries.
     Late,
-    /// Nor after a failure, if the request may have been carried out.
+    /// Never, and not after a failure either if the request may have been executed.
     Never,
 }
 
 impl Request {
-    /// A `GET`.
+    /// Creates a `GET` request.
     pub fn get(path: impl IntoIterator<Item: AsRef<str>>) -> Self {
         Self::new(Method::GET, path, None)
     }
 
-    /// A `POST` of JSON with a generated `Idempotency-Key`, so that the cluster carries it out once,
-    /// however many nodes are asked. This is for endpoints that accept a key: `/openapi.json` lists
-    /// the header there. For other endpoints, call [`Request::repeatable`] or [`Request::once`] too.
+    /// Creates a `POST` request with a JSON body and a generated `Idempotency-Key`, so that the cluster executes it
+    /// once, however many nodes are tried. This is for endpoints that accept a key: `/openapi.json` lists the header
+    /// for them. For other endpoints, also call [`Request::repeatable`] or [`Request::once`].
     pub fn post(path: impl IntoIterator<Item: AsRef<str>>, json: impl Into<Bytes>) -> Self {
         let key = Some(Uuid::now_v7().to_string());
         let request = Self::new(Method::POST, path, Some(json.into()));
         Self { key, has_own_key: true, hedge: Hedge::Soon, ..request }
     }
 
-    /// A `PUT` of JSON. It is idempotent, so it needs no key.
+    /// Creates a `PUT` request with a JSON body. It is idempotent, so it needs no key.
     pub fn put(path: impl IntoIterator<Item: AsRef<str>>, json: impl Into<Bytes>) -> Self {
         Self::new(Method::PUT, path, Some(json.into()))
     }
 
-    /// A `DELETE`. It is idempotent, so it needs no key.
+    /// Creates a `DELETE` request. It is idempotent, so it needs no key.
     pub fn delete(path: impl IntoIterator<Item: AsRef<str>>) -> Self {
         Self::new(Method::DELETE, path, None)
     }
@@ -89,18 +89,18 @@ impl Request {
         }
     }
 
-    /// Removes the key: the request changes nothing or is idempotent.
+    /// Removes the idempotency key, for a request that is read-only or idempotent.
     pub fn repeatable(self) -> Self {
         Self { key: None, has_own_key: false, hedge: Hedge::Late, ..self }
     }
 
-    /// Removes the key, and disables retries once the request may have been carried out: see
+    /// Removes the idempotency key, and disables retries once the request may have been executed: see
     /// [`Error::may_be_carried_out`](crate::Error::may_be_carried_out).
     pub fn once(self) -> Self {
         Self { hedge: Hedge::Never, ..self.repeatable() }
     }
 
-    /// The cluster refuses the request if what it changes has another revision (`If-Match`).
+    /// Sets `If-Match`, so that the cluster rejects the request unless its target has this revision.
     pub fn if_revision(self, revision: u64) -> Self {
         Self { revision: Some(revision), ..self }
     }
@@ -108,7 +108,7 @@ impl Request {
     /// Adds a parameter to the query.
     pub fn parameter(mut self, name: &str, value: impl Display) -> Self {
         self.path.push(if self.path.contains('?') { '&' } else { '?' });
-        self.path.push_str(&format!("{name}={}", encoded(&value.to_string())));
+        self.path.push_str(&format!("{name}={}", percent_encode(&value.to_string())));
         self
     }
 
@@ -121,17 +121,17 @@ impl Request {
         given.fold(self, |request, (name, value)| request.parameter(name, value))
     }
 
-    /// The same request to the object of this name, instead of the one that the endpoint would choose.
+    /// Addresses the request to the object with this name, instead of the object that the endpoint would choose.
     pub fn to_object(self, binding: &str, name: &str) -> Self {
-        self.below(["do", binding, "name", name])
+        self.with_prefix(["do", binding, "name", name])
     }
 
-    /// The same request to the object of this id.
+    /// Addresses the request to the object with this id.
     pub fn to_object_id(self, binding: &str, id: &str) -> Self {
-        self.below(["do", binding, "id", id])
+        self.with_prefix(["do", binding, "id", id])
     }
 
-    fn below(self, path: [&str; 4]) -> Self {
+    fn with_prefix(self, path: [&str; 4]) -> Self {
         Self { path: encoded_path(path) + &self.path, ..self }
     }
 
@@ -143,15 +143,15 @@ impl Request {
 
 /// Serializes a body of texts, numbers and JSON.
 pub(crate) fn json(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("texts, numbers and JSON serialize to JSON")
+    serde_json::to_vec(body).expect("strings, numbers and JSON serialize to JSON")
 }
 
 fn encoded_path(path: impl IntoIterator<Item: AsRef<str>>) -> String {
-    path.into_iter().map(|segment| format!("/{}", encoded(segment.as_ref()))).collect()
+    path.into_iter().map(|segment| format!("/{}", percent_encode(segment.as_ref()))).collect()
 }
 
 /// Percent-encodes a text.
-fn encoded(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {

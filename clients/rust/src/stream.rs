@@ -1,4 +1,4 @@
-//! Streamed answers.
+//! Streamed responses.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use bytes::Bytes;
 use reqwest::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use tokio::time::timeout;
 
-use crate::error::{Error, ErrorKind, Result, reason};
+use crate::error::{Error, ErrorKind, Result, root_cause};
 
-/// The body of an answer, in chunks of any size: [`Client::stream`](crate::Client::stream).
+/// A response body that is read in chunks of any size. See [`Client::stream`](crate::Client::stream).
 #[derive(Debug)]
 pub struct Stream {
     response: reqwest::Response,
@@ -29,12 +29,12 @@ impl Stream {
     /// Returns the next chunk, or `None` at the end.
     ///
     /// # Errors
-    /// [`ErrorKind::NoAnswer`]: the answer broke off, or no chunk arrived in time.
+    /// [`ErrorKind::NoAnswer`] if the response was interrupted, or no chunk arrived in time.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         match timeout(self.stall_timeout, self.response.chunk()).await {
             Ok(Ok(part)) => Ok(part),
             Ok(Err(error)) => {
-                Err(Error::new(ErrorKind::NoAnswer, reason(&error)).with_source(error))
+                Err(Error::new(ErrorKind::NoAnswer, root_cause(&error)).with_source(error))
             }
             Err(_) => {
                 let message = format!("no data within {} ms", self.stall_timeout.as_millis());
@@ -48,13 +48,13 @@ impl Stream {
         self.response.content_length()
     }
 
-    /// The value of a header, if the answer has it and it is text.
+    /// Returns the value of a response header, if it is present and valid text.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.response.headers().get(name)?.to_str().ok()
     }
 
-    /// Whether the end of the answer can be distinguished from a closed connection.
-    pub(crate) fn has_end(&self) -> bool {
+    /// Returns true if the end of the body can be distinguished from a closed connection.
+    pub(crate) fn is_framed(&self) -> bool {
         let headers = self.response.headers();
         [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| headers.contains_key(name))
     }

@@ -15,17 +15,17 @@ use crate::error::{Error, Result};
 pub(crate) fn config(ca_pem: Option<&[u8]>) -> Result<ClientConfig> {
     let config = match ca_pem {
         Some(pem) => builder().with_root_certificates(roots(pem)?),
-        None => of_system()?,
+        None => with_system_roots()?,
     };
     Ok(config.with_no_client_auth())
 }
 
 /// Trusts no CA, for clients that use no TLS.
-pub(crate) fn nobody() -> ClientConfig {
+pub(crate) fn untrusting_config() -> ClientConfig {
     builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()
 }
 
-fn of_system() -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
+fn with_system_roots() -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
     let verifier = Verifier::new(provider()).map_err(|error| {
         Error::argument("cannot read the system's CA certificates").with_source(error)
     })?;
@@ -48,7 +48,8 @@ fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
         .expect("the provider has ciphers for TLS 1.2 and 1.3")
 }
 
-/// Not the process's default provider, because a program may not have installed one.
+/// Returns the `ring` provider. The process's default provider is not used, because a program may not have installed
+/// one.
 #[allow(
     deprecated,
     reason = "later rustls prefers aws-lc, which is large; the server has ring too"

@@ -1,4 +1,4 @@
-//! One request to one node, and its answer.
+//! Sends one request to one node, and classifies its response.
 
 use std::error::Error as _;
 use std::time::{Duration, SystemTime};
@@ -9,19 +9,19 @@ use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, IF
 use serde::de::IgnoredAny;
 
 use crate::answer::Answer;
-use crate::error::{Error, ErrorKind, reason};
+use crate::error::{Error, ErrorKind, root_cause};
 use crate::request::Request;
 use crate::retry_after::retry_after;
 
-/// The most bytes that are read of a 5xx, for its message.
+/// Maximum number of bytes that are read from a 5xx response, for its message.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
-/// Codes of a 400 for a body that did not reach the node in time, or not whole. Nothing was changed.
+/// Error codes of a 400 for a body that reached the node too late or incompletely. Nothing was changed.
 const TRANSIT_CODES: [&str; 2] = ["slow_body", "broken_body"];
 /// Codes of other failures that guarantee that nothing was changed. So does every 507.
 const UNCHANGED_CODES: [&str; 5] =
     ["no_leader", "overloaded", "not_recorded", "not_yet_supported", "token_rate_limited"];
 
-/// Why an attempt got no answer, or one that load or a failure can have caused.
+/// A failed attempt: there was no response, or an error response that load or an outage may have caused.
 pub(crate) struct Failure {
     pub(crate) error: Error,
     pub(crate) retry: Retry,
@@ -30,13 +30,13 @@ pub(crate) struct Failure {
 /// Where and when a failed request may succeed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retry {
-    /// At another node, or here once a connection is accepted.
+    /// Retry at another node, or at this one once it accepts connections.
     Unreachable,
-    /// At another node, or here after this time.
+    /// Retry at another node, or at this one after the given delay.
     After(Duration),
-    /// This server is not tallykeep.
+    /// Retry only at another node, because this server is not tallykeep.
     Elsewhere,
-    /// The failure is the whole cluster's, and lasts.
+    /// Do not retry: the failure affects the whole cluster, and is persistent.
     Nowhere,
 }
 
@@ -50,15 +50,15 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// The cluster must remember generated keys for `key_ttl`.
+    /// Creates a transport that asks the cluster to remember generated idempotency keys for `key_ttl`.
     pub(crate) fn new(http: reqwest::Client, token: Option<String>, key_ttl: Duration) -> Self {
         Self { http, token, key_ttl_s: key_ttl.as_millis().div_ceil(1000) as u64 }
     }
 
     /// Sends a request to `endpoint`, a URL without a trailing slash.
     pub(crate) async fn send(&self, endpoint: &str, request: &Request) -> Result<Answer, Failure> {
-        let lost = |error| lost(endpoint, error);
-        let mut response = self.begin(endpoint, request).await.map_err(lost)?;
+        let lost = |error| network_failure(endpoint, error);
+        let mut response = self.send_request(endpoint, request).await.map_err(lost)?;
         let is_true = |name| response.headers().get(name).map(|value| value == "true");
         let mut answer = Answer {
             is_from_leader: is_true("tallykeep-leader") == Some(true),
@@ -76,8 +76,8 @@ impl Transport {
             }
         }
         answer.body = body.freeze();
-        if answer.status == 200 && is_cut_short(response.headers(), &answer.body) {
-            let message = format!("the answer of tallykeep at {endpoint} was interrupted");
+        if answer.status == 200 && is_truncated(response.headers(), &answer.body) {
+            let message = format!("the response from tallykeep at {endpoint} was interrupted");
             let error = Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(true);
             return Err(Failure { error, retry: Retry::After(Duration::ZERO) });
         }
@@ -87,10 +87,10 @@ impl Transport {
             429 => !answer.has_decision(),
             status => status >= 500,
         };
-        if is_failure { Err(refused(endpoint, &answer, &response)) } else { Ok(answer) }
+        if is_failure { Err(status_failure(endpoint, &answer, &response)) } else { Ok(answer) }
     }
 
-    async fn begin(&self, endpoint: &str, request: &Request) -> reqwest::Result<Response> {
+    async fn send_request(&self, endpoint: &str, request: &Request) -> reqwest::Result<Response> {
         let url = format!("{endpoint}{}", request.path);
         let mut sent = self.http.request(request.method.clone(), url);
         if let Some(body) = &request.body {
@@ -114,8 +114,9 @@ impl Transport {
     }
 }
 
-/// Without a `Content-Length`, a connection that breaks can look like the end of the body.
-fn is_cut_short(headers: &HeaderMap, body: &[u8]) -> bool {
+/// Returns true if a JSON body was truncated. Without a `Content-Length`, a broken connection can look like the end of
+/// the body.
+fn is_truncated(headers: &HeaderMap, body: &[u8]) -> bool {
     !headers.contains_key(CONTENT_LENGTH)
         && headers
             .get(CONTENT_TYPE)
@@ -123,10 +124,10 @@ fn is_cut_short(headers: &HeaderMap, body: &[u8]) -> bool {
         && serde_json::from_slice::<IgnoredAny>(body).is_err_and(|error| error.is_eof())
 }
 
-fn lost(endpoint: &str, cause: reqwest::Error) -> Failure {
-    let why = reason(&cause);
+fn network_failure(endpoint: &str, cause: reqwest::Error) -> Failure {
+    let why = root_cause(&cause);
     if is_foreign(&cause) {
-        let message = format!("no node that this client trusts answers at {endpoint}: {why}");
+        let message = format!("no node that this client trusts responds at {endpoint}: {why}");
         let error = Error::new(ErrorKind::Protocol, message).with_source(cause);
         return Failure { error, retry: Retry::Elsewhere };
     }
@@ -137,16 +138,16 @@ fn lost(endpoint: &str, cause: reqwest::Error) -> Failure {
     Failure { error: error.with_source(cause), retry }
 }
 
-fn refused(endpoint: &str, answer: &Answer, response: &Response) -> Failure {
+fn status_failure(endpoint: &str, answer: &Answer, response: &Response) -> Failure {
     let header = |name| response.headers().get(name)?.to_str().ok();
     let (status, (detail, code)) = (answer.status, answer.problem());
     // The node logs each 5xx with this id.
     let id = header("x-request-id").map(|id| format!(" (request {id})")).unwrap_or_default();
-    let message = format!("tallykeep at {endpoint} answered {status}: {detail}{id}");
+    let message = format!("tallykeep at {endpoint} returned {status}: {detail}{id}");
     let is_unchanged = code
         .as_deref()
         .is_some_and(|code| UNCHANGED_CODES.contains(&code) || TRANSIT_CODES.contains(&code));
-    let error = Error::of_answer(message, status, code).with_detail(detail);
+    let error = Error::from_status(message, status, code).with_detail(detail);
     if status == 507 {
         return Failure { error, retry: Retry::Nowhere };
     }
@@ -155,8 +156,8 @@ fn refused(endpoint: &str, answer: &Answer, response: &Response) -> Failure {
     Failure { error, retry: Retry::After(wait.unwrap_or_default()) }
 }
 
-/// Whether another server than tallykeep is at the endpoint: it speaks no HTTP or no TLS, or its
-/// certificate is not trusted.
+/// Returns true if the endpoint is not a trusted tallykeep node: it does not speak HTTP or TLS, or its certificate is
+/// not trusted.
 fn is_foreign(error: &reqwest::Error) -> bool {
     std::iter::successors(error.source(), |&inner| inner.source()).any(|inner| {
         let is_no_http = inner.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse);

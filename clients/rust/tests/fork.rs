@@ -14,7 +14,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 #[test]
-fn the_child_of_a_fork_gets_an_error_and_not_the_answers_of_its_parent() {
+fn the_child_of_a_fork_gets_an_error_and_not_the_responses_of_its_parent() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);

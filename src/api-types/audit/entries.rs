@@ -1,14 +1,14 @@
-//! Audit entries, only for the description of the API. The server keeps an entry's bytes as they came, so `http::json`
-//! parses them, and no code creates these structs.
+//! Audit entries, used only to describe the API. The server preserves an entry's original bytes, so `http::json` parses
+//! entries, and no code creates these structs.
 
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
 
 use tallykeep_primitives::bounded::TimeMs;
 
-/// An entry for the audit log. The server refuses it only if `type` or `action` is missing, empty or not a string.
-/// Values that cannot be stored unchanged are changed, and the entry lists the changes in `altered`. The server sets
-/// `id` and `timestamp`, and keeps those of the client as `clientId` and `clientTime`. All other fields are kept.
+/// An entry for the audit log. The server rejects it only if `type` or `action` is missing, empty or not a string.
+/// Values that cannot be stored verbatim are altered, and the entry lists the changes in `altered`. The server sets
+/// `id` and `timestamp`, and stores the client's values as `clientId` and `clientTime`. All other fields are preserved.
 #[derive(Debug, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"type": "wix_request", "action": "api_call", "userId": "user-123", "ip": "1.2.3.4",
@@ -17,25 +17,25 @@ pub struct LogEntry {
     /// The type of the event.
     #[schemars(length(min = 1))]
     pub r#type: String,
-    /// What was done.
+    /// The action that was performed.
     #[schemars(length(min = 1))]
     pub action: String,
-    /// Who did it. Usually a string of up to 512 bytes.
+    /// The user who performed the action. Usually a string of up to 512 bytes.
     #[serde(default)]
     pub user_id: Value,
-    /// The address that it came from. Usually a string of up to 512 bytes.
+    /// The IP address that the action came from. Usually a string of up to 512 bytes.
     #[serde(default)]
     pub ip: Value,
     /// Further details. Usually an object.
     #[serde(default)]
     pub details: Value,
-    /// The customer whose entry it is. A token that is bound to a tenant fills it in. Unless it is a string of 1 to 512
-    /// bytes without control characters, the entry belongs to no tenant.
+    /// The customer that owns the entry. A token that is bound to a tenant sets this field. Unless the value is a
+    /// string of 1 to 512 bytes without control characters, the entry belongs to no tenant.
     #[serde(default)]
     pub tenant: Value,
 }
 
-/// An entry that already has an id and a time, from another log or from an export of this one.
+/// An entry that already has an id and a timestamp, from another audit log or from an export.
 #[derive(Debug, JsonSchema)]
 #[schemars(example = json!({"id": "a-1", "timestamp": 1_795_442_144_218_u64, "type": "wix_request",
     "action": "api_call"}))]
@@ -50,7 +50,7 @@ pub struct ImportedEntry {
     pub entry: LogEntry,
 }
 
-/// An entry as it is stored, with the further fields of the client.
+/// A stored audit entry, including any additional fields that the client sent.
 #[derive(Debug, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("additionalProperties" = true), example = json!({
@@ -64,18 +64,18 @@ pub struct Entry {
     pub timestamp: u64,
     /// The type of the event.
     pub r#type: String,
-    /// What was done.
+    /// The action that was performed.
     pub action: String,
-    /// Who did it.
+    /// The user who performed the action.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_id: Option<String>,
-    /// The address that it came from.
+    /// The IP address that the action came from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ip: Option<String>,
     /// Further details.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details: Option<Map<String, Value>>,
-    /// The customer whose entry it is.
+    /// The customer that owns the entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
     /// The changes that were necessary to store the entry.
@@ -83,7 +83,7 @@ pub struct Entry {
     pub altered: Vec<Alteration>,
 }
 
-/// A change to a value that a client sent.
+/// A change that the server made to a client's value in order to store it.
 #[derive(Debug, JsonSchema)]
 pub struct Alteration {
     /// The kind of change: `latin1`, `quoted`, `escaped`, `cut`, `renamed`, `wrapped`, or `more` for changes that are
@@ -92,7 +92,7 @@ pub struct Alteration {
     /// The position of the value in the entry, as a JSON Pointer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// The original length of a text that was cut, in bytes.
+    /// The original length of a truncated string, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
     /// The SHA-256 of the original text, in hexadecimal.

@@ -1,4 +1,4 @@
-//! `/feed`.
+//! Request and response bodies of `/feed`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ with_filter! {
     }
 }
 
-/// Where a feed is read from without a cursor.
+/// Where to start reading the feed if the request has no cursor.
 #[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
@@ -43,17 +43,17 @@ pub enum FeedStart {
 /// A page of a feed.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct FeedPage {
-    /// The entries, in the order of commit.
+    /// The entries, in commit order.
     pub entries: Vec<FeedItem>,
     /// The number of entries on this page.
     pub count: u64,
-    /// Where the next page begins.
+    /// The cursor for the next page.
     pub cursor: String,
-    /// Whether this page ends before the feed does.
+    /// Whether more entries are available after this page.
     pub more: bool,
 }
 
-/// An entry, and the log that has it.
+/// An audit entry, and the log that contains it.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct FeedItem {
     /// The log's name, such as `2024-01-15`, or its id if no client has named it.

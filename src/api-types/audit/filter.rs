@@ -1,4 +1,4 @@
-//! The filters of audit entries, which several bodies have.
+//! The audit entry filters that several request bodies share.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer};
@@ -7,21 +7,22 @@ use serde_json::value::RawValue;
 use tallykeep_primitives::bounded::{Name, TimeMs};
 use tallykeep_primitives::bounds::{FILTER_PATHS_MAX, FILTER_VALUES_MAX, NAME_BYTES_MAX};
 
-/// The filters of a body. Their values are raw JSON, because `http::json` alters texts as it does those of entries.
+/// The filters of a request body. The values are raw JSON, because `http::json` must apply the same alterations to them
+/// as to the strings in entries.
 #[derive(Clone, Copy, Debug)]
 pub struct RawFilter<'a> {
-    /// `startTime`
+    /// The inclusive lower bound on timestamps (`startTime`).
     pub start_time: Option<TimeMs>,
-    /// `endTime`
+    /// The inclusive upper bound on timestamps (`endTime`).
     pub end_time: Option<TimeMs>,
-    /// The indexed fields, in the order of their numbers.
+    /// The filters on the indexed fields: `type`, `action`, `userId`, `ip` and `tenant`, in this order.
     pub texts: [Option<&'a RawValue>; 5],
-    /// `details`
+    /// The filter on values inside `details`.
     pub details: Option<&'a RawValue>,
 }
 
-/// Declares a body that has the filters before its own fields. `#[serde(flatten)]` would hide unknown fields, and cannot
-/// keep raw JSON.
+/// Declares a request body with the filter fields, followed by its own fields. `#[serde(flatten)]` would hide unknown
+/// fields, and does not support raw JSON.
 macro_rules! with_filter {
     ($(#[$attribute:meta])* pub struct $name:ident<$a:lifetime> { $($fields:tt)* }) => {
         $(#[$attribute])*
@@ -36,34 +37,34 @@ macro_rules! with_filter {
             pub end_time: Option<tallykeep_primitives::bounded::TimeMs>,
             /// Only entries with this `type`, or with one of these.
             #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
-            #[schemars(schema_with = "crate::audit::filter::strings")]
+            #[schemars(schema_with = "crate::audit::filter::strings_schema")]
             pub r#type: Option<&$a serde_json::value::RawValue>,
             /// Only entries with this `action`, or with one of these.
             #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
-            #[schemars(schema_with = "crate::audit::filter::strings")]
+            #[schemars(schema_with = "crate::audit::filter::strings_schema")]
             pub action: Option<&$a serde_json::value::RawValue>,
             /// Only entries with this `userId`, or with one of these: as the client sent it, or as it is stored.
             #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
-            #[schemars(schema_with = "crate::audit::filter::strings_or_numbers")]
+            #[schemars(schema_with = "crate::audit::filter::scalars_schema")]
             pub user_id: Option<&$a serde_json::value::RawValue>,
             /// Only entries with this `ip`, or with one of these: as the client sent it, or as it is stored.
             #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
-            #[schemars(schema_with = "crate::audit::filter::strings_or_numbers")]
+            #[schemars(schema_with = "crate::audit::filter::scalars_schema")]
             pub ip: Option<&$a serde_json::value::RawValue>,
             /// Only entries of this tenant, or of one of these.
             #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
-            #[schemars(schema_with = "crate::audit::filter::names")]
+            #[schemars(schema_with = "crate::audit::filter::names_schema")]
             pub tenant: Option<&$a serde_json::value::RawValue>,
             /// Only entries whose `details` have, at each of these paths, this value or one of these values. For example:
             /// `{"order.id":17,"status":["paid","sent"]}`.
             #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
-            #[schemars(schema_with = "crate::audit::filter::details")]
+            #[schemars(schema_with = "crate::audit::filter::details_schema")]
             pub details: Option<&$a serde_json::value::RawValue>,
             $($fields)*
         }
 
         impl<$a> $name<$a> {
-            /// The filters of this body.
+            /// Returns the filter fields of this request body.
             pub fn filter(&self) -> crate::RawFilter<$a> {
                 crate::RawFilter {
                     start_time: self.start_time,
@@ -77,41 +78,41 @@ macro_rules! with_filter {
 }
 pub(crate) use with_filter;
 
-/// Does not take null for a missing field, because the request would then select more.
+/// Deserializes an optional field, rejecting null: treating null as absent would make the request match more entries.
 pub(crate) fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<T>, D::Error> {
-    T::deserialize(from).map(Some)
+    T::deserialize(deserializer).map(Some)
 }
 
-pub(crate) fn strings(_: &mut SchemaGenerator) -> Schema {
-    one_or_several(json_schema!({"type": "string", "minLength": 1}))
+pub(crate) fn strings_schema(_: &mut SchemaGenerator) -> Schema {
+    value_or_array(json_schema!({"type": "string", "minLength": 1}))
 }
 
-pub(crate) fn strings_or_numbers(_: &mut SchemaGenerator) -> Schema {
-    one_or_several(json_schema!({"type": ["string", "number"]}))
+pub(crate) fn scalars_schema(_: &mut SchemaGenerator) -> Schema {
+    value_or_array(json_schema!({"type": ["string", "number"]}))
 }
 
-pub(crate) fn names(generator: &mut SchemaGenerator) -> Schema {
-    one_or_several(Name::json_schema(generator))
+pub(crate) fn names_schema(generator: &mut SchemaGenerator) -> Schema {
+    value_or_array(Name::json_schema(generator))
 }
 
-pub(crate) fn details(_: &mut SchemaGenerator) -> Schema {
+pub(crate) fn details_schema(_: &mut SchemaGenerator) -> Schema {
     // With a `type` at the top, generated Java clients would send an empty map if none is set.
     json_schema!({
         "if": {"type": "object"},
         "then": {
             "minProperties": 1, "maxProperties": FILTER_PATHS_MAX,
             "propertyNames": {"pattern": r"^[^.]+(\.[^.]+)*$", "maxLength": NAME_BYTES_MAX},
-            "additionalProperties": one_or_several(json_schema!({"type": ["string", "number", "boolean"]})),
+            "additionalProperties": value_or_array(json_schema!({"type": ["string", "number", "boolean"]})),
         },
         "else": false,
     })
 }
 
-fn one_or_several(one: Schema) -> Schema {
+fn value_or_array(item: Schema) -> Schema {
     json_schema!({"anyOf": [
-        one,
-        {"type": "array", "minItems": 1, "maxItems": FILTER_VALUES_MAX, "items": one},
+        item,
+        {"type": "array", "minItems": 1, "maxItems": FILTER_VALUES_MAX, "items": item},
     ]})
 }

@@ -1,4 +1,4 @@
-//! `/admin/holds`.
+//! Request and response bodies of `/admin/holds`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,12 +6,12 @@ use serde_json::json;
 
 use tallykeep_primitives::bounded::{Name, TimeMs};
 
-/// A legal hold to put into force: the audit entries of its time do not expire. By default, these are all entries.
+/// A legal hold to create: audit entries in its time range do not expire. By default it covers all entries.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(deny_unknown_fields, example = json!({"reason": "case 2026-17", "startTime": 1_795_442_144_218_u64}))]
 pub struct NewLegalHold {
-    /// Why, for people.
+    /// A human-readable reason for the hold.
     pub reason: Name,
     /// The time of the first entry to keep, in ms since the Unix epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -21,7 +21,7 @@ pub struct NewLegalHold {
     pub end_time: Option<TimeMs>,
 }
 
-/// A legal hold that is in force.
+/// An active legal hold.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"name": "case-17", "reason": "case 2026-17", "startTime": 1_795_442_144_218_u64,
@@ -29,7 +29,7 @@ pub struct NewLegalHold {
 pub struct LegalHold {
     /// The hold's name.
     pub name: String,
-    /// Why, for people.
+    /// A human-readable reason for the hold.
     pub reason: String,
     /// The time of the first entry that is kept, in ms since the Unix epoch.
     pub start_time: u64,
@@ -37,7 +37,7 @@ pub struct LegalHold {
     pub end_time: u64,
 }
 
-/// The legal holds in force, by name.
+/// The active legal holds, ordered by name.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct LegalHolds {
     /// The holds.

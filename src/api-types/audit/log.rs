@@ -1,4 +1,4 @@
-//! `/log`, `/query`, `/count`, `/admin/import` and `/admin/tail`, without the entries themselves.
+//! Bodies of `/log`, `/query`, `/count`, `/admin/import` and `/admin/tail`, except for the entries themselves.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use tallykeep_primitives::bounded::Integer;
 use tallykeep_primitives::bounds::{CURSOR_CHARS_MAX, QUERY_LIMIT_MAX, TIME_MS_MAX};
 
 use super::filter::with_filter;
-use crate::{Done, Entry, Problem, Results};
+use crate::{Entry, Problem, Results, SuccessResponse};
 
 with_filter! {
     /// The body of `/query`. An entry must match all filters that are present. None may be null.
@@ -33,10 +33,10 @@ with_filter! {
     #[serde(rename_all = "camelCase")]
     #[schemars(deny_unknown_fields, example = json!({"type": "login", "by": "action", "intervalMs": 3_600_000}))]
     pub struct Count<'a> {
-        /// Count each value of this field: the name of a filter, such as `userId`, or `details.` and a path.
+        /// Group the counts by this field: the name of a filter, such as `userId`, or `details.` followed by a path.
         #[schemars(pattern(r"^(type|action|userId|ip|tenant|details(\.[^.]+)+)$"))]
         pub by: Option<String>,
-        /// Count each interval of this length, in ms. Intervals begin at its multiples since the Unix epoch.
+        /// Group the counts by intervals of this length, in ms. Intervals are aligned to the Unix epoch.
         pub interval_ms: Option<Integer<1, TIME_MS_MAX>>,
         /// The `cursor` of the previous page of the same count.
         #[schemars(length(max = CURSOR_CHARS_MAX))]
@@ -44,7 +44,8 @@ with_filter! {
     }
 }
 
-/// The counts of a part of the log. If there is a cursor, ask again with it, and add up the counts of equal groups.
+/// The counts for a part of the log. If there is a cursor, repeat the request with it, and add up the counts of equal
+/// groups.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Counts {
@@ -60,7 +61,7 @@ pub struct Counts {
     pub archived_until: Option<u64>,
 }
 
-/// The number of entries in one interval and with one value.
+/// The number of entries in one group: one time interval and one value of the field in `by`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct GroupCount {
     /// The start of the interval, in ms since the Unix epoch. Missing without `intervalMs`.
@@ -102,10 +103,10 @@ pub struct Page {
     pub archived_until: Option<u64>,
 }
 
-/// The entry is in the log.
+/// The response to `/log`: the entry was stored.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(example = json!({"success": true, "id": "01a208b0-f3da-7000-8000-d7a1c3587c45"}))]
-pub struct Logged {
+pub struct LogResponse {
     /// Always `true`.
     pub success: bool,
     /// The entry's id, a UUIDv7.
@@ -116,10 +117,10 @@ pub struct Logged {
 #[derive(Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum LogResults {
-    /// Of each entry.
+    /// One result for each entry.
     Each(Results<LogResult>),
-    /// All events of an array, or of lines, are in the log.
-    All(Done),
+    /// All events of a JSON array or an NDJSON body were stored.
+    All(SuccessResponse),
 }
 
 /// The result of one entry of a batch.
@@ -132,7 +133,7 @@ pub enum LogResult {
         status: u16,
         /// The body that `/log` would return.
         #[serde(flatten)]
-        logged: Logged,
+        logged: LogResponse,
         /// Whether this is the result of an earlier request with the same `Idempotency-Key`.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         replayed: bool,
@@ -141,12 +142,12 @@ pub enum LogResult {
     Failed(Problem),
 }
 
-/// The answer to `/admin/import`.
+/// The response to `/admin/import`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct ImportResults {
     /// The result of each entry, in the order of the request.
     pub results: Vec<ImportResult>,
-    /// In a dry run that has found new entries: send this with the entries that follow.
+    /// Returned by a dry run that found new entries. Send it with the next batch of entries.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
 }
@@ -159,18 +160,18 @@ pub enum ImportResult {
     Imported {
         /// Always 200.
         status: u16,
-        /// `true` if the entry is new, `false` if the log already had it.
+        /// `true` if the entry is new, `false` if the log already contained it.
         imported: bool,
     },
     /// Why the entry cannot be imported.
     Failed(Problem),
 }
 
-/// A request that a node has answered, or one of its checks.
+/// An event of `/admin/tail`: a request that a node has served, or one check of a batch request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TailedRequest {
-    /// When it was answered, by the cluster's clock on this node, in ms since the Unix epoch.
+    /// When the response was sent, by the cluster's clock on this node, in ms since the Unix epoch.
     pub time: u64,
     /// The node's id.
     pub node: u64,
@@ -178,20 +179,20 @@ pub struct TailedRequest {
     pub method: String,
     /// The endpoint, such as `/check`.
     pub endpoint: String,
-    /// The object's binding. This field and the next four are null if the request is not about an object, or was
-    /// answered before the object was known.
+    /// The object's binding. This field and the next four are null if the request addresses no object, or ended before
+    /// the object was resolved.
     pub binding: Option<String>,
     /// The object's class.
     pub class: Option<String>,
     /// The object's name.
     pub name: Option<String>,
-    /// The object's id, if the request named it by that.
+    /// The object's id, if the request addressed the object by id.
     pub id: Option<String>,
     /// The identifier of a check.
     pub identifier: Option<String>,
-    /// The answer's status, or that of the check's own result.
+    /// The HTTP status of the response, or of the individual check in a batch.
     pub status: u16,
-    /// The time from the request's head to the answer's head, in ms, with a precision of 1 µs.
+    /// The time from the request headers to the response headers, in ms, with a precision of 1 µs.
     pub duration_ms: f64,
     /// The request's id, as in `X-Request-Id`.
     pub request_id: String,

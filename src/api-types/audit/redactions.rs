@@ -1,4 +1,4 @@
-//! `/admin/redactions`.
+//! Request and response bodies of `/admin/redactions`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,31 +15,32 @@ use super::filter::{not_null, with_filter};
 pub struct NewRedaction {
     /// The entry's id.
     pub id: Name,
-    /// The entry's time, in ms since the Unix epoch. Needed if the id is not one that tallykeep has made.
+    /// The entry's timestamp, in ms since the Unix epoch. Required if tallykeep did not generate the id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timestamp: Option<TimeMs>,
-    /// Why, for people. It stays in the admin audit log.
+    /// A human-readable reason. It is stored in the admin audit log.
     pub reason: Name,
 }
 
-/// A redacted entry. Nobody can read its text any more, but the files of some nodes may still have it.
+/// A redacted entry. The API no longer returns its text, but the files of some nodes may still contain it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"ledger": 17, "erasure": 4, "pendingNodes": [3], "pendingArchive": false}))]
 pub struct Redaction {
-    /// The number of the ledger's event about it, from 0.
+    /// The zero-based index of the ledger event that records the redaction.
     pub ledger: u64,
     /// The number of the erasure that removes the text from the nodes' files.
     pub erasure: u64,
-    /// The nodes that have not done this erasure yet.
+    /// The nodes that have not completed this erasure yet.
     pub pending_nodes: Vec<u64>,
-    /// Whether the archive may still have a redacted text.
+    /// Whether the archive may still contain redacted text.
     pub pending_archive: bool,
 }
 
 with_filter! {
-    /// The audit entries whose texts are to be removed: those that match all filters, which are as in `/query`. Both times
-    /// must be given, or another filter. No member may be null or empty, because the request would then select more.
+    /// Selects the audit entries to redact: those that match all filters, which work as in `/query`. Either both times
+    /// or another filter must be given. No field may be null or empty, because the request would then match more
+    /// entries.
     #[derive(Debug, Deserialize, JsonSchema)]
     #[serde(rename_all = "camelCase")]
     #[schemars(deny_unknown_fields, example = json!({"userId": "alice@example.com", "reason": "erasure request 17", "dryRun": true}))]
@@ -48,11 +49,11 @@ with_filter! {
         #[serde(default, deserialize_with = "not_null")]
         #[schemars(with = "Name")]
         pub binding: Option<Name>,
-        /// Only entries of the log with this name; by default those of the days and of all named logs.
+        /// Only entries of the log with this name; by default, entries of all daily and named logs.
         #[serde(default, deserialize_with = "not_null")]
         #[schemars(with = "Name")]
         pub log: Option<Name>,
-        /// Why, for people. It stays in the admin audit log, so it must not name the person.
+        /// A human-readable reason. It is stored in the admin audit log, so it must not name the person.
         pub reason: Name,
         /// Only count the entries, and change nothing.
         #[serde(default)]
@@ -66,69 +67,69 @@ with_filter! {
     {"object": "c1db36e1c8ade88ace21a45eee31ac0d86a8e953f95e775b", "index": 0, "id": "01a295da-17b2-7000-8000-6b0a1ff946ed"},
 ]}))]
 pub struct RepeatedRedactions {
-    /// The entries. Those that the cluster does not have, or has redacted, are skipped.
+    /// The entries to redact. Entries that do not exist or are already redacted are skipped.
     #[schemars(length(max = BATCH_ITEMS_MAX))]
     pub entries: Vec<RedactedEntry>,
-    /// Why, for people. It stays in the admin audit log.
+    /// A human-readable reason. It is stored in the admin audit log.
     pub reason: Name,
 }
 
-/// An entry that a ledger's event `redacted` names.
+/// An entry that is listed in a `redacted` event of a ledger.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct RedactedEntry {
-    /// The `object` in the event `opened` of its log.
+    /// The `object` field of the `opened` event of the entry's log.
     #[schemars(pattern("^[0-9a-fA-F]{48}$"))]
     pub object: String,
-    /// Its `index`.
+    /// The entry's `index` in the `redacted` event.
     pub index: Integer<0, { i64::MAX as u64 }>,
-    /// Its `id`.
+    /// The entry's `id` in the `redacted` event.
     pub id: Name,
 }
 
-/// What a request has redacted, or would redact. Entries that were redacted before are not counted.
+/// The result of a bulk redaction, or of its dry run. Entries that were already redacted are not counted.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"redacted": 12, "held": 1, "logCount": 1, "erasure": 4,
     "logs": [{"log": "2026-12-21", "redacted": 12, "held": 1}]}))]
 pub struct Redactions {
-    /// The number of entries that have lost their texts.
+    /// The number of entries that were redacted.
     pub redacted: u64,
-    /// The number of entries that keep their texts, because a legal hold protects them.
+    /// The number of entries that were not redacted, because a legal hold protects them.
     pub held: u64,
-    /// The number of logs that have such entries.
+    /// The number of logs that contain redacted or held entries.
     pub log_count: u64,
-    /// The first 1,000 of these logs.
+    /// The counts for the first 1,000 of the affected logs.
     pub logs: Vec<RedactedLog>,
     /// The number of the erasure that removes the texts from the nodes' files. Missing in a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub erasure: Option<u64>,
-    /// Entries up to this time, in ms since the Unix epoch, may be only in the archive, where the filter does not reach
-    /// them. Missing unless the filter goes back that far.
+    /// Entries up to this time, in ms since the Unix epoch, may be only in the archive, which the filter does not
+    /// search. Missing unless the filter's time range includes such entries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archived_until: Option<u64>,
 }
 
-/// The part of a redaction that is in one log.
+/// The counts of a bulk redaction for one log.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RedactedLog {
-    /// The log's name or id, as the ledger writes it.
+    /// The log's name or id, as it appears in the ledger.
     pub log: String,
-    /// The number of its entries that have lost their texts.
+    /// The number of entries in this log that were redacted.
     pub redacted: u64,
-    /// The number of its entries that a legal hold protects.
+    /// The number of entries in this log that a legal hold protects.
     pub held: u64,
 }
 
-/// How far the nodes have erased redacted texts from their files.
+/// The progress of erasing redacted text from the nodes' files.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"erasure": 4, "pendingNodes": [3], "pendingArchive": false}))]
 pub struct Erasure {
     /// The erasure's number.
     pub erasure: u64,
-    /// The nodes that have not done it yet, or do not answer.
+    /// The nodes that have not completed the erasure yet, or do not respond.
     pub pending_nodes: Vec<u64>,
-    /// Whether the archive may still have a redacted text.
+    /// Whether the archive may still contain redacted text.
     pub pending_archive: bool,
 }

@@ -1,14 +1,14 @@
-//! The file format of a backup: a tar archive with a description and checksums.
+//! The file format of a backup: a tar file with a manifest and checksums.
 //!
 //! ```text
-//! backup.json      the description of the backup, with its files: see [`Contents`]
+//! backup.json      the manifest, which lists the files: see [`BackupManifest`]
 //! state/<file>     each file of a checkpoint of the state, in that order
 //! SHA256SUMS       the SHA-256 of each file above, as `sha256sum` writes and checks it
 //! ```
 //!
-//! So `tar tvf` lists it, and `tar xf` and `sha256sum -c` verify it without tallykeep. [`Reader`] is stricter: every
-//! byte outside of the files follows from `backup.json`, and any other byte is an error. The archive holds neither the
-//! Raft log nor a vote.
+//! So `tar tvf` lists a backup, and `tar xf` and `sha256sum -c` verify it without tallykeep. [`Reader`] is stricter:
+//! `backup.json` determines every byte outside of the files, and any other byte is an error. A backup contains neither
+//! the Raft log nor a vote.
 
 use std::io::{self, ErrorKind, Read, Write};
 
@@ -19,79 +19,81 @@ use tar::{EntryType, Header};
 use tallykeep_primitives::bounds::SNAPSHOT_FILES_MAX;
 use tallykeep_primitives::codec::{DATA_FORMAT, check_data_format};
 
-use crate::bounds::{BACKUP_CONTENTS_BYTES_MAX, BACKUP_PIECE_BYTES};
+use crate::bounds::{BACKUP_CHUNK_BYTES, BACKUP_MANIFEST_BYTES_MAX};
 
 /// The format of the backups that this build writes and reads.
 pub const FORMAT: u32 = DATA_FORMAT;
 
-const CONTENTS: &str = "backup.json";
-const FOLDER: &str = "state/";
+const MANIFEST: &str = "backup.json";
+const STATE_DIR: &str = "state/";
 const SUMS: &str = "SHA256SUMS";
 /// The block size of tar. A file's header has one block, and its content is padded to whole blocks.
 const BLOCK: usize = 512;
 const ZEROS: [u8; BLOCK] = [0; BLOCK];
 /// The number of empty blocks at the end.
 const END_BLOCKS: u64 = 2;
-/// The maximum length of a file's name. With [`FOLDER`] it fits into the header of any tar format.
+/// Maximum length of a file name. Together with [`STATE_DIR`], it fits into the header of any tar format.
 const NAME_BYTES_MAX: usize = 90;
-/// Bytes of a SHA-256 in hexadecimal.
+/// Length of a SHA-256 hash in hexadecimal.
 const SUM_CHARS: u64 = 64;
 
-/// The description of a backup, `backup.json`.
+/// The manifest of a backup, stored as `backup.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Contents {
-    /// The [`FORMAT`] of the build that made the backup.
+pub struct BackupManifest {
+    /// The [`FORMAT`] of the build that created the backup.
     pub format: u32,
-    /// The version of that build.
+    /// The tallykeep version that created the backup.
     pub tallykeep: String,
     /// The cluster's name.
     pub cluster: String,
-    /// The id of the node that made the backup.
+    /// The id of the node that created the backup.
     pub node: u64,
     /// The term of the last log entry that was applied.
     pub term: u64,
-    /// The index of that entry.
+    /// The index of the last log entry that was applied.
     pub applied: u64,
-    /// The cluster's clock at that entry, in ms since the Unix epoch.
+    /// The cluster's clock at the last applied entry, in ms since the Unix epoch.
     pub clock_ms: u64,
     /// The hash of the state, as `stateHash` in `GET /admin/cluster`.
     pub state_hash: String,
-    /// The newest version that the log may use.
+    /// The newest command version that the Raft log may use.
     pub version: u8,
     /// The files of the state.
     pub files: Vec<File>,
 }
 
-/// A file of the state.
+/// A file of the state store's checkpoint, as listed in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct File {
-    /// The file's name, without a folder.
+    /// The file's name, without a directory.
     pub name: String,
     /// The file's length in bytes.
     pub bytes: u64,
 }
 
-impl Contents {
-    /// The length of the whole archive.
-    pub fn archive_bytes(&self) -> u64 {
+impl BackupManifest {
+    /// Returns the size of the whole tar file, in bytes.
+    pub fn tar_bytes(&self) -> u64 {
         let contents = self.to_json().len() as u64;
-        let files = self.files.iter().map(|file| padded(file.bytes));
-        let sums = self.parts().map(|name| SUM_CHARS + "  \n".len() as u64 + name.len() as u64);
+        let files = self.files.iter().map(|file| padded_len(file.bytes));
+        let sums = self
+            .checksummed_paths()
+            .map(|name| SUM_CHARS + "  \n".len() as u64 + name.len() as u64);
         let headers = self.files.len() as u64 + 2;
         let blocks = (headers + END_BLOCKS) * BLOCK as u64;
-        blocks + padded(contents) + files.sum::<u64>() + padded(sums.sum())
+        blocks + padded_len(contents) + files.sum::<u64>() + padded_len(sums.sum())
     }
 
-    /// Bytes of the state's files together.
+    /// Returns the total size of the state files, in bytes.
     pub fn state_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
     }
 
-    /// The names of the files with a checksum.
-    fn parts(&self) -> impl Iterator<Item = String> {
-        let files = self.files.iter().map(|file| format!("{FOLDER}{}", file.name));
-        std::iter::once(CONTENTS.to_owned()).chain(files)
+    /// Returns the paths of the files that `SHA256SUMS` lists.
+    fn checksummed_paths(&self) -> impl Iterator<Item = String> {
+        let files = self.files.iter().map(|file| format!("{STATE_DIR}{}", file.name));
+        std::iter::once(MANIFEST.to_owned()).chain(files)
     }
 
     fn to_json(&self) -> Vec<u8> {
@@ -105,7 +107,7 @@ impl Contents {
         struct Format {
             format: u32,
         }
-        let corrupt = |why: String| damaged(BLOCK as u64, CONTENTS, &why);
+        let corrupt = |why: String| corruption_error(BLOCK as u64, MANIFEST, &why);
         let unparsable = |error: serde_json::Error| corrupt(error.to_string());
         // The format is read first, because the other fields of another format are unknown.
         let Format { format } = serde_json::from_slice(json).map_err(unparsable)?;
@@ -125,8 +127,8 @@ impl Contents {
         Ok(contents)
     }
 
-    /// The header of a file. It depends only on the arguments and this description.
-    fn header(&self, name: &str, bytes: u64) -> io::Result<Header> {
+    /// Builds the tar header of a file. The header depends only on the arguments and this manifest.
+    fn tar_header(&self, name: &str, bytes: u64) -> io::Result<Header> {
         let mut header = Header::new_ustar();
         header.set_path(name)?;
         header.set_size(bytes);
@@ -140,65 +142,65 @@ impl Contents {
     }
 }
 
-/// `bytes`, rounded up to whole blocks.
-fn padded(bytes: u64) -> u64 {
+/// Rounds `bytes` up to a multiple of the tar block size.
+fn padded_len(bytes: u64) -> u64 {
     bytes.next_multiple_of(BLOCK as u64)
 }
 
-/// The padding after `bytes`.
+/// Returns the zeros that pad a file of length `bytes` to a whole tar block.
 fn padding(bytes: u64) -> &'static [u8] {
-    let missing = padded(bytes) - bytes;
+    let missing = padded_len(bytes) - bytes;
     &ZEROS[..usize::try_from(missing).expect("less than a block")]
 }
 
-/// Writes an archive of `contents`; `open` returns the bytes of each file.
+/// Writes a backup with the files in `manifest`. `open` returns a reader for each file.
 ///
 /// # Errors
-/// If a file cannot be read or is shorter than it should be, or the archive cannot be written.
+/// If a file cannot be read or is shorter than expected, or the output cannot be written.
 pub fn write<R: Read>(
-    contents: &Contents,
+    manifest: &BackupManifest,
     mut open: impl FnMut(&File) -> io::Result<R>,
-    mut to: impl Write,
+    mut writer: impl Write,
 ) -> io::Result<()> {
     let mut sums = Sums::default();
-    let json = contents.to_json();
-    let sum = write_part(contents, CONTENTS, json.len() as u64, &json[..], &mut to)?;
-    sums.add(CONTENTS.to_owned(), 0, sum);
-    for file in &contents.files {
-        let name = format!("{FOLDER}{}", file.name);
-        let sum = write_part(contents, &name, file.bytes, open(file)?, &mut to)?;
+    let json = manifest.to_json();
+    let sum = write_file(manifest, MANIFEST, json.len() as u64, &json[..], &mut writer)?;
+    sums.add(MANIFEST.to_owned(), 0, sum);
+    for file in &manifest.files {
+        let name = format!("{STATE_DIR}{}", file.name);
+        let sum = write_file(manifest, &name, file.bytes, open(file)?, &mut writer)?;
         sums.add(name, 0, sum);
     }
     let text = sums.text();
-    write_part(contents, SUMS, text.len() as u64, text.as_bytes(), &mut to)?;
+    write_file(manifest, SUMS, text.len() as u64, text.as_bytes(), &mut writer)?;
     for _ in 0..END_BLOCKS {
-        to.write_all(&ZEROS)?;
+        writer.write_all(&ZEROS)?;
     }
-    to.flush()
+    writer.flush()
 }
 
-/// Writes one file of the archive, and returns its hash.
-fn write_part(
-    contents: &Contents,
+/// Writes one file to the tar stream, and returns its hash.
+fn write_file(
+    manifest: &BackupManifest,
     name: &str,
     bytes: u64,
-    mut from: impl Read,
-    to: &mut impl Write,
+    mut reader: impl Read,
+    writer: &mut impl Write,
 ) -> io::Result<Sha256> {
-    to.write_all(contents.header(name, bytes)?.as_bytes())?;
+    writer.write_all(manifest.tar_header(name, bytes)?.as_bytes())?;
     let mut hash = Sha256::new();
-    let mut piece = vec![0; BACKUP_PIECE_BYTES];
+    let mut piece = vec![0; BACKUP_CHUNK_BYTES];
     let mut left = bytes;
     while left > 0 {
-        let piece = &mut piece[..BACKUP_PIECE_BYTES.min(whole(left))];
-        from.read_exact(piece).map_err(|error| {
+        let piece = &mut piece[..BACKUP_CHUNK_BYTES.min(saturating_usize(left))];
+        reader.read_exact(piece).map_err(|error| {
             io::Error::new(error.kind(), format!("{name}, of {bytes} bytes: {error}"))
         })?;
         hash.update(&*piece);
-        to.write_all(piece)?;
+        writer.write_all(piece)?;
         left -= piece.len() as u64;
     }
-    to.write_all(padding(bytes))?;
+    writer.write_all(padding(bytes))?;
     Ok(hash)
 }
 
@@ -210,7 +212,7 @@ struct Sums {
 
 struct Sum {
     name: String,
-    /// The position of the file's content, when reading.
+    /// The offset of the file's content in the tar file. Only set when reading.
     position: u64,
     hex: String,
 }
@@ -225,82 +227,83 @@ impl Sums {
     }
 }
 
-/// Reads and verifies a whole archive. Returns its description and its id.
+/// Reads and verifies a whole backup file. Returns its manifest and its id.
 ///
 /// # Errors
 /// As [`Reader::open`].
-pub fn verify(from: impl Read) -> io::Result<(Contents, String)> {
-    let reader = Reader::open(from)?;
-    let contents = reader.contents().clone();
+pub fn verify(input: impl Read) -> io::Result<(BackupManifest, String)> {
+    let reader = Reader::open(input)?;
+    let contents = reader.manifest().clone();
     Ok((contents, reader.read_all(|_, _, _| Ok(()))?))
 }
 
-/// Reads an archive and refuses it at the first byte that is not as [`write()`] writes it.
+/// Reads a backup file, and rejects it at the first byte that differs from what [`write()`] would write.
 pub struct Reader<R> {
-    blocks: Blocks<R>,
-    contents: Contents,
+    blocks: OffsetReader<R>,
+    contents: BackupManifest,
     sums: Sums,
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads the description. It is verified only by [`Reader::read_all`].
+    /// Reads the manifest. Its checksum is verified only by [`Reader::read_all`].
     ///
     /// # Errors
-    /// [`Invalid`] if it is not an intact backup. Also if it has another format, or cannot be read.
+    /// [`CorruptBackup`] if the input is not an intact backup. Other errors if it has another format, or cannot be
+    /// read.
     pub fn open(from: R) -> io::Result<Self> {
-        let mut blocks = Blocks { from, position: 0 };
+        let mut blocks = OffsetReader { from, position: 0 };
         let mut block = [0; BLOCK];
-        blocks.read(&mut block, CONTENTS)?;
+        blocks.read(&mut block, MANIFEST)?;
         let header = Header::from_byte_slice(&block);
         let bytes = header.size().unwrap_or(u64::MAX);
-        if *header.path_bytes() != *CONTENTS.as_bytes() || bytes > BACKUP_CONTENTS_BYTES_MAX {
-            return Err(damaged(0, CONTENTS, "not a tallykeep backup"));
+        if *header.path_bytes() != *MANIFEST.as_bytes() || bytes > BACKUP_MANIFEST_BYTES_MAX {
+            return Err(corruption_error(0, MANIFEST, "not a tallykeep backup"));
         }
         let mut json = Vec::new();
         // Reads in pieces, because the length may be wrong.
         while (json.len() as u64) < bytes {
             let read = json.len();
-            json.resize(whole(bytes).min(read + BACKUP_PIECE_BYTES), 0);
-            blocks.read(&mut json[read..], CONTENTS)?;
+            json.resize(saturating_usize(bytes).min(read + BACKUP_CHUNK_BYTES), 0);
+            blocks.read(&mut json[read..], MANIFEST)?;
         }
-        let contents = Contents::from_json(&json)?;
-        if block != *contents.header(CONTENTS, bytes)?.as_bytes() {
-            return Err(damaged(0, CONTENTS, "invalid header"));
+        let contents = BackupManifest::from_json(&json)?;
+        if block != *contents.tar_header(MANIFEST, bytes)?.as_bytes() {
+            return Err(corruption_error(0, MANIFEST, "invalid header"));
         }
-        blocks.expect(padding(bytes), CONTENTS)?;
+        blocks.expect(padding(bytes), MANIFEST)?;
         let mut sums = Sums::default();
-        sums.add(CONTENTS.to_owned(), BLOCK as u64, Sha256::new_with_prefix(&json));
+        sums.add(MANIFEST.to_owned(), BLOCK as u64, Sha256::new_with_prefix(&json));
         Ok(Self { blocks, contents, sums })
     }
 
-    /// The description.
-    pub fn contents(&self) -> &Contents {
+    /// Returns the backup's manifest.
+    pub fn manifest(&self) -> &BackupManifest {
         &self.contents
     }
 
-    /// Reads and verifies the whole archive. `take` gets each piece of each file, with its offset in the file. The
-    /// pieces are valid only if this succeeds. Returns the id of the backup: the SHA-256 of its checksums.
+    /// Reads and verifies the whole backup. Calls `on_chunk` with each chunk of each file, and its offset in the file.
+    /// The chunks are valid only if this succeeds. Returns the id of the backup: the SHA-256 of its checksums.
     ///
     /// # Errors
-    /// As [`Reader::open`], and any error of `take`.
+    /// As [`Reader::open`], and any error of `on_chunk`.
     pub fn read_all(
         self,
-        mut take: impl FnMut(&File, u64, &[u8]) -> io::Result<()>,
+        mut on_chunk: impl FnMut(&File, u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<String> {
         let Self { mut blocks, contents, mut sums } = self;
-        let mut piece = vec![0; BACKUP_PIECE_BYTES];
+        let mut piece = vec![0; BACKUP_CHUNK_BYTES];
         for file in &contents.files {
-            let name = format!("{FOLDER}{}", file.name);
-            blocks.expect(contents.header(&name, file.bytes)?.as_bytes(), &name)?;
+            let name = format!("{STATE_DIR}{}", file.name);
+            blocks.expect(contents.tar_header(&name, file.bytes)?.as_bytes(), &name)?;
             let position = blocks.position;
             let mut hash = Sha256::new();
             let mut offset = 0;
             while offset < file.bytes {
-                let left = whole(file.bytes - offset);
-                let piece = &mut piece[..BACKUP_PIECE_BYTES.min(left)];
+                let left = saturating_usize(file.bytes - offset);
+                let piece = &mut piece[..BACKUP_CHUNK_BYTES.min(left)];
                 blocks.read(piece, &name)?;
                 hash.update(&*piece);
-                take(file, offset, piece)?;
+                on_chunk(file, offset, piece)?;
                 offset += piece.len() as u64;
             }
             blocks.expect(padding(file.bytes), &name)?;
@@ -308,31 +311,31 @@ impl<R: Read> Reader<R> {
         }
         let text = sums.text();
         let mut found = vec![0; text.len()];
-        blocks.expect(contents.header(SUMS, text.len() as u64)?.as_bytes(), SUMS)?;
+        blocks.expect(contents.tar_header(SUMS, text.len() as u64)?.as_bytes(), SUMS)?;
         blocks.read(&mut found, SUMS)?;
         let mut found = found.split_inclusive(|byte| *byte == b'\n');
         for Sum { name, position, hex } in &sums.lines {
             if found.next() != Some(format!("{hex}  {name}\n").as_bytes()) {
-                return Err(damaged(*position, name, "checksum mismatch"));
+                return Err(corruption_error(*position, name, "checksum mismatch"));
             }
         }
         blocks.expect(padding(text.len() as u64), SUMS)?;
         for _ in 0..END_BLOCKS {
             blocks.expect(&ZEROS, "the trailer")?;
         }
-        blocks.end()?;
+        blocks.expect_eof()?;
         Ok(hex::encode(Sha256::digest(text)))
     }
 }
 
-/// The input, with its position.
-struct Blocks<R> {
+/// A reader that tracks its offset, for error messages.
+struct OffsetReader<R> {
     from: R,
     position: u64,
 }
 
-impl<R: Read> Blocks<R> {
-    /// Fills `bytes`, which belong to `part`.
+impl<R: Read> OffsetReader<R> {
+    /// Fills `bytes` from the input. `part` names the file in error messages.
     fn read(&mut self, mut bytes: &mut [u8], part: &str) -> io::Result<()> {
         while !bytes.is_empty() {
             let read = match self.from.read(bytes) {
@@ -340,7 +343,7 @@ impl<R: Read> Blocks<R> {
                 read => read?,
             };
             if read == 0 {
-                return Err(damaged(self.position, part, "unexpected end of file"));
+                return Err(corruption_error(self.position, part, "unexpected end of file"));
             }
             self.position += read as u64;
             bytes = &mut bytes[read..];
@@ -348,7 +351,7 @@ impl<R: Read> Blocks<R> {
         Ok(())
     }
 
-    /// Reads exactly `bytes`, or fails.
+    /// Reads the next bytes, and fails unless they equal `bytes`.
     fn expect(&mut self, bytes: &[u8], part: &str) -> io::Result<()> {
         let position = self.position;
         let mut found = [0; BLOCK];
@@ -356,38 +359,38 @@ impl<R: Read> Blocks<R> {
         self.read(found, part)?;
         match found.iter().zip(bytes).position(|(found, byte)| found != byte) {
             None => Ok(()),
-            Some(at) => Err(damaged(position + at as u64, part, "unexpected byte")),
+            Some(at) => Err(corruption_error(position + at as u64, part, "unexpected byte")),
         }
     }
 
-    /// Checks that nothing follows.
-    fn end(&mut self) -> io::Result<()> {
+    /// Checks that the input has no trailing data.
+    fn expect_eof(&mut self) -> io::Result<()> {
         match io::copy(&mut self.from.by_ref().take(1), &mut io::sink())? {
             0 => Ok(()),
-            _ => Err(damaged(self.position, "the trailer", "unexpected trailing data")),
+            _ => Err(corruption_error(self.position, "the trailer", "unexpected trailing data")),
         }
     }
 }
 
-/// The input is not an intact backup. It is carried inside an [`io::Error`], and names the position.
+/// The input is not an intact backup. This error is wrapped in an [`io::Error`], and its message includes the offset.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Invalid(String);
+pub struct CorruptBackup(String);
 
-impl Invalid {
-    /// Whether `error` carries this error, and is not a failure to read the input.
+impl CorruptBackup {
+    /// Returns true if `error` wraps this error, as opposed to a failure to read the input.
     pub fn is_cause_of(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|cause| cause.is::<Self>())
     }
 }
 
-fn damaged(position: u64, part: &str, why: &str) -> io::Error {
-    let message = format!("at byte {position}, in {part}: {why}");
-    io::Error::new(ErrorKind::InvalidData, Invalid(message))
+fn corruption_error(position: u64, part: &str, reason: &str) -> io::Error {
+    let message = format!("at byte {position}, in {part}: {reason}");
+    io::Error::new(ErrorKind::InvalidData, CorruptBackup(message))
 }
 
-/// Converts a length, saturating.
-fn whole(bytes: u64) -> usize {
+/// Converts a length to `usize`, saturating on overflow.
+fn saturating_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
@@ -397,12 +400,12 @@ mod tests {
 
     const BODIES: [&[u8]; 4] = [b"CURRENT", b"", &[7; 1024], &[9; 1025]];
 
-    fn contents() -> Contents {
+    fn contents() -> BackupManifest {
         let files = BODIES.iter().enumerate().map(|(number, body)| File {
             name: format!("{number:06}.sst"),
             bytes: body.len() as u64,
         });
-        Contents {
+        BackupManifest {
             format: FORMAT,
             tallykeep: "0.1.0".to_owned(),
             cluster: "test".to_owned(),
@@ -416,7 +419,7 @@ mod tests {
         }
     }
 
-    fn archive(contents: &Contents) -> Vec<u8> {
+    fn tar_file(contents: &BackupManifest) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut bodies = BODIES.iter();
         write(contents, |_| Ok(*bodies.next().unwrap()), &mut bytes).unwrap();
@@ -426,7 +429,7 @@ mod tests {
     fn read(bytes: &[u8]) -> io::Result<(Vec<Vec<u8>>, String)> {
         let mut bodies = vec![Vec::new(); BODIES.len()];
         let reader = Reader::open(bytes)?;
-        let files = reader.contents().files.clone();
+        let files = reader.manifest().files.clone();
         let id = reader.read_all(|file, offset, piece| {
             let body = files.iter().position(|one| one == file).unwrap();
             assert_eq!(bodies[body].len() as u64, offset);
@@ -436,27 +439,27 @@ mod tests {
         Ok((bodies, id))
     }
 
-    fn refusal(bytes: &[u8]) -> String {
+    fn error_message(bytes: &[u8]) -> String {
         let error = read(bytes).unwrap_err();
-        assert!(Invalid::is_cause_of(&error), "{error}");
+        assert!(CorruptBackup::is_cause_of(&error), "{error}");
         error.to_string()
     }
 
     #[test]
     fn an_archive_can_be_read_and_has_the_announced_length() {
-        let bytes = archive(&contents());
-        assert_eq!(bytes.len() as u64, contents().archive_bytes());
-        assert_eq!(Reader::open(&bytes[..]).unwrap().contents(), &contents());
+        let bytes = tar_file(&contents());
+        assert_eq!(bytes.len() as u64, contents().tar_bytes());
+        assert_eq!(Reader::open(&bytes[..]).unwrap().manifest(), &contents());
         let (bodies, id) = read(&bytes).unwrap();
         assert_eq!(bodies, BODIES);
-        assert_eq!(id, read(&archive(&contents())).unwrap().1, "the same is the same");
-        let later = Contents { applied: 4712, ..contents() };
-        assert_ne!(id, read(&archive(&later)).unwrap().1);
+        assert_eq!(id, read(&tar_file(&contents())).unwrap().1, "the same is the same");
+        let later = BackupManifest { applied: 4712, ..contents() };
+        assert_ne!(id, read(&tar_file(&later)).unwrap().1);
     }
 
     #[test]
     fn a_flipped_bit_in_any_byte_is_found_with_its_position() {
-        let good = archive(&contents());
+        let good = tar_file(&contents());
         for position in 0..good.len() {
             let mut bytes = good.clone();
             bytes[position] ^= 1 << (position % 8);
@@ -466,30 +469,31 @@ mod tests {
         let body = good.windows(1025).position(|window| window == [9; 1025]).unwrap();
         bytes[body + 1000] ^= 1;
         let message = format!("at byte {body}, in state/000003.sst: checksum mismatch");
-        assert_eq!(refusal(&bytes), message);
+        assert_eq!(error_message(&bytes), message);
         bytes[body + 1000] ^= 1;
         bytes[body + 1025] ^= 1;
         let message = format!("at byte {}, in state/000003.sst: unexpected byte", body + 1025);
-        assert_eq!(refusal(&bytes), message);
+        assert_eq!(error_message(&bytes), message);
     }
 
     #[test]
-    fn an_archive_that_is_cut_or_goes_on_is_refused() {
-        let good = archive(&contents());
+    fn a_truncated_or_extended_backup_is_rejected() {
+        let good = tar_file(&contents());
         for bytes in 0..good.len() {
-            let message = refusal(&good[..bytes]);
+            let message = error_message(&good[..bytes]);
             assert!(message.starts_with(&format!("at byte {bytes}, in ")), "{bytes}: {message}");
             assert!(message.ends_with("unexpected end of file"), "{bytes}: {message}");
         }
-        let message = refusal(&[&good[..], &[0]].concat());
+        let message = error_message(&[&good[..], &[0]].concat());
         assert!(message.ends_with("in the trailer: unexpected trailing data"), "{message}");
     }
 
     #[test]
-    fn another_file_or_a_later_format_is_distinguished_from_a_damaged_backup() {
-        let message = refusal(&[b'x'; 4096]);
+    fn another_file_or_a_later_format_is_distinguished_from_a_corrupt_backup() {
+        let message = error_message(&[b'x'; 4096]);
         assert!(message.contains("not a tallykeep backup"), "{message}");
-        let error = read(&archive(&Contents { format: FORMAT + 1, ..contents() })).unwrap_err();
+        let error =
+            read(&tar_file(&BackupManifest { format: FORMAT + 1, ..contents() })).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
     }
 

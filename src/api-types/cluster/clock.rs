@@ -1,4 +1,4 @@
-//! `/admin/clock`.
+//! Request and response bodies of `/admin/clock`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -7,13 +7,13 @@ use serde_json::json;
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::CLOCK_SKEW_MS_MAX;
 
-/// The cluster's clock and the machines' wall clocks, as the answering node sees them.
+/// The cluster's clock and the machines' wall clocks, as seen by the responding node.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"node": 1, "time": 1_795_442_144_218_u64, "wallTime": 1_795_442_144_219_u64,
     "majorityTime": 1_795_442_144_219_u64, "unconfirmedMs": 0}))]
 pub struct Clock {
-    /// The id of the answering node.
+    /// The id of the responding node.
     pub node: u64,
     /// The cluster's clock, in ms since the Unix epoch.
     pub time: u64,
@@ -21,17 +21,17 @@ pub struct Clock {
     pub wall_time: u64,
     /// The wall clock on which a majority of the nodes agrees, in ms since the Unix epoch; null if there is none.
     pub majority_time: Option<u64>,
-    /// How much time the cluster's clock has skipped without a confirmation, in ms. Deletion is late by as much.
+    /// The unconfirmed time by which the cluster's clock has jumped forward, in ms. Deletion is delayed by this amount.
     pub unconfirmed_ms: u64,
 }
 
 impl Clock {
-    /// What an operator should look at, one sentence each.
+    /// Returns the clock warnings for an operator, one sentence each.
     pub fn warnings(&self) -> Vec<&'static str> {
         self.skew_warning().into_iter().chain(self.deletion_warning()).collect()
     }
 
-    /// Says which clock is wrong, if any.
+    /// Returns a warning if the wall clocks disagree with each other or with the cluster's clock.
     pub fn skew_warning(&self) -> Option<&'static str> {
         let differs = |ms: u64| ms.abs_diff(self.time) > CLOCK_SKEW_MS_MAX;
         match self.majority_time {
@@ -49,7 +49,7 @@ impl Clock {
         }
     }
 
-    /// Says that deletion waits for a confirmation, if it does.
+    /// Returns a warning if deletion is paused until an operator confirms the clock.
     pub fn deletion_warning(&self) -> Option<&'static str> {
         (self.unconfirmed_ms > 0).then_some(
             "deletion is paused because the cluster's clock jumped forward: run `tallykeep clock confirm` if \

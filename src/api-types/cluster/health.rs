@@ -1,8 +1,8 @@
-//! Health findings: everything that a node knows to need an operator.
+//! Health findings: the conditions that a node detects and that need an operator's attention.
 //!
-//! This table is the only list of them. `/admin/cluster`, `tallykeep status`, `/ui` and the metric
-//! `tallykeep_health_finding` show the same findings. Each kind has an alert and a section in docs/operations/alerts.md,
-//! both named after it. `http/handlers/cluster/health/rules.rs` decides when a kind applies.
+//! The table in this module is the only list of findings. `/admin/cluster`, `tallykeep status`, `/ui` and the metric
+//! `tallykeep_health_finding` show the same findings. Each kind has an alert and a section in
+//! docs/operations/alerts.md, both named after it. `http/handlers/cluster/health/rules.rs` decides when a kind applies.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct Finding {
     /// A stable code, such as `archive_fails`. A later release may add codes.
     pub kind: String,
-    /// How urgent it is.
+    /// The urgency of the finding.
     pub severity: Severity,
     /// The id of the affected node; null if the whole cluster is affected.
     pub node: Option<u64>,
@@ -53,7 +53,7 @@ macro_rules! finding_kinds {
 }
 
 finding_kinds! {
-    NoLeader = "no_leader", Problem, "start or reconnect the other nodes, and empty no data folder";
+    NoLeader = "no_leader", Problem, "start or reconnect the other nodes, and do not empty any data directory";
     NotReady = "not_ready", Problem, "read the node's log";
     PeerUnreachable = "peer_unreachable", Problem, "check the firewall, the address and the certificates";
     NonVoter = "non_voter", Warning, "finish adding it, or remove it";
@@ -69,16 +69,16 @@ finding_kinds! {
     DiskReserveReached = "disk_reserve_reached", Problem, "enlarge it, or shorten the retention";
     DiskFails = "disk_fails", Problem, "check the disk, or replace the node";
     WritesStopped = "writes_stopped", Problem, "check the disk";
-    DataUntrusted = "data_untrusted", Problem, "do not empty the data folder";
+    DataUntrusted = "data_untrusted", Problem, "do not empty the data directory";
     DataSetAside = "data_set_aside", Warning, "check the disk, then salvage and remove each copy";
     AuditDiffers = "audit_differs", Problem, "this node's log names the audit log and the node";
     SigningKeysMissing = "signing_keys_missing", Warning, "start all voters";
     ErasurePending = "erasure_pending", Warning, "read the node's log if this lasts";
     WitnessSilent = "witness_silent", Warning, "check that it runs, and that the nodes reach it";
     WitnessRefuses = "witness_refuses", Warning, "check its key, and that it knows the ledger";
-    WitnessConflict = "witness_conflict", Problem, "keep all data folders";
-    ArchiveFails = "archive_fails", Problem, "check the folder or bucket, and its permissions";
-    BackupFails = "backup_fails", Warning, "check the folder or bucket, and its permissions";
+    WitnessConflict = "witness_conflict", Problem, "keep all data directories";
+    ArchiveFails = "archive_fails", Problem, "check the directory or bucket, and its permissions";
+    BackupFails = "backup_fails", Warning, "check the directory or bucket, and its permissions";
     BackupOld = "backup_old", Problem, "back up by hand until the schedule works";
     SettingsDiffer = "settings_differ", Warning, "compare the file with `tallykeep settings`";
     QuotaNear = "quota_near", Warning, "find the client that causes the growth, or raise the quota";
@@ -88,17 +88,17 @@ finding_kinds! {
 }
 
 impl FindingKind {
-    /// The stable code: the field `kind` of a [`Finding`], and the label `finding` of the metric.
+    /// Returns the stable code: the `kind` field of a [`Finding`], and the `finding` label of the metric.
     pub fn code(self) -> &'static str {
         KINDS[self as usize].0
     }
 
-    /// The severity of all findings of this kind.
+    /// Returns the severity of findings of this kind.
     pub fn severity(self) -> Severity {
         KINDS[self as usize].1
     }
 
-    /// Creates a finding of this kind about `node`, or about the whole cluster if that is `None`.
+    /// Creates a finding of this kind about `node`, or about the whole cluster if `node` is `None`.
     pub fn to_finding(self, node: Option<u64>, message: String) -> Finding {
         let (code, severity, advice) = KINDS[self as usize];
         let anchor = format!("tallykeep{}", code.replace('_', ""));

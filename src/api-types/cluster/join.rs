@@ -1,4 +1,4 @@
-//! `/admin/join-tokens` and `/admin/join`: how `tallykeep join` makes a machine a node.
+//! Bodies of `/admin/join-tokens` and `/admin/join`, with which `tallykeep join` adds a machine to the cluster.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +17,7 @@ use crate::cluster::secret;
 /// How long a join token is valid, in ms.
 pub type JoinTtlMs = Integer<1, JOIN_TOKEN_TTL_MS_MAX>;
 
-/// A new join token.
+/// A request to create a join token.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "JoinTokenRequest", deny_unknown_fields, example = json!({"ttlMs": 600_000}))]
@@ -28,11 +28,11 @@ pub struct NewJoinToken {
     pub ttl_ms: Option<JoinTtlMs>,
 }
 
-/// The arguments of `tallykeep join`.
+/// A new join token, with the other arguments of `tallykeep join`.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct CreatedJoinToken {
-    /// The address of a node for clients: `host:port`.
+pub struct JoinTokenResponse {
+    /// The client address of a node: `host:port`.
     pub address: String,
     /// An API token with the scope `join`, a dot, and the SHA-256 of the CA's certificate. It is shown only once.
     pub token: String,
@@ -40,25 +40,26 @@ pub struct CreatedJoinToken {
     pub expires_time: u64,
 }
 
-/// A machine that wants to become a node.
+/// A machine that requests to join the cluster.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"secret": "5d1f0c8e6b7a49d2a3c4e5f60718293a",
     "http": "10.0.0.2:7001", "peer": "10.0.0.2:7101"}))]
 pub struct Candidate {
-    /// A random text that only this machine knows. A join token works only with the first secret that it is used with.
+    /// A random string that only this machine knows. A join token works only with the first secret that it is used
+    /// with.
     #[schemars(length(min = JOIN_SECRET_BYTES_MIN))]
     pub secret: String,
-    /// What an earlier attempt has given to the machine, perhaps with another join token.
-    pub place: Option<Place>,
-    /// Its address for clients: `host:port`.
+    /// The node id and cluster that an earlier attempt assigned to the machine, possibly with another join token.
+    pub place: Option<NodeAssignment>,
+    /// The machine's address for clients: `host:port`.
     pub http: String,
-    /// Its address for other nodes: `host:port`.
+    /// The machine's address for other nodes: `host:port`.
     pub peer: String,
 }
 
-/// Which node of which cluster a machine is.
+/// The node id and the cluster that are assigned to a joining machine.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Place {
+pub struct NodeAssignment {
     /// The node's id.
     pub id: u64,
     /// The cluster's incarnation, in hexadecimal.
@@ -68,17 +69,17 @@ pub struct Place {
 /// What a machine needs to start as a node.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Admission {
-    /// The new node's place.
-    pub place: Place,
+    /// The id of the new node, and its cluster.
+    pub place: NodeAssignment,
     /// The other nodes.
     pub members: Vec<Member>,
     /// The settings that all nodes share, in TOML.
     pub settings: String,
-    /// The contents of the files that the settings name, such as the CA's key, by their names.
+    /// The contents of the files that the settings refer to, such as the CA's key, by file name.
     pub files: BTreeMap<String, String>,
 }
 
-/// The text of a join token. It has no `Debug`, because it is a secret.
+/// A parsed join token. It does not implement `Debug`, because it is a secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// An API token with the scope `join`.
@@ -101,7 +102,7 @@ impl FromStr for JoinToken {
         let (secret, pin) = text.trim().split_once('.').ok_or(malformed)?;
         let mut ca_sha256 = [0; 32];
         hex::decode_to_slice(pin, &mut ca_sha256).map_err(|_| malformed)?;
-        secret::id_of(secret).ok_or(malformed)?;
+        secret::parse_id(secret).ok_or(malformed)?;
         Ok(Self { secret: secret.to_owned(), ca_sha256 })
     }
 }

@@ -1,4 +1,4 @@
-//! `/admin/bindings` and `/admin/objects`.
+//! Response bodies of `/admin/bindings` and `/admin/objects`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -25,9 +25,9 @@ pub struct Binding {
     pub name: String,
     /// The class of its objects: `RateLimiter` or `AuditLogger`.
     pub class: String,
-    /// The number of its objects.
+    /// The number of objects in the binding.
     pub objects: u64,
-    /// The size of its objects, in bytes.
+    /// The total size of the binding's objects, in bytes.
     pub bytes: u64,
     /// The maximum number of objects; null without a quota.
     pub objects_max: Option<u64>,
@@ -46,7 +46,7 @@ pub struct Objects {
     pub cursor: Option<String>,
 }
 
-/// An object.
+/// Summary of a stored object: a rate limiter or an audit log.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"binding": "RATE_LIMITER", "class": "RateLimiter", "name": "wix:192.168.1.1",
@@ -57,15 +57,15 @@ pub struct Object {
     pub binding: String,
     /// The object's class: `RateLimiter` or `AuditLogger`.
     pub class: String,
-    /// The object's name; null if no client has ever used it.
+    /// The object's name; null if no client has ever addressed the object by name.
     pub name: Option<String>,
     /// The object's id.
     pub id: String,
-    /// The number of keys in its storage.
+    /// The number of keys in the object's storage.
     pub keys: u64,
-    /// The size of its storage, in bytes.
+    /// The size of the object's storage, in bytes.
     pub bytes: u64,
-    /// When its alarm is due, in ms since the Unix epoch; null if that is unknown.
+    /// When the object's alarm is due, in ms since the Unix epoch; null if unknown.
     pub alarm_time: Option<u64>,
     /// The maximum size of the object, in bytes; null without a quota.
     pub bytes_max: Option<u64>,
@@ -73,7 +73,7 @@ pub struct Object {
 
 /// An object, with a page of its storage.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct ShownObject {
+pub struct ObjectDetails {
     /// The object.
     #[serde(flatten)]
     pub object: Object,

@@ -12,7 +12,7 @@ use rand::rngs::OsRng;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-/// The id of the tokens in a node's configuration.
+/// The id of the operator tokens, which are defined in a node's configuration.
 pub const OPERATOR: &str = "operator";
 
 /// The prefix of every token, by which secret scanners find leaked ones.
@@ -22,22 +22,22 @@ const PREFIX: &str = "tk_";
 pub struct Secret(String);
 
 impl Secret {
-    /// Creates a new token.
+    /// Generates a random token with the given id.
     ///
     /// # Errors
-    /// If the system has no random bytes.
+    /// If the system's random number generator fails.
     pub fn generate(id: &str) -> io::Result<Self> {
         let mut bytes = [0; 32];
         OsRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
         Ok(Self(format!("{PREFIX}{id}_{}", hex::encode(bytes))))
     }
 
-    /// The token's text.
+    /// Returns the token in plain text.
     pub fn text(&self) -> &str {
         &self.0
     }
 
-    /// The token's hash, which is stored.
+    /// Returns the token's SHA-256 hash, which is stored instead of the token.
     pub fn sha256(&self) -> [u8; 32] {
         sha256(&self.0)
     }
@@ -49,30 +49,30 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Eight random bytes: the id of a new token.
+/// Generates the id of a new token: eight random bytes.
 ///
 /// # Errors
-/// If the system has no random bytes.
+/// If the system's random number generator fails.
 pub fn new_id() -> io::Result<[u8; 8]> {
     let mut bytes = [0; 8];
     OsRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
     Ok(bytes)
 }
 
-/// The hash of a token's text.
+/// Returns the SHA-256 hash of a plain-text token.
 pub fn sha256(text: &str) -> [u8; 32] {
     Sha256::digest(text.as_bytes()).into()
 }
 
-/// The id in a token's text, if the text has the form of a token.
-pub fn id_of(text: &str) -> Option<&str> {
+/// Extracts the id from a plain-text token. Returns `None` if the token is malformed.
+pub fn parse_id(text: &str) -> Option<&str> {
     let (id, _) = text.strip_prefix(PREFIX)?.rsplit_once('_')?;
     Some(id)
 }
 
-/// Whether two hashes are equal, in constant time.
-pub fn is_equal(one: &[u8; 32], other: &[u8; 32]) -> bool {
-    one.ct_eq(other).into()
+/// Compares two hashes in constant time.
+pub fn is_equal(left: &[u8; 32], right: &[u8; 32]) -> bool {
+    left.ct_eq(right).into()
 }
 
 #[cfg(test)]
@@ -85,7 +85,7 @@ mod tests {
         let one = Secret::generate("00ff00ff00ff00ff").unwrap();
         let other = Secret::generate("00ff00ff00ff00ff").unwrap();
         assert_ne!(one.text(), other.text());
-        assert_eq!(id_of(one.text()), Some("00ff00ff00ff00ff"));
+        assert_eq!(parse_id(one.text()), Some("00ff00ff00ff00ff"));
         assert_eq!(one.text().len(), 3 + 16 + 1 + 64);
         assert!(one.text().len() <= TOKEN_BYTES_MAX);
         assert!(is_equal(&one.sha256(), &sha256(one.text())));
@@ -96,8 +96,8 @@ mod tests {
     #[test]
     fn what_is_no_token_has_no_id() {
         for text in ["", "tk_", "tk_a", "xx_a_b", "TK_a_b"] {
-            assert_eq!(id_of(text), None, "{text}");
+            assert_eq!(parse_id(text), None, "{text}");
         }
-        assert_eq!(id_of("tk_operator_00"), Some(OPERATOR));
+        assert_eq!(parse_id("tk_operator_00"), Some(OPERATOR));
     }
 }

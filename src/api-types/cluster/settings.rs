@@ -1,4 +1,4 @@
-//! `/admin/settings`.
+//! Request and response bodies of `/admin/settings`.
 
 use std::collections::BTreeMap;
 
@@ -12,21 +12,22 @@ use tallykeep_primitives::bounds::{
     RETENTION_MS_MIN,
 };
 
-/// The greatest integer that all readers of JSON keep exactly.
+/// The largest integer that all JSON parsers represent exactly.
 const COUNT_MAX: u64 = (1 << 53) - 1;
 
 /// How long audit entries are kept, in ms.
 pub type RetentionMs = Integer<RETENTION_MS_MIN, RETENTION_MS_MAX>;
-/// How long answers are kept for idempotency keys, in ms.
+/// How long responses are stored for idempotency keys, in ms.
 pub type KeyRetentionMs = Integer<KEY_RETENTION_MS_MIN, KEY_RETENTION_MS_MAX>;
-/// The maximum number of answers that are kept for idempotency keys.
-pub type AnswersMax = Integer<0, COUNT_MAX>;
+/// The maximum number of responses that are stored for idempotency keys.
+pub type ResponsesMax = Integer<0, COUNT_MAX>;
 /// The maximum size of an object, in bytes.
 pub type ObjectBytesMax = Integer<OBJECT_BYTES_MAX_MIN, COUNT_MAX>;
 /// The maximum number of a binding's objects.
 pub type ObjectsMax = Integer<1, COUNT_MAX>;
 
-/// In the `detail` of `confirmation_required`, this follows the consequences of the change.
+/// In the `detail` of a `confirmation_required` error, this text separates the consequences of the change from the
+/// instructions for confirming it.
 pub const HOW_TO_CONFIRM: &str = " To confirm, ";
 
 /// The settings of the cluster.
@@ -37,21 +38,21 @@ pub const HOW_TO_CONFIRM: &str = " To confirm, ";
     "archiveUrl": "s3://audit-logs/prod", "idempotencyRetentionMs": 86_400_000, "idempotencyAnswersMax": 20_000_000,
     "quotas": {"RATE_LIMITER": {"objectBytesMax": 134_217_728, "objectsMax": null}}}))]
 pub struct Settings {
-    /// Grows with each change; for `If-Match`.
+    /// The revision of the settings, for `If-Match`. It increases with each change.
     pub revision: u64,
     /// How long audit entries are kept, in ms.
     pub retention_ms: u64,
     /// How long usage statements are kept, in ms.
     pub usage_retention_ms: u64,
-    /// Whether the retentions can only be lengthened.
+    /// Whether the retention periods can only be increased.
     pub retention_locked: bool,
     /// Where the audit logs are archived; null if there is no archive.
     pub archive_url: Option<String>,
-    /// How long answers are kept for idempotency keys, in ms.
+    /// How long responses are stored for idempotency keys, in ms.
     pub idempotency_retention_ms: u64,
-    /// The maximum number of these answers.
+    /// The maximum number of responses that are stored for idempotency keys.
     pub idempotency_answers_max: u64,
-    /// The quota of each binding that the answering node serves.
+    /// The quota of each binding that the responding node serves.
     pub quotas: BTreeMap<String, Quota>,
 }
 
@@ -65,7 +66,7 @@ pub struct Quota {
     pub objects_max: Option<u64>,
 }
 
-/// A change of the cluster's settings. What it does not name stays.
+/// A change to the cluster's settings. Omitted fields keep their values.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 #[schemars(deny_unknown_fields, example = json!({"quotas": {"RATE_LIMITER": {"objectsMax": 50_000_000}}}))]
@@ -76,27 +77,28 @@ pub struct SettingsChange {
     /// How long usage statements are kept, in ms. A shorter time needs `confirm`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage_retention_ms: Option<RetentionMs>,
-    /// Whether the retentions can only be lengthened. This cannot be undone, so it needs `confirm`, and so does each later
-    /// change of the retention.
+    /// Whether the retention periods can only be increased. Locking cannot be undone, so it needs `confirm`, and so
+    /// does each later change of the retention.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_locked: Option<bool>,
-    /// `file:///folder` or `s3://bucket/prefix`. Null switches the archive off, which needs `confirm`.
+    /// The location of the archive: `file:///directory` or `s3://bucket/prefix`. Null disables the archive, which needs
+    /// `confirm`.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
     pub archive_url: Option<Option<Name>>,
-    /// How long answers are kept for new idempotency keys, in ms.
+    /// How long responses are stored for new idempotency keys, in ms.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idempotency_retention_ms: Option<KeyRetentionMs>,
-    /// The maximum number of these answers.
+    /// The maximum number of responses that are stored for idempotency keys.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub idempotency_answers_max: Option<AnswersMax>,
+    pub idempotency_answers_max: Option<ResponsesMax>,
     /// Changes of quotas, by binding.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub quotas: BTreeMap<String, QuotaChange>,
-    /// Accepts what cannot be undone. It counts only with the settings' `revision` in `If-Match`.
+    /// Confirms an irreversible change. It takes effect only with the settings' `revision` in `If-Match`.
     pub confirm: bool,
 }
 
-/// A change of a binding's quota. What it does not name stays.
+/// A change to a binding's quota. Omitted fields keep their values.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 #[schemars(deny_unknown_fields)]

@@ -1,4 +1,4 @@
-//! `/admin/cluster`, `/admin/members` and `/admin/hash`.
+//! Request and response bodies of `/admin/cluster`, `/admin/members` and `/admin/hash`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::Finding;
 
-/// The cluster, as the answering node sees it.
+/// The status of the cluster, as seen by the responding node.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"id": 1, "leader": 1, "term": 3, "version": 1, "removed": false,
     "membership": {"term": 1, "index": 1, "committed": true},
@@ -19,14 +19,14 @@ pub struct Cluster {
     /// The state of Raft.
     #[serde(flatten)]
     pub view: View,
-    /// The version of tallykeep that the answering node runs.
+    /// The version of tallykeep that the responding node runs.
     pub release: String,
-    /// The answering node's own certificates; empty without TLS.
+    /// The responding node's own certificates; empty without TLS.
     pub certificates: Vec<Certificate>,
-    /// Everything that the answering node knows to need an operator, problems first. Other nodes may know more: only
-    /// the leader reports on the archive, for example.
+    /// The conditions that need an operator's attention, problems first. Other nodes may report more findings: for
+    /// example, only the leader reports on the archive.
     pub findings: Vec<Finding>,
-    /// The answering node's scheduled backups. Missing if its file has no `[backups]`.
+    /// The responding node's scheduled backups. Missing if its configuration has no `[backups]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<Backups>,
 }
@@ -35,22 +35,22 @@ pub struct Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Backups {
-    /// The folder or the bucket.
+    /// The directory or bucket that stores the backups.
     pub url: String,
-    /// When the newest verified backup of this cluster in that place was made, by any node, in ms since the Unix epoch
-    /// by the cluster's clock. Null if the node has found none: the first one can take some minutes.
+    /// When the newest verified backup of this cluster at `url` was created, by any node, in ms since the Unix epoch by
+    /// the cluster's clock. Null if the node has found none: the first backup can take some minutes.
     pub newest_time: Option<u64>,
     /// The time between two backups, in ms. A backup is overdue after twice this time.
     pub interval_ms: u64,
-    /// Why the last attempt failed. Null if it did not, or if another node has made the backup since.
+    /// Why the last attempt failed. Null if it succeeded, or if another node has created the backup since.
     pub error: Option<String>,
 }
 
-/// The cluster, as Raft on the answering node sees it.
+/// The Raft state of the cluster, as seen by the responding node.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct View {
-    /// The id of the answering node.
+    /// The id of the responding node.
     pub id: u64,
     /// The leader's id; null if the node knows no leader.
     pub leader: Option<u64>,
@@ -58,7 +58,7 @@ pub struct View {
     pub term: u64,
     /// The newest version of commands that the log may contain.
     pub version: u8,
-    /// Whether the answering node was removed from the cluster. If so, `nodes` may be out of date.
+    /// Whether the responding node was removed from the cluster. If so, `nodes` may be out of date.
     pub removed: bool,
     /// The log position of the member list in `nodes`.
     pub membership: Membership,
@@ -77,7 +77,7 @@ pub struct Membership {
     pub term: u64,
     /// The index of the list's log entry; 0 if the list still comes from the configuration.
     pub index: u64,
-    /// Whether the list is committed: a majority of the nodes has it. Until then the change may still be undone.
+    /// Whether the list is committed: a majority of the nodes has stored it. Until then the change may still be undone.
     pub committed: bool,
 }
 
@@ -98,7 +98,7 @@ pub struct Member {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Node {
-    /// Its membership.
+    /// The node's id, addresses and voting status.
     #[serde(flatten)]
     pub member: Member,
     /// The node's role in Raft.
@@ -113,13 +113,13 @@ pub struct Node {
     pub disk: Option<Disk>,
     /// Whether the node's log has been waiting for an fsync for seconds.
     pub disk_hangs: Option<bool>,
-    /// The ids of the other nodes that answer it, and that could vote for it.
+    /// The ids of the other nodes that respond to this node, and that could vote for it.
     pub reaches: Option<Vec<u64>>,
     /// The newest version of commands that the node supports.
     pub version_max: Option<u8>,
-    /// How many times the node has started, as far as the answering node knows.
+    /// The number of times the node has started, as known to the responding node.
     pub starts: Option<u64>,
-    /// The node has all committed log entries up to this index on its disk, as far as the answering node knows.
+    /// The index up to which the node has stored all committed log entries on disk, as known to the responding node.
     pub committed: Option<u64>,
 }
 
@@ -127,22 +127,22 @@ pub struct Node {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// The node orders the log.
+    /// The node accepts writes and replicates the log.
     Leader,
     /// The node stores and applies the log.
     Follower,
     /// The node stands for election.
     Candidate,
-    /// The node follows without a vote.
+    /// The node replicates the log, but has no vote.
     Learner,
     /// The node has no vote: it has no data yet, or has lost its data and is catching up.
     Joining,
-    /// The node has not answered.
+    /// The node has not responded.
     Unreachable,
 }
 
 impl Role {
-    /// The name in JSON.
+    /// Returns the role as it is spelled in JSON.
     pub fn name(self) -> &'static str {
         match self {
             Role::Leader => "leader",
@@ -172,12 +172,12 @@ pub enum Disk {
 }
 
 impl Disk {
-    /// Whether at least the reserve is free.
+    /// Returns true if the free space is at least the configured reserve.
     pub fn has_reserve(self) -> bool {
         self < Disk::Low
     }
 
-    /// The name in JSON.
+    /// Returns the level as it is spelled in JSON.
     pub fn name(self) -> &'static str {
         match self {
             Disk::Ample => "ample",
@@ -198,11 +198,11 @@ pub struct StateHash {
     pub hash: String,
 }
 
-/// A certificate of the answering node.
+/// A TLS certificate of the responding node.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Certificate {
-    /// The listener that uses it: `peers` or `clients`.
+    /// The listener that uses the certificate: `peers` or `clients`.
     pub r#for: String,
     /// The serial number, in hexadecimal.
     pub serial: String,
@@ -211,7 +211,7 @@ pub struct Certificate {
     /// When the CA for the other side's certificates expires, in ms since the Unix epoch. Null if the other side needs
     /// no certificate.
     pub ca_not_after: Option<u64>,
-    /// Whether the node renews the certificate by itself. If so, `caNotAfter` is of the CA that issues it.
+    /// Whether the node renews the certificate automatically. If so, `caNotAfter` refers to the issuing CA.
     pub renews: bool,
 }
 
@@ -237,7 +237,7 @@ pub enum Change {
         /// The id of the voter that is removed in the same step.
         #[serde(default)]
         instead_of: Option<u64>,
-        /// Execute the step even if no majority of the resulting voters answers.
+        /// Execute the step even if no majority of the resulting voters responds.
         #[serde(default)]
         force: bool,
     },
@@ -245,11 +245,11 @@ pub enum Change {
     Remove {
         /// The node's id.
         id: u64,
-        /// Execute the step even if no majority of the remaining voters answers.
+        /// Execute the step even if no majority of the remaining voters responds.
         #[serde(default)]
         force: bool,
     },
-    /// Makes another node the leader.
+    /// Transfers leadership to another node.
     Lead {
         /// The node's id.
         id: u64,
@@ -260,7 +260,7 @@ pub enum Change {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"members": [
     {"id": 1, "voter": true, "http": "10.0.0.1:7001", "peer": "10.0.0.1:7101"}]}))]
-pub struct Changed {
+pub struct MembersResponse {
     /// All members.
     pub members: Vec<Member>,
 }

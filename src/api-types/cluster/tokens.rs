@@ -1,4 +1,4 @@
-//! `/admin/tokens`.
+//! Request and response bodies of `/admin/tokens`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -9,32 +9,32 @@ use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::scopes::Scopes;
 
 use crate::audit::filter::not_null;
-use crate::bounds::{TOKEN_PLACES_MAX, TOKEN_REQUESTS_PER_SECOND_MAX, TOKEN_TTL_MS_MAX};
+use crate::bounds::{TOKEN_REQUESTS_PER_SECOND_MAX, TOKEN_RESTRICTIONS_MAX, TOKEN_TTL_MS_MAX};
 
 /// How long a token is valid, in ms.
 pub type TtlMs = Integer<1, TOKEN_TTL_MS_MAX>;
 /// How many requests per second a node accepts with a token.
 pub type RequestsPerSecond = Integer<1, { TOKEN_REQUESTS_PER_SECOND_MAX as u64 }>;
 
-/// A new API token.
+/// A request to create an API token.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 // In a generated Go client, `NewToken` is the constructor of `Token`.
 #[schemars(rename = "TokenRequest")]
 #[schemars(deny_unknown_fields, example = json!({"name": "checkout", "scopes": ["check"]}))]
 pub struct NewToken {
-    /// The token's name, for people.
+    /// A human-readable name for the token.
     pub name: Name,
     /// The scopes of the token.
     pub scopes: Scopes,
     /// The bindings that the token is limited to. If empty, it is valid for all bindings.
     #[serde(default)]
-    #[schemars(length(max = TOKEN_PLACES_MAX))]
+    #[schemars(length(max = TOKEN_RESTRICTIONS_MAX))]
     pub bindings: Vec<String>,
     /// The token is limited to objects whose names have one of these prefixes. If empty, it is
     /// valid for all objects.
     #[serde(default)]
-    #[schemars(length(max = TOKEN_PLACES_MAX), inner(length(min = 1, max = OBJECT_NAME_BYTES_MAX)))]
+    #[schemars(length(max = TOKEN_RESTRICTIONS_MAX), inner(length(min = 1, max = OBJECT_NAME_BYTES_MAX)))]
     pub name_prefixes: Vec<String>,
     /// Binds the token to this tenant: it only writes and reads the audit entries of that tenant. Only for the scopes
     /// `log` and `read`.
@@ -56,7 +56,7 @@ pub struct NewToken {
 pub struct Token {
     /// The token's id.
     pub id: String,
-    /// The token's name, for people.
+    /// A human-readable name for the token.
     pub name: String,
     /// The scopes of the token.
     pub scopes: Scopes,
@@ -78,7 +78,7 @@ pub struct Token {
 
 /// A new token, with its secret.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct CreatedToken {
+pub struct TokenResponse {
     /// The token.
     #[serde(flatten)]
     pub view: Token,

@@ -1,4 +1,4 @@
-//! `POST /admin/policies`.
+//! Request and response bodies of `POST /admin/policies`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -7,17 +7,17 @@ use serde_json::json;
 use tallykeep_primitives::bounded::Name;
 use tallykeep_primitives::limit::{Limit, Limits};
 
-/// All policies that some of Envoy's domains shall have.
+/// The complete set of policies for some Envoy domains.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(deny_unknown_fields, example = json!({"domains": ["web"], "dryRun": true,
     "policies": [{"type": "web/remote_address", "limits": [{"requests": 100, "windowMs": 60000}]}]}))]
 pub struct Domains {
-    /// The domains. Their policies that are not in `policies` are removed.
+    /// The domains to replace. Their stored policies that are not in `policies` are removed.
     pub domains: Vec<Name>,
-    /// Their policies. Patterns are tried in this order.
+    /// The new policies of the domains. Patterns are matched in this order.
     pub policies: Vec<DomainPolicy>,
-    /// Whether to change nothing, and only tell what would change.
+    /// Whether to only report the changes, without applying them.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -26,18 +26,18 @@ pub struct Domains {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct DomainPolicy {
-    /// The type. It begins with one of the domains and a `/`.
+    /// The policy's type. It starts with one of the domains, followed by `/`.
     pub r#type: Name,
-    /// The limits. Without any, what the type applies to is not limited.
+    /// The limits. If the list is empty, matching requests are not limited.
     #[serde(deserialize_with = "limits_or_none")]
     #[schemars(with = "Vec<Limit>")]
     pub limits: Limits,
-    /// Whether the policy refuses nobody, and only reports which checks it would refuse.
+    /// Whether the policy allows all checks, and only reports those that it would deny.
     #[serde(default)]
     pub shadow: bool,
 }
 
-/// How the policies differ from those that the domains had.
+/// The differences between the new and the previous policies of the domains.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"changes": [{"type": "web/remote_address", "before": "50/1m", "after": "100/1m",
     "fromZero": [], "moved": false, "exceptions": 0}]}))]
@@ -46,7 +46,7 @@ pub struct PolicyChanges {
     pub changes: Vec<PolicyChange>,
 }
 
-/// A policy that is new, changed or removed, or that differs by its exceptions.
+/// A policy that is added, changed or removed, or that has stored exceptions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyChange {
@@ -58,13 +58,13 @@ pub struct PolicyChange {
     pub after: Option<String>,
     /// The limits that start counting from zero, as text.
     pub from_zero: Vec<String>,
-    /// Whether it has a pattern, and another place among those that stay.
+    /// Whether the type is a pattern whose position among the remaining patterns has changed.
     pub moved: bool,
-    /// How many exceptions are stored. They stay unless the policy is removed.
+    /// The number of stored exceptions. They are kept unless the policy is removed.
     pub exceptions: u64,
 }
 
-/// Reads a list of limits that may be empty.
+/// Deserializes a list of limits that may be empty.
 pub(crate) fn limits_or_none<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Limits, D::Error> {

@@ -1,4 +1,4 @@
-//! `/check`, `/reset`, `/admin/limiters` and `/admin/policies`.
+//! Bodies of `/check`, `/reset`, `/reserve`, `/refund`, `/admin/limiters` and `/admin/policies`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -16,15 +16,14 @@ use crate::Problem;
     "identifier": "user-123", "type": "wix", "config": {"requests": 100, "windowMs": 60000},
 }))]
 pub struct Check {
-    /// Whose requests are counted, such as a user or an IP address.
+    /// The subject whose requests are counted, such as a user or an IP address.
     pub identifier: Name,
     /// The type of the limiter.
     pub r#type: Option<Name>,
-    /// The limit, or several: a check is counted in all of them, or in none. By default the policy of the `type`
-    /// applies.
+    /// One or more limits: a check is counted in all of them, or in none. By default the policy of the `type` applies.
     pub config: Option<Limits>,
-    /// How many requests the check counts as; 1 by default. An object has a number for each limit name. A check with 0
-    /// counts nothing, and only shows the limiter's state.
+    /// The number of requests that the check counts as; 1 by default. An object specifies a cost for each limit name. A
+    /// check with cost 0 counts nothing, and only returns the limiter's state.
     pub cost: Option<Cost>,
 }
 
@@ -32,34 +31,34 @@ pub struct Check {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[schemars(example = json!({"identifier": "user-123", "type": "wix"}))]
 pub struct Reset {
-    /// Whose count is reset.
+    /// The identifier whose count is reset.
     pub identifier: Name,
     /// The type of the limiter.
     pub r#type: Option<Name>,
 }
 
-/// The result of a check. A refused check counts nothing.
+/// The result of a check. A denied check counts nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"allowed": true, "remaining": 99, "resetTime": 1_795_442_204_083_u64}))]
 pub struct Decision {
-    /// Of several limits, the one with the longest wait if the check is refused, else the one with the fewest requests
-    /// left.
+    /// The decision of the most restrictive limit: the longest wait if the check is denied, otherwise the fewest
+    /// remaining requests.
     #[serde(flatten)]
     pub limit_decision: LimitDecision,
-    /// Each limit, if the check has several.
+    /// The decision of each limit, if the check has several.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub limits: Vec<NamedLimitDecision>,
-    /// Whether the limits refuse the request, and it is only admitted because they are those of a shadow policy.
+    /// Whether the request is over the limits, and is allowed only because they belong to a shadow policy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub would_refuse: bool,
 }
 
-/// The results of a batch of checks: of each by itself or, with `atomic`, of all together.
+/// The results of a batch of checks: independent results or, with `atomic`, one combined decision.
 #[derive(Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum CheckResults {
-    /// Each check by itself.
+    /// The checks were decided independently.
     Each {
         /// One result for each check, in order.
         results: Vec<CheckResult>,
@@ -67,12 +66,12 @@ pub enum CheckResults {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         policies: Vec<AppliedLimits>,
     },
-    /// All checks together.
-    Together(Together),
+    /// The checks were decided atomically.
+    Together(AtomicDecision),
 }
 
-/// The limits of a type's policy, or of an identifier's exception from it. A client can count by them if the cluster
-/// gives no decision. All exceptions of an identifier are listed, from the top down: the first that has not expired
+/// The limits of a type's policy, or of an identifier's exception. A client can enforce them locally while the cluster
+/// is unavailable. All exceptions of an identifier are listed in order of precedence: the first that has not expired
 /// applies, or else the policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -83,9 +82,9 @@ pub struct AppliedLimits {
     /// The identifier, if these are the limits of one of its exceptions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identifier: Option<String>,
-    /// Empty if nothing is refused, as by a shadow policy. A block is a limit of 0 requests.
+    /// The limits. Empty if no check is denied, as with a shadow policy. A block is a limit of 0 requests.
     pub limits: Vec<Limit>,
-    /// When the exception ends, in ms since the Unix epoch; missing if it stays.
+    /// When the exception expires, in ms since the Unix epoch; missing if it is permanent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_time: Option<u64>,
 }
@@ -94,13 +93,13 @@ pub struct AppliedLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct LimitDecision {
-    /// Whether the request is admitted.
+    /// Whether the request is allowed.
     pub allowed: bool,
-    /// How many more requests are admitted now.
+    /// The number of further requests that are allowed now.
     pub remaining: u64,
     /// When all requests are available again, in ms since the Unix epoch.
     pub reset_time: u64,
-    /// How long to wait before the next attempt, in seconds. Only if the check is refused.
+    /// How long to wait before the next attempt, in seconds. Present only if the check is denied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after: Option<u64>,
 }
@@ -110,7 +109,7 @@ pub struct LimitDecision {
 pub struct NamedLimitDecision {
     /// The limit's name; null if it has none.
     pub name: Option<String>,
-    /// The most requests that are admitted at once.
+    /// The maximum number of requests that are allowed at once.
     pub limit: u64,
     /// The decision.
     #[serde(flatten)]
@@ -140,13 +139,13 @@ pub enum CheckResult {
 }
 
 impl CheckResult {
-    /// The result of an executed check.
-    pub fn decided(limit: u64, decision: Decision, replayed: bool) -> Self {
+    /// Creates the result of a check that was executed, with status 200 or 429.
+    pub fn from_decision(limit: u64, decision: Decision, replayed: bool) -> Self {
         let status = if decision.limit_decision.allowed { 200 } else { 429 };
         Self::Decided { status, limit, decision, replayed }
     }
 
-    /// The status that `/check` would return.
+    /// Returns the HTTP status that `/check` would return for this check.
     pub fn status(&self) -> u16 {
         match self {
             Self::Decided { status, .. } | Self::Failed(Problem { status, .. }) => *status,
@@ -154,24 +153,25 @@ impl CheckResult {
     }
 }
 
-/// The result of several checks that are counted together: all or none.
+/// The result of several checks that are counted atomically: all or none.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(example = json!({"allowed": true, "remaining": 3, "resetTime": 1_795_442_204_083_u64, "results": [
     {"status": 200, "limit": 5, "allowed": true, "remaining": 3, "resetTime": 1_795_442_204_083_u64},
     {"status": 200, "limit": 100, "allowed": true, "remaining": 70, "resetTime": 1_795_442_204_083_u64},
 ]}))]
-pub struct Together {
-    /// Of the check that decided: the one with the longest wait if they are refused, else the one with the fewest
-    /// requests left.
+pub struct AtomicDecision {
+    /// The decision of the most restrictive check: the longest wait if the checks are denied, otherwise the fewest
+    /// remaining requests.
     #[serde(flatten)]
     pub decision: Decision,
-    /// Each check, in order. If one is refused, the others are not counted, and show what they have left.
+    /// The result of each check, in order. If one is denied, the others are not counted, and report their remaining
+    /// requests.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub results: Vec<CheckResult>,
     /// The limits of the checks that had no `config`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<AppliedLimits>,
-    /// The reservation, if one was made.
+    /// The reservation, if one was created.
     #[serde(flatten)]
     pub reservation: Option<Reservation>,
 }
@@ -183,20 +183,20 @@ pub struct Together {
     "identifier": "user-123", "cost": 4000, "ttlMs": 30000, "config": {"requests": 100_000, "windowMs": 60000},
 }))]
 pub struct Reserve {
-    /// As in `/check`. Required without `checks`.
+    /// The subject whose requests are counted, as in `/check`. Required without `checks`.
     pub identifier: Option<Name>,
-    /// As in `/check`.
+    /// The type of the limiter, as in `/check`.
     pub r#type: Option<Name>,
-    /// As in `/check`.
+    /// One or more limits, as in `/check`.
     pub config: Option<Limits>,
-    /// As in `/check`: what the request will probably cost.
+    /// The estimated cost of the request, in the same form as in `/check`.
     pub cost: Option<Cost>,
     /// Several checks instead of one. All are counted, or none.
     #[schemars(length(min = 1, max = 16))]
     pub checks: Option<Vec<Check>>,
-    /// After this time, in ms, the reservation expires; 60000 by default. It may be an eighth longer.
+    /// The time until the reservation expires, in ms; 60000 by default. The server may extend it by up to an eighth.
     pub ttl_ms: Option<TtlMs>,
-    /// What happens then: `release` (the default) or `charge`.
+    /// What happens when the reservation expires: `release` (the default) or `charge`.
     pub on_expiry: Option<OnExpiry>,
 }
 
@@ -204,8 +204,8 @@ pub struct Reserve {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[schemars(example = json!({"cost": 1800}))]
 pub struct Commit {
-    /// What the request has really cost; by default what was reserved. An object has a number for each limit name.
-    /// Limits that it does not name have cost what was reserved.
+    /// The actual cost of the request; by default the reserved cost. An object specifies a cost for each limit name.
+    /// Omitted limits are charged the reserved cost.
     pub cost: Option<Cost>,
 }
 
@@ -214,7 +214,7 @@ pub struct Commit {
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"ttlMs": 30000}))]
 pub struct Extend {
-    /// After this time from now on, in ms, the reservation expires. It may be an eighth longer.
+    /// The time from now until the reservation expires, in ms. The server may extend it by up to an eighth.
     pub ttl_ms: TtlMs,
 }
 
@@ -226,11 +226,11 @@ pub struct Extend {
 pub struct Reservation {
     /// The reservation's id.
     pub reservation: String,
-    /// What has become of it.
+    /// The state of the reservation.
     pub state: ReservationState,
-    /// When it expires, or would have expired, in ms since the Unix epoch.
+    /// When the reservation expires, or would have expired, in ms since the Unix epoch.
     pub expires_time: u64,
-    /// The cost of its commit, if that had one.
+    /// The actual cost, if the commit specified one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cost: Option<Cost>,
 }
@@ -238,17 +238,17 @@ pub struct Reservation {
 /// The id of a reservation in the documentation's examples.
 pub const EXAMPLE_RESERVATION: &str = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
 
-/// What has become of a reservation.
+/// The state of a reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ReservationState {
-    /// Its requests are counted until it is settled or expires.
+    /// The reserved cost is counted until the reservation is committed, released or expires.
     Held,
-    /// It was not settled in time. It can still be committed or released for five minutes.
+    /// The reservation timed out. It can still be committed or released for five minutes.
     Expired,
-    /// The real cost is counted.
+    /// The actual cost is counted.
     Committed,
-    /// Its requests were given back.
+    /// The reserved cost was refunded.
     Released,
 }
 
@@ -256,22 +256,22 @@ pub enum ReservationState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"identifier": "user-123", "type": "wix", "amount": 2}))]
 pub struct Refund {
-    /// Whose counts are reduced.
+    /// The identifier whose counts are reduced.
     pub identifier: Name,
     /// The type of the limiter.
     pub r#type: Option<Name>,
-    /// How many requests to give back in each limit. An object has a number for each limit name. Limits that it does not
-    /// name give nothing back.
+    /// The number of requests to refund in each limit. An object specifies an amount for each limit name. Omitted
+    /// limits refund nothing.
     pub amount: Cost,
 }
 
 /// The result of a refund.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"refunded": 2}))]
-pub struct Refunded {
-    /// The most requests that a limit gave back.
+pub struct RefundResponse {
+    /// The largest number of requests that any limit refunded.
     pub refunded: u64,
-    /// The names in `amount` under which nothing is counted: their windows are over, or they are misspelt.
+    /// The limit names in `amount` that have no count: their windows have ended, or the names are misspelled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unmatched: Vec<String>,
 }
@@ -286,11 +286,11 @@ pub struct Refunded {
 pub struct Limiter {
     /// The binding of the limiter's object.
     pub binding: String,
-    /// The object's name; null if no client has ever used it.
+    /// The object's name; null if no client has ever addressed the object by name.
     pub name: Option<String>,
     /// The object's id.
     pub id: String,
-    /// Whose requests are counted; null if there is no count.
+    /// The identifier whose requests are counted; null if there is no count.
     pub identifier: Option<String>,
     /// The type whose policy is shown; null if it is unknown.
     pub r#type: Option<String>,
@@ -300,7 +300,7 @@ pub struct Limiter {
     pub now: u64,
 }
 
-/// What one limit has counted.
+/// The current count of one limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct LimitCount {
@@ -308,19 +308,20 @@ pub struct LimitCount {
     pub name: Option<String>,
     /// How requests are counted.
     pub algorithm: Algorithm,
-    /// The limit as text, such as `100/1m`. If it does not apply now, it is the one that has last counted here.
+    /// The limit as text, such as `100/1m`. If no limit applies to this count now, it is the limit that last updated
+    /// it.
     pub rule: String,
-    /// How many requests count now, rounded up.
+    /// The number of requests that are currently counted, rounded up.
     pub count: u64,
-    /// When no request counts any more, in ms since the Unix epoch; null if none does.
+    /// When the count returns to zero, in ms since the Unix epoch; null if it is zero.
     pub reset_time: Option<u64>,
-    /// The most requests that the policy admits at once; null if the policy does not have this limit.
+    /// The maximum number of requests that the policy allows at once; null if the policy does not include this limit.
     pub limit: Option<u64>,
-    /// How many more requests the policy admits now; null if the policy does not have this limit.
+    /// The number of further requests that the policy allows now; null if the policy does not include this limit.
     pub remaining: Option<u64>,
 }
 
-/// The limiters that refused the most requests, as one node has counted.
+/// The limiters that denied the most requests, as counted by one node.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"node": 1, "sinceTime": 1_795_441_800_000_u64, "limiters": [{
@@ -329,37 +330,37 @@ pub struct LimitCount {
 pub struct TopLimiters {
     /// The node's id; null if the counts of several nodes are added up.
     pub node: Option<u64>,
-    /// The time since which refusals are counted, in ms since the Unix epoch.
+    /// The time since which denials are counted, in ms since the Unix epoch.
     pub since_time: u64,
-    /// The limiters, with the most refusals first.
+    /// The limiters, with the most denials first.
     pub limiters: Vec<TopLimiter>,
 }
 
-/// A limiter that has refused requests.
+/// A limiter that has denied requests.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TopLimiter {
     /// The binding of the limiter's object.
     pub binding: String,
-    /// The object's name; null if no client has ever used it.
+    /// The object's name; null if no client has ever addressed the object by name.
     pub name: Option<String>,
     /// The object's id.
     pub id: String,
-    /// Whose requests were refused.
+    /// The identifier whose requests were denied.
     pub identifier: String,
-    /// How many requests were refused, at most.
+    /// An upper bound on the number of denied requests.
     pub refused: u64,
-    /// How many requests were refused, at least.
+    /// A lower bound on the number of denied requests.
     pub refused_min: u64,
 }
 
-/// The limits of a `type`, to store them.
+/// A request to store the limits of a `type`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"limits": [{"requests": 100, "windowMs": 60000}]}))]
 pub struct NewPolicy {
     /// The limits. A check is counted in all of them, or in none.
     pub limits: Limits,
-    /// Whether the policy refuses nobody, and only reports which checks it would refuse.
+    /// Whether the policy allows all checks, and only reports those that it would deny.
     #[serde(default)]
     pub shadow: bool,
 }
@@ -368,10 +369,11 @@ pub struct NewPolicy {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"success": true, "fromZero": ["minute=10/1m"]}))]
-pub struct Stored {
+pub struct StoreResponse {
     /// Always `true`.
     pub success: bool,
-    /// The limits that share no count with those before them, and so start from zero. Left out if there are none.
+    /// The new limits that inherit no count from the previous limits, and so start from zero. Omitted if there are
+    /// none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub from_zero: Vec<String>,
 }
@@ -388,34 +390,34 @@ pub struct Policy {
     pub binding: Option<String>,
     /// The type of the checks that the policy applies to.
     pub r#type: String,
-    /// The limits. An imported policy may have none: then it admits everything.
+    /// The limits. An imported policy may have none, and then allows all requests.
     #[serde(deserialize_with = "super::domains::limits_or_none")]
     #[schemars(with = "Vec<tallykeep_primitives::limit::Limit>")]
     pub limits: Limits,
-    /// Whether the policy refuses nobody, and only reports which checks it would refuse.
+    /// Whether the policy allows all checks, and only reports those that it would deny.
     pub shadow: bool,
-    /// How many exceptions are stored. Those that are over are stored until their place is needed.
+    /// The number of stored exceptions. Expired exceptions are kept until their space is needed.
     pub exceptions: u64,
-    /// Changes with the policy. `If-Match` compares it.
+    /// The policy's revision, for `If-Match`. It changes whenever the policy changes.
     pub revision: u64,
     /// When the policy was stored, in ms since the Unix epoch.
     pub updated_time: u64,
 }
 
-/// What applies to one identifier instead of the policy of its type: exactly one of `limits`, `unlimited` and `blocked`.
+/// Overrides the policy of a type for one identifier. Exactly one of `limits`, `unlimited` and `blocked` must be set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"limits": [{"requests": 500, "windowMs": 60000}]}))]
 pub struct Exception {
-    /// Other limits.
+    /// The limits that replace those of the policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<Limits>,
-    /// No limit. Nothing is counted.
+    /// Whether all checks are allowed, without being counted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unlimited: bool,
-    /// Every check is refused.
+    /// Whether all checks are denied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blocked: bool,
-    /// When the exception is over, in ms since the Unix epoch. Required for `blocked`; by default it stays.
+    /// When the exception expires, in ms since the Unix epoch. Required for `blocked`; by default it is permanent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<TimeMs>,
 }
@@ -425,9 +427,9 @@ pub struct Exception {
 pub struct ExceptedIdentifier {
     /// The identifier.
     pub identifier: String,
-    /// Changes with the exception. `If-Match` compares it.
+    /// The exception's revision, for `If-Match`. It changes whenever the exception changes.
     pub revision: u64,
-    /// What applies to it.
+    /// The exception that applies to the identifier.
     #[serde(flatten)]
     pub exception: Exception,
 }
@@ -438,12 +440,12 @@ pub struct ExceptedIdentifier {
 pub struct Exceptions {
     /// The exceptions that apply now.
     pub exceptions: Vec<ExceptedIdentifier>,
-    /// Gets the next page; left out on the last one. A page can be short or empty, and still have a cursor.
+    /// The cursor for the next page; omitted on the last page. A page can be short or empty, and still have a cursor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
 }
 
-/// What applies to checks of an identifier that have no limits of their own, and why.
+/// The effective rule for an identifier's checks that have no limits of their own, and its source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"binding": "RATE_LIMITER", "type": "wix", "identifier": "user-123", "source": "exception",
     "explanation": "the identifier has an exception from the policy of its type: 500/1m", "shadow": false, "revision": 8,
@@ -454,17 +456,17 @@ pub struct Rule {
     pub binding: String,
     /// The type of the checks.
     pub r#type: String,
-    /// Whose requests are counted.
+    /// The identifier whose requests are counted.
     pub identifier: String,
     /// Where the rule comes from.
     pub source: RuleSource,
-    /// The same as a sentence.
+    /// A human-readable description of the rule and its source.
     pub explanation: String,
-    /// Whether the policy refuses nobody, and only reports which checks it would refuse.
+    /// Whether the policy allows all checks, and only reports those that it would deny.
     pub shadow: bool,
-    /// The revision of the identifier's exceptions; 0 if there is none. `If-Match` compares it.
+    /// The revision of the identifier's exceptions, for `If-Match`; 0 if there are none.
     pub revision: u64,
-    /// What applies. Without a policy, a check must have limits of its own.
+    /// The effective limits. Without a policy, a check must have limits of its own.
     #[serde(flatten)]
     pub rule: Exception,
 }
@@ -477,7 +479,7 @@ pub enum RuleSource {
     Exception,
     /// The policy of the type.
     Policy,
-    /// Nothing is stored.
+    /// The type has no policy.
     None,
 }
 

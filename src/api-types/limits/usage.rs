@@ -1,4 +1,4 @@
-//! `/usage`.
+//! Response bodies of `/usage`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde_json::json;
 
 use tallykeep_primitives::spreadsheet::escape;
 
-/// What an identifier has used of a metered limit in one period.
+/// An identifier's usage of a metered limit in one period.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"type": "api", "identifier": "acme", "limit": "calls", "startTime": 1_796_083_200_000_u64,
@@ -21,17 +21,17 @@ pub struct UsagePeriod {
     pub limit: String,
     /// When the period begins, in ms since the Unix epoch.
     pub start_time: u64,
-    /// When the next one begins.
+    /// When the next period begins, in ms since the Unix epoch.
     pub end_time: u64,
-    /// Whether the period has its statement.
+    /// Whether the period is still open, or closed by a usage statement.
     pub status: UsageStatus,
-    /// The limit: now, or at the last request of a closed period. Null if the identifier has none.
+    /// The current limit or, for a closed period, the limit at its last request. Null if the identifier has no limit.
     pub quota: Option<u64>,
-    /// The cost of all admitted checks, charges and committed reservations.
+    /// The total cost of all allowed checks, charges and committed reservations.
     pub granted: u64,
-    /// How much of it was refunded.
+    /// The part of `granted` that was refunded.
     pub refunded: u64,
-    /// How much of it resets have taken out of the count.
+    /// The part of `granted` that resets removed from the count.
     pub reset: u64,
     /// The sum of the corrections after the statement.
     pub late: i64,
@@ -41,13 +41,13 @@ pub struct UsagePeriod {
     pub receipts: Vec<String>,
 }
 
-/// `open` while a period is counted, `closed` once it has its statement.
+/// `open` while usage is being counted, `closed` once the period's statement is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum UsageStatus {
-    /// The period is counted.
+    /// Usage is still being counted.
     Open,
-    /// It has its statement.
+    /// The period's statement is written.
     Closed,
 }
 
@@ -56,13 +56,14 @@ pub enum UsageStatus {
 pub struct UsagePage {
     /// The periods.
     pub periods: Vec<UsagePeriod>,
-    /// Present if there may be more. A page may be short or empty and still have one.
+    /// The cursor for the next page, if there may be more periods. A page may be short or empty and still have a
+    /// cursor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
 }
 
 impl UsagePeriod {
-    /// The names of the [`Self::cells`].
+    /// The column names for [`Self::to_row`].
     pub const COLUMNS: [&str; 12] = [
         "type",
         "identifier",
@@ -78,14 +79,15 @@ impl UsagePeriod {
         "total",
     ];
 
-    /// The period as a row of a table, in which no text is a spreadsheet's formula. `time` formats ms since the Unix epoch.
-    pub fn cells(&self, time: impl Fn(u64) -> String) -> [String; 12] {
+    /// Formats the period as a table row, escaping text that a spreadsheet would run as a formula. `format_time`
+    /// formats ms since the Unix epoch.
+    pub fn to_row(&self, format_time: impl Fn(u64) -> String) -> [String; 12] {
         [
             escape(&self.r#type).into_owned(),
             escape(&self.identifier).into_owned(),
             escape(&self.limit).into_owned(),
-            time(self.start_time),
-            time(self.end_time),
+            format_time(self.start_time),
+            format_time(self.end_time),
             if self.status == UsageStatus::Open { "open" } else { "closed" }.to_owned(),
             self.quota.map(|quota| quota.to_string()).unwrap_or_default(),
             self.granted.to_string(),

@@ -1,34 +1,39 @@
 //! Removes the texts of redacted entries from the archive.
 //!
-//! A file is edited, and not written again from the cluster, which may not have its other entries: they have expired, or
-//! belong to another incarnation or history. In these, another entry may have the same index, so its id must match too.
+//! Files are edited instead of exported again, because the cluster may not have their other entries: these may have
+//! expired, or belong to another incarnation or history. There, a different entry may have the same index, so the id
+//! must match too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use tallykeep_machine::audit::archive::ArchiveStep;
-use tallykeep_query::Opened;
+use tallykeep_query::OpenedLog;
 use tallykeep_query::audit::tree;
 use tallykeep_runtime::background::run_blocking;
 use tallykeep_tlog::bundle::{Item, Line};
 use tallykeep_tlog::{Entry, Event, NO_SALT, RedactedEntry};
 
-use super::store::{Download, File, Unread, Upload, log_folder};
-use super::{Archiver, State};
+use super::store::{Download, File, ReadError, Upload, log_dir};
+use super::{Archiver, ClusterView};
 
-/// How many events a pass follows.
+/// Maximum number of redaction events processed per pass.
 const PASS_EVENTS_MAX: usize = 256;
 
 /// The redacted entries of one log, by index: the id, and the sequence number of the event.
 type Redactions = BTreeMap<u64, (String, u64)>;
 
 impl Archiver {
-    /// Follows the ledger's next redactions. If a file cannot be edited, all others still are.
+    /// Applies the ledger's next redactions to the archive. A file that cannot be edited does not block the others.
     pub(super) async fn erase(&mut self) -> io::Result<()> {
-        let State { snapshot, record, .. } = State::read(self.node()).await?;
+        let ClusterView { snapshot, record, .. } = ClusterView::read(self.node()).await?;
         let from = std::mem::take(&mut self.erase_from).max(record.erased);
-        let events =
-            tallykeep_query::events(&*snapshot, tallykeep_tlog::REDACTED, from, PASS_EVENTS_MAX)?;
+        let events = tallykeep_query::ledger_events(
+            &*snapshot,
+            tallykeep_tlog::REDACTED,
+            from,
+            PASS_EVENTS_MAX,
+        )?;
         let Some(end) = events.last().map(|(sequence, _)| sequence + 1) else { return Ok(()) };
         let (mut until, has_more) = (end, events.len() == PASS_EVENTS_MAX);
         let mut logs = BTreeMap::<u64, Redactions>::new();
@@ -38,11 +43,12 @@ impl Archiver {
                 logs.entry(shard).or_default().entry(index).or_insert((id, sequence));
             }
         }
-        let opened =
-            run_blocking("archive", || tallykeep_query::opened(&*snapshot, logs.keys().copied()))?;
+        let opened = run_blocking("archive", || {
+            tallykeep_query::find_opened_logs(&*snapshot, logs.keys().copied())
+        })?;
         drop(snapshot);
-        // First, so that a restored cluster finds the events, whatever happens next. It also fails if the folder is not
-        // mounted, which would look like an archive without the texts.
+        // Write the ledger first, so that a restored cluster finds the events in any case. This also fails if the
+        // directory is not mounted, which would otherwise look like an archive without the texts.
         self.write_ledger().await?;
         let mut result = Ok(());
         for log in opened {
@@ -52,10 +58,10 @@ impl Archiver {
                 result = result.and(Err(error));
             }
         }
-        self.settle_ledger().await?;
+        self.sync_ledger().await?;
         let is_contiguous = from == record.erased;
         if is_contiguous {
-            self.report(ArchiveStep::Erased { until, rewinds: record.rewinds }).await?;
+            self.report_step(ArchiveStep::Erased { until, rewinds: record.rewinds }).await?;
         }
         if has_more && (until < end || !is_contiguous) {
             self.erase_from = end;
@@ -63,62 +69,63 @@ impl Archiver {
         result
     }
 
-    async fn erase_log(&mut self, log: &Opened, redactions: &Redactions) -> io::Result<()> {
+    async fn erase_log(&mut self, log: &OpenedLog, redactions: &Redactions) -> io::Result<()> {
         let mut result = Ok(());
-        for incarnation in self.archive.incarnations(&self.home).await? {
-            let folder = log_folder(&incarnation, &log.title, log.shard)?;
+        for incarnation in self.archive.list_incarnations(&self.home).await? {
+            let folder = log_dir(&incarnation, &log.title, log.shard)?;
             self.archive.remove_unfinished(&folder)?;
-            for file in self.archive.files(&folder).await? {
+            for file in self.archive.list_files(&folder).await? {
                 if redactions.range(file.entries.clone()).next().is_none() {
                     continue;
                 }
-                let Err(error) = self.edit(&file, redactions).await else { continue };
-                if matches!(error, Unread::Damaged(_)) && incarnation == self.home {
+                let Err(error) = self.redact_file(&file, redactions).await else { continue };
+                if matches!(error, ReadError::Corrupt(_)) && incarnation == self.home {
                     // If that succeeds, the next pass finds an intact file instead.
-                    result = result.and(self.replace(log, &file).await);
+                    result = result.and(self.replace_corrupt(log, &file).await);
                 }
-                result = result.and(Err(error.of(&file)));
+                result = result.and(Err(error.into_io(&file)));
             }
         }
         result
     }
 
-    /// Replaces a damaged file, if the cluster has all of its entries.
-    async fn replace(&mut self, log: &Opened, file: &File) -> io::Result<()> {
-        let shard = tree::shard(&*State::read(self.node()).await?.snapshot, &log.object)?;
+    /// Rewrites a corrupt file, if the cluster still has all of its entries.
+    async fn replace_corrupt(&mut self, log: &OpenedLog, file: &File) -> io::Result<()> {
+        let shard =
+            tree::load_shard(&*ClusterView::read(self.node()).await?.snapshot, &log.object)?;
         match shard.filter(|shard| {
             shard.number == log.shard
                 && shard.first_sequence <= file.entries.start
                 && file.entries.end <= shard.next_sequence
         }) {
             Some(shard) => {
-                let policy = self.cosign.policy(&shard).await.map_err(io::Error::other)?;
-                self.secure(&log.object, &shard, &policy, file.entries.clone()).await
+                let policy = self.cosign.trust_policy(&shard).await.map_err(io::Error::other)?;
+                self.ensure_archived(&log.object, &shard, &policy, file.entries.clone()).await
             }
             None => Ok(()),
         }
     }
 
-    /// Replaces a file by one without the texts, if it has any.
-    async fn edit(&mut self, file: &File, redactions: &Redactions) -> Result<(), Unread> {
-        let download = self.archive.read(file).await?;
+    /// Replaces a file with a redacted copy, if it contains any of the redacted texts.
+    async fn redact_file(&mut self, file: &File, redactions: &Redactions) -> Result<(), ReadError> {
+        let download = self.archive.download(file).await?;
         let mut upload = self.archive.create(file.meta.location.clone());
         let copied = self.copy_redacted(download, &mut upload, redactions).await;
         if !matches!(copied, Ok(true)) {
             upload.abort().await;
             return copied.map(drop);
         }
-        self.owes_ledger = true;
-        Ok(self.finish(upload).await?)
+        self.needs_ledger = true;
+        Ok(self.commit_upload(upload).await?)
     }
 
-    /// Returns whether the copy differs.
+    /// Copies a file while applying `redactions`. Returns true if the copy differs from the original.
     async fn copy_redacted(
         &self,
         mut download: Download,
         upload: &mut Upload,
         redactions: &Redactions,
-    ) -> Result<bool, Unread> {
+    ) -> Result<bool, ReadError> {
         upload.write(&[download.header().to_bytes()]).await?;
         let (mut events, mut receipts) = (BTreeSet::new(), Vec::new());
         while let Some(chunk) = download.next().await? {
@@ -126,10 +133,10 @@ impl Archiver {
                 let Some(mut entry) = entry else { return Line::Expired(leaf).to_bytes() };
                 if let Some((id, event)) = redactions.get(&index)
                     && *id == leaf.id
-                    && entry.redaction().is_none()
+                    && entry.redaction_event().is_none()
                 {
                     let text =
-                        tallykeep_tlog::redacted(id, leaf.at_ms, *event, &leaf.payload).into();
+                        tallykeep_tlog::redacted_text(id, leaf.at_ms, *event, &leaf.payload).into();
                     entry = Entry { salt: NO_SALT, text, ..entry };
                     events.insert(*event);
                 }

@@ -1,4 +1,4 @@
-//! Lets entries expire, once their files have been read back.
+//! Expires entries from the cluster once their archive files have been read back and verified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,55 +9,57 @@ use object_store::path::Path;
 
 use tallykeep_machine::audit::archive::ArchiveStep;
 use tallykeep_machine::audit::ledger;
-use tallykeep_machine::{ObjectRef, Outcome, Shard, day_at};
+use tallykeep_machine::{ObjectRef, Outcome, Shard, utc_day};
 use tallykeep_query::ArchiveTask;
 use tallykeep_query::audit::tree;
 use tallykeep_runtime::background::run_blocking;
 use tallykeep_tlog::{Event, Hash, TrustPolicy};
 
-use super::store::{File, Unread, log_folder};
-use super::{Archiver, State};
+use super::store::{File, ReadError, log_dir};
+use super::{Archiver, ClusterView};
 
-/// What reading a file has shown.
+/// The result of verifying an archive file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Verdict {
     Intact,
-    /// The nodes' current keys do not verify it. They may have changed since, so it is kept, but does not count.
+    /// The nodes' current keys do not verify the file. The keys may have changed, so the file is kept, but does not
+    /// count.
     Unsigned,
-    /// The file is damaged, for this reason.
-    Damaged(String),
+    /// The file is corrupt, for this reason.
+    Corrupt(String),
 }
 
-/// The files of the ledger that were read today. The ledger only grows, and the cluster keeps all of it. So a file that
-/// looks unchanged is not read again for each entry that expires.
+/// Caches today's verdicts on the ledger's files. The ledger is append-only and the cluster keeps all of it, so an
+/// apparently unchanged file need not be read again for each expiry.
 #[derive(Default)]
-pub(super) struct Verdicts {
-    /// In days since the Unix epoch.
+pub(super) struct VerdictCache {
+    /// The day of the cached verdicts, in days since the Unix epoch.
     day: u32,
     files: BTreeMap<Path, (ObjectMeta, Verdict)>,
-    /// How much of the ledger was found intact in this pass.
+    /// Number of ledger events found intact in this pass.
     pub checked: u64,
 }
 
-/// What is wrong with the files of some entries.
+/// The missing or corrupt parts of a log's archive.
 struct Faults {
-    /// The first entry that the cluster has, and that is missing or in a damaged file.
+    /// The first entry that the cluster has, and that is missing from the archive or in a corrupt file.
     from: u64,
-    damaged: Vec<File>,
+    corrupt: Vec<File>,
 }
 
 impl Archiver {
-    /// Removes the entries of a log before `until` from the cluster, if the archive has them and the ledger.
+    /// Removes a log's entries before `until` from the cluster, once they and the ledger are verified to be archived.
     pub(super) async fn expire(&mut self, task: &ArchiveTask, until: u64) -> io::Result<()> {
         let ArchiveTask { object, shard, .. } = task;
-        // Also for the ledger, whose own trust policy has the outside witnesses. A silent one must not fill the disks.
-        let policy = self.cosign.policy(shard).await.map_err(io::Error::other)?;
-        self.secure(object, shard, &policy, shard.first_sequence..until).await?;
-        self.settle_ledger().await?;
-        let State { record, ledger, .. } = State::read(self.node()).await?;
+        // Use this policy for the ledger too. Its own policy requires the external witnesses, and an unavailable
+        // witness must not cause the disks to fill up.
+        let policy = self.cosign.trust_policy(shard).await.map_err(io::Error::other)?;
+        self.ensure_archived(object, shard, &policy, shard.first_sequence..until).await?;
+        self.sync_ledger().await?;
+        let ClusterView { record, ledger, .. } = ClusterView::read(self.node()).await?;
         let archived = record.first_unarchived(&ledger);
         if self.ledger_files.checked < archived {
-            self.secure(&ledger::object(), &ledger, &policy, 0..archived).await?;
+            self.ensure_archived(&ledger::object(), &ledger, &policy, 0..archived).await?;
             self.ledger_files.checked = archived;
         }
         let mut next_ms = Some(task.alarm_ms);
@@ -68,7 +70,7 @@ impl Archiver {
                 alarm_ms,
                 until,
             };
-            next_ms = match self.report(step).await? {
+            next_ms = match self.report_step(step).await? {
                 Outcome::Expired { alarm_ms } => alarm_ms,
                 other => {
                     return Err(io::Error::other(format!("entries did not expire: {other:?}")));
@@ -78,16 +80,17 @@ impl Archiver {
         Ok(())
     }
 
-    /// Makes sure that intact files have these entries of a log. A damaged file is removed once another has all it had.
-    pub(super) async fn secure(
+    /// Ensures that intact files contain these entries of a log. A corrupt file is removed once its replacement is
+    /// written.
+    pub(super) async fn ensure_archived(
         &mut self,
         object: &ObjectRef,
         shard: &Shard,
         policy: &TrustPolicy,
         entries: Range<u64>,
     ) -> io::Result<()> {
-        let Some(Faults { from, damaged }) =
-            self.read_back(object, shard, policy, &entries).await?
+        let Some(Faults { from, corrupt: damaged }) =
+            self.find_faults(object, shard, policy, &entries).await?
         else {
             return Ok(());
         };
@@ -96,18 +99,18 @@ impl Archiver {
             from,
             "entries are missing from the archive: writing them again"
         );
-        let path = self.write(object, from).await?;
+        let path = self.write_segment(object, from).await?;
         for file in damaged.iter().filter(|file| file.meta.location != path) {
             self.archive.remove(file).await?;
         }
-        match self.read_back(object, shard, policy, &entries).await? {
+        match self.find_faults(object, shard, policy, &entries).await? {
             None => Ok(()),
             Some(_) => Err(io::Error::other("the archive does not return what was written to it")),
         }
     }
 
-    /// Reads the files that have any of these entries. `None` if there is nothing to mend.
-    async fn read_back(
+    /// Verifies the files that contain any of these entries. Returns `None` if nothing needs repair.
+    async fn find_faults(
         &mut self,
         object: &ObjectRef,
         shard: &Shard,
@@ -115,7 +118,7 @@ impl Archiver {
         entries: &Range<u64>,
     ) -> io::Result<Option<Faults>> {
         let mut files =
-            self.archive.files(&log_folder(&self.home, &shard.title, shard.number)?).await?;
+            self.archive.list_files(&log_dir(&self.home, &shard.title, shard.number)?).await?;
         files.retain(|file| file.entries.start < entries.end && entries.start < file.entries.end);
         let (mut covered, mut from, mut damaged) = (entries.start, None::<u64>, Vec::new());
         for file in files {
@@ -123,10 +126,10 @@ impl Archiver {
                 Some(Verdict::Intact) if file.entries.start <= covered => {
                     covered = covered.max(file.entries.end);
                 }
-                Some(Verdict::Damaged(why)) => {
+                Some(Verdict::Corrupt(why)) => {
                     let path = &file.meta.location;
-                    tracing::error!(%path, why, "a file of the archive is damaged");
-                    // Otherwise it has the remains of entries that the cluster does not have.
+                    tracing::error!(%path, why, "a file of the archive is corrupt");
+                    // Otherwise the file contains the remains of entries that the cluster no longer has.
                     if file.entries.start >= shard.first_sequence {
                         from = from.or(Some(file.entries.start));
                         damaged.push(file);
@@ -136,10 +139,11 @@ impl Archiver {
             }
         }
         let from = from.into_iter().chain((covered < entries.end).then_some(covered)).min();
-        Ok(from.map(|from| Faults { from, damaged }))
+        Ok(from.map(|from| Faults { from, corrupt: damaged }))
     }
 
-    /// `None` for a file of another history: a disk has gone back in time.
+    /// Verifies a file, or returns its cached verdict. Returns `None` if it belongs to another history, after a disk
+    /// rollback.
     async fn verdict(
         &mut self,
         object: &ObjectRef,
@@ -147,7 +151,7 @@ impl Archiver {
         policy: &TrustPolicy,
         file: &File,
     ) -> io::Result<Option<Verdict>> {
-        let today = day_at(self.node().now_ms());
+        let today = utc_day(self.node().now_ms());
         let known = &mut self.ledger_files;
         if std::mem::replace(&mut known.day, today) != today {
             known.files.clear();
@@ -157,12 +161,12 @@ impl Archiver {
         {
             return Ok(Some(verdict.clone()));
         }
-        let root = self.own_root(object, shard.number, file.entries.end).await?;
-        let Some(root) = root.filter(|root| file.is_named_for(root)) else { return Ok(None) };
-        let verdict = match self.check(file, shard, policy, &root).await {
+        let root = self.cluster_root(object, shard.number, file.entries.end).await?;
+        let Some(root) = root.filter(|root| file.matches_root(root)) else { return Ok(None) };
+        let verdict = match self.verify_file(file, shard, policy, &root).await {
             Ok(verdict) => verdict,
-            Err(Unread::Damaged(why)) => Verdict::Damaged(why),
-            Err(Unread::Failed(error)) => return Err(error),
+            Err(ReadError::Corrupt(why)) => Verdict::Corrupt(why),
+            Err(ReadError::Io(error)) => return Err(error),
         };
         if shard.number == ledger::NUMBER {
             let known = (file.meta.clone(), verdict.clone());
@@ -171,32 +175,32 @@ impl Archiver {
         Ok(Some(verdict))
     }
 
-    /// The root of the first `size` entries of a log in the cluster, if it has that many.
-    pub(super) async fn own_root(
+    /// Returns the root hash of the first `size` entries of the cluster's copy of a log, if it has that many.
+    pub(super) async fn cluster_root(
         &self,
         object: &ObjectRef,
         number: u64,
         size: u64,
     ) -> io::Result<Option<Hash>> {
-        let State { snapshot, .. } = State::read(self.node()).await?;
-        let shard = tree::shard(&*snapshot, object)?;
+        let ClusterView { snapshot, .. } = ClusterView::read(self.node()).await?;
+        let shard = tree::load_shard(&*snapshot, object)?;
         let shard = shard.filter(|shard| shard.number == number && size <= shard.next_sequence);
-        let root = |shard| run_blocking("archive", || tree::tree(&*snapshot, &shard, size).root());
+        let root = |shard| run_blocking("archive", || tree::open(&*snapshot, &shard, size).root());
         shard.map(root).transpose()
     }
 
-    /// Reads a file, and compares it with the cluster's tree, which has this root.
-    async fn check(
+    /// Reads a file, and verifies it against `root`, the root hash of the cluster's tree.
+    async fn verify_file(
         &self,
         file: &File,
         shard: &Shard,
         policy: &TrustPolicy,
         root: &Hash,
-    ) -> Result<Verdict, Unread> {
-        let mut download = self.archive.read(file).await?;
+    ) -> Result<Verdict, ReadError> {
+        let mut download = self.archive.download(file).await?;
         let signed = &download.header().signed;
         if signed.checkpoint.root != *root {
-            return Err(Unread::damaged("its tree differs from the cluster's"));
+            return Err(ReadError::corrupt("its tree differs from the cluster's"));
         }
         let mut is_signed =
             signed.checkpoint.origin == self.cosign.origin(shard) && policy.check(signed).is_ok();
@@ -205,8 +209,8 @@ impl Archiver {
         while let Some(chunk) = download.next().await? {
             for item in chunk.items {
                 let entry =
-                    item.entry.ok_or_else(|| Unread::damaged("an entry's text is missing"))?;
-                unproven.extend(entry.redaction().map(|event| (event, item.index)));
+                    item.entry.ok_or_else(|| ReadError::corrupt("an entry's text is missing"))?;
+                unproven.extend(entry.redaction_event().map(|event| (event, item.index)));
             }
             for receipt in chunk.receipts {
                 is_signed &= policy.check(&receipt.signed).is_ok();
@@ -214,7 +218,7 @@ impl Archiver {
                     Ok(Event::Redacted { shard: number, entries }) if number == shard.number => {
                         entries
                     }
-                    _ => return Err(Unread::damaged("invalid receipt")),
+                    _ => return Err(ReadError::corrupt("invalid receipt")),
                 };
                 for entry in entries {
                     unproven.remove(&(receipt.index, entry.index));
@@ -222,7 +226,7 @@ impl Archiver {
             }
         }
         if !unproven.is_empty() {
-            return Err(Unread::damaged("an entry is marked as redacted, but was not redacted"));
+            return Err(ReadError::corrupt("an entry is marked as redacted, but was not redacted"));
         }
         Ok(if is_signed { Verdict::Intact } else { Verdict::Unsigned })
     }

@@ -1,17 +1,18 @@
-//! Keeps a copy of every log in a folder or a bucket, as bundles that can be verified without a node.
+//! Archives every log in a directory or a bucket, as bundles that can be verified without a node.
 //!
-//! The leader does it, and reports each step to the state machine ([`tallykeep_machine::audit::archive`]). Any step may be done twice, so a
-//! crash or a new leader leaves at most files that overlap.
+//! The leader runs the archiver, and reports each step to the state machine ([`tallykeep_machine::audit::archive`]).
+//! Every step can be repeated, so a crash or a leader change causes at worst overlapping files.
 //!
 //! | when | what | where |
 //! |---|---|---|
 //! | an entry's day is over, or the entry is due | its log's new entries are written, as a *segment* | `write.rs` |
-//! | after that, after a redaction, and once a day | so are the ledger's | `write.rs` |
+//! | after that, after a redaction, and once a day | the ledger's new events are written | `write.rs` |
 //! | entries are due | their files and the ledger's are read back, and written again if need be. Then they expire | `expire.rs` |
-//! | an entry was redacted | each file that has it is edited, also those of other incarnations | `erase.rs` |
+//! | an entry was redacted | each file that contains it is edited, including those of other incarnations | `erase.rs` |
 //! | the cluster was restored | the redactions of other incarnations are applied, before any text is written | `replay.rs` |
 //!
-//! The archive's URL is a setting of the cluster, so every leader writes to the same place, whatever its own file says.
+//! The archive's URL is a cluster setting, so every leader writes to the same location, regardless of its configuration
+//! file.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod erase;
@@ -32,7 +33,7 @@ use tallykeep_cosign::Cosign;
 use tallykeep_machine::audit::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::audit::signers::signers;
-use tallykeep_machine::{Cutoffs, Operation, Outcome, Settings, Shard, day_at};
+use tallykeep_machine::{Cutoffs, Operation, Outcome, Settings, Shard, utc_day};
 use tallykeep_propose::Proposer;
 use tallykeep_query::audit::tree;
 use tallykeep_query::bounds::DAY_OVER_MS;
@@ -42,23 +43,24 @@ use tallykeep_runtime::background::run_blocking;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::Origin;
 
-use expire::Verdicts;
+use expire::VerdictCache;
 pub use location::Location;
 use replay::Replay;
 pub use store::Archive;
 
-/// How often the leader looks for redactions, and at the next logs of a sweep.
+/// How often the leader checks for redactions, and continues a sweep.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two sweeps over all logs.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How many logs a pass looks at.
+/// Maximum number of logs processed per pass.
 const PASS_LOGS_MAX: usize = 256;
-/// After this time of writing, or of expiring, a pass leaves its other logs to the next one. So redactions do not wait long.
+/// Time budget for each of a pass's write and expire phases. Remaining logs wait for the next pass, so that redactions
+/// are not delayed for long.
 const PHASE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Keeps the archive while this node leads. `open` makes an archive of its URL, or says why not. Runs for ever.
+/// Maintains the archive while this node is the leader. `open` opens the archive at a URL. Never returns.
 ///
 /// `failure` contains the last error while the archive keeps failing: from the second failure until a complete sweep
 /// succeeds. A single failure is normal when a cluster starts.
@@ -74,7 +76,7 @@ pub async fn run(
         let leadership = cosign.node().leadership();
         if !matches!(leadership, Leadership::Local { .. }) {
             archiver = None;
-        } else if let Err(error) = lead(&mut archiver, &cosign, &proposer, &open).await
+        } else if let Err(error) = run_as_leader(&mut archiver, &cosign, &proposer, &open).await
             && cosign.node().leadership() == leadership
         {
             metrics().archive_failures.inc();
@@ -91,8 +93,8 @@ pub async fn run(
     }
 }
 
-/// Makes one pass, if the cluster has an archive. `archiver` is that of the pass before.
-async fn lead(
+/// Runs one pass, if the cluster has an archive. `archiver` carries the state from one pass to the next.
+async fn run_as_leader(
     archiver: &mut Option<Archiver>,
     cosign: &Cosign,
     proposer: &Proposer,
@@ -107,8 +109,8 @@ async fn lead(
     if node.identity().incarnation().map(u128::from) != Some(signers(node.state())?.incarnation) {
         return Ok(());
     }
-    let state = State::read(node).await?;
-    // Read after the generation, so that nothing counts which goes to an earlier URL.
+    let state = ClusterView::read(node).await?;
+    // Read the URL after the generation, so that writes to an earlier URL do not count for the new generation.
     let Some(url) = Settings::load(node.state())?.archive else { return Ok(()) };
     let ArchiveRecord { generation, erased, .. } = state.record;
     let origin = cosign.origin(&state.ledger);
@@ -122,7 +124,7 @@ async fn lead(
             archiver.insert(Archiver {
                 cosign: cosign.clone(),
                 proposer: proposer.clone(),
-                home: archive.incarnation(&origin),
+                home: archive.incarnation_dir(&origin),
                 archive,
                 leadership,
                 generation,
@@ -130,51 +132,51 @@ async fn lead(
                 next_sweep: Instant::now(),
                 is_sweep_clean: false,
                 has_written: false,
-                owes_ledger: false,
+                needs_ledger: false,
                 renew_ledger: None,
                 erase_from: 0,
                 replay: Replay::Due,
-                ledger_files: Verdicts::default(),
+                ledger_files: VerdictCache::default(),
             })
         }
     };
-    let passed = archiver.pass().await;
+    let passed = archiver.run_pass().await;
     archiver.is_sweep_clean &= passed.is_ok();
     if std::mem::take(&mut archiver.has_written) && archiver.check_leadership().await.is_err() {
-        while archiver.report(ArchiveStep::Rewind { to: erased }).await.is_err() {
+        while archiver.report_step(ArchiveStep::Rewind { to: erased }).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
     }
     passed
 }
 
-/// The cluster's state, with everything that was committed before it was read.
-struct State {
+/// A linearizable view of the cluster's state.
+struct ClusterView {
     snapshot: Box<dyn Snapshot>,
-    /// A snapshot has no registers, so this may be newer.
+    /// Read from the live state, because snapshots contain no registers. It may be newer than `snapshot`.
     record: ArchiveRecord,
     ledger: Shard,
 }
 
-impl State {
+impl ClusterView {
     async fn read(node: &Node) -> io::Result<Self> {
         let snapshot = node.reads().snapshot().await.map_err(io::Error::other)?;
-        let ledger = tree::shard(&*snapshot, &ledger::object())?;
+        let ledger = tree::load_shard(&*snapshot, &ledger::object())?;
         let ledger = ledger.ok_or_else(|| io::Error::other("the cluster has no ledger yet"))?;
         Ok(Self { record: ArchiveRecord::load(node.state())?, ledger, snapshot })
     }
 }
 
-/// The work of one leader, in one term and one [generation](ArchiveRecord::generation).
+/// The archiving state of one leader, for one term and one [generation](ArchiveRecord::generation).
 struct Archiver {
     cosign: Cosign,
     proposer: Proposer,
     archive: Archive,
-    /// The folder of this incarnation.
+    /// The directory of the cluster's current incarnation.
     home: Path,
     leadership: Leadership,
     generation: u64,
-    /// The last log that the sweep has dealt with; `None` between two sweeps.
+    /// The last log that the sweep has processed, or `None` between sweeps.
     position: Option<Vec<u8>>,
     next_sweep: Instant,
     /// Whether no pass has failed since the last sweep began.
@@ -182,13 +184,13 @@ struct Archiver {
     /// Whether this pass has tried to finish a file.
     has_written: bool,
     /// Whether a file may refer to more of the ledger than is archived.
-    owes_ledger: bool,
+    needs_ledger: bool,
     /// When to archive the ledger again, because outside witnesses had not cosigned its last segment.
     renew_ledger: Option<Instant>,
-    /// Where the next pass looks for redactions, if that is behind one that has failed; 0 otherwise.
+    /// The ledger index at which the next pass resumes after skipping a failed redaction, or 0.
     erase_from: u64,
     replay: Replay,
-    ledger_files: Verdicts,
+    ledger_files: VerdictCache,
 }
 
 impl Archiver {
@@ -196,45 +198,48 @@ impl Archiver {
         self.cosign.node()
     }
 
-    async fn pass(&mut self) -> io::Result<()> {
-        self.archive.check_folder().map_err(io::Error::other)?;
+    async fn run_pass(&mut self) -> io::Result<()> {
+        self.archive.check_dir().map_err(io::Error::other)?;
         self.replay().await?;
         // A file that cannot be edited must not stop the expiry of all logs.
         let erased = self.erase().await;
         let swept = self.sweep().await;
-        erased.and(swept).and(self.settle_ledger().await)
+        erased.and(swept).and(self.sync_ledger().await)
     }
 
-    /// Archives the ledger if files need it, or if that has not been done today.
-    async fn settle_ledger(&mut self) -> io::Result<()> {
-        let State { record, ledger, .. } = State::read(self.node()).await?;
+    /// Archives the ledger if other files depend on its new events, or if it has not been archived today.
+    async fn sync_ledger(&mut self) -> io::Result<()> {
+        let ClusterView { record, ledger, .. } = ClusterView::read(self.node()).await?;
         let archived = record.first_unarchived(&ledger);
         let is_behind = archived < record.ledger_needed
             || self.renew_ledger.is_some_and(|at| at <= Instant::now())
-            || (self.owes_ledger && archived < ledger.next_sequence);
-        let day = |at_ms: u64| day_at(at_ms.saturating_sub(DAY_OVER_MS));
+            || (self.needs_ledger && archived < ledger.next_sequence);
+        let day = |at_ms: u64| utc_day(at_ms.saturating_sub(DAY_OVER_MS));
         if is_behind || day(record.ledger_ms) != day(self.node().now_ms()) {
             self.write_ledger().await?;
         }
-        self.owes_ledger = false;
+        self.needs_ledger = false;
         Ok(())
     }
 
-    /// Writes the next logs, and lets their entries expire. After a failure, the sweep goes on behind that log.
+    /// Archives the next logs, and expires their due entries. After a failure, the sweep resumes with the following
+    /// log.
     async fn sweep(&mut self) -> io::Result<()> {
         if self.position.is_none() && Instant::now() < self.next_sweep {
             return Ok(());
         }
         self.is_sweep_clean |= self.position.is_none();
         self.ledger_files.checked = 0;
-        let mut tasks = self.tasks().await?;
+        let mut tasks = self.next_tasks().await?;
         let (mut is_last, mut result) = (tasks.len() < PASS_LOGS_MAX, Ok(()));
         // All are written first, so that one segment of the ledger covers them.
         for phase in [Phase::Write, Phase::Expire] {
             let deadline = Instant::now() + PHASE_TIME_MAX;
             for (place, task) in tasks.iter_mut().enumerate() {
                 let done = match (phase, task.write_from, task.expire_until) {
-                    (Phase::Write, Some(from), _) => self.write(&task.object, from).await.map(drop),
+                    (Phase::Write, Some(from), _) => {
+                        self.write_segment(&task.object, from).await.map(drop)
+                    }
                     (Phase::Expire, _, Some(until)) => self.expire(task, until).await,
                     _ => continue,
                 };
@@ -254,18 +259,18 @@ impl Archiver {
         result
     }
 
-    async fn tasks(&self) -> io::Result<Vec<ArchiveTask>> {
-        let State { snapshot, .. } = State::read(self.node()).await?;
+    async fn next_tasks(&self) -> io::Result<Vec<ArchiveTask>> {
+        let ClusterView { snapshot, .. } = ClusterView::read(self.node()).await?;
         let state = self.node().state();
         let (clock, steady_ms) = (self.node().progress().borrow().clock, self.node().steady_ms());
         let cutoffs = Cutoffs::load(state, clock.confirmed_ms(steady_ms))?;
         let (after, now_ms) = (self.position.as_deref(), clock.date_ms(steady_ms));
         run_blocking("archive", || {
-            tallykeep_query::tasks(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoffs)
+            tallykeep_query::archive_tasks(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoffs)
         })
     }
 
-    /// Checks with a majority that no other node has led since this one began.
+    /// Confirms with a majority that this node has been the leader since the archiver was created.
     async fn check_leadership(&self) -> io::Result<()> {
         self.node().reads().snapshot().await.map_err(io::Error::other)?;
         match self.node().leadership() == self.leadership {
@@ -274,7 +279,7 @@ impl Archiver {
         }
     }
 
-    async fn report(&self, step: ArchiveStep) -> io::Result<Outcome> {
+    async fn report_step(&self, step: ArchiveStep) -> io::Result<Outcome> {
         let report = Operation::Archive(ArchiveReport { generation: self.generation, step });
         Ok(self.proposer.execute(None, report).await.map_err(io::Error::other)?.outcome)
     }

@@ -1,4 +1,4 @@
-//! The URL of a folder or a bucket, for the archive and for backups.
+//! The URL of a directory or a bucket, for the archive and for backups.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,14 +8,14 @@ use object_store::path::Path;
 use object_store::{ObjectStore, parse_url_opts};
 use url::Url;
 
-/// A folder, or a prefix in a bucket.
+/// A local directory, or a prefix in a bucket.
 #[derive(Clone)]
 pub struct Location {
     /// The bucket, or the whole file system.
     pub store: Arc<dyn ObjectStore>,
-    /// Where the files are in `store`.
+    /// The path prefix of the files in `store`.
     pub prefix: Path,
-    /// `None` for a bucket.
+    /// The local directory, or `None` for a bucket.
     pub folder: Option<PathBuf>,
 }
 
@@ -24,14 +24,16 @@ impl Location {
     /// the environment: `AWS_ACCESS_KEY_ID` and others.
     ///
     /// # Errors
-    /// One sentence, if the URL or the environment cannot be used.
-    pub fn at(url: &str) -> Result<Self, String> {
+    /// If the URL or the environment is invalid.
+    pub fn parse(url: &str) -> Result<Self, String> {
         let parsed = Url::parse(url).map_err(|error| format!("{url:?} is not a URL: {error}"))?;
-        // Others, such as `memory:`, would keep nothing. Whoever may read the settings sees the URL.
+        // Other schemes, such as `memory:`, are not durable. Anyone who can read the settings sees the URL.
         let is_known = url.starts_with("file:///") || url.starts_with("s3://");
         let has_more = parsed.authority().contains('@') || url.contains(['?', '#']);
         if !is_known || has_more {
-            return Err("expected file:///folder or s3://bucket/prefix, without credentials".into());
+            return Err(
+                "expected file:///directory or s3://bucket/prefix, without credentials".into()
+            );
         }
         tallykeep_tls::install_provider();
         let environment = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
@@ -39,7 +41,7 @@ impl Location {
         let (store, prefix) = parse_url_opts(&parsed, environment)
             .map_err(|error| format!("{url:?} cannot be used: {error}"))?;
         let store: Arc<dyn ObjectStore> = match parsed.scheme() {
-            // The cluster's copy of an entry may go once this one is there, also after a power failure.
+            // The cluster may delete an entry once it is archived, so the file must survive a power failure.
             "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
             _ => store.into(),
         };

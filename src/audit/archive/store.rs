@@ -15,26 +15,26 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 use tallykeep_runtime::background::run_blocking;
-use tallykeep_tlog::archive::{EXTENSION, ROOT_BYTES, file_name, folder_name};
+use tallykeep_tlog::archive::{EXTENSION, ROOT_BYTES, file_name, log_dir_name};
 use tallykeep_tlog::bundle::{Header, Item, LINE_BYTES_MAX, Reader};
 use tallykeep_tlog::{Hash, Origin, Proof};
 
 use super::location::Location;
 
-/// Bytes that one request reads of a file.
+/// Number of bytes that one request reads from a file.
 const REQUEST_BYTES: usize = 8 << 20;
 /// A download returns its lines in chunks of about this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Where the files are.
+/// The storage of the audit log's archive: a local directory or a bucket.
 #[derive(Clone)]
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    /// `None` for a bucket.
+    /// The local directory, or `None` for a bucket.
     folder: Option<PathBuf>,
-    /// Whether the folder is made if it is missing.
-    makes_folder: bool,
+    /// Whether to create the directory if it is missing.
+    creates_dir: bool,
 }
 
 /// A file with a segment of a log, as its name describes it.
@@ -47,7 +47,7 @@ pub(super) struct File {
 }
 
 impl File {
-    /// The path of the file with these entries of a tree.
+    /// Returns the path of the file in the directory `log` that stores `entries` of the tree with this root hash.
     pub fn path(log: &Path, entries: &Range<u64>, root: &Hash) -> Path {
         log.clone().join(file_name(entries, root))
     }
@@ -60,101 +60,101 @@ impl File {
             .filter(|it| !it.entries.is_empty())
     }
 
-    /// Whether its name is that of a tree with this root.
-    pub fn is_named_for(&self, root: &Hash) -> bool {
+    /// Returns true if the hash prefix in the file's name matches `root`.
+    pub fn matches_root(&self, root: &Hash) -> bool {
         root.starts_with(&self.root)
     }
 }
 
-/// Why a file was not read to its end.
+/// An error while reading an archive file.
 #[derive(Debug)]
-pub(super) enum Unread {
-    /// It is not as a node has written it; why.
-    Damaged(String),
-    /// That says nothing about the file.
-    Failed(io::Error),
+pub(super) enum ReadError {
+    /// The file is corrupt, for this reason.
+    Corrupt(String),
+    /// An I/O error, which does not imply that the file is corrupt.
+    Io(io::Error),
 }
 
-impl Unread {
-    pub fn damaged(why: impl ToString) -> Self {
-        Self::Damaged(why.to_string())
+impl ReadError {
+    pub fn corrupt(reason: impl ToString) -> Self {
+        Self::Corrupt(reason.to_string())
     }
 
-    /// An error that names the file.
-    pub fn of(self, file: &File) -> io::Error {
+    /// Converts this error to an I/O error. The message of a corruption includes the file's path.
+    pub fn into_io(self, file: &File) -> io::Error {
         match self {
-            Self::Damaged(why) => {
-                io::Error::other(format!("{} is damaged: {why}", file.meta.location))
+            Self::Corrupt(why) => {
+                io::Error::other(format!("{} is corrupt: {why}", file.meta.location))
             }
-            Self::Failed(error) => error,
+            Self::Io(error) => error,
         }
     }
 }
 
-impl From<io::Error> for Unread {
+impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> Self {
-        Self::Failed(error)
+        Self::Io(error)
     }
 }
 
 impl Archive {
-    /// An archive that is all of `store`.
-    pub fn in_store(store: Arc<dyn ObjectStore>) -> Self {
-        Self { store, prefix: Path::default(), folder: None, makes_folder: false }
+    /// Creates an archive at the root of `store`.
+    pub fn from_store(store: Arc<dyn ObjectStore>) -> Self {
+        Self { store, prefix: Path::default(), folder: None, creates_dir: false }
     }
 
-    /// The archive at `url`.
+    /// Opens the archive at `url`.
     ///
     /// # Errors
-    /// As [`Location::at`].
-    pub fn at(url: &str) -> Result<Self, String> {
-        let Location { store, prefix, folder } = Location::at(url)?;
-        Ok(Self { store, prefix, folder, makes_folder: false })
+    /// As [`Location::parse`].
+    pub fn open(url: &str) -> Result<Self, String> {
+        let Location { store, prefix, folder } = Location::parse(url)?;
+        Ok(Self { store, prefix, folder, creates_dir: false })
     }
 
-    /// As [`Archive::at`], for a node whose own file names `own_url`. Only that folder is made if it is missing. Another one
-    /// may not be mounted here, and the files would go to this machine's disk.
+    /// Like [`Archive::open`], for a node whose configuration file specifies `own_url`. Only that directory is created
+    /// if missing: another one may be an unmounted volume, and the files would then end up on the local disk.
     ///
     /// # Errors
-    /// As [`Archive::at`].
+    /// As [`Archive::open`].
     pub fn for_node(url: &str, own_url: Option<&str>) -> Result<Self, String> {
-        Ok(Self { makes_folder: own_url == Some(url), ..Self::at(url)? })
+        Ok(Self { creates_dir: own_url == Some(url), ..Self::open(url)? })
     }
 
-    /// Checks that the archive's folder, if it is one, exists on this machine or may be made.
+    /// Checks that the archive's directory exists on this machine or may be created. Always succeeds for a bucket.
     ///
     /// # Errors
-    /// One sentence, if not.
-    pub fn check_folder(&self) -> Result<(), String> {
-        let Some(folder) = self.folder.as_ref().filter(|_| !self.makes_folder) else {
+    /// If the directory is missing.
+    pub fn check_dir(&self) -> Result<(), String> {
+        let Some(folder) = self.folder.as_ref().filter(|_| !self.creates_dir) else {
             return Ok(());
         };
         match run_blocking("archive", || folder.is_dir()) {
             true => Ok(()),
-            false => Err(format!("the folder {} does not exist on this node", folder.display())),
+            false => Err(format!("the directory {} does not exist on this node", folder.display())),
         }
     }
 
-    /// The folder of the incarnation to which a log belongs.
-    pub(super) fn incarnation(&self, origin: &Origin<'_>) -> Path {
+    /// Returns the directory of the incarnation to which a log belongs.
+    pub(super) fn incarnation_dir(&self, origin: &Origin<'_>) -> Path {
         self.prefix.clone().join(origin.cluster).join(origin.incarnation)
     }
 
-    /// The folders of all incarnations of the cluster to which this one belongs.
-    pub(super) async fn incarnations(&self, one: &Path) -> io::Result<Vec<Path>> {
-        Ok(self.store.list_with_delimiter(one.parent().as_ref()).await?.common_prefixes)
+    /// Lists the directories of all incarnations of a cluster, given the directory of one of them.
+    pub(super) async fn list_incarnations(&self, sibling: &Path) -> io::Result<Vec<Path>> {
+        Ok(self.store.list_with_delimiter(sibling.parent().as_ref()).await?.common_prefixes)
     }
 
-    /// The files in the folder of a log, by their first entries, and then the longest first.
-    pub(super) async fn files(&self, log: &Path) -> io::Result<Vec<File>> {
+    /// Lists the files in a log's directory, sorted by first entry, and then longest first.
+    pub(super) async fn list_files(&self, log: &Path) -> io::Result<Vec<File>> {
         let listed = self.store.list_with_delimiter(Some(log)).await?.objects;
         let mut files: Vec<_> = listed.into_iter().filter_map(File::parse).collect();
         files.sort_by_key(|file| (file.entries.start, u64::MAX - file.entries.end, file.root));
         Ok(files)
     }
 
-    /// Removes what a node has left in the folder of a log when it crashed while writing. These files are not listed, so
-    /// no erasure would find them.
+    /// Removes the partial uploads that a crashed node left in a log's directory. Listings omit them, so erasure would
+    /// miss them.
     pub(super) fn remove_unfinished(&self, log: &Path) -> io::Result<()> {
         if self.folder.is_none() {
             return Ok(());
@@ -179,20 +179,20 @@ impl Archive {
         Ok(self.store.delete(&file.meta.location).await?)
     }
 
-    /// Reads the first line of a file.
-    pub(super) async fn read(&self, file: &File) -> Result<Download, Unread> {
+    /// Opens a file, and checks that its header matches its name.
+    pub(super) async fn download(&self, file: &File) -> Result<Download, ReadError> {
         let bytes =
             buffered::BufReader::with_capacity(self.store.clone(), &file.meta, REQUEST_BYTES);
         let mut text = GzipDecoder::new(bytes);
         // Otherwise bytes after the end would go unnoticed.
         text.multiple_members(true);
         let mut text = BufReader::new(text);
-        let header = line(&mut text).await?;
-        let reader = Reader::new(VecDeque::from(header)).map_err(Unread::damaged)?;
+        let header = read_line(&mut text).await?;
+        let reader = Reader::new(VecDeque::from(header)).map_err(ReadError::corrupt)?;
         let Header { from, signed, .. } = reader.header();
         let entries = *from..signed.checkpoint.size;
-        if entries != file.entries || !file.is_named_for(&signed.checkpoint.root) {
-            return Err(Unread::damaged("its entries do not match its name"));
+        if entries != file.entries || !file.matches_root(&signed.checkpoint.root) {
+            return Err(ReadError::corrupt("its entries do not match its name"));
         }
         Ok(Download { text, reader, is_at_end: false })
     }
@@ -202,9 +202,10 @@ impl Archive {
     }
 }
 
-/// The folder of a log in that of an incarnation. `title` is as [`tallykeep_machine::ObjectRef::title`] writes it.
-pub(super) fn log_folder(incarnation: &Path, title: &str, shard: u64) -> io::Result<Path> {
-    Path::parse(format!("{incarnation}/{}", folder_name(title, shard))).map_err(io::Error::other)
+/// Returns a log's directory within an incarnation's directory. `title` comes from
+/// [`tallykeep_machine::ObjectRef::title`].
+pub(super) fn log_dir(incarnation: &Path, title: &str, shard: u64) -> io::Result<Path> {
+    Path::parse(format!("{incarnation}/{}", log_dir_name(title, shard))).map_err(io::Error::other)
 }
 
 type Text = BufReader<GzipDecoder<buffered::BufReader>>;
@@ -212,7 +213,7 @@ type Text = BufReader<GzipDecoder<buffered::BufReader>>;
 /// A file that is being read, and compared with its checkpoint.
 pub(super) struct Download {
     text: Text,
-    /// It gets whole lines, and is asked only for those.
+    /// Receives only whole lines, and is read only while it has some buffered.
     reader: Reader<VecDeque<u8>>,
     is_at_end: bool,
 }
@@ -229,17 +230,17 @@ impl Download {
         self.reader.header()
     }
 
-    /// The next lines. Only `None` says that the entries were those of the checkpoint.
-    pub async fn next(&mut self) -> Result<Option<Chunk>, Unread> {
+    /// Reads the next chunk of lines. The entries are known to match the checkpoint only once this has returned `None`.
+    pub async fn next(&mut self) -> Result<Option<Chunk>, ReadError> {
         if self.is_at_end {
             return Ok(None);
         }
         while !self.is_at_end && self.reader.get_mut().len() < CHUNK_BYTES {
-            let line = line(&mut self.text).await?;
+            let line = read_line(&mut self.text).await?;
             self.is_at_end = line.is_empty();
             self.reader.get_mut().extend(line);
         }
-        run_blocking("archive", || self.parse()).map(Some).map_err(Unread::damaged)
+        run_blocking("archive", || self.parse()).map(Some).map_err(ReadError::corrupt)
     }
 
     fn parse(&mut self) -> io::Result<Chunk> {
@@ -257,15 +258,16 @@ impl Download {
     }
 }
 
-/// The next line with its end, unless it is too long or the file is cut. Empty at the end of the file.
-async fn line(text: &mut Text) -> Result<Vec<u8>, Unread> {
+/// Reads the next line, including its newline unless it is too long or truncated. The result is empty at the end of the
+/// file.
+async fn read_line(text: &mut Text) -> Result<Vec<u8>, ReadError> {
     let mut line = Vec::new();
     match text.take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await {
         Ok(_) => Ok(line),
         Err(error) if error.get_ref().is_some_and(|why| why.is::<object_store::Error>()) => {
-            Err(Unread::Failed(error))
+            Err(ReadError::Io(error))
         }
-        Err(error) => Err(Unread::damaged(error)),
+        Err(error) => Err(ReadError::corrupt(error)),
     }
 }
 
@@ -278,7 +280,7 @@ impl Upload {
             self.0.write_all(line.as_ref()).await?;
             self.0.write_all(b"\n").await?;
         }
-        // Compression need not wait for anything, and other tasks want the thread.
+        // Compression may never block, so yield to let other tasks run.
         tokio::task::yield_now().await;
         Ok(())
     }
@@ -287,7 +289,7 @@ impl Upload {
         self.0.shutdown().await
     }
 
-    /// Removes the parts that a bucket has got so far.
+    /// Aborts the upload, and removes the parts uploaded so far.
     pub async fn abort(mut self) {
         if let Err(error) = self.0.get_mut().abort().await {
             tracing::warn!(%error, "cannot remove the parts of an unfinished file from the archive");

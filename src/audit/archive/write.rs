@@ -14,53 +14,58 @@ use tallykeep_runtime::background::run_blocking;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::Checkpoint;
 
-use super::store::{File, Upload, log_folder};
-use super::{Archiver, State};
+use super::store::{File, Upload, log_dir};
+use super::{Archiver, ClusterView};
 
-/// How soon a segment of the ledger is followed by another if it does not meet the trust policy.
+/// Delay before the ledger is archived again, if its last segment does not satisfy the trust policy.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 impl Archiver {
     /// Writes the ledger's new events. If there are none, its last one is written again, with new signatures.
     pub(super) async fn write_ledger(&mut self) -> io::Result<()> {
-        let State { record, ledger, .. } = State::read(self.node()).await?;
+        let ClusterView { record, ledger, .. } = ClusterView::read(self.node()).await?;
         let from = record.first_unarchived(&ledger).min(ledger.next_sequence - 1);
-        self.write(&ledger::object(), from).await.map(drop)
+        self.write_segment(&ledger::object(), from).await.map(drop)
     }
 
-    /// Writes the entries of a log from `from` on to a file, and returns its path.
-    pub(super) async fn write(&mut self, object: &ObjectRef, from: u64) -> io::Result<Path> {
+    /// Writes a log's entries from index `from` onward to a new file, and returns the file's path.
+    pub(super) async fn write_segment(
+        &mut self,
+        object: &ObjectRef,
+        from: u64,
+    ) -> io::Result<Path> {
         let bundle = self.cosign.bundle(object, from).await.map_err(io::Error::other)?;
         let bundle = bundle.filter(|bundle| bundle.shard().first_sequence <= from);
         let mut bundle =
             bundle.ok_or_else(|| io::Error::other("entries expired in the meantime"))?;
-        let (shard, signed) = (bundle.shard().clone(), bundle.signed().clone());
+        let (shard, signed) = (bundle.shard().clone(), bundle.checkpoint().clone());
         let Checkpoint { size, root, .. } = signed.checkpoint;
-        let folder = log_folder(&self.home, &shard.title, shard.number)?;
+        let folder = log_dir(&self.home, &shard.title, shard.number)?;
         self.archive.remove_unfinished(&folder)?;
         let path = File::path(&folder, &(from..size), &root);
         let mut upload = self.archive.create(path.clone());
-        if let Err(error) = copy(&mut bundle, &mut upload).await {
+        if let Err(error) = upload_bundle(&mut bundle, &mut upload).await {
             upload.abort().await;
             return Err(error);
         }
-        // Its snapshot delays the erasure of redacted entries from this node's files.
+        // The bundle's snapshot delays the erasure of redacted entries from this node's files.
         drop(bundle);
-        self.finish(upload).await?;
-        self.owes_ledger = shard.number != ledger::NUMBER;
+        self.commit_upload(upload).await?;
+        self.needs_ledger = shard.number != ledger::NUMBER;
         if shard.number == ledger::NUMBER {
-            let policy = self.cosign.policy(&shard).await.map_err(io::Error::other)?;
+            let policy = self.cosign.trust_policy(&shard).await.map_err(io::Error::other)?;
             self.renew_ledger =
                 policy.check(&signed).err().map(|_| Instant::now() + RENEW_INTERVAL);
         }
         let object = object.clone();
-        self.report(ArchiveStep::Written { object, shard: shard.number, from, size }).await?;
+        self.report_step(ArchiveStep::Written { object, shard: shard.number, from, size }).await?;
         metrics().audit_archived.inc();
         Ok(path)
     }
 
-    /// Makes a file appear, unless another leader may have erased one of its texts meanwhile.
-    pub(super) async fn finish(&mut self, upload: Upload) -> io::Result<()> {
+    /// Completes an upload, unless leadership was lost: another leader may have erased one of the file's texts
+    /// meanwhile.
+    pub(super) async fn commit_upload(&mut self, upload: Upload) -> io::Result<()> {
         if let Err(error) = self.check_leadership().await {
             upload.abort().await;
             return Err(error);
@@ -70,8 +75,8 @@ impl Archiver {
     }
 }
 
-async fn copy(bundle: &mut Bundle, upload: &mut Upload) -> io::Result<()> {
-    while let Some(lines) = run_blocking("archive", || bundle.read())? {
+async fn upload_bundle(bundle: &mut Bundle, upload: &mut Upload) -> io::Result<()> {
+    while let Some(lines) = run_blocking("archive", || bundle.next_lines())? {
         upload.write(&lines).await?;
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Reads a log as a bundle ([`tallykeep_tlog::bundle`]). It ends at a head that the ledger has, so the ledger vouches for all of it.
+//! Exports a log as a bundle ([`tallykeep_tlog::bundle`]). A bundle ends at a head that the ledger records, so the
+//! ledger vouches for all of its entries.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,20 +17,20 @@ use tallykeep_tlog::{SignedCheckpoint, TILE_WIDTH};
 
 use super::Cosign;
 
-/// A log that is being read.
+/// Streams the lines of a log's bundle from a snapshot.
 pub struct Bundle {
     snapshot: Box<dyn Snapshot>,
     shard: Shard,
     header: Header,
     /// The index of the next entry; `None` until the header is read.
     next: Option<u64>,
-    /// The events that say why texts are missing, as far as the entries are read.
+    /// The indexes of the ledger events that justify the missing texts among the entries read so far.
     events: BTreeSet<u64>,
-    /// What proves them, if the log has expired or redacted entries.
+    /// The source of receipts for `events`, if the log has expired or redacted entries.
     ledger: Option<SignedLedger>,
 }
 
-/// The ledger, with a signed checkpoint of it.
+/// A snapshot of the ledger, with a signed checkpoint.
 pub(super) struct SignedLedger {
     snapshot: Box<dyn Snapshot>,
     shard: Shard,
@@ -37,7 +38,7 @@ pub(super) struct SignedLedger {
 }
 
 impl SignedLedger {
-    /// The receipt of the event with this index.
+    /// Builds the receipt of the event with this index.
     pub(super) fn prove(&self, event: u64) -> io::Result<tallykeep_tlog::Proof> {
         let redacted = |_| Err(Corruption::error("a ledger event is redacted"));
         tree::receipt(&*self.snapshot, &self.shard, event, self.signed.clone(), redacted)?
@@ -46,76 +47,76 @@ impl SignedLedger {
 }
 
 impl Cosign {
-    /// Begins to read a log, from the entry with the index `from` on. Returns `None` if there is no such log, or it has
-    /// fewer entries.
+    /// Opens a log as a bundle that starts at index `from`. Returns `None` if the log does not exist or has fewer
+    /// entries.
     ///
     /// # Errors
     /// A 503 if there is no leader, or if too few nodes have signed in time.
     pub async fn bundle(&self, object: &ObjectRef, from: u64) -> Result<Option<Bundle>> {
-        let Some((_, shard)) = self.current(object).await? else { return Ok(None) };
+        let Some((_, shard)) = self.read_shard(object).await? else { return Ok(None) };
         let number = shard.number;
         let (signed, witnessed) = if number == ledger::NUMBER {
             self.ledger_checkpoints(shard.next_sequence).await?
         } else {
-            let Some(head) = self.recorded(object, &shard).await? else { return Ok(None) };
-            (self.signed_at(object, number, head.size).await?, Vec::new())
+            let Some(head) = self.ensure_head(object, &shard).await? else { return Ok(None) };
+            (self.checkpoint_at(object, number, head.size).await?, Vec::new())
         };
-        // Made after the checkpoint, so it has all entries that were signed, unless they have expired since.
-        let current = self.current(object).await?.filter(|(_, shard)| shard.number == number);
+        // This snapshot is taken after the checkpoint, so it contains all signed entries that have not expired since.
+        let current = self.read_shard(object).await?.filter(|(_, shard)| shard.number == number);
         let Some((snapshot, shard)) = current.filter(|_| from <= signed.checkpoint.size) else {
             return Ok(None);
         };
         let mut events = BTreeSet::new();
         if from < shard.first_sequence.min(signed.checkpoint.size) {
-            let Some(head) = self.recorded(object, &shard).await? else { return Ok(None) };
+            let Some(head) = self.ensure_head(object, &shard).await? else { return Ok(None) };
             events.insert(head.event);
         }
         let needs_events = !events.is_empty() || shard.redacted > 0;
         let ledger = if needs_events { Some(self.signed_ledger().await?) } else { None };
-        let before = tree::tree(&*snapshot, &shard, from).frontier().map_err(Error::unreadable)?;
+        let before = tree::open(&*snapshot, &shard, from).frontier().map_err(Error::unreadable)?;
         let header = Header { signed, from, before, witnessed };
         Ok(Some(Bundle { snapshot, shard, header, next: None, events, ledger }))
     }
 
-    /// The ledger with all events until now.
+    /// Returns the ledger with a signed checkpoint that covers all events so far.
     pub(super) async fn signed_ledger(&self) -> Result<SignedLedger> {
         let object = ledger::object();
         let missing = || Error::internal("this node has no ledger");
-        let (_, shard) = self.current(&object).await?.ok_or_else(missing)?;
-        let signed = self.signed(&object, shard.number, shard.next_sequence).await?;
-        let (snapshot, shard) = self.current(&object).await?.ok_or_else(missing)?;
+        let (_, shard) = self.read_shard(&object).await?.ok_or_else(missing)?;
+        let signed = self.checkpoint(&object, shard.number, shard.next_sequence).await?;
+        let (snapshot, shard) = self.read_shard(&object).await?.ok_or_else(missing)?;
         Ok(SignedLedger { snapshot, shard, signed })
     }
 
-    /// A snapshot with everything that is committed, and a shard in it.
-    async fn current(&self, object: &ObjectRef) -> Result<Option<(Box<dyn Snapshot>, Shard)>> {
+    /// Takes a linearizable snapshot, and reads the object's shard from it.
+    async fn read_shard(&self, object: &ObjectRef) -> Result<Option<(Box<dyn Snapshot>, Shard)>> {
         let snapshot = self.node().reads().snapshot().await?;
-        let shard = tree::shard(&*snapshot, object).map_err(Error::unreadable)?;
+        let shard = tree::load_shard(&*snapshot, object).map_err(Error::unreadable)?;
         Ok(shard.map(|shard| (snapshot, shard)))
     }
 }
 
 impl Bundle {
-    /// The log's shard at the moment that the bundle shows. It may have more entries than the bundle.
+    /// Returns the log's shard as of the bundle's snapshot. The shard may have more entries than the bundle.
     pub fn shard(&self) -> &Shard {
         &self.shard
     }
 
-    /// What the nodes have signed.
-    pub fn signed(&self) -> &SignedCheckpoint {
+    /// Returns the bundle's signed checkpoint.
+    pub fn checkpoint(&self) -> &SignedCheckpoint {
         &self.header.signed
     }
 
-    /// Returns the next lines, without their ends; `None` at the end.
+    /// Returns the next lines without newlines, or `None` at the end of the bundle.
     ///
     /// # Errors
     /// If the log cannot be read, or was changed after it was logged.
-    pub fn read(&mut self) -> io::Result<Option<Vec<Bytes>>> {
+    pub fn next_lines(&mut self) -> io::Result<Option<Vec<Bytes>>> {
         let Some(first) = self.next else {
             self.next = Some(self.header.from);
             return Ok(Some(vec![self.header.to_bytes().into()]));
         };
-        let count = (self.signed().checkpoint.size - first).min(TILE_WIDTH);
+        let count = (self.checkpoint().checkpoint.size - first).min(TILE_WIDTH);
         if count == 0 {
             let Some((event, ledger)) = self.events.pop_first().zip(self.ledger.as_ref()) else {
                 return Ok(None);
@@ -123,9 +124,9 @@ impl Bundle {
             return Ok(Some(vec![Line::Event(ledger.prove(event)?).to_bytes().into()]));
         }
         self.next = Some(first + count);
-        let lines = tree::lines(&*self.snapshot, &self.shard, first, count as usize)?;
+        let lines = tree::bundle_lines(&*self.snapshot, &self.shard, first, count as usize)?;
         self.events.extend(lines.iter().filter_map(|line| match line {
-            Line::Entry(entry) => entry.redaction(),
+            Line::Entry(entry) => entry.redaction_event(),
             _ => None,
         }));
         Ok(Some(lines.iter().map(|line| line.to_bytes().into()).collect()))

@@ -1,4 +1,4 @@
-//! The calls between nodes about signatures and erasure.
+//! Peer RPCs for signing and erasure.
 
 use std::collections::BTreeSet;
 
@@ -7,26 +7,26 @@ use tokio::time::timeout;
 use tallykeep_peer::Router;
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
-use super::cosigner::{Cosigned, Wanted};
+use super::cosigner::{CosignReply, SignRequest};
 use super::keys::Seed;
 use super::{Cosign, erase};
 
 tallykeep_peer::calls! {
-    /// The newest signed checkpoint of an audit shard, as text, from the leader.
-    HEAD = 64: Wanted => String;
-    /// A signature of an audit shard's tree, as the peer has it.
-    COSIGN = 65: Wanted => Cosigned;
+    /// Requests the newest signed checkpoint of an audit shard from the leader, as text.
+    HEAD = 64: SignRequest => String;
+    /// Requests a peer's cosignature of its own copy of an audit shard's tree.
+    COSIGN = 65: SignRequest => CosignReply;
     /// Exchanges the secret keys of the audit log, which all nodes share.
     LOG_KEY = 66: BTreeSet<Seed> => BTreeSet<Seed>;
-    /// The number of the last erasure of redacted entries that the peer has done.
+    /// Requests the number of the last erasure of redacted entries that the peer has completed.
     ERASED = 67: () => u64;
 }
 
-/// Adds the handlers of these calls.
+/// Registers the handlers of the signing and erasure RPCs.
 pub fn route(router: &mut Router, cosign: &Cosign) {
     let inner = &cosign.inner;
     router.add(HEAD, inner, async |inner, _, wanted| {
-        Ok(timeout(REQUEST_TIMEOUT, inner.head(&wanted, false)).await??.to_text())
+        Ok(timeout(REQUEST_TIMEOUT, inner.checkpoint(&wanted, false)).await??.to_text())
     });
     router.add(COSIGN, inner, async |inner, _, wanted| {
         timeout(REQUEST_TIMEOUT, inner.cosigner.cosign(wanted)).await?
@@ -34,5 +34,5 @@ pub fn route(router: &mut Router, cosign: &Cosign) {
     router.add(LOG_KEY, inner, async |inner, _, theirs| {
         timeout(REQUEST_TIMEOUT, inner.keys.exchange(&inner.node, theirs)).await?
     });
-    router.add(ERASED, inner, async |inner, _, ()| Ok(erase::erased(&inner.node)?.erasure));
+    router.add(ERASED, inner, async |inner, _, ()| Ok(erase::load_progress(&inner.node)?.erasure));
 }

@@ -16,98 +16,100 @@ use tallykeep_query::audit::tree;
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
 use tallykeep_storage::Meta;
-use tallykeep_tlog::{Checkpoint, Hash, Hashes, Origin, Signature, Tree, is_prefix};
+use tallykeep_tlog::{Checkpoint, Hash, HashReader, Origin, Signature, Tree, verify_consistency};
 
 use super::keys::Keys;
 use super::shards::{self, PerShard};
 use super::{blocking, cosigner_name, origin, report_if_corrupt};
 
-/// The tree of a shard, with at least `size` leaves.
+/// A request to sign a shard's tree with at least `size` leaves.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct SignRequest {
     pub(super) object: ObjectRef,
     /// The shard's number.
     pub(super) shard: u64,
     pub(super) size: u64,
-    /// Whether the tree must have exactly that many, because it is a head that the ledger has.
+    /// Whether the tree must have exactly `size` leaves, because the ledger records it as a head.
     pub(super) is_exact: bool,
-    /// The index of a log entry after which every node's shard has that many leaves, if the sender knows one.
+    /// A Raft log index at which every node's shard has `size` leaves, if the sender knows one.
     pub(super) since: Option<u64>,
 }
 
-/// What a node has of a tree.
+/// A node's reply to a [`SignRequest`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Cosigned {
-    /// `None` if it has fewer entries than it should.
+pub struct CosignReply {
+    /// The root hash that the node computed, or `None` if it has too few entries.
     pub(super) root: Option<Hash>,
-    /// `None` if it has signed a larger tree before and this is not a head of the ledger, or if it has a new key that it has not announced yet.
+    /// The cosignature. `None` if the node has already signed a larger tree and this tree is not a head in the ledger,
+    /// or if the node has not announced its new key yet.
     signature: Option<Vec<u8>>,
 }
 
-impl Cosigned {
-    /// The signature of the cosigner called `name`.
-    pub(super) fn signature(self, name: String) -> Option<Signature> {
+impl CosignReply {
+    /// Converts the reply to a signature with the key name `name`.
+    pub(super) fn into_signature(self, name: String) -> Option<Signature> {
         self.signature.map(|bytes| Signature { name, bytes })
     }
 }
 
-/// The last tree of a shard that this node has signed, or has had before a snapshot replaced its state. It signs only
-/// trees that begin with this one.
+/// The last tree of a shard that this node signed, or stored before a snapshot replaced its state. The node signs only
+/// trees that are consistent with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Signed {
+pub(super) struct SignedTree {
     size: u64,
     #[serde(with = "serde_bytes")]
     root: Hash,
 }
 
-tallykeep_primitives::records! { Signed = Format::new("the last signed tree"); }
+tallykeep_primitives::records! { SignedTree = Format::new("the last signed tree"); }
 
-impl Signed {
-    /// Where it is stored: under all of the name that is signed, because a snapshot can give two logs the same number.
-    fn meta(node: &Node, shard: &Shard) -> Meta {
+impl SignedTree {
+    /// Returns the storage key. It is derived from the whole origin, because a snapshot can give two logs the same
+    /// number.
+    fn meta_key(node: &Node, shard: &Shard) -> Meta {
         Meta::Signed(Sha256::digest(origin(node, shard)).into())
     }
 
-    /// What this node has signed last of a shard, if anything.
-    pub(super) fn last(node: &Node, shard: &Shard) -> io::Result<Option<Self>> {
-        node.stored(Self::meta(node, shard))
+    /// Loads the last tree that this node signed for a shard, if any.
+    pub(super) fn load(node: &Node, shard: &Shard) -> io::Result<Option<Self>> {
+        node.read_local(Self::meta_key(node, shard))
     }
 
-    /// Checks that a shard still begins with what this node has signed.
+    /// Checks that this signed tree is still a prefix of the shard.
     ///
     /// # Errors
-    /// [`Corruption`] if it does not.
+    /// [`Corruption`] if it is not.
     pub(super) fn check(&self, snapshot: &dyn Snapshot, shard: &Shard) -> io::Result<()> {
         let is_there = self.size <= shard.next_sequence;
-        if is_there && tree::tree(snapshot, shard, self.size).root()? == self.root {
+        if is_there && tree::open(snapshot, shard, self.size).root()? == self.root {
             return Ok(());
         }
-        Err(changed())
+        Err(log_changed())
     }
 
-    /// Checks that one of the two trees begins with the other. That takes a proof: the stored hashes of subtrees may come
-    /// from a snapshot, and need not belong to the stored entries.
-    fn check_consistent<H: Hashes>(
+    /// Checks that one of the two trees is a prefix of the other. This needs a consistency proof: the stored subtree
+    /// hashes may come from a snapshot, and need not match the stored entries.
+    fn check_consistent<H: HashReader>(
         &self,
         other: &Self,
         tree: impl Fn(u64) -> Tree<H>,
     ) -> io::Result<()> {
         let (old, new) = if self.size <= other.size { (self, other) } else { (other, self) };
-        let proof = tree(new.size).consistency(old.size)?;
-        match is_prefix((old.size, &old.root), (new.size, &new.root), &proof) {
+        let proof = tree(new.size).consistency_proof(old.size)?;
+        match verify_consistency((old.size, &old.root), (new.size, &new.root), &proof) {
             true => Ok(()),
-            false => Err(changed()),
+            false => Err(log_changed()),
         }
     }
 
-    /// Both checks, for a tree of the shard.
+    /// Checks that this tree is a prefix of the shard, and consistent with `other`, another tree of the shard.
     fn check_with(&self, other: &Self, snapshot: &dyn Snapshot, shard: &Shard) -> io::Result<()> {
         self.check(snapshot, shard)?;
-        self.check_consistent(other, |size| tree::tree(snapshot, shard, size))
+        self.check_consistent(other, |size| tree::open(snapshot, shard, size))
     }
 }
 
-fn changed() -> io::Error {
+fn log_changed() -> io::Error {
     Corruption::error("the audit log has changed since this node signed it")
 }
 
@@ -123,56 +125,56 @@ impl Cosigner {
         Self { node, keys, signing: PerShard::default() }
     }
 
-    /// Remembers a log's current tree, as if this node had signed it.
-    pub(super) async fn remember(&self, object: &ObjectRef) -> io::Result<()> {
+    /// Stores a log's current tree as if this node had signed it.
+    pub(super) async fn pin_tree(&self, object: &ObjectRef) -> io::Result<()> {
         let node = &self.node;
-        let Some(shard) = tree::shard(&*node.state().without_cells(), object)? else {
+        let Some(shard) = tree::load_shard(&*node.state().without_cells(), object)? else {
             return Ok(());
         };
-        let signing = self.signing.of(shard.number);
+        let signing = self.signing.get(shard.number);
         let _signing = signing.lock().await;
-        let current = Signed { size: shard.next_sequence, root: shard.tree.root() };
-        if let Some(last) = Signed::last(node, &shard)? {
-            // A log that was altered already must not replace what shows that.
+        let current = SignedTree { size: shard.next_sequence, root: shard.tree.root() };
+        if let Some(last) = SignedTree::load(node, &shard)? {
+            // A log that was already altered must not overwrite the evidence.
             let continues =
                 || last.check_with(&current, &*node.state().without_cells(), &shard).is_ok();
             if last.size >= current.size || !continues() {
                 return Ok(());
             }
         }
-        node.store(Signed::meta(node, &shard), &current).await
+        node.write_local(SignedTree::meta_key(node, &shard), &current).await
     }
 
-    /// Signs the first `size` entries of a shard. Waits until this node has them.
+    /// Cosigns the first `size` entries of a shard, after waiting until this node has them.
     ///
     /// # Errors
-    /// If the tree does not begin with the one that this node has signed last.
-    pub(super) async fn cosign(&self, wanted: Wanted) -> io::Result<Cosigned> {
-        let Wanted { object, shard: number, size, since, .. } = wanted;
+    /// If the tree is inconsistent with the last tree that this node signed.
+    pub(super) async fn cosign(&self, request: SignRequest) -> io::Result<CosignReply> {
+        let SignRequest { object, shard: number, size, since, .. } = request;
         let node = &self.node;
-        let read = shards::read_with(node, &object, number, size, since).await;
+        let read = shards::wait_for_size(node, &object, number, size, since).await;
         let (_, shard) = read.inspect_err(|error| _ = report_if_corrupt(&object.title(), error))?;
         if shard.next_sequence < size {
             // Perhaps the caller has too many entries. The majority decides.
-            return Ok(Cosigned { root: None, signature: None });
+            return Ok(CosignReply { root: None, signature: None });
         }
-        let signing = self.signing.of(number);
+        let signing = self.signing.get(number);
         let _signing = signing.lock().await;
-        let (meta, name) = (Signed::meta(node, &shard), origin(node, &shard));
-        let last = Signed::last(node, &shard)?;
+        let (meta, name) = (SignedTree::meta_key(node, &shard), origin(node, &shard));
+        let last = SignedTree::load(node, &shard)?;
         if last.as_ref().is_some_and(|last| last.size > shard.next_sequence) {
-            // After a crash, this node may not have applied again all that it has signed.
+            // After a crash, this node may not yet have reapplied everything that it signed.
             node.reads().barrier(deadline::current()).await.map_err(io::Error::other)?;
         }
         // Read again, because another request may have signed a larger tree meanwhile.
         let (snapshot, shard) = shards::read(node, &object, number)?;
-        // A snapshot can change the name meanwhile, or put lines of a checkpoint into it.
+        // A snapshot can change the origin in the meantime, or inject checkpoint lines into it.
         if origin(node, &shard) != name || Origin::parse(&name).is_none() {
             return Err(io::Error::other("the name of the audit log is invalid, or has changed"));
         }
         let (known, title) = (last.clone(), shard.title.clone());
         let read = blocking(move || {
-            let signed = Signed { size, root: tree::tree(&*snapshot, &shard, size).root()? };
+            let signed = SignedTree { size, root: tree::open(&*snapshot, &shard, size).root()? };
             known.map_or(Ok(()), |known| known.check_with(&signed, &*snapshot, &shard))?;
             Ok(signed)
         });
@@ -181,23 +183,24 @@ impl Cosigner {
         // A node that has lost its disk has a new key.
         let announced = signers(node.state())?.nodes.remove(&node.id());
         let has_new_key = announced.is_some_and(|key| key != self.keys.public());
-        // A cosignature says that this was the largest tree at its time. A head of the ledger was, when it was recorded.
+        // A cosignature asserts that the tree was the largest at its timestamp. For a head, that was true when it was
+        // recorded.
         let at_ms = match &last {
-            Some(last) if last.size > size => head::first_with(node.state(), number, size)?
+            Some(last) if last.size > size => head::first_covering(node.state(), number, size)?
                 .filter(|head| head.size == size)
                 .map(|head| head.at_ms),
             _ => Some(node.now_ms()),
         };
         let Some(at_ms) = at_ms.filter(|_| !has_new_key) else {
-            return Ok(Cosigned { root: Some(root), signature: None });
+            return Ok(CosignReply { root: Some(root), signature: None });
         };
         if last.is_none_or(|last| last.size < size) {
             // On disk before the signature leaves this node.
-            node.store(meta, &signed).await?;
+            node.write_local(meta, &signed).await?;
         }
         let text = Checkpoint { origin: name, size, root }.text();
         let signature = self.keys.cosign(cosigner_name(node, node.id()), &text, at_ms / 1000);
-        Ok(Cosigned { root: Some(root), signature: Some(signature.bytes) })
+        Ok(CosignReply { root: Some(root), signature: Some(signature.bytes) })
     }
 }
 
@@ -210,7 +213,7 @@ mod tests {
     /// The leaves of one tree, and the larger subtrees of another.
     struct Mixed<'a>(&'a MemoryTree, &'a MemoryTree);
 
-    impl Hashes for Mixed<'_> {
+    impl HashReader for Mixed<'_> {
         fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
             if level == 0 { self.0 } else { self.1 }.read(level, first, count)
         }
@@ -224,15 +227,15 @@ mod tests {
             forged.push(leaf_hash(&if index == 280 { 0 } else { index }.to_be_bytes()));
         }
         let stored = |size| Tree::new(Mixed(&real, &forged), size);
-        let signed = Signed { size: 300, root: real.root_at(300).unwrap() };
-        let wanted = Signed { size: 512, root: stored(512).root().unwrap() };
+        let signed = SignedTree { size: 300, root: real.root_at(300).unwrap() };
+        let wanted = SignedTree { size: 512, root: stored(512).root().unwrap() };
         // Each root alone looks right.
         assert_eq!(stored(300).root().unwrap(), signed.root);
         assert_eq!(Some(wanted.root), forged.root_at(512));
         assert!(signed.check_consistent(&wanted, stored).is_err());
         assert!(wanted.check_consistent(&signed, stored).is_err());
 
-        let grown = Signed { size: 512, root: real.root_at(512).unwrap() };
+        let grown = SignedTree { size: 512, root: real.root_at(512).unwrap() };
         signed.check_consistent(&grown, |size| Tree::new(&real, size)).unwrap();
         grown.check_consistent(&signed, |size| Tree::new(&real, size)).unwrap();
     }

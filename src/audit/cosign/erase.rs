@@ -1,4 +1,5 @@
-//! Erases the text of redacted entries from this node's files. Until all nodes have done that, a redaction is pending.
+//! Erases the texts of redacted entries from this node's files. A redaction is pending until all nodes have erased
+//! them.
 //!
 //! The machine decides when there is something to erase, and numbers these erasures: see [`tallykeep_machine::audit::redaction`].
 
@@ -19,31 +20,31 @@ use tallykeep_storage::{EraseError, KeyRange, Meta};
 use super::calls::ERASED;
 use super::{Cosign, blocking, shards};
 
-/// How often a node looks for new redactions.
+/// How often a node checks for new redactions.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait after a failure of the disk.
+/// Delay before retrying after a disk error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What this node has erased.
+/// This node's progress in erasing redacted texts.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Erased {
-    /// The state whose files these were. One that came from another node may still have the texts.
+pub(super) struct ErasureProgress {
+    /// The number of the state whose files were erased. A state received from another node may still contain the texts.
     state: u64,
-    /// All redactions in the ledger before this sequence number.
+    /// All redactions before this sequence number of the ledger are erased.
     ledger: u64,
     /// The number of the last erasure.
     pub(super) erasure: u64,
 }
 
-tallykeep_primitives::records! { Erased = Format::new("the record of erasures"); }
+tallykeep_primitives::records! { ErasureProgress = Format::new("the record of erasures"); }
 
-/// Runs for ever.
+/// Erases the texts of newly redacted entries. Never returns.
 pub(super) async fn run(node: Node) {
     loop {
         sleep(POLL_INTERVAL).await;
         if let Err(error) = erase(&node).await {
             tracing::warn!(%error, "redacted audit entries are not erased yet");
-            // What was in the way has been waited for, and may be gone at any moment.
+            // Other errors mean that a wait has already timed out, and the obstacle may disappear at any moment.
             if matches!(error, EraseError::Io(_)) {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -52,8 +53,8 @@ pub(super) async fn run(node: Node) {
 }
 
 async fn erase(node: &Node) -> Result<(), EraseError> {
-    let (state, erased) = (node.state().number(), erased(node)?);
-    // Before the ledger, which then has all redactions of this erasure.
+    let (state, erased) = (node.state().generation(), load_progress(node)?);
+    // Read this before the ledger, so that the ledger contains all redactions of this erasure.
     let erasure = redaction::newest_erasure(node.state())?;
     if erased.erasure >= erasure {
         return Ok(());
@@ -61,20 +62,22 @@ async fn erase(node: &Node) -> Result<(), EraseError> {
     let (snapshot, shard) = shards::read(node, &ledger::object(), ledger::NUMBER)?;
     let redactions =
         blocking(move || tallykeep_query::redactions(&*snapshot, erased.ledger)).await?;
-    node.erase(ranges(&redactions)).await?;
+    node.erase(ranges_to_compact(&redactions)).await?;
     tracing::info!(erasure, entries = redactions.len(), "erased redacted audit entries");
-    Ok(node.store(Meta::Erased, &Erased { state, ledger: shard.next_sequence, erasure }).await?)
+    Ok(node
+        .write_local(Meta::Erased, &ErasureProgress { state, ledger: shard.next_sequence, erasure })
+        .await?)
 }
 
-/// What this node has erased from the files that it has now.
-pub(super) fn erased(node: &Node) -> io::Result<Erased> {
-    let erased: Option<Erased> = node.stored(Meta::Erased)?;
-    Ok(erased.filter(|erased| erased.state == node.state().number()).unwrap_or_default())
+/// Loads the erasure progress that applies to this node's current files.
+pub(super) fn load_progress(node: &Node) -> io::Result<ErasureProgress> {
+    let erased: Option<ErasureProgress> = node.read_local(Meta::Erased)?;
+    Ok(erased.filter(|erased| erased.state == node.state().generation()).unwrap_or_default())
 }
 
-/// For each shard one range around its redacted entries, because each range is compacted by itself. And its whole index:
-/// nobody knows any more under which terms the entries were.
-fn ranges(redactions: &[Redaction]) -> Vec<KeyRange> {
+/// Returns the key ranges to compact. Each shard gets one range that spans its redacted entries, because each range is
+/// compacted separately, and one for its whole index, because the entries' terms are no longer known.
+fn ranges_to_compact(redactions: &[Redaction]) -> Vec<KeyRange> {
     let mut spans = BTreeMap::new();
     for &Redaction { shard, index } in redactions {
         let (first, last) = spans.entry(shard).or_insert((index, index));
@@ -94,15 +97,15 @@ impl Cosign {
     /// # Errors
     /// If the state cannot be read.
     pub fn is_erasure_pending(&self) -> io::Result<bool> {
-        Ok(erased(self.node())?.erasure < redaction::newest_erasure(self.node().state())?)
+        Ok(load_progress(self.node())?.erasure < redaction::newest_erasure(self.node().state())?)
     }
 
-    /// The nodes that have not done the erasure with this number, or that do not answer.
-    pub async fn not_erased(&self, erasure: u64) -> BTreeSet<u64> {
+    /// Returns the nodes that have not completed the erasure with this number, or that do not reply.
+    pub async fn nodes_pending_erasure(&self, erasure: u64) -> BTreeSet<u64> {
         let node = self.node();
         let ask = async |id: u64| {
             let erased = match id == node.id() {
-                true => erased(node).map(|erased| erased.erasure).ok(),
+                true => load_progress(node).map(|erased| erased.erasure).ok(),
                 false => node.call(id, ERASED, &()).await.ok(),
             };
             erased.is_none_or(|erased| erased < erasure).then_some(id)

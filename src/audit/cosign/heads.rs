@@ -1,10 +1,10 @@
-//! Has the ledger record the heads of the logs that have changed. See [`tallykeep_machine::audit::head`].
+//! Records the heads of changed logs in the ledger. See [`tallykeep_machine::audit::head`].
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-use tallykeep_machine::audit::head::{self, Recorded};
+use tallykeep_machine::audit::head::{self, RecordedHead};
 use tallykeep_machine::{ObjectRef, Operation, Outcome, Shard};
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_raft::Leadership;
@@ -12,14 +12,14 @@ use tallykeep_runtime::deadline;
 
 use super::Cosign;
 
-/// How often the leader looks for logs that have waited long enough.
+/// How often the leader checks for heads that are due to be recorded.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// While this node leads, records the head of each log `interval_ms` after its first change. Runs for ever.
+/// While this node is the leader, records the head of each log `interval_ms` after its first change. Never returns.
 pub(super) async fn run(cosign: Cosign, interval_ms: u64) {
     loop {
         match record_due(&cosign, interval_ms).await {
-            // One command records a limited number.
+            // One command records a limited number of heads, so more may be due.
             Ok(true) => continue,
             Ok(false) => {}
             Err(error) => tracing::debug!(%error, "cannot record the heads of the audit logs yet"),
@@ -28,7 +28,7 @@ pub(super) async fn run(cosign: Cosign, interval_ms: u64) {
     }
 }
 
-/// Returns whether any were due.
+/// Records the heads that are due, if this node is the leader. Returns true if any were due.
 async fn record_due(cosign: &Cosign, interval_ms: u64) -> Result<bool> {
     let node = cosign.node();
     let until_ms = node.steady_ms().saturating_sub(interval_ms);
@@ -41,11 +41,12 @@ async fn record_due(cosign: &Cosign, interval_ms: u64) -> Result<bool> {
 }
 
 impl Cosign {
-    /// Has the ledger record all entries that were acknowledged before this call, and waits until this node has that.
+    /// Records in the ledger all entries acknowledged before this call, and waits until this node has applied the
+    /// result.
     pub(super) async fn record_pending(&self) -> Result<()> {
         let node = self.node();
         node.reads().barrier(deadline::current()).await?;
-        // Not later changes, or a busy cluster would keep this from ending.
+        // Exclude later changes, or this loop might never end on a busy cluster.
         let until_ms = node.steady_ms();
         while head::is_due(node.state(), until_ms).map_err(Error::unreadable)? {
             self.inner.proposer.execute(None, Operation::RecordHeads { until_ms }).await?;
@@ -54,15 +55,15 @@ impl Cosign {
         Ok(())
     }
 
-    /// A head in the ledger that has everything that had happened to `shard` when it was read. It is recorded now if there
-    /// is none. `None` if the shard has expired since.
-    pub(super) async fn recorded(
+    /// Returns a head in the ledger that covers all changes in `shard`, recording one if necessary. Returns `None` if
+    /// the shard has expired since it was read.
+    pub(super) async fn ensure_head(
         &self,
         object: &ObjectRef,
         shard: &Shard,
-    ) -> Result<Option<Recorded>> {
+    ) -> Result<Option<RecordedHead>> {
         if shard.unrecorded.is_none() {
-            let head = head::first_with(self.node().state(), shard.number, shard.next_sequence);
+            let head = head::first_covering(self.node().state(), shard.number, shard.next_sequence);
             return head.map_err(Error::unreadable);
         }
         let record = Operation::RecordHead(object.clone());

@@ -1,8 +1,8 @@
-//! The secret keys of this node, and how the cluster gets to know the public ones.
+//! This node's secret keys, and the announcement of their public keys to the cluster.
 //!
-//! Each node has a key of its own, which never leaves it. The log's key is shared. Whoever steals it can sign as the log,
-//! but not as a majority of the nodes. Each node proposes a key for the log, and the first proposal is accepted. Before a
-//! node proposes its key, a majority of the nodes has stored it. So the accepted key is not lost with one node.
+//! Each node has its own key, which never leaves the node. The log's key is shared: an attacker who steals it can sign
+//! as the log, but not as a majority of the nodes. Each node proposes a key for the log, and the first proposal is
+//! accepted. A key is proposed only after a majority has stored it, so the accepted key survives the loss of a node.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,12 +29,12 @@ use crate::bounds::LOG_KEYS_MAX;
 
 /// How often a node tries to announce its keys.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often it then checks that the cluster still knows them.
+/// How often a node checks that its announced keys are still registered.
 const ANNOUNCED_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a peer may take to store a key.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Random bytes from which a secret key is made.
+/// Random bytes from which a secret key is derived.
 pub(super) type Seed = [u8; 32];
 
 /// This node's secret keys, as they are stored.
@@ -55,16 +55,16 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Loads the keys, or makes new ones.
+    /// Loads this node's keys, or generates new ones.
     ///
     /// # Errors
     /// If they cannot be read or stored.
     pub(super) async fn open(node: &Node) -> io::Result<Self> {
-        let seeds = match node.stored(Meta::SigningKeys)? {
+        let seeds = match node.read_local(Meta::SigningKeys)? {
             Some(seeds) => seeds,
             None => {
-                let seeds = Seeds { node: random()?, log: BTreeSet::from([random()?]) };
-                node.store(Meta::SigningKeys, &seeds).await?;
+                let seeds = Seeds { node: random_seed()?, log: BTreeSet::from([random_seed()?]) };
+                node.write_local(Meta::SigningKeys, &seeds).await?;
                 seeds
             }
         };
@@ -72,14 +72,14 @@ impl Keys {
         Ok(Self { seeds: Mutex::new(seeds), node: own, storing: tokio::sync::Mutex::default() })
     }
 
-    /// The log's secret key, if this node has it.
-    pub(super) fn of_log(&self, public: [u8; 32]) -> Option<SecretKey> {
+    /// Returns the log's secret key for this public key, if this node has it.
+    pub(super) fn log_key(&self, public: [u8; 32]) -> Option<SecretKey> {
         let seeds = self.seeds();
         let keys = seeds.log.iter().map(SecretKey::new);
         keys.into_iter().find(|key| key.public() == public)
     }
 
-    /// This node's public key.
+    /// Returns this node's public key.
     pub(super) fn public(&self) -> [u8; 32] {
         self.node.public()
     }
@@ -89,20 +89,20 @@ impl Keys {
         self.node.cosign(name, text, at_s)
     }
 
-    /// Stores the keys that a peer knows for the log. Returns those that this node knows.
+    /// Stores a peer's candidate keys for the log, and returns all candidates that this node has.
     ///
     /// # Errors
-    /// If they are too many, or cannot be stored.
+    /// If there are too many keys, or they cannot be stored.
     pub(super) async fn exchange(
         &self,
         node: &Node,
-        theirs: BTreeSet<Seed>,
+        peer_seeds: BTreeSet<Seed>,
     ) -> io::Result<BTreeSet<Seed>> {
-        self.change(node, |log| log.extend(theirs)).await?;
+        self.update_log_keys(node, |log| log.extend(peer_seeds)).await?;
         Ok(self.seeds().log.clone())
     }
 
-    async fn change(
+    async fn update_log_keys(
         &self,
         node: &Node,
         change: impl FnOnce(&mut BTreeSet<Seed>),
@@ -115,7 +115,7 @@ impl Keys {
             return Err(io::Error::other("too many keys for the audit log"));
         }
         if seeds.log != before.log {
-            node.store(Meta::SigningKeys, &seeds).await?;
+            node.write_local(Meta::SigningKeys, &seeds).await?;
             *self.seeds() = seeds;
         }
         Ok(())
@@ -126,16 +126,16 @@ impl Keys {
     }
 }
 
-fn random() -> io::Result<Seed> {
+fn random_seed() -> io::Result<Seed> {
     let mut seed = Seed::default();
     OsRng.try_fill_bytes(&mut seed).map_err(io::Error::other)?;
     Ok(seed)
 }
 
-/// Makes sure that the cluster knows this node's key, and that this node knows the log's. Runs for ever.
+/// Keeps this node's key registered with the cluster, and obtains the log's key. Never returns.
 pub(super) async fn announce(node: Node, proposer: Proposer, keys: Arc<Keys>) {
     loop {
-        let is_announced = update(&node, &proposer, &keys).await.unwrap_or_else(|error| {
+        let is_announced = try_announce(&node, &proposer, &keys).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot announce this node's signing keys yet");
             false
         });
@@ -143,8 +143,9 @@ pub(super) async fn announce(node: Node, proposer: Proposer, keys: Arc<Keys>) {
     }
 }
 
-/// Returns whether the cluster already knows this node's key, and this node the log's.
-async fn update(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<bool> {
+/// Performs one step of the announcement. Returns true if this node's key is already registered and it has the log's
+/// key.
+async fn try_announce(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<bool> {
     let SignersRecord { log, nodes, incarnation: known } = signers(node.state())?;
     // Without one, this node has not joined its cluster yet.
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(false) };
@@ -152,10 +153,13 @@ async fn update(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<boo
     let log = log.filter(|_| known == incarnation);
     let (id, key) = (node.id(), keys.public());
     let is_announced = nodes.get(&id) == Some(&key) && known == incarnation;
-    if let Some(accepted) = log.and_then(|public| keys.of_log(public)) {
-        // The others are of no use any more.
+    if let Some(accepted) = log.and_then(|public| keys.log_key(public)) {
+        // Discard the other candidates.
         let public = accepted.public();
-        keys.change(node, |log| log.retain(|seed| SecretKey::new(seed).public() == public)).await?;
+        keys.update_log_keys(node, |log| {
+            log.retain(|seed| SecretKey::new(seed).public() == public)
+        })
+        .await?;
         if is_announced {
             return Ok(true);
         }
@@ -164,17 +168,17 @@ async fn update(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<boo
     }
     let peers: Vec<_> = node.voters().into_iter().filter(|peer| *peer != id).collect();
     let own = keys.seeds().log.clone();
-    let answers =
+    let replies =
         peers.iter().map(|peer| timeout(EXCHANGE_TIMEOUT, node.call(*peer, LOG_KEY, &own)));
-    let answers = join_all(answers).await.into_iter().filter_map(|answer| answer.ok()?.ok());
-    let answers: Vec<_> = answers.collect();
-    for theirs in &answers {
+    let replies = join_all(replies).await.into_iter().filter_map(|answer| answer.ok()?.ok());
+    let replies: Vec<_> = replies.collect();
+    for theirs in &replies {
         keys.exchange(node, theirs.clone()).await?;
     }
     let has_stored = match log {
         // A majority has stored the accepted key, so it is lost only if no node has it any more.
-        Some(public) => keys.of_log(public).is_none() && answers.len() == peers.len(),
-        None => answers.len() >= peers.len().div_ceil(2),
+        Some(public) => keys.log_key(public).is_none() && replies.len() == peers.len(),
+        None => replies.len() >= peers.len().div_ceil(2),
     };
     if !has_stored {
         return Ok(false);
@@ -188,7 +192,7 @@ async fn update(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<boo
         .await
 }
 
-/// Returns `false`: the next look shows whether the proposal was accepted.
+/// Proposes an enrollment. Always returns `false`, because only the next poll shows whether it was accepted.
 async fn propose(proposer: &Proposer, enroll: Enroll) -> io::Result<bool> {
     let enrolled = proposer.execute(None, Operation::Enroll(enroll)).await;
     enrolled.map(|_| false).map_err(io::Error::other)

@@ -1,9 +1,9 @@
-//! Compares the audit logs on this node's disk with their trees, with the index, with the ledger, and with what the nodes
-//! have signed: once a day, and when the node has started. So a change is found even if nobody reads the entry.
+//! Verifies the audit logs on this node's disk against their trees, the index, the ledger, and the signed checkpoints.
+//! The scrub runs at startup and once a day, so an alteration is detected even if no client reads the entry.
 //!
-//! A log that contradicts its own hashes, or a majority, is damage: a snapshot would spread it. The pass then hurries to its
-//! end, so that all altered logs are named, and reports it. What contradicts the ledger is only logged, because that
-//! comparison depends on the clock, and a wrong one must not stop all nodes.
+//! A log that contradicts its own hashes or a majority is corrupt, and a snapshot would spread the corruption. The pass
+//! then finishes without pauses, so that all altered logs are named, and reports it. A contradiction with the ledger is
+//! only logged, because that comparison depends on the clock, and a wrong clock must not stop all nodes.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -16,33 +16,33 @@ use tallykeep_machine::keys::{self, Alarm};
 use tallykeep_machine::{ObjectRef, SettingsRecord, Shard, Table};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_primitives::finding::Finding;
+use tallykeep_primitives::finding::IntegrityFault;
 use tallykeep_query::audit::tree;
 use tallykeep_raft::Node;
 use tallykeep_runtime::background;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::Frontier;
 
-use super::cosigner::Signed;
-use super::{Cosign, blocking, report, report_if_corrupt, shards};
+use super::cosigner::SignedTree;
+use super::{Cosign, blocking, report_altered, report_if_corrupt, shards};
 
 /// The time from the beginning of one pass to the next.
 const INTERVAL: Duration = Duration::from_hours(24);
 /// The pause between two passes while there are differences, so that the health finding ends soon after a repair.
 const RECHECK_INTERVAL: Duration = Duration::from_mins(10);
 /// The pause after each read, as a multiple of the time that the read took. So 10^8 entries take less than a day.
-const PAUSES: u32 = 49;
-/// Entries that are compared at once: less than a millisecond of work, because a processor that is busy with it may delay
-/// requests for as long.
-const ENTRIES: u64 = 64;
-/// The cluster's clock may be ahead of this node's by less than this.
+const PAUSE_FACTOR: u32 = 49;
+/// Number of entries verified per step: less than a millisecond of work, because a step can delay requests for that
+/// long.
+const STEP_ENTRIES: u64 = 64;
+/// Tolerance for the cluster's clock being ahead of this node's, in ms.
 const CLOCK_DIFFERENCE_MS: u64 = 60_000;
-/// Shards that are listed at once.
-const SHARDS: usize = 256;
+/// Number of shards listed per scan.
+const SCAN_SHARDS: usize = 256;
 /// How long to wait before this node tries again to catch up with the cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs for ever.
+/// Scrubs all audit logs periodically. Never returns.
 pub(super) async fn run(cosign: Cosign) {
     let node = cosign.node();
     loop {
@@ -52,14 +52,15 @@ pub(super) async fn run(cosign: Cosign) {
             sleep(POLL_INTERVAL).await;
         }
         let (mut altered, differences) = (None, metrics().audit_differences.get());
-        match all(&cosign, &mut altered).await {
+        match scrub_all(&cosign, &mut altered).await {
             Ok(()) => cosign.inner.resolved_differences.store(differences, Ordering::Relaxed),
             Err(error) => {
                 tracing::error!(%error, "cannot verify the audit logs on this node's disk")
             }
         }
         if let Some(log) = altered {
-            node.damage().report(Finding::Damaged(format!("the audit log {log} was changed")));
+            node.damage()
+                .report(IntegrityFault::Corrupt(format!("the audit log {log} was changed")));
         }
         sleep(RECHECK_INTERVAL).await;
         while Instant::now() < next && cosign.unresolved_differences() == 0 {
@@ -68,44 +69,45 @@ pub(super) async fn run(cosign: Cosign) {
     }
 }
 
-/// Sets `altered` to the name of the first log that is damaged.
-async fn all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<()> {
+/// Scrubs all logs once. Sets `altered` to the title of the first corrupt log.
+async fn scrub_all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<()> {
     let node = cosign.node();
-    // The ledger gets the retention when it is settled. The snapshot is made later, so it has the ledger then.
+    // The ledger is created when the retention is first set. The snapshot is taken after this check, so it contains the
+    // ledger.
     let is_configured = !SettingsRecord::load(node.state())?.is_seeding();
     let state = node.clone();
     let compare = move || {
         let snapshot = state.state().without_cells();
-        if is_configured && tree::shard(&*snapshot, &ledger::object())?.is_none() {
+        if is_configured && tree::load_shard(&*snapshot, &ledger::object())?.is_none() {
             return Ok(vec![("ledger".to_owned(), "the ledger was removed".to_owned())]);
         }
-        tallykeep_query::alterations(&*snapshot, state.now_ms() + CLOCK_DIFFERENCE_MS)
+        tallykeep_query::find_alterations(&*snapshot, state.now_ms() + CLOCK_DIFFERENCE_MS)
     };
     match blocking(compare).await {
-        Ok(alterations) => alterations.iter().for_each(|(log, what)| report(log, what)),
+        Ok(alterations) => alterations.iter().for_each(|(log, what)| report_altered(log, what)),
         Err(error) => _ = log_failure("ledger", &error),
     }
-    verify(cosign, ledger::object(), altered).await;
+    scrub_log(cosign, ledger::object(), altered).await;
     // Each shard has an alarm.
     let (mut from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
     loop {
-        let alarms = node.state().scan(Table::Alarm, &from, &to, SHARDS)?;
+        let alarms = node.state().scan(Table::Alarm, &from, &to, SCAN_SHARDS)?;
         let Some((last, _)) = alarms.last() else { return Ok(()) };
         from = [&last[..], &[0]].concat();
         for (alarm, _) in &alarms {
             let object =
                 keys::split_alarm(alarm).and_then(|(_, object)| keys::split_object(object));
             if let Some(object) = object {
-                verify(cosign, object, altered).await;
+                scrub_log(cosign, object, altered).await;
             }
         }
     }
 }
 
-async fn verify(cosign: &Cosign, object: ObjectRef, altered: &mut Option<String>) {
-    let pauses = if altered.is_some() { 0 } else { PAUSES };
+async fn scrub_log(cosign: &Cosign, object: ObjectRef, altered: &mut Option<String>) {
+    let pauses = if altered.is_some() { 0 } else { PAUSE_FACTOR };
     let node = cosign.node();
-    let shard = match tree::shard(&*node.state().without_cells(), &object) {
+    let shard = match tree::load_shard(&*node.state().without_cells(), &object) {
         Ok(Some(shard)) => shard,
         Ok(None) => return,
         Err(error) => {
@@ -115,9 +117,9 @@ async fn verify(cosign: &Cosign, object: ObjectRef, altered: &mut Option<String>
             return;
         }
     };
-    let is_altered = match verified(node, &object, &shard, pauses).await {
+    let is_altered = match verify_entries(node, &object, &shard, pauses).await {
         Ok(Some(entries)) => {
-            let is_outvoted = compare(cosign, &object, shard.number, pauses).await;
+            let is_outvoted = check_replicas(cosign, &object, shard.number, pauses).await;
             metrics().audit_verified.inc_by(entries);
             is_outvoted
         }
@@ -138,33 +140,40 @@ fn log_failure(log: &str, error: &io::Error) -> bool {
     is_corrupt
 }
 
-/// Compares a log with the copies of the other nodes, and has them sign it. If nobody ever did, an entry could be changed
-/// together with all hashes. Returns whether a majority has other entries.
-async fn compare(cosign: &Cosign, object: &ObjectRef, number: u64, pauses: u32) -> bool {
+/// Compares a log with the other nodes' copies, and has them cosign it. In a log that was never signed, an attacker
+/// could change an entry together with all hashes. Returns true if a majority has different entries.
+async fn check_replicas(
+    cosign: &Cosign,
+    object: &ObjectRef,
+    number: u64,
+    pause_factor: u32,
+) -> bool {
     let began = Instant::now();
     let Ok((_, shard)) = shards::read(cosign.node(), object, number) else { return false };
-    let compared =
-        cosign.inner.compare(object, &shard, (shard.next_sequence, shard.tree.root())).await;
-    sleep(began.elapsed() * pauses).await;
+    let compared = cosign
+        .inner
+        .compare_replicas(object, &shard, (shard.next_sequence, shard.tree.root()))
+        .await;
+    sleep(began.elapsed() * pause_factor).await;
     compared.is_outvoted
 }
 
-/// Returns the number of entries that were compared, or `None` if the shard has expired in the meantime.
-async fn verified(
+/// Verifies a shard's entries against its tree. Returns their number, or `None` if the shard expired in the meantime.
+async fn verify_entries(
     node: &Node,
     object: &ObjectRef,
     shard: &Shard,
-    pauses: u32,
+    pause_factor: u32,
 ) -> io::Result<Option<u64>> {
     let (number, size) = (shard.number, shard.next_sequence);
-    if let Some(signed) = Signed::last(node, shard)? {
+    if let Some(signed) = SignedTree::load(node, shard)? {
         let Some((snapshot, shard)) = shards::find(node, object, number)? else { return Ok(None) };
         blocking(move || signed.check(&*snapshot, &shard)).await?;
     }
     let mut found = Frontier::default();
-    for first in (0..size).step_by(ENTRIES as usize) {
+    for first in (0..size).step_by(STEP_ENTRIES as usize) {
         let began = Instant::now();
-        let count = (size - first).min(ENTRIES) as usize;
+        let count = (size - first).min(STEP_ENTRIES) as usize;
         let Some((snapshot, shard)) = shards::find(node, object, number)? else { return Ok(None) };
         let compare = move || {
             let mut roots = Vec::new();
@@ -173,20 +182,20 @@ async fn verified(
             }
             for root in roots {
                 if !tree::has_root(&*snapshot, &shard, root)? {
-                    return Err(differs(number));
+                    return Err(tree_mismatch(number));
                 }
             }
             Ok(found)
         };
         found = background::run("audit-verify", compare).await?;
-        sleep(began.elapsed() * pauses).await;
+        sleep(began.elapsed() * pause_factor).await;
     }
     if found != shard.tree {
-        return Err(differs(number));
+        return Err(tree_mismatch(number));
     }
     Ok(Some(size))
 }
 
-fn differs(shard: u64) -> io::Error {
+fn tree_mismatch(shard: u64) -> io::Error {
     Corruption::error(format!("the entries of shard {shard} do not match its tree"))
 }

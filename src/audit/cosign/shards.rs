@@ -1,4 +1,4 @@
-//! Reads shards, and keeps something for each of them.
+//! Helpers for reading shards, and a map of per-shard locks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +12,7 @@ use tallykeep_raft::Node;
 
 use crate::bounds::SIGNED_SHARDS_CACHED_MAX;
 
-/// Objects that are read at once.
+/// Number of objects read per scan.
 const PAGE_OBJECTS: usize = 1024;
 /// Greater than the key of any object.
 const AFTER_OBJECTS: [u8; 32] = [0xff; 32];
@@ -28,7 +28,7 @@ pub(super) fn find(
 ) -> io::Result<Option<ShardSnapshot>> {
     let snapshot = node.state().without_cells();
     // A shard that was removed may exist again, with another number.
-    let shard = tree::shard(&*snapshot, object)?.filter(|shard| shard.number == number);
+    let shard = tree::load_shard(&*snapshot, object)?.filter(|shard| shard.number == number);
     Ok(shard.map(|shard| (snapshot, shard)))
 }
 
@@ -39,7 +39,7 @@ pub(super) fn read(node: &Node, object: &ObjectRef, number: u64) -> io::Result<S
 
 /// Waits until this node has at least `size` entries of a shard, and reads it. The wait also ends once this node has
 /// applied the Raft log up to the index `since`, if one is given. Only then can the shard have fewer entries.
-pub(super) async fn read_with(
+pub(super) async fn wait_for_size(
     node: &Node,
     object: &ObjectRef,
     number: u64,
@@ -49,7 +49,7 @@ pub(super) async fn read_with(
     let mut progress = node.progress();
     loop {
         progress.borrow_and_update();
-        let is_complete = since.is_some_and(|since| node.state().marks().index >= Some(since));
+        let is_complete = since.is_some_and(|since| node.state().position().index >= Some(since));
         let found = find(node, object, number)?;
         if let Some(found) = found.filter(|(_, shard)| is_complete || shard.next_sequence >= size) {
             return Ok(found);
@@ -58,8 +58,9 @@ pub(super) async fn read_with(
     }
 }
 
-/// The audit logs among the next objects from the key `from` on, and the key at which the next page begins.
-pub(super) fn page(
+/// Scans one page of objects, starting at the key `from`. Returns the audit logs among them, and the next page's start
+/// key.
+pub(super) fn list_logs(
     snapshot: &dyn Snapshot,
     from: &[u8],
 ) -> io::Result<(Vec<ObjectRef>, Option<Vec<u8>>)> {
@@ -78,8 +79,8 @@ pub(super) fn page(
 pub(super) struct PerShard<T>(Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<T>>>>);
 
 impl<T: Default> PerShard<T> {
-    /// The value of a shard. Values that nobody uses are forgotten when there are too many.
-    pub(super) fn of(&self, shard: u64) -> Arc<tokio::sync::Mutex<T>> {
+    /// Returns a shard's value, creating it if necessary. Evicts unused values when the map is full.
+    pub(super) fn get(&self, shard: u64) -> Arc<tokio::sync::Mutex<T>> {
         let mut shards = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if shards.len() >= SIGNED_SHARDS_CACHED_MAX && !shards.contains_key(&shard) {
             shards.retain(|_, value| Arc::strong_count(value) > 1);

@@ -1,4 +1,4 @@
-//! The names of an archive's files.
+//! File and directory names in the audit log's archive.
 //!
 //! ```text
 //! PREFIX/prod/5f1c…/2026-12-21.17/0-301.b05a1d22e7c09f43.ndjson.gz
@@ -12,19 +12,19 @@ use std::ops::Range;
 
 use super::Hash;
 
-/// The end of every file's name.
+/// Extension of every archive file.
 pub const EXTENSION: &str = ".ndjson.gz";
-/// So much of a root is in the name of a file.
+/// Number of bytes of the root hash that a file name includes.
 pub const ROOT_BYTES: usize = 8;
-/// So much of a title is in the name of a folder, which can have 255 bytes.
+/// Maximum length of the title in a directory name, which is limited to 255 bytes.
 const TITLE_BYTES_MAX: usize = 200;
 
-/// The name of the folder of a log. `title` is that of its [`Origin`](super::Origin).
-pub fn folder_name(title: &str, shard: u64) -> String {
+/// Returns the name of a log's directory. `title` is the title in the log's [`Origin`](super::Origin).
+pub fn log_dir_name(title: &str, shard: u64) -> String {
     format!("{}.{shard}", title.get(..TITLE_BYTES_MAX).unwrap_or(title))
 }
 
-/// The name of the file with these entries of a tree.
+/// Returns the name of the file that stores `entries` of the tree with this root hash.
 pub fn file_name(entries: &Range<u64>, root: &Hash) -> String {
     format!("{}-{}.{}{EXTENSION}", entries.start, entries.end, hex::encode(&root[..ROOT_BYTES]))
 }

@@ -7,7 +7,8 @@
 //! | `{"salt":"…","entry":{…}}` | an entry. An imported one has `"imported":ms` after its salt |
 //! | `{"ledger":"…"}` | after the entries: the receipt of an event that says why a text is missing |
 //!
-//! Each line has exactly one spelling. So a file that [`Reader`] accepts means the same to every reader of JSON.
+//! Each line has exactly one valid encoding, so all JSON parsers agree on the meaning of a file that [`Reader`]
+//! accepts.
 
 use std::io::{self, BufRead, Read};
 
@@ -17,19 +18,19 @@ use super::checkpoint::SignedCheckpoint;
 use super::entry::{Entry, Leaf, Salt};
 use super::proof::Proof;
 use super::tree::{Frontier, Hash};
-use super::{from_base64, hash_from_base64, number, to_base64};
+use super::{from_base64, hash_from_base64, parse_decimal, to_base64};
 
-/// Bytes of a line, or of a receipt. An entry has at most 1 MiB.
+/// Maximum size of a bundle line or a receipt. An entry is at most 1 MiB.
 pub const LINE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// The first line of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The tree that ends with the bundle's last entry.
+    /// The checkpoint of the tree that ends with the bundle's last entry.
     pub signed: SignedCheckpoint,
     /// The index of the bundle's first entry. If it is not 0, the bundle is a *segment* of its log.
     pub from: u64,
-    /// The tree of the entries before.
+    /// The frontier of the tree of all entries before `from`.
     pub before: Frontier,
     /// In a bundle of the ledger: earlier checkpoints, which witnesses have cosigned.
     pub witnessed: Vec<SignedCheckpoint>,
@@ -47,7 +48,7 @@ struct HeaderJson {
 }
 
 impl Header {
-    /// The line, without its end.
+    /// Serializes the header as one line, without the newline.
     pub fn to_bytes(&self) -> Vec<u8> {
         let json = HeaderJson {
             checkpoint: self.signed.to_text(),
@@ -88,12 +89,12 @@ pub enum Line {
 }
 
 impl Line {
-    /// The line, without its end.
+    /// Serializes the line, without the newline.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let member = |name: &str, text: String| serde_json::json!({name: text}).to_string().into();
+        let field = |name: &str, text: String| serde_json::json!({name: text}).to_string().into();
         match self {
-            Self::Expired(leaf) => member("leaf", leaf.to_text()),
-            Self::Event(proof) => member("ledger", proof.to_text()),
+            Self::Expired(leaf) => field("leaf", leaf.to_text()),
+            Self::Event(proof) => field("ledger", proof.to_text()),
             Self::Entry(Entry { salt, text, imported_ms }) => {
                 let imported = imported_ms.map(|at_ms| format!(r#","imported":{at_ms}"#));
                 let (salt, imported) = (to_base64(salt), imported.unwrap_or_default());
@@ -104,18 +105,18 @@ impl Line {
 
     /// Parses exactly what [`Self::to_bytes`] writes. [`Entry::leaf`] checks an entry's text.
     pub fn parse(line: &[u8]) -> Option<Self> {
-        let members = std::str::from_utf8(line).ok()?.strip_suffix('}')?;
-        if let Some(members) = members.strip_prefix(r#"{"salt":""#) {
-            let (before, text) = members.split_once(r#","entry":"#)?;
+        let fields = std::str::from_utf8(line).ok()?.strip_suffix('}')?;
+        if let Some(fields) = fields.strip_prefix(r#"{"salt":""#) {
+            let (before, text) = fields.split_once(r#","entry":"#)?;
             let (salt, imported) = before.split_once('"')?;
             let imported_ms = match imported {
                 "" => None,
-                imported => Some(number(imported.strip_prefix(r#","imported":"#)?)?),
+                imported => Some(parse_decimal(imported.strip_prefix(r#","imported":"#)?)?),
             };
             let salt = Salt::try_from(from_base64(salt)?).ok()?;
             return Some(Self::Entry(Entry { salt, text: text.into(), imported_ms }));
         }
-        let (name, text) = members.split_once(':')?;
+        let (name, text) = fields.split_once(':')?;
         let text: String = serde_json::from_str(text).ok()?;
         let parsed = match name {
             r#"{"leaf""# => Self::Expired(Leaf::parse(&text)?),
@@ -128,15 +129,15 @@ impl Line {
 /// An entry of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
-    /// Its index in the log.
+    /// The entry's index in the log.
     pub index: u64,
-    /// Its leaf.
+    /// The entry's Merkle tree leaf.
     pub leaf: Leaf,
-    /// `None` if it has expired.
+    /// The entry's contents, or `None` if it has expired.
     pub entry: Option<Entry>,
 }
 
-/// Reads a bundle, and compares it with its checkpoint. It verifies no signature and no receipt.
+/// Reads a bundle, and checks its entries against its checkpoint. Signatures and receipts are not verified.
 ///
 /// All errors about the file's contents are `InvalidData`, and name the line.
 pub struct Reader<R> {
@@ -147,15 +148,15 @@ pub struct Reader<R> {
     /// The index of the next entry, and the tree up to there.
     index: u64,
     tree: Frontier,
-    /// Whether an entry with a text was read.
+    /// Whether an unexpired entry has been read.
     has_text: bool,
 }
 
 impl<R: BufRead> Reader<R> {
-    /// Reads the first line.
+    /// Creates a reader, and reads the bundle's header.
     ///
     /// # Errors
-    /// If it is not that of a bundle.
+    /// If the first line is not a valid header.
     pub fn new(mut file: R) -> io::Result<Self> {
         let header = read_line(&mut file, 1)?.and_then(|line| Header::parse(&line));
         let header = header.ok_or_else(|| invalid(1, "this is not the beginning of a bundle"))?;
@@ -163,25 +164,25 @@ impl<R: BufRead> Reader<R> {
         Ok(Self { file, line: 1, header, index, tree, has_text: false })
     }
 
-    /// The first line.
+    /// Returns the bundle's header.
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// The rest of the file.
+    /// Returns the underlying reader.
     pub fn get_mut(&mut self) -> &mut R {
         &mut self.file
     }
 
-    /// The root of the tree that ends with the last entry that was read.
+    /// Returns the root hash of the tree that ends with the last entry read.
     pub fn root(&self) -> Hash {
         self.tree.root()
     }
 
-    /// Reads the next entry. Only `None` says that the entries were those of the checkpoint.
+    /// Reads the next entry. The entries are known to match the checkpoint only once this has returned `None`.
     ///
     /// # Errors
-    /// If a line is malformed or missing, or the entries have another root.
+    /// If a line is malformed or missing, or the root hash differs from the checkpoint's.
     pub fn next_entry(&mut self) -> io::Result<Option<Item>> {
         let (index, size) = (self.index, self.header.signed.checkpoint.size);
         if index == size {
@@ -210,10 +211,10 @@ impl<R: BufRead> Reader<R> {
         Ok(Some(Item { index, leaf, entry }))
     }
 
-    /// After the entries, reads the receipt of the next event.
+    /// Reads the next receipt of a ledger event. These receipts follow the entries.
     ///
     /// # Errors
-    /// If the line is something else.
+    /// If the line is not a receipt.
     pub fn next_event(&mut self) -> io::Result<Option<Proof>> {
         match self.next_line()? {
             Some(Line::Event(proof)) => Ok(Some(proof)),
@@ -229,18 +230,18 @@ impl<R: BufRead> Reader<R> {
     }
 }
 
-/// Reads a line, and returns it without its end; `None` at the end of the file.
-fn read_line(file: &mut impl BufRead, number: u64) -> io::Result<Option<Vec<u8>>> {
+/// Reads a line and strips its newline. Returns `None` at the end of the file.
+fn read_line(file: &mut impl BufRead, line_number: u64) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     file.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
     match line.pop() {
         None => Ok(None),
         Some(b'\n') => Ok(Some(line)),
-        Some(_) if line.len() as u64 + 1 == LINE_BYTES_MAX => Err(invalid(number, "too long")),
-        Some(_) => Err(invalid(number, "unexpected end of file")),
+        Some(_) if line.len() as u64 + 1 == LINE_BYTES_MAX => Err(invalid(line_number, "too long")),
+        Some(_) => Err(invalid(line_number, "unexpected end of file")),
     }
 }
 
-fn invalid(line: u64, why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {why}"))
+fn invalid(line: u64, reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {reason}"))
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::note::Signature;
 use super::tree::Hash;
-use super::{hash_from_base64, number, to_base64};
+use super::{hash_from_base64, parse_decimal, to_base64};
 
-/// Signatures of one note. The specification lets verifiers refuse more than 16.
+/// Maximum number of signatures on a note. The specification allows verifiers to reject more than 16.
 const SIGNATURES_MAX: usize = 100;
 
 /// The size and the root of a log's tree.
@@ -21,7 +21,7 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// The text that is signed.
+    /// Returns the checkpoint's note text, which is what signatures cover.
     pub fn text(&self) -> String {
         format!("{}\n{}\n{}\n", self.origin, self.size, to_base64(&self.root))
     }
@@ -32,22 +32,22 @@ impl Checkpoint {
             .next()
             .filter(|origin| !origin.is_empty() && !origin.contains(char::is_control))?
             .to_owned();
-        let (size, root) = (number(lines.next()?)?, hash_from_base64(lines.next()?)?);
+        let (size, root) = (parse_decimal(lines.next()?)?, hash_from_base64(lines.next()?)?);
         lines.next().is_none().then_some(Self { origin, size, root })
     }
 }
 
-/// A checkpoint with signatures, of the log and of cosigners.
+/// A checkpoint with the log's signature and any cosignatures.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignedCheckpoint {
-    /// What is signed.
+    /// The checkpoint that the signatures cover.
     pub checkpoint: Checkpoint,
     /// The signatures, which may be invalid, or by unknown keys.
     pub signatures: Vec<Signature>,
 }
 
 impl SignedCheckpoint {
-    /// Parses a signed note. Returns `None` if it is not one, if it has lines that we do not know, or two signatures by one
+    /// Parses a signed note. Returns `None` if it is malformed, or contains extension lines or two signatures by one
     /// key.
     pub fn parse(text: &str) -> Option<Self> {
         let end = text.find("\n\n")? + 1;
@@ -59,7 +59,7 @@ impl SignedCheckpoint {
         is_valid.then_some(Self { checkpoint: Checkpoint::parse(text)?, signatures })
     }
 
-    /// The signed note.
+    /// Formats the checkpoint and its signatures as a signed note.
     pub fn to_text(&self) -> String {
         let lines = self.signatures.iter().map(Signature::to_line);
         format!("{}\n{}", self.checkpoint.text(), lines.collect::<String>())

@@ -11,34 +11,34 @@ use super::tree::Hash;
 /// The `type` of all events, and the ledger's title.
 pub const LEDGER: &str = "ledger";
 
-/// What the ledger records. `shard` is the number of a log, which is never reused.
+/// An event in the ledger. `shard` is the number of a log, which is never reused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", content = "details")]
 #[serde(rename_all = "snake_case", rename_all_fields = "camelCase")]
 pub enum Event {
-    /// A log has got its first entry.
+    /// A log received its first entry.
     Opened {
         /// The log's number.
         shard: u64,
-        /// Its day, name or id, as in its origin.
+        /// The log's day, name or id, as in its origin.
         log: String,
-        /// Its namespace and id, in hexadecimal digits. Only one log at a time is stored there.
+        /// The log's location: its namespace and object id, in hex. Only one log at a time is stored there.
         object: String,
     },
     /// A log has grown, or its oldest entries have expired.
     Head(Head),
     /// Entries were imported into a log.
     Imported(Head),
-    /// A log's day is over.
+    /// A daily log was sealed, because its day ended.
     Sealed(Head),
     /// All entries of a log have expired. This is its last head.
     Expired(Head),
-    /// An entry was added to a sealed day. It is sealed again with the next day.
+    /// An entry was appended to a sealed log. The log is sealed again together with the next day's.
     Reopened {
         /// The log's number.
         shard: u64,
     },
-    /// The archive has a file with the texts of some entries.
+    /// A range of entries was written to the archive.
     Archived {
         /// The log's number.
         shard: u64,
@@ -51,49 +51,49 @@ pub enum Event {
     Redacted {
         /// The log's number.
         shard: u64,
-        /// The entries.
+        /// The redacted entries.
         entries: Vec<RedactedEntry>,
     },
     /// The retention has changed.
     Retention {
         /// The age at which entries expire from now on, in ms.
         retention_ms: u64,
-        /// Whether it can only be lengthened.
+        /// Whether the retention can only be lengthened.
         locked: bool,
     },
-    /// A legal hold is in force: no entry of its period expires or is redacted.
+    /// A legal hold was placed: no entry in its time range may expire or be redacted.
     Held {
-        /// The hold's name, escaped like a part of a URL.
+        /// The hold's name, percent-encoded.
         hold: String,
         /// The time of the first entry to keep.
         start_time: u64,
         /// The time of the last entry to keep.
         end_time: u64,
     },
-    /// A legal hold has ended.
+    /// A legal hold was released.
     Released {
         /// The hold's name.
         hold: String,
     },
     /// The cluster's clock has jumped.
     ClockMoved {
-        /// The date before.
+        /// The time before the jump.
         from_time: u64,
-        /// The date afterwards.
+        /// The time after the jump.
         to_time: u64,
-        /// The date that deletion had reached.
+        /// The time up to which expiry had advanced.
         confirmed_time: u64,
     },
     /// An operator has confirmed that skipped time has really passed.
     ClockConfirmed {
-        /// How much, in ms.
+        /// The confirmed duration, in ms.
         skipped_ms: u64,
     },
     /// A node signs with this key from now on.
     NodeKey {
         /// The node's id.
         node: u64,
-        /// Its public Ed25519 key.
+        /// The node's public Ed25519 key.
         #[serde(with = "base64")]
         key: [u8; 32],
     },
@@ -103,63 +103,63 @@ pub enum Event {
         #[serde(with = "base64")]
         key: [u8; 32],
     },
-    /// The cluster is new, or continues from a backup or with one survivor.
+    /// The cluster was created, restored from a backup, or recovered from one surviving node.
     Cluster {
         /// 32 hexadecimal digits, which are part of the origins of its logs.
         incarnation: String,
     },
-    /// The retention of the usage logs is set for the first time, or has changed. The lock of the other one covers it too.
+    /// The retention of the usage logs was set or changed. The lock of [`Event::Retention`] applies to it too.
     UsageRetention {
         /// The age at which their entries expire from now on, in ms.
         retention_ms: u64,
     },
 }
 
-/// A log's tree at one moment.
+/// A tree head: the size, root hash and time range of a log at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Head {
     /// The log's number.
     pub shard: u64,
-    /// The number of its entries, including those that have expired.
+    /// Number of entries, including expired ones.
     pub size: u64,
-    /// The root of its tree.
+    /// The root hash of the log's tree.
     #[serde(with = "base64")]
     pub root: Hash,
-    /// The earliest time of the entries that no head before has; `None` if there are none.
+    /// The earliest timestamp among the entries added since the previous head, or `None` if none were added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_time: Option<u64>,
     /// The time of the last entry.
     pub last_time: u64,
-    /// How many entries have expired, from the first one on.
+    /// Number of expired entries at the start of the log.
     pub expired: u64,
 }
 
 /// An entry whose text was removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedactedEntry {
-    /// Its index in the log.
+    /// The entry's index in its log.
     pub index: u64,
-    /// Its id. After a restore, another entry may have the index.
+    /// The entry's id. After a restore, a different entry may have the same index.
     pub id: String,
 }
 
 impl Event {
-    /// The members of the event's entry after `id` and `timestamp`, without braces.
-    pub fn members(&self) -> String {
+    /// Serializes the JSON fields that follow `id` and `timestamp` in the event's entry, without braces.
+    pub fn json_fields(&self) -> String {
         let object = serde_json::to_string(self).expect("an event has only numbers and strings");
         format!(r#""type":"{LEDGER}",{}"#, &object[1..object.len() - 1])
     }
 
-    /// Reads the text of an entry of the ledger, and returns its time too. `None` unless it is exactly what
-    /// [`Self::members`] writes, so that all readers of JSON see the same event.
+    /// Parses a ledger entry into its timestamp and its event. Accepts only the exact output of [`Self::json_fields`],
+    /// so that all JSON parsers see the same event.
     pub fn parse(text: &[u8]) -> Option<(u64, Self)> {
         let (_, at_ms, members) = Entry::split(text)?;
         let event: Self = serde_json::from_slice(text).ok()?;
-        (event.members() == members).then_some((at_ms, event))
+        (event.json_fields() == members).then_some((at_ms, event))
     }
 
-    /// The head that the event has, if any.
+    /// Returns the tree head that the event records, if any.
     pub fn head(&self) -> Option<&Head> {
         match self {
             Self::Head(head) | Self::Imported(head) | Self::Sealed(head) | Self::Expired(head) => {
@@ -170,7 +170,7 @@ impl Event {
     }
 }
 
-/// 32 bytes as a string of base64.
+/// Serializes 32 bytes as a base64 string.
 mod base64 {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn only_the_exact_text_of_an_event_is_read() {
         let event = Event::Retention { retention_ms: 5, locked: true };
-        let text = format!(r#"{{"id":"a","timestamp":7,{}}}"#, event.members());
+        let text = format!(r#"{{"id":"a","timestamp":7,{}}}"#, event.json_fields());
         assert_eq!(
             text,
             r#"{"id":"a","timestamp":7,"type":"ledger","action":"retention","details":{"retentionMs":5,"locked":true}}"#

@@ -15,7 +15,7 @@ pub struct LedgerState {
     pub open_logs: BTreeMap<u64, OpenLog>,
     /// Every retention that was set, in the order of the events.
     pub retentions: Vec<Retention>,
-    /// The places of the open logs.
+    /// The locations of the open logs.
     places: BTreeSet<String>,
     last_shard: u64,
     is_locked: bool,
@@ -26,9 +26,9 @@ pub struct LedgerState {
 /// A log that has not expired.
 #[derive(Debug)]
 pub struct OpenLog {
-    /// Its day, name or id, as in its origin.
+    /// The log's day, name or id, as in its origin.
     pub title: String,
-    /// Its namespace and id, in hexadecimal digits.
+    /// The log's location: its namespace and object id, in hex.
     pub place: String,
 }
 
@@ -46,16 +46,16 @@ pub struct Retention {
 }
 
 impl LedgerState {
-    /// Applies the next event, which has this index and this time in ms since the Unix epoch.
+    /// Applies the next event, given its index and its time in ms since the Unix epoch.
     ///
     /// # Errors
-    /// The reason why no node would have written the event. The state is then unchanged.
+    /// If no correct node would have written the event. The state is then unchanged.
     pub fn apply(&mut self, index: u64, at_ms: u64, event: &Event) -> Result<(), String> {
         let retention =
             |is_usage, retention_ms| Retention { event: index, at_ms, is_usage, retention_ms };
         let not_open = |shard| format!("it is about the log {shard}, which is not open");
         match *event {
-            Event::Opened { shard, ref log, ref object } => self.open(shard, log, object)?,
+            Event::Opened { shard, ref log, ref object } => self.open_log(shard, log, object)?,
             Event::Expired(Head { shard, .. }) => {
                 let log = self.open_logs.remove(&shard).ok_or_else(|| not_open(shard))?;
                 self.places.remove(&log.place);
@@ -85,7 +85,7 @@ impl LedgerState {
         Ok(())
     }
 
-    fn open(&mut self, shard: u64, title: &str, place: &str) -> Result<(), String> {
+    fn open_log(&mut self, shard: u64, title: &str, place: &str) -> Result<(), String> {
         if shard <= self.last_shard || self.places.contains(place) {
             return Err(format!("fork: it opens the log {title} a second time"));
         }

@@ -1,16 +1,16 @@
-//! The open formats of transparency logs, as certificate transparency and Go's checksum database use them. So programs
-//! that we did not write can verify the audit log.
+//! The open formats of transparency logs, as used by Certificate Transparency and Go's checksum database. They allow
+//! third-party tools to verify the audit log.
 //!
 //! | file | format |
 //! |---|---|
 //! | `tree.rs` | Merkle trees: RFC 9162, section 2.1 |
 //! | `note.rs` | keys and signed notes: c2sp.org/signed-note, c2sp.org/tlog-cosignature |
 //! | `checkpoint.rs` | signed sizes and roots of trees: c2sp.org/tlog-checkpoint |
-//! | `proof.rs` | the proof that a tree has an entry: c2sp.org/tlog-proof |
-//! | `trust_policy.rs` | whose signatures are needed: c2sp.org/tlog-policy |
+//! | `proof.rs` | inclusion proofs: c2sp.org/tlog-proof |
+//! | `trust_policy.rs` | trust policies: c2sp.org/tlog-policy |
 //! | `tiles.rs` | paths of the files in which a tree is published: c2sp.org/tlog-tiles |
 //!
-//! What is in the trees is tallykeep's own:
+//! The contents of the trees use tallykeep's own formats:
 //!
 //! | file | format |
 //! |---|---|
@@ -45,35 +45,39 @@ pub mod usage;
 
 pub use checkpoint::{Checkpoint, SignedCheckpoint};
 pub use entry::{
-    Entry, Leaf, NO_SALT, REDACTED, SALT_BYTES, Salt, leaf, payload, read_redacted, redacted,
+    Entry, Leaf, NO_SALT, REDACTED, SALT_BYTES, Salt, leaf_text, parse_redacted, payload_hash,
+    redacted_text,
 };
 pub use event::{Event, Head, LEDGER, RedactedEntry};
 pub use ledger::{LedgerState, OpenLog, Retention};
 pub use note::{KeyKind, SecretKey, Signature, VerifierKey};
-pub use origin::{Origin, USAGE_TITLE, escaped};
+pub use origin::{Origin, USAGE_TITLE, escape_name};
 pub use proof::Proof;
 pub use receipt::Extra;
 pub use tiles::{TILE_HEIGHT, TILE_WIDTH, Tile};
-pub use tree::{Frontier, Hash, Hashes, MemoryTree, Tree, includes, is_prefix, leaf_hash};
-pub use trust_policy::{Cosigned, TrustPolicy};
+pub use tree::{
+    Frontier, Hash, HashReader, MemoryTree, Tree, leaf_hash, verify_consistency, verify_inclusion,
+};
+pub use trust_policy::{Cosignature, TrustPolicy};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{Context, SHA256};
 
-/// The standard base64 of bytes.
+/// Encodes bytes as standard base64.
 pub fn to_base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-/// The SHA-256 of these bytes, joined. ring's is faster than the others on processors without SHA instructions.
+/// Returns the SHA-256 of the concatenated parts. Uses ring, which is the fastest on processors without SHA
+/// instructions.
 fn sha256<const N: usize>(parts: [&[u8]; N]) -> Hash {
     let mut hash = Context::new(&SHA256);
     parts.iter().for_each(|part| hash.update(part));
     hash.finish().as_ref().try_into().expect("32 bytes")
 }
 
-/// The bytes of standard base64; `None` if it is malformed.
+/// Decodes standard base64. Returns `None` if it is malformed.
 pub fn from_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }
@@ -82,8 +86,8 @@ fn hash_from_base64(text: &str) -> Option<Hash> {
     from_base64(text)?.try_into().ok()
 }
 
-/// A number without a sign and without leading zeros, as all of these formats write it.
-fn number(text: &str) -> Option<u64> {
+/// Parses a decimal number without a sign or leading zeros, as all of these formats require.
+fn parse_decimal(text: &str) -> Option<u64> {
     let is_plain =
         text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
     text.parse().ok().filter(|_| is_plain)

@@ -6,21 +6,21 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 use super::{from_base64, sha256, to_base64};
 
-/// What a key signs.
+/// The signature type of a key. The value is its algorithm identifier in a signed note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyKind {
-    /// The checkpoints of a log.
+    /// Signs the checkpoints of a log.
     Log = 1,
-    /// Checkpoints that the key's owner has verified, with the time.
+    /// Creates timestamped cosignatures of checkpoints that the key's owner has verified.
     Cosigner = 4,
 }
 
 /// A public key with its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifierKey {
-    /// The name: of a log, its origin.
+    /// The key's name. For a log's key, this is the log's origin.
     pub name: String,
-    /// What the key signs.
+    /// The key's signature type.
     pub kind: KeyKind,
     /// The Ed25519 key.
     pub public: [u8; 32],
@@ -34,12 +34,12 @@ impl VerifierKey {
         let (kind, public) = key.split_first()?;
         let kind =
             [KeyKind::Log, KeyKind::Cosigner].into_iter().find(|known| *known as u8 == *kind)?;
-        let key = Self { name: name_of(name)?, kind, public: public.try_into().ok()? };
+        let key = Self { name: parse_key_name(name)?, kind, public: public.try_into().ok()? };
         // The id must be that of the key.
         (key.to_text() == text).then_some(key)
     }
 
-    /// `name+id+key`, which others call a vkey.
+    /// Formats the key as a vkey: `name+id+key`.
     pub fn to_text(&self) -> String {
         let id = u32::from_be_bytes(self.id());
         let key = [&[self.kind as u8], &self.public[..]].concat();
@@ -51,34 +51,35 @@ impl VerifierKey {
         *hash.first_chunk().expect("32 bytes")
     }
 
-    /// Whether a signature claims to be by this key.
-    pub fn is_named_by(&self, signature: &Signature) -> bool {
+    /// Returns true if `signature` carries this key's name and id. Does not verify the signature.
+    pub fn matches_id(&self, signature: &Signature) -> bool {
         signature.name == self.name && signature.bytes.starts_with(&self.id())
     }
 
-    /// Whether this is a signature of `text` by this key.
-    pub fn has_signed(&self, text: &str, signature: &Signature) -> bool {
-        let Some(signed) = signature.bytes.get(4..).filter(|_| self.is_named_by(signature)) else {
+    /// Returns true if `signature` is a valid signature of `text` by this key.
+    pub fn verify(&self, text: &str, signature: &Signature) -> bool {
+        let Some(signed) = signature.bytes.get(4..).filter(|_| self.matches_id(signature)) else {
             return false;
         };
         let key = UnparsedPublicKey::new(&ED25519, self.public);
         match self.kind {
             KeyKind::Log => key.verify(text.as_bytes(), signed).is_ok(),
             KeyKind::Cosigner => signed.split_first_chunk().is_some_and(|(at_s, signed)| {
-                key.verify(cosigned(u64::from_be_bytes(*at_s), text).as_bytes(), signed).is_ok()
+                key.verify(cosignature_message(u64::from_be_bytes(*at_s), text).as_bytes(), signed)
+                    .is_ok()
             }),
         }
     }
 }
 
-/// The name of a key, if it is a valid one.
-fn name_of(text: &str) -> Option<String> {
+/// Returns `text` if it is a valid key name.
+fn parse_key_name(text: &str) -> Option<String> {
     let is_forbidden = |one: char| one.is_whitespace() || one.is_control() || one == '+';
     (!text.is_empty() && !text.contains(is_forbidden)).then(|| text.to_owned())
 }
 
-/// What a cosigner signs: the text and the time in s since the Unix epoch.
-fn cosigned(at_s: u64, text: &str) -> String {
+/// Returns the message that a cosignature signs. `at_s` is in seconds since the Unix epoch.
+fn cosignature_message(at_s: u64, text: &str) -> String {
     format!("cosignature/v1\ntime {at_s}\n{text}")
 }
 
@@ -86,17 +87,17 @@ fn cosigned(at_s: u64, text: &str) -> String {
 pub struct SecretKey(Ed25519KeyPair);
 
 impl SecretKey {
-    /// The key of a seed: 32 random bytes.
+    /// Derives a key from a seed of 32 random bytes.
     pub fn new(seed: &[u8; 32]) -> Self {
         Self(Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a seed"))
     }
 
-    /// Its public key.
+    /// Returns the public key.
     pub fn public(&self) -> [u8; 32] {
         self.0.public_key().as_ref().try_into().expect("a public key has 32 bytes")
     }
 
-    /// The public key with its name.
+    /// Returns the verifier key with this name and signature type.
     pub fn verifier(&self, name: String, kind: KeyKind) -> VerifierKey {
         VerifierKey { name, kind, public: self.public() }
     }
@@ -111,7 +112,7 @@ impl SecretKey {
     /// Signs a text as the cosigner called `name`, at this time in s since the Unix epoch.
     pub fn cosign(&self, name: String, text: &str, at_s: u64) -> Signature {
         let key = self.verifier(name, KeyKind::Cosigner);
-        let signed = self.0.sign(cosigned(at_s, text).as_bytes());
+        let signed = self.0.sign(cosignature_message(at_s, text).as_bytes());
         let bytes = [&key.id(), &at_s.to_be_bytes()[..], signed.as_ref()].concat();
         Signature { name: key.name, bytes }
     }
@@ -126,25 +127,25 @@ pub struct Signature {
     pub bytes: Vec<u8>,
 }
 
-/// How a line with a signature begins.
+/// The prefix of a signature line.
 const DASH: &str = "\u{2014} ";
 
 impl Signature {
-    /// The time in a cosigner's signature, in s since the Unix epoch.
-    pub(super) fn at_s(&self) -> u64 {
+    /// Returns the timestamp of a cosignature, in seconds since the Unix epoch.
+    pub(super) fn timestamp_s(&self) -> u64 {
         let time = self.bytes.get(4..12).and_then(|bytes| bytes.try_into().ok());
         time.map_or(0, u64::from_be_bytes)
     }
 
-    /// Parses a line without its end.
+    /// Parses a signature line without its newline.
     pub(super) fn parse(line: &str) -> Option<Self> {
         let (name, bytes) = line.strip_prefix(DASH)?.split_once(' ')?;
-        // A key's id, and more.
+        // A 4-byte key id must be followed by a signature.
         let bytes = from_base64(bytes).filter(|bytes| bytes.len() > 4)?;
-        Some(Self { name: name_of(name)?, bytes })
+        Some(Self { name: parse_key_name(name)?, bytes })
     }
 
-    /// The line, with its end.
+    /// Formats the signature as a line, including the newline.
     pub(super) fn to_line(&self) -> String {
         format!("{DASH}{} {}\n", self.name, to_base64(&self.bytes))
     }
@@ -165,14 +166,14 @@ mod tests {
             let verifier = key.verifier(name(), kind);
             assert_eq!(VerifierKey::parse(&verifier.to_text()), Some(verifier.clone()));
             assert_eq!(Signature::parse(signature.to_line().trim_end()), Some(signature.clone()));
-            assert!(verifier.has_signed("text\n", &signature));
-            assert!(!verifier.has_signed("text", &signature));
-            assert!(!other.verifier(name(), kind).has_signed("text\n", &signature));
-            assert!(!key.verifier("other".to_owned(), kind).has_signed("text\n", &signature));
+            assert!(verifier.verify("text\n", &signature));
+            assert!(!verifier.verify("text", &signature));
+            assert!(!other.verifier(name(), kind).verify("text\n", &signature));
+            assert!(!key.verifier("other".to_owned(), kind).verify("text\n", &signature));
             for byte in 0..signature.bytes.len() {
                 let mut wrong = signature.clone();
                 wrong.bytes[byte] ^= 1;
-                assert!(!verifier.has_signed("text\n", &wrong), "byte {byte}");
+                assert!(!verifier.verify("text\n", &wrong), "byte {byte}");
             }
         }
     }
@@ -187,7 +188,7 @@ mod tests {
         let signature = Signature::parse(&format!("{DASH}{signature}")).unwrap();
         let text = "If you think cryptography is the answer to your problem,\n\
                     then you don't know what your problem is.\n";
-        assert!(key.has_signed(text, &signature));
+        assert!(key.verify(text, &signature));
         assert_eq!(
             VerifierKey::parse(
                 "PeterNeumann+c74f20a4+ARpc2QcUPDhMQegwxbzhKqiBfsVkmqq/LDE4izWy10TW"

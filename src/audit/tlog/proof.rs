@@ -1,21 +1,21 @@
-//! Proofs that a log has an entry, which can be verified offline: c2sp.org/tlog-proof.
+//! Inclusion proofs that can be verified offline: c2sp.org/tlog-proof.
 
 use super::checkpoint::SignedCheckpoint;
-use super::tree::{Hash, includes, leaf_hash};
-use super::{from_base64, hash_from_base64, number, to_base64};
+use super::tree::{Hash, leaf_hash, verify_inclusion};
+use super::{from_base64, hash_from_base64, parse_decimal, to_base64};
 
 const HEADER: &str = "c2sp.org/tlog-proof@v1";
 
-/// A proof that a tree has a leaf.
+/// An inclusion proof, with the signed checkpoint that it refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
-    /// What the leaf can be computed from. Not signed.
+    /// Unsigned data from which the leaf can be computed.
     pub extra: Vec<u8>,
-    /// The leaf's number, from 0.
+    /// The zero-based index of the leaf.
     pub index: u64,
-    /// The hashes beside the path from the leaf to the root.
+    /// The sibling hashes on the path from the leaf to the root.
     pub hashes: Vec<Hash>,
-    /// The tree's size and root.
+    /// The checkpoint of the tree that includes the leaf.
     pub signed: SignedCheckpoint,
 }
 
@@ -29,12 +29,12 @@ impl Proof {
         }
         let extra = lines.next_if(|line| line.starts_with("extra "));
         let extra = extra.map_or(Some(Vec::new()), |line| from_base64(&line["extra ".len()..]))?;
-        let index = number(lines.next()?.strip_prefix("index ")?)?;
+        let index = parse_decimal(lines.next()?.strip_prefix("index ")?)?;
         let hashes = lines.map(hash_from_base64).collect::<Option<_>>()?;
         Some(Self { extra, index, hashes, signed: SignedCheckpoint::parse(signed)? })
     }
 
-    /// The file's text.
+    /// Formats the proof as a tlog-proof file.
     pub fn to_text(&self) -> String {
         let Self { extra, index, hashes, signed } = self;
         let extra = match extra.is_empty() {
@@ -45,10 +45,15 @@ impl Proof {
         format!("{HEADER}\n{extra}index {index}\n{hashes}\n{}", signed.to_text())
     }
 
-    /// Whether the tree of the checkpoint has this leaf. Does not verify the checkpoint's signatures.
-    pub fn has(&self, leaf: &[u8]) -> bool {
+    /// Returns true if the proof shows that the checkpoint's tree includes `leaf`. Does not verify signatures.
+    pub fn proves_inclusion(&self, leaf: &[u8]) -> bool {
         let checkpoint = &self.signed.checkpoint;
-        includes((checkpoint.size, &checkpoint.root), self.index, &leaf_hash(leaf), &self.hashes)
+        verify_inclusion(
+            (checkpoint.size, &checkpoint.root),
+            self.index,
+            &leaf_hash(leaf),
+            &self.hashes,
+        )
     }
 }
 
@@ -71,8 +76,8 @@ mod tests {
             let proof = Proof { extra, index: 0, hashes, signed: signed.clone() };
             let text = proof.to_text();
             assert_eq!(Proof::parse(&text), Some(proof.clone()), "{text}");
-            assert_eq!(proof.has(b"leaf"), proof.hashes.is_empty());
-            assert!(!proof.has(b"other"));
+            assert_eq!(proof.proves_inclusion(b"leaf"), proof.hashes.is_empty());
+            assert!(!proof.proves_inclusion(b"other"));
             for wrong in [
                 text.replace("index 0", "index 00"),
                 text.replace("@v1", "@v2"),

@@ -1,27 +1,27 @@
-//! Receipts: proofs whose `extra` has an audit entry.
+//! Receipts: inclusion proofs whose `extra` data contains an audit entry.
 //!
 //! `extra` is the salt and the entry's text. If the entry was imported, a line `imported <ms>` follows. If it was redacted,
 //! the receipt of the ledger's event about that follows, from a new line on.
 
 use super::entry::{Entry, Leaf, SALT_BYTES};
 use super::event::Event;
-use super::number;
 use super::origin::Origin;
+use super::parse_decimal;
 use super::proof::Proof;
 
-/// What a [`Proof`] of tallykeep is about.
+/// The contents of [`Proof::extra`] in a receipt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Extra {
-    /// The entry.
+    /// The entry whose inclusion is proven.
     pub entry: Entry,
-    /// The receipt of the event that has redacted it.
+    /// If the entry is redacted, the receipt of the ledger event that records the redaction.
     pub redaction: Option<Proof>,
 }
 
 const IMPORTED: &str = "imported ";
 
 impl Extra {
-    /// The bytes of [`Proof::extra`].
+    /// Serializes this value for [`Proof::extra`].
     pub fn to_bytes(&self) -> Vec<u8> {
         let Entry { salt, text, imported_ms } = &self.entry;
         let imported = imported_ms.map(|at_ms| format!("\n{IMPORTED}{at_ms}"));
@@ -32,7 +32,7 @@ impl Extra {
 
     /// Parses what [`Self::to_bytes`] writes.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        /// The first line, and what follows its end if it has one.
+        /// Splits `text` into its first line and, if there is a newline, the rest.
         fn line(text: &str) -> (&str, Option<&str>) {
             text.split_once('\n').map_or((text, None), |(line, rest)| (line, Some(rest)))
         }
@@ -40,7 +40,7 @@ impl Extra {
         let (text, rest) = line(std::str::from_utf8(rest).ok()?);
         let (imported_ms, rest) = match rest.and_then(|rest| rest.strip_prefix(IMPORTED)).map(line)
         {
-            Some((at_ms, rest)) => (Some(number(at_ms)?), rest),
+            Some((at_ms, rest)) => (Some(parse_decimal(at_ms)?), rest),
             None => (None, rest),
         };
         let redaction = match rest {
@@ -55,11 +55,11 @@ impl Proof {
     /// Returns the entry of this receipt, and its leaf. Does not verify the checkpoint's signatures.
     ///
     /// # Errors
-    /// One sentence, if the entry is malformed, or the checkpoint's tree does not contain it.
+    /// If the entry is malformed, or the checkpoint's tree does not include it.
     pub fn verify_entry(&self) -> Result<(Extra, Leaf), &'static str> {
         let extra = Extra::parse(&self.extra).ok_or("the receipt has no entry")?;
         let leaf = extra.entry.leaf()?;
-        match self.has(leaf.to_text().as_bytes()) {
+        match self.proves_inclusion(leaf.to_text().as_bytes()) {
             true => Ok((extra, leaf)),
             false => Err("the log does not have this entry, or its text was changed"),
         }

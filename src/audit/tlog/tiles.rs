@@ -1,18 +1,18 @@
 //! The files in which a tree is published: c2sp.org/tlog-tiles.
 
-use super::number;
+use super::parse_decimal;
 
-/// The height of a tile, as a power of two.
+/// Number of tree levels that a tile spans.
 pub const TILE_HEIGHT: u32 = 8;
 /// The number of hashes in a full tile.
 pub const TILE_WIDTH: u64 = 1 << TILE_HEIGHT;
 
-/// A tile: up to 256 hashes that are next to each other, or the entries of up to 256 leaves.
+/// Identifies a tile (up to 256 consecutive hashes) or an entry bundle (up to 256 leaves).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tile {
-    /// The level of its hashes; `None` for entries.
+    /// The tile's level, or `None` for an entry bundle.
     pub level: Option<u8>,
-    /// Its number in the level.
+    /// The tile's index within its level.
     pub index: u64,
     /// The number of hashes or entries, from 1 to 256.
     pub width: u64,
@@ -24,11 +24,11 @@ impl Tile {
         let (level, mut path) = path.split_once('/')?;
         let level = match level {
             "entries" => None,
-            level => Some(number(level).filter(|level| *level < 64)?.try_into().ok()?),
+            level => Some(parse_decimal(level).filter(|level| *level < 64)?.try_into().ok()?),
         };
         let mut width = TILE_WIDTH;
         if let Some((full, partial)) = path.split_once(".p/") {
-            width = number(partial).filter(|width| (1..TILE_WIDTH).contains(width))?;
+            width = parse_decimal(partial).filter(|width| (1..TILE_WIDTH).contains(width))?;
             path = full;
         }
         let mut index = 0u64;

@@ -1,8 +1,8 @@
 //! Merkle trees, as RFC 9162 (section 2.1) defines them: the hash of a tree with `n` leaves combines the hashes of its
 //! first `k` leaves and of the others, where `k` is the largest power of two below `n`.
 //!
-//! So a tree consists of complete subtrees, whose hashes never change when it grows. [`Frontier`] has those that are
-//! needed to append, and [`Tree`] reads those that a proof needs.
+//! A tree therefore consists of complete subtrees, whose hashes never change as it grows. [`Frontier`] stores the
+//! hashes needed to append, and [`Tree`] reads the hashes needed for a proof.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +16,7 @@ pub type Hash = [u8; 32];
 
 const HASH_BYTES: usize = size_of::<Hash>();
 
-/// The hash of a leaf with these bytes.
+/// Returns the Merkle leaf hash of `leaf`.
 pub fn leaf_hash(leaf: &[u8]) -> Hash {
     sha256([&[0], leaf])
 }
@@ -25,57 +25,57 @@ fn node_hash(left: &Hash, right: &Hash) -> Hash {
     sha256([&[1], left, right])
 }
 
-/// The largest power of two below `size`, which must be at least 2.
-fn split(size: u64) -> u64 {
+/// Returns the largest power of two below `size`, which must be at least 2.
+fn split_point(size: u64) -> u64 {
     1 << (size - 1).ilog2()
 }
 
-/// The roots of the complete subtrees of which a tree consists, the largest first: all that is needed to append, and to
-/// compute the tree's root.
+/// The root hashes of a tree's maximal complete subtrees, largest first (a compact range). They suffice to append
+/// leaves and to compute the tree's root hash.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frontier(#[serde(with = "serde_bytes")] Vec<u8>);
 
 impl Frontier {
-    /// The frontier of a tree with `size` leaves; `None` if that has another number of hashes.
+    /// Creates the frontier of a tree with `size` leaves. Returns `None` if the number of hashes does not match `size`.
     pub fn new(size: u64, hashes: &[Hash]) -> Option<Self> {
         (hashes.len() == size.count_ones() as usize).then(|| Self(hashes.concat()))
     }
 
-    /// The roots of the subtrees.
+    /// Returns the root hashes of the subtrees, largest first.
     pub fn hashes(&self) -> &[Hash] {
         self.0.as_chunks().0
     }
 
-    /// Appends the leaf with the number `index`, which is the tree's size so far. Calls `complete` with each subtree of
-    /// `256^level` leaves, `level > 0`, that this completes: its level, its number among those of this level, and its
-    /// root.
-    pub fn push(&mut self, index: u64, leaf: Hash, mut complete: impl FnMut(u8, u64, Hash)) {
+    /// Appends a leaf hash at `index`, which must be the tree's current size. For each subtree of `256^level` leaves
+    /// (`level > 0`) that the leaf completes, calls `on_subtree` with its level, its index in that level, and its root
+    /// hash.
+    pub fn push(&mut self, index: u64, leaf: Hash, mut on_subtree: impl FnMut(u8, u64, Hash)) {
         let mut root = leaf;
         for height in 1..=index.trailing_ones() {
             let left = self.0.split_off(self.0.len() - HASH_BYTES);
             root = node_hash(left[..].try_into().expect("a hash"), &root);
             if height % TILE_HEIGHT == 0 {
                 let level = u8::try_from(height / TILE_HEIGHT).expect("at most 64 / 8");
-                complete(level, index >> height, root);
+                on_subtree(level, index >> height, root);
             }
         }
         self.0.extend_from_slice(&root);
     }
 
-    /// The tree's root.
+    /// Returns the tree's root hash.
     pub fn root(&self) -> Hash {
         let Some((last, others)) = self.hashes().split_last() else { return sha256([]) };
         others.iter().rfold(*last, |right, left| node_hash(left, &right))
     }
 }
 
-/// Reads the hashes of a tree.
-pub trait Hashes {
-    /// The roots of `count` complete subtrees with `256^level` leaves each, beginning with number `first`. Those of level
-    /// 0 are the leaves' hashes.
+/// A source of a tree's stored hashes.
+pub trait HashReader {
+    /// Reads the root hashes of `count` complete subtrees of `256^level` leaves each, starting at index `first`. Level
+    /// 0 contains the leaf hashes.
     ///
     /// # Errors
-    /// If one of them cannot be read.
+    /// If a hash cannot be read.
     fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>>;
 }
 
@@ -83,7 +83,7 @@ pub trait Hashes {
 #[derive(Clone, Debug, Default)]
 pub struct MemoryTree {
     frontier: Frontier,
-    /// See [`Hashes::read`].
+    /// The hashes of each tile level. See [`HashReader::read`].
     levels: BTreeMap<u8, Vec<Hash>>,
 }
 
@@ -97,17 +97,17 @@ impl MemoryTree {
         });
     }
 
-    /// The number of leaves.
+    /// Returns the number of leaves.
     pub fn size(&self) -> u64 {
         self.level(0).len() as u64
     }
 
-    /// The hash of a leaf.
+    /// Returns the hash of the leaf at `index`.
     pub fn leaf(&self, index: u64) -> Option<Hash> {
         self.level(0).get(usize::try_from(index).ok()?).copied()
     }
 
-    /// The root of the first `size` leaves; `None` if there are fewer.
+    /// Returns the root hash of the first `size` leaves, or `None` if the tree is smaller.
     pub fn root_at(&self, size: u64) -> Option<Hash> {
         (size <= self.size()).then(|| Tree::new(self, size).root().ok())?
     }
@@ -117,66 +117,66 @@ impl MemoryTree {
     }
 }
 
-impl Hashes for &MemoryTree {
+impl HashReader for &MemoryTree {
     fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
         let hashes = self.level(level).get(first as usize..first as usize + count);
         Ok(hashes.ok_or(io::ErrorKind::InvalidInput)?.to_vec())
     }
 }
 
-/// The first `size` leaves of a tree, of which it reads what a proof needs.
+/// Builds proofs for the first `size` leaves of a tree, reading tiles on demand.
 pub struct Tree<H> {
     hashes: H,
     size: u64,
-    /// The tiles that were read, by level and number.
+    /// Cache of the tiles read so far, by level and index.
     tiles: BTreeMap<(u8, u64), Vec<Hash>>,
 }
 
-impl<H: Hashes> Tree<H> {
-    /// The tree with the first `size` leaves of `hashes`, which may have more.
+impl<H: HashReader> Tree<H> {
+    /// Creates a view of the first `size` leaves of `hashes`, which may contain more.
     pub fn new(hashes: H, size: u64) -> Self {
         Self { hashes, size, tiles: BTreeMap::new() }
     }
 
-    /// The tree's root.
+    /// Computes the tree's root hash.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// If the tree cannot be read.
     pub fn root(&mut self) -> io::Result<Hash> {
         match self.size {
             0 => Ok(Frontier::default().root()),
-            size => self.root_of(0, size),
+            size => self.range_root(0, size),
         }
     }
 
-    /// What is needed to append to this tree.
+    /// Computes the tree's frontier, which is needed to append to it.
     ///
     /// # Errors
     /// If the tree cannot be read.
     pub fn frontier(&mut self) -> io::Result<Frontier> {
         let size = self.size;
         let heights = (0..u64::BITS).rev().filter(|height| size >> height & 1 == 1);
-        let hashes = heights.map(|height| self.subtree(height, (size >> height) - 1));
+        let hashes = heights.map(|height| self.subtree_root(height, (size >> height) - 1));
         Ok(Frontier(hashes.collect::<io::Result<Vec<_>>>()?.concat()))
     }
 
-    /// The proof that leaf `index` is in this tree, for [`includes`]: at most 64 hashes.
+    /// Builds the inclusion proof for leaf `index`: at most 64 hashes. See [`verify_inclusion`].
     ///
     /// # Errors
     /// If the tree cannot be read. `InvalidInput` if it has no such leaf.
-    pub fn inclusion(&mut self, index: u64) -> io::Result<Vec<Hash>> {
+    pub fn inclusion_proof(&mut self, index: u64) -> io::Result<Vec<Hash>> {
         if index >= self.size {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let (mut from, mut to) = (0, self.size);
         let mut proof = Vec::new();
         while to - from > 1 {
-            let middle = from + split(to - from);
+            let middle = from + split_point(to - from);
             if index < middle {
-                proof.push(self.root_of(middle, to)?);
+                proof.push(self.range_root(middle, to)?);
                 to = middle;
             } else {
-                proof.push(self.root_of(from, middle)?);
+                proof.push(self.range_root(from, middle)?);
                 from = middle;
             }
         }
@@ -184,11 +184,12 @@ impl<H: Hashes> Tree<H> {
         Ok(proof)
     }
 
-    /// The proof that this tree begins with the tree of the first `size` leaves, for [`is_prefix`]: at most 65 hashes.
+    /// Builds the consistency proof from the tree of the first `size` leaves to this tree: at most 65 hashes. See
+    /// [`verify_consistency`].
     ///
     /// # Errors
     /// If the tree cannot be read. `InvalidInput` if it has fewer leaves.
-    pub fn consistency(&mut self, size: u64) -> io::Result<Vec<Hash>> {
+    pub fn consistency_proof(&mut self, size: u64) -> io::Result<Vec<Hash>> {
         if size > self.size {
             return Err(io::ErrorKind::InvalidInput.into());
         }
@@ -198,41 +199,41 @@ impl<H: Hashes> Tree<H> {
         }
         let (mut from, mut to) = (0, self.size);
         while size != to {
-            let middle = from + split(to - from);
+            let middle = from + split_point(to - from);
             if size <= middle {
-                proof.push(self.root_of(middle, to)?);
+                proof.push(self.range_root(middle, to)?);
                 to = middle;
             } else {
-                proof.push(self.root_of(from, middle)?);
+                proof.push(self.range_root(from, middle)?);
                 from = middle;
             }
         }
-        // If it begins at the first leaf, the verifier knows this hash: it is the root of the smaller tree.
+        // If the subtree starts at the first leaf, its hash is the old root, which the verifier already knows.
         if from > 0 {
-            proof.push(self.root_of(from, to)?);
+            proof.push(self.range_root(from, to)?);
         }
         proof.reverse();
         Ok(proof)
     }
 
-    /// The root of the leaves from `from` up to `to`, as the definition splits the tree.
-    fn root_of(&mut self, from: u64, to: u64) -> io::Result<Hash> {
+    /// Computes the root hash of the leaves `from..to`, which must form a subtree as RFC 9162 splits the tree.
+    fn range_root(&mut self, from: u64, to: u64) -> io::Result<Hash> {
         let size = to - from;
         if size.is_power_of_two() {
-            return self.subtree(size.ilog2(), from / size);
+            return self.subtree_root(size.ilog2(), from / size);
         }
-        let middle = from + split(size);
-        let (left, right) = (self.root_of(from, middle)?, self.root_of(middle, to)?);
+        let middle = from + split_point(size);
+        let (left, right) = (self.range_root(from, middle)?, self.range_root(middle, to)?);
         Ok(node_hash(&left, &right))
     }
 
-    /// The root of the complete subtree with `2^height` leaves that has number `index` among those.
-    fn subtree(&mut self, height: u32, index: u64) -> io::Result<Hash> {
+    /// Computes the root hash of the `index`-th complete subtree of `2^height` leaves.
+    fn subtree_root(&mut self, height: u32, index: u64) -> io::Result<Hash> {
         let (level, height) = (height / TILE_HEIGHT, height % TILE_HEIGHT);
         let (first, count) = (index << height, 1usize << height);
         let (tile, within) = (first / TILE_WIDTH, first % TILE_WIDTH);
         let level = u8::try_from(level).expect("at most 64 / 8");
-        let hashes = self.tile(level, tile)?;
+        let hashes = self.load_tile(level, tile)?;
         let within = usize::try_from(within).expect("below 256");
         let mut roots =
             hashes.get(within..within + count).ok_or(io::ErrorKind::InvalidData)?.to_vec();
@@ -243,7 +244,7 @@ impl<H: Hashes> Tree<H> {
         Ok(roots[0])
     }
 
-    fn tile(&mut self, level: u8, tile: u64) -> io::Result<&[Hash]> {
+    fn load_tile(&mut self, level: u8, tile: u64) -> io::Result<&[Hash]> {
         let hashes = match self.tiles.entry((level, tile)) {
             std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
             std::collections::btree_map::Entry::Vacant(place) => {
@@ -258,22 +259,27 @@ impl<H: Hashes> Tree<H> {
     }
 }
 
-/// Whether the proof shows that leaf `index` of the tree with this size and root has this hash. RFC 9162, section
-/// 2.1.3.2.
-pub fn includes((size, root): (u64, &Hash), index: u64, leaf: &Hash, proof: &[Hash]) -> bool {
+/// Returns true if `proof` shows that the tree with this size and root includes the leaf hash at `index`. RFC 9162,
+/// section 2.1.3.2.
+pub fn verify_inclusion(
+    (size, root): (u64, &Hash),
+    index: u64,
+    leaf: &Hash,
+    proof: &[Hash],
+) -> bool {
     if index >= size {
         return false;
     }
     let mut found = *leaf;
-    let reaches_root = climb(index, size - 1, proof, |hash, is_left| {
+    let reaches_root = walk_proof(index, size - 1, proof, |hash, is_left| {
         found = if is_left { node_hash(hash, &found) } else { node_hash(&found, hash) };
     });
     reaches_root && found == *root
 }
 
-/// Whether the proof shows that the tree `new` begins with the leaves of the tree `old`, each a size and a root. RFC 9162,
-/// section 2.1.4.2.
-pub fn is_prefix(old: (u64, &Hash), new: (u64, &Hash), proof: &[Hash]) -> bool {
+/// Returns true if `proof` shows that the tree `old` is a prefix of the tree `new`. Each is given as a size and a root
+/// hash. RFC 9162, section 2.1.4.2.
+pub fn verify_consistency(old: (u64, &Hash), new: (u64, &Hash), proof: &[Hash]) -> bool {
     let ((old_size, old_root), (new_size, new_root)) = (old, new);
     if old_size == 0 || old_size == new_size {
         return proof.is_empty() && (old_size == 0 || old_root == new_root);
@@ -287,7 +293,7 @@ pub fn is_prefix(old: (u64, &Hash), new: (u64, &Hash), proof: &[Hash]) -> bool {
     let complete = (old_size - 1).trailing_ones();
     let (index, last) = ((old_size - 1) >> complete, (new_size - 1) >> complete);
     let (mut old_found, mut new_found) = (*first, *first);
-    let reaches_root = climb(index, last, hashes, |hash, is_left| {
+    let reaches_root = walk_proof(index, last, hashes, |hash, is_left| {
         if is_left {
             old_found = node_hash(hash, &old_found);
             new_found = node_hash(hash, &new_found);
@@ -300,7 +306,7 @@ pub fn is_prefix(old: (u64, &Hash), new: (u64, &Hash), proof: &[Hash]) -> bool {
 
 /// Follows a proof from node `index` of a level, whose last node is `last`, towards the root. Calls `combine` with each
 /// hash, and with whether it is the left sibling. Returns whether the proof ends exactly at the root.
-fn climb<'a>(
+fn walk_proof<'a>(
     mut index: u64,
     mut last: u64,
     proof: impl IntoIterator<Item = &'a Hash>,
@@ -313,7 +319,7 @@ fn climb<'a>(
         let is_left = index % 2 == 1 || index == last;
         combine(hash, is_left);
         if is_left {
-            // Without a right neighbour, a hash goes up unchanged until it is a right one itself.
+            // A node without a right sibling moves up unchanged until it is a right child.
             let alone = index.trailing_zeros();
             (index, last) = (index >> alone, last >> alone);
         }
@@ -336,8 +342,8 @@ mod tests {
         tree
     }
 
-    /// The same tree by another implementation.
-    fn expected(size: u64) -> MemoryBackedTree<Sha256, Vec<u8>> {
+    /// Builds the tree of [`tree_of`] with an independent implementation.
+    fn reference_tree(size: u64) -> MemoryBackedTree<Sha256, Vec<u8>> {
         let mut tree = MemoryBackedTree::new();
         (0..size).for_each(|index| tree.push(index.to_be_bytes().to_vec()));
         tree
@@ -350,31 +356,31 @@ mod tests {
         fn roots_and_proofs_are_those_of_another_implementation(
             (size, index, old) in (1u64..1500).prop_flat_map(|size| (Just(size), 0..size, 0..=size)),
         ) {
-            let (stored, expected) = (tree_of(size), expected(size));
+            let (stored, expected) = (tree_of(size), reference_tree(size));
             let root: Hash = (*expected.root().as_bytes()).into();
             prop_assert_eq!(stored.frontier.root(), root);
             let mut tree = Tree::new(&stored, size);
             prop_assert_eq!(tree.root().unwrap(), root);
 
-            let proof = tree.inclusion(index).unwrap();
+            let proof = tree.inclusion_proof(index).unwrap();
             let theirs = expected.prove_inclusion(usize::try_from(index).unwrap());
             prop_assert_eq!(proof.concat(), theirs.as_bytes());
             let leaf = stored.leaf(index).unwrap();
-            prop_assert!(includes((size, &root), index, &leaf, &proof));
+            prop_assert!(verify_inclusion((size, &root), index, &leaf, &proof));
             for wrong in [index + 1, index.wrapping_sub(1), index ^ 4] {
-                prop_assert!(!includes((size, &root), wrong, &leaf, &proof));
+                prop_assert!(!verify_inclusion((size, &root), wrong, &leaf, &proof));
             }
 
             let old_root = Tree::new(&stored, old).root().unwrap();
-            let proof = tree.consistency(old).unwrap();
-            prop_assert!(is_prefix((old, &old_root), (size, &root), &proof));
+            let proof = tree.consistency_proof(old).unwrap();
+            prop_assert!(verify_consistency((old, &old_root), (size, &root), &proof));
             if 0 < old && old < size {
                 let added = usize::try_from(size - old).unwrap();
                 let theirs = expected.prove_consistency(added);
                 prop_assert_eq!(proof.concat(), theirs.as_bytes());
-                prop_assert!(!is_prefix((old, &leaf), (size, &root), &proof));
-                prop_assert!(!is_prefix((old, &old_root), (size, &leaf), &proof));
-                prop_assert!(!is_prefix((old, &old_root), (size, &root), &proof[1..]));
+                prop_assert!(!verify_consistency((old, &leaf), (size, &root), &proof));
+                prop_assert!(!verify_consistency((old, &old_root), (size, &leaf), &proof));
+                prop_assert!(!verify_consistency((old, &old_root), (size, &root), &proof[1..]));
             }
         }
     }
@@ -391,11 +397,11 @@ mod tests {
         let root = tree.root().unwrap();
         assert_eq!(root, stored.frontier.root());
         for index in [0, 255, 256, 65_535, 65_536, 69_999] {
-            let proof = tree.inclusion(index).unwrap();
+            let proof = tree.inclusion_proof(index).unwrap();
             let leaf = leaf_hash(&index.to_be_bytes());
-            assert!(includes((70_000, &root), index, &leaf, &proof));
+            assert!(verify_inclusion((70_000, &root), index, &leaf, &proof));
         }
-        assert!(tree.inclusion(70_000).is_err() && tree.consistency(70_001).is_err());
+        assert!(tree.inclusion_proof(70_000).is_err() && tree.consistency_proof(70_001).is_err());
     }
 
     #[test]
@@ -403,6 +409,6 @@ mod tests {
         let root = Frontier::default().root();
         assert_eq!(root[..4], [0xe3, 0xb0, 0xc4, 0x42]);
         assert_eq!(Tree::new(&tree_of(0), 0).root().unwrap(), root);
-        assert!(!includes((0, &root), 0, &root, &[]));
+        assert!(!verify_inclusion((0, &root), 0, &root, &[]));
     }
 }

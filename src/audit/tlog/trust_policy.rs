@@ -1,13 +1,13 @@
-//! Trust policies: whose signatures make a checkpoint valid: c2sp.org/tlog-policy.
+//! Trust policies, which specify the signatures that a valid checkpoint needs: c2sp.org/tlog-policy.
 
 use std::collections::BTreeMap;
 
 use super::checkpoint::SignedCheckpoint;
 use super::note::{KeyKind, VerifierKey};
-use super::number;
 use super::origin::Origin;
+use super::parse_decimal;
 
-/// The logs, the witnesses, and how many of them must have signed.
+/// The trusted keys of logs and witnesses, and the quorum of witnesses that must cosign a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrustPolicy {
     logs: Vec<VerifierKey>,
@@ -17,14 +17,14 @@ pub struct TrustPolicy {
     quorum: Option<String>,
 }
 
-/// A witness that has signed.
+/// A verified cosignature: which witness signed, and when.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cosigned {
+pub struct Cosignature {
     /// The witness's name.
     pub name: String,
-    /// Its Ed25519 key.
+    /// The witness's public Ed25519 key.
     pub public: [u8; 32],
-    /// When it has signed, in s since the Unix epoch.
+    /// The cosignature's timestamp, in seconds since the Unix epoch.
     pub at_s: u64,
 }
 
@@ -36,7 +36,7 @@ enum Rule {
 }
 
 impl TrustPolicy {
-    /// The trust policy of a log that a majority of these witnesses must have cosigned.
+    /// Creates a trust policy that requires the log's signature and cosignatures from a majority of `witnesses`.
     pub fn majority(log: VerifierKey, witnesses: Vec<VerifierKey>) -> Self {
         let names: Vec<_> = (1..=witnesses.len()).map(|number| format!("node{number}")).collect();
         let group = Rule::Group(witnesses.len() / 2 + 1, names.clone());
@@ -46,8 +46,8 @@ impl TrustPolicy {
         Self { logs: vec![log], rules, quorum: Some("majority".to_owned()) }
     }
 
-    /// This trust policy of [`Self::majority`], which also demands a majority of these outside witnesses, if there are any. Two
-    /// majorities have a witness in common, who does not cosign two histories.
+    /// Extends a [`Self::majority`] policy to also require a majority of these external witnesses, if there are any.
+    /// Any two majorities share a witness, which does not cosign two different histories.
     #[must_use]
     pub fn with_witnesses(mut self, witnesses: Vec<VerifierKey>) -> Self {
         if witnesses.is_empty() {
@@ -67,7 +67,7 @@ impl TrustPolicy {
     /// Parses a trust policy file.
     ///
     /// # Errors
-    /// One sentence that names the line.
+    /// A message with the number of the invalid line.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut policy = Self { logs: Vec::new(), rules: Vec::new(), quorum: None };
         let mut has_quorum = false;
@@ -80,21 +80,21 @@ impl TrustPolicy {
                 [] => Ok(()),
                 [word, ..] if word.starts_with('#') => Ok(()),
                 ["log", key] | ["log", key, _] => {
-                    policy.new_key(key, KeyKind::Log).map(|key| policy.logs.push(key))
+                    policy.parse_key(key, KeyKind::Log).map(|key| policy.logs.push(key))
                 }
                 ["witness", name, key] | ["witness", name, key, _] => policy
-                    .new_key(key, KeyKind::Cosigner)
-                    .and_then(|key| policy.add(name, Rule::Witness(key))),
-                ["group", name, needed, ref members @ ..] => {
-                    policy.new_group(needed, members).and_then(|group| policy.add(name, group))
-                }
+                    .parse_key(key, KeyKind::Cosigner)
+                    .and_then(|key| policy.add_rule(name, Rule::Witness(key))),
+                ["group", name, needed, ref members @ ..] => policy
+                    .parse_group(needed, members)
+                    .and_then(|group| policy.add_rule(name, group)),
                 ["quorum", _] if has_quorum => Err("there is a quorum already"),
-                ["quorum", name] if name == "none" || policy.has(name) => {
+                ["quorum", name] if name == "none" || policy.has_rule(name) => {
                     has_quorum = true;
                     policy.quorum = (name != "none").then(|| name.to_owned());
                     Ok(())
                 }
-                ["quorum", _] => Err("no witness or group before has this name"),
+                ["quorum", _] => Err("no earlier witness or group has this name"),
                 _ => Err("expected log, witness, group or quorum, with its arguments"),
             };
             read.map_err(|why| format!("line {number} of the trust policy is invalid: {why}"))?;
@@ -106,20 +106,20 @@ impl TrustPolicy {
         }
     }
 
-    fn has(&self, name: &str) -> bool {
+    fn has_rule(&self, name: &str) -> bool {
         self.rules.iter().any(|(known, _)| known == name)
     }
 
-    fn add(&mut self, name: &str, rule: Rule) -> Result<(), &'static str> {
-        if name == "none" || self.has(name) {
+    fn add_rule(&mut self, name: &str, rule: Rule) -> Result<(), &'static str> {
+        if name == "none" || self.has_rule(name) {
             return Err("this name is taken");
         }
         self.rules.push((name.to_owned(), rule));
         Ok(())
     }
 
-    /// A key that is listed twice would count twice.
-    fn new_key(&self, text: &str, kind: KeyKind) -> Result<VerifierKey, &'static str> {
+    /// Parses a key. Rejects a key that is already listed, because it would count twice.
+    fn parse_key(&self, text: &str, kind: KeyKind) -> Result<VerifierKey, &'static str> {
         let key = VerifierKey::parse(text).filter(|key| key.kind == kind).ok_or("malformed key")?;
         match self.logs.iter().chain(self.witnesses()).any(|known| known.public == key.public) {
             true => Err("this key is listed twice"),
@@ -127,15 +127,15 @@ impl TrustPolicy {
         }
     }
 
-    /// So would a member that is listed twice, also in two groups.
-    fn new_group(&self, needed: &str, members: &[&str]) -> Result<Rule, &'static str> {
+    /// Parses a group. Rejects a member that is already in this or another group, because it would count twice.
+    fn parse_group(&self, needed: &str, members: &[&str]) -> Result<Rule, &'static str> {
         let is_member = |name: &str| {
             let is_in = |rule: &Rule| matches!(rule, Rule::Group(_, all) if all.iter().any(|one| one == name));
             self.rules.iter().any(|(_, rule)| is_in(rule))
         };
         for (before, member) in members.iter().enumerate() {
-            if !self.has(member) {
-                return Err("no witness or group before has the name of this member");
+            if !self.has_rule(member) {
+                return Err("no earlier witness or group has the name of this member");
             }
             if members[..before].contains(member) || is_member(member) {
                 return Err("a member is listed twice");
@@ -144,14 +144,14 @@ impl TrustPolicy {
         let needed = match needed {
             "all" => Some(members.len()),
             "any" => Some(1),
-            needed => number(needed).and_then(|needed| needed.try_into().ok()),
+            needed => parse_decimal(needed).and_then(|needed| needed.try_into().ok()),
         };
         let needed = needed.filter(|needed| (1..=members.len()).contains(needed));
         let needed = needed.ok_or("expected all, any, or a number up to that of the members")?;
         Ok(Rule::Group(needed, members.iter().map(|&member| member.to_owned()).collect()))
     }
 
-    /// The keys of the witnesses, which include the nodes.
+    /// Returns the keys of all witnesses, including the nodes.
     pub fn witnesses(&self) -> impl Iterator<Item = &VerifierKey> {
         self.rules.iter().filter_map(|(_, rule)| match rule {
             Rule::Witness(key) => Some(key),
@@ -182,13 +182,13 @@ impl TrustPolicy {
         logs.chain(rules).collect::<String>() + &format!("quorum {quorum}\n")
     }
 
-    /// Returns the witnesses that have cosigned a checkpoint.
+    /// Verifies a checkpoint's signatures and the quorum. Returns the cosignatures of the trust policy's witnesses.
     ///
     /// # Errors
-    /// One sentence, if there are too few, or as [`Self::cosigners`].
-    pub fn check(&self, signed: &SignedCheckpoint) -> Result<Vec<Cosigned>, String> {
+    /// If the quorum is not met, or as [`Self::cosigners`].
+    pub fn check(&self, signed: &SignedCheckpoint) -> Result<Vec<Cosignature>, String> {
         let cosigned = self.cosigners(signed)?;
-        if !self.is_met_by(&cosigned) {
+        if !self.has_quorum(&cosigned) {
             let count = cosigned.len();
             return Err(format!(
                 "too few witnesses of the trust policy have signed this checkpoint: {count}"
@@ -197,11 +197,12 @@ impl TrustPolicy {
         Ok(cosigned)
     }
 
-    /// The same, however few they are. Signatures by other keys are ignored.
+    /// Verifies a checkpoint's signatures, and returns the cosignatures without requiring a quorum. Ignores unknown
+    /// keys.
     ///
     /// # Errors
-    /// One sentence, if none of the logs has signed, or a signature by a key of the trust policy is invalid.
-    pub fn cosigners(&self, signed: &SignedCheckpoint) -> Result<Vec<Cosigned>, String> {
+    /// If no trusted log has signed, or a signature by a trusted key is invalid.
+    pub fn cosigners(&self, signed: &SignedCheckpoint) -> Result<Vec<Cosignature>, String> {
         let origin = &signed.checkpoint.origin;
         let cosigned = self.check_signatures(signed)?;
         cosigned.ok_or_else(|| {
@@ -209,50 +210,50 @@ impl TrustPolicy {
         })
     }
 
-    /// The same, but `None` if none of the logs has signed.
+    /// Like [`Self::cosigners`], but returns `None` if no trusted log has signed.
     ///
     /// # Errors
-    /// One sentence, if a signature by a key of the trust policy is invalid.
+    /// If a signature by a trusted key is invalid.
     pub fn check_signatures(
         &self,
         signed: &SignedCheckpoint,
-    ) -> Result<Option<Vec<Cosigned>>, String> {
+    ) -> Result<Option<Vec<Cosignature>>, String> {
         let SignedCheckpoint { checkpoint, signatures } = signed;
         let (origin, text) = (&checkpoint.origin, checkpoint.text());
         let (mut has_log, mut cosigned) = (false, Vec::new());
         let logs: Vec<_> = self.log_keys(origin).collect();
         for key in logs.iter().chain(self.witnesses()) {
-            let Some(signature) = signatures.iter().find(|one| key.is_named_by(one)) else {
+            let Some(signature) = signatures.iter().find(|one| key.matches_id(one)) else {
                 continue;
             };
-            if !key.has_signed(&text, signature) {
+            if !key.verify(&text, signature) {
                 return Err(format!("the signature of {} is invalid", key.name));
             }
             let (name, public) = (key.name.clone(), key.public);
             match key.kind {
                 KeyKind::Log => has_log = true,
                 KeyKind::Cosigner => {
-                    cosigned.push(Cosigned { name, public, at_s: signature.at_s() })
+                    cosigned.push(Cosignature { name, public, at_s: signature.timestamp_s() })
                 }
             }
         }
         Ok(has_log.then_some(cosigned))
     }
 
-    /// Whether these witnesses are a quorum.
-    pub fn is_met_by(&self, cosigned: &[Cosigned]) -> bool {
+    /// Returns true if these cosignatures satisfy the quorum.
+    pub fn has_quorum(&self, cosigned: &[Cosignature]) -> bool {
         // Whether each witness has signed, and each group has enough members that did.
-        let mut held = BTreeMap::<&str, bool>::new();
+        let mut satisfied = BTreeMap::<&str, bool>::new();
         for (name, rule) in &self.rules {
-            let holds = match rule {
+            let is_met = match rule {
                 Rule::Witness(key) => cosigned.iter().any(|one| one.public == key.public),
                 Rule::Group(needed, members) => {
-                    members.iter().filter(|member| held[member.as_str()]).count() >= *needed
+                    members.iter().filter(|member| satisfied[member.as_str()]).count() >= *needed
                 }
             };
-            held.insert(name, holds);
+            satisfied.insert(name, is_met);
         }
-        self.quorum.as_ref().is_none_or(|quorum| held[quorum.as_str()])
+        self.quorum.as_ref().is_none_or(|quorum| satisfied[quorum.as_str()])
     }
 }
 
@@ -285,7 +286,7 @@ mod tests {
         let check = |signatures| {
             policy.check(&SignedCheckpoint { checkpoint: checkpoint.clone(), signatures })
         };
-        let cosigned = [1, 3].map(|id| Cosigned {
+        let cosigned = [1, 3].map(|id| Cosignature {
             name: format!("c/node{id}"),
             public: nodes[id - 1].public(),
             at_s: 1,
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_policy_is_refused_with_its_line() {
+    fn an_invalid_policy_is_rejected_with_its_line() {
         let text = policy().to_text();
         for (wrong, why) in [
             (text.replace("quorum majority\n", ""), "no line `quorum`"),

@@ -1,27 +1,27 @@
 //! The entries of the usage logs, in which the nodes record what metered limits have granted.
 //!
-//! One is an audit entry whose `type` is the policy's type, whose `userId` is the identifier, and whose `action` is the name
-//! of a variant of [`Action`]. Its `details` have the fields of the [`Period`] and of that variant.
+//! Each is an audit entry whose `type` is the policy's type, whose `userId` is the identifier, and whose `action` is
+//! the name of a variant of [`Action`]. Its `details` contain the fields of the [`Period`] and of that variant.
 
 use serde::{Deserialize, Serialize};
 
 /// The binding under which clients read the usage logs.
 pub const BINDING: &str = "tallykeep.usage";
 
-/// The members of an entry after `id` and `timestamp`.
+/// The JSON fields of a usage log entry, except for `id` and `timestamp`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct UsageEntry {
     /// The policy's type.
     pub r#type: String,
-    /// What has happened.
+    /// The event that the entry records.
     #[serde(flatten)]
     pub action: Action,
     /// The identifier.
     pub user_id: String,
 }
 
-/// One period of one limit. With the type and the identifier, it names a statement.
+/// One period of one limit. Together with the policy type and the identifier, it identifies a statement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Period {
@@ -31,15 +31,15 @@ pub struct Period {
     pub limit: String,
     /// When the period begins, in ms since the Unix epoch.
     pub start_time: u64,
-    /// When the next one begins.
+    /// When the next period begins, in ms since the Unix epoch.
     pub end_time: u64,
 }
 
-/// What an entry records.
+/// The event that a usage log entry records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", content = "details", rename_all = "snake_case")]
 pub enum Action {
-    /// A period is over. There is one for each period in which the identifier was granted a request.
+    /// A period has ended. One statement is written for each period in which the identifier was granted a request.
     Statement {
         /// The period.
         #[serde(flatten)]
@@ -48,21 +48,22 @@ pub enum Action {
         quota: Option<u64>,
         /// The cost of all admitted checks, charges and committed reservations.
         granted: u64,
-        /// The sum of the corrections for [`Reason::Refund`], without its sign.
+        /// The absolute value of the sum of the corrections for [`Reason::Refund`].
         refunded: u64,
-        /// The same for [`Reason::Reset`].
+        /// The absolute value of the sum of the corrections for [`Reason::Reset`].
         reset: u64,
         /// `granted - refunded - reset`.
         total: u64,
     },
-    /// The total of an open period was lowered, or some of that was undone. Its statement includes this.
+    /// The total of an open period was lowered, or such a reduction was undone. The period's statement includes the
+    /// amount.
     Correction {
         /// The period.
         #[serde(flatten)]
         period: Period,
-        /// Why.
+        /// The reason for the correction.
         reason: Reason,
-        /// What is added to the total.
+        /// The amount added to the total.
         amount: i64,
     },
     /// After the statement, a reservation was settled, or the clock was set back into the period.
@@ -70,19 +71,19 @@ pub enum Action {
         /// The period.
         #[serde(flatten)]
         period: Period,
-        /// What is added to the statement's total.
+        /// The amount added to the statement's total.
         amount: i64,
     },
-    /// The total has reached a share of the limit.
+    /// The total has reached a percentage of the limit.
     Threshold {
         /// The period.
         #[serde(flatten)]
         period: Period,
-        /// The share.
+        /// The percentage that was reached.
         percent: u16,
         /// The limit.
         quota: u64,
-        /// The total after the request that has reached it.
+        /// The total after the request that reached the threshold.
         total: u64,
     },
 }
@@ -91,14 +92,14 @@ pub enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reason {
-    /// Requests were given back.
+    /// Requests were refunded.
     Refund,
     /// The count was reset.
     Reset,
 }
 
 impl Action {
-    /// The entry's `action`.
+    /// Returns the value of the entry's `action` field.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Statement { .. } => STATEMENT,
@@ -108,7 +109,7 @@ impl Action {
         }
     }
 
-    /// The period that it is about.
+    /// Returns the period that the entry refers to.
     pub fn period(&self) -> &Period {
         let (Self::Statement { period, .. }
         | Self::Correction { period, .. }
@@ -120,17 +121,17 @@ impl Action {
 
 /// The `action` of an [`Action::Statement`].
 pub const STATEMENT: &str = "statement";
-/// That of an [`Action::LateCorrection`].
+/// The `action` of an [`Action::LateCorrection`].
 pub const LATE_CORRECTION: &str = "late_correction";
 
 impl UsageEntry {
-    /// The members, without braces.
-    pub fn members(&self) -> String {
+    /// Serializes the entry's JSON fields, without braces.
+    pub fn json_fields(&self) -> String {
         let object = serde_json::to_string(self).expect("an entry has only numbers and strings");
         object[1..object.len() - 1].to_owned()
     }
 
-    /// Reads the text of an entry. `None` if it is not one of these, such as a redacted one.
+    /// Parses the text of an entry. Returns `None` if it is not a usage entry, for example because it is redacted.
     pub fn parse(text: &[u8]) -> Option<Self> {
         serde_json::from_slice(text).ok()
     }

@@ -6,31 +6,31 @@ use std::path::Path;
 
 use tallykeep_tlog::bundle::Header;
 use tallykeep_tlog::{
-    Checkpoint, Cosigned, Event, Extra, Hash, Leaf, Origin, Proof, SignedCheckpoint, TrustPolicy,
+    Checkpoint, Cosignature, Event, Extra, Hash, Leaf, Origin, Proof, SignedCheckpoint, TrustPolicy,
 };
 
 use super::input::{Input, Kind};
 use super::ledger::Ledger;
-use super::records::{Log, Moment, Records};
-use super::{Period, cosigners, origin};
+use super::records::{EventTime, Log, Records};
+use super::{Period, cosigners, parse_origin};
 
 /// Why a checkpoint is trusted.
 #[derive(Clone)]
 pub(super) enum Trust {
-    /// The ledger has it.
+    /// The ledger records the checkpoint.
     Ledger,
-    /// The trust policy's quorum has signed it.
-    Signed(Vec<Cosigned>),
+    /// The trust policy's quorum has cosigned the checkpoint.
+    Signed(Vec<Cosignature>),
 }
 
-/// A log: the origin of its ledger, and its number.
+/// Identifies a log by the origin of its ledger and its shard number.
 pub(super) type LogKey = (String, u64);
 
-/// What the files have proven.
+/// The receipts and logs that have passed verification.
 #[derive(Default)]
-pub(super) struct Checked<'a> {
+pub(super) struct VerifiedFiles<'a> {
     pub receipts: Vec<Receipt<'a>>,
-    pub logs: BTreeMap<LogKey, Entries<'a>>,
+    pub logs: BTreeMap<LogKey, VerifiedLog<'a>>,
     /// Files of a cluster that was restored before the period.
     pub skipped: Vec<&'a Path>,
 }
@@ -39,34 +39,34 @@ pub(super) struct Receipt<'a> {
     pub proof: &'a Proof,
     pub extra: Extra,
     pub trust: Trust,
-    /// When the ledger got the entry, if that is how it is trusted.
-    pub recorded: Option<Moment>,
+    /// When the ledger recorded the entry, if the receipt is trusted through the ledger.
+    pub recorded: Option<EventTime>,
 }
 
-/// What the bundles of one log have.
-pub(super) struct Entries<'a> {
+/// The combined contents of the verified bundles of one log.
+pub(super) struct VerifiedLog<'a> {
     /// The largest checkpoint.
     pub checkpoint: &'a Checkpoint,
     pub trust: Trust,
-    /// The indexes of each bundle's entries, in order, and the first of them that has not expired.
+    /// For each bundle, in order: the range of its entries, and the index of its first unexpired entry.
     pub ranges: Vec<(Range<u64>, u64)>,
-    pub counts: Counts,
+    pub counts: LogStats,
 }
 
-/// Entries of a log that deserve a remark.
+/// Statistics about a log's entries that the report mentions.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Counts {
+pub(super) struct LogStats {
     pub imported: u64,
     pub redacted: u64,
-    /// The ledger says that they were redacted, and a file still has their texts.
+    /// Number of entries that the ledger records as redacted, but whose texts are still in a file.
     pub unerased: u64,
-    /// The longest time from an entry until the ledger had it, in ms.
+    /// The longest delay between appending an entry and recording it in the ledger, in ms.
     pub delay_ms: u64,
 }
 
-/// The entries of a file whose texts are missing, until the ledger's events have explained that.
+/// The entries of a file whose texts are missing, and that no ledger event has justified yet.
 #[derive(Default)]
-struct Missing {
+struct MissingTexts {
     /// The index after the last expired entry.
     expired: Option<u64>,
     /// The indexes and leaves of redacted entries, by the event that each names.
@@ -79,10 +79,10 @@ pub(super) struct Checker<'a> {
     period: Period,
     /// The roots that a log has signed in the files, by origin and size.
     roots: BTreeMap<(&'a str, u64), Vec<(Hash, &'a Path)>>,
-    /// The trees of receipts, by log and size. Once a bundle that the ledger vouches for has shown it: the
-    /// true root, and the bundle's first entry.
+    /// The trees that receipts refer to, by log and size. The value is set once a bundle that the ledger vouches for
+    /// covers the tree: the true root hash, and the index of that bundle's first entry.
     linked: BTreeMap<(u64, u64), Option<(Hash, u64)>>,
-    checked: Checked<'a>,
+    checked: VerifiedFiles<'a>,
 }
 
 impl<'a> Checker<'a> {
@@ -93,8 +93,8 @@ impl<'a> Checker<'a> {
         period: Period,
     ) -> Self {
         let mut roots = BTreeMap::<_, Vec<_>>::new();
-        for input in inputs.iter().filter(|input| cosigners(policy, input.signed()).is_ok()) {
-            let Checkpoint { origin, size, root } = &input.signed().checkpoint;
+        for input in inputs.iter().filter(|input| cosigners(policy, input.checkpoint()).is_ok()) {
+            let Checkpoint { origin, size, root } = &input.checkpoint().checkpoint;
             let known = roots.entry((origin.as_str(), *size)).or_default();
             if known.iter().all(|(known, _)| known != root) {
                 known.push((*root, &*input.path));
@@ -102,33 +102,35 @@ impl<'a> Checker<'a> {
         }
         let receipts = inputs.iter().filter(|input| matches!(input.kind, Kind::Receipt(_)));
         let linked = receipts
-            .map(|input| ((input.origin().shard, input.signed().checkpoint.size), None))
+            .map(|input| ((input.origin().shard, input.checkpoint().checkpoint.size), None))
             .collect();
-        Self { policy, ledger, period, roots, linked, checked: Checked::default() }
+        Self { policy, ledger, period, roots, linked, checked: VerifiedFiles::default() }
     }
 
-    pub fn finish(self) -> Checked<'a> {
+    pub fn finish(self) -> VerifiedFiles<'a> {
         self.checked
     }
 
+    /// Verifies one receipt or bundle.
+    ///
     /// # Errors
-    /// One sentence, if the file is not proven.
+    /// The reason why the file is not proven.
     pub fn check(&mut self, input: &'a Input) -> Result<(), String> {
-        if self.ledger.is_some_and(|ledger| ledger.has_part(self.policy, input)) {
+        if self.ledger.is_some_and(|ledger| ledger.includes_file(self.policy, input)) {
             return Ok(());
         }
         if let Kind::Receipt(proof) = &input.kind {
             self.check_comparable(input.origin(), proof)?;
         }
-        let trust = self.trust(input.signed());
-        if trust.is_err() && input.is_in_folder && self.has_ended_before_period(input.origin()) {
+        let trust = self.establish_trust(input.checkpoint());
+        if trust.is_err() && input.is_in_dir && self.has_ended_before_period(input.origin()) {
             self.checked.skipped.push(&input.path);
             return Ok(());
         }
         let trust = trust?;
-        let checkpoint = &input.signed().checkpoint;
+        let checkpoint = &input.checkpoint().checkpoint;
         self.check_root(&checkpoint.origin, None, checkpoint.size, || checkpoint.root)?;
-        let ledger = self.ledger_of(input.origin()).filter(|_| input.origin().is_ledger());
+        let ledger = self.ledger_for(input.origin()).filter(|_| input.origin().is_ledger());
         if self.period.until_ms.is_none()
             && ledger.is_some_and(|ledger| ledger.size < checkpoint.size)
         {
@@ -138,19 +140,19 @@ impl<'a> Checker<'a> {
             );
         }
         match &input.kind {
-            Kind::Receipt(proof) => self.receipt(input.origin(), proof, trust),
-            Kind::Bundle(header) => self.bundle(input, header, trust),
+            Kind::Receipt(proof) => self.check_receipt(input.origin(), proof, trust),
+            Kind::Bundle(header) => self.check_bundle(input, header, trust),
         }
     }
 
-    /// The ledger, if it is that of this log's cluster.
-    fn ledger_of(&self, origin: Origin<'_>) -> Option<&'a Ledger> {
-        self.ledger.filter(|ledger| ledger.is_for(origin))
+    /// Returns the ledger, if it belongs to the cluster of this log.
+    fn ledger_for(&self, origin: Origin<'_>) -> Option<&'a Ledger> {
+        self.ledger.filter(|ledger| ledger.covers_log(origin))
     }
 
-    /// What the ledger says about this log.
-    fn recorded(&self, origin: Origin<'_>) -> Option<(&'a Records, &'a Log)> {
-        let records = &self.ledger_of(origin)?.records;
+    /// Returns the replayed ledger, and its record of this log.
+    fn recorded_log(&self, origin: Origin<'_>) -> Option<(&'a Records, &'a Log)> {
+        let records = &self.ledger_for(origin)?.records;
         Some((records, records.logs.get(&origin.shard)?))
     }
 
@@ -163,13 +165,13 @@ impl<'a> Checker<'a> {
         all.any(|pair| pair[0].1 == origin.incarnation && has_ended(pair[1].0))
     }
 
-    /// Checks that a receipt can be compared with the first head that has its entry, if the ledger has one. Only the
-    /// entries show that another tree agrees with that head.
+    /// Checks that a receipt can be compared with the first recorded head that includes its entry, if there is one. A
+    /// tree of another size can be linked to that head only through the entries in a bundle.
     fn check_comparable(&self, origin: Origin<'_>, proof: &Proof) -> Result<(), String> {
         let size = proof.signed.checkpoint.size;
         let first = self
-            .recorded(origin)
-            .and_then(|(_, log)| log.first_with(proof.index.saturating_add(1)));
+            .recorded_log(origin)
+            .and_then(|(_, log)| log.head_covering(proof.index.saturating_add(1)));
         let is_linked =
             self.linked[&(origin.shard, size)].is_some_and(|(_, from)| from <= proof.index);
         match first {
@@ -180,16 +182,16 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn trust(&self, signed: &SignedCheckpoint) -> Result<Trust, String> {
-        let (origin, Checkpoint { size, root, .. }) = (origin(signed)?, &signed.checkpoint);
-        let ledger = self.ledger_of(origin);
-        let is_recorded = match self.recorded(origin) {
+    fn establish_trust(&self, signed: &SignedCheckpoint) -> Result<Trust, String> {
+        let (origin, Checkpoint { size, root, .. }) = (parse_origin(signed)?, &signed.checkpoint);
+        let ledger = self.ledger_for(origin);
+        let is_recorded = match self.recorded_log(origin) {
             _ if origin.is_ledger() => {
-                ledger.and_then(|ledger| ledger.begins_with(&signed.checkpoint))
+                ledger.and_then(|ledger| ledger.has_prefix(&signed.checkpoint))
             }
             Some((_, log)) if log.title != origin.title => Some(false),
             Some((_, log)) => {
-                let head = log.first_with(*size).filter(|head| head.size == *size);
+                let head = log.head_covering(*size).filter(|head| head.size == *size);
                 let linked = self.linked.get(&(origin.shard, *size)).copied().flatten();
                 head.map(|head| head.root)
                     .or(linked.map(|(root, _)| root))
@@ -199,7 +201,7 @@ impl<'a> Checker<'a> {
         };
         match is_recorded {
             Some(true) => {
-                // Its own signatures are not needed, but must not be broken.
+                // The checkpoint's own signatures are not required, but must not be invalid.
                 self.policy.check_signatures(signed)?;
                 return Ok(Trust::Ledger);
             }
@@ -214,7 +216,7 @@ impl<'a> Checker<'a> {
             None => {}
         }
         let cosigned = cosigners(self.policy, signed)?;
-        if self.policy.is_met_by(&cosigned) {
+        if self.policy.has_quorum(&cosigned) {
             return Ok(Trust::Signed(cosigned));
         }
         let has_witnesses = self.policy.witnesses().any(|key| !origin.is_node(&key.name));
@@ -241,7 +243,7 @@ impl<'a> Checker<'a> {
         let fork = |source: &str| {
             Err(format!("fork: {source} has a different history of {origin}, by entry {size}"))
         };
-        let head = log.and_then(|log| log.first_with(size));
+        let head = log.and_then(|log| log.head_covering(size));
         if head.is_some_and(|head| head.size == size && head.root != root()) {
             return fork("the ledger");
         }
@@ -252,7 +254,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn receipt(
+    fn check_receipt(
         &mut self,
         origin: Origin<'_>,
         proof: &'a Proof,
@@ -260,29 +262,34 @@ impl<'a> Checker<'a> {
     ) -> Result<(), String> {
         let (extra, leaf) = proof.verify_entry()?;
         let mut recorded = None;
-        if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded(origin)) {
+        if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded_log(origin)) {
             recorded = records.check_time(log, proof.index, &leaf)?;
             records.check_expiry(log, proof.index, leaf.at_ms..=leaf.at_ms)?;
         }
-        let mut missing = Missing::default();
+        let mut missing = MissingTexts::default();
         missing
             .redacted
-            .extend(extra.entry.redaction().map(|event| (event, vec![(proof.index, leaf)])));
-        extra.redaction.iter().try_for_each(|event| self.explain(origin, &mut missing, event))?;
-        missing.finish()?;
+            .extend(extra.entry.redaction_event().map(|event| (event, vec![(proof.index, leaf)])));
+        extra.redaction.iter().try_for_each(|event| self.justify(origin, &mut missing, event))?;
+        missing.check_empty()?;
         self.checked.receipts.push(Receipt { proof, extra, trust, recorded });
         Ok(())
     }
 
-    fn bundle(&mut self, input: &'a Input, header: &'a Header, trust: Trust) -> Result<(), String> {
+    fn check_bundle(
+        &mut self,
+        input: &'a Input,
+        header: &'a Header,
+        trust: Trust,
+    ) -> Result<(), String> {
         let (origin, checkpoint) = (input.origin(), &header.signed.checkpoint);
-        let recorded = self.recorded(origin);
+        let recorded = self.recorded_log(origin);
         let log = recorded.map(|(_, log)| log);
         if !origin.is_ledger() && !header.witnessed.is_empty() {
             return Err("only the ledger is witnessed".to_owned());
         }
         if log
-            .and_then(|log| log.first_with(checkpoint.size))
+            .and_then(|log| log.head_covering(checkpoint.size))
             .is_some_and(|head| head.size > checkpoint.size)
         {
             return Err(format!(
@@ -291,7 +298,7 @@ impl<'a> Checker<'a> {
             ));
         }
         let key = (
-            self.ledger_of(origin).map_or(origin.ledger(), Ledger::origin).to_string(),
+            self.ledger_for(origin).map_or(origin.ledger(), Ledger::origin).to_string(),
             origin.shard,
         );
         let known = self.checked.logs.get(&key);
@@ -299,8 +306,8 @@ impl<'a> Checker<'a> {
         let counted = known.map_or(0, |known| known.checkpoint.size);
         let mut counts = known.map(|known| known.counts).unwrap_or_default();
 
-        let (mut reader, mut missing) = (input.entries(header)?, Missing::default());
-        // A fork is reported only of a file that is intact.
+        let (mut reader, mut missing) = (input.open_bundle(header)?, MissingTexts::default());
+        // A fork is reported only if the file is otherwise intact.
         let mut linked = Vec::new();
         let mut compared = self.check_root(&checkpoint.origin, log, header.from, || reader.root());
         while let Some(item) = reader.next_entry().map_err(|error| error.to_string())? {
@@ -313,7 +320,7 @@ impl<'a> Checker<'a> {
             {
                 linked.push(((origin.shard, index + 1), Some((reader.root(), header.from))));
             }
-            let redaction = item.entry.as_ref().and_then(tallykeep_tlog::Entry::redaction);
+            let redaction = item.entry.as_ref().and_then(tallykeep_tlog::Entry::redaction_event);
             if let Some((records, log)) = recorded {
                 compared = compared.and_then(|()| {
                     let recorded = records.check_time(log, index, &leaf)?;
@@ -339,17 +346,17 @@ impl<'a> Checker<'a> {
         compared?;
         let first_text = missing.expired.unwrap_or(header.from);
         while let Some(event) = reader.next_event().map_err(|error| error.to_string())? {
-            self.explain(origin, &mut missing, &event)?;
+            self.justify(origin, &mut missing, &event)?;
         }
-        missing.finish()?;
+        missing.check_empty()?;
         for (tree, found) in linked {
             self.linked.entry(tree).and_modify(|known| *known = known.or(found));
         }
         if origin.is_ledger() {
-            // One from before a restore, with which the ledger begins.
+            // This is a ledger from before a restore, and a prefix of the current ledger.
             return Ok(());
         }
-        let new = || Entries { checkpoint, trust: trust.clone(), ranges: Vec::new(), counts };
+        let new = || VerifiedLog { checkpoint, trust: trust.clone(), ranges: Vec::new(), counts };
         let entries = self.checked.logs.entry(key).or_insert_with(new);
         if checkpoint.size > entries.checkpoint.size {
             (entries.checkpoint, entries.trust) = (checkpoint, trust);
@@ -359,19 +366,24 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// Takes what the receipt of an event explains from `missing`, which is of the log `of`.
-    fn explain(&self, of: Origin<'_>, missing: &mut Missing, proof: &Proof) -> Result<(), String> {
+    /// Verifies the receipt of a ledger event, and removes the entries that it justifies from `missing`.
+    fn justify(
+        &self,
+        of: Origin<'_>,
+        missing: &mut MissingTexts,
+        proof: &Proof,
+    ) -> Result<(), String> {
         let wrong =
             |why: &str| format!("the receipt of event {} of the ledger: {why}", proof.index);
-        let origin = origin(&proof.signed).map_err(|why| wrong(&why))?;
+        let origin = parse_origin(&proof.signed).map_err(|why| wrong(&why))?;
         let is_same_cluster = origin == of.ledger()
-            || (self.ledger_of(origin).is_some() && self.ledger_of(of).is_some());
+            || (self.ledger_for(origin).is_some() && self.ledger_for(of).is_some());
         if !origin.is_ledger() || !is_same_cluster {
-            return Err(wrong("it is of another log"));
+            return Err(wrong("it belongs to another log"));
         }
-        self.trust(&proof.signed).map_err(|why| wrong(&why))?;
-        // Only the events before it show whether it was allowed.
-        if self.ledger_of(origin).is_some_and(|ledger| ledger.size <= proof.index) {
+        self.establish_trust(&proof.signed).map_err(|why| wrong(&why))?;
+        // Only the preceding events show whether this event was allowed.
+        if self.ledger_for(origin).is_some_and(|ledger| ledger.size <= proof.index) {
             return Err(wrong("the ledger is truncated before it. Give a newer ledger"));
         }
         match proof.verify_event().map_err(wrong)? {
@@ -383,7 +395,7 @@ impl<'a> Checker<'a> {
                     if !named.contains(&(index, &leaf.id)) {
                         return Err(wrong(&format!("it has not redacted entry {}", index + 1)));
                     }
-                    if let Some((records, log)) = self.recorded(of) {
+                    if let Some((records, log)) = self.recorded_log(of) {
                         records.check_redaction(log, index, leaf.at_ms, proof.index)?;
                     }
                 }
@@ -399,8 +411,8 @@ impl<'a> Checker<'a> {
     }
 }
 
-impl Missing {
-    fn finish(&self) -> Result<(), String> {
+impl MissingTexts {
+    fn check_empty(&self) -> Result<(), String> {
         let hidden = |index: u64, how: &str| {
             Err(format!(
                 "entry {index} is hidden as if it {how}, and no event of the ledger proves that"

@@ -1,35 +1,36 @@
-//! Finds the entries that no file has: missing logs, gaps, and cut ends.
+//! Finds the entries that no file contains: missing logs, gaps, and truncated logs.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use tallykeep_primitives::bounds::LEDGER_INTERVAL_MS_MAX;
 use tallykeep_primitives::duration::format_ms;
-use tallykeep_primitives::time::show;
+use tallykeep_primitives::time::format_millis;
 
 use super::Period;
-use super::check::{Entries, LogKey};
+use super::check::{LogKey, VerifiedLog};
 use super::ledger::Ledger;
 use super::records::Log;
-use super::times::DIFFERENCE_MS_MAX;
+use super::times::CLOCK_TOLERANCE_MS;
 
-/// This much later than an entry was logged, in ms, the ledger has it.
+/// Maximum delay between appending an entry and recording it in the ledger, in ms.
 pub(super) const RECORDED_WITHIN_MS: u64 = LEDGER_INTERVAL_MS_MAX + 60 * 1000;
 
-/// An entry is archived when its day is over. This much later than the ledger got it, in ms, it must be there.
+/// Maximum delay between recording an entry in the ledger and archiving it, in ms. Entries are archived after their day
+/// ends.
 const ARCHIVED_WITHIN_MS: u64 = 2 * 24 * 60 * 60 * 1000;
 
-/// Reports what is missing. An archive must have all logs, with their texts. Other files must have all of the logs that
-/// they are about. Returns the number of entries that are too new for the archive.
+/// Adds a finding for each missing range of entries. An archive must contain all logs, with their texts. Other files
+/// must cover their own logs completely. Returns the number of entries that are too new to be archived.
 pub(super) fn check(
-    logs: &BTreeMap<LogKey, Entries<'_>>,
+    logs: &BTreeMap<LogKey, VerifiedLog<'_>>,
     ledger: Option<&Ledger>,
     is_archive: bool,
     period: Period,
     findings: &mut Vec<String>,
 ) -> u64 {
     let own = ledger.map(|ledger| ledger.origin().to_string());
-    let has = |entries: &Entries<'_>| -> Vec<Range<u64>> {
+    let has = |entries: &VerifiedLog<'_>| -> Vec<Range<u64>> {
         let ranges = entries.ranges.iter();
         ranges
             .map(|(all, first_text)| if is_archive { *first_text..all.end } else { all.clone() })
@@ -41,17 +42,18 @@ pub(super) fn check(
             .and_then(|ledger| ledger.records.logs.get(shard));
         // The ledger may be older than a bundle.
         let needed =
-            recorded.and_then(Log::last).map_or(0, |head| head.size)..entries.checkpoint.size;
-        let gaps = without(vec![needed], has(entries));
-        findings
-            .extend(gaps.iter().map(|gap| missing(&entries.checkpoint.origin, gap, "has a gap")));
+            recorded.and_then(Log::last_head).map_or(0, |head| head.size)..entries.checkpoint.size;
+        let gaps = subtract_ranges(vec![needed], has(entries));
+        findings.extend(
+            gaps.iter().map(|gap| describe_gap(&entries.checkpoint.origin, gap, "has a gap")),
+        );
     }
     let (Some(ledger), Some(own)) = (ledger, own) else { return 0 };
     if let Some(until_ms) = period
         .until_ms
         .filter(|until_ms| ledger.size > 0 && ledger.as_of_ms <= until_ms + RECORDED_WITHIN_MS)
     {
-        let (signed, until) = (show(ledger.as_of_ms), show(until_ms));
+        let (signed, until) = (format_millis(ledger.as_of_ms), format_millis(until_ms));
         findings.push(format!(
             "the ledger is truncated, or is too old: it was signed at {signed}, and must be \
                 signed {} after {until}",
@@ -69,7 +71,7 @@ pub(super) fn check(
         if entries.is_none() && !is_archive {
             // Two bindings can each have a log of one name. So can an operator, to show one in place of the other.
             if given.iter().any(|given| log.is_confusable_with(given))
-                && in_period(log, period).iter().any(|range| !range.is_empty())
+                && ranges_in_period(log, period).iter().any(|range| !range.is_empty())
             {
                 findings.push(format!(
                     "the ledger has another log with the same name: {}/{shard}, at {}. Give its bundle too",
@@ -85,7 +87,7 @@ pub(super) fn check(
         } else {
             u64::MAX
         };
-        for gap in without(in_period(log, period), has) {
+        for gap in subtract_ranges(ranges_in_period(log, period), has) {
             unarchived += gap.end - due.clamp(gap.start, gap.end);
             let what = match end {
                 None => "is missing",
@@ -93,7 +95,7 @@ pub(super) fn check(
                 Some(_) => "has a gap",
             };
             if gap.start < due {
-                findings.push(missing(
+                findings.push(describe_gap(
                     &format!("{}/{shard}", log.title),
                     &(gap.start..gap.end.min(due)),
                     what,
@@ -104,33 +106,38 @@ pub(super) fn check(
     unarchived
 }
 
-fn missing(log: &str, gap: &Range<u64>, what: &str) -> String {
-    format!("the log {log} {what}: no valid file has its entries {} to {}", gap.start + 1, gap.end)
+fn describe_gap(log: &str, gap: &Range<u64>, problem: &str) -> String {
+    format!(
+        "the log {log} {problem}: no valid file has its entries {} to {}",
+        gap.start + 1,
+        gap.end
+    )
 }
 
-/// The archive must have the entries before this index at `now_ms`, in ms since the Unix epoch.
+/// Returns the index before which all entries must be archived at `now_ms`, in ms since the Unix epoch.
 fn due_in_archive(log: &Log, now_ms: u64) -> u64 {
     let old = log
         .heads
         .iter()
         .filter(|(recorded, _)| recorded.latest_ms.saturating_add(ARCHIVED_WITHIN_MS) < now_ms);
     let overdue = old.map(|(_, head)| head.size).max().unwrap_or(0);
-    overdue.max(log.archived).max(log.last().map_or(0, |head| head.expired))
+    overdue.max(log.archived).max(log.last_head().map_or(0, |head| head.expired))
 }
 
-/// The indexes of the entries that the ledger has, in order, as far as their heads touch the period: by the times that
-/// they claim, or by the time at which they were recorded.
-fn in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
+/// Returns the sorted index ranges of the recorded entries whose heads overlap `period`, either by the timestamps that
+/// the heads claim or by the time at which they were recorded.
+fn ranges_in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
     let (mut ranges, mut before) = (Vec::<Range<u64>>::new(), 0);
     let (since_ms, until_ms) = (period.since_ms.unwrap_or(0), period.until_ms.unwrap_or(u64::MAX));
     for (recorded, head) in &log.heads {
         let new = std::mem::replace(&mut before, head.size)..head.size;
         let opened_ms = if new.start == 0 { log.opened.at_ms } else { u64::MAX };
         let first_ms = head.first_time.unwrap_or(0).min(opened_ms);
-        // If a witness had the head before its date, its entries may be from any time until then.
+        // If a witness cosigned the head before its claimed time, its entries may date from any time up to the
+        // cosignature.
         let is_postdated = recorded.witnessed_ms.is_some_and(|at_ms| {
             at_ms >= since_ms
-                && at_ms.saturating_add(DIFFERENCE_MS_MAX) < recorded.at_ms.max(first_ms)
+                && at_ms.saturating_add(CLOCK_TOLERANCE_MS) < recorded.at_ms.max(first_ms)
         });
         let is_within = is_postdated
             || (first_ms.max(head.last_time) >= since_ms && first_ms <= until_ms)
@@ -144,13 +151,16 @@ fn in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
     ranges
 }
 
-/// The parts of `needed` that none of `has` covers.
-pub(super) fn without(needed: Vec<Range<u64>>, mut has: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    has.retain(|range| !range.is_empty());
-    has.sort_by_key(|range| range.start);
+/// Returns the parts of `needed` that no range in `covered` includes.
+pub(super) fn subtract_ranges(
+    needed: Vec<Range<u64>>,
+    mut covered: Vec<Range<u64>>,
+) -> Vec<Range<u64>> {
+    covered.retain(|range| !range.is_empty());
+    covered.sort_by_key(|range| range.start);
     let mut gaps = Vec::new();
     for mut rest in needed {
-        for range in &has {
+        for range in &covered {
             gaps.push(rest.start..range.start.min(rest.end));
             rest.start = rest.start.max(range.end);
         }

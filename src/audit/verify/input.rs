@@ -1,5 +1,5 @@
-//! Finds the files to verify, and reads the checkpoint of each. A name proves nothing, but in an archive
-//! it must be true: people find entries by it.
+//! Finds the files to verify, and reads the checkpoint of each. A file name proves nothing, but in an archive it must
+//! be correct, because people use it to find entries.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
@@ -8,34 +8,34 @@ use std::path::{Path, PathBuf};
 use flate2::bufread::MultiGzDecoder;
 use tempfile::NamedTempFile;
 
-use tallykeep_tlog::archive::{file_name, folder_name};
+use tallykeep_tlog::archive::{file_name, log_dir_name};
 use tallykeep_tlog::bundle::{Header, LINE_BYTES_MAX, Reader};
 use tallykeep_tlog::{Checkpoint, Origin, Proof, SignedCheckpoint};
 
-use super::about;
+use super::with_path;
 
-/// How deep folders may be nested.
+/// Maximum nesting depth of directories.
 const DEPTH_MAX: usize = 32;
 
-/// All files of a call.
+/// All input files of one verification.
 #[derive(Default)]
 pub(super) struct Inputs {
     /// Sorted by log. A log's bundles come first, by their first entries.
     pub files: Vec<Input>,
-    /// Whether a folder was given.
+    /// Whether a directory was given.
     pub has_archive: bool,
-    /// Files that the archive's writer has not completed. They are no part of the archive.
+    /// Incomplete uploads, which are not part of the archive.
     pub unfinished: Vec<PathBuf>,
 }
 
 /// A receipt or a bundle.
 pub(super) struct Input {
     pub path: PathBuf,
-    /// The contents of a pipe, which can be read only once.
+    /// A temporary copy of the input if it is a pipe, which can be read only once.
     copy: Option<NamedTempFile>,
     pub kind: Kind,
-    /// Whether it was found in a folder, and not named by itself.
-    pub is_in_folder: bool,
+    /// Whether the file was found in a directory, instead of being named explicitly.
+    pub is_in_dir: bool,
 }
 
 pub(super) enum Kind {
@@ -44,59 +44,54 @@ pub(super) enum Kind {
 }
 
 impl Inputs {
-    /// Reads the checkpoint of each file, and of all files in each folder.
+    /// Reads the checkpoint of each file in `paths`, searching directories recursively.
     pub fn find(paths: &[PathBuf], findings: &mut Vec<String>) -> Self {
         let mut inputs = Self::default();
         for path in paths {
             let found = if path.is_dir() {
                 inputs.has_archive = true;
-                inputs.add_folder(path, 0, findings)
+                inputs.add_dir(path, 0, findings)
             } else {
                 Input::read(path).map(|input| inputs.files.push(input))
             };
-            findings.extend(found.err().map(|error| about(path, error)));
+            findings.extend(found.err().map(|error| with_path(path, error)));
         }
         inputs.files.sort_by_cached_key(|input| {
             let from = if let Kind::Bundle(header) = &input.kind { header.from } else { u64::MAX };
-            (input.origin().shard, from, input.signed().checkpoint.size)
+            (input.origin().shard, from, input.checkpoint().checkpoint.size)
         });
         inputs
     }
 
-    fn add_folder(
-        &mut self,
-        folder: &Path,
-        depth: usize,
-        findings: &mut Vec<String>,
-    ) -> io::Result<()> {
+    fn add_dir(&mut self, dir: &Path, depth: usize, findings: &mut Vec<String>) -> io::Result<()> {
         if depth == DEPTH_MAX {
-            return Err(invalid("too many nested folders"));
+            return Err(invalid("too many nested directories"));
         }
-        let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+        let mut entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
             let (path, kind) = (entry.path(), entry.file_type()?);
             let found = if kind.is_dir() {
-                self.add_folder(&path, depth + 1, findings)
+                self.add_dir(&path, depth + 1, findings)
             } else if !kind.is_file() {
-                Err(invalid("neither a file nor a folder"))
+                Err(invalid("neither a file nor a directory"))
             } else if is_unfinished(&path) {
                 self.unfinished.push(path);
                 continue;
             } else {
                 Input::read(&path).and_then(|input| {
                     let is_named = input.check_name();
-                    self.files.push(Input { is_in_folder: true, ..input });
+                    self.files.push(Input { is_in_dir: true, ..input });
                     is_named
                 })
             };
-            findings.extend(found.err().map(|error| about(&path, error)));
+            findings.extend(found.err().map(|error| with_path(&path, error)));
         }
         Ok(())
     }
 }
 
-/// A file in an archive's folder is called `NAME#1` while it is written.
+/// Returns true for an incomplete upload: an archive file is named `NAME#1` while it is being written.
 fn is_unfinished(path: &Path) -> bool {
     let suffix = path.extension().and_then(|extension| extension.to_str()?.strip_prefix("gz#"));
     suffix.is_some_and(|number| number.parse::<u32>().is_ok())
@@ -105,9 +100,9 @@ fn is_unfinished(path: &Path) -> bool {
 impl Input {
     fn read(path: &Path) -> io::Result<Self> {
         let copy = match path.to_str() {
-            Some("-") => Some(copy(io::stdin().lock())?),
+            Some("-") => Some(copy_to_temp(io::stdin().lock())?),
             _ if path.is_file() => None,
-            _ => Some(copy(File::open(path)?)?),
+            _ => Some(copy_to_temp(File::open(path)?)?),
         };
         let mut file = open(copy.as_ref().map_or(path, NamedTempFile::path))?;
         let kind = match file.fill_buf()?.first() {
@@ -117,18 +112,18 @@ impl Input {
                 Kind::Receipt(proof.ok_or_else(|| invalid("neither a receipt nor a bundle"))?)
             }
         };
-        let input = Self { path: path.to_owned(), copy, kind, is_in_folder: false };
-        super::origin(input.signed()).map_err(invalid)?;
+        let input = Self { path: path.to_owned(), copy, kind, is_in_dir: false };
+        super::parse_origin(input.checkpoint()).map_err(invalid)?;
         Ok(input)
     }
 
-    /// Checks that this file and its folder have the names that an archive gives them.
+    /// Checks that the names of this file and its directory follow the archive's layout.
     fn check_name(&self) -> io::Result<()> {
         let Kind::Bundle(Header { from, signed, .. }) = &self.kind else {
             return Err(invalid("an archive has only bundles. Give a receipt by its own path"));
         };
         let (origin, Checkpoint { size, root, .. }) = (self.origin(), &signed.checkpoint);
-        let name = Path::new(&folder_name(origin.title, origin.shard))
+        let name = Path::new(&log_dir_name(origin.title, origin.shard))
             .join(file_name(&(*from..*size), root));
         match self.path.canonicalize()?.ends_with(&name) {
             true => Ok(()),
@@ -139,19 +134,19 @@ impl Input {
         }
     }
 
-    /// The checkpoint that the file is for.
-    pub fn signed(&self) -> &SignedCheckpoint {
+    /// Returns the file's signed checkpoint.
+    pub fn checkpoint(&self) -> &SignedCheckpoint {
         match &self.kind {
             Kind::Receipt(Proof { signed, .. }) | Kind::Bundle(Header { signed, .. }) => signed,
         }
     }
 
     pub fn origin(&self) -> Origin<'_> {
-        super::origin(self.signed()).expect("checked when the file was found")
+        super::parse_origin(self.checkpoint()).expect("checked when the file was found")
     }
 
-    /// Reads a bundle, whose first line was `header`.
-    pub fn entries(&self, header: &Header) -> Result<Reader<Box<dyn BufRead>>, String> {
+    /// Reopens the bundle to read its entries, and checks that its header still equals `header`.
+    pub fn open_bundle(&self, header: &Header) -> Result<Reader<Box<dyn BufRead>>, String> {
         let path = self.copy.as_ref().map_or(&*self.path, NamedTempFile::path);
         let reader = open(path).and_then(Reader::new).map_err(|error| error.to_string())?;
         match reader.header() == header {
@@ -170,7 +165,7 @@ fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
     })
 }
 
-fn copy(mut pipe: impl Read) -> io::Result<NamedTempFile> {
+fn copy_to_temp(mut pipe: impl Read) -> io::Result<NamedTempFile> {
     let mut file = NamedTempFile::new()?;
     io::copy(&mut pipe, &mut file)?;
     Ok(file)
@@ -185,6 +180,6 @@ pub(super) fn read_text(file: impl Read) -> io::Result<String> {
     String::from_utf8(bytes).map_err(|_| invalid("the file is not UTF-8"))
 }
 
-fn invalid(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.into())
+fn invalid(reason: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }

@@ -1,32 +1,32 @@
-//! Joins the bundles of the ledger, and finds how far the trust policy's quorum has signed it.
+//! Joins the bundles of the ledger, and determines the prefix that the trust policy's quorum has cosigned.
 //!
-//! A witness only guarantees that the ledger grows. The operator can still append a second version of a log to it. So only
-//! the whole ledger, from its first event on, vouches for anything.
+//! A witness guarantees only that the ledger is append-only. The operator can still append a second version of a log to
+//! it. The ledger therefore proves nothing unless it is complete from its first event.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use tallykeep_tlog::bundle::Header;
 use tallykeep_tlog::{
-    Checkpoint, Cosigned, Event, MemoryTree, Origin, SignedCheckpoint, TrustPolicy,
+    Checkpoint, Cosignature, Event, MemoryTree, Origin, SignedCheckpoint, TrustPolicy,
 };
 
 use super::input::{Input, Kind};
 use super::records::Records;
-use super::times::Witnessed;
-use super::{about, cosigners};
+use super::times::WitnessTimes;
+use super::{cosigners, with_path};
 
-/// The ledger, as far as the trust policy's quorum has signed it.
+/// The prefix of the ledger that the trust policy's quorum has cosigned.
 pub(super) struct Ledger {
     origin: String,
-    /// All events that the files have. Only the first `size` count.
+    /// The tree of all events in the files. Only the first `size` are trusted.
     tree: MemoryTree,
     pub size: u64,
-    /// Who has signed these, each with the latest signature.
-    pub signers: Vec<Cosigned>,
+    /// The latest cosignature of each cosigner that covers the first `size` events.
+    pub signers: Vec<Cosignature>,
     /// A quorum had seen no later event at this time, in ms since the Unix epoch.
     pub as_of_ms: u64,
-    /// See [`Witnessed::longest_wait`].
+    /// See [`WitnessTimes::longest_wait`].
     pub longest_wait: Option<(u64, u64)>,
     pub records: Records,
 }
@@ -35,16 +35,17 @@ pub(super) struct Ledger {
 #[derive(Default)]
 struct History {
     tree: MemoryTree,
-    /// With their times, in ms since the Unix epoch.
+    /// The events with their timestamps, in ms since the Unix epoch.
     events: Vec<(u64, Event)>,
     /// The size of each checkpoint, and who has cosigned it.
-    signed: Vec<(u64, Vec<Cosigned>)>,
+    signed: Vec<(u64, Vec<Cosignature>)>,
 }
 
 impl Ledger {
-    /// Returns `None` if no file is a bundle of a ledger that the trust policy knows. [`super::check`] reports those that are
-    /// left out. What concerns only times before `since_ms`, in ms since the Unix epoch, is no finding.
-    pub fn join(
+    /// Assembles the ledger from its bundles. Returns `None` if no input is a bundle of a trusted ledger.
+    /// [`super::check`] reports the bundles that are left out. Problems before `since_ms` (ms since the Unix epoch) are
+    /// not reported.
+    pub fn assemble(
         policy: &TrustPolicy,
         inputs: &[Input],
         since_ms: u64,
@@ -52,10 +53,10 @@ impl Ledger {
     ) -> Option<Self> {
         let mut histories = BTreeMap::<&str, History>::new();
         for input in inputs {
-            let Some(header) = part(policy, input) else { continue };
+            let Some(header) = ledger_header(policy, input) else { continue };
             let history = histories.entry(&header.signed.checkpoint.origin).or_default();
             findings.extend(
-                history.add(policy, input, header).err().map(|why| about(&input.path, why)),
+                history.add(policy, input, header).err().map(|why| with_path(&input.path, why)),
             );
         }
         // A restored cluster has a new origin, and begins with the events of the old one.
@@ -68,25 +69,28 @@ impl Ledger {
         })?;
         let History { tree, mut events, mut signed } = history;
         // Receipts of the ledger have cosignatures too.
-        for other in inputs.iter().filter(|input| part(policy, input).is_none()).map(Input::signed)
+        for other in inputs
+            .iter()
+            .filter(|input| ledger_header(policy, input).is_none())
+            .map(Input::checkpoint)
         {
             let Checkpoint { origin: of, size, root } = &other.checkpoint;
             if of == origin && tree.root_at(*size) == Some(*root) {
                 signed.extend(cosigners(policy, other).ok().map(|cosigned| (*size, cosigned)));
             }
         }
-        let witnessed = Witnessed::new(Origin::parse(origin)?, &signed);
-        let (size, signers) = quorum(policy, signed);
+        let witnessed = WitnessTimes::new(Origin::parse(origin)?, &signed);
+        let (size, signers) = quorum_size(policy, signed);
         match (size, tree.size()) {
             (0, _) => findings.push(format!("too few nodes and witnesses of the trust policy have signed the ledger {origin}")),
             (size, all) if size < all => findings.push(format!(
                 "the trust policy's quorum has signed only {size} of the ledger's {all} events. The others are not witnessed \
-                 yet, or a witness has refused them"
+                 yet, or a witness has rejected them"
             )),
             _ => {}
         }
         events.truncate(size as usize);
-        let as_of_ms = as_of_s(policy, &signers).saturating_mul(1000);
+        let as_of_ms = quorum_time_s(policy, &signers).saturating_mul(1000);
         // A trust policy without a quorum leaves no signature with a time.
         let signed_ms = if signers.is_empty() { u64::MAX } else { as_of_ms };
         witnessed.check(&events, signed_ms, since_ms, findings);
@@ -107,34 +111,36 @@ impl Ledger {
         Origin::parse(&self.origin).expect("checked when the file was found")
     }
 
-    /// Whether [`Self::join`] has read this file.
-    pub fn has_part(&self, policy: &TrustPolicy, input: &Input) -> bool {
-        part(policy, input).is_some_and(|header| header.signed.checkpoint.origin == self.origin)
+    /// Returns true if [`Self::assemble`] has read this file as a part of the ledger.
+    pub fn includes_file(&self, policy: &TrustPolicy, input: &Input) -> bool {
+        ledger_header(policy, input)
+            .is_some_and(|header| header.signed.checkpoint.origin == self.origin)
     }
 
     /// Whether a log belongs to this ledger's cluster, in its current incarnation or an earlier one.
-    pub fn is_for(&self, origin: Origin<'_>) -> bool {
+    pub fn covers_log(&self, origin: Origin<'_>) -> bool {
         let was = |(_, incarnation): &(u64, String)| incarnation == origin.incarnation;
         origin.ledger() == self.origin()
             || (origin.cluster == self.origin().cluster
                 && self.records.incarnations.iter().any(was))
     }
 
-    /// Whether this ledger begins with the tree of a checkpoint; `None` if the quorum has not signed that many events.
-    pub fn begins_with(&self, checkpoint: &Checkpoint) -> Option<bool> {
+    /// Returns whether the checkpoint's tree is a prefix of this ledger, or `None` if the quorum has not cosigned that
+    /// many events.
+    pub fn has_prefix(&self, checkpoint: &Checkpoint) -> Option<bool> {
         let root = self.tree.root_at(checkpoint.size).filter(|_| checkpoint.size <= self.size)?;
         Some(root == checkpoint.root)
     }
 }
 
-/// The header of a file, if it is a bundle of a ledger that the trust policy knows.
-fn part<'a>(policy: &TrustPolicy, input: &'a Input) -> Option<&'a Header> {
+/// Returns the file's header, if the file is a bundle of a ledger that the trust policy trusts.
+fn ledger_header<'a>(policy: &TrustPolicy, input: &'a Input) -> Option<&'a Header> {
     let Kind::Bundle(header) = &input.kind else { return None };
     (input.origin().is_ledger() && cosigners(policy, &header.signed).is_ok()).then_some(header)
 }
 
 impl History {
-    /// Adds a bundle, which must begin within the events so far, or right after them.
+    /// Adds a bundle, which must overlap or directly follow the events added so far.
     fn add(&mut self, policy: &TrustPolicy, input: &Input, header: &Header) -> Result<(), String> {
         let fork = |index: u64| {
             format!("fork: another file has a different history of the ledger, by event {index}")
@@ -146,12 +152,12 @@ impl History {
             Some(_) => {}
         }
         // Nothing of a file is kept in memory unless it is intact.
-        let mut reader = input.entries(header)?;
+        let mut reader = input.open_bundle(header)?;
         while reader.next_entry().map_err(|error| error.to_string())?.is_some() {}
         if reader.next_event().map_err(|error| error.to_string())?.is_some() {
             return Err("a bundle of the ledger has no receipts".to_owned());
         }
-        let mut reader = input.entries(header)?;
+        let mut reader = input.open_bundle(header)?;
         while let Some(item) = reader.next_entry().map_err(|error| error.to_string())? {
             let entry = item.entry.filter(|entry| entry.imported_ms.is_none());
             let event = entry.and_then(|entry| Event::parse(&entry.text));
@@ -179,13 +185,17 @@ impl History {
     }
 }
 
-/// The largest size that the trust policy's quorum has signed, and who has. Whoever signs a tree signs all that it begins with.
-fn quorum(policy: &TrustPolicy, mut signed: Vec<(u64, Vec<Cosigned>)>) -> (u64, Vec<Cosigned>) {
+/// Returns the largest tree size that the quorum has cosigned, and the cosignatures. Cosigning a tree covers all of its
+/// prefixes.
+fn quorum_size(
+    policy: &TrustPolicy,
+    mut signed: Vec<(u64, Vec<Cosignature>)>,
+) -> (u64, Vec<Cosignature>) {
     signed.sort_by_key(|(size, _)| Reverse(*size));
     let mut signers = Vec::new();
     for same in signed.chunk_by(|(one, _), (other, _)| one == other) {
         signers.extend(same.iter().flat_map(|(_, cosigned)| cosigned.iter().cloned()));
-        if policy.is_met_by(&signers) {
+        if policy.has_quorum(&signers) {
             signers.sort_by_key(|one| (one.name.clone(), one.public, Reverse(one.at_s)));
             signers.dedup_by_key(|one| one.public);
             return (same[0].0, signers);
@@ -194,11 +204,13 @@ fn quorum(policy: &TrustPolicy, mut signed: Vec<(u64, Vec<Cosigned>)>) -> (u64, 
     (0, Vec::new())
 }
 
-/// The latest time at or after which a quorum has signed, in s since the Unix epoch.
-fn as_of_s(policy: &TrustPolicy, signers: &[Cosigned]) -> u64 {
+/// Returns the latest time such that the cosignatures from then on still form a quorum, in seconds since the Unix
+/// epoch.
+fn quorum_time_s(policy: &TrustPolicy, signers: &[Cosignature]) -> u64 {
     let is_met_since = |at_s: &u64| {
-        policy
-            .is_met_by(&signers.iter().filter(|one| one.at_s >= *at_s).cloned().collect::<Vec<_>>())
+        policy.has_quorum(
+            &signers.iter().filter(|one| one.at_s >= *at_s).cloned().collect::<Vec<_>>(),
+        )
     };
     signers.iter().map(|one| one.at_s).filter(is_met_since).max().unwrap_or(0)
 }

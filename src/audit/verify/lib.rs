@@ -1,18 +1,18 @@
 //! Checks what receipts, bundles and archives prove, without a node. `tallykeep verify` and the program `tallykeep-verify`
 //! both call [`run`]. Auditors build this crate, so it must not depend on the server, RocksDB or an async runtime.
 //!
-//! Everything but the trust policy is hostile. Its author may have every key of the cluster, though not those of the outside
-//! witnesses. All files of one call are checked together, and nothing is called proven unless everything is:
+//! All input except the trust policy is untrusted. An attacker may have every key of the cluster, but not the keys of
+//! the external witnesses. All files are verified together, and nothing is reported as proven unless everything is:
 //!
 //! | file | step |
 //! |---|---|
 //! | `input.rs` | finds the files, and reads the checkpoint of each |
 //! | `ledger.rs` | joins the ledger's bundles, and finds how far the trust policy's quorum has signed it |
-//! | `times.rs` | compares the dates of its events with the times of the witnesses' signatures |
-//! | `records.rs` | replays that part: which logs there are, and whether the cluster has kept its own rules |
+//! | `times.rs` | compares the timestamps of its events with those of the witnesses' cosignatures |
+//! | `records.rs` | replays the cosigned events: which logs exist, and whether the cluster has followed its own rules |
 //! | `check.rs` | compares each other file with its checkpoint, the ledger, and the checkpoints of the other files |
-//! | `coverage.rs` | finds the entries that no file has |
-//! | `report.rs` | says what is proven |
+//! | `coverage.rs` | finds the entries that no file contains |
+//! | `report.rs` | reports what is proven |
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod check;
@@ -31,39 +31,41 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use tallykeep_primitives::terminal::plain;
 use tallykeep_primitives::time;
-use tallykeep_tlog::{Cosigned, Origin, SignedCheckpoint, TrustPolicy};
+use tallykeep_tlog::{Cosignature, Origin, SignedCheckpoint, TrustPolicy};
 
 use check::Checker;
 use input::Inputs;
 use ledger::Ledger;
 use report::Report;
 
-/// How many reasons are printed why something is not proven.
+/// Maximum number of findings that are printed.
 const FINDINGS_SHOWN_MAX: usize = 100;
 
 /// Arguments of `tallykeep verify`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Receipts of `GET /proof`, bundles of `tallykeep export --bundle`, or the folder of an archive; `-` for standard
-    /// input.
+    /// Receipts from `GET /proof`, bundles from `tallykeep export --bundle`, or the directory of an archive; `-` for
+    /// standard input.
     ///
-    /// They are compared with each other. If the trust policy demands outside witnesses, one of them must have the ledger.
+    /// The files are compared with each other. If the trust policy requires external witnesses, they must include the
+    /// ledger.
     #[arg(required = true)]
     files: Vec<PathBuf>,
-    /// The trust policy: the keys of the cluster and of its witnesses, as `GET /ledger/tlog/policy` has returned them.
+    /// The trust policy: the keys of the cluster and of its witnesses, as returned by `GET /ledger/tlog/policy`.
     ///
-    /// Get this file from somebody whom you trust, and keep it: whoever can replace it can forge a proof.
+    /// Get this file from a trusted source, and protect it: anyone who can replace it can forge a proof.
     #[arg(long, value_name = "FILE")]
     policy: PathBuf,
-    /// Entries from before this time may be missing, such as 2026-12-01. This needs the ledger.
+    /// Allow entries from before this time to be missing, such as 2026-12-01. Requires the ledger.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| time::parse(text, now_ms(), true))]
     since: Option<u64>,
-    /// All entries until this time must be there, such as 2026-12-31, and later ones may be missing. This needs the ledger.
+    /// Require all entries up to this time, such as 2026-12-31, and allow later ones to be missing. Requires the
+    /// ledger.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| time::parse(text, now_ms(), false))]
     until: Option<u64>,
 }
 
-/// The times of the entries that must be there, in ms since the Unix epoch. Both ends are included.
+/// The inclusive time range in which no entry may be missing, in ms since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Period {
     /// The start; `None` for the cluster's first day.
@@ -76,7 +78,7 @@ pub struct Period {
 pub fn run(args: &Args) -> ExitCode {
     match verify_args(args) {
         Ok(lines) => {
-            // Whoever reads the output may have seen enough.
+            // Ignore write errors: the reader may have closed the pipe.
             let _ = lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", plain(line)));
             ExitCode::SUCCESS
         }
@@ -97,7 +99,8 @@ fn verify_args(args: &Args) -> Result<Vec<String>, Vec<String>> {
     if args.since.zip(args.until).is_some_and(|(since, until)| since > until) {
         return Err(vec!["--since is after --until".to_owned()]);
     }
-    let policy = read_trust_policy(&args.policy).map_err(|why| vec![about(&args.policy, why)])?;
+    let policy =
+        read_trust_policy(&args.policy).map_err(|why| vec![with_path(&args.policy, why)])?;
     let period = Period { since_ms: args.since, until_ms: args.until };
     verify(&policy, &args.files, period)
         .map_err(|findings| findings.iter().map(|why| format!("NOT PROVEN: {why}")).collect())
@@ -114,7 +117,7 @@ fn now_ms() -> u64 {
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Verifies receipts, bundles and archive folders together. Returns the lines that say what is proven.
+/// Verifies receipts, bundles and archive directories together. Returns the lines of the report.
 ///
 /// The lines and the errors may contain any character, so escape them before they reach a terminal.
 ///
@@ -127,17 +130,19 @@ pub fn verify(
 ) -> Result<Vec<String>, Vec<String>> {
     let mut findings = Vec::new();
     let mut inputs = Inputs::find(paths, &mut findings);
-    // A period is about the logs that are given. If none is, it must not be proven of nothing.
+    // A period applies to the given logs. If there are none, require all logs, so that the proof is not vacuous.
     inputs.has_archive |=
         period != Period::default() && inputs.files.iter().all(|input| input.origin().is_ledger());
-    let ledger = Ledger::join(policy, &inputs.files, period.since_ms.unwrap_or(0), &mut findings);
+    let ledger =
+        Ledger::assemble(policy, &inputs.files, period.since_ms.unwrap_or(0), &mut findings);
     if ledger.is_none() && (inputs.has_archive || period != Period::default()) {
-        findings
-            .push("no file has the ledger, so nothing says which entries must be there".to_owned());
+        findings.push(
+            "no file contains the ledger, so it is unknown which entries must exist".to_owned(),
+        );
     }
     let mut checker = Checker::new(policy, ledger.as_ref(), &inputs.files, period);
     for file in &inputs.files {
-        findings.extend(checker.check(file).err().map(|why| about(&file.path, why)));
+        findings.extend(checker.check(file).err().map(|why| with_path(&file.path, why)));
     }
     let checked = checker.finish();
     let unarchived =
@@ -148,22 +153,22 @@ pub fn verify(
     Ok(Report { inputs: &inputs, checked, ledger: ledger.as_ref(), period, unarchived }.lines())
 }
 
-/// Those of the trust policy who have cosigned a checkpoint that its log has signed.
+/// Verifies the log's signature on a checkpoint, and returns the cosignatures that count toward the quorum.
 ///
-/// Outside witnesses count only on the ledger. They accept any log that is new to them, so a forger could have them cosign
-/// a second one for the same day.
-fn cosigners(policy: &TrustPolicy, signed: &SignedCheckpoint) -> Result<Vec<Cosigned>, String> {
-    let origin = origin(signed)?;
+/// External witnesses count only for the ledger. They accept any log that is new to them, so a forger could have them
+/// cosign a second log for the same day.
+fn cosigners(policy: &TrustPolicy, signed: &SignedCheckpoint) -> Result<Vec<Cosignature>, String> {
+    let origin = parse_origin(signed)?;
     let mut cosigned = policy.cosigners(signed)?;
     cosigned.retain(|one| origin.is_ledger() || origin.is_node(&one.name));
     Ok(cosigned)
 }
 
-fn origin(signed: &SignedCheckpoint) -> Result<Origin<'_>, String> {
+fn parse_origin(signed: &SignedCheckpoint) -> Result<Origin<'_>, String> {
     Origin::parse(&signed.checkpoint.origin)
         .ok_or_else(|| "this is not a log of tallykeep".to_owned())
 }
 
-fn about(path: &Path, what: impl std::fmt::Display) -> String {
-    format!("{}: {what}", path.display())
+fn with_path(path: &Path, message: impl std::fmt::Display) -> String {
+    format!("{}: {message}", path.display())
 }

@@ -1,78 +1,78 @@
-//! Adds the heads and the legal holds to the [`LedgerState`], and checks whether the cluster has kept its own rules.
+//! Extends the [`LedgerState`] with tree heads and legal holds, and checks that the cluster has followed its own rules.
 //!
-//! An operator who has all keys can append any event. What no node would have written is a finding.
+//! An operator with all keys can append any event. An event that no correct node would have written is a finding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
-use tallykeep_primitives::time::show;
+use tallykeep_primitives::time::format_millis;
 use tallykeep_tlog::{Event, Head, Leaf, LedgerState, USAGE_TITLE};
 
-use super::times::{DIFFERENCE_MS_MAX, Witnessed, live_head};
+use super::times::{CLOCK_TOLERANCE_MS, WitnessTimes, live_head};
 
-/// What the ledger says. All times are in ms since the Unix epoch.
+/// The result of replaying the ledger. All times are in ms since the Unix epoch.
 #[derive(Default)]
 pub(super) struct Records {
     pub state: LedgerState,
     /// All logs by their numbers, including those that have expired.
     pub logs: BTreeMap<u64, Log>,
-    /// When each incarnation of the cluster has begun.
+    /// The start time and the id of each incarnation of the cluster.
     pub incarnations: Vec<(u64, String)>,
     /// When the clock was set back: the event's index, and the times before and after.
-    pub set_backs: Vec<(u64, u64, u64)>,
+    pub clock_rollbacks: Vec<(u64, u64, u64)>,
     /// When each legal hold was released, and its name.
     pub releases: Vec<(u64, String)>,
-    /// By the number of a log: the shortest time, in ms, from the ledger's getting entries until they expired, if that is
-    /// less than the retention. Then only their dates have allowed it.
-    pub short_stays: BTreeMap<u64, u64>,
+    /// By log number: the shortest time in ms between recording entries and expiring them, if it is below the
+    /// retention. Only the entries' claimed timestamps justify such an expiry.
+    pub early_expiries: BTreeMap<u64, u64>,
     since_ms: u64,
-    /// When the trust policy's quorum has signed the ledger.
+    /// When the trust policy's quorum cosigned the ledger.
     as_of_ms: u64,
     holds: Vec<Hold>,
 }
 
-/// What the ledger says about one log.
+/// The ledger's record of one log.
 pub(super) struct Log {
     pub title: String,
     pub place: String,
-    pub opened: Moment,
+    pub opened: EventTime,
     /// In the order of the ledger, so sizes never decrease.
-    pub heads: Vec<(Moment, Head)>,
-    /// The archive has the entries before this index.
+    pub heads: Vec<(EventTime, Head)>,
+    /// The entries before this index are archived.
     pub archived: u64,
     /// The indexes of the redacted entries.
     pub redacted: BTreeSet<u64>,
-    /// The index of the event with which the whole log has expired.
+    /// The index of the event that expired the whole log.
     expired: Option<u64>,
 }
 
 /// An event's index and time.
 #[derive(Clone, Copy)]
-pub(super) struct Moment {
+pub(super) struct EventTime {
     pub event: u64,
     pub at_ms: u64,
-    /// See [`Witnessed::latest_times`].
+    /// See [`WitnessTimes::latest_times`].
     pub latest_ms: u64,
-    /// See [`Witnessed::at_ms`].
+    /// See [`WitnessTimes::first_seen_ms`].
     pub witnessed_ms: Option<u64>,
-    /// See [`Witnessed::lacked_at_ms`].
-    lacked_ms: Option<u64>,
+    /// See [`WitnessTimes::last_absent_ms`].
+    absent_ms: Option<u64>,
 }
 
 struct Hold {
     name: String,
-    /// The times of the entries that it keeps.
+    /// The time range of the entries that the legal hold protects.
     times_ms: RangeInclusive<u64>,
-    /// The events during which it is in force.
+    /// The indexes of the events during which the legal hold is in force.
     events: Range<u64>,
 }
 
 impl Records {
-    /// `as_of_ms` is when all events were signed. The expiry of entries that the ledger got before `since_ms` is not
-    /// checked.
+    /// Replays the events, and adds a finding for each violation. `as_of_ms` is when the quorum cosigned them. The
+    /// expiry of entries recorded before `since_ms` is not checked.
     pub fn replay(
         events: Vec<(u64, Event)>,
-        witnessed: &Witnessed,
+        witnessed: &WitnessTimes,
         as_of_ms: u64,
         since_ms: u64,
         findings: &mut Vec<String>,
@@ -80,17 +80,17 @@ impl Records {
         let latest_times = witnessed.latest_times(&events, as_of_ms);
         let (mut records, mut latest_ms) = (Self { since_ms, as_of_ms, ..Self::default() }, 0);
         for (index, (at_ms, event)) in (0..).zip(events) {
-            let now = Moment {
+            let now = EventTime {
                 event: index,
                 at_ms,
                 latest_ms: latest_times[index as usize],
-                witnessed_ms: witnessed.at_ms(index),
-                lacked_ms: witnessed.lacked_at_ms(index).filter(|at_ms| *at_ms >= since_ms),
+                witnessed_ms: witnessed.first_seen_ms(index),
+                absent_ms: witnessed.last_absent_ms(index).filter(|at_ms| *at_ms >= since_ms),
             };
             if let Event::ClockMoved { from_time, to_time, .. } = event
                 && to_time < from_time
             {
-                records.set_backs.push((index, from_time.max(latest_ms), at_ms));
+                records.clock_rollbacks.push((index, from_time.max(latest_ms), at_ms));
                 latest_ms = 0;
             }
             let in_order = if at_ms < latest_ms {
@@ -100,17 +100,15 @@ impl Records {
             };
             let dated = live_head(&event).map_or(Ok(()), |head| records.check_dates(now, head));
             let broken = records.apply(now, event).and(in_order).and(dated);
-            findings.extend(
-                broken
-                    .err()
-                    .map(|why| format!("event {index} of the ledger, at {}: {why}", show(at_ms))),
-            );
+            findings.extend(broken.err().map(|why| {
+                format!("event {index} of the ledger, at {}: {why}", format_millis(at_ms))
+            }));
             latest_ms = at_ms;
         }
         records
     }
 
-    fn apply(&mut self, now: Moment, event: Event) -> Result<(), String> {
+    fn apply(&mut self, now: EventTime, event: Event) -> Result<(), String> {
         self.state.apply(now.event, now.at_ms, &event)?;
         match event {
             Event::Opened { shard, log: title, object: place } => {
@@ -121,11 +119,11 @@ impl Records {
                 );
             }
             Event::Head(head) | Event::Imported(head) | Event::Sealed(head) => {
-                self.add(now, head)?
+                self.add_head(now, head)?
             }
             Event::Expired(head) => {
                 self.log_mut(head.shard).expired = Some(now.event);
-                self.add(now, Head { expired: head.size, ..head })?;
+                self.add_head(now, Head { expired: head.size, ..head })?;
             }
             Event::Archived { shard, size, .. } => {
                 let log = self.log_mut(shard);
@@ -134,7 +132,7 @@ impl Records {
             Event::Redacted { shard, entries } => {
                 self.log_mut(shard).redacted.extend(entries.iter().map(|entry| entry.index));
                 for entry in &entries {
-                    self.check_unheld(&self.logs[&shard], entry.index, now.event)?;
+                    self.check_not_held(&self.logs[&shard], entry.index, now.event)?;
                 }
             }
             Event::Held { hold: name, start_time, end_time } => {
@@ -172,7 +170,7 @@ impl Records {
     }
 
     /// Checks that the entries that a head adds are not dated before their log's last event.
-    fn check_dates(&self, now: Moment, head: &Head) -> Result<(), String> {
+    fn check_dates(&self, now: EventTime, head: &Head) -> Result<(), String> {
         let Some(log) = self.logs.get(&head.shard) else { return Ok(()) };
         let (before, size) =
             log.heads.last().map_or((log.opened, 0), |(before, last)| (*before, last.size));
@@ -184,25 +182,26 @@ impl Records {
         Ok(())
     }
 
-    /// Checks that no legal hold has kept the entry with this index at an event, as far as its head shows its time.
-    fn check_unheld(&self, log: &Log, index: u64, event: u64) -> Result<(), String> {
-        let Some(head) = log.first_with(index.saturating_add(1)) else { return Ok(()) };
+    /// Checks that no legal hold protected entry `index` at the time of `event`, using the time range of the entry's
+    /// head.
+    fn check_not_held(&self, log: &Log, index: u64, event: u64) -> Result<(), String> {
+        let Some(head) = log.head_covering(index.saturating_add(1)) else { return Ok(()) };
         let times_ms = [head.first_time.unwrap_or(0), head.last_time];
-        self.find_hold(index, event, |held_ms| times_ms.iter().all(|ms| held_ms.contains(ms)))
+        self.reject_if_held(index, event, |held_ms| times_ms.iter().all(|ms| held_ms.contains(ms)))
     }
 
     /// Adds a head, and checks the expiry of entries as far as the heads show their times.
-    fn add(&mut self, now: Moment, head: Head) -> Result<(), String> {
+    fn add_head(&mut self, now: EventTime, head: Head) -> Result<(), String> {
         let log = self.log_mut(head.shard);
-        let before = log.last().map_or(0, |last| last.expired);
-        log.add(now, head)?;
+        let before = log.last_head().map_or(0, |last| last.expired);
+        log.push_head(now, head)?;
         let log = &self.logs[&head.shard];
         let first = log.heads.partition_point(|(_, known)| known.size <= before);
         let mut start = first.checked_sub(1).map_or(0, |last| log.heads[last].1.size);
         if head.expired > before {
-            // Not the new head: its entries may have come after the others had expired.
+            // Exclude the new head: its entries may have been appended after the others expired.
             let kept = log.heads.get(first..log.heads.len() - 1).unwrap_or_default();
-            self.check_whole(kept, start < before, (before, now.event))
+            self.check_log_not_held(kept, start < before, (before, now.event))
                 .map_err(|why| format!("in the log {}, {why}", log.title))?;
         }
         for (added, Head { size, first_time, last_time, .. }) in &log.heads[first..] {
@@ -222,9 +221,9 @@ impl Records {
                 let stay_ms = now.latest_ms.saturating_sub(added.latest_ms);
                 let retention_ms = self.retention_ms_before(log, now.event).unwrap_or(0);
                 if now.at_ms >= self.since_ms
-                    && stay_ms.saturating_add(DIFFERENCE_MS_MAX) < retention_ms
+                    && stay_ms.saturating_add(CLOCK_TOLERANCE_MS) < retention_ms
                 {
-                    let shortest_ms = self.short_stays.entry(head.shard).or_insert(stay_ms);
+                    let shortest_ms = self.early_expiries.entry(head.shard).or_insert(stay_ms);
                     *shortest_ms = stay_ms.min(*shortest_ms);
                 }
             }
@@ -233,16 +232,16 @@ impl Records {
         Ok(())
     }
 
-    /// Checks that no legal hold has kept a log whole when an event removed the entry with an index. The log had the entries
-    /// of these `heads`, except for the first ones if it `is_trimmed`.
-    fn check_whole(
+    /// Checks that no legal hold covered any part of a log when `event` removed entry `index`, because a hold protects
+    /// the whole log. The log contained the entries of `heads`, except for the first ones if `is_trimmed`.
+    fn check_log_not_held(
         &self,
-        mut heads: &[(Moment, Head)],
+        mut heads: &[(EventTime, Head)],
         mut is_trimmed: bool,
         (index, event): (u64, u64),
     ) -> Result<(), String> {
         // Between two steps back of the clock, a log is sorted by time.
-        for end in self.set_backs.iter().map(|(event, ..)| *event).chain([u64::MAX]) {
+        for end in self.clock_rollbacks.iter().map(|(event, ..)| *event).chain([u64::MAX]) {
             let (run, rest) = heads.split_at(heads.partition_point(|(at, _)| at.event < end));
             heads = rest;
             let (Some((_, first)), Some((_, last))) = (run.first(), run.last()) else { continue };
@@ -255,8 +254,8 @@ impl Records {
         Ok(())
     }
 
-    /// Checks that no legal hold has kept the entry with this index and time when `event` redacted it. An event that comes
-    /// before the entry's head takes effect only with that.
+    /// Checks that no legal hold protected the entry with this index and timestamp when `event` redacted it. A
+    /// redaction that precedes the entry's head takes effect only at that head.
     pub fn check_redaction(
         &self,
         log: &Log,
@@ -264,34 +263,42 @@ impl Records {
         at_ms: u64,
         event: u64,
     ) -> Result<(), String> {
-        let added = log.around(|head| head.size > index).1.map_or(u64::MAX - 1, |head| head.event);
+        let added =
+            log.find_transition(|head| head.size > index).1.map_or(u64::MAX - 1, |head| head.event);
         [event, event.max(added)]
             .into_iter()
             .try_for_each(|event| self.check_holds(index, at_ms..=at_ms, event))
     }
 
-    /// The earliest time to which the clock was set back between these events, if it was.
-    fn set_back_to(&self, events: RangeInclusive<u64>) -> Option<u64> {
-        self.set_backs
+    /// Returns the earliest time to which the clock was set back during `events`, if it was set back.
+    fn rollback_target_ms(&self, events: RangeInclusive<u64>) -> Option<u64> {
+        self.clock_rollbacks
             .iter()
             .filter(|(event, ..)| events.contains(event))
             .map(|(.., to_ms)| *to_ms)
             .min()
     }
 
-    /// The earliest time that the clock has shown between two events.
-    fn earliest_between(&self, first: Moment, last: Moment) -> u64 {
-        self.set_back_to(first.event..=last.event).unwrap_or(u64::MAX).min(first.at_ms)
+    /// Returns the earliest time that the clock showed between two events.
+    fn earliest_between(&self, first: EventTime, last: EventTime) -> u64 {
+        self.rollback_target_ms(first.event..=last.event).unwrap_or(u64::MAX).min(first.at_ms)
     }
 
-    /// Checks that the log has got the entry with this index when its leaf says: after the last head without it, and before
-    /// the first one with it. Returns that one, if there is one.
-    pub fn check_time(&self, log: &Log, index: u64, leaf: &Leaf) -> Result<Option<Moment>, String> {
-        let (before, Some(first)) = log.around(|head| head.size > index) else { return Ok(None) };
+    /// Checks that the leaf's time lies between the last head without entry `index` and the first head that includes
+    /// it. Returns when the latter was recorded, if it exists.
+    pub fn check_time(
+        &self,
+        log: &Log,
+        index: u64,
+        leaf: &Leaf,
+    ) -> Result<Option<EventTime>, String> {
+        let (before, Some(first)) = log.find_transition(|head| head.size > index) else {
+            return Ok(None);
+        };
         // Periods are selected by these times.
         let is_covered =
             |head: &Head| (head.first_time.unwrap_or(0)..=head.last_time).contains(&leaf.at_ms);
-        if !log.first_with(index + 1).is_some_and(is_covered) {
+        if !log.head_covering(index + 1).is_some_and(is_covered) {
             return Err(format!(
                 "event {} of the ledger has false times for entry {}",
                 first.event,
@@ -300,9 +307,9 @@ impl Records {
         }
         let added_ms = leaf.added_ms();
         if let Some(lacked_ms) =
-            first.lacked_ms.filter(|at_ms| added_ms.saturating_add(DIFFERENCE_MS_MAX) < *at_ms)
+            first.absent_ms.filter(|at_ms| added_ms.saturating_add(CLOCK_TOLERANCE_MS) < *at_ms)
         {
-            let [dated, signed] = [added_ms, lacked_ms].map(show);
+            let [dated, signed] = [added_ms, lacked_ms].map(format_millis);
             return Err(format!(
                 "entry {} is backdated to {dated}: a witness has signed the ledger without it at {signed}",
                 index + 1
@@ -312,37 +319,43 @@ impl Records {
         if (from_ms..=first.at_ms).contains(&added_ms) {
             return Ok(Some(first));
         }
-        let [dated, from, to] = [added_ms, from_ms, first.at_ms].map(show);
+        let [dated, from, to] = [added_ms, from_ms, first.at_ms].map(format_millis);
         Err(format!(
             "entry {} is dated {dated}, and by the ledger it was added from {from} to {to}",
             index + 1
         ))
     }
 
-    /// If the ledger says that the entry with this index has expired, checks that entries with these times were allowed to.
+    /// If the ledger records entry `index` as expired, checks that entries with these timestamps were allowed to
+    /// expire.
     pub fn check_expiry(
         &self,
         log: &Log,
         index: u64,
         times_ms: RangeInclusive<u64>,
     ) -> Result<(), String> {
-        let (_, Some(expired)) = log.around(|head| head.expired > index) else { return Ok(()) };
-        let added = log.around(|head| head.size > index).1.unwrap_or(expired);
+        let (_, Some(expired)) = log.find_transition(|head| head.expired > index) else {
+            return Ok(());
+        };
+        let added = log.find_transition(|head| head.size > index).1.unwrap_or(expired);
         if added.at_ms.max(*times_ms.end()) < self.since_ms {
             return Ok(());
         }
         self.check_holds(index, times_ms.clone(), expired.event)?;
         let retention = self.retention_ms_before(log, expired.event);
         // An entry from before the clock was set back is not younger than the ones after it, whatever its time.
-        let at_ms =
-            self.set_back_to(added.event..=expired.event).unwrap_or(u64::MAX).min(*times_ms.end());
-        // But an operator can set the clock back as far as he likes. Only a witness shows that the entry's time was too late.
+        let at_ms = self
+            .rollback_target_ms(added.event..=expired.event)
+            .unwrap_or(u64::MAX)
+            .min(*times_ms.end());
+        // But an operator can set the clock back arbitrarily. Only a witness can show that the entry's timestamp was
+        // too late.
         let witnessed_ms = added.witnessed_ms.map(|witnessed_ms| witnessed_ms.min(*times_ms.end()));
         match retention.is_some_and(|retention_ms| {
             let is_due = |at_ms: u64, now_ms| at_ms.saturating_add(retention_ms) <= now_ms;
             is_due(at_ms, expired.latest_ms)
                 && witnessed_ms.is_none_or(|at_ms| {
-                    is_due(at_ms, self.as_of_ms.saturating_add(DIFFERENCE_MS_MAX))
+                    is_due(at_ms, self.as_of_ms.saturating_add(CLOCK_TOLERANCE_MS))
                 })
         }) {
             true => Ok(()),
@@ -352,20 +365,22 @@ impl Records {
         }
     }
 
-    /// Checks that no legal hold has kept entries with these times at an event. `index` is that of one of them.
+    /// Checks that no legal hold overlapped `times_ms` at the time of `event`. `index` identifies the entry in the
+    /// error.
     fn check_holds(
         &self,
         index: u64,
         times_ms: RangeInclusive<u64>,
         event: u64,
     ) -> Result<(), String> {
-        self.find_hold(index, event, |held_ms| {
+        self.reject_if_held(index, event, |held_ms| {
             held_ms.start() <= times_ms.end() && times_ms.start() <= held_ms.end()
         })
     }
 
-    /// Fails if a legal hold is in force at an event, and its times cover the entry with this index.
-    fn find_hold(
+    /// Fails if a legal hold was in force at `event` and `covers` accepts its time range. `index` identifies the entry
+    /// in the error.
+    fn reject_if_held(
         &self,
         index: u64,
         event: u64,
@@ -382,8 +397,8 @@ impl Records {
 }
 
 impl Log {
-    fn add(&mut self, now: Moment, head: Head) -> Result<(), String> {
-        let continues = self.last().is_none_or(|last| {
+    fn push_head(&mut self, now: EventTime, head: Head) -> Result<(), String> {
+        let continues = self.last_head().is_none_or(|last| {
             (last.size < head.size
                 || (last.size, last.root, last.last_time) == (head.size, head.root, head.last_time))
                 && last.expired <= head.expired
@@ -395,27 +410,28 @@ impl Log {
         Ok(())
     }
 
-    /// Whether this log still exists, and `other` could be taken for it: they have had the same name at the same time.
+    /// Returns true if this log still exists, and had the same title as `other` at the same time.
     pub fn is_confusable_with(&self, other: &Self) -> bool {
         self.title == other.title
             && self.expired.is_none()
             && other.expired.is_none_or(|event| self.opened.event < event)
     }
 
-    pub fn last(&self) -> Option<&Head> {
+    pub fn last_head(&self) -> Option<&Head> {
         self.heads.last().map(|(_, head)| head)
     }
 
-    /// The first head with at least `size` entries.
-    pub fn first_with(&self, size: u64) -> Option<&Head> {
+    /// Returns the first head with at least `size` entries.
+    pub fn head_covering(&self, size: u64) -> Option<&Head> {
         self.heads
             .get(self.heads.partition_point(|(_, head)| head.size < size))
             .map(|(_, head)| head)
     }
 
-    /// The first head for which `is_so` holds, as it does for all later ones, and the log's event before it.
-    fn around(&self, is_so: impl Fn(&Head) -> bool) -> (Moment, Option<Moment>) {
-        let first = self.heads.partition_point(|(_, head)| !is_so(head));
+    /// Finds the first head that satisfies the monotonic `predicate`. Returns the log's preceding event, and that
+    /// head's event.
+    fn find_transition(&self, predicate: impl Fn(&Head) -> bool) -> (EventTime, Option<EventTime>) {
+        let first = self.heads.partition_point(|(_, head)| !predicate(head));
         let before = first.checked_sub(1).map_or(self.opened, |before| self.heads[before].0);
         (before, self.heads.get(first).map(|(moment, _)| *moment))
     }

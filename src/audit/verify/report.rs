@@ -1,21 +1,21 @@
-//! Says what the files prove, by whom, and what they do not.
+//! Reports what the files prove, who vouches for it, and what they do not prove.
 
 use std::collections::BTreeSet;
 
 use tallykeep_primitives::duration::format_ms;
-use tallykeep_primitives::time::show;
-use tallykeep_tlog::{Checkpoint, Cosigned, Origin, Retention};
+use tallykeep_primitives::time::format_millis;
+use tallykeep_tlog::{Checkpoint, Cosignature, Origin, Retention};
 
 use super::Period;
-use super::check::{Checked, Counts, Entries, Receipt, Trust};
-use super::coverage::{RECORDED_WITHIN_MS, without};
+use super::check::{LogStats, Receipt, Trust, VerifiedFiles, VerifiedLog};
+use super::coverage::{RECORDED_WITHIN_MS, subtract_ranges};
 use super::input::Inputs;
 use super::ledger::Ledger;
 
-/// What has passed all checks.
+/// The result of a successful verification.
 pub(super) struct Report<'a> {
     pub inputs: &'a Inputs,
-    pub checked: Checked<'a>,
+    pub checked: VerifiedFiles<'a>,
     pub ledger: Option<&'a Ledger>,
     pub period: Period,
     /// The number of entries that are too new for the archive.
@@ -26,14 +26,14 @@ impl Report<'_> {
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for receipt in &self.checked.receipts {
-            lines.extend(self.receipt(receipt));
+            lines.extend(self.receipt_lines(receipt));
         }
         if self.inputs.has_archive {
-            lines.extend(self.archive());
+            lines.extend(self.archive_lines());
         } else {
-            lines.extend(self.checked.logs.values().flat_map(|entries| self.bundles(entries)));
+            lines.extend(self.checked.logs.values().flat_map(|entries| self.log_lines(entries)));
         }
-        lines.extend(self.ledger.into_iter().flat_map(|ledger| self.ledger(ledger)));
+        lines.extend(self.ledger.into_iter().flat_map(|ledger| self.ledger_lines(ledger)));
         let unchecked = self.inputs.unfinished.iter().map(|path| (&**path, "it is incomplete"));
         let unchecked = unchecked.chain(
             self.checked
@@ -44,17 +44,17 @@ impl Report<'_> {
         lines.extend(
             unchecked.map(|(path, why)| format!("Not checked, because {why}: {}", path.display())),
         );
-        lines.push(self.not_proven());
+        lines.push(self.caveats());
         lines
     }
 
-    fn receipt(&self, receipt: &Receipt<'_>) -> Vec<String> {
+    fn receipt_lines(&self, receipt: &Receipt<'_>) -> Vec<String> {
         let Receipt { proof, extra, trust, recorded } = receipt;
         let (Checkpoint { origin, size, .. }, number) = (&proof.signed.checkpoint, proof.index + 1);
-        let mut what = match (extra.entry.imported_ms, extra.entry.redaction()) {
+        let mut what = match (extra.entry.imported_ms, extra.entry.redaction_event()) {
             (Some(at_ms), _) => format!(
-                "It was imported at {}. Its own time is only what the import has said.",
-                show(at_ms)
+                "It was imported at {}. Its own time is only what the import claimed.",
+                format_millis(at_ms)
             ),
             (None, Some(_)) => "Its id and its time are as they were logged.".to_owned(),
             (None, None) => "Its text, its id and its time are as they were logged.".to_owned(),
@@ -62,47 +62,48 @@ impl Report<'_> {
         what.extend(
             extra
                 .entry
-                .redaction()
+                .redaction_event()
                 .map(|event| format!(" Event {event} of the ledger has redacted its text.")),
         );
         if Origin::parse(origin)
             .is_some_and(|origin| origin.title.starts_with(tallykeep_tlog::USAGE_TITLE))
         {
-            what += " This is a usage log: the nodes have written the entry, and no client.";
+            what += " This is a usage log: the nodes wrote the entry, not a client.";
         }
         if let Some(head) = recorded {
-            what += &format!(" The ledger got it at {}, by the nodes' clock.", show(head.at_ms));
-            what.extend(
-                head.witnessed_ms.map(|at_ms| {
-                    format!(" A witness shows only that it existed at {}.", show(at_ms))
-                }),
+            what += &format!(
+                " The ledger recorded it at {}, by the nodes' clock.",
+                format_millis(head.at_ms)
             );
+            what.extend(head.witnessed_ms.map(|at_ms| {
+                format!(" A witness shows only that it existed at {}.", format_millis(at_ms))
+            }));
         }
         let proven = format!(
             "Proven: the log {origin} has this entry, as number {number} of {size}. {what}"
         );
         [
             vec![String::from_utf8_lossy(&extra.entry.text).into_owned(), proven],
-            trusted(origin, trust),
+            trust_lines(origin, trust),
         ]
         .concat()
     }
 
-    fn bundles(&self, entries: &Entries<'_>) -> Vec<String> {
+    fn log_lines(&self, entries: &VerifiedLog<'_>) -> Vec<String> {
         let Checkpoint { origin, size, .. } = entries.checkpoint;
         let which = match self.period == Period::default() {
             true => "all of them".to_owned(),
-            false => format!("all of those{}", self.period()),
+            false => format!("all of those{}", self.period_text()),
         };
         let proven = format!(
             "Proven: the log {origin} had {size} entries, and these are {which}, in their order, as they were logged.{}",
-            remarks(entries)
+            log_remarks(entries)
         );
-        [vec![proven], trusted(origin, &entries.trust)].concat()
+        [vec![proven], trust_lines(origin, &entries.trust)].concat()
     }
 
-    fn archive(&self) -> Vec<String> {
-        let (logs, period) = (self.checked.logs.len(), self.period());
+    fn archive_lines(&self) -> Vec<String> {
+        let (logs, period) = (self.checked.logs.len(), self.period_text());
         let except = match self.unarchived {
             0 => String::new(),
             count => format!(", except for {count} newer entries that are not archived yet"),
@@ -114,57 +115,61 @@ impl Report<'_> {
             let title = Origin::parse(&entries.checkpoint.origin).map_or("", |origin| origin.title);
             let has = entries.ranges.iter().map(|(all, first_text)| *first_text..all.end).collect();
             let all = || std::iter::once(0..entries.checkpoint.size).collect();
-            let has = without(all(), without(all(), has));
+            let has = subtract_ranges(all(), subtract_ranges(all(), has));
             let has: Vec<_> =
                 has.iter().map(|range| format!("{} to {}", range.start + 1, range.end)).collect();
             let has = if has.is_empty() { "without texts".to_owned() } else { has.join(", ") };
-            lines.push(format!("  {title}/{shard}: entries {has}.{}", remarks(entries)));
+            lines.push(format!("  {title}/{shard}: entries {has}.{}", log_remarks(entries)));
         }
         lines
     }
 
-    fn period(&self) -> String {
-        let since = self.period.since_ms.map(|ms| format!(" from {}", show(ms)));
-        let until = self.period.until_ms.map(|ms| format!(" until {}", show(ms)));
+    fn period_text(&self) -> String {
+        let since = self.period.since_ms.map(|ms| format!(" from {}", format_millis(ms)));
+        let until = self.period.until_ms.map(|ms| format!(" until {}", format_millis(ms)));
         since.into_iter().chain(until).collect()
     }
 
-    fn ledger(&self, ledger: &Ledger) -> Vec<String> {
+    fn ledger_lines(&self, ledger: &Ledger) -> Vec<String> {
         let (origin, records) = (ledger.origin(), &ledger.records);
         let mut lines = vec![format!(
             "Proven: the ledger {origin} had {} events at {}, and these are all of them.",
             ledger.size,
-            show(ledger.as_of_ms)
+            format_millis(ledger.as_of_ms)
         )];
-        lines.extend(signers(origin, &ledger.signers));
+        lines.extend(signer_lines(origin, &ledger.signers));
         for (at_ms, _) in records.incarnations.iter().skip(1) {
             lines.push(format!(
                 "Note: the cluster was restored at {}, and may have lost entries from before.",
-                show(*at_ms)
+                format_millis(*at_ms)
             ));
         }
-        for (_, from_ms, to_ms) in &records.set_backs {
+        for (_, from_ms, to_ms) in &records.clock_rollbacks {
             lines.push(format!(
                 "Note: the cluster's clock was set back from {} to {}.",
-                show(*from_ms),
-                show(*to_ms)
+                format_millis(*from_ms),
+                format_millis(*to_ms)
             ));
         }
         for &Retention { event, at_ms, is_usage, retention_ms } in &records.state.retentions {
             let before_ms = records.state.retention_ms_before(is_usage, event);
             let Some(before_ms) = before_ms.filter(|ms| retention_ms < *ms) else { continue };
             let which = if is_usage { "usage " } else { "" };
-            let (from, to, at) = (format_ms(before_ms), format_ms(retention_ms), show(at_ms));
+            let (from, to, at) =
+                (format_ms(before_ms), format_ms(retention_ms), format_millis(at_ms));
             lines.push(format!(
                 "Note: the {which}retention was shortened from {from} to {to} at {at}."
             ));
         }
         for (at_ms, name) in &records.releases {
-            lines.push(format!("Note: the legal hold {name} was released at {}.", show(*at_ms)));
-        }
-        for (shard, stay_ms) in &records.short_stays {
             lines.push(format!(
-                "Note: entries of the log {}/{shard} have expired {} after the ledger got them, because they were dated \
+                "Note: the legal hold {name} was released at {}.",
+                format_millis(*at_ms)
+            ));
+        }
+        for (shard, stay_ms) in &records.early_expiries {
+            lines.push(format!(
+                "Note: entries of the log {}/{shard} have expired {} after the ledger recorded them, because they were dated \
                  earlier, as by an import. Nothing proves those dates.",
                 records.logs[shard].title,
                 format_ms(stay_ms / 1000 * 1000)
@@ -174,8 +179,8 @@ impl Report<'_> {
             lines.push(format!(
                 "Note: in these files, no witness has signed the events from {} on until {}. Entries with a time in between \
                  may have been backdated. A ledger that you have kept from that time would show it.",
-                show(dated_ms),
-                show(signed_ms)
+                format_millis(dated_ms),
+                format_millis(signed_ms)
             ));
         }
         // Another binding can have a log with the same name, and so can a log that came after it had expired.
@@ -199,18 +204,18 @@ impl Report<'_> {
         lines
     }
 
-    fn not_proven(&self) -> String {
+    fn caveats(&self) -> String {
         let is_witnessed = self.ledger.is_some_and(|ledger| {
-            let is_outside = |one: &Cosigned| !ledger.origin().is_node(&one.name);
+            let is_outside = |one: &Cosignature| !ledger.origin().is_node(&one.name);
             ledger.signers.iter().any(is_outside)
         });
         let operator = if is_witnessed {
             ""
         } else {
-            " Without an outside witness, whoever controls the nodes could have rewritten all of this."
+            " Without an external witness, anyone who controls the nodes could have rewritten all of this."
         };
         let unchecked = self.period.since_ms.map_or(String::new(), |since_ms| {
-            format!(" that entries from before {} were allowed to expire,", show(since_ms))
+            format!(" that entries from before {} were allowed to expire,", format_millis(since_ms))
         });
         format!(
             "Not proven: that what the entries say is true, that the nodes' clocks were right,{unchecked} and that no entry came later.{operator}"
@@ -218,8 +223,8 @@ impl Report<'_> {
     }
 }
 
-fn remarks(entries: &Entries<'_>) -> String {
-    let Counts { imported, redacted, unerased, delay_ms } = entries.counts;
+fn log_remarks(entries: &VerifiedLog<'_>) -> String {
+    let LogStats { imported, redacted, unerased, delay_ms } = entries.counts;
     let expired = entries
         .ranges
         .iter()
@@ -242,7 +247,7 @@ fn remarks(entries: &Entries<'_>) -> String {
     }
     if imported > 0 {
         remarks +=
-            &format!(" {imported} were imported: their times are only what the import has said.");
+            &format!(" {imported} were imported: their times are only what the import claimed.");
     }
     if delay_ms > RECORDED_WITHIN_MS {
         let delay = format_ms(delay_ms / 60_000 * 60_000);
@@ -251,30 +256,29 @@ fn remarks(entries: &Entries<'_>) -> String {
     remarks
 }
 
-fn trusted(origin: &str, trust: &Trust) -> Vec<String> {
+fn trust_lines(origin: &str, trust: &Trust) -> Vec<String> {
     match (trust, Origin::parse(origin)) {
-        (Trust::Signed(cosigned), Some(origin)) => signers(origin, cosigned),
+        (Trust::Signed(cosigned), Some(origin)) => signer_lines(origin, cosigned),
         _ => vec!["The ledger vouches for it.".to_owned()],
     }
 }
 
-fn signers(origin: Origin<'_>, cosigned: &[Cosigned]) -> Vec<String> {
+fn signer_lines(origin: Origin<'_>, cosigned: &[Cosignature]) -> Vec<String> {
     let (nodes, witnesses): (Vec<_>, Vec<_>) =
         cosigned.iter().partition(|one| origin.is_node(&one.name));
     let mut lines = Vec::new();
     for (what, who) in [
         ("These nodes have computed the same log from their own disks, and signed it:", nodes),
-        ("These outside witnesses have seen that it has only grown, and signed it:", witnesses),
+        ("These external witnesses have seen that it has only grown, and signed it:", witnesses),
     ] {
         lines.extend((!who.is_empty()).then(|| what.to_owned()));
-        lines.extend(
-            who.iter()
-                .map(|one| format!("  {}, at {}", one.name, show(one.at_s.saturating_mul(1000)))),
-        );
+        lines.extend(who.iter().map(|one| {
+            format!("  {}, at {}", one.name, format_millis(one.at_s.saturating_mul(1000)))
+        }));
     }
     if lines.is_empty() {
         lines.push(
-            "Only the log's own key has signed it: the trust policy demands no node and no witness."
+            "Only the log's own key has signed it: the trust policy requires no node and no witness."
                 .to_owned(),
         );
     }

@@ -1,14 +1,14 @@
-//! Compares the dates of the ledger's events, which are the nodes' word, with the times at which witnesses have signed.
+//! Compares the timestamps that the nodes claim for ledger events with the timestamps of the witnesses' cosignatures.
 
-use tallykeep_primitives::time::show;
-use tallykeep_tlog::{Cosigned, Event, Head, Origin};
+use tallykeep_primitives::time::format_millis;
+use tallykeep_tlog::{Cosignature, Event, Head, Origin};
 
-/// How far two clocks may differ, in ms.
-pub(super) const DIFFERENCE_MS_MAX: u64 = 60 * 60 * 1000;
-/// An archive has a witness's signature of each day. A longer time without one, in ms, is worth a remark.
+/// Maximum tolerated skew between two clocks, in ms.
+pub(super) const CLOCK_TOLERANCE_MS: u64 = 60 * 60 * 1000;
+/// An archive normally has a cosignature for each day. A gap longer than this, in ms, is noted in the report.
 const UNWITNESSED_MS_USUAL: u64 = 26 * 60 * 60 * 1000;
 
-/// The head of an event whose new entries cannot be imported ones. An import can also seal a day.
+/// Returns the event's head, unless its new entries may be imported ones. An import can also seal a day.
 pub(super) fn live_head(event: &Event) -> Option<&Head> {
     match event {
         Event::Head(head) | Event::Expired(head) => Some(head),
@@ -16,19 +16,20 @@ pub(super) fn live_head(event: &Event) -> Option<&Head> {
     }
 }
 
-/// When outside witnesses have signed the ledger, as far as the files show it. Times are in ms since the Unix epoch.
-pub(super) struct Witnessed {
+/// The times at which external witnesses cosigned the ledger, according to the files, in ms since the Unix epoch.
+pub(super) struct WitnessTimes {
     /// The size and the time of each cosignature, by size.
     marks: Vec<(u64, u64)>,
-    /// For each of them, the earliest time of that one and all larger ones.
+    /// For each cosignature, the earliest time among it and all that follow it.
     earliest_ms: Vec<u64>,
-    /// For each of them, the latest time of that one and all smaller ones.
+    /// For each cosignature, the latest time among it and all that precede it.
     latest_ms: Vec<u64>,
 }
 
-impl Witnessed {
-    /// `signed` has sizes of the ledger `origin`, and who has cosigned each.
-    pub fn new(origin: Origin<'_>, signed: &[(u64, Vec<Cosigned>)]) -> Self {
+impl WitnessTimes {
+    /// Collects the external witnesses' times from `signed`: tree sizes of the ledger `origin`, each with its
+    /// cosignatures.
+    pub fn new(origin: Origin<'_>, signed: &[(u64, Vec<Cosignature>)]) -> Self {
         let mut marks = Vec::new();
         for (size, cosigned) in signed {
             let outside = cosigned.iter().filter(|one| !origin.is_node(&one.name));
@@ -47,30 +48,31 @@ impl Witnessed {
         Self { marks, earliest_ms, latest_ms }
     }
 
-    /// When a witness has last signed the ledger without the event with this index.
-    pub fn lacked_at_ms(&self, event: u64) -> Option<u64> {
+    /// Returns the last time at which a witness cosigned a ledger that did not yet include `event`.
+    pub fn last_absent_ms(&self, event: u64) -> Option<u64> {
         let lacking = self.marks.partition_point(|(size, _)| *size <= event);
         self.latest_ms[..lacking].last().copied()
     }
 
-    /// When a witness had the event with this index, at the latest.
-    pub fn at_ms(&self, event: u64) -> Option<u64> {
+    /// Returns the first time at which a witness cosigned a ledger that included `event`.
+    pub fn first_seen_ms(&self, event: u64) -> Option<u64> {
         self.earliest_ms.get(self.marks.partition_point(|(size, _)| *size <= event)).copied()
     }
 
-    /// For each event, a time that had not passed yet when it happened. That is its date, unless the clock was set back
-    /// further afterwards, or it was signed earlier. `as_of_ms` is when all of them were signed.
+    /// Returns an upper bound on the real time of each event. This is its timestamp, unless the clock was later set
+    /// back below it or the event was cosigned earlier. `as_of_ms` is when the quorum cosigned all events.
     pub fn latest_times(&self, events: &[(u64, Event)], as_of_ms: u64) -> Vec<u64> {
         let (mut times, mut later_ms) = (vec![0; events.len()], as_of_ms);
         for (index, (at_ms, _)) in events.iter().enumerate().rev() {
-            later_ms = later_ms.min(*at_ms).min(self.at_ms(index as u64).unwrap_or(u64::MAX));
-            times[index] = later_ms.saturating_add(DIFFERENCE_MS_MAX).min(*at_ms);
+            later_ms =
+                later_ms.min(*at_ms).min(self.first_seen_ms(index as u64).unwrap_or(u64::MAX));
+            times[index] = later_ms.saturating_add(CLOCK_TOLERANCE_MS).min(*at_ms);
         }
         times
     }
 
-    /// Reports events that are dated, or add entries that are, long before a witness has signed the ledger without them, if that was at `since_ms`
-    /// or later, and a ledger that ends with a date in the future.
+    /// Reports backdated events: the event or its entries are dated long before a cosignature, from `since_ms` on, that
+    /// does not cover it. Also reports a ledger whose last event is dated in the future.
     pub fn check(
         &self,
         events: &[(u64, Event)],
@@ -78,7 +80,8 @@ impl Witnessed {
         since_ms: u64,
         findings: &mut Vec<String>,
     ) {
-        // The nodes record all heads, and send a witness the whole ledger. So what a cosignature lacks happened after it.
+        // The nodes record all heads before they contact a witness. So an event that a cosignature does not cover
+        // happened later.
         let (mut further, mut earliest) = (events.iter().enumerate().rev().peekable(), None);
         for (size, signed_ms) in
             self.marks.iter().rev().filter(|(_, signed_ms)| *signed_ms >= since_ms)
@@ -91,8 +94,8 @@ impl Witnessed {
                 earliest = earliest.into_iter().chain([(at_ms, index)]).min();
             }
             let Some((at_ms, index)) = earliest else { continue };
-            if at_ms.saturating_add(DIFFERENCE_MS_MAX) < *signed_ms {
-                let (dated, signed) = (show(at_ms), show(*signed_ms));
+            if at_ms.saturating_add(CLOCK_TOLERANCE_MS) < *signed_ms {
+                let (dated, signed) = (format_millis(at_ms), format_millis(*signed_ms));
                 earliest = None;
                 findings.push(format!(
                     "event {index} of the ledger is backdated to {dated}: a witness has signed the ledger without it at {signed}"
@@ -100,20 +103,21 @@ impl Witnessed {
             }
         }
         if let Some((at_ms, _)) =
-            events.last().filter(|(at_ms, _)| *at_ms > as_of_ms.saturating_add(DIFFERENCE_MS_MAX))
+            events.last().filter(|(at_ms, _)| *at_ms > as_of_ms.saturating_add(CLOCK_TOLERANCE_MS))
         {
-            let (dated, signed) = (show(*at_ms), show(as_of_ms));
+            let (dated, signed) = (format_millis(*at_ms), format_millis(as_of_ms));
             findings.push(format!(
                 "the ledger's last event is dated {dated}, and was signed at {signed}"
             ));
         }
     }
 
-    /// The date of the event that has waited longest for a witness, and the witness's time, if that is unusually long. Only
-    /// waits that end at `since_ms` or later count.
+    /// Returns the timestamp of the event that waited longest for a witness, and the time of that cosignature, if the
+    /// wait was unusually long. Ignores waits that ended before `since_ms`.
     pub fn longest_wait(&self, events: &[(u64, Event)], since_ms: u64) -> Option<(u64, u64)> {
-        let waits =
-            (0..).zip(events).filter_map(|(index, (at_ms, _))| Some((*at_ms, self.at_ms(index)?)));
+        let waits = (0..)
+            .zip(events)
+            .filter_map(|(index, (at_ms, _))| Some((*at_ms, self.first_seen_ms(index)?)));
         let waits = waits.filter(|(at_ms, signed_ms)| {
             *signed_ms >= since_ms && signed_ms.saturating_sub(*at_ms) > UNWITNESSED_MS_USUAL
         });

@@ -1,4 +1,4 @@
-//! `tallykeep count`: how many entries of the audit log match, by time and by a field.
+//! `tallykeep count`: counts matching audit log entries, grouped by time and by a field.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,65 +11,69 @@ use tallykeep_api_types::{Counts, GroupCount};
 use tallykeep_client::Request;
 
 use super::filters::Conditions;
-use super::query::note_archived;
+use super::query::warn_if_archived;
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::terminal::{self, columns, plain, to_json};
+use crate::terminal::{self, format_table, plain, to_json};
 use crate::{Error, time};
 
 /// Arguments of `tallykeep count`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Count each value of this field, such as `type`, `userId` or `details.order.status`.
+    /// Group the counts by this field, such as `type`, `userId` or `details.order.status`.
     #[arg(long, value_name = "FIELD")]
     by: Option<String>,
-    /// Count each interval of this length, such as `1h` or `1d`. Days begin at midnight UTC.
+    /// Group the counts by intervals of this length, such as `1h` or `1d`. Days start at midnight UTC.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     interval: Option<Duration>,
     /// Print the counts as JSON.
     #[arg(long)]
     json: bool,
-    /// One day's shard, if not all.
+    /// Restricts the command to one shard; by default all shards are read.
     #[command(flatten)]
     target: Target,
-    /// The nodes.
+    /// The nodes to query.
     #[command(flatten)]
     nodes: Nodes,
-    /// Which entries.
+    /// The filters that entries must match.
     #[command(flatten)]
     conditions: Conditions,
 }
 
-/// Prints the counts by time, and within an interval the largest first.
+/// Prints the counts in chronological order, with the largest count first within each interval.
 ///
 /// # Errors
-/// If the cluster rejects the request, no node answers in time, or the output cannot be written.
+/// If the cluster rejects the request, no node responds in time, or the output cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let all = add_up_pages(&args).await?;
-    note_archived(all.archived_until);
-    let rows = all.counts.iter().map(row);
+    let all = fetch_counts(&args).await?;
+    warn_if_archived(all.archived_until);
+    let rows = all.counts.iter().map(format_row);
     let rows = [["TIME", "VALUE", "COUNT"].map(str::to_owned)].into_iter().chain(rows);
     let text = match (args.interval, &args.by) {
         _ if args.json => to_json(&all) + "\n",
         (None, None) => format!("{}\n", all.total),
-        (None, Some(_)) => columns(&Vec::from_iter(rows.map(|[_, value, count]| [value, count]))),
-        (Some(_), None) => columns(&Vec::from_iter(rows.map(|[time, _, count]| [time, count]))),
-        (Some(_), Some(_)) => columns(&Vec::from_iter(rows)),
+        (None, Some(_)) => {
+            format_table(&Vec::from_iter(rows.map(|[_, value, count]| [value, count])))
+        }
+        (Some(_), None) => {
+            format_table(&Vec::from_iter(rows.map(|[time, _, count]| [time, count])))
+        }
+        (Some(_), Some(_)) => format_table(&Vec::from_iter(rows)),
     };
     terminal::print(text.as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn add_up_pages(args: &Args) -> Result<Counts, Error> {
+async fn fetch_counts(args: &Args) -> Result<Counts, Error> {
     let client = args.nodes.client()?;
-    let mut body = args.conditions.json();
+    let mut body = args.conditions.to_json();
     body["by"] = json!(args.by);
     body["intervalMs"] =
         json!(args.interval.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)));
     let (mut all, mut groups) = (Counts::default(), BTreeMap::new());
     loop {
         let request = Request::post(["count"], body.to_string()).repeatable();
-        let page: Counts = client.call(&args.target.address(request)).await?.json()?;
+        let page: Counts = client.call(&args.target.route(request)).await?.json()?;
         all.total += page.total;
         all.archived_until = all.archived_until.max(page.archived_until);
         for group in page.counts {
@@ -87,10 +91,10 @@ async fn add_up_pages(args: &Args) -> Result<Counts, Error> {
     Ok(all)
 }
 
-/// The time, the value and the count.
-fn row(group: &GroupCount) -> [String; 3] {
+/// Formats a group as the table cells time, value and count.
+fn format_row(group: &GroupCount) -> [String; 3] {
     let value = group.value.as_ref().map_or("-", |value| value.get());
     let value = serde_json::from_str(value).unwrap_or_else(|_| value.to_owned());
-    let time = group.time.map(time::show).unwrap_or_default();
+    let time = group.time.map(time::format_millis).unwrap_or_default();
     [time, plain(&value).into_owned(), group.count.to_string()]
 }

@@ -1,7 +1,7 @@
-//! `tallykeep export`: the audit log in a file, whole or not at all.
+//! `tallykeep export`: writes the audit log to a file, either completely or not at all.
 //!
-//! A node that cannot complete an export closes the connection. The export then starts again at the next node. This
-//! works only for files, which get their names at the end: standard output cannot be taken back.
+//! A node that cannot complete an export closes the connection, and the export restarts at the next node. Restarting
+//! works only for files, which get their final name at the end. Data written to standard output cannot be retracted.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
@@ -13,10 +13,10 @@ use tokio::signal::ctrl_c;
 
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
-use tallykeep_runtime::partial::{Partial, check_free};
+use tallykeep_runtime::partial::{PartialFile, check_overwrite};
 
 use super::filters::Filters;
-use super::query::note_archived;
+use super::query::warn_if_archived;
 use crate::nodes::Nodes;
 use crate::target::Target;
 use crate::terminal::progress_bar;
@@ -30,15 +30,15 @@ pub struct Args {
     /// It is called FILE.partial until the export is complete.
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Format of the export; by default that of the file's extension, or else JSON.
+    /// Format of the export; by default it is inferred from the file extension, or else JSON.
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// Do not escape CSV cells that a spreadsheet could run.
+    /// Do not escape CSV cells that a spreadsheet could execute as formulas.
     ///
-    /// By default, such cells begin with an apostrophe.
+    /// By default, such cells are prefixed with an apostrophe.
     #[arg(long)]
     csv_unescaped: bool,
-    /// Export a whole log, with what `tallykeep verify` needs to check it without a node; by default the ledger.
+    /// Export a whole log (by default the ledger) with everything that `tallykeep verify` needs to check it offline.
     #[arg(
         long,
         conflicts_with_all = ["format", "csv_unescaped", "kind", "action", "user", "ip", "tenant", "detail", "since", "until"]
@@ -47,18 +47,18 @@ pub struct Args {
     /// Replace the file if it exists.
     #[arg(long)]
     force: bool,
-    /// One day's shard, if not all.
+    /// Restricts the command to one shard; by default all shards are read.
     #[command(flatten)]
     target: Target,
-    /// The nodes, of which the first that can sends the export.
+    /// The nodes to query. The first available node sends the export.
     #[command(flatten)]
     nodes: Nodes,
-    /// Which entries.
+    /// The filters that entries must match.
     #[command(flatten)]
     filters: Filters,
 }
 
-/// How entries are written.
+/// The file format of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Format {
     /// `{"entries":[…],"count":n}`.
@@ -70,8 +70,8 @@ enum Format {
 }
 
 impl Format {
-    /// The format of a file, by its extension.
-    fn of(file: &Path) -> Option<Self> {
+    /// Infers the format from a file's extension.
+    fn from_extension(file: &Path) -> Option<Self> {
         match file.extension()?.to_str()? {
             "json" => Some(Self::Json),
             "csv" => Some(Self::Csv),
@@ -88,8 +88,8 @@ impl Format {
         }
     }
 
-    /// The format for the client library.
-    fn of_cluster(self, escape: bool) -> tallykeep_client::Format {
+    /// Converts the format to the client library's type.
+    fn to_client_format(self, escape: bool) -> tallykeep_client::Format {
         match self {
             Self::Json => tallykeep_client::Format::Json,
             Self::Csv => tallykeep_client::Format::Csv { escape },
@@ -106,27 +106,27 @@ impl Format {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let format = match args.bundle {
         true => Format::Ndjson,
-        false => args.format.or_else(|| Format::of(&args.file)).unwrap_or(Format::Json),
+        false => args.format.or_else(|| Format::from_extension(&args.file)).unwrap_or(Format::Json),
     };
-    let of_cluster = format.of_cluster(!args.csv_unescaped);
-    let request = match (args.bundle, args.target.is_given()) {
+    let client_format = format.to_client_format(!args.csv_unescaped);
+    let request = match (args.bundle, args.target.is_specified()) {
         (true, false) => Request::get(["ledger", "tlog", "bundle"]),
-        (true, true) => args.target.address(Request::get(["tlog", "bundle"])),
-        (false, _) => args.target.address(Request::export(of_cluster, &args.filters.filter())?),
+        (true, true) => args.target.route(Request::get(["tlog", "bundle"])),
+        (false, _) => args.target.route(Request::export(client_format, &args.filters.to_filter())?),
     };
     let bar = progress_bar("{spinner} {bytes}  {bytes_per_sec}  {elapsed}", None);
-    let export = Export { client: args.nodes.client()?, request, format: of_cluster, bar };
+    let export = Export { client: args.nodes.client()?, request, format: client_format, bar };
     if args.file == Path::new("-") {
         return export.print().await;
     }
     let failed = |source| Error::Write { path: args.file.clone(), source };
-    check_free(&args.file, args.force).map_err(failed)?;
-    let mut partial = Partial::create(&args.file).map_err(failed)?;
+    check_overwrite(&args.file, args.force).map_err(failed)?;
+    let mut partial = PartialFile::create(&args.file).map_err(failed)?;
     let bytes = tokio::select! {
         saved = export.save(&mut partial.file) => saved?.map_err(failed)?,
         _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "interrupted"))),
     };
-    let synced = partial.file.sync_all().and_then(|()| check_free(&args.file, args.force));
+    let synced = partial.file.sync_all().and_then(|()| check_overwrite(&args.file, args.force));
     synced.and_then(|()| partial.finish()).map_err(failed)?;
     export.bar.finish_and_clear();
     eprintln!("{}: {} of {}", args.file.display(), HumanBytes(bytes), format.name());
@@ -140,32 +140,32 @@ struct Export {
     bar: ProgressBar,
 }
 
-/// Why an export is incomplete.
-enum Cut {
-    /// No node began to send it.
-    Unbegun(Error),
-    /// The node or the connection broke it off.
-    Broken(tallykeep_client::Error),
+/// The reason why an export is incomplete.
+enum ExportError {
+    /// No node started to send the export.
+    NotStarted(Error),
+    /// The node or the connection failed during the export.
+    Interrupted(tallykeep_client::Error),
     /// The output cannot be written.
-    Unwritten(io::Error),
+    Write(io::Error),
 }
 
 impl Export {
-    /// Copies the export into the file, and returns its length in bytes. After a broken export it starts again, with as
-    /// many attempts as there are nodes.
+    /// Writes the export to `file` and returns its length in bytes. An interrupted export is restarted, with at most
+    /// one attempt per node.
     async fn save(&self, file: &mut File) -> Result<io::Result<u64>, Error> {
         let mut left = self.client.nodes().count();
         loop {
             left -= 1;
             match self.copy(file).await {
                 Ok(bytes) => return Ok(Ok(bytes)),
-                Err(Cut::Unbegun(error)) => return Err(error),
-                Err(Cut::Unwritten(error)) => return Ok(Err(error)),
-                Err(Cut::Broken(error)) if left == 0 => {
+                Err(ExportError::NotStarted(error)) => return Err(error),
+                Err(ExportError::Write(error)) => return Ok(Err(error)),
+                Err(ExportError::Interrupted(error)) if left == 0 => {
                     let what = "no node sent the complete export; nothing was saved";
-                    return Err(Error::of_call(&error, what));
+                    return Err(Error::from_request(&error, what));
                 }
-                Err(Cut::Broken(_)) => self.bar.reset(),
+                Err(ExportError::Interrupted(_)) => self.bar.reset(),
             }
             if let Err(error) = file.set_len(0).and_then(|()| file.seek(SeekFrom::Start(0))) {
                 return Ok(Err(error));
@@ -173,41 +173,42 @@ impl Export {
         }
     }
 
-    /// Copies the export to standard output. It cannot start again, because the output cannot be taken back.
+    /// Writes the export to standard output. An interrupted export is not restarted, because the output cannot be
+    /// retracted.
     async fn print(&self) -> Result<ExitCode, Error> {
         match self.copy(&mut io::stdout()).await {
             Ok(_) => {
                 self.bar.finish_and_clear();
                 Ok(ExitCode::from(exit::DONE))
             }
-            Err(Cut::Unbegun(error)) => Err(error),
-            Err(Cut::Unwritten(error)) if error.kind() == ErrorKind::BrokenPipe => {
+            Err(ExportError::NotStarted(error)) => Err(error),
+            Err(ExportError::Write(error)) if error.kind() == ErrorKind::BrokenPipe => {
                 Ok(ExitCode::from(exit::DONE))
             }
-            Err(Cut::Unwritten(source)) => {
+            Err(ExportError::Write(source)) => {
                 Err(Error::Write { path: "standard output".into(), source })
             }
-            Err(Cut::Broken(error)) => {
+            Err(ExportError::Interrupted(error)) => {
                 let what = "the export was interrupted; the output is incomplete";
-                Err(Error::of_call(&error, what))
+                Err(Error::from_request(&error, what))
             }
         }
     }
 
-    /// Copies the export of the first node that starts one. Returns its length in bytes.
-    async fn copy(&self, to: &mut impl Write) -> Result<u64, Cut> {
+    /// Streams the export from the first available node to `writer`. Returns the length in bytes.
+    async fn copy(&self, writer: &mut impl Write) -> Result<u64, ExportError> {
         let begun = self.client.stream(&self.request).await;
-        let stream = begun.map_err(|error| Cut::Unbegun(error.into()))?;
+        let stream = begun.map_err(|error| ExportError::NotStarted(error.into()))?;
         let mut export =
             tallykeep_client::Export::new(stream.stall_timeout(STREAM_STALL_TIMEOUT), self.format);
-        self.bar.suspend(|| note_archived(export.archived_until_ms()));
+        self.bar.suspend(|| warn_if_archived(export.archived_until_ms()));
         let mut bytes = 0;
-        while let Some(part) = export.next().await.map_err(Cut::Broken)? {
-            to.write_all(&part).map_err(Cut::Unwritten)?;
+        while let Some(part) = export.next().await.map_err(ExportError::Interrupted)? {
+            writer.write_all(&part).map_err(ExportError::Write)?;
             bytes += part.len() as u64;
             self.bar.set_position(bytes);
         }
-        to.flush().map_err(Cut::Unwritten)?;
+        writer.flush().map_err(ExportError::Write)?;
         Ok(bytes)
     }
 }
@@ -217,8 +218,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_may_say_the_format() {
-        let of = |name| Format::of(Path::new(name));
+    fn the_format_is_inferred_from_the_extension() {
+        let of = |name| Format::from_extension(Path::new(name));
         assert_eq!(of("a.csv"), Some(Format::Csv));
         assert_eq!(of("b/a.b.jsonl"), Some(Format::Ndjson));
         assert_eq!(of("a.json"), Some(Format::Json));

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use tallykeep_client::Filter;
 
-use crate::time::{since, until};
+use crate::time::{parse_end, parse_start};
 
-/// Conditions; an entry has to meet all of them.
+/// Filter conditions. An entry must meet all of them.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Filters")]
 pub(crate) struct Conditions {
@@ -30,19 +30,19 @@ pub(crate) struct Conditions {
     /// Only entries with this value in their details, such as `order.status=paid`.
     ///
     /// `17` and `true` match the number or the boolean, and also the string.
-    #[arg(long, value_name = "PATH=VALUE", value_parser = detail, allow_hyphen_values = true)]
+    #[arg(long, value_name = "PATH=VALUE", value_parser = parse_detail, allow_hyphen_values = true)]
     detail: Vec<(String, String)>,
     /// Only entries from this time on.
     ///
     /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_start)]
     since: Option<u64>,
     /// Only entries up to this time, in the same formats as `--since`. A date includes that whole day.
-    #[arg(long, value_name = "TIME", value_parser = until)]
+    #[arg(long, value_name = "TIME", value_parser = parse_end)]
     until: Option<u64>,
 }
 
-/// Which entries to read, and in which order.
+/// The filters and the sort order for reading entries.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Filters {
     #[command(flatten)]
@@ -61,13 +61,14 @@ enum Order {
     Asc,
 }
 
-fn detail(text: &str) -> Result<(String, String), &'static str> {
+fn parse_detail(text: &str) -> Result<(String, String), &'static str> {
     let (path, value) = text.split_once('=').ok_or("expected PATH=VALUE")?;
     Ok((path.to_owned(), value.to_owned()))
 }
 
-/// The boolean or the plain decimal that is written exactly so. `0e12345` may be an id, and is not taken for 0.
-fn typed(text: &str) -> Option<Value> {
+/// Parses a boolean or a plain decimal number, but only if it formats back to exactly `text`. For example, `0e12345`
+/// may be an id, and is not parsed as 0.
+fn parse_scalar(text: &str) -> Option<Value> {
     let value: Value = text.parse().ok()?;
     let is_plain = value.is_boolean() || value.is_number() && !text.contains('e');
     let printed = value.to_string();
@@ -75,21 +76,21 @@ fn typed(text: &str) -> Option<Value> {
 }
 
 impl Conditions {
-    /// The filters as a JSON object, for a body that has no order.
-    pub(crate) fn json(&self) -> Value {
-        let mut body = json!(self.filter());
+    /// Returns the filters as a JSON object without the `order` field.
+    pub(crate) fn to_json(&self) -> Value {
+        let mut body = json!(self.to_filter());
         body.as_object_mut().expect("a filter is an object").remove("order");
         body
     }
 
-    /// The filter for the client library.
-    pub(crate) fn filter(&self) -> Filter {
+    /// Converts the conditions to the client library's filter type.
+    pub(crate) fn to_filter(&self) -> Filter {
         let mut details = BTreeMap::<_, Vec<_>>::new();
         for (path, text) in &self.detail {
             details
                 .entry(path.clone())
                 .or_default()
-                .extend(typed(text).into_iter().chain([json!(text)]));
+                .extend(parse_scalar(text).into_iter().chain([json!(text)]));
         }
         let given = |texts: &[String]| (!texts.is_empty()).then(|| texts.to_vec());
         Filter {
@@ -107,13 +108,13 @@ impl Conditions {
 }
 
 impl Filters {
-    /// The filter for the client library.
-    pub(crate) fn filter(&self) -> Filter {
+    /// Converts the conditions and the sort order to the client library's filter type.
+    pub(crate) fn to_filter(&self) -> Filter {
         let order = match self.order {
             Order::Desc => tallykeep_client::Order::Desc,
             Order::Asc => tallykeep_client::Order::Asc,
         };
-        Filter { order, ..self.conditions.filter() }
+        Filter { order, ..self.conditions.to_filter() }
     }
 }
 
@@ -124,10 +125,10 @@ mod tests {
     #[test]
     fn a_detail_is_a_number_only_if_nothing_is_lost() {
         for text in ["17", "-1.5", "18446744073709551615", "true"] {
-            assert_eq!(typed(text).unwrap().to_string(), text);
+            assert_eq!(parse_scalar(text).unwrap().to_string(), text);
         }
         for text in ["0e12345", "1e21", "1.10", "18446744073709551617", " 1", "null"] {
-            assert_eq!(typed(text), None, "{text}");
+            assert_eq!(parse_scalar(text), None, "{text}");
         }
     }
 }

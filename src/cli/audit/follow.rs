@@ -1,6 +1,7 @@
-//! `tallykeep query --follow`: prints a feed, and keeps its position in a file.
+//! `tallykeep query --follow`: prints the feed of new entries, and saves the feed position in a file.
 //!
-//! The position is saved after its entries are written. So a crash in between repeats one page, and never skips one.
+//! The position is saved after the entries before it are written. A crash between the two steps therefore repeats one
+//! page, but never skips one.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -17,7 +18,7 @@ use tokio::time::sleep;
 
 use tallykeep_api_types::FeedPage;
 use tallykeep_client::{Client, Filter, Request};
-use tallykeep_runtime::partial::Partial;
+use tallykeep_runtime::partial::PartialFile;
 
 use super::query::Printer;
 use crate::Error;
@@ -28,13 +29,13 @@ use crate::terminal::{self, plain, to_json};
 /// Arguments of `tallykeep query --follow`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Following")]
-pub(crate) struct Following {
-    /// Print the entries of all logs of the binding in the order of commit, and wait for new ones.
+pub(crate) struct FollowArgs {
+    /// Print the entries of all logs of the binding in commit order, and wait for new ones.
     ///
-    /// With `--json`, each line is `{"log":NAME,"entry":ENTRY}`. While no node answers, the command keeps trying.
+    /// With `--json`, each line is `{"log":NAME,"entry":ENTRY}`. While no node responds, the command keeps retrying.
     #[arg(long, group = "which object", conflicts_with_all = ["limit", "all", "cursor", "order"])]
     pub(crate) follow: bool,
-    /// Continue at the position in this file, and keep it up to date.
+    /// Resume at the position in this file, and keep the file up to date.
     #[arg(long, value_name = "FILE", requires = "follow")]
     position: Option<PathBuf>,
     /// Where to start if there is no position yet; by default at the oldest entry.
@@ -42,7 +43,7 @@ pub(crate) struct Following {
     start: Option<Start>,
 }
 
-/// Where a feed is read from without a cursor.
+/// The position at which a feed starts if there is no cursor.
 #[derive(Clone, Copy, Debug, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 enum Start {
@@ -52,10 +53,10 @@ enum Start {
     Now,
 }
 
-/// The body of a request.
+/// The body of `POST /feed`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Body {
+struct FeedRequest {
     #[serde(flatten)]
     filter: Value,
     limit: u64,
@@ -64,12 +65,12 @@ struct Body {
     wait_ms: u64,
 }
 
-/// Prints entries until SIGINT or SIGTERM, or until nobody reads them any more.
+/// Prints entries until SIGINT or SIGTERM arrives, or standard output is closed.
 ///
 /// # Errors
 /// If the cluster rejects the request or the position, or a file or the output cannot be used.
 pub(crate) async fn run(
-    Following { position, start, .. }: Following,
+    FollowArgs { position, start, .. }: FollowArgs,
     nodes: &Nodes,
     binding: Option<&str>,
     filter: Filter,
@@ -81,9 +82,9 @@ pub(crate) async fn run(
     };
     let (mut interrupt, mut terminate) =
         (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
-    let cursor = position.as_deref().map(load).transpose()?.flatten();
-    // Also without a cursor: the last run may have crashed in its first page.
-    if position.is_some() && may_end_within_a_line() {
+    let cursor = position.as_deref().map(load_position).transpose()?.flatten();
+    // Check this even without a cursor: the last run may have crashed while printing its first page.
+    if position.is_some() && output_needs_newline() {
         terminal::print(b"\n")?;
     }
     if cursor.is_some() && filter.start_time_ms.is_some() {
@@ -94,18 +95,18 @@ pub(crate) async fn run(
     let mut filter = json!(filter);
     // A feed has only one order.
     filter.as_object_mut().expect("a filter is an object").remove("order");
-    // The first request does not wait, so that there is a position at once.
-    let mut body = Body { filter, limit: COMMAND_PAGE_ENTRIES, start, cursor, wait_ms: 0 };
+    // The first request does not wait for entries, so that a position can be saved immediately.
+    let mut body = FeedRequest { filter, limit: COMMAND_PAGE_ENTRIES, start, cursor, wait_ms: 0 };
     loop {
-        // Before anything is printed, in case the position cannot be saved.
+        // Create the file before printing, so that nothing is printed if the position cannot be saved.
         let file = position.as_deref().map(PositionFile::create).transpose()?;
         let page = select! {
             biased;
             _ = interrupt.recv() => return Ok(ExitCode::SUCCESS),
             _ = terminate.recv() => return Ok(ExitCode::SUCCESS),
-            page = fetch(&client, binding, &body) => page?,
+            page = fetch_page(&client, binding, &body) => page?,
         };
-        if !terminal::print(printer.feed(&page.entries).as_bytes())? {
+        if !terminal::print(printer.format_feed(&page.entries).as_bytes())? {
             return Ok(ExitCode::SUCCESS);
         }
         if let Some(file) = file.filter(|_| body.cursor.as_ref() != Some(&page.cursor)) {
@@ -117,8 +118,12 @@ pub(crate) async fn run(
     }
 }
 
-/// Gets the next page. Tries for as long as the cluster does not reject the request.
-async fn fetch(client: &Client, binding: Option<&str>, body: &Body) -> Result<FeedPage, Error> {
+/// Fetches the next page of the feed. Retries indefinitely unless the cluster rejects the request.
+async fn fetch_page(
+    client: &Client,
+    binding: Option<&str>,
+    body: &FeedRequest,
+) -> Result<FeedPage, Error> {
     let json = to_json(body);
     let binding = [("binding", binding.map(str::to_owned))];
     let request = Request::post(["feed"], json).repeatable().parameters(binding);
@@ -136,8 +141,8 @@ async fn fetch(client: &Client, binding: Option<&str>, body: &Body) -> Result<Fe
     }
 }
 
-/// Reads the cursor in a position file, if that exists.
-fn load(path: &Path) -> Result<Option<String>, Error> {
+/// Reads the cursor from a position file. Returns `None` if the file does not exist.
+fn load_position(path: &Path) -> Result<Option<String>, Error> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -145,44 +150,46 @@ fn load(path: &Path) -> Result<Option<String>, Error> {
     }
 }
 
-/// Standard output, if it is a regular file.
+/// Returns a handle to standard output if it is a regular file.
 fn output_file() -> io::Result<Option<File>> {
     let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     Ok(output.metadata()?.is_file().then_some(output))
 }
 
-/// Whether standard output is a file whose last line is cut off, or cannot be read. The next entry must not join that line.
-fn may_end_within_a_line() -> bool {
+/// Returns true if standard output is a file whose last line is unterminated or unreadable. The next entry must then
+/// start on a new line.
+fn output_needs_newline() -> bool {
     let Ok(Some(output)) = output_file() else { return false };
     let is_cut = || -> io::Result<bool> {
         let Some(last) = output.metadata()?.len().checked_sub(1) else { return Ok(false) };
         let mut byte = [0];
-        // A shell opens it only for writing.
+        // Reopen the file, because a shell opens it only for writing.
         File::open("/dev/stdout")?.read_exact_at(&mut byte, last)?;
         Ok(byte != *b"\n")
     };
     is_cut().unwrap_or(true)
 }
 
-/// Syncs standard output if it is a file. Otherwise a power cut could leave a position after entries that were lost.
+/// Syncs standard output if it is a file. Without the sync, a power failure could lose entries before the saved
+/// position.
 fn sync_output() -> Result<(), Error> {
     let synced = output_file().and_then(|file| file.map_or(Ok(()), |file| file.sync_data()));
     synced.map_err(|source| Error::Write { path: "standard output".into(), source })
 }
 
-/// The next contents of a position file.
+/// A pending replacement of the position file.
 struct PositionFile<'a> {
     path: &'a Path,
-    partial: Partial,
+    partial: PartialFile,
 }
 
 impl<'a> PositionFile<'a> {
     fn create(path: &'a Path) -> Result<Self, Error> {
         let failed = |source| Error::Write { path: path.to_owned(), source };
-        Ok(Self { path, partial: Partial::create(path).map_err(failed)? })
+        Ok(Self { path, partial: PartialFile::create(path).map_err(failed)? })
     }
 
-    /// Replaces the file atomically.
+    /// Writes `cursor` and atomically replaces the position file.
     fn save(self, cursor: &str) -> Result<(), Error> {
         let Self { path, mut partial } = self;
         let written = writeln!(partial.file, "{cursor}").and_then(|()| partial.file.sync_all());

@@ -1,4 +1,4 @@
-//! Which audit entries a running cluster has, for `tallykeep salvage`.
+//! Lists the audit entries that a running cluster stores, for `tallykeep salvage`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::RangeInclusive;
@@ -20,7 +20,7 @@ pub struct ClusterLogs {
 }
 
 #[derive(Deserialize)]
-struct Identified {
+struct EntryId {
     id: String,
 }
 
@@ -33,11 +33,11 @@ struct Event {
 }
 
 impl ClusterLogs {
-    /// Those of the cluster at `endpoints`.
+    /// Lists the audit logs of the cluster at `endpoints`.
     ///
     /// # Errors
-    /// If no node answers, or the token is refused.
-    pub async fn of(endpoints: &Endpoints) -> Result<Self, Error> {
+    /// If no node responds, or the token is rejected.
+    pub async fn fetch(endpoints: &Endpoints) -> Result<Self, Error> {
         let client = endpoints.client(IMPORT_TIMEOUT)?;
         let all: api::Bindings = client.call(&Request::get(["admin", "bindings"])).await?.json()?;
         let mut logs = BTreeMap::new();
@@ -56,12 +56,12 @@ impl ClusterLogs {
         Ok(Self { client, logs })
     }
 
-    /// Tells whether the cluster lets an entry of a time, in ms since the Unix epoch, expire: by its own confirmed clock, and
-    /// its legal holds. An earlier retention that was shorter counts too.
+    /// Returns a predicate that is true if an entry with the given timestamp (ms since the Unix epoch) has expired. The
+    /// predicate uses the cluster's confirmed clock, its legal holds, and any shorter retention that applied earlier.
     ///
     /// # Errors
     /// If the ledger, the clock or the holds cannot be read.
-    pub async fn expiry(&self) -> Result<impl Fn(u64) -> bool + use<>, Error> {
+    pub async fn expiry_predicate(&self) -> Result<impl Fn(u64) -> bool + use<>, Error> {
         let (mut until_ms, mut retention_ms) = (0, u64::MAX);
         let note = |event: Event| {
             let next_ms = event.details["retentionMs"].as_u64();
@@ -70,7 +70,7 @@ impl ClusterLogs {
                 retention_ms = next_ms;
             }
         };
-        self.each(&Request::get(["ledger"]), note).await?;
+        self.for_each_line(&Request::get(["ledger"]), note).await?;
         let clock: api::Clock =
             self.client.call(&Request::get(["admin", "clock"])).await?.json()?;
         let confirmed_ms = clock.time.saturating_sub(clock.unconfirmed_ms);
@@ -83,12 +83,12 @@ impl ClusterLogs {
         })
     }
 
-    /// The ids of the entries of these times, in ms since the Unix epoch, in the log whose id begins with the 32 digits
-    /// `object`. Redacted entries have theirs.
+    /// Returns the ids of the entries with timestamps in `times_ms` (ms since the Unix epoch), including redacted
+    /// entries. `object` is the first 32 hexadecimal digits of the log's id.
     ///
     /// # Errors
     /// If no node sends a complete export.
-    pub async fn ids(
+    pub async fn entry_ids(
         &self,
         object: &str,
         times_ms: RangeInclusive<u64>,
@@ -99,16 +99,16 @@ impl ClusterLogs {
         let log = self.logs.range(object.to_owned()..).next();
         if let Some((id, binding)) = log.filter(|(id, _)| id.starts_with(object)) {
             let request = Request::export(Format::Ndjson, &filter)?.to_object_id(binding, id);
-            self.each(&request, |Identified { id }| ids.extend([id])).await?;
+            self.for_each_line(&request, |EntryId { id }| ids.extend([id])).await?;
         }
         Ok(ids)
     }
 
-    /// Calls `show` with each line of an export.
-    async fn each<T: DeserializeOwned>(
+    /// Runs an NDJSON export and calls `visit` with each parsed line.
+    async fn for_each_line<T: DeserializeOwned>(
         &self,
         request: &Request,
-        mut show: impl FnMut(T),
+        mut visit: impl FnMut(T),
     ) -> Result<(), Error> {
         let mut export = Export::new(self.client.stream(request).await?, Format::Ndjson);
         let mut text = Vec::new();
@@ -116,7 +116,7 @@ impl ClusterLogs {
             text.extend_from_slice(&piece);
             let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
             for line in serde_json::Deserializer::from_slice(&text[..whole]).into_iter() {
-                show(line.map_err(|error| Error::Cluster(format!("malformed export: {error}")))?);
+                visit(line.map_err(|error| Error::Cluster(format!("malformed export: {error}")))?);
             }
             text.drain(..whole);
         }

@@ -2,13 +2,13 @@
 
 use std::process::ExitCode;
 
-use tallykeep_api_types::{Deleted, Done, LegalHold, LegalHolds, NewLegalHold};
+use tallykeep_api_types::{DeleteResponse, LegalHold, LegalHolds, NewLegalHold, SuccessResponse};
 use tallykeep_client::Request;
 use tallykeep_primitives::bounded::{Name, TimeMs};
 
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::target::segment;
-use crate::terminal::{columns, plain, to_json};
+use crate::target::parse_segment;
+use crate::terminal::{format_table, plain, to_json};
 use crate::{Endpoints, Error, time};
 
 const PATH: [&str; 2] = ["admin", "holds"];
@@ -24,39 +24,39 @@ pub struct Args {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Command {
-    /// List the holds in force.
+    /// List the active legal holds.
     List,
-    /// Keep all audit entries of a time until the hold is ended.
+    /// Keep all audit entries in a time range until the hold is ended.
     Put {
-        /// The hold's name. A hold of this name that is in force can only be widened.
-        #[arg(value_parser = segment)]
+        /// The hold's name. An active hold with this name can only be widened.
+        #[arg(value_parser = parse_segment)]
         name: String,
-        /// Why, for people.
+        /// A human-readable reason for the hold.
         #[arg(long, value_name = "TEXT")]
         reason: Name,
         /// Keep entries from this time on; by default all of them.
         ///
         /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-        #[arg(long, value_name = "TIME", value_parser = time::since)]
+        #[arg(long, value_name = "TIME", value_parser = time::parse_start)]
         since: Option<u64>,
         /// Keep entries up to this time, in the same formats; by default also all later ones.
         ///
         /// A date includes that whole day.
-        #[arg(long, value_name = "TIME", value_parser = time::until)]
+        #[arg(long, value_name = "TIME", value_parser = time::parse_end)]
         until: Option<u64>,
     },
     /// End a hold. Entries that are past their retention then expire within an hour.
     End {
         /// The hold's name.
-        #[arg(value_parser = segment)]
+        #[arg(value_parser = parse_segment)]
         name: String,
     },
 }
 
-/// Runs the command, and prints the holds in force.
+/// Runs the command and prints the active legal holds.
 ///
 /// # Errors
-/// If it was refused, or no node answered in time.
+/// If the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     match args.command {
@@ -65,27 +65,27 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             let time = |ms: Option<u64>| ms.map(TimeMs::new).transpose().map_err(Error::Rejected);
             let new = NewLegalHold { reason, start_time: time(since)?, end_time: time(until)? };
             let put = Request::put([PATH[0], PATH[1], &name], to_json(&new));
-            let _: Done = client.call(&put).await?.json()?;
+            let _: SuccessResponse = client.call(&put).await?.json()?;
         }
         Command::End { name } => {
             let delete = Request::delete([PATH[0], PATH[1], &name]);
-            let Deleted { existed, .. } = client.call(&delete).await?.json()?;
+            let DeleteResponse { existed, .. } = client.call(&delete).await?.json()?;
             if !existed {
-                return Err(Error::Rejected(format!("there is no hold {name:?}")));
+                return Err(Error::Rejected(format!("there is no legal hold {name:?}")));
             }
         }
     }
     let LegalHolds { holds } = client.call(&Request::get(PATH)).await?.json()?;
-    print!("{}", table(&holds));
+    print!("{}", format_holds(&holds));
     Ok(ExitCode::SUCCESS)
 }
 
-fn table(holds: &[LegalHold]) -> String {
+fn format_holds(holds: &[LegalHold]) -> String {
     let mut rows = vec![["NAME", "FROM", "TO", "REASON"].map(String::from)];
     rows.extend(holds.iter().map(|hold| {
         let LegalHold { name, reason, start_time, end_time } = hold;
         let text = |text: &str| plain(text).into_owned();
-        [text(name), time::show(*start_time), time::show(*end_time), text(reason)]
+        [text(name), time::format_millis(*start_time), time::format_millis(*end_time), text(reason)]
     }));
-    columns(&rows)
+    format_table(&rows)
 }

@@ -1,4 +1,4 @@
-//! `tallykeep query`: pages of the audit log, as a table or as they came.
+//! `tallykeep query`: prints audit log entries as a table or as raw JSON.
 
 use std::process::ExitCode;
 
@@ -10,12 +10,12 @@ use tallykeep_client::{Query, Request};
 use tallykeep_primitives::bounds::QUERY_LIMIT_DEFAULT;
 
 use super::filters::Filters;
-use super::follow::Following;
+use super::follow::FollowArgs;
 use crate::audit::follow;
 use crate::bounds::{COMMAND_CELL_COLUMNS, COMMAND_PAGE_ENTRIES};
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::terminal::{self, Table, cut, plain, to_json};
+use crate::terminal::{self, Table, plain, to_json, truncate};
 use crate::{Error, time};
 
 /// Arguments of `tallykeep query`.
@@ -38,46 +38,46 @@ pub struct Args {
     /// Print the entries as they are stored, one JSON object per line.
     #[arg(long)]
     json: bool,
-    /// Show all cells of the table in full; by default, long ones are cut.
+    /// Show all table cells in full; by default, long cells are truncated.
     #[arg(long, conflicts_with = "json")]
     wide: bool,
-    /// One day's shard, if not all.
+    /// Restricts the command to one shard; by default all shards are read.
     #[command(flatten)]
     target: Target,
-    /// The nodes.
+    /// The nodes to query.
     #[command(flatten)]
     nodes: Nodes,
-    /// Which entries.
+    /// The filters that entries must match.
     #[command(flatten)]
     filters: Filters,
     #[command(flatten)]
-    following: Following,
+    following: FollowArgs,
 }
 
-/// Prints the entries page by page. Also succeeds if nobody reads them any more.
+/// Prints the entries page by page. A closed standard output is not an error.
 ///
 /// # Errors
-/// If the cluster rejects the query, no node answers in time, or the output cannot be written.
+/// If the cluster rejects the query, no node responds in time, or the output cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let mut printer = if args.json { Printer::Lines } else { Printer::table(args.wide) };
     if args.following.follow {
-        let (binding, filter) = (args.target.binding.as_deref(), args.filters.filter());
+        let (binding, filter) = (args.target.binding.as_deref(), args.filters.to_filter());
         return follow::run(args.following, &args.nodes, binding, filter, printer).await;
     }
     let client = args.nodes.client()?;
     let mut left = if args.all { u64::MAX } else { args.limit };
-    let mut query = Query { filter: args.filters.filter(), limit: None, cursor: args.cursor };
+    let mut query = Query { filter: args.filters.to_filter(), limit: None, cursor: args.cursor };
     let mut archived_ms = None;
     loop {
         query.limit = Some(left.min(COMMAND_PAGE_ENTRIES) as u32);
-        let page = client.call(&args.target.address(Request::query(&query))).await?;
+        let page = client.call(&args.target.route(Request::query(&query))).await?;
         let page: Page = page.json()?;
         if page.archived_until > archived_ms {
             archived_ms = page.archived_until;
-            note_archived(archived_ms);
+            warn_if_archived(archived_ms);
         }
         left = left.saturating_sub(page.entries.len() as u64);
-        if !terminal::print(printer.page(&page.entries).as_bytes())? {
+        if !terminal::print(printer.format_page(&page.entries).as_bytes())? {
             return Ok(ExitCode::SUCCESS);
         }
         match page.cursor {
@@ -91,22 +91,23 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     }
 }
 
-/// Says on stderr up to when entries are left out, in ms since the Unix epoch, if any may be.
-pub(crate) fn note_archived(until_ms: Option<u64>) {
+/// Warns on stderr that entries up to `until_ms` (ms since the Unix epoch) may exist only in the archive. Does nothing
+/// for `None`.
+pub(crate) fn warn_if_archived(until_ms: Option<u64>) {
     if let Some(until_ms) = until_ms {
-        eprintln!("entries up to {} may be only in the archive", time::show(until_ms));
+        eprintln!("entries up to {} may be only in the archive", time::format_millis(until_ms));
     }
 }
 
-/// How entries are printed.
+/// Formats audit log entries for output.
 pub(crate) enum Printer {
-    /// As they came.
+    /// One unmodified JSON object per line.
     Lines,
     Table {
         table: Table<7>,
         /// The header. It is printed with the first page, so that both have the same column widths.
         head: Option<[&'static str; 7]>,
-        /// Columns of the terminal that a cell may take.
+        /// Maximum width of a cell, in terminal columns.
         cell: usize,
     },
 }
@@ -119,29 +120,29 @@ impl Printer {
     }
 
     /// Formats the next page of a feed.
-    pub(crate) fn feed(&mut self, items: &[FeedItem]) -> String {
+    pub(crate) fn format_feed(&mut self, items: &[FeedItem]) -> String {
         match self {
             Self::Lines => items.iter().map(|item| to_json(item) + "\n").collect(),
             Self::Table { .. } => {
-                self.page(&items.iter().map(|item| item.entry.clone()).collect::<Vec<_>>())
+                self.format_page(&items.iter().map(|item| item.entry.clone()).collect::<Vec<_>>())
             }
         }
     }
 
-    /// Formats the next page.
-    fn page(&mut self, entries: &[Box<RawValue>]) -> String {
+    /// Formats the next page of query results.
+    fn format_page(&mut self, entries: &[Box<RawValue>]) -> String {
         match self {
             Self::Lines => entries.iter().flat_map(|entry| [entry.get(), "\n"]).collect(),
             Self::Table { table, head, cell } => {
                 let head = head.take().map(|head| head.map(str::to_owned));
-                let rows = entries.iter().map(|entry| row(entry, *cell));
-                table.lines(&head.into_iter().chain(rows).collect::<Vec<_>>())
+                let rows = entries.iter().map(|entry| format_row(entry, *cell));
+                table.format_rows(&head.into_iter().chain(rows).collect::<Vec<_>>())
             }
         }
     }
 }
 
-/// The members of an entry that have a column. Clients may have sent values of any type.
+/// The fields of an entry that have a table column. Clients may have sent values of any JSON type.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Columns {
@@ -154,11 +155,11 @@ struct Columns {
     details: Option<Box<RawValue>>,
 }
 
-/// The cells of an entry, without characters that could control a terminal.
-fn row(entry: &RawValue, width: usize) -> [String; 7] {
+/// Formats an entry as table cells of at most `width` columns, with control characters escaped.
+fn format_row(entry: &RawValue, width: usize) -> [String; 7] {
     let columns: Columns = serde_json::from_str(entry.get()).unwrap_or_default();
     let timestamp = columns.timestamp.map(|value| match serde_json::from_str(value.get()) {
-        Ok(ms) => time::show(ms),
+        Ok(ms) => time::format_millis(ms),
         Err(_) => value.get().to_owned(),
     });
     let text = |value: Option<Box<RawValue>>| {
@@ -168,7 +169,7 @@ fn row(entry: &RawValue, width: usize) -> [String; 7] {
     let [id, kind, action, user, ip] =
         [columns.id, columns.r#type, columns.action, columns.user_id, columns.ip].map(text);
     [timestamp, id, kind, action, user, ip, details]
-        .map(|cell| cell.map_or("-".into(), |cell| cut(&plain(&cell), width).into_owned()))
+        .map(|cell| cell.map_or("-".into(), |cell| truncate(&plain(&cell), width).into_owned()))
 }
 
 #[cfg(test)]
@@ -192,7 +193,7 @@ mod tests {
         let id = "01a208b0-f3da-7000-8000-d7a1c3587c45";
         let hostile = r"\u{1b}[2J\nroot";
         assert_eq!(
-            Printer::table(false).page(&page),
+            Printer::table(false).format_page(&page),
             [
                 row(["TIME", "ID", "TYPE", "ACTION", "USER", "IP", "DETAILS"]),
                 row(["2021-10-18T12:00:00.007Z", id, "t", "a", "u", "::1", r#"{"n":1.0}"#]),
@@ -205,7 +206,7 @@ mod tests {
     #[test]
     fn lines_are_the_bytes_of_the_entries() {
         let texts = [r#"{"a" : 1.0e+2,"b":"\u0041"}"#, r#"{"n":9007199254740993}"#];
-        let lines = Printer::Lines.page(&entries(&texts));
+        let lines = Printer::Lines.format_page(&entries(&texts));
         assert_eq!(lines, format!("{}\n{}\n", texts[0], texts[1]));
     }
 
@@ -213,7 +214,7 @@ mod tests {
     fn long_cells_are_cut_unless_they_are_wanted() {
         let long = format!(r#"{{"details":{{"t":"{}"}}}}"#, "x".repeat(100));
         let page = entries(&[&long]);
-        assert!(Printer::table(false).page(&page).ends_with("xxx…\n"));
-        assert!(Printer::table(true).page(&page).ends_with("xxx\"}\n"));
+        assert!(Printer::table(false).format_page(&page).ends_with("xxx…\n"));
+        assert!(Printer::table(true).format_page(&page).ends_with("xxx\"}\n"));
     }
 }

@@ -1,7 +1,7 @@
-//! `tallykeep backup`: the state of a running cluster, in a file.
+//! `tallykeep backup`: saves the state of a running cluster to a file.
 //!
-//! Any node can make the backup, because it has everything that any node had acknowledged before. The backup is
-//! verified while it is received, and gets its name only once it is complete and synced to disk.
+//! Any node can create the backup, which includes every write that any node acknowledged before the request. The backup
+//! is verified while it is received, and gets its final name only after it is complete and synced to disk.
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read, Write};
@@ -16,10 +16,10 @@ use tokio::signal::ctrl_c;
 use tokio::time::Instant;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use tallykeep_api_types::cluster::backup::{Contents, verify};
+use tallykeep_api_types::cluster::backup::{BackupManifest, verify};
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
-use tallykeep_runtime::partial::{Partial, check_free};
+use tallykeep_runtime::partial::{PartialFile, check_overwrite};
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::terminal::{progress_bar, to_json};
@@ -36,12 +36,12 @@ pub struct Args {
     /// Print the summary as JSON.
     #[arg(long)]
     pub json: bool,
-    /// The nodes, of which the first that can makes the backup.
+    /// The nodes to query. The first available node creates the backup.
     #[command(flatten)]
     pub endpoints: Endpoints,
 }
 
-/// What was backed up. In JSON the names are in camel case.
+/// The result of a backup, as printed by `--json`.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Summary<'a> {
@@ -50,10 +50,10 @@ struct Summary<'a> {
     id: &'a str,
     elapsed_ms: u64,
     #[serde(flatten)]
-    contents: Contents,
+    contents: BackupManifest,
 }
 
-/// Makes the backup and prints its contents. Progress goes to stderr.
+/// Creates the backup and prints a summary of its contents. Progress goes to stderr.
 ///
 /// # Errors
 /// If the file already exists or cannot be written, or no node sends a complete backup. The partial file is then
@@ -61,24 +61,24 @@ struct Summary<'a> {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let Args { file, force, json, endpoints } = args;
     let failed = |source| Error::Write { path: file.clone(), source };
-    check_free(&file, force).map_err(failed)?;
+    check_overwrite(&file, force).map_err(failed)?;
     let client = endpoints.client(COMMAND_TIMEOUT)?;
     let began = Instant::now();
-    let partial = Partial::create_private(&file).map_err(failed)?;
+    let partial = PartialFile::create_private(&file).map_err(failed)?;
     let output = partial.file.try_clone().map_err(failed)?;
     let saved = tokio::select! {
         saved = download(&client, output) => saved?,
         _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "interrupted"))),
     };
     let (contents, id, bytes) = saved.map_err(failed)?;
-    check_free(&file, force).and_then(|()| partial.finish()).map_err(failed)?;
+    check_overwrite(&file, force).and_then(|()| partial.finish()).map_err(failed)?;
     let elapsed = began.elapsed();
     if json {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let summary = Summary { file: &file, bytes, id: &id, elapsed_ms, contents };
         println!("{}", to_json(&summary));
     } else {
-        let Contents { cluster, node, term, applied, state_hash, .. } = contents;
+        let BackupManifest { cluster, node, term, applied, state_hash, .. } = contents;
         let file = file.display();
         println!(
             "{file} has cluster {cluster:?} at entry {applied} of term {term}, by node {node}"
@@ -90,20 +90,21 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Copies the backup of the first node that can send one into the file. Once a node has begun, no other is asked.
-async fn download(client: &Client, file: File) -> Result<io::Result<Saved>, Error> {
+/// Downloads a backup from the first available node into the file. Does not fail over once a node has started sending.
+async fn download(client: &Client, file: File) -> Result<io::Result<BackupInfo>, Error> {
     let stream = client.stream(&Request::get(["admin", "backup"])).await?;
-    let bar = bar(stream.length().unwrap_or_default());
-    let from =
-        SyncIoBridge::new(StreamReader::new(body(stream.stall_timeout(STREAM_STALL_TIMEOUT))));
-    let received = tokio::task::spawn_blocking(move || receive(Copied { from, to: file, bar }));
+    let bar = transfer_bar(stream.length().unwrap_or_default());
+    let from = SyncIoBridge::new(StreamReader::new(to_byte_stream(
+        stream.stall_timeout(STREAM_STALL_TIMEOUT),
+    )));
+    let received = tokio::task::spawn_blocking(move || receive(TeeReader { from, to: file, bar }));
     Ok(received.await.map_err(io::Error::other).flatten())
 }
 
 /// The backup's contents, its id, and its length in bytes.
-type Saved = (Contents, String, u64);
+type BackupInfo = (BackupManifest, String, u64);
 
-fn body(
+fn to_byte_stream(
     stream: tallykeep_client::Stream,
 ) -> impl futures_util::Stream<Item = io::Result<Bytes>> + Send + Unpin {
     Box::pin(try_unfold(stream, async |mut stream| {
@@ -113,21 +114,21 @@ fn body(
 }
 
 /// Reads and verifies the whole backup, and so copies it into the file.
-fn receive(copied: Copied<impl Read>) -> io::Result<Saved> {
+fn receive(copied: TeeReader<impl Read>) -> io::Result<BackupInfo> {
     let (file, bar) = (copied.to.try_clone()?, copied.bar.clone());
     let (contents, id) = verify(BufReader::new(copied))?;
     file.sync_all()?;
     Ok((contents, id, bar.position()))
 }
 
-/// A reader that also copies everything into a file.
-struct Copied<R> {
+/// A reader that copies all bytes that it reads to a file.
+struct TeeReader<R> {
     from: R,
     to: File,
     bar: ProgressBar,
 }
 
-impl<R: Read> Read for Copied<R> {
+impl<R: Read> Read for TeeReader<R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(bytes)?;
         self.to.write_all(&bytes[..read])?;
@@ -136,8 +137,8 @@ impl<R: Read> Read for Copied<R> {
     }
 }
 
-/// A progress bar for reading or writing this many bytes.
-pub fn bar(bytes: u64) -> ProgressBar {
+/// Creates a progress bar for transferring `bytes` bytes.
+pub fn transfer_bar(bytes: u64) -> ProgressBar {
     let template = "{bar:40} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}";
     progress_bar(template, Some(bytes)).with_finish(ProgressFinish::AndClear)
 }

@@ -8,7 +8,7 @@ use tallykeep_client::Request;
 use tallykeep_primitives::bounded::TimeMs;
 
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::terminal::{columns, to_json};
+use crate::terminal::{format_table, to_json};
 use crate::{Endpoints, Error, time};
 
 pub(crate) const PATH: [&str; 2] = ["admin", "clock"];
@@ -24,18 +24,18 @@ pub struct Args {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Command {
-    /// Show the cluster's clock, the wall clocks, and whether deletion waits.
+    /// Show the cluster's clock, the nodes' wall clocks, and whether deletion is waiting for confirmation.
     Show,
-    /// Set the cluster's clock to the nodes' wall clocks, forward or back. Correct those first.
+    /// Set the cluster's clock to the nodes' wall clocks, forward or back. Correct the wall clocks first.
     ///
     /// This deletes nothing: after a step forward, deletion waits for `confirm`.
     Set,
-    /// Confirm that the cluster's clock is right. Entries that are past their retention by it are then deleted.
+    /// Confirm that the cluster's clock is correct. Entries that have expired according to it are then deleted.
     Confirm {
         /// The time now, from a source other than the nodes. It must be within 15 minutes of the cluster's clock.
         ///
         /// The time is RFC 3339, ms since the Unix epoch, or `now` for this machine's clock.
-        #[arg(value_name = "TIME", value_parser = time::moment)]
+        #[arg(value_name = "TIME", value_parser = time::parse_instant)]
         time: u64,
     },
 }
@@ -43,7 +43,7 @@ enum Command {
 /// Runs the command, and prints the clocks.
 ///
 /// # Errors
-/// If it was refused, or no node answered in time.
+/// If the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let request = match args.command {
@@ -57,17 +57,17 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let clock: Clock = client.call(&request).await?.json()?;
     let skipped = humantime::format_duration(Duration::from_secs(clock.unconfirmed_ms / 1000));
     let rows = [
-        ["cluster's clock".to_owned(), time::show(clock.time)],
-        ["wall clocks".to_owned(), clock.majority_time.map_or("-".to_owned(), time::show)],
-        [format!("wall clock of node {}", clock.node), time::show(clock.wall_time)],
+        ["cluster's clock".to_owned(), time::format_millis(clock.time)],
+        ["wall clocks".to_owned(), clock.majority_time.map_or("-".to_owned(), time::format_millis)],
+        [format!("wall clock of node {}", clock.node), time::format_millis(clock.wall_time)],
         ["skipped, not confirmed".to_owned(), skipped.to_string()],
     ];
-    print!("{}{}", columns(&rows), warnings(&clock));
+    print!("{}{}", format_table(&rows), format_warnings(&clock));
     Ok(ExitCode::SUCCESS)
 }
 
-/// A line for each of a node's warnings.
-fn warnings(clock: &Clock) -> String {
+/// Formats a node's clock warnings, one per line.
+fn format_warnings(clock: &Clock) -> String {
     let line = |warning| format!("warning: node {}: {warning}\n", clock.node);
     clock.warnings().into_iter().map(line).collect()
 }

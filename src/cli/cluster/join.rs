@@ -6,23 +6,23 @@ use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::{Instant, sleep};
 
-use tallykeep_api_types::{Admission, Candidate, Changed, CreatedJoinToken, NewJoinToken};
+use tallykeep_api_types::{Admission, Candidate, JoinTokenResponse, MembersResponse, NewJoinToken};
 use tallykeep_client::{Client, Fallback, Request};
 use tallykeep_primitives::error::Code;
 
-use super::members::changes;
+use super::members::format_members;
 use crate::Error;
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::terminal::to_json;
 
-/// How often a joining machine asks for its vote. The admin audit log records each request.
+/// Interval at which a joining node requests promotion to voter. The admin audit log records each request.
 const PROMOTE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client of nodes that have certificates of the cluster's own CA.
-pub struct Cluster(pub(crate) Client);
+/// A client for setting up nodes, which trusts only the cluster's own CA.
+pub struct SetupClient(pub(crate) Client);
 
-impl Cluster {
-    /// A client of the nodes at `addresses` (`host:port`), which trusts only `ca`, a certificate in PEM.
+impl SetupClient {
+    /// Creates a client for the nodes at `addresses` (`host:port`) that trusts only the PEM certificate `ca`.
     ///
     /// # Errors
     /// If an address, the CA or the token is malformed.
@@ -36,42 +36,42 @@ impl Cluster {
         Ok(Self(client.build()?))
     }
 
-    /// Whether a node answers `GET /{probe}` with success before the timeout.
-    pub async fn passes(&self, probe: &str) -> bool {
+    /// Returns true if a node responds to `GET /{probe}` with success before the timeout.
+    pub async fn passes_probe(&self, probe: &str) -> bool {
         let answer = self.0.call(&Request::get([probe])).await;
         answer.and_then(|answer| answer.json::<IgnoredAny>()).is_ok()
     }
 
-    /// Creates a join token, and returns the command that uses it.
+    /// Creates a join token, and returns the `tallykeep join` command line that uses it.
     ///
     /// # Errors
-    /// If the cluster refuses, or does not answer.
-    pub async fn join_command(&self, wanted: &NewJoinToken) -> Result<String, Error> {
-        let created = self.post(&["admin", "join-tokens"], wanted).await;
-        let CreatedJoinToken { address, token, .. } =
-            created.map_err(|error| Error::of_call(&error, "no node created a token in time"))?;
+    /// If the cluster rejects the request, or does not respond.
+    pub async fn create_join_command(&self, request: &NewJoinToken) -> Result<String, Error> {
+        let created = self.post(&["admin", "join-tokens"], request).await;
+        let JoinTokenResponse { address, token, .. } = created
+            .map_err(|error| Error::from_request(&error, "no node created a token in time"))?;
         // A shell would expand the brackets of an IPv6 address.
         let quote = if address.starts_with('[') { "'" } else { "" };
         Ok(format!("tallykeep join {quote}{address}{quote} {token}"))
     }
 
-    /// Uses the join token.
+    /// Redeems the join token to add `candidate` to the cluster.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the token was not used. Otherwise, it may have been.
+    /// [`Error::Rejected`] if the token was not consumed. After any other error, it may have been consumed.
     pub async fn admit(&self, candidate: &Candidate) -> Result<Admission, Error> {
-        self.post(&["admin", "join"], candidate).await.map_err(|error| not_joined(&error))
+        self.post(&["admin", "join"], candidate).await.map_err(|error| join_error(&error))
     }
 
-    /// Waits until the candidate's node has a vote, or for `timeout`. Returns a table of the members.
+    /// Waits up to `timeout` until the candidate is promoted to voter. Returns a table of the members.
     ///
     /// # Errors
-    /// If the cluster refuses, or does not answer.
+    /// If the cluster rejects the request, or does not respond.
     pub async fn promote(&self, candidate: &Candidate, timeout: Duration) -> Result<String, Error> {
         let began = Instant::now();
         loop {
             let error = match self.post(&["admin", "join", "promote"], candidate).await {
-                Ok(Changed { members }) => return Ok(changes(&members)),
+                Ok(MembersResponse { members }) => return Ok(format_members(&members)),
                 Err(error) => error,
             };
             let patience = match error.code().and_then(Code::parse) {
@@ -85,7 +85,7 @@ impl Cluster {
                         "the cluster cannot reach this machine at {}: check the firewall and --address",
                         candidate.peer
                     )),
-                    _ => not_joined(&error),
+                    _ => join_error(&error),
                 });
             }
             sleep(PROMOTE_INTERVAL).await;
@@ -101,13 +101,13 @@ impl Cluster {
     }
 }
 
-fn not_joined(error: &tallykeep_client::Error) -> Error {
+fn join_error(error: &tallykeep_client::Error) -> Error {
     match error.code().and_then(Code::parse) {
         Some(Code::Unauthenticated) => Error::Rejected(
             "the join token is wrong, has expired or was revoked: get a new one from `tallykeep members join-token` on a \
              machine of the cluster"
                 .to_owned(),
         ),
-        _ => Error::of_call(error, "the cluster did not answer in time"),
+        _ => Error::from_request(error, "the cluster did not respond in time"),
     }
 }

@@ -1,4 +1,4 @@
-//! `tallykeep members`: which nodes belong to the cluster, and changing that.
+//! `tallykeep members`: lists and changes the members of the cluster.
 //!
 //! Each command consists of steps, which the leader executes one at a time (`POST /admin/members`). Each step can be
 //! repeated, so a command that was interrupted can simply be run again.
@@ -11,26 +11,26 @@ use futures_util::stream::FuturesUnordered;
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
 
-use tallykeep_api_types::{Change, Changed, JoinTtlMs, Member, NewJoinToken, View};
+use tallykeep_api_types::{Change, JoinTtlMs, Member, MembersResponse, NewJoinToken, View};
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::duration;
 use tallykeep_primitives::error::Code;
 
-use super::join::Cluster;
+use super::join::SetupClient;
 use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
-use crate::terminal::{columns, to_json};
+use crate::terminal::{format_table, to_json};
 use crate::{Endpoints, Error};
 
-/// How long to wait for the other nodes once one has answered. It is longer than a node waits for a peer that does not
-/// answer.
-const FURTHER_ANSWERS: Duration = Duration::from_secs(2);
+/// How long to wait for the other nodes after the first node has responded. It is longer than a node waits for an
+/// unresponsive peer.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `tallykeep members`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
     command: Command,
-    /// The nodes.
+    /// The nodes to send requests to.
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -41,33 +41,33 @@ enum Command {
     List,
     /// Print the `tallykeep join` command for one more machine.
     ///
-    /// It works once. Whoever runs it gets the CA's key and the operator's token, so only that token can create it. Until
-    /// it expires, `tallykeep tokens` lists and revokes it.
+    /// The join token is valid for one use. It grants access to the CA's key and the operator's token, so only the
+    /// operator's token can create it. Until it expires, `tallykeep tokens` lists and revokes it.
     JoinToken {
         /// The id of a node that the new one replaces, for example after its machine was lost.
         #[arg(long, value_name = "ID")]
         replace: Option<u64>,
         /// How long the token is valid, at most a week; by default an hour.
-        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
         expires_in: Option<JoinTtlMs>,
     },
-    /// Add a node with a hand-written configuration, which gets a vote once it has caught up.
+    /// Add a manually configured node, which becomes a voter once it has caught up.
     ///
-    /// Start the new node first, with an empty data folder. Its configuration must list the new node and at least one
-    /// node of the cluster.
+    /// Start the new node first, with an empty data directory. Its configuration must list the new node and at least
+    /// one node of the cluster.
     Add(NewNode),
     /// Remove a node; stop it afterwards, and delete its data.
     Remove {
         /// The id of the node to remove.
         id: u64,
-        /// Remove the node even if no majority of the remaining nodes answers.
+        /// Remove the node even if no majority of the remaining nodes responds.
         ///
-        /// Until a majority answers, the cluster can neither read nor write. If the nodes that do not answer are lost
+        /// Until a majority responds, the cluster can neither read nor write. If the unresponsive nodes are lost
         /// permanently, data can be lost.
         #[arg(long)]
         unsafe_without_quorum: bool,
     },
-    /// Replace a node with a new one that has a hand-written configuration, for example after its machine was lost.
+    /// Replace a node with a new, manually configured one, for example after its machine was lost.
     Replace {
         /// The id of the node to replace.
         old: u64,
@@ -97,62 +97,62 @@ struct NewNode {
     timeout: u64,
 }
 
-fn lifetime(text: &str) -> Result<JoinTtlMs, String> {
+fn parse_lifetime(text: &str) -> Result<JoinTtlMs, String> {
     JoinTtlMs::new(duration::parse_ms(text)?).map_err(|_| "must be from 1ms to 7days".to_owned())
 }
 
-/// Runs the command, and prints the nodes of the cluster after it.
+/// Runs the command and prints the resulting members of the cluster.
 ///
-/// After a change, the leader's list is printed: another node may not have it yet.
+/// After a change, the leader's member list is printed, because other nodes may not have received it yet.
 ///
 /// # Errors
-/// If a step was refused, or no node accepted it in time.
+/// If a step is rejected, or no node accepts it in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let table = match &args.command {
-        Command::List => list(&client).await?,
+        Command::List => list_members(&client).await?,
         Command::JoinToken { replace, expires_in } => {
             let wanted = NewJoinToken { replaces: *replace, ttl_ms: *expires_in };
-            Cluster(client).join_command(&wanted).await? + "\n"
+            SetupClient(client).create_join_command(&wanted).await? + "\n"
         }
         Command::Add(new) => {
-            add(&client, new).await?;
+            add_learner(&client, new).await?;
             promote(&client, new, None).await?
         }
         Command::Remove { id, unsafe_without_quorum } => {
             let remove = Change::Remove { id: *id, force: *unsafe_without_quorum };
-            step(&client, &remove).await.map_err(not_taken)?
+            send_change(&client, &remove).await.map_err(change_error)?
         }
         Command::Replace { old, new } => {
-            add(&client, new).await?;
+            add_learner(&client, new).await?;
             promote(&client, new, Some(*old)).await?
         }
         Command::TransferLeader { id } => {
             let lead = Change::Lead { id: *id };
-            step(&client, &lead).await.map_err(not_taken)?
+            send_change(&client, &lead).await.map_err(change_error)?
         }
     };
     print!("{table}");
     Ok(ExitCode::SUCCESS)
 }
 
-/// Adds a node. Retries while the node does not answer, because it may have just been started.
-async fn add(client: &Client, new: &NewNode) -> Result<(), Error> {
+/// Adds a node as a learner. Retries while the node is unreachable, because it may have just been started.
+async fn add_learner(client: &Client, new: &NewNode) -> Result<(), Error> {
     let NewNode { id, http, peer, .. } = new;
     let add = Change::Add { id: *id, http: http.clone(), peer: peer.clone() };
-    take_when(client, &add, Code::NodeNotReached, COMMAND_TIMEOUT).await?;
+    apply_with_retry(client, &add, Code::NodeNotReached, COMMAND_TIMEOUT).await?;
     eprintln!("node {id} was added and is catching up");
     Ok(())
 }
 
-/// Gives a vote to a node as soon as it has caught up.
+/// Promotes a node to voter as soon as it has caught up, in place of node `old` if one is given.
 async fn promote(client: &Client, new: &NewNode, old: Option<u64>) -> Result<String, Error> {
     let promote = Change::Promote { id: new.id, instead_of: old, force: false };
-    take_when(client, &promote, Code::NotCaughtUp, Duration::from_secs(new.timeout)).await
+    apply_with_retry(client, &promote, Code::NotCaughtUp, Duration::from_secs(new.timeout)).await
 }
 
-/// Executes a step, and retries it as long as it fails with the temporary error `passing`.
-async fn take_when(
+/// Applies a membership change, and retries for up to `timeout` while it fails with the error `retry_on`.
+async fn apply_with_retry(
     client: &Client,
     change: &Change,
     passing: Code,
@@ -160,43 +160,43 @@ async fn take_when(
 ) -> Result<String, Error> {
     let deadline = Instant::now() + timeout;
     loop {
-        match step(client, change).await {
+        match send_change(client, change).await {
             Err(error) if error.code() == Some(passing.as_str()) && Instant::now() < deadline => {
                 sleep(CLIENT_RETRY_INTERVAL).await;
             }
-            taken => return taken.map_err(not_taken),
+            taken => return taken.map_err(change_error),
         }
     }
 }
 
-/// Sends one step to any node that answers, and returns a table of the members. If the outcome is unknown, the step is
-/// sent again: it has no effect the second time.
-async fn step(client: &Client, change: &Change) -> tallykeep_client::Result<String> {
+/// Sends one membership change to any available node, and returns a table of the members. If the outcome is unknown,
+/// the change is resent, which is safe because it is idempotent.
+async fn send_change(client: &Client, change: &Change) -> tallykeep_client::Result<String> {
     let request = Request::post(["admin", "members"], to_json(change));
     let request = match change {
-        // It is not retried: no majority is expected to answer, so waiting for one would be in vain.
+        // A forced removal is not retried, because no majority is expected to respond.
         Change::Remove { force: true, .. } => request.once(),
         _ => request.repeatable(),
     };
-    let changed: Changed = client.call(&request).await?.json()?;
-    Ok(changes(&changed.members))
+    let changed: MembersResponse = client.call(&request).await?.json()?;
+    Ok(format_members(&changed.members))
 }
 
-fn not_taken(error: tallykeep_client::Error) -> Error {
+fn change_error(error: tallykeep_client::Error) -> Error {
     let what = match error.may_be_carried_out() {
         true => {
-            "the change is not confirmed, and may still be applied once a majority of the nodes answers: \
+            "the change is not confirmed, and may still be applied once a majority of the nodes responds: \
              check with `tallykeep members list`"
         }
         false => "no node accepted the change in time; nothing was changed",
     };
-    Error::of_call(&error, what)
+    Error::from_request(&error, what)
 }
 
-/// A table of the nodes, from the newest committed member list. Removed nodes are ignored, because their lists may be
-/// old.
-async fn list(client: &Client) -> Result<String, Error> {
-    let views = views(client).await?;
+/// Returns a table of the nodes in the newest committed member list. Lists from removed nodes are ignored, because they
+/// may be stale.
+async fn list_members(client: &Client) -> Result<String, Error> {
+    let views = fetch_views(client).await?;
     let members = views.iter().filter(|view| !view.removed);
     // A newer list has a greater value.
     let age = |view: &View| (view.membership.term, view.membership.index);
@@ -211,11 +211,11 @@ async fn list(client: &Client) -> Result<String, Error> {
             "a change is not confirmed yet by a majority of the nodes: it may still be undone"
         );
     }
-    Ok(statuses(&best.nodes))
+    Ok(format_statuses(&best.nodes))
 }
 
-/// The cluster's status, from each node that answers soon, and from at least one.
-async fn views(client: &Client) -> Result<Vec<View>, Error> {
+/// Fetches the cluster status from every node that responds promptly, and waits for at least one node.
+async fn fetch_views(client: &Client) -> Result<Vec<View>, Error> {
     let request = Request::get(["admin", "cluster"]);
     loop {
         let ask = async |node: Client| node.call(&request).await?.json::<View>();
@@ -224,7 +224,7 @@ async fn views(client: &Client) -> Result<Vec<View>, Error> {
         loop {
             let next = match views.is_empty() {
                 true => asked.next().await,
-                false => timeout(FURTHER_ANSWERS, asked.next()).await.unwrap_or(None),
+                false => timeout(STRAGGLER_TIMEOUT, asked.next()).await.unwrap_or(None),
             };
             let Some(answer) = next else { break };
             views.extend(answer.ok());
@@ -232,29 +232,31 @@ async fn views(client: &Client) -> Result<Vec<View>, Error> {
         if !views.is_empty() {
             return Ok(views);
         }
-        // Waits until one answers.
+        // Wait until any node responds.
         let answer = client.call(&request).await.and_then(|answer| answer.json::<IgnoredAny>());
-        answer.map_err(|error| Error::of_call(&error, "no node reported the cluster's status"))?;
+        answer.map_err(|error| {
+            Error::from_request(&error, "no node reported the cluster's status")
+        })?;
     }
 }
 
-fn statuses(nodes: &[tallykeep_api_types::Node]) -> String {
+fn format_statuses(nodes: &[tallykeep_api_types::Node]) -> String {
     let mut rows = vec![["NODE", "VOTE", "HTTP", "PEER", "ROLE", "APPLIED"].map(String::from)];
     rows.extend(nodes.iter().map(|node| {
-        let [id, vote, http, peer] = cells(&node.member);
+        let [id, vote, http, peer] = member_cells(&node.member);
         let applied = node.applied.map_or("-".into(), |index| index.to_string());
         [id, vote, http, peer, node.role.name().to_owned(), applied]
     }));
-    columns(&rows)
+    format_table(&rows)
 }
 
-pub(crate) fn changes(members: &[Member]) -> String {
+pub(crate) fn format_members(members: &[Member]) -> String {
     let mut rows = vec![["NODE", "VOTE", "HTTP", "PEER"].map(String::from)];
-    rows.extend(members.iter().map(cells));
-    columns(&rows)
+    rows.extend(members.iter().map(member_cells));
+    format_table(&rows)
 }
 
-fn cells(member: &Member) -> [String; 4] {
+fn member_cells(member: &Member) -> [String; 4] {
     let vote = if member.voter { "yes" } else { "no" };
     [member.id.to_string(), vote.into(), member.http.clone(), member.peer.clone()]
 }

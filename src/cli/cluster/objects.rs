@@ -1,24 +1,24 @@
-//! `tallykeep objects`: lists objects, and shows what they hold, the state of a limiter, and the limiters that refuse
-//! most.
+//! `tallykeep objects`: lists objects, and shows their contents, the state of a limiter, and the limiters with the most
+//! denials.
 //!
-//! All commands only read, so a request goes to one node after the other until one answers. Only the refusals are
-//! requested from every node, because each node knows only those of its own clients.
+//! All commands are read-only, so a request fails over from node to node until one responds. Only the denial counts are
+//! requested from every node, because each node counts only the denials of its own clients.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
-    Binding, Bindings, Limiter, Objects, Row, ShownObject, TopLimiter, TopLimiters,
+    Binding, Bindings, Limiter, ObjectDetails, Objects, Row, TopLimiter, TopLimiters,
 };
 use tallykeep_client::{Answer, Client, Request};
 use tallykeep_primitives::bounds::{OBJECTS_LIMIT_MAX, TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
 
 use crate::bounds::COMMAND_CELL_COLUMNS;
-use crate::error::message;
+use crate::error::format_error;
 use crate::nodes::Nodes;
-use crate::target::segment;
-use crate::terminal::{self, Table, columns, cut, plain, to_json};
+use crate::target::parse_segment;
+use crate::terminal::{self, Table, format_table, plain, to_json, truncate};
 use crate::{Error, time};
 
 /// Arguments of `tallykeep objects`.
@@ -26,10 +26,10 @@ use crate::{Error, time};
 pub struct Args {
     #[command(subcommand)]
     command: Command,
-    /// Print the node's answer as JSON, with one line for each page.
+    /// Print the node's response as JSON, with one line for each page.
     #[arg(long, global = true)]
     json: bool,
-    /// The nodes.
+    /// The nodes to query.
     #[command(flatten)]
     nodes: Nodes,
 }
@@ -69,7 +69,7 @@ enum Command {
         #[arg(long = "type", value_name = "TYPE")]
         kind: Option<String>,
     },
-    /// List the limiters that refused the most requests in the last minutes.
+    /// List the limiters that denied the most requests in the last few minutes.
     ///
     /// The counts cover the last five to ten minutes, on all nodes in `--endpoint`.
     Top {
@@ -87,21 +87,21 @@ enum Command {
     },
 }
 
-/// Which object.
+/// Selects an object by its binding and its name or id.
 #[derive(Clone, Debug, clap::Args)]
 struct Object {
     /// The object's name, such as `wix:user-123` or `2024-01-15`.
-    #[arg(value_parser = segment, required_unless_present = "id", conflicts_with = "id")]
+    #[arg(value_parser = parse_segment, required_unless_present = "id", conflicts_with = "id")]
     name: Option<String>,
     /// The object's id (64 hexadecimal digits), instead of its name.
-    #[arg(long, value_name = "ID", value_parser = segment)]
+    #[arg(long, value_name = "ID", value_parser = parse_segment)]
     id: Option<String>,
     /// The object's binding.
-    #[arg(long, value_name = "BINDING", value_parser = segment)]
+    #[arg(long, value_name = "BINDING", value_parser = parse_segment)]
     binding: String,
 }
 
-/// How much of a list.
+/// Pagination options.
 #[derive(Clone, Debug, clap::Args)]
 struct Pages {
     /// Maximum number of objects, or of an object's keys, to show.
@@ -120,20 +120,20 @@ struct Pages {
     cursor: Option<String>,
 }
 
-/// Sends the request, and prints the answer.
+/// Sends the request and prints the response.
 ///
 /// # Errors
-/// If the request was refused, such as for an unknown object, or no node answered in time.
+/// If the cluster rejects the request, for example for an unknown object, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let asking = Context { client: args.nodes.client()?, as_json: args.json };
     match args.command {
         Command::Bindings => {
             let answer = asking.client.call(&Request::get(["admin", "bindings"])).await?;
             let bindings: Bindings = answer.json()?;
-            terminal::answer(&answer, args.json, || table_of_bindings(&bindings.bindings))?;
+            terminal::print_response(&answer, args.json, || format_bindings(&bindings.bindings))?;
         }
         Command::List { binding: Some(binding), prefix, pages } => {
-            asking.list(&binding, &prefix, pages).await?;
+            asking.print_objects(&binding, &prefix, pages).await?;
         }
         Command::List { binding: None, prefix, pages } => {
             if pages.cursor.is_some() {
@@ -144,17 +144,17 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 if !args.json {
                     terminal::print(format!("{}:\n", plain(&name)).as_bytes())?;
                 }
-                asking.list(&name, &prefix, pages.clone()).await?;
+                asking.print_objects(&name, &prefix, pages.clone()).await?;
             }
         }
         Command::Get { object, pages } => {
             let mut is_first = true;
             asking
-                .pages(&Request::get(object.path("objects")), pages, |answer| {
-                    let ShownObject { object, storage, cursor } = answer.json()?;
-                    let head = if is_first { head(&object) } else { String::new() };
+                .print_pages(&Request::get(object.path("objects")), pages, |answer| {
+                    let ObjectDetails { object, storage, cursor } = answer.json()?;
+                    let head = if is_first { format_header(&object) } else { String::new() };
                     is_first = false;
-                    Ok((head + &rows_of(&storage), storage.len(), cursor))
+                    Ok((head + &format_storage(&storage), storage.len(), cursor))
                 })
                 .await?;
         }
@@ -163,22 +163,22 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 .parameters([("identifier", identifier), ("type", kind)]);
             let answer = asking.client.call(&get).await?;
             let limiter: Limiter = answer.json()?;
-            terminal::answer(&answer, args.json, || standing(&limiter))?;
+            terminal::print_response(&answer, args.json, || format_limiter(&limiter))?;
         }
-        Command::Top { binding, limit } => asking.top(binding, limit).await?,
+        Command::Top { binding, limit } => asking.print_top_limiters(binding, limit).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 impl Object {
-    /// The segments of this object's path under `/admin`. `what` is `objects` or `limiters`.
-    fn path<'a>(&'a self, what: &'a str) -> [&'a str; 5] {
+    /// Returns the segments of the object's admin API path. `resource` is `objects` or `limiters`.
+    fn path<'a>(&'a self, resource: &'a str) -> [&'a str; 5] {
         let (by, which) = match (&self.name, &self.id) {
             (Some(name), _) => ("name", name),
             (None, Some(id)) => ("id", id),
             (None, None) => unreachable!("clap asks for one of them"),
         };
-        ["admin", what, &self.binding, by, which]
+        ["admin", resource, &self.binding, by, which]
     }
 }
 
@@ -190,24 +190,24 @@ struct Context {
 
 impl Context {
     /// Prints the objects of a binding whose names begin with `prefix`.
-    async fn list(&self, binding: &str, prefix: &str, pages: Pages) -> Result<(), Error> {
+    async fn print_objects(&self, binding: &str, prefix: &str, pages: Pages) -> Result<(), Error> {
         let list = Request::get(["admin", "objects"])
             .parameter("binding", binding)
             .parameter("prefix", prefix);
         let mut table = Table::new();
         let mut rows = vec![["NAME", "ID", "KEYS", "BYTES", "USED", "ALARM"].map(str::to_owned)];
-        self.pages(&list, pages, |answer| {
+        self.print_pages(&list, pages, |answer| {
             let Objects { objects, cursor } = answer.json()?;
-            rows.extend(objects.iter().map(row));
-            let text = table.lines(&std::mem::take(&mut rows));
+            rows.extend(objects.iter().map(object_cells));
+            let text = table.format_rows(&std::mem::take(&mut rows));
             Ok((text, objects.len(), cursor))
         })
         .await
     }
 
-    /// Requests pages and prints them. `read` returns the text of a page, the number of its items, and the cursor of
-    /// the next page.
-    async fn pages(
+    /// Fetches pages and prints them. `read` returns the text of a page, its number of items, and the cursor of the
+    /// next page.
+    async fn print_pages(
         &self,
         list: &Request,
         pages: Pages,
@@ -220,7 +220,7 @@ impl Context {
             let answer = self.client.call(&page.parameters([("cursor", cursor)])).await?;
             let (text, count, next) = read(&answer)?;
             left = left.saturating_sub(count as u64);
-            if !terminal::answer(&answer, self.as_json, || text)? {
+            if !terminal::print_response(&answer, self.as_json, || text)? {
                 return Ok(());
             }
             let Some(next) = next else { return Ok(()) };
@@ -234,8 +234,8 @@ impl Context {
         }
     }
 
-    /// Asks every node, adds up the counts, and prints them.
-    async fn top(&self, binding: Option<String>, limit: u64) -> Result<(), Error> {
+    /// Fetches the denial counts from every node, sums them, and prints the top limiters.
+    async fn print_top_limiters(&self, binding: Option<String>, limit: u64) -> Result<(), Error> {
         let top = Request::get(["admin", "limiters", "top"])
             .parameter("limit", TOP_LIMIT_MAX)
             .parameters([("binding", binding)]);
@@ -243,28 +243,28 @@ impl Context {
         for (node, client) in self.client.nodes() {
             match client.call(&top).await {
                 Ok(answer) => tops.push(answer.json::<TopLimiters>()?),
-                Err(error) => eprintln!("tallykeep: skipping {node}: {}", message(&error)),
+                Err(error) => eprintln!("tallykeep: skipping {node}: {}", format_error(&error)),
             }
         }
         if tops.is_empty() {
-            return Err(Error::Cluster("no node answered".to_owned()));
+            return Err(Error::Cluster("no node responded".to_owned()));
         }
         let since_time = tops.iter().map(|top| top.since_time).min().unwrap_or_default();
-        let limiters = sum(tops, usize::try_from(limit).unwrap_or(usize::MAX));
+        let limiters = merge_top_limiters(tops, usize::try_from(limit).unwrap_or(usize::MAX));
         let text = match self.as_json {
             true => {
                 let all = TopLimiters { node: None, since_time, limiters };
                 to_json(&all) + "\n"
             }
-            false => table_of_refused(since_time, &limiters),
+            false => format_top_limiters(since_time, &limiters),
         };
         terminal::print(text.as_bytes())?;
         Ok(())
     }
 }
 
-/// Adds up the counts of all nodes, and orders them with the most refusals first.
-fn sum(tops: Vec<TopLimiters>, limit: usize) -> Vec<TopLimiter> {
+/// Sums the denial counts of all nodes, and returns the `limit` limiters with the most denials.
+fn merge_top_limiters(tops: Vec<TopLimiters>, limit: usize) -> Vec<TopLimiter> {
     let mut all = BTreeMap::<_, TopLimiter>::new();
     for one in tops.into_iter().flat_map(|top| top.limiters) {
         let key = (one.binding.clone(), one.id.clone(), one.identifier.clone());
@@ -282,7 +282,7 @@ fn sum(tops: Vec<TopLimiters>, limit: usize) -> Vec<TopLimiter> {
     sums
 }
 
-fn table_of_bindings(bindings: &[Binding]) -> String {
+fn format_bindings(bindings: &[Binding]) -> String {
     let head = ["BINDING", "CLASS", "OBJECTS", "BYTES", "OBJECTS MAX", "OBJECT BYTES MAX"];
     let mut rows = vec![head.map(str::to_owned)];
     rows.extend(bindings.iter().map(|binding| {
@@ -295,32 +295,32 @@ fn table_of_bindings(bindings: &[Binding]) -> String {
             number(binding.object_bytes_max),
         ]
     }));
-    columns(&rows)
+    format_table(&rows)
 }
 
-fn row(object: &api::Object) -> [String; 6] {
+fn object_cells(object: &api::Object) -> [String; 6] {
     let name = object.name.as_deref().map_or_else(|| "-".into(), plain);
     [
-        cut(&name, COMMAND_CELL_COLUMNS).into_owned(),
+        truncate(&name, COMMAND_CELL_COLUMNS).into_owned(),
         plain(&object.id).into_owned(),
         object.keys.to_string(),
         object.bytes.to_string(),
-        used(object),
-        object.alarm_time.map_or_else(|| "-".to_owned(), time::show),
+        format_quota_use(object),
+        object.alarm_time.map_or_else(|| "-".to_owned(), time::format_millis),
     ]
 }
 
-/// How much of its quota an object uses, in percent. It is rounded down, so that only a full quota shows 100 %.
-fn used(object: &api::Object) -> String {
+/// Formats the percentage of its storage quota that an object uses. Rounds down, so that only a full quota shows 100 %.
+fn format_quota_use(object: &api::Object) -> String {
     let bytes = u128::from(object.bytes).saturating_mul(100);
     let percent = object.bytes_max.and_then(|max| bytes.checked_div(max.into()));
     percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%"))
 }
 
-fn head(object: &api::Object) -> String {
-    let [name, id, keys, bytes, used, alarm] = row(object);
+fn format_header(object: &api::Object) -> String {
+    let [name, id, keys, bytes, used, alarm] = object_cells(object);
     let pair = |name: &str, value| [name.to_owned(), value];
-    let head = columns(&[
+    let head = format_table(&[
         pair("name", name),
         pair("id", id),
         pair("class", plain(&object.class).into_owned()),
@@ -332,15 +332,15 @@ fn head(object: &api::Object) -> String {
     format!("{head}\n")
 }
 
-fn rows_of(storage: &[Row]) -> String {
+fn format_storage(storage: &[Row]) -> String {
     let rows = storage.iter().map(|Row { key, value }| {
         let value = plain(value.get());
-        [plain(key).into_owned(), cut(&value, 2 * COMMAND_CELL_COLUMNS).into_owned()]
+        [plain(key).into_owned(), truncate(&value, 2 * COMMAND_CELL_COLUMNS).into_owned()]
     });
-    columns(&rows.collect::<Vec<_>>())
+    format_table(&rows.collect::<Vec<_>>())
 }
 
-fn standing(limiter: &Limiter) -> String {
+fn format_limiter(limiter: &Limiter) -> String {
     let text = |text: &Option<String>| {
         text.as_deref().map_or_else(|| "-".into(), |text| plain(text).into_owned())
     };
@@ -348,7 +348,8 @@ fn standing(limiter: &Limiter) -> String {
         ["identifier".to_owned(), text(&limiter.identifier)],
         ["type".to_owned(), text(&limiter.r#type)],
     ];
-    // A check with limits of its own ignores those of the policy, and may be refused although some of them remain.
+    // A check that specifies its own limits ignores the policy, and may be denied although the policy has capacity
+    // left.
     let mut limits =
         vec![["LIMIT", "COUNT", "OF POLICY", "REMAINING", "ALL AVAILABLE"].map(str::to_owned)];
     limits.extend(limiter.limits.iter().map(|limit| {
@@ -357,14 +358,14 @@ fn standing(limiter: &Limiter) -> String {
             limit.count.to_string(),
             number(limit.limit),
             number(limit.remaining),
-            limit.reset_time.map_or_else(|| "-".to_owned(), time::show),
+            limit.reset_time.map_or_else(|| "-".to_owned(), time::format_millis),
         ]
     }));
-    columns(&rows) + &columns(&limits)
+    format_table(&rows) + &format_table(&limits)
 }
 
-fn table_of_refused(since_ms: u64, limiters: &[TopLimiter]) -> String {
-    let mut rows = vec![["REFUSED", "BINDING", "NAME", "IDENTIFIER"].map(str::to_owned)];
+fn format_top_limiters(since_ms: u64, limiters: &[TopLimiter]) -> String {
+    let mut rows = vec![["DENIALS", "BINDING", "NAME", "IDENTIFIER"].map(str::to_owned)];
     rows.extend(limiters.iter().map(|one| {
         let refused = match one.refused == one.refused_min {
             true => one.refused.to_string(),
@@ -375,11 +376,11 @@ fn table_of_refused(since_ms: u64, limiters: &[TopLimiter]) -> String {
         [
             refused,
             plain(&one.binding).into_owned(),
-            cut(&name, COMMAND_CELL_COLUMNS).into_owned(),
-            cut(&identifier, COMMAND_CELL_COLUMNS).into_owned(),
+            truncate(&name, COMMAND_CELL_COLUMNS).into_owned(),
+            truncate(&identifier, COMMAND_CELL_COLUMNS).into_owned(),
         ]
     }));
-    format!("since {}\n{}", time::show(since_ms), columns(&rows))
+    format!("since {}\n{}", time::format_millis(since_ms), format_table(&rows))
 }
 
 fn number(number: Option<u64>) -> String {
@@ -402,28 +403,28 @@ mod tests {
             top(vec![refused("a", "u", 5, 4), refused("b", "u", 6, 6)]),
             top(vec![refused("a", "u", 3, 3), refused("a", "v", 1, 1)]),
         ];
-        let limiters = sum(tops, 2);
+        let limiters = merge_top_limiters(tops, 2);
         let told: Vec<_> =
             limiters.iter().map(|one| (&*one.id, one.refused, one.refused_min)).collect();
         assert_eq!(told, [("a", 8, 7), ("b", 6, 6)]);
         assert_eq!(
-            table_of_refused(0, &limiters),
-            "since 1970-01-01T00:00:00.000Z\nREFUSED  BINDING  NAME  IDENTIFIER\n\
+            format_top_limiters(0, &limiters),
+            "since 1970-01-01T00:00:00.000Z\nDENIALS  BINDING  NAME  IDENTIFIER\n\
              7-8      B        a     u\n6        B        b     u\n"
         );
     }
 
     #[test]
-    fn an_object_is_shown_with_what_it_holds() {
+    fn an_object_is_shown_with_its_contents() {
         let shown = r#"{"binding":"B","class":"RateLimiter","name":"w\u001b","id":"ab","keys":1,
             "bytes":65,"alarmTime":null,"bytesMax":100,"storage":[{"key":"ratelimit:w","value":{"count":1}}],
             "cursor":null}"#;
-        let ShownObject { object, storage, cursor } = serde_json::from_str(shown).unwrap();
+        let ObjectDetails { object, storage, cursor } = serde_json::from_str(shown).unwrap();
         assert_eq!(cursor, None);
         assert_eq!(
-            head(&object),
+            format_header(&object),
             "name   w\\u{1b}\nid     ab\nclass  RateLimiter\nkeys   1\nbytes  65\nused   65%\nalarm  -\n\n"
         );
-        assert_eq!(rows_of(&storage), "ratelimit:w  {\"count\":1}\n");
+        assert_eq!(format_storage(&storage), "ratelimit:w  {\"count\":1}\n");
     }
 }

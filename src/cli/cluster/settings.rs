@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 
 use tallykeep_api_types::{
-    AnswersMax, HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, QuotaChange,
+    HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, QuotaChange, ResponsesMax,
     RetentionMs, Settings, SettingsChange,
 };
 use tallykeep_client::{Answer, Client, Request};
@@ -14,7 +14,7 @@ use tallykeep_primitives::error::Code;
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::status;
-use crate::terminal::{self, agrees, columns, plain, to_json};
+use crate::terminal::{self, agrees, format_table, plain, to_json};
 use crate::{Endpoints, Error};
 
 const PATH: [&str; 2] = ["admin", "settings"];
@@ -35,9 +35,10 @@ pub struct Args {
 enum Command {
     /// Show the settings, and warn of nodes whose files differ from them. This is the default.
     Show,
-    /// Change settings; the others stay.
+    /// Change the given settings, and leave the others unchanged.
     ///
-    /// A change that can delete audit entries says what it will delete, and needs confirmation. So does a lock.
+    /// A change that can delete audit entries reports what it will delete, and requires confirmation. Locking the
+    /// retention also requires confirmation.
     Set(Set),
 }
 
@@ -57,12 +58,12 @@ struct Set {
     /// Where finished days of the audit log are written: `file:///folder`, `s3://bucket/prefix`, or `none`.
     #[arg(long, value_name = "URL", group = "change")]
     archive: Option<OrNone<Name>>,
-    /// How long answers are kept for new idempotency keys.
+    /// How long responses are stored for new idempotency keys.
     #[arg(long, value_name = "SPAN", group = "change")]
     idempotency_retention: Option<DurationMs<KeyRetentionMs>>,
-    /// The maximum number of these answers.
+    /// The maximum number of responses stored for idempotency keys.
     #[arg(long, value_name = "NUMBER", group = "change")]
-    idempotency_answers_max: Option<AnswersMax>,
+    idempotency_answers_max: Option<ResponsesMax>,
     /// The binding whose quota is changed.
     #[arg(long, value_name = "BINDING", requires = "quota")]
     binding: Option<String>,
@@ -75,12 +76,12 @@ struct Set {
     /// Change the settings only if they have this revision.
     #[arg(long, value_name = "REVISION")]
     revision: Option<u64>,
-    /// Confirm what cannot be undone, without being asked.
+    /// Confirm irreversible changes without a prompt.
     #[arg(long)]
     yes: bool,
 }
 
-/// A length of time, as bounded ms.
+/// A duration argument, parsed into a bounded number of ms.
 #[derive(Clone, Debug)]
 struct DurationMs<T>(T);
 
@@ -105,25 +106,25 @@ impl<T: FromStr> FromStr for OrNone<T> {
     }
 }
 
-/// Runs the command, and prints the settings in force.
+/// Runs the command and prints the current settings.
 ///
 /// # Errors
-/// If a change was refused or not confirmed, or no node answered in time.
+/// If a change is rejected or not confirmed, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let mut answer = client.call(&Request::get(PATH)).await?;
     if let Some(Command::Set(set)) = args.command {
         let revision = set.revision.unwrap_or(answer.json::<Settings>()?.revision);
-        answer = change(&client, set, revision).await?;
+        answer = change_settings(&client, set, revision).await?;
     }
     let settings = answer.json()?;
-    terminal::answer(&answer, args.json, || table(&settings))?;
-    status::warn_of_settings(&client).await;
+    terminal::print_response(&answer, args.json, || format_settings(&settings))?;
+    status::print_settings_warnings(&client).await;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Sends the change without confirmation first, so that the operator sees what it deletes.
-async fn change(client: &Client, set: Set, revision: u64) -> Result<Answer, Error> {
+/// Applies a settings change. Sends it without confirmation first, so that the operator sees what it would delete.
+async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Answer, Error> {
     let quota = QuotaChange {
         object_bytes_max: set.object_bytes_max.map(|max| max.0),
         objects_max: set.objects_max.map(|max| max.0),
@@ -139,13 +140,14 @@ async fn change(client: &Client, set: Set, revision: u64) -> Result<Answer, Erro
         confirm: false,
     };
     let send = async |change: &SettingsChange| {
-        // A retry would find another revision, although the change is its own.
+        // Do not retry: if the first attempt succeeded, the retry would fail on the new revision.
         let sent =
             client.call(&Request::post(PATH, to_json(change)).if_revision(revision).once()).await;
         sent.map_err(|error| match error.may_be_carried_out() {
-            true => {
-                Error::of_call(&error, "the change may have been made: see `tallykeep settings`")
-            }
+            true => Error::from_request(
+                &error,
+                "the change may have been made: see `tallykeep settings`",
+            ),
             false => error.into(),
         })
     };
@@ -162,8 +164,8 @@ async fn change(client: &Client, set: Set, revision: u64) -> Result<Answer, Erro
     send(&SettingsChange { confirm: true, ..change }).await
 }
 
-/// The settings, by their names in a node's file.
-fn table(settings: &Settings) -> String {
+/// Formats the settings as a table, with the names that a configuration file uses.
+fn format_settings(settings: &Settings) -> String {
     let limit = |max: Option<u64>| max.map_or("none".to_owned(), |max| max.to_string());
     let row = |name: &str, value: String| [plain(name).into_owned(), plain(&value).into_owned()];
     let mut rows = vec![
@@ -179,5 +181,5 @@ fn table(settings: &Settings) -> String {
         rows.push(row(&format!("object_bytes_max of {binding}"), limit(quota.object_bytes_max)));
         rows.push(row(&format!("objects_max of {binding}"), limit(quota.objects_max)));
     }
-    columns(&rows)
+    format_table(&rows)
 }

@@ -1,7 +1,7 @@
-//! `tallykeep tail`: the requests that the nodes answer, as they answer them.
+//! `tallykeep tail`: prints requests live, as the nodes complete them.
 //!
-//! It reads a stream from each endpoint. If a stream ends, the command reconnects. Requests that were answered in the
-//! meantime are missed, and standard error reports the gap.
+//! The command reads a stream from each endpoint, and reconnects if a stream ends. Requests that complete in the
+//! meantime are missed, and the gap is reported on standard error.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::bounds::{COMMAND_TIMEOUT, TAIL_LINE_BYTES_MAX, TAIL_RETRY_INTERVAL};
 use crate::terminal::{self, plain};
 use crate::{Endpoints, Error, time};
 
-/// Events that wait to be printed.
+/// Maximum number of events that are queued for printing.
 const QUEUE: usize = 256;
 
 /// Arguments of `tallykeep tail`.
@@ -36,7 +36,7 @@ pub struct Args {
     /// Only requests at this endpoint, such as `/check`, and its batches.
     #[arg(long, value_name = "PATH")]
     path: Option<String>,
-    /// Only answers with these statuses, such as `429` or `4xx,5xx`.
+    /// Only requests with these response statuses, such as `429` or `4xx,5xx`.
     #[arg(long, value_name = "STATUSES")]
     status: Option<String>,
     /// Only this fraction of the requests, such as 0.01.
@@ -48,7 +48,7 @@ pub struct Args {
     /// Print one JSON object per request.
     #[arg(long)]
     json: bool,
-    /// The nodes.
+    /// The nodes to stream from.
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -62,13 +62,13 @@ struct Dropped {
 enum Update {
     /// The JSON of a request.
     Request(String),
-    /// A message for people: the node's URL, and the text.
+    /// A notice for the user: the node's URL, and the message.
     Notice(String, String),
     /// The node rejects the request.
     Failed(Error),
 }
 
-/// Prints requests until nobody reads them, or the limit is reached.
+/// Prints requests until standard output is closed or the limit is reached.
 ///
 /// # Errors
 /// If a node rejects the filter, or the output cannot be written.
@@ -85,7 +85,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     // The streams end when this function returns and drops them.
     let mut streams = JoinSet::new();
     for (node, client) in client.nodes() {
-        streams.spawn(follow(node.to_owned(), client, call.clone(), sender.clone()));
+        streams.spawn(follow_node(node.to_owned(), client, call.clone(), sender.clone()));
     }
     drop(sender);
     let mut left = args.limit.unwrap_or(u64::MAX);
@@ -93,7 +93,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         let line = match update {
             Update::Request(json) if args.json => json,
             Update::Request(json) => match serde_json::from_str(&json) {
-                Ok(request) => line(&request),
+                Ok(request) => format_request(&request),
                 Err(error) => {
                     return Err(Error::Cluster(format!("malformed event: {error}")));
                 }
@@ -112,8 +112,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Follows one node for ever, or until nobody reads its events.
-async fn follow(node: String, client: Client, call: Call, sender: mpsc::Sender<Update>) {
+/// Streams events from one node, and reconnects as needed, until the receiver is dropped or the node rejects the
+/// request.
+async fn follow_node(node: String, client: Client, call: Call, sender: mpsc::Sender<Update>) {
     let notice = |what: String| Update::Notice(node.clone(), what);
     let mut is_lost = false;
     loop {
@@ -125,7 +126,7 @@ async fn follow(node: String, client: Client, call: Call, sender: mpsc::Sender<U
                         return;
                     }
                 }
-                match listen(stream, &node, &sender).await {
+                match forward_events(stream, &node, &sender).await {
                     Some(why) => why,
                     None => return,
                 }
@@ -145,18 +146,22 @@ async fn follow(node: String, client: Client, call: Call, sender: mpsc::Sender<U
     }
 }
 
-/// Reads one stream to its end, and returns why it ended; `None` if the receiver is gone.
-async fn listen(stream: Stream, node: &str, sender: &mpsc::Sender<Update>) -> Option<String> {
+/// Forwards the events of one stream, and returns the reason why it ended. Returns `None` if the receiver was dropped.
+async fn forward_events(
+    stream: Stream,
+    node: &str,
+    sender: &mpsc::Sender<Update>,
+) -> Option<String> {
     let mut stream = stream.stall_timeout(STREAM_STALL_TIMEOUT);
-    let mut events = Events::default();
+    let mut events = EventParser::default();
     loop {
         let piece = match stream.next().await {
             Ok(Some(piece)) => piece,
             Ok(None) => return Some("the node closed the stream".to_owned()),
             Err(error) => return Some(error.to_string()),
         };
-        let Some(found) = events.read(&piece) else {
-            return Some("the answer is not an event stream".to_owned());
+        let Some(found) = events.parse_chunk(&piece) else {
+            return Some("the response is not an event stream".to_owned());
         };
         for (event, data) in found {
             let update = match event.as_str() {
@@ -168,7 +173,7 @@ async fn listen(stream: Stream, node: &str, sender: &mpsc::Sender<Update>) -> Op
                     }
                     Err(_) => continue,
                 },
-                // An event of a later version.
+                // Ignore event types from newer versions.
                 _ => continue,
             };
             sender.send(update).await.ok()?;
@@ -178,17 +183,18 @@ async fn listen(stream: Stream, node: &str, sender: &mpsc::Sender<Update>) -> Op
 
 /// Parses server-sent events in the form in which nodes send them: a line `event:`, a line `data:`, an empty line.
 #[derive(Default)]
-struct Events {
+struct EventParser {
     rest: Vec<u8>,
     event: String,
     data: String,
 }
 
-impl Events {
-    /// Returns the events that a piece completes, with their data; `None` if it is not UTF-8, or a line is too long.
-    fn read(&mut self, piece: &[u8]) -> Option<Vec<(String, String)>> {
+impl EventParser {
+    /// Parses the next chunk, and returns the name and data of each event that it completes. Returns `None` if the
+    /// stream is not UTF-8, or a line is too long.
+    fn parse_chunk(&mut self, chunk: &[u8]) -> Option<Vec<(String, String)>> {
         let mut found = Vec::new();
-        self.rest.extend_from_slice(piece);
+        self.rest.extend_from_slice(chunk);
         let mut from = 0;
         while let Some(length) = self.rest[from..].iter().position(|byte| *byte == b'\n') {
             let line = std::str::from_utf8(&self.rest[from..from + length]).ok()?;
@@ -207,11 +213,12 @@ impl Events {
     }
 }
 
-/// `2021-10-18T12:00:00.000Z  1  429  900.0µs  POST /check  RATE_LIMITER  RateLimiter  wix:u  u`.
-fn line(request: &TailedRequest) -> String {
+/// Formats a request as one line, such as `2021-10-18T12:00:00.000Z  1  429  900.0µs  POST /check  RATE_LIMITER`,
+/// followed by the class, the object and the identifier.
+fn format_request(request: &TailedRequest) -> String {
     let TailedRequest { time, node, method, endpoint, status, duration_ms, .. } = request;
     let took = Duration::from_secs_f64(duration_ms.clamp(0.0, 1e9) / 1000.0);
-    let mut line = format!("{}  {node}  {status}  {took:.1?}  ", time::show(*time));
+    let mut line = format!("{}  {node}  {status}  {took:.1?}  ", time::format_millis(*time));
     line.push_str(&plain(&format!("{method} {endpoint}")));
     let object = request.name.as_ref().or(request.id.as_ref());
     let parts =
@@ -234,13 +241,13 @@ mod tests {
         let pair = |event: &str, data: &str| (event.to_owned(), data.to_owned());
         let expected = [pair("request", "{\"a\":\"é: x\"}"), pair("dropped", "{\"count\":3}")];
         for length in 1..=stream.len() {
-            let mut events = Events::default();
+            let mut events = EventParser::default();
             let pieces = stream.as_bytes().chunks(length);
-            let found = pieces.flat_map(|piece| events.read(piece).unwrap());
+            let found = pieces.flat_map(|piece| events.parse_chunk(piece).unwrap());
             assert_eq!(found.collect::<Vec<_>>(), expected, "{length}");
         }
-        assert!(Events::default().read(b"\xff\n").is_none());
-        assert!(Events::default().read(&[b'a'; TAIL_LINE_BYTES_MAX + 1]).is_none());
+        assert!(EventParser::default().parse_chunk(b"\xff\n").is_none());
+        assert!(EventParser::default().parse_chunk(&[b'a'; TAIL_LINE_BYTES_MAX + 1]).is_none());
     }
 
     #[test]
@@ -250,6 +257,6 @@ mod tests {
             "durationMs":1.5,"requestId":"r"}"#;
         let expected =
             "1970-01-01T00:00:00.000Z  2  429  1.5ms  POST /check  B  RateLimiter  w\\u{1b}  u";
-        assert_eq!(line(&serde_json::from_str(json).unwrap()), expected);
+        assert_eq!(format_request(&serde_json::from_str(json).unwrap()), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! `tallykeep tokens`: manages API tokens, and creates the operator's token, which works before there are any others.
+//! `tallykeep tokens`: manages API tokens, and creates the operator's token, which works before any API token exists.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -10,18 +10,18 @@ use clap::builder::PossibleValuesParser;
 
 use tallykeep_api_types::cluster::secret::{OPERATOR, Secret};
 use tallykeep_api_types::{
-    CreatedToken, Deleted, NewToken, RequestsPerSecond, Token, Tokens, TtlMs,
+    DeleteResponse, NewToken, RequestsPerSecond, Token, TokenResponse, Tokens, TtlMs,
 };
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounded::Name;
 use tallykeep_primitives::scopes::Scopes;
 
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::terminal::{columns, plain, print_value, to_json};
+use crate::terminal::{format_table, plain, print_value, to_json};
 use crate::{Endpoints, Error, time};
 
 const PATH: [&str; 2] = ["admin", "tokens"];
-/// Only the owner of the file can read the secret.
+/// File mode of a secret, which only the owner can read.
 const SECRET_MODE: u32 = 0o600;
 
 /// Arguments of `tallykeep tokens`.
@@ -32,7 +32,7 @@ pub struct Args {
     /// Print the result as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// The nodes.
+    /// The nodes to send requests to.
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -85,7 +85,7 @@ struct Create {
     /// How long the token is valid, such as 12h or 90days.
     ///
     /// By default, it is valid until it is revoked.
-    #[arg(long, value_name = "SPAN", value_parser = span_ms)]
+    #[arg(long, value_name = "SPAN", value_parser = parse_ttl)]
     expires_in: Option<TtlMs>,
     /// Maximum number of requests per second on each node; by default no limit.
     #[arg(long, value_name = "N")]
@@ -97,21 +97,21 @@ struct Create {
     to: Option<PathBuf>,
 }
 
-/// Runs the command, and prints the tokens concerned.
+/// Runs the command and prints the affected tokens.
 ///
 /// # Errors
-/// If it was refused, no node answered in time, or a file could not be written.
+/// If the cluster rejects the request, no node responds in time, or a file cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let Args { command, json: as_json, endpoints } = args;
     if let Command::Operator { file } = &command {
-        return operator(file).map(|()| ExitCode::SUCCESS);
+        return create_operator_token(file).map(|()| ExitCode::SUCCESS);
     }
     let client = endpoints.client(COMMAND_TIMEOUT)?;
     match command {
         Command::Create(args) => create(&client, args, as_json).await?,
         Command::List => {
             let all: Tokens = client.call(&Request::get(PATH)).await?.json()?;
-            print_value(&all, as_json, &table(&all.tokens));
+            print_value(&all, as_json, &format_tokens(&all.tokens));
         }
         Command::Revoke { which } => revoke(&client, &which, as_json).await?,
         Command::Operator { .. } => {}
@@ -119,12 +119,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Creates a token. The file for its secret is created first: a secret that cannot be stored would be lost.
+/// Creates a token, and prints its secret or writes it to a file. The file is created first, because a secret that
+/// cannot be stored would be lost.
 async fn create(client: &Client, args: Create, as_json: bool) -> Result<(), Error> {
-    let scopes = args.scopes.iter().filter_map(|name| Scopes::named(name));
+    let scopes = args.scopes.iter().filter_map(|name| Scopes::from_name(name));
     let new = NewToken {
         name: args.name,
-        scopes: scopes.fold(Scopes::default(), Scopes::and),
+        scopes: scopes.fold(Scopes::default(), Scopes::union),
         bindings: args.bindings,
         name_prefixes: args.name_prefixes,
         tenant: args.tenant,
@@ -132,8 +133,8 @@ async fn create(client: &Client, args: Create, as_json: bool) -> Result<(), Erro
         requests_per_second: args.requests_per_second,
     };
     let to = args.to.as_deref();
-    let mut file = to.map(|path| Ok::<_, Error>((path, new_file(path)?))).transpose()?;
-    let made = make(client, &new).await;
+    let mut file = to.map(|path| Ok::<_, Error>((path, create_secret_file(path)?))).transpose()?;
+    let made = request_token(client, &new).await;
     if let (Err(_), Some((path, _))) = (&made, &file) {
         // The file is empty, so it does no harm if it cannot be removed.
         std::fs::remove_file(path).ok();
@@ -146,7 +147,7 @@ async fn create(client: &Client, args: Create, as_json: bool) -> Result<(), Erro
     if as_json {
         println!("{}", to_json(&made));
     } else {
-        eprint!("{}", table(std::slice::from_ref(&made.view)));
+        eprint!("{}", format_tokens(std::slice::from_ref(&made.view)));
         match &made.token {
             Some(secret) => println!("{secret}"),
             None => eprintln!("the secret is in the file, and nowhere else"),
@@ -155,29 +156,29 @@ async fn create(client: &Client, args: Create, as_json: bool) -> Result<(), Erro
     Ok(())
 }
 
-async fn revoke(client: &Client, wanted: &str, as_json: bool) -> Result<(), Error> {
+async fn revoke(client: &Client, id_or_name: &str, as_json: bool) -> Result<(), Error> {
     let all: Tokens = client.call(&Request::get(PATH)).await?.json()?;
-    let by_id = all.tokens.iter().find(|token| token.id == wanted);
+    let by_id = all.tokens.iter().find(|token| token.id == id_or_name);
     // An expired token may have the same name as a valid one. Both are revoked.
-    let named = all.tokens.iter().filter(|token| by_id.is_none() && token.name == wanted);
+    let named = all.tokens.iter().filter(|token| by_id.is_none() && token.name == id_or_name);
     let found: Vec<&Token> = by_id.into_iter().chain(named).collect();
     if found.is_empty() {
-        return Err(Error::Rejected(format!("there is no token {wanted:?}")));
+        return Err(Error::Rejected(format!("there is no token {id_or_name:?}")));
     }
     for Token { id, name, .. } in found {
         let delete = Request::delete(PATH.into_iter().chain([id.as_str()]));
-        let answer: Deleted = client.call(&delete).await?.json()?;
+        let answer: DeleteResponse = client.call(&delete).await?.json()?;
         print_value(&answer, as_json, &format!("the token {} ({id}) is revoked\n", plain(name)));
     }
     Ok(())
 }
 
-/// Creates a token. The request is not retried once the token may exist: a second one would be refused, because the
-/// name is taken, and the secret of the first one is lost.
-async fn make(client: &Client, new: &NewToken) -> Result<CreatedToken, Error> {
+/// Sends the request to create a token. Does not retry if the token may already exist: the retry would be rejected
+/// because the name is taken, and the first secret would be lost.
+async fn request_token(client: &Client, new: &NewToken) -> Result<TokenResponse, Error> {
     let made = client.call(&Request::post(PATH, to_json(new)).once()).await;
     let made = made.map_err(|error| match error.may_be_carried_out() {
-        true => Error::of_call(
+        true => Error::from_request(
             &error,
             "the token may have been created, but its secret is lost: if `tallykeep tokens list` shows it, \
              revoke it and create another one",
@@ -187,11 +188,11 @@ async fn make(client: &Client, new: &NewToken) -> Result<CreatedToken, Error> {
     Ok(made.json()?)
 }
 
-/// Creates an operator's token.
-fn operator(path: &Path) -> Result<(), Error> {
+/// Generates an operator's token, writes it to `path`, and prints the configuration lines with its hash.
+fn create_operator_token(path: &Path) -> Result<(), Error> {
     let failed = |source| Error::Write { path: path.to_owned(), source };
     let secret = Secret::generate(OPERATOR).map_err(failed)?;
-    let mut file = new_file(path)?;
+    let mut file = create_secret_file(path)?;
     write_secret(path, &mut file, secret.text())?;
     println!(
         "# The operator's token is in {}. Each node's configuration needs its hash:\n\
@@ -202,7 +203,7 @@ fn operator(path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-fn new_file(path: &Path) -> Result<std::fs::File, Error> {
+fn create_secret_file(path: &Path) -> Result<std::fs::File, Error> {
     let opened = OpenOptions::new().write(true).create_new(true).mode(SECRET_MODE).open(path);
     opened.map_err(|source| Error::Write { path: path.to_owned(), source })
 }
@@ -213,7 +214,7 @@ fn write_secret(path: &Path, file: &mut std::fs::File, secret: &str) -> Result<(
     written.map_err(|source| Error::Write { path: path.to_owned(), source })
 }
 
-fn table(tokens: &[Token]) -> String {
+fn format_tokens(tokens: &[Token]) -> String {
     let heading =
         ["ID", "NAME", "SCOPES", "BINDINGS", "NAMES", "TENANT", "CREATED", "EXPIRES", "RATE/S"];
     let mut rows = vec![heading.map(String::from)];
@@ -230,16 +231,16 @@ fn table(tokens: &[Token]) -> String {
             any(token.bindings.iter().map(|binding| plain(binding).into_owned()).collect()),
             any(prefixes.collect()),
             token.tenant.as_deref().map_or("-".to_owned(), |tenant| plain(tenant).into_owned()),
-            time::show_seconds(token.created_time),
-            token.expires_time.map_or("never".to_owned(), time::show_seconds),
+            time::format_seconds(token.created_time),
+            token.expires_time.map_or("never".to_owned(), time::format_seconds),
             token.requests_per_second.map_or("-".to_owned(), |rate| rate.to_string()),
         ]
     }));
-    columns(&rows)
+    format_table(&rows)
 }
 
-/// Parses how long a token is valid.
-fn span_ms(text: &str) -> Result<TtlMs, String> {
+/// Parses a token's lifetime.
+fn parse_ttl(text: &str) -> Result<TtlMs, String> {
     let span = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     TtlMs::new(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
         .map_err(|_| "a token's lifetime must be from 1ms to ten years".to_owned())
@@ -258,7 +259,7 @@ mod tests {
         let token = |name: &str, bindings: &[&str], expires_time: Option<u64>| Token {
             id: "0011223344556677".to_owned(),
             name: name.to_owned(),
-            scopes: Scopes::CHECK.and(Scopes::LOG),
+            scopes: Scopes::CHECK.union(Scopes::LOG),
             bindings: bindings.iter().map(|name| (*name).to_owned()).collect(),
             name_prefixes: bindings.iter().map(|_| "wix:".to_owned()).collect(),
             tenant: expires_time.map(|_| "acme".to_owned()),
@@ -270,7 +271,7 @@ mod tests {
             token("ci", &["RATE_LIMITER"], None),
             token("\u{1b}[2J", &[], Some(1_709_294_401_000)),
         ];
-        let shown = table(&tokens);
+        let shown = format_tokens(&tokens);
         let row = "0011223344556677  ci         check,log  RATE_LIMITER  wix:*  -       2024-03-01T12:00:00Z  never                 -";
         assert_eq!(shown.lines().nth(1), Some(row));
         let row = "0011223344556677  \\u{1b}[2J  check,log  any           any    acme    2024-03-01T12:00:00Z  2024-03-01T12:00:01Z  50";
@@ -281,22 +282,22 @@ mod tests {
     fn an_operators_token_goes_into_a_file_of_its_owner() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("operator.token");
-        operator(&path).unwrap();
+        create_operator_token(&path).unwrap();
         let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode, SECRET_MODE);
         let text = std::fs::read_to_string(&path).unwrap();
-        assert_eq!(secret::id_of(text.trim_end()), Some(OPERATOR));
+        assert_eq!(secret::parse_id(text.trim_end()), Some(OPERATOR));
         // Nothing is overwritten.
-        assert!(matches!(operator(&path), Err(Error::Write { .. })));
+        assert!(matches!(create_operator_token(&path), Err(Error::Write { .. })));
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     }
 
     #[test]
     fn tokens_last_for_a_span() {
-        assert_eq!(span_ms("90days").map(TtlMs::get), Ok(7_776_000_000));
-        assert_eq!(span_ms("1ms").map(TtlMs::get), Ok(1));
+        assert_eq!(parse_ttl("90days").map(TtlMs::get), Ok(7_776_000_000));
+        assert_eq!(parse_ttl("1ms").map(TtlMs::get), Ok(1));
         for wrong in ["0s", "11years", "soon", "5"] {
-            assert!(span_ms(wrong).is_err(), "{wrong}");
+            assert!(parse_ttl(wrong).is_err(), "{wrong}");
         }
     }
 }

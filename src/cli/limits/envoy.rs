@@ -1,7 +1,7 @@
 //! `tallykeep policy import`: reads configurations of envoyproxy/ratelimit as policies, and shows what they change.
 //!
-//! A configuration is a tree of keys and values, with limits at its nodes. Each node with a limit, and each leaf, becomes
-//! the policy of a type that has the path to it ([`tallykeep_primitives::descriptor`]).
+//! A configuration is a tree of keys and values, with limits at its nodes. Each node with a limit, and each leaf,
+//! becomes a policy whose type is the path to that node ([`tallykeep_primitives::descriptor`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,17 +13,18 @@ use tallykeep_primitives::bounded::Name;
 use tallykeep_primitives::descriptor::{DescriptorType, Unit};
 use tallykeep_primitives::limit::{Limit, Limits};
 
-/// What some files say.
+/// The policies that were converted from envoyproxy/ratelimit configuration files.
 #[derive(Debug, Default)]
-pub(crate) struct Imported {
+pub(crate) struct EnvoyImport {
     pub(crate) domains: Domains,
-    /// What policies cannot say, and what happens instead: a line each.
-    pub(crate) lost: Vec<String>,
+    /// One message for each feature that policies cannot express, including what happens instead.
+    pub(crate) unsupported: Vec<String>,
     /// The paths of all nodes, with their keys and values.
     seen: BTreeSet<String>,
 }
 
-/// A configuration, or an object of Kubernetes. Here and below, an empty field is the same as none.
+/// A YAML document: a rate limit configuration or a Kubernetes object. An empty field is treated as missing, also in
+/// nested values.
 #[derive(Deserialize)]
 struct Document {
     domain: Option<String>,
@@ -46,7 +47,7 @@ struct Node {
     quota_mode: Option<bool>,
     share_threshold: Option<bool>,
     metadata: Option<BTreeMap<String, IgnoredAny>>,
-    // These two are about its metrics.
+    // The next two fields only configure metrics, and are ignored.
     #[serde(default, rename = "detailed_metric")]
     _detailed_metric: IgnoredAny,
     #[serde(default, rename = "value_to_metric")]
@@ -63,12 +64,12 @@ struct RateLimit {
     replaces: Option<Vec<IgnoredAny>>,
 }
 
-impl Imported {
-    /// Adds the documents of a file. Those of one domain are merged.
+impl EnvoyImport {
+    /// Parses a YAML file and adds its documents. Documents with the same domain are merged.
     ///
     /// # Errors
-    /// If it has no such configuration, or one that envoyproxy/ratelimit would refuse.
-    pub(crate) fn read(&mut self, text: &str) -> Result<(), String> {
+    /// If the file contains no rate limit configuration, or one that envoyproxy/ratelimit would reject.
+    pub(crate) fn add_file(&mut self, text: &str) -> Result<(), String> {
         let documents: Vec<Document> = serde_saphyr::from_multiple(text)
             .map_err(|error| format!("not a configuration of envoyproxy/ratelimit: {error}"))?;
         let mut has_any = false;
@@ -80,11 +81,11 @@ impl Imported {
                 }
                 Some("ConfigMap") => {
                     for (name, text) in document.data.unwrap_or_default() {
-                        self.read(&text).map_err(|why| format!("{name}: {why}"))?;
+                        self.add_file(&text).map_err(|why| format!("{name}: {why}"))?;
                         has_any = true;
                     }
                 }
-                // To skip its items could empty a domain.
+                // Skipping the items of a list could remove all policies of a domain.
                 Some(kind) if kind.ends_with("List") => {
                     return Err(format!("kind: expected single ConfigMaps, not a {kind}"));
                 }
@@ -106,17 +107,17 @@ impl Imported {
         if !self.domains.domains.contains(&name) {
             self.domains.domains.push(name);
         }
-        let top = DescriptorType::of_domain(domain.as_bytes());
-        descriptors.iter().flatten().try_for_each(|node| self.add(&top, node))
+        let top = DescriptorType::from_domain(domain.as_bytes());
+        descriptors.iter().flatten().try_for_each(|node| self.add_node(&top, node))
     }
 
-    /// Adds a node, and those below it.
-    fn add(&mut self, above: &DescriptorType, node: &Node) -> Result<(), String> {
+    /// Adds a descriptor node and its descendants.
+    fn add_node(&mut self, parent: &DescriptorType, node: &Node) -> Result<(), String> {
         let (key, value) = (node.key.as_bytes(), node.value.as_deref().unwrap_or_default());
         let is_shared = node.share_threshold == Some(true);
         let type_ = match value {
-            "" => above.clone().with_key(key),
-            _ => above.clone().with_value(key, value.as_bytes(), is_shared),
+            "" => parent.clone().with_key(key),
+            _ => parent.clone().with_value(key, value.as_bytes(), is_shared),
         };
         let wrong = |why: &str| Err(format!("{type_}: {why}"));
         if key.is_empty() {
@@ -128,11 +129,11 @@ impl Imported {
         if !self.seen.insert(type_.to_string().replace("==", "=")) {
             return wrong("this key and value appear twice");
         }
-        let mut lost = node.lost();
-        let limit = node.rate_limit.as_ref().map(RateLimit::limit).transpose();
+        let mut lost = node.unsupported_features();
+        let limit = node.rate_limit.as_ref().map(RateLimit::to_limit).transpose();
         let limit = limit.map_err(|why| format!("{type_}: {why}"))?.flatten();
         let below = node.descriptors.as_deref().unwrap_or_default();
-        // A leaf without a limit keeps its value from the limits of other values.
+        // A leaf without a limit exempts its value from the limits of other values.
         if limit.is_some() || below.is_empty() {
             let limits = limit.map_or(Limits::NONE, |limit| {
                 let nameless = Limit { name: None, ..limit.clone() };
@@ -148,14 +149,14 @@ impl Imported {
                 Err(_) => lost.push("the type is too long: it would be left out"),
             }
         }
-        self.lost.extend(lost.into_iter().map(|why| format!("{type_}: {why}")));
-        below.iter().try_for_each(|node| self.add(&type_, node))
+        self.unsupported.extend(lost.into_iter().map(|why| format!("{type_}: {why}")));
+        below.iter().try_for_each(|node| self.add_node(&type_, node))
     }
 }
 
 impl Node {
-    /// What the node says and a policy cannot.
-    fn lost(&self) -> Vec<&'static str> {
+    /// Returns a message for each feature of this node that a policy cannot express.
+    fn unsupported_features(&self) -> Vec<&'static str> {
         let replaces = self.rate_limit.as_ref().and_then(|limit| limit.replaces.as_ref());
         let has_metadata = self.metadata.as_ref().is_some_and(|metadata| !metadata.is_empty());
         let all = [
@@ -163,8 +164,8 @@ impl Node {
                 replaces.is_some_and(|all| !all.is_empty()),
                 "replaces: the replaced limits would apply, too",
             ),
-            (self.quota_mode == Some(true), "quota_mode: this limit alone would refuse a request"),
-            (has_metadata, "metadata: it would be missing from answers"),
+            (self.quota_mode == Some(true), "quota_mode: this limit alone would deny a request"),
+            (has_metadata, "metadata: it would be missing from responses"),
             (self.key.contains('*'), "a * in a key would be matched literally"),
         ];
         all.into_iter().filter_map(|(is_there, why)| is_there.then_some(why)).collect()
@@ -172,10 +173,10 @@ impl Node {
 }
 
 impl RateLimit {
-    /// `None` if it is unlimited.
-    fn limit(&self) -> Result<Option<Limit>, String> {
+    /// Converts to a [`Limit`], or to `None` if the rate is unlimited.
+    fn to_limit(&self) -> Result<Option<Limit>, String> {
         let unit = self.unit.as_deref().unwrap_or_default();
-        match (Unit::named(unit), self.unlimited == Some(true)) {
+        match (Unit::from_name(unit), self.unlimited == Some(true)) {
             (None, true) => Ok(None),
             (Some(_), true) => Err("unit: not allowed with unlimited".to_owned()),
             (None, false) => Err(format!(
@@ -189,8 +190,8 @@ impl RateLimit {
     }
 }
 
-/// A change as a line, such as `~ web/user  5/1m -> 5/1h  (counts from zero)`.
-pub(crate) fn line(change: &PolicyChange) -> String {
+/// Formats a policy change as one line, such as `~ web/user  5/1m -> 5/1h  (counts from zero)`.
+pub(crate) fn format_change(change: &PolicyChange) -> String {
     let PolicyChange { r#type, before, after, from_zero, moved, exceptions } = change;
     let (sign, limits) = match (before, after) {
         (Some(before), Some(after)) if before != after => ('~', format!("{before} -> {after}")),
@@ -214,15 +215,15 @@ pub(crate) fn line(change: &PolicyChange) -> String {
 mod tests {
     use super::*;
 
-    /// The policies and then what is lost, a line each.
+    /// Imports `text`, and returns one line for each policy, followed by one for each unsupported feature.
     fn read(text: &str) -> Result<Vec<String>, String> {
-        let mut imported = Imported::default();
-        imported.read(text)?;
+        let mut imported = EnvoyImport::default();
+        imported.add_file(text)?;
         let policies = imported.domains.policies.into_iter().map(|policy| {
             let shadow = if policy.shadow { " shadow" } else { "" };
             format!("{} {}{shadow}", String::from(policy.r#type), policy.limits)
         });
-        Ok(policies.chain(imported.lost).collect())
+        Ok(policies.chain(imported.unsupported).collect())
     }
 
     #[test]
@@ -301,7 +302,7 @@ data:
     }
 
     #[test]
-    fn what_a_policy_cannot_say_is_named() {
+    fn unsupported_features_are_reported() {
         let (name, value) = ("n".repeat(65), "v".repeat(512));
         for (node, why) in [
             ("key: b, rate_limit: {unlimited: true, replaces: [{name: c}]}", "replaces"),
@@ -317,7 +318,7 @@ data:
     }
 
     #[test]
-    fn another_file_is_refused() {
+    fn invalid_files_are_rejected() {
         let nodes = |nodes: &str| format!("domain: a\ndescriptors: [{nodes}]");
         for (text, why) in [
             ("", "expected a domain"),

@@ -1,17 +1,17 @@
-//! `tallykeep check`, `charge`, `refund`, `reset` and `reserve`: one request to one limiter, counted once.
+//! `tallykeep check`, `charge`, `refund`, `reset` and `reserve`. Each sends one idempotent request to one limiter.
 
 use std::process::ExitCode;
 
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
-use tallykeep_api_types::Refunded;
+use tallykeep_api_types::RefundResponse;
 use tallykeep_client::{Answer, Decision, Request};
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::duration;
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 
-use crate::nodes::{Nodes, key};
+use crate::nodes::{Nodes, parse_idempotency_key};
 use crate::target::Target;
 use crate::terminal::to_json;
 use crate::{Error, exit, terminal, time};
@@ -27,10 +27,10 @@ pub struct Check {
     /// `,timezone=ZONE`. By default, the limits are the policy of the type.
     #[arg(long = "limit", value_name = "LIMIT")]
     limits: Vec<Limit>,
-    /// How many requests are counted; by default 1.
+    /// The number of requests to count; by default 1.
     ///
     /// With several limits, the cost can differ: `tokens=1800,requests=1`. With 0, nothing is counted, and the command
-    /// only shows whether a request would be admitted.
+    /// only shows whether a request would be allowed.
     #[arg(long)]
     cost: Option<Cost>,
 }
@@ -43,7 +43,7 @@ pub struct Reserve {
     /// How long the requests are reserved; by default 1m.
     #[arg(long, value_name = "TIME", value_parser = duration::parse_ms)]
     ttl: Option<u64>,
-    /// Keep the requests counted if the reservation expires, instead of giving them back.
+    /// Keep the requests counted if the reservation expires, instead of releasing them.
     #[arg(long)]
     charge_on_expiry: bool,
 }
@@ -53,7 +53,7 @@ pub struct Reserve {
 pub struct Refund {
     #[command(flatten)]
     limiter: Limiter,
-    /// How many requests to give back, in all limits; or `NAME=N,…` for single limits.
+    /// The number of requests to refund in all limits, or `NAME=N,…` for individual limits.
     #[arg(long)]
     amount: Cost,
 }
@@ -65,7 +65,7 @@ pub struct Reset {
     limiter: Limiter,
 }
 
-/// Which limiter, and how to send the request.
+/// Arguments that select a limiter and control how the request is sent.
 #[derive(Clone, Debug, clap::Args)]
 struct Limiter {
     /// The identifier whose requests are counted, such as a user's id.
@@ -75,21 +75,21 @@ struct Limiter {
     kind: Option<String>,
     /// Idempotency key, to change the count only once if you repeat the command.
     ///
-    /// By default, each run uses a new key, which covers its own retries. A refused check is not stored under the key.
-    #[arg(long, value_name = "KEY", value_parser = key)]
+    /// By default, each run uses a new key, which covers its own retries. A denied check is not stored under the key.
+    #[arg(long, value_name = "KEY", value_parser = parse_idempotency_key)]
     idempotency_key: Option<String>,
-    /// Print the node's answer as JSON.
+    /// Print the node's response as JSON.
     #[arg(long)]
     json: bool,
-    /// The limiter, if it is not the one of the type and the identifier.
+    /// Selects the limiter explicitly, instead of by type and identifier.
     #[command(flatten)]
     target: Target,
-    /// The nodes.
+    /// The nodes to send the request to.
     #[command(flatten)]
     nodes: Nodes,
 }
 
-/// The body of all these requests.
+/// The request body of a check, charge, refund, reset or reservation.
 #[derive(Default, Serialize)]
 struct Body<'a> {
     identifier: &'a str,
@@ -108,44 +108,45 @@ struct Body<'a> {
 }
 
 impl Limiter {
-    /// Sends `body`, with the identifier and the type, to an endpoint.
-    async fn ask(&self, endpoint: &str, body: Body<'_>) -> Result<Answer, Error> {
+    /// Adds the identifier and the type to `body`, and posts it to `endpoint`.
+    async fn post(&self, endpoint: &str, body: Body<'_>) -> Result<Answer, Error> {
         let body = Body { identifier: &self.identifier, kind: self.kind.as_deref(), ..body };
         let body = to_json(&body);
         let client = self.nodes.client_with_key(self.idempotency_key.as_ref())?;
-        Ok(client.call(&self.target.address(Request::post([endpoint], body))).await?)
+        Ok(client.call(&self.target.route(Request::post([endpoint], body))).await?)
     }
 }
 
-/// Checks, and prints the decision. Exit 0 when the request is admitted, 1 when it is refused.
+/// Performs a rate limit check and prints the decision. The exit code is 0 if the request is allowed, and 1 if it is
+/// denied.
 ///
 /// # Errors
-/// If the cluster rejects the check, or no node answers in time.
+/// If the cluster rejects the check, or no node responds in time.
 pub async fn check(args: Check) -> Result<ExitCode, Error> {
     let (answer, as_json) = count(args, "check", Body::default()).await?;
-    show(&answer, &answer.decision()?, as_json, None)
+    print_decision(&answer, &answer.decision()?, as_json, None)
 }
 
-/// Counts a request, also beyond its limits, and prints what is left.
+/// Counts a request even if it exceeds its limits, and prints the remaining capacity.
 ///
 /// # Errors
-/// As [`check`].
+/// See [`check`].
 pub async fn charge(args: Check) -> Result<ExitCode, Error> {
     let (answer, as_json) = count(args, "charge", Body::default()).await?;
-    show(&answer, &answer.decision()?, as_json, None)
+    print_decision(&answer, &answer.decision()?, as_json, None)
 }
 
-/// Reserves requests, and prints the decision and the reservation. Exit codes as of [`check`].
+/// Reserves requests, and prints the decision and the reservation. The exit codes are those of [`check`].
 ///
 /// # Errors
-/// As [`check`].
+/// See [`check`].
 pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let Reserve { check, ttl, charge_on_expiry } = args;
     let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
     let body = Body { ttl_ms: ttl, on_expiry, ..Body::default() };
     let (answer, as_json) = count(check, "reserve", body).await?;
     let reserved = answer.reserved()?;
-    show(&answer, &reserved.decision, as_json, reserved.reservation)
+    print_decision(&answer, &reserved.decision, as_json, reserved.reservation)
 }
 
 /// Sends a check to an endpoint. Also returns whether the answer is printed as JSON.
@@ -155,47 +156,47 @@ async fn count(args: Check, endpoint: &str, body: Body<'_>) -> Result<(Answer, b
         true => None,
         false => Some(Limits::new(limits).map_err(Error::Rejected)?),
     };
-    Ok((limiter.ask(endpoint, Body { config, cost, ..body }).await?, limiter.json))
+    Ok((limiter.post(endpoint, Body { config, cost, ..body }).await?, limiter.json))
 }
 
-fn show(
+fn print_decision(
     answer: &Answer,
     decision: &Decision,
     as_json: bool,
     reservation: Option<String>,
 ) -> Result<ExitCode, Error> {
-    terminal::answer(answer, as_json, || {
+    terminal::print_response(answer, as_json, || {
         let reservation =
-            reservation.map(|id| terminal::columns(&[["reservation".to_owned(), id]]));
-        table(decision) + &reservation.unwrap_or_default()
+            reservation.map(|id| terminal::format_table(&[["reservation".to_owned(), id]]));
+        format_decision(decision) + &reservation.unwrap_or_default()
     })?;
-    Ok(exit::of(decision.allowed))
+    Ok(exit::from_success(decision.allowed))
 }
 
-/// Gives back counted requests, and prints how many.
+/// Refunds counted requests and prints the refunded amount.
 ///
 /// # Errors
-/// If the cluster rejects the request, or no node answers in time.
+/// If the cluster rejects the request, or no node responds in time.
 pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
     let Refund { limiter, amount } = args;
-    let answer = limiter.ask("refund", Body { amount: Some(amount), ..Body::default() }).await?;
-    let Refunded { refunded, unmatched } = answer.json()?;
-    terminal::answer(&answer, limiter.json, || match &unmatched[..] {
+    let answer = limiter.post("refund", Body { amount: Some(amount), ..Body::default() }).await?;
+    let RefundResponse { refunded, unmatched } = answer.json()?;
+    terminal::print_response(&answer, limiter.json, || match &unmatched[..] {
         [] => format!("refunded {refunded}\n"),
         names => format!("refunded {refunded}; nothing is counted under the names {names:?}\n"),
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Resets the count. Also succeeds if there is none.
+/// Resets the identifier's count. The exit code is 1 if the limiter has no count.
 ///
 /// # Errors
-/// As [`refund`].
+/// See [`refund`].
 pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
-    let answer = args.limiter.ask("reset", Body::default()).await?;
+    let answer = args.limiter.post("reset", Body::default()).await?;
     answer.json::<IgnoredAny>()?;
     let existed = answer.existed() != Some(false);
-    terminal::answer(&answer, args.limiter.json, || {
+    terminal::print_response(&answer, args.limiter.json, || {
         if existed { "reset\n" } else { "" }.to_owned()
     })?;
     if !existed {
@@ -204,26 +205,26 @@ pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
              `tallykeep objects list` shows the limiters that have one"
         );
     }
-    Ok(exit::of(existed))
+    Ok(exit::from_success(existed))
 }
 
-fn table(decision: &Decision) -> String {
+fn format_decision(decision: &Decision) -> String {
     let allowed = |allowed| if allowed { "yes" } else { "no" };
     let retry = |seconds: Option<u64>| seconds.map(|seconds| format!("{seconds} s"));
     let mut rows = vec![
         ["allowed".into(), allowed(decision.allowed).to_owned()],
         ["remaining".into(), decision.remaining.to_string()],
-        ["all available".into(), time::show(decision.reset_time_ms)],
+        ["all available".into(), time::format_millis(decision.reset_time_ms)],
     ];
     rows.extend(retry(decision.retry_after_s).map(|retry| ["retry after".into(), retry]));
     if decision.would_refuse {
         rows.push([
             "note".into(),
-            "the limits would refuse it, but the policy is a shadow policy".into(),
+            "the limits would deny it, but the policy is a shadow policy".into(),
         ]);
     }
     if decision.limits.is_empty() {
-        return terminal::columns(&rows);
+        return terminal::format_table(&rows);
     }
     let mut limits =
         vec![["LIMIT", "ALLOWED", "REMAINING", "ALL AVAILABLE", "RETRY AFTER"].map(str::to_owned)];
@@ -232,11 +233,11 @@ fn table(decision: &Decision) -> String {
             terminal::plain(limit.name.as_deref().unwrap_or("-")).into_owned(),
             allowed(limit.allowed).to_owned(),
             format!("{} of {}", limit.remaining, limit.limit),
-            time::show(limit.reset_time_ms),
+            time::format_millis(limit.reset_time_ms),
             retry(limit.retry_after_s).unwrap_or_else(|| "-".to_owned()),
         ]
     }));
-    terminal::columns(&rows) + &terminal::columns(&limits)
+    terminal::format_table(&rows) + &terminal::format_table(&limits)
 }
 
 #[cfg(test)]
@@ -248,7 +249,7 @@ mod tests {
         let decision = |text| serde_json::from_str(text).unwrap();
         let admitted = decision(r#"{"allowed":true,"remaining":95,"resetTime":1634567890000}"#);
         assert_eq!(
-            table(&admitted),
+            format_decision(&admitted),
             "allowed        yes\nremaining      95\nall available  2021-10-18T14:38:10.000Z\n"
         );
         let refused = decision(
@@ -257,7 +258,7 @@ mod tests {
                 {"name":"day","limit":9,"allowed":false,"remaining":0,"resetTime":1634567890000,"retryAfter":45}]}"#,
         );
         assert_eq!(
-            table(&refused),
+            format_decision(&refused),
             "allowed        no\nremaining      0\nall available  2021-10-18T14:38:10.000Z\n\
              retry after    45 s\n\
              LIMIT  ALLOWED  REMAINING  ALL AVAILABLE             RETRY AFTER\n\

@@ -1,4 +1,4 @@
-//! `tallykeep policy`: the stored limits for checks without a limit of their own.
+//! `tallykeep policy`: manages the stored limits that apply to checks that specify none.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use serde::de::DeserializeOwned;
 
 use tallykeep_api_types::{
-    Clock, Deleted, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy,
-    PolicyChanges, Rule, Stored,
+    Clock, DeleteResponse, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy,
+    PolicyChanges, Rule, StoreResponse,
 };
 use tallykeep_client::Request;
 use tallykeep_primitives::bounded::TimeMs;
@@ -16,12 +16,12 @@ use tallykeep_primitives::bounds::CHECK_LIMITS_MAX;
 use tallykeep_primitives::duration;
 use tallykeep_primitives::limit::{Limit, Limits};
 
-use super::envoy::Imported;
+use super::envoy::EnvoyImport;
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::clock;
 use crate::limits::envoy;
-use crate::target::segment;
-use crate::terminal::{columns, plain, print_value, to_json};
+use crate::target::parse_segment;
+use crate::terminal::{format_table, plain, print_value, to_json};
 use crate::{Endpoints, Error, exit, time};
 
 /// Arguments of `tallykeep policy`.
@@ -37,7 +37,7 @@ pub struct Args {
     /// Print the result as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// The nodes.
+    /// The nodes to send requests to.
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -49,7 +49,7 @@ enum Command {
     /// Show the policy of a type.
     Get {
         /// The type, as in /check.
-        #[arg(value_parser = segment)]
+        #[arg(value_parser = parse_segment)]
         r#type: String,
     },
     /// Create or change the policy of a type.
@@ -57,7 +57,7 @@ enum Command {
     /// On every node, it applies at once to checks that do not specify a limit.
     Put {
         /// The type, as in /check.
-        #[arg(value_parser = segment)]
+        #[arg(value_parser = parse_segment)]
         r#type: String,
         /// The limits, such as `100/60s day=1000/24h`.
         ///
@@ -66,7 +66,7 @@ enum Command {
         /// in none.
         #[arg(value_name = "LIMIT", required = true, num_args = 1..=CHECK_LIMITS_MAX)]
         limits: Vec<Limit>,
-        /// Refuse nobody, and only report which checks the limits would refuse.
+        /// Allow all checks, and only report which ones the limits would deny.
         #[arg(long)]
         shadow: bool,
         /// Change the policy only if it has this revision; 0 if there must be none.
@@ -75,19 +75,19 @@ enum Command {
         #[command(flatten)]
         caution: ChangeFlags,
     },
-    /// Except an identifier from the policy of its type.
+    /// Create or delete an identifier's exception to the policy of its type.
     ///
-    /// An exception with `--for` lies over what the identifier has now, which applies again afterwards.
+    /// An exception with `--for` temporarily overrides the identifier's current rule, which applies again afterwards.
     Except {
         #[command(flatten)]
-        which: Which,
-        /// Its own limits, instead of those of the policy.
+        which: IdentifierArgs,
+        /// The identifier's own limits, which replace those of the policy.
         #[arg(value_name = "LIMIT", num_args = 0..=CHECK_LIMITS_MAX, group = "rule")]
         limits: Vec<Limit>,
-        /// Do not limit it.
+        /// Do not limit the identifier.
         #[arg(long, group = "rule")]
         unlimited: bool,
-        /// Refuse all of its checks; needs `--for`.
+        /// Deny all checks of the identifier; requires `--for`.
         #[arg(long, group = "rule", requires = "ttl")]
         blocked: bool,
         /// Delete the exception that applies now.
@@ -102,67 +102,67 @@ enum Command {
     /// List the identifiers that have exceptions.
     Exceptions {
         /// The type, as in /check.
-        #[arg(value_parser = segment)]
+        #[arg(value_parser = parse_segment)]
         r#type: String,
     },
-    /// Show what applies to an identifier, and why.
-    Explain(Which),
+    /// Show which limits apply to an identifier, and why.
+    Explain(IdentifierArgs),
     /// Make the policies of Envoy's domains equal to configuration files of envoyproxy/ratelimit.
     ///
-    /// All of them change in one step. Policies of these domains that are not in the files are removed. If policies cannot
-    /// say what the files say, that is named, nothing is changed, and the exit code is 1.
+    /// All policies change atomically. Policies of these domains that are not in the files are removed. If the files
+    /// use features that policies cannot express, these are listed, nothing is changed, and the exit code is 1.
     Import {
-        /// The YAML files. They may have several documents, also ConfigMaps.
+        /// The YAML files. They may contain several documents, including ConfigMaps.
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
         /// Only show the difference.
         #[arg(long)]
         dry_run: bool,
-        /// Go on although policies cannot say all that the files say.
+        /// Import even if the files use features that policies cannot express.
         #[arg(long)]
         force: bool,
     },
     /// Delete the policy of a type.
     Delete {
         /// The type, as in /check.
-        #[arg(value_parser = segment)]
+        #[arg(value_parser = parse_segment)]
         r#type: String,
     },
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 struct ChangeFlags {
-    /// Only say which limits would start counting from zero.
+    /// Only show which limits would start counting from zero.
     #[arg(long)]
     dry_run: bool,
-    /// Go on even if a limit starts from zero in place of a similar one.
+    /// Continue even if a limit replaces a similar one and starts counting from zero.
     #[arg(long)]
     confirm: bool,
 }
 
 #[derive(Clone, Debug, clap::Args)]
-struct Which {
+struct IdentifierArgs {
     /// The type, as in /check.
-    #[arg(value_parser = segment)]
+    #[arg(value_parser = parse_segment)]
     r#type: String,
     /// The identifier, as in /check.
-    #[arg(value_parser = segment)]
+    #[arg(value_parser = parse_segment)]
     identifier: String,
 }
 
-/// Runs the command, and prints the policies concerned.
+/// Runs the command and prints the affected policies.
 ///
 /// # Errors
-/// If it was refused, or no node answered in time.
+/// If the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let asking = Context { client, binding: args.binding, as_json: args.json };
     let path = |type_: &str| ["admin", "policies", type_].map(str::to_owned);
-    let get = async |type_: &str| asking.ask::<Policy>(Request::get(path(type_))).await;
+    let get = async |type_: &str| asking.call::<Policy>(Request::get(path(type_))).await;
     match &args.command {
         Command::List => {
-            let all: Policies = asking.ask(Request::get(["admin", "policies"])).await?;
-            print_value(&all, args.json, &table(&all.policies));
+            let all: Policies = asking.call(Request::get(["admin", "policies"])).await?;
+            print_value(&all, args.json, &format_policies(&all.policies));
         }
         Command::Get { r#type } => print(&get(r#type).await?, args.json),
         Command::Put { r#type, limits, shadow, revision, caution } => {
@@ -178,9 +178,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             }
         }
         Command::Except { which, delete: true, .. } => {
-            // Without the revision, a retry would delete the exception beneath it too.
-            let Rule { revision, .. } = asking.ask(Request::get(which.path())).await?;
-            asking.ask::<Deleted>(Request::delete(which.path()).if_revision(revision)).await?;
+            // Without the revision, a retry would also delete the exception that this one overrides.
+            let Rule { revision, .. } = asking.call(Request::get(which.path())).await?;
+            asking
+                .call::<DeleteResponse>(Request::delete(which.path()).if_revision(revision))
+                .await?;
             asking.explain(which).await?;
         }
         Command::Except { which, limits, unlimited, blocked, ttl, caution, .. } => {
@@ -201,20 +203,20 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Exceptions { r#type } => {
             let path = ["admin", "policies", r#type, "identifiers"];
             let page = |cursor| Request::get(path).parameters([("cursor", cursor)]);
-            let mut all: Exceptions = asking.ask(page(None)).await?;
+            let mut all: Exceptions = asking.call(page(None)).await?;
             while let Some(cursor) = all.cursor.take() {
-                let next: Exceptions = asking.ask(page(Some(cursor))).await?;
+                let next: Exceptions = asking.call(page(Some(cursor))).await?;
                 all.exceptions.extend(next.exceptions);
                 all.cursor = next.cursor;
             }
-            print_value(&all, args.json, &exceptions(&all.exceptions));
+            print_value(&all, args.json, &format_exceptions(&all.exceptions));
         }
         Command::Explain(which) => asking.explain(which).await?,
         Command::Import { files, dry_run, force } => {
             return asking.import(files, *dry_run, *force).await;
         }
         Command::Delete { r#type } => {
-            let deleted: Deleted = asking.ask(Request::delete(path(r#type))).await?;
+            let deleted: DeleteResponse = asking.call(Request::delete(path(r#type))).await?;
             match (args.json, deleted.existed) {
                 (true, _) => println!("{}", to_json(&deleted)),
                 (false, true) => println!("the policy of {type:?} is removed"),
@@ -232,7 +234,7 @@ struct Context {
     as_json: bool,
 }
 
-impl Which {
+impl IdentifierArgs {
     fn path(&self) -> [String; 5] {
         let Self { r#type, identifier } = self;
         ["admin", "policies", r#type, "identifiers", identifier].map(str::to_owned)
@@ -240,12 +242,13 @@ impl Which {
 }
 
 impl Context {
-    /// Says which limits `put` starts from zero, and sends it. Returns false after a dry run.
+    /// Reports which limits the request `put` would restart from zero, and then sends it. Returns false after a dry
+    /// run.
     async fn store(&self, put: Request, caution: ChangeFlags) -> Result<bool, Error> {
         let with = |name, is_set: bool| {
             put.clone().parameters([(name, is_set.then(|| "true".to_owned()))])
         };
-        let tried: Stored = self.ask(with("dryRun", true)).await?;
+        let tried: StoreResponse = self.call(with("dryRun", true)).await?;
         let from_zero = tried.from_zero.join(" ");
         match (caution.dry_run, self.as_json, from_zero.is_empty()) {
             (true, true, _) => println!("{}", to_json(&tried)),
@@ -255,7 +258,7 @@ impl Context {
             (false, _, false) => eprintln!("counts from zero: {from_zero}"),
         }
         if !caution.dry_run {
-            self.ask::<Stored>(with("confirm", caution.confirm)).await?;
+            self.call::<StoreResponse>(with("confirm", caution.confirm)).await?;
         }
         Ok(!caution.dry_run)
     }
@@ -266,36 +269,38 @@ impl Context {
         TimeMs::new(clock.time.saturating_add(ttl_ms)).map_err(Error::Rejected)
     }
 
-    async fn explain(&self, which: &Which) -> Result<(), Error> {
-        let rule: Rule = self.ask(Request::get(which.path())).await?;
+    async fn explain(&self, which: &IdentifierArgs) -> Result<(), Error> {
+        let rule: Rule = self.call(Request::get(which.path())).await?;
         print_value(&rule, self.as_json, &format!("{}\n", rule.explanation));
         Ok(())
     }
 
-    /// Replaces the domains that the files have, and shows the difference.
+    /// Replaces the policies of the domains in `files`, and prints the changes.
     async fn import(
         &self,
         files: &[PathBuf],
         dry_run: bool,
         force: bool,
     ) -> Result<ExitCode, Error> {
-        let mut imported = Imported::default();
+        let mut imported = EnvoyImport::default();
         for file in files {
             let text = fs::read_to_string(file)
                 .map_err(|source| Error::File { path: file.clone(), source })?;
             let unreadable = |why| Error::Setting(format!("{}: {why}", file.display()));
-            imported.read(&text).map_err(unreadable)?;
+            imported.add_file(&text).map_err(unreadable)?;
         }
-        let Imported { mut domains, lost, .. } = imported;
+        let EnvoyImport { mut domains, unsupported: lost, .. } = imported;
         let may_change = lost.is_empty() || force;
         domains.dry_run = dry_run || !may_change;
         let body = to_json(&domains);
         let answer: PolicyChanges =
-            self.ask(Request::post(["admin", "policies"], body).repeatable()).await?;
+            self.call(Request::post(["admin", "policies"], body).repeatable()).await?;
         match (self.as_json, &answer.changes[..]) {
             (true, _) => println!("{}", to_json(&answer)),
             (false, []) => println!("no difference"),
-            (false, changes) => changes.iter().for_each(|one| println!("{}", envoy::line(one))),
+            (false, changes) => {
+                changes.iter().for_each(|one| println!("{}", envoy::format_change(one)))
+            }
         }
         for line in &lost {
             eprintln!("differs from the file: {line}");
@@ -305,20 +310,20 @@ impl Context {
         } else if dry_run {
             eprintln!("dry run: nothing was changed");
         }
-        Ok(exit::of(may_change))
+        Ok(exit::from_success(may_change))
     }
 
-    async fn ask<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
+    async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
         let request = request.parameters([("binding", self.binding.clone())]);
         Ok(self.client.call(&request).await?.json()?)
     }
 }
 
 fn print(policy: &Policy, as_json: bool) {
-    print_value(policy, as_json, &table(std::slice::from_ref(policy)));
+    print_value(policy, as_json, &format_policies(std::slice::from_ref(policy)));
 }
 
-fn table(policies: &[Policy]) -> String {
+fn format_policies(policies: &[Policy]) -> String {
     let mut rows = vec![["BINDING", "TYPE", "REVISION", "LIMITS"].map(String::from)];
     rows.extend(policies.iter().map(|policy| {
         let binding = policy.binding.clone().unwrap_or("-".to_owned());
@@ -327,10 +332,10 @@ fn table(policies: &[Policy]) -> String {
         let revision = policy.revision.to_string();
         [binding, policy.r#type.clone(), revision, format!("{limits}{shadow}")]
     }));
-    columns(&rows)
+    format_table(&rows)
 }
 
-fn exceptions(exceptions: &[ExceptedIdentifier]) -> String {
+fn format_exceptions(exceptions: &[ExceptedIdentifier]) -> String {
     let mut rows = vec![["IDENTIFIER", "LIMITS", "UNTIL"].map(String::from)];
     rows.extend(exceptions.iter().map(|ExceptedIdentifier { identifier, exception, .. }| {
         let limits = match &exception.limits {
@@ -338,10 +343,10 @@ fn exceptions(exceptions: &[ExceptedIdentifier]) -> String {
             None if exception.blocked => "blocked".to_owned(),
             None => "unlimited".to_owned(),
         };
-        let until = exception.until.map(|until| time::show(until.get()));
+        let until = exception.until.map(|until| time::format_millis(until.get()));
         [plain(identifier).into_owned(), limits, until.unwrap_or_else(|| "-".to_owned())]
     }));
-    columns(&rows)
+    format_table(&rows)
 }
 
 #[cfg(test)]
@@ -365,7 +370,7 @@ mod tests {
             policy(None, "old", &["5/1ms"]),
         ];
         assert_eq!(
-            table(&policies),
+            format_policies(&policies),
             "BINDING       TYPE  REVISION  LIMITS\n\
              RATE_LIMITER  wix   7         100/1m day=1000/1day\n\
              -             old   7         5/1ms (shadow)\n"

@@ -1,4 +1,4 @@
-//! `tallykeep reservation`: settles what `tallykeep reserve` has counted.
+//! `tallykeep reservation`: shows, commits, releases or extends a reservation from `tallykeep reserve`.
 
 use std::process::ExitCode;
 
@@ -10,7 +10,7 @@ use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::duration;
 
 use crate::nodes::Nodes;
-use crate::target::{Target, segment};
+use crate::target::{Target, parse_segment};
 use crate::terminal::to_json;
 use crate::{Error, terminal, time};
 
@@ -19,10 +19,10 @@ use crate::{Error, terminal, time};
 pub struct Args {
     #[command(subcommand)]
     command: Command,
-    /// Print the node's answer as JSON.
+    /// Print the node's response as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// The nodes.
+    /// The nodes to send the request to.
     #[command(flatten)]
     nodes: Nodes,
 }
@@ -30,33 +30,33 @@ pub struct Args {
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Command {
     /// Show a reservation.
-    Show(Which),
-    /// Set what the requests have really cost. You can repeat the command: the cost is counted once.
+    Show(ReservationArgs),
+    /// Set the actual cost of the requests. You can repeat the command: the cost is counted once.
     Commit {
         #[command(flatten)]
-        which: Which,
-        /// The real cost, `1800` or `tokens=1800,requests=1`; by default what was reserved.
+        which: ReservationArgs,
+        /// The actual cost, `1800` or `tokens=1800,requests=1`; by default the reserved amount.
         #[arg(long)]
         cost: Option<Cost>,
     },
-    /// Give everything back.
-    Release(Which),
-    /// Let the reservation expire later.
+    /// Release the whole reserved amount.
+    Release(ReservationArgs),
+    /// Extend the lifetime of the reservation.
     Extend {
         #[command(flatten)]
-        which: Which,
-        /// The time from now on, such as `30s`.
+        which: ReservationArgs,
+        /// The new lifetime, counted from now, such as `30s`.
         #[arg(value_name = "TIME", value_parser = duration::parse_ms)]
         ttl: u64,
     },
 }
 
 #[derive(Clone, Debug, clap::Args)]
-struct Which {
+struct ReservationArgs {
     /// The id that `tallykeep reserve` has printed.
-    #[arg(value_parser = segment)]
+    #[arg(value_parser = parse_segment)]
     reservation: String,
-    /// The limiter, if the reservation was made for one by its name or id.
+    /// The limiter, if the reservation addressed it by name or id.
     #[command(flatten)]
     target: Target,
 }
@@ -64,17 +64,17 @@ struct Which {
 /// Runs the command, and prints the reservation.
 ///
 /// # Errors
-/// If the cluster rejects the request, or no node answers in time.
+/// If the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let Args { command, json, nodes } = args;
-    let post = |which: Which, what: &str, body: serde_json::Value| {
+    let post = |which: ReservationArgs, what: &str, body: serde_json::Value| {
         let path = ["reservations", &which.reservation, what];
-        // To repeat it changes nothing.
-        which.target.address(Request::post(path, body.to_string()).repeatable())
+        // These requests are idempotent.
+        which.target.route(Request::post(path, body.to_string()).repeatable())
     };
     let request = match command {
         Command::Show(which) => {
-            which.target.address(Request::get(["reservations", &which.reservation]))
+            which.target.route(Request::get(["reservations", &which.reservation]))
         }
         Command::Commit { which, cost: Some(cost) } => post(which, "commit", json!({"cost": cost})),
         Command::Commit { which, cost: None } => post(which, "commit", json!({})),
@@ -83,17 +83,19 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     };
     let answer = nodes.client()?.call(&request).await?;
     let reservation: Reservation = answer.json()?;
-    terminal::answer(&answer, json, || table(&reservation))?;
+    terminal::print_response(&answer, json, || format_reservation(&reservation))?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn table(Reservation { reservation, state, expires_time, cost }: &Reservation) -> String {
+fn format_reservation(
+    Reservation { reservation, state, expires_time, cost }: &Reservation,
+) -> String {
     let state = serde_json::to_value(state).expect("a state serializes to JSON");
     let mut rows = vec![
         ["reservation".to_owned(), reservation.clone()],
         ["state".to_owned(), state.as_str().unwrap_or_default().to_owned()],
-        ["expires".to_owned(), time::show(*expires_time)],
+        ["expires".to_owned(), time::format_millis(*expires_time)],
     ];
     rows.extend(cost.as_ref().map(|cost| ["cost".to_owned(), to_json(cost)]));
-    terminal::columns(&rows)
+    terminal::format_table(&rows)
 }

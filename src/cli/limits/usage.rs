@@ -1,4 +1,4 @@
-//! `tallykeep usage`: what identifiers have used of metered limits.
+//! `tallykeep usage`: shows the usage of metered limits per identifier and period.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -22,25 +22,25 @@ pub struct Args {
     /// The binding of the limiters; by default that of `/check`.
     #[arg(long, value_name = "BINDING")]
     binding: Option<String>,
-    /// Only periods that are still counted, or only those that have their statement.
+    /// Only open periods, which are still being counted, or closed ones, which have a statement.
     #[arg(long, value_parser = ["open", "closed"])]
     status: Option<String>,
-    /// Only open periods that have reached this share of their quota.
+    /// Only open periods that have reached this percentage of their limit.
     #[arg(long, value_name = "PERCENT")]
     min_percent: Option<u64>,
     /// Only periods whose last moment is at this time or later.
     ///
     /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-    #[arg(long, value_name = "TIME", value_parser = time::since)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_start)]
     since: Option<u64>,
     /// Only periods whose last moment is at this time or earlier. A date includes that whole day.
-    #[arg(long, value_name = "TIME", value_parser = time::until)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_end)]
     until: Option<u64>,
-    /// How the periods are printed.
+    /// The output format.
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
-    /// Write the receipts of the statements and their late corrections into this folder, for `tallykeep verify`.
-    #[arg(long, value_name = "FOLDER")]
+    /// Write the receipts of the statements and their late corrections into this directory, for `tallykeep verify`.
+    #[arg(long, value_name = "DIR")]
     receipts: Option<PathBuf>,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -48,18 +48,18 @@ pub struct Args {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Format {
-    /// For people.
+    /// A human-readable table.
     Table,
-    /// One object a line.
+    /// One JSON object per line.
     Json,
-    /// With a header line.
+    /// CSV with a header line.
     Csv,
 }
 
 /// Prints all periods that match, page by page.
 ///
 /// # Errors
-/// If a request was refused, no node answered in time, or a receipt cannot be written.
+/// If the cluster rejects a request, no node responds in time, or a receipt cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let number = |number: Option<u64>| number.map(|number| number.to_string());
@@ -82,12 +82,14 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 save_receipt(&client, path, folder).await?;
             }
         }
-        let rows =
-            header.take().into_iter().chain(periods.iter().map(|period| period.cells(time::show)));
+        let rows = header
+            .take()
+            .into_iter()
+            .chain(periods.iter().map(|period| period.to_row(time::format_millis)));
         let text = match args.format {
             Format::Table => {
                 let rows = rows.map(|row| row.map(|cell| plain(&cell).into_owned()));
-                table.lines(&rows.collect::<Vec<_>>()).into_bytes()
+                table.format_rows(&rows.collect::<Vec<_>>()).into_bytes()
             }
             Format::Json => {
                 periods.iter().map(|period| to_json(period) + "\n").collect::<String>().into_bytes()
@@ -109,8 +111,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the receipt at a path of [`UsagePeriod::receipts`] to the file `ID.tlog-proof`.
-async fn save_receipt(client: &Client, path: &str, folder: &Path) -> Result<(), Error> {
+/// Downloads the receipt at `path`, one of [`UsagePeriod::receipts`], to the file `ID.tlog-proof` in `dir`.
+async fn save_receipt(client: &Client, path: &str, dir: &Path) -> Result<(), Error> {
     let is_id = |id: &str| id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
     let (route, id) = path
         .split_once("?id=")
@@ -118,8 +120,8 @@ async fn save_receipt(client: &Client, path: &str, folder: &Path) -> Result<(), 
         .ok_or_else(|| Error::Cluster(format!("malformed path of a receipt: {}", plain(path))))?;
     let receipt = client.call(&Request::get(route.split('/').skip(1)).parameter("id", id)).await?;
     receipt.refuse()?;
-    let file = folder.join(format!("{id}.tlog-proof"));
+    let file = dir.join(format!("{id}.tlog-proof"));
     let written =
-        std::fs::create_dir_all(folder).and_then(|()| std::fs::write(&file, receipt.bytes()));
+        std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&file, receipt.bytes()));
     written.map_err(|source| Error::Write { path: file, source })
 }

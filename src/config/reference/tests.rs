@@ -6,7 +6,7 @@ use toml::Value;
 
 use super::*;
 use crate::config::Settings;
-use crate::config::sources::{from_environment, variable};
+use crate::config::sources::{from_environment, variable_name};
 use crate::config::tests::parse;
 
 /// A file with every setting.
@@ -47,7 +47,7 @@ const FULL: &str = r#"
     telemetry = { endpoint = "http://collector:4318", ca = "/c", sampling_ratio = 0.5, slow_request = "5s" }
 "#;
 
-/// The value of a setting in a file. Of a list of tables, the first is used.
+/// Returns the value of the named setting in a file. For a list of tables, uses the first table.
 fn value<'a>(file: &'a mut Value, name: &str) -> &'a mut Value {
     name.split('.').fold(file, |table, key| {
         let table = if table.is_array() { &mut table[0] } else { table };
@@ -58,7 +58,7 @@ fn value<'a>(file: &'a mut Value, name: &str) -> &'a mut Value {
 #[test]
 fn bounds_are_where_the_page_has_them() {
     let mut checked = 0;
-    for (name, setting) in Schema::of_settings().descendants("", true) {
+    for (name, setting) in Schema::root().descendants("", true) {
         let of_size: fn(u64) -> Value = match setting.kind() {
             Kind::Number => |number| Value::Integer(number.try_into().unwrap()),
             Kind::Duration => |ms| format!("{ms}ms").into(),
@@ -71,10 +71,10 @@ fn bounds_are_where_the_page_has_them() {
             // A value within the bounds may still break a rule between settings.
             parse(&toml::to_string(&file).unwrap()).is_err_and(|error| {
                 error.replace("[0]", "").starts_with(&format!("{name} must"))
-                    && error.ends_with(&setting.bounds().unwrap())
+                    && error.ends_with(&setting.describe_bounds().unwrap())
             })
         };
-        for (bound, beyond) in [(setting.min(), -1.0), (setting.maximum, 1.0)] {
+        for (bound, beyond) in [(setting.explicit_minimum(), -1.0), (setting.maximum, 1.0)] {
             let Some(bound) = bound else { continue };
             assert!(!is_refused(bound) && is_refused(bound + beyond), "{name}: {bound}");
             checked += 1;
@@ -86,14 +86,14 @@ fn bounds_are_where_the_page_has_them() {
 #[test]
 fn every_setting_can_be_given_by_the_environment() {
     let mut file: Value = toml::from_str(FULL).unwrap();
-    let settings = Schema::of_settings().descendants("", false).into_iter();
+    let settings = Schema::root().descendants("", false).into_iter();
     let settings = settings.filter(|(_, setting)| setting.kind() != Kind::Table);
     let environment = settings.map(|(name, _)| {
         let text = match value(&mut file, &name) {
             Value::String(text) => text.clone(),
             other => other.to_string(),
         };
-        (OsString::from(variable(&name)), OsString::from(text))
+        (OsString::from(variable_name(&name)), OsString::from(text))
     });
     let given = from_environment(&environment.collect()).unwrap();
     assert_eq!(Settings::parse(Path::new("node.toml"), "", &given), Ok(parse(FULL).unwrap()));
@@ -103,9 +103,9 @@ fn every_setting_can_be_given_by_the_environment() {
 fn what_is_in_force_is_a_file_that_means_the_same() {
     let dev = Settings::dev("/data".into(), "127.0.0.1:7001".parse().unwrap());
     for settings in [dev, parse(FULL).unwrap()] {
-        let file = settings.in_force().unwrap();
+        let file = settings.to_toml().unwrap();
         let again = parse(&file).unwrap_or_else(|said| panic!("{said}\n{file}"));
-        assert_eq!(again.in_force().unwrap(), file);
+        assert_eq!(again.to_toml().unwrap(), file);
         // The file has the listen addresses even if they came from `nodes`.
         let as_told = Settings { http: again.http.clone(), peer: again.peer.clone(), ..settings };
         assert_eq!(again, as_told);
@@ -122,14 +122,14 @@ fn the_page_of_settings_is_made_of_them() {
     let (told, after) = rest.split_once(END).unwrap();
     // The golden files are updated in the same way.
     if std::env::var("UPDATE_GOLDENFILES").as_deref() == Ok("1") {
-        fs::write(&path, format!("{before}{BEGIN}{}{END}{after}", page())).unwrap();
+        fs::write(&path, format!("{before}{BEGIN}{}{END}{after}", render_reference())).unwrap();
         return;
     }
-    assert_eq!(told, page(), "UPDATE_GOLDENFILES=1 writes docs/reference/settings.md");
+    assert_eq!(told, render_reference(), "UPDATE_GOLDENFILES=1 writes docs/reference/settings.md");
 }
 
 #[test]
 fn bytes_are_shown_in_their_largest_unit() {
-    assert_eq!(readable(1 << 26).as_deref(), Some("64 MiB"));
-    assert_eq!(readable(1000), None);
+    assert_eq!(format_size(1 << 26).as_deref(), Some("64 MiB"));
+    assert_eq!(format_size(1000), None);
 }

@@ -33,13 +33,13 @@ pub(crate) struct Payload<const MAX: usize = { BODY_BYTES_MAX }>(Bytes);
 
 #[cfg(test)]
 impl Payload {
-    pub(crate) fn of(text: &'static str) -> Self {
+    pub(crate) fn from_static(text: &'static str) -> Self {
         Self(Bytes::from_static(text.as_bytes()))
     }
 }
 
 impl<const MAX: usize> Payload<MAX> {
-    /// The body as it was received.
+    /// Returns the raw bytes of the body.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
     }
@@ -47,33 +47,33 @@ impl<const MAX: usize> Payload<MAX> {
     /// Parses the body as a `T`. Unknown fields are ignored.
     ///
     /// # Errors
-    /// Those of [`api::read`].
+    /// See [`api::read`].
     pub(crate) fn read<T: DeserializeOwned>(self) -> Result<T> {
-        self.parse(|body| api::read(body))
+        self.parse(|body| api::parse_object(body))
     }
 
-    /// Parses the body as a `T`. Unknown fields are refused.
+    /// Parses the body as a `T`. Unknown fields are rejected.
     ///
     /// # Errors
-    /// Those of [`api::read_exactly`].
+    /// See [`api::read_exactly`].
     pub(crate) fn read_exactly<T: DeserializeOwned>(self) -> Result<T> {
-        self.parse(|body| api::read_exactly(body))
+        self.parse(|body| api::parse_strict(body))
     }
 
-    /// Parses the body with `parse`, and frees it. The body lies in the connection's buffer: if it were kept while its
-    /// command waits, hyper would allocate another buffer for the next request.
+    /// Parses the body with `parse`, and frees it. The body borrows the connection's buffer: if it were kept while its
+    /// command is pending, hyper would allocate another buffer for the next request.
     ///
     /// # Errors
-    /// Those of `parse`.
+    /// Any error of `parse`.
     pub(crate) fn parse<T>(self, parse: impl FnOnce(&[u8]) -> Result<T>) -> Result<T> {
         parse(&self.0)
     }
 
-    /// The same for audit entries, which take long to parse if they have many members. A long body waits for the client's
-    /// turn in `long_bodies`, and is not parsed on this thread, which also serves Raft.
+    /// Parses a body of audit entries, which is slow if they contain many fields. A large body waits for a slot in
+    /// `long_bodies`, and is parsed off this thread, which also serves Raft.
     ///
     /// # Errors
-    /// Those of `parse` and [`Budget::turn`].
+    /// Any error of `parse` or [`Budget::acquire`].
     pub(crate) async fn parse_entries<T: Send>(
         self,
         client: Client,
@@ -83,7 +83,7 @@ impl<const MAX: usize> Payload<MAX> {
         if self.0.len() <= BODY_BYTES_SHORT {
             return self.parse(parse);
         }
-        let _turn = long_bodies.turn(client).await?;
+        let _turn = long_bodies.acquire(client).await?;
         background::run_blocking("long-body", || self.parse(parse))
     }
 }
@@ -105,12 +105,12 @@ impl<S: Send + Sync, const MAX: usize> FromRequest<S> for Payload<MAX> {
             // The client waits for `100 Continue` before it sends the body, and gets this error instead.
             return Err(Problem(too_large(MAX)));
         }
-        let mut refusal = None;
-        let read = timeout(REQUEST_TIMEOUT, read(body, MAX, &memory, &mut refusal));
-        let read = deadline::paused(read).await;
-        match (refusal, read) {
+        let mut rejection = None;
+        let read = timeout(REQUEST_TIMEOUT, read(body, MAX, &memory, &mut rejection));
+        let read = deadline::pause_during(read).await;
+        match (rejection, read) {
             (_, Ok(Err(error))) | (Some(error), _) => Err(Problem(error)),
-            (None, Ok(Ok(body))) => Ok(Self(decompressed(&head.headers, body, MAX, &memory)?)),
+            (None, Ok(Ok(body))) => Ok(Self(decompress(&head.headers, body, MAX, &memory)?)),
             (None, Err(_)) => {
                 let why = format!("the body did not arrive within {:?}", REQUEST_TIMEOUT);
                 Err(Problem(Error::new(Code::SlowBody, why)))
@@ -119,50 +119,50 @@ impl<S: Send + Sync, const MAX: usize> FromRequest<S> for Payload<MAX> {
     }
 }
 
-/// Reads a body of at most `max` bytes. Most arrive in one piece, which is not copied. Long bodies, and those in several pieces, are counted
-/// in `memory`. If that is refused, the body is discarded.
+/// Reads a body of at most `max` bytes. Most bodies arrive in one chunk, which is not copied. Large and multi-chunk
+/// bodies are charged to `memory`. If the budget is exhausted, sets `rejection` and discards the body.
 async fn read(
     mut body: Body,
     max: usize,
     memory: &Claim,
-    refusal: &mut Option<Error>,
+    rejection: &mut Option<Error>,
 ) -> Result<Bytes> {
     let mut first = Bytes::new();
     let mut whole = BytesMut::new();
-    let mut seen = 0;
+    let mut received = 0;
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         let frame = frame.map_err(|error| {
             Error::new(Code::BrokenBody, format!("cannot read the body: {error}"))
         })?;
-        let Ok(piece) = frame.into_data() else { continue };
-        seen += piece.len();
-        let is_counted = !body.is_end_stream() || piece.len() > BODY_BYTES_FREE;
-        if is_counted && refusal.is_none() && seen <= max {
-            *refusal = memory.grow(piece.len()).err();
+        let Ok(chunk) = frame.into_data() else { continue };
+        received += chunk.len();
+        let is_counted = !body.is_end_stream() || chunk.len() > BODY_BYTES_FREE;
+        if is_counted && rejection.is_none() && received <= max {
+            *rejection = memory.grow(chunk.len()).err();
         }
-        if seen > BODY_BYTES_DISCARDED_MAX {
+        if received > BODY_BYTES_DISCARDED_MAX {
             break;
-        } else if seen > max || refusal.is_some() {
+        } else if received > max || rejection.is_some() {
             // Reads the rest and discards it. If the connection were closed while the client is still sending, the
-            // client would see a reset instead of the answer.
+            // client would see a reset instead of the response.
             (first, whole) = (Bytes::new(), BytesMut::new());
         } else if first.is_empty() {
-            first = piece;
+            first = chunk;
         } else {
             if whole.is_empty() {
                 whole.extend_from_slice(&first);
             }
-            whole.extend_from_slice(&piece);
+            whole.extend_from_slice(&chunk);
         }
     }
-    if seen > max {
+    if received > max {
         return Err(too_large(max));
     }
     Ok(if whole.is_empty() { first } else { whole.freeze() })
 }
 
-/// The body without its `Content-Encoding`.
-fn decompressed(headers: &HeaderMap, body: Bytes, max: usize, memory: &Claim) -> Result<Bytes> {
+/// Decodes the body according to its `Content-Encoding`, and charges the decompressed size to `memory`.
+fn decompress(headers: &HeaderMap, body: Bytes, max: usize, memory: &Claim) -> Result<Bytes> {
     let encoding = headers.get(CONTENT_ENCODING).map_or(&b"identity"[..], |value| value.as_bytes());
     if encoding.eq_ignore_ascii_case(b"identity") {
         return Ok(body);

@@ -1,10 +1,11 @@
 //! Divides a node's memory and its concurrent work between clients.
 //!
-//! Each resource is a [`Budget`] of units: bytes, or running tasks. The same rule divides each budget: **a client may
-//! hold half of what the others leave** ([`bounds::share`]). It needs no configuration, and no list of clients.
+//! Each resource is a [`Budget`] of units: bytes, or running tasks. One rule divides every budget: **a client may use
+//! half of what other clients leave free** ([`bounds::share`]). The rule needs no configuration, and no list of
+//! clients.
 //!
-//! A client holds units by a [`Claim`]. The claim lasts as long as the resource is used, even if the client has
-//! disconnected: for work until the work ends ([`Claim::run`]), for memory until its last byte is freed.
+//! A [`Claim`] represents the units that a client uses. It lasts as long as the resource is in use, even if the client
+//! has disconnected: until the task finishes ([`Claim::run`]), or until the last byte of the memory is freed.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -20,29 +21,29 @@ use tallykeep_primitives::bounds;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_runtime::deadline;
 
-use crate::bounds::TURNS_WAITING_MAX;
+use crate::bounds::WAITERS_MAX;
 
 /// A client: all requests with the same API token or, without tokens, from the same address.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Client([u8; 16]);
 
 impl Client {
-    /// The holder of the token with this id.
-    pub(crate) fn of_token(id: [u8; 8]) -> Self {
+    /// Returns the client that uses the token with this id.
+    pub(crate) fn from_token(id: [u8; 8]) -> Self {
         let mut client = *b"token:\0\0\0\0\0\0\0\0\0\0";
         client[8..].copy_from_slice(&id);
         Self(client)
     }
 
-    /// All requests from this address, or from the same [`network`].
-    pub(crate) fn at(address: IpAddr) -> Self {
+    /// Returns the client for an IP address. All addresses of one [`network`] are the same client.
+    pub(crate) fn from_address(address: IpAddr) -> Self {
         Self(match network(address) {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
             IpAddr::V6(ip) => ip.octets(),
         })
     }
 
-    /// Identifies the client, with the same bytes on every node.
+    /// Returns the client's id, which is identical on every node.
     pub(crate) fn bytes(self) -> [u8; 16] {
         self.0
     }
@@ -54,7 +55,7 @@ impl fmt::Debug for Client {
     }
 }
 
-/// The addresses that a provider usually gives to one customer: an IPv4 address, or the first 64 bits of an IPv6
+/// Returns the network that an ISP usually assigns to one customer: an IPv4 address, or the first 64 bits of an IPv6
 /// address.
 fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -69,27 +70,27 @@ fn network(address: IpAddr) -> IpAddr {
 /// A resource that clients share.
 pub(crate) struct Budget {
     /// The resource's name in errors, such as `exports`.
-    what: &'static str,
+    name: &'static str,
     units: usize,
-    held: Mutex<Held>,
+    held: Mutex<Allocations>,
 }
 
 #[derive(Default)]
-struct Held {
+struct Allocations {
     units: usize,
-    /// The units of each client that holds some.
+    /// Number of units in use, by client. Clients without units are removed.
     by_client: HashMap<Client, usize>,
-    /// The oldest first.
-    waiting: VecDeque<Waiting>,
+    /// Requests that wait for a unit, oldest first.
+    waiting: VecDeque<Waiter>,
 }
 
 /// A request that waits for one unit.
-struct Waiting {
+struct Waiter {
     client: Client,
     reply: oneshot::Sender<Arc<Claim>>,
 }
 
-/// Units of a budget that a client holds until this is dropped.
+/// Units of a budget that are allocated to a client. Dropping the claim releases them.
 pub(crate) struct Claim {
     budget: Arc<Budget>,
     client: Client,
@@ -97,22 +98,22 @@ pub(crate) struct Claim {
     units: AtomicUsize,
 }
 
-/// Whether a client that holds `own` of `all` units may have `more`, while others hold `others`.
-fn may_have(all: usize, others: usize, own: usize, more: usize) -> bool {
-    own.saturating_add(more) as u64 <= bounds::share(all as u64, others as u64)
+/// Returns true if a client that uses `own` of `total` units may claim `more`, while other clients use `others`.
+fn fits_share(total: usize, others: usize, own: usize, more: usize) -> bool {
+    own.saturating_add(more) as u64 <= bounds::share(total as u64, others as u64)
 }
 
-impl Held {
-    fn of(&self, client: Client) -> usize {
+impl Allocations {
+    fn used_by(&self, client: Client) -> usize {
         self.by_client.get(&client).copied().unwrap_or(0)
     }
 
-    fn take(&mut self, client: Client, units: usize) {
+    fn allocate(&mut self, client: Client, units: usize) {
         self.units += units;
         *self.by_client.entry(client).or_default() += units;
     }
 
-    fn give_back(&mut self, client: Client, units: usize) {
+    fn release(&mut self, client: Client, units: usize) {
         self.units -= units;
         if let Some(own) = self.by_client.get_mut(&client) {
             *own -= units;
@@ -122,124 +123,124 @@ impl Held {
         }
     }
 
-    fn may_take(&self, all: usize, client: Client, units: usize) -> bool {
-        let own = self.of(client);
-        may_have(all, self.units - own, own, units)
+    fn can_allocate(&self, total: usize, client: Client, units: usize) -> bool {
+        let own = self.used_by(client);
+        fits_share(total, self.units - own, own, units)
     }
 }
 
 impl Budget {
-    /// A resource of this many units, all of them free. `what` is its name in errors, such as `exports`.
+    /// Creates a budget with `units` free units. The name, such as `exports`, appears in errors.
     pub(crate) fn new(what: &'static str, units: usize) -> Arc<Self> {
-        Arc::new(Self { what, units, held: Mutex::default() })
+        Arc::new(Self { name: what, units, held: Mutex::default() })
     }
 
-    /// How many units a client holds.
-    pub(crate) fn held_by(&self, client: Client) -> usize {
-        self.held().of(client)
+    /// Returns the number of units that `client` currently uses.
+    pub(crate) fn used_by(&self, client: Client) -> usize {
+        self.lock().used_by(client)
     }
 
-    /// Claims units for a client, if it may have them now.
+    /// Claims units for a client, without waiting.
     ///
     /// # Errors
-    /// `Overloaded` if the client may not have them.
+    /// `Overloaded` if the units would exceed the client's share.
     pub(crate) fn claim(self: &Arc<Self>, client: Client, units: usize) -> Result<Arc<Claim>> {
-        let claim = self.nothing(client);
+        let claim = self.empty_claim(client);
         claim.grow(units)?;
         Ok(claim)
     }
 
-    /// A claim that holds nothing yet.
-    pub(crate) fn nothing(self: &Arc<Self>, client: Client) -> Arc<Claim> {
-        self.taken(client, 0)
+    /// Creates a claim of zero units, which can grow later.
+    pub(crate) fn empty_claim(self: &Arc<Self>, client: Client) -> Arc<Claim> {
+        self.new_claim(client, 0)
     }
 
-    /// A claim of units that are counted already.
-    fn taken(self: &Arc<Self>, client: Client, units: usize) -> Arc<Claim> {
+    /// Creates a claim for units that are already allocated.
+    fn new_claim(self: &Arc<Self>, client: Client, units: usize) -> Arc<Claim> {
         Arc::new(Claim { budget: self.clone(), client, units: AtomicUsize::new(units) })
     }
 
-    /// Waits until a client may have one unit, and claims it.
+    /// Waits until one unit is available to `client`, and claims it.
     ///
     /// # Errors
-    /// `Overloaded` if the request's deadline passes before that, or too many requests wait.
-    pub(crate) async fn turn(self: &Arc<Self>, client: Client) -> Result<Arc<Claim>> {
+    /// `Overloaded` if the request's deadline passes first, or if too many requests are waiting.
+    pub(crate) async fn acquire(self: &Arc<Self>, client: Client) -> Result<Arc<Claim>> {
         let (reply, turn) = oneshot::channel();
         {
-            let mut held = self.held();
-            if held.may_take(self.units, client, 1) {
-                held.take(client, 1);
-                return Ok(self.taken(client, 1));
+            let mut held = self.lock();
+            if held.can_allocate(self.units, client, 1) {
+                held.allocate(client, 1);
+                return Ok(self.new_claim(client, 1));
             }
             held.waiting.retain(|waiting| !waiting.reply.is_closed());
             let own = held.waiting.iter().filter(|waiting| waiting.client == client).count();
             let others = held.waiting.len() - own;
-            if !may_have(TURNS_WAITING_MAX, others, own, 1) {
-                return Err(self.refusal());
+            if !fits_share(WAITERS_MAX, others, own, 1) {
+                return Err(self.overloaded());
             }
-            held.waiting.push_back(Waiting { client, reply });
+            held.waiting.push_back(Waiter { client, reply });
         }
         let turn = timeout_at(deadline::current(), turn).await;
-        turn.map_err(|_| self.refusal())?.map_err(|_| self.refusal())
+        turn.map_err(|_| self.overloaded())?.map_err(|_| self.overloaded())
     }
 
-    fn refusal(&self) -> Error {
-        let what = self.what;
+    fn overloaded(&self) -> Error {
+        let what = self.name;
         Error::overloaded(&format!("too many concurrent {what} on this node or for this client"))
     }
 
-    /// Gives units to the waiting requests whose clients may have one, the oldest first.
+    /// Allocates free units to waiting requests, oldest first. Skips clients that have used up their share.
     fn serve_waiting(self: &Arc<Self>) {
         loop {
-            let mut held = self.held();
+            let mut held = self.lock();
             let next = held.waiting.iter().position(|waiting| {
-                !waiting.reply.is_closed() && held.may_take(self.units, waiting.client, 1)
+                !waiting.reply.is_closed() && held.can_allocate(self.units, waiting.client, 1)
             });
             let Some(next) = next.and_then(|next| held.waiting.remove(next)) else { return };
-            let Waiting { client, reply } = next;
-            held.take(client, 1);
+            let Waiter { client, reply } = next;
+            held.allocate(client, 1);
             drop(held);
-            // If the request has just given up, the claim is dropped here. That takes the lock again, so it must be
-            // free.
-            let _ = reply.send(self.taken(client, 1));
+            // If the request was just cancelled, the claim is dropped here. Dropping it takes the lock, so the lock
+            // must have been released.
+            let _ = reply.send(self.new_claim(client, 1));
         }
     }
 
-    /// No code panics while it changes the numbers, so they are correct even if the lock is poisoned.
-    fn held(&self) -> MutexGuard<'_, Held> {
+    /// Locks the allocations. No code panics while updating them, so they are consistent even if the lock is poisoned.
+    fn lock(&self) -> MutexGuard<'_, Allocations> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Claim {
-    /// How many units it holds.
+    /// Returns the number of claimed units.
     pub(super) fn units(&self) -> usize {
         self.units.load(Ordering::Relaxed)
     }
 
-    /// Takes more units.
+    /// Adds `units` to the claim.
     ///
     /// # Errors
-    /// `Overloaded` if the client may not have them. The claim is then unchanged.
+    /// `Overloaded` if the units would exceed the client's share. The claim is then unchanged.
     pub(crate) fn grow(&self, units: usize) -> Result<()> {
-        let mut held = self.budget.held();
-        if !held.may_take(self.budget.units, self.client, units) {
-            return Err(self.budget.refusal());
+        let mut held = self.budget.lock();
+        if !held.can_allocate(self.budget.units, self.client, units) {
+            return Err(self.budget.overloaded());
         }
-        held.take(self.client, units);
+        held.allocate(self.client, units);
         self.units.fetch_add(units, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Takes more units even if the client may not have them, for memory that is already in use. Further claims may
-    /// then be refused.
+    /// Adds `units` even if they exceed the client's share, for memory that is already in use. Later claims may then be
+    /// rejected.
     pub(super) fn force_grow(&self, units: usize) {
-        self.budget.held().take(self.client, units);
+        self.budget.lock().allocate(self.client, units);
         self.units.fetch_add(units, Ordering::Relaxed);
     }
 
-    /// Runs `work` in a task that holds the claim until it ends, even if the caller has stopped waiting. In that case
-    /// the token that `work` got is cancelled, and `work` should end soon.
+    /// Runs `work` in a task that keeps the claim until it finishes, even if the caller stops waiting. In that case the
+    /// token passed to `work` is cancelled, and `work` should return soon.
     ///
     /// # Errors
     /// `Internal` if `work` panics.
@@ -251,16 +252,16 @@ impl Claim {
         W: Future<Output = Result<T>> + Send + 'static,
         T: Send + 'static,
     {
-        let is_gone = CancellationToken::new();
-        let working = work(is_gone.clone());
-        let _gone_when_dropped = is_gone.drop_guard();
+        let cancellation = CancellationToken::new();
+        let working = work(cancellation.clone());
+        let _gone_when_dropped = cancellation.drop_guard();
         let claim = self.clone();
-        let working = tokio::spawn(deadline::shared(async move {
+        let working = tokio::spawn(deadline::inherit(async move {
             let done = working.await;
             drop(claim);
             done
         }));
-        let what = self.budget.what;
+        let what = self.budget.name;
         working.await.map_err(|error| {
             Error::internal(format!("the task for one of the {what} failed: {error}"))
         })?
@@ -271,7 +272,7 @@ impl Drop for Claim {
     fn drop(&mut self) {
         let units = *self.units.get_mut();
         if units > 0 {
-            self.budget.held().give_back(self.client, units);
+            self.budget.lock().release(self.client, units);
             self.budget.serve_waiting();
         }
     }
@@ -288,26 +289,26 @@ mod tests {
     use super::*;
 
     fn client(number: u8) -> Client {
-        Client::at([10, 0, 0, number].into())
+        Client::from_address([10, 0, 0, number].into())
     }
 
     #[test]
     fn addresses_of_one_customer_are_one_client() {
-        let at = |text: &str| Client::at(text.parse().unwrap());
+        let at = |text: &str| Client::from_address(text.parse().unwrap());
         assert_eq!(at("10.0.0.1"), at("::ffff:10.0.0.1"));
         assert_ne!(at("10.0.0.1"), at("10.0.0.2"));
         assert_eq!(at("2001:db8:1:2:3:4:5:6"), at("2001:db8:1:2:ffff::"));
         assert_ne!(at("2001:db8:1:2::"), at("2001:db8:1:3::"));
-        assert_ne!(Client::of_token([0; 8]), Client::of_token([1; 8]));
+        assert_ne!(Client::from_token([0; 8]), Client::from_token([1; 8]));
     }
 
-    /// What a client gets that claims one unit after another until it is refused.
+    /// Claims one unit at a time for `client` until a claim is rejected, and returns the claims.
     fn greedy(budget: &Arc<Budget>, client: Client) -> Vec<Arc<Claim>> {
         std::iter::from_fn(|| budget.claim(client, 1).ok()).collect()
     }
 
     #[test]
-    fn one_client_has_half_and_whoever_comes_next_finds_some() {
+    fn each_client_gets_half_of_the_free_units() {
         let budget = Budget::new("tests", 16);
         let first = greedy(&budget, client(1));
         assert_eq!(first.len(), 8);
@@ -317,7 +318,7 @@ mod tests {
         drop(others);
         assert_eq!(budget.claim(client(1), 1).err().unwrap().code.as_str(), "overloaded");
         drop(first);
-        assert!(budget.held().by_client.is_empty(), "whoever holds none is forgotten");
+        assert!(budget.lock().by_client.is_empty(), "whoever holds none is forgotten");
         for units in 1..4 {
             let few = Budget::new("tests", units);
             assert_eq!(greedy(&few, client(1)).len(), units.div_ceil(2));
@@ -335,45 +336,45 @@ mod tests {
         assert!(budget.claim(client(2), 11).is_err());
         let other = budget.claim(client(2), 10).unwrap();
         drop((claim, other));
-        assert_eq!(budget.held().units, 0);
+        assert_eq!(budget.lock().units, 0);
     }
 
     #[tokio::test]
-    async fn those_who_wait_have_their_turn_as_soon_as_they_may() {
+    async fn waiters_acquire_units_as_soon_as_their_share_allows() {
         let budget = Budget::new("tests", 2);
-        let first = budget.turn(client(1)).await.unwrap();
-        let mut second = Box::pin(budget.turn(client(1)));
-        let mut third = Box::pin(budget.turn(client(1)));
+        let first = budget.acquire(client(1)).await.unwrap();
+        let mut second = Box::pin(budget.acquire(client(1)));
+        let mut third = Box::pin(budget.acquire(client(1)));
         assert!(second.as_mut().now_or_never().is_none());
         assert!(third.as_mut().now_or_never().is_none());
         // Another client does not have to wait behind them.
-        let other = budget.turn(client(2)).now_or_never().unwrap().unwrap();
+        let other = budget.acquire(client(2)).now_or_never().unwrap().unwrap();
         // A request that has given up is skipped.
         drop(second);
         drop(first);
         let third = third.await.unwrap();
         drop((third, other));
-        assert_eq!(budget.held().units, 0);
+        assert_eq!(budget.lock().units, 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_ever_and_no_client_takes_all_places_to_wait() {
+    async fn waiting_times_out_and_one_client_cannot_fill_the_queue() {
         let budget = Budget::new("tests", 1);
-        let _held = budget.turn(client(1)).await.unwrap();
-        assert_eq!(budget.turn(client(2)).await.err().unwrap().code.as_str(), "overloaded");
+        let _held = budget.acquire(client(1)).await.unwrap();
+        assert_eq!(budget.acquire(client(2)).await.err().unwrap().code.as_str(), "overloaded");
         let mut waiting: Vec<_> =
-            (0..TURNS_WAITING_MAX / 2).map(|_| Box::pin(budget.turn(client(1)))).collect();
+            (0..WAITERS_MAX / 2).map(|_| Box::pin(budget.acquire(client(1)))).collect();
         assert!(waiting.iter_mut().all(|turn| turn.as_mut().now_or_never().is_none()));
-        let refused = budget.turn(client(1)).now_or_never().unwrap();
+        let refused = budget.acquire(client(1)).now_or_never().unwrap();
         assert_eq!(refused.err().unwrap().code.as_str(), "overloaded");
-        assert!(budget.turn(client(2)).now_or_never().is_none());
+        assert!(budget.acquire(client(2)).now_or_never().is_none());
     }
 
     #[tokio::test]
-    async fn work_holds_its_claim_though_its_client_has_gone_and_is_told_so() {
+    async fn cancelled_work_keeps_its_claim_until_it_finishes() {
         let budget = Budget::new("tests", 1);
         let (ended, end) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-        let claim = budget.turn(client(1)).await.unwrap();
+        let claim = budget.acquire(client(1)).await.unwrap();
         let mut work = Box::pin(async {
             let (ended, end) = (ended.clone(), end.clone());
             let work = |is_gone: CancellationToken| async move {
@@ -391,6 +392,6 @@ mod tests {
         ended.notified().await;
         assert!(budget.claim(client(2), 1).is_err(), "the work goes on");
         end.notify_one();
-        budget.turn(client(2)).await.unwrap();
+        budget.acquire(client(2)).await.unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! Reads of the state that end early when their client has disconnected.
+//! State reads that are aborted when their client disconnects.
 
 use std::io;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use tallykeep_machine::{CellSnapshot, Row, Table, View};
-use tallykeep_query::{Snapshot, Source};
+use tallykeep_query::{Snapshot, SnapshotSource};
 
 /// A snapshot, or a source of snapshots, whose reads fail once they are cancelled.
 pub(crate) struct Cancellable<T> {
@@ -15,12 +15,12 @@ pub(crate) struct Cancellable<T> {
 }
 
 impl<T> Cancellable<T> {
-    /// Reads from `read` until `is_gone` is cancelled.
+    /// Wraps a reader, whose reads fail once the token is cancelled.
     pub(crate) fn new(read: T, is_gone: CancellationToken) -> Self {
         Self { read, is_gone }
     }
 
-    fn check(&self) -> io::Result<()> {
+    fn check_cancelled(&self) -> io::Result<()> {
         if self.is_gone.is_cancelled() {
             return Err(io::Error::new(io::ErrorKind::Interrupted, "the client disconnected"));
         }
@@ -30,17 +30,17 @@ impl<T> Cancellable<T> {
 
 impl View for Cancellable<Box<dyn Snapshot>> {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        self.check()?;
+        self.check_cancelled()?;
         self.read.get(table, key)
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-        self.check()?;
+        self.check_cancelled()?;
         self.read.scan(table, from, to, limit)
     }
 
-    fn report_damage(&self, error: io::Error) -> io::Error {
-        self.read.report_damage(error)
+    fn report_corruption(&self, error: io::Error) -> io::Error {
+        self.read.report_corruption(error)
     }
 }
 
@@ -52,40 +52,40 @@ impl Snapshot for Cancellable<Box<dyn Snapshot>> {
         to: &[u8],
         limit: usize,
     ) -> io::Result<Vec<Row>> {
-        self.check()?;
+        self.check_cancelled()?;
         self.read.scan_back(table, from, to, limit)
     }
 
-    fn each(
+    fn visit_range(
         &self,
         table: Table,
         range: (&[u8], &[u8]),
         many: bool,
         show: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> io::Result<()> {
-        self.check()?;
-        self.read.each(table, range, many, show)
+        self.check_cancelled()?;
+        self.read.visit_range(table, range, many, show)
     }
 
-    fn each_of(
+    fn visit_keys(
         &self,
         table: Table,
         keys: &[Vec<u8>],
         show: &mut dyn FnMut(Option<&[u8]>) -> bool,
     ) -> io::Result<()> {
-        self.check()?;
-        self.read.each_of(table, keys, show)
+        self.check_cancelled()?;
+        self.read.visit_keys(table, keys, show)
     }
 }
 
-impl Source for Cancellable<Arc<dyn Source>> {
+impl SnapshotSource for Cancellable<Arc<dyn SnapshotSource>> {
     fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
         let CellSnapshot(snapshot) = self.read.with_cells(keys);
         CellSnapshot(Box::new(Cancellable::new(snapshot, self.is_gone.clone())))
     }
 
-    fn whole(&self) -> io::Result<Box<dyn Snapshot>> {
-        self.check()?;
-        Ok(Box::new(Cancellable::new(self.read.whole()?, self.is_gone.clone())))
+    fn full_snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        self.check_cancelled()?;
+        Ok(Box::new(Cancellable::new(self.read.full_snapshot()?, self.is_gone.clone())))
     }
 }

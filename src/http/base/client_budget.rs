@@ -1,8 +1,9 @@
-//! The client of a request, and the memory that the request holds until its answer is sent.
+//! Identifies the client of a request, and accounts for the memory that the request uses until its response is sent.
 //!
-//! A short HTTP/1.1 request with a short answer fits into the buffers of its connection, and the number of connections
-//! is limited ([`CLIENT_CONNECTIONS_MAX`](tallykeep_primitives::bounds::CLIENT_CONNECTIONS_MAX)). All other memory is counted: long bodies, bodies in several pieces,
-//! long answers, and every HTTP/2 request, because one connection can carry many.
+//! A small HTTP/1.1 request with a small response fits into the buffers of its connection, and the number of
+//! connections is limited ([`CLIENT_CONNECTIONS_MAX`](tallykeep_primitives::bounds::CLIENT_CONNECTIONS_MAX)). All other
+//! memory is counted: large bodies, multi-chunk bodies, large responses, and every HTTP/2 request, because one
+//! connection can carry many.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,17 +20,17 @@ use tallykeep_primitives::error::{Error, Result};
 
 use super::budget::{Budget, Claim, Client};
 use super::error::Problem;
-use crate::bounds::{ANSWER_BYTES_FREE, CLIENT_WINDOW_BYTES, REQUEST_BYTES};
+use crate::bounds::{CLIENT_WINDOW_BYTES, REQUEST_BYTES, RESPONSE_BYTES_FREE};
 
-/// HTTP/2 adds this to the length of a header's name and value (RFC 9113, section 6.5.2).
+/// Overhead that HTTP/2 adds to the size of each header, in bytes (RFC 9113, section 6.5.2).
 const HEADER_BYTES: usize = 32;
 
-/// The client and the memory of a request.
+/// The client that sent a request, and the request's claim on the memory budget.
 #[derive(Clone)]
 pub(crate) struct ClientBudget {
     /// The client whose share of each resource the request uses.
     pub(crate) client: Client,
-    /// The node's memory that the request holds, in bytes.
+    /// The memory that the request uses, in bytes.
     pub(crate) memory: Arc<Claim>,
 }
 
@@ -44,16 +45,16 @@ impl<S: Send + Sync> FromRequestParts<S> for ClientBudget {
 }
 
 impl ClientBudget {
-    /// The client of a request that holds no memory yet.
+    /// Creates the budget for a new request, with no memory claimed yet.
     pub(crate) fn new(client: Client, memory: &Arc<Budget>) -> Self {
-        Self { client, memory: memory.nothing(client) }
+        Self { client, memory: memory.empty_claim(client) }
     }
 
-    /// Claims the memory that an HTTP/2 request holds while it is in flight, except for a body that its handler reads.
+    /// Claims the memory that an HTTP/2 request uses while in flight, except for a body that its handler reads.
     ///
     /// # Errors
-    /// `Overloaded` if that exceeds the client's share.
-    pub(crate) fn take_request<B: HttpBody>(&self, request: &Request<B>) -> Result<()> {
+    /// `Overloaded` if the memory exceeds the client's share.
+    pub(crate) fn charge_request<B: HttpBody>(&self, request: &Request<B>) -> Result<()> {
         let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
         let headers = request.headers().iter();
         let headers = headers.map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
@@ -65,45 +66,46 @@ impl ClientBudget {
         self.memory.grow(REQUEST_BYTES + target + headers.sum::<usize>() + unread)
     }
 
-    /// Counts an answer until its last byte is sent. With `may_refuse`, a long answer that exceeds the client's share
-    /// is replaced by an error. Only a request that has changed nothing may be refused.
-    pub(crate) fn hold(self, mut response: Response, may_refuse: bool) -> Response {
+    /// Charges a response to the client's memory budget until its last byte is sent. With `may_reject`, a large
+    /// response that exceeds the client's share is replaced by an error. Only a request without side effects may be
+    /// rejected.
+    pub(crate) fn charge_response(self, mut response: Response, may_reject: bool) -> Response {
         let bytes = response.body().size_hint().exact().unwrap_or(0);
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        if bytes > ANSWER_BYTES_FREE.max(self.memory.units()) {
+        if bytes > RESPONSE_BYTES_FREE.max(self.memory.units()) {
             let more = bytes - self.memory.units();
-            if may_refuse && let Err(error) = self.memory.grow(more) {
+            if may_reject && let Err(error) = self.memory.grow(more) {
                 response = Problem(error).into_response();
-            } else if !may_refuse {
+            } else if !may_reject {
                 self.memory.force_grow(more);
             }
         }
         if self.memory.units() == 0 {
             return response;
         }
-        response.map(|body| Body::new(Held { body, memory: self.memory }))
+        response.map(|body| Body::new(ChargedBody { body, memory: self.memory }))
     }
 }
 
-/// A body whose pieces hold a claim until they are sent.
-struct Held {
+/// A response body whose chunks keep a memory claim alive until they are sent.
+struct ChargedBody {
     body: Body,
     memory: Arc<Claim>,
 }
 
-/// A piece of a [`Held`] body.
-struct Piece {
+/// A chunk of a [`ChargedBody`].
+struct ChargedChunk {
     bytes: Bytes,
     _memory: Arc<Claim>,
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for ChargedChunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl HttpBody for Held {
+impl HttpBody for ChargedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -113,7 +115,7 @@ impl HttpBody for Held {
     ) -> Poll<Option<std::result::Result<Frame<Bytes>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         let memory = &self.memory;
-        let hold = |bytes| Bytes::from_owner(Piece { bytes, _memory: memory.clone() });
+        let hold = |bytes| Bytes::from_owner(ChargedChunk { bytes, _memory: memory.clone() });
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(hold))))
     }
 
@@ -129,8 +131,11 @@ impl HttpBody for Held {
 #[cfg(test)]
 impl ClientBudget {
     /// A client with enough memory for every test.
-    pub(crate) fn any() -> Self {
-        Self::new(Client::at([127, 0, 0, 1].into()), &Budget::new("bytes", usize::MAX / 2))
+    pub(crate) fn unlimited() -> Self {
+        Self::new(
+            Client::from_address([127, 0, 0, 1].into()),
+            &Budget::new("bytes", usize::MAX / 2),
+        )
     }
 }
 
@@ -141,17 +146,18 @@ mod tests {
 
     use super::*;
 
-    const MOST: usize = 16 * ANSWER_BYTES_FREE;
+    const MOST: usize = 16 * RESPONSE_BYTES_FREE;
 
-    fn answer(bytes: usize) -> Response {
+    fn response_of_size(bytes: usize) -> Response {
         Response::new(Body::from(vec![b'x'; bytes]))
     }
 
     #[tokio::test]
-    async fn an_answer_is_counted_until_its_last_byte_is_gone() {
+    async fn a_response_is_charged_until_its_last_byte_is_sent() {
         let memory = Budget::new("bytes", MOST);
-        let client = Client::at([10, 0, 0, 1].into());
-        let response = ClientBudget::new(client, &memory).hold(answer(MOST / 2), true);
+        let client = Client::from_address([10, 0, 0, 1].into());
+        let response =
+            ClientBudget::new(client, &memory).charge_response(response_of_size(MOST / 2), true);
         assert_eq!(response.body().size_hint().exact(), Some(MOST as u64 / 2));
         let mut pieces = response.into_body().into_data_stream();
         let piece = pieces.next().await.unwrap().unwrap();
@@ -164,17 +170,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_answer_is_refused_only_if_nothing_was_changed() {
+    async fn a_large_response_is_rejected_only_if_nothing_was_changed() {
         let memory = Budget::new("bytes", MOST);
-        let client = Client::at([10, 0, 0, 1].into());
-        let held =
-            |bytes, may_refuse| ClientBudget::new(client, &memory).hold(answer(bytes), may_refuse);
-        let short: Vec<_> = (0..100).map(|_| held(ANSWER_BYTES_FREE, true)).collect();
+        let client = Client::from_address([10, 0, 0, 1].into());
+        let held = |bytes, may_refuse| {
+            ClientBudget::new(client, &memory).charge_response(response_of_size(bytes), may_refuse)
+        };
+        let short: Vec<_> = (0..100).map(|_| held(RESPONSE_BYTES_FREE, true)).collect();
         assert!(short.iter().all(|answer| answer.status() == StatusCode::OK));
         assert_eq!(held(MOST, true).status(), StatusCode::SERVICE_UNAVAILABLE);
         let changed = held(MOST, false);
         assert_eq!(changed.status(), StatusCode::OK);
-        assert!(memory.claim(Client::at([10, 0, 0, 2].into()), 1).is_err());
+        assert!(memory.claim(Client::from_address([10, 0, 0, 2].into()), 1).is_err());
         drop(changed);
         assert!(memory.claim(client, MOST / 2).is_ok());
     }

@@ -1,4 +1,4 @@
-//! What all other layers use: errors, bodies, JSON, query strings and budgets. It knows no route.
+//! Building blocks for all other layers: errors, bodies, JSON, query strings and budgets. Independent of any route.
 
 pub(crate) mod body;
 pub(crate) mod budget;

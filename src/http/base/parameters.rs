@@ -1,4 +1,4 @@
-//! Parses query strings: that of `GET /export`, and those of operators' routes.
+//! Parses the query strings of `GET /export` and of the admin routes.
 
 use std::str::FromStr;
 
@@ -17,33 +17,33 @@ use super::percent::{percent_decode, percent_decode_bytes};
 pub(crate) enum Format {
     /// `{"entries":[…],"count":n}`; the count comes last, when it is known.
     Json,
-    /// One entry a line.
+    /// One entry per line.
     Ndjson,
-    /// RFC 4180, with a header line. With `escape`, cells that a spreadsheet would execute are escaped. With
-    /// `bom`, a byte order mark comes first: without one, Excel takes the text for another encoding than UTF-8.
+    /// RFC 4180, with a header line. With `escape`, cells that a spreadsheet would execute are escaped. With `bom`, the
+    /// file starts with a byte order mark, which Excel needs to detect UTF-8.
     Csv { escape: bool, bom: bool },
 }
 
 /// The parsed query string of an export.
-pub(crate) struct Parameters {
+pub(crate) struct ExportParameters {
     pub(crate) format: Format,
     pub(crate) filter: Filter,
 }
 
 /// Parses the query string of an export, form-encoded as browsers and `URLSearchParams` do.
 ///
-/// A field may be repeated, for several texts. Other repeated parameters, and unknown ones, are refused. Otherwise an
-/// auditor who mistypes a filter could take the whole log for the filtered part.
-pub(crate) fn parameters(text: &str) -> Result<Parameters> {
+/// A filter field may be repeated, to match several values. Other repeated parameters, and unknown ones, are rejected.
+/// Otherwise an auditor who mistypes a filter could mistake the whole log for the filtered result.
+pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
     let mut filter = Filter::default();
     let names = ["format", "csvEscape", "csvBom", "order", "startTime", "endTime", "details"];
     let fields = Field::ALL.map(Field::name);
     let mut counts = fields.map(|_| 0);
     let [format, csv_escape, csv_bom, order, start_ms, end_ms, details] =
-        named_and_repeated(text, names, &fields, |place, value| {
-            let field = Field::ALL[place];
-            counts[place] += 1;
-            if counts[place] > FILTER_VALUES_MAX {
+        parse_with_repeated(text, names, &fields, |index, value| {
+            let field = Field::ALL[index];
+            counts[index] += 1;
+            if counts[index] > FILTER_VALUES_MAX {
                 let message = format!("{}: at most {FILTER_VALUES_MAX} values", field.name());
                 return Err(Error::invalid_field(message));
             }
@@ -53,7 +53,7 @@ pub(crate) fn parameters(text: &str) -> Result<Parameters> {
                 tenant.to_owned()
             } else {
                 // Altered like the texts of a logged entry.
-                Name::of_bytes(value).text.into_owned()
+                Name::from_bytes(value).text.into_owned()
             };
             filter.texts.entry(field).or_default().insert(text);
             Ok(())
@@ -80,22 +80,27 @@ pub(crate) fn parameters(text: &str) -> Result<Parameters> {
         Some("asc") => Order::Asc,
         Some(_) => return Err(invalid("order must be desc or asc")),
     };
-    filter.start_ms = start_ms.map(|value| time("startTime", &value)).transpose()?;
-    filter.end_ms = end_ms.map(|value| time("endTime", &value)).transpose()?;
+    filter.start_ms = start_ms.map(|value| parse_time_ms("startTime", &value)).transpose()?;
+    filter.end_ms = end_ms.map(|value| parse_time_ms("endTime", &value)).transpose()?;
     if let Some(details) = details {
         filter.details = json::details(details.as_bytes())?;
     }
     filter.validate()?;
-    Ok(Parameters { format, filter })
+    Ok(ExportParameters { format, filter })
 }
 
-/// The values of these parameters in a form-encoded query string. Unknown and repeated parameters are refused.
-pub(crate) fn named<const N: usize>(text: &str, names: [&str; N]) -> Result<[Option<String>; N]> {
-    named_and_repeated(text, names, &[], |_, _| Ok(()))
+/// Returns the values of the parameters `names` in a form-encoded query string. Unknown and repeated parameters are
+/// rejected.
+pub(crate) fn parse_params<const N: usize>(
+    text: &str,
+    names: [&str; N],
+) -> Result<[Option<String>; N]> {
+    parse_with_repeated(text, names, &[], |_, _| Ok(()))
 }
 
-/// The same, with further parameters that may be `repeated`. `add` gets the place of each in that list, and its value.
-fn named_and_repeated<const N: usize>(
+/// Parses a query string like [`parse_params`], but also accepts the parameters in `repeated` any number of times.
+/// Calls `add` with the index in `repeated` and the value of each occurrence.
+fn parse_with_repeated<const N: usize>(
     text: &str,
     names: [&str; N],
     repeated: &[&str],
@@ -106,39 +111,39 @@ fn named_and_repeated<const N: usize>(
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let name = percent_decode(&name.replace('+', " "), "a parameter's name")?;
         let value = value.replace('+', " ");
-        if let Some(place) = repeated.iter().position(|known| *known == name) {
-            add(place, &percent_decode_bytes(&value, &name)?)?;
+        if let Some(index) = repeated.iter().position(|known| *known == name) {
+            add(index, &percent_decode_bytes(&value, &name)?)?;
             continue;
         }
         let value = percent_decode(&value, &name)?;
-        let place = names.iter().position(|known| *known == name);
-        let place =
-            place.ok_or_else(|| match [&names[..], repeated].concat().join(", ").as_str() {
+        let index = names.iter().position(|known| *known == name);
+        let index =
+            index.ok_or_else(|| match [&names[..], repeated].concat().join(", ").as_str() {
                 "" => invalid(format!("unknown parameter {name:?}")),
                 known => invalid(format!("unknown parameter {name:?}; expected one of: {known}")),
             })?;
-        if values[place].replace(value).is_some() {
+        if values[index].replace(value).is_some() {
             return Err(invalid(format!("{name} appears twice")));
         }
     }
     Ok(values)
 }
 
-/// A parameter that is `true` or `false`; by default `false`.
-pub(crate) fn flag(name: &str, text: Option<&str>) -> Result<bool> {
+/// Parses a parameter that is `true` or `false`. The default is `false`.
+pub(crate) fn parse_flag(name: &str, text: Option<&str>) -> Result<bool> {
     text.map_or(Ok(false), str::parse).map_err(|_| invalid(format!("{name} must be true or false")))
 }
 
-/// `limit`: from 1 to `most`.
-pub(crate) fn limit(text: Option<&str>, default: usize, most: usize) -> Result<usize> {
+/// Parses the parameter `limit`, an integer from 1 to `max`.
+pub(crate) fn parse_limit(text: Option<&str>, default: usize, max: usize) -> Result<usize> {
     let Some(text) = text else { return Ok(default) };
     parse_digits::<usize>(text)
-        .filter(|limit| (1..=most).contains(limit))
-        .ok_or_else(|| invalid(format!("limit must be an integer from 1 to {most}")))
+        .filter(|limit| (1..=max).contains(limit))
+        .ok_or_else(|| invalid(format!("limit must be an integer from 1 to {max}")))
 }
 
-/// A time in ms since the Unix epoch.
-pub(crate) fn time(name: &str, value: &str) -> Result<u64> {
+/// Parses a parameter that is a time in ms since the Unix epoch.
+pub(crate) fn parse_time_ms(name: &str, value: &str) -> Result<u64> {
     parse_digits::<u64>(value)
         .filter(|ms| *ms <= TIME_MS_MAX)
         .ok_or_else(|| invalid(format!("{name} must be an integer from 0 to {TIME_MS_MAX}, in ms")))
@@ -150,8 +155,8 @@ fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
 }
 
 /// Checks that a text from a path or a query string is a valid [`bounded::Name`].
-pub(crate) fn check_name(what: &str, text: &str) -> Result<()> {
-    bounded::Name::check(text).map_err(|why| Error::invalid_field(format!("{what}: {why}")))
+pub(crate) fn check_name(label: &str, text: &str) -> Result<()> {
+    bounded::Name::check(text).map_err(|why| Error::invalid_field(format!("{label}: {why}")))
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
@@ -166,7 +171,7 @@ mod tests {
     fn parameters_are_read_as_forms_write_them() {
         let text = "format=csv&csvEscape=none&csvBom=true&startTime=1&endTime=2&order=asc\
                     &type=a+b&action=c%2Bd&userId=%C3%A9&ip=::1";
-        let Parameters { format, filter } = parameters(text).unwrap();
+        let ExportParameters { format, filter } = parse_export(text).unwrap();
         assert_eq!(format, Format::Csv { escape: false, bom: true });
         assert_eq!((filter.start_ms, filter.end_ms), (Some(1), Some(2)));
         assert!(matches!(filter.order, Order::Asc));
@@ -174,7 +179,7 @@ mod tests {
         assert!(filter.texts[&Field::Action].contains("c+d"));
         assert!(filter.texts[&Field::UserId].contains("é"));
         assert!(filter.texts[&Field::Ip].contains("::1"));
-        let Parameters { format, filter } = parameters("").unwrap();
+        let ExportParameters { format, filter } = parse_export("").unwrap();
         assert_eq!(format, Format::Json);
         assert!(matches!(filter.order, Order::Desc));
         assert!(filter.start_ms.is_none() && filter.texts.is_empty());
@@ -183,7 +188,7 @@ mod tests {
     #[test]
     fn filters_become_what_entries_texts_have_become() {
         let text = "userId=mallory%0A&ip=M%FCller&type=a%5Cb&action=%7F";
-        let Parameters { filter, .. } = parameters(text).unwrap();
+        let ExportParameters { filter, .. } = parse_export(text).unwrap();
         assert!(filter.texts[&Field::UserId].contains(r"mallory\u000a"));
         assert!(filter.texts[&Field::Ip].contains("Müller"));
         assert!(filter.texts[&Field::Type].contains(r"a\b"));
@@ -192,20 +197,20 @@ mod tests {
 
     #[test]
     fn named_parameters_are_known_and_there_once() {
-        let [a, b] = named("b=%25+c&", ["a", "b"]).unwrap();
+        let [a, b] = parse_params("b=%25+c&", ["a", "b"]).unwrap();
         assert_eq!((a, b.as_deref()), (None, Some("% c")));
         for text in ["c=1", "a=1&a=1", "a=%", "%zz=1"] {
-            assert!(named(text, ["a", "b"]).is_err(), "{text}");
+            assert!(parse_params(text, ["a", "b"]).is_err(), "{text}");
         }
-        assert_eq!(limit(None, 7, 9).unwrap(), 7);
-        assert_eq!(limit(Some("9"), 7, 9).unwrap(), 9);
+        assert_eq!(parse_limit(None, 7, 9).unwrap(), 7);
+        assert_eq!(parse_limit(Some("9"), 7, 9).unwrap(), 9);
         for text in ["", "0", "10", "-1", "+1", "1.0", "99999999999999999999999"] {
-            assert!(limit(Some(text), 7, 9).is_err(), "{text}");
+            assert!(parse_limit(Some(text), 7, 9).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn parameters_that_mean_nothing_are_refused() {
+    fn invalid_parameters_are_rejected() {
         for text in [
             "typ=a",
             "limit=1",
@@ -225,7 +230,7 @@ mod tests {
             "ip=%",
             &"ip=&".repeat(FILTER_VALUES_MAX + 1),
         ] {
-            assert!(parameters(text).is_err(), "{text}");
+            assert!(parse_export(text).is_err(), "{text}");
         }
     }
 }

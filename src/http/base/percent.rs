@@ -2,20 +2,20 @@
 
 use tallykeep_primitives::error::{Code, Error, Result};
 
-/// Decodes `%XX`; `what` names the text in an error.
+/// Decodes `%XX` escapes. `label` names the text in errors.
 ///
 /// # Errors
-/// [`Code::InvalidEncoding`] if an escape is broken or the bytes are not UTF-8.
-pub(crate) fn percent_decode(text: &str, what: &str) -> Result<String> {
-    String::from_utf8(percent_decode_bytes(text, what)?).map_err(|_| badly_encoded(what))
+/// [`Code::InvalidEncoding`] if an escape is malformed or the result is not UTF-8.
+pub(crate) fn percent_decode(text: &str, label: &str) -> Result<String> {
+    String::from_utf8(percent_decode_bytes(text, label)?).map_err(|_| encoding_error(label))
 }
 
-/// The same, but the bytes need not be UTF-8.
+/// Decodes `%XX` escapes into bytes, which need not be UTF-8. `label` names the text in errors.
 ///
 /// # Errors
-/// [`Code::InvalidEncoding`] if an escape is broken.
-pub(super) fn percent_decode_bytes(text: &str, what: &str) -> Result<Vec<u8>> {
-    let broken = || badly_encoded(what);
+/// [`Code::InvalidEncoding`] if an escape is malformed.
+pub(super) fn percent_decode_bytes(text: &str, label: &str) -> Result<Vec<u8>> {
+    let broken = || encoding_error(label);
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&byte, behind)) = rest.split_first() {
@@ -31,8 +31,8 @@ pub(super) fn percent_decode_bytes(text: &str, what: &str) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn badly_encoded(what: &str) -> Error {
-    Error::new(Code::InvalidEncoding, format!("{what} is not percent-encoded UTF-8"))
+fn encoding_error(label: &str) -> Error {
+    Error::new(Code::InvalidEncoding, format!("{label} is not percent-encoded UTF-8"))
 }
 
 #[cfg(test)]

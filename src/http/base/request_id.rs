@@ -1,8 +1,8 @@
-//! `X-Request-Id`: connects a request with its answer, log lines, tail events and entries of the admin audit log.
+//! `X-Request-Id`: correlates a request with its response, log lines, tail events and admin audit log entries.
 //!
-//! A client may send its own id. Without one, or if it cannot be used everywhere, the request gets a new, unique id.
-//! That is made without a system call, because every request waits for it. While a request is handled, its id is stored
-//! in its task ([`current`]), because errors are made far away from the request.
+//! A client may send its own id. If it sends none, or an invalid one, the node generates a unique id. This needs no
+//! system call, because it is on every request's critical path. While a request is handled, its id is task-local
+//! ([`current`]), because errors are created in code that has no access to the request.
 
 use std::future::Future;
 
@@ -12,7 +12,7 @@ use tallykeep_trace::TraceId;
 
 use crate::bounds::REQUEST_ID_BYTES_MAX;
 
-/// The header, of requests and of answers.
+/// The name of the request id header, in requests and responses.
 pub(crate) const HEADER: HeaderName = HeaderName::from_static("x-request-id");
 
 tokio::task_local! {
@@ -23,42 +23,42 @@ tokio::task_local! {
 #[derive(Clone, Debug)]
 pub(crate) struct RequestId {
     value: HeaderValue,
-    /// The trace id that it was made from. `None` if the client sent the id.
+    /// The trace id from which the id was generated. `None` if the client sent the id.
     own: Option<TraceId>,
 }
 
 impl RequestId {
-    /// The client's id if the headers have a valid one, and a new one otherwise.
-    pub(crate) fn of(headers: &HeaderMap) -> Self {
+    /// Returns the client's id if the headers contain a valid one. Otherwise generates a new id.
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
         let mut sent = headers.get_all(HEADER).iter();
         match (sent.next(), sent.next()) {
-            (Some(value), None) if is_sane(value.as_bytes()) => {
+            (Some(value), None) if is_valid_id(value.as_bytes()) => {
                 Self { value: value.clone(), own: None }
             }
             _ => Self::new(),
         }
     }
 
-    /// A new, unique id: 32 hexadecimal digits. A trace that begins with the request has the same id.
+    /// Generates a unique id of 32 hexadecimal digits. A trace that starts with the request uses the same id.
     pub(crate) fn new() -> Self {
         let own = TraceId::unique();
         let value =
-            HeaderValue::from_bytes(&own.digits()).expect("digits are a valid header value");
+            HeaderValue::from_bytes(&own.to_hex()).expect("digits are a valid header value");
         Self { value, own: Some(own) }
     }
 
-    /// The id as text.
-    pub(crate) fn text(&self) -> &str {
+    /// Returns the id as a string.
+    pub(crate) fn as_str(&self) -> &str {
         self.value.to_str().expect("the id was validated or generated")
     }
 
-    /// The id as a header's value.
+    /// Converts the id into a header value.
     pub(crate) fn into_value(self) -> HeaderValue {
         self.value
     }
 
-    /// The trace id that it was made from. `None` if the client sent the id.
-    pub(crate) fn own(&self) -> Option<TraceId> {
+    /// Returns the trace id from which the id was generated, or `None` if the client sent the id.
+    pub(crate) fn trace_id(&self) -> Option<TraceId> {
         self.own
     }
 
@@ -69,11 +69,11 @@ impl RequestId {
 }
 
 /// Whether a client's id can be used in headers, log lines and audit entries.
-fn is_sane(value: &[u8]) -> bool {
+fn is_valid_id(value: &[u8]) -> bool {
     (1..=REQUEST_ID_BYTES_MAX).contains(&value.len()) && value.iter().all(u8::is_ascii_graphic)
 }
 
-/// The id of the request that this task answers; `None` outside of requests.
+/// Returns the id of the request that this task is handling, or `None` outside of a request.
 pub(crate) fn current() -> Option<RequestId> {
     CURRENT.try_with(RequestId::clone).ok()
 }
@@ -88,7 +88,7 @@ mod tests {
         for (name, value) in values.iter().map(value) {
             headers.append(name, value);
         }
-        RequestId::of(&headers)
+        RequestId::from_headers(&headers)
     }
 
     #[test]
@@ -96,23 +96,23 @@ mod tests {
         let longest = "x".repeat(REQUEST_ID_BYTES_MAX);
         for good in ["1", "01a208b0-f7c2-7000", "a/b:c=\"d\"\\<e>", &longest] {
             let id = of(&[good.as_bytes()]);
-            assert_eq!((id.text(), id.own()), (good, None));
+            assert_eq!((id.as_str(), id.trace_id()), (good, None));
         }
         let too_long = format!("{longest}x");
         let bad: [&[&[u8]]; 6] =
             [&[], &[b""], &[b"a b"], &["é".as_bytes()], &[b"a", b"b"], &[too_long.as_bytes()]];
         for bad in bad {
             let id = of(bad);
-            assert_eq!(id.text().len(), 32, "{bad:?}");
-            assert_eq!(id.text(), id.own().unwrap().to_string());
+            assert_eq!(id.as_str().len(), 32, "{bad:?}");
+            assert_eq!(id.as_str(), id.trace_id().unwrap().to_string());
         }
-        assert_ne!(RequestId::new().text(), RequestId::new().text());
+        assert_ne!(RequestId::new().as_str(), RequestId::new().as_str());
     }
 
     #[tokio::test]
     async fn the_current_id_is_that_of_the_request_alone() {
         assert!(current().is_none());
-        let text = || current().map(|id| id.text().to_owned());
+        let text = || current().map(|id| id.as_str().to_owned());
         let inner = of(&[b"inner"]).scope(async { text() });
         let outer = of(&[b"outer"]).scope(async { (text(), inner.await, text()) });
         let told = |text: &str| Some(text.to_owned());

@@ -1,4 +1,4 @@
-//! Successful answers.
+//! Builds successful responses.
 
 use axum::body::Body;
 use axum::http::HeaderValue;
@@ -9,23 +9,23 @@ use serde::Serialize;
 
 use tallykeep_primitives::error::{Error, Result};
 
-/// A 200 with a JSON body.
+/// Builds a 200 response with `body` serialized as JSON.
 pub(crate) fn json_response(body: &impl Serialize) -> Response {
-    // Most answers are to checks, and are shorter.
+    // Most responses are for checks, and fit into this capacity.
     let mut json = Vec::with_capacity(128);
     serde_json::to_writer(&mut json, body).expect("a body of the API serializes to JSON");
-    response_of(json)
+    raw_json_response(json)
 }
 
-/// A 200 whose body is already JSON.
-pub(crate) fn response_of(json: impl Into<Body>) -> Response {
+/// Builds a 200 response from a body that is already JSON.
+pub(crate) fn raw_json_response(json: impl Into<Body>) -> Response {
     let mut response = Response::new(json.into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
-/// `2021-10-18T12:00:00.000Z`.
-pub(crate) fn iso(ms: u64) -> Result<String> {
+/// Formats ms since the Unix epoch as `2021-10-18T12:00:00.000Z`.
+pub(crate) fn iso_time(ms: u64) -> Result<String> {
     i64::try_from(ms)
         .ok()
         .and_then(DateTime::from_timestamp_millis)

@@ -1,9 +1,9 @@
-//! A body that a thread writes in pieces.
+//! A response body that a thread writes in chunks.
 //!
-//! The pieces go through a short queue, so memory use is constant, however long the body and however slow the client.
-//! The thread waits for the client only for a limited time, and the client has to read at a minimum rate, because the
-//! thread holds a snapshot, and a place that other clients need. A body that is given up ends in an error, which breaks
-//! off the answer, so that it never looks complete.
+//! The chunks pass through a short queue, so memory use is constant, however large the body and however slow the
+//! client. The thread waits for the client only for a limited time, and the client must read at a minimum rate, because
+//! the thread occupies a snapshot and a slot that other clients need. An abandoned body ends in an error, which aborts
+//! the response, so that it never appears complete.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -25,7 +25,8 @@ use tallykeep_runtime::background;
 use super::error::Problem;
 use crate::bounds::{STREAM_BYTES_PER_SECOND_MIN, STREAM_QUEUE_MAX};
 
-/// A client that notices if a body is cut off. With HTTP/1.0, the end of the connection is the end of the body.
+/// An extractor that rejects HTTP/1.0 clients. They cannot detect a truncated body, because the end of the connection
+/// marks the end of the body.
 pub(crate) struct DetectsTruncation;
 
 impl<S: Send + Sync> FromRequestParts<S> for DetectsTruncation {
@@ -42,28 +43,29 @@ impl<S: Send + Sync> FromRequestParts<S> for DetectsTruncation {
 }
 
 /// A message from the thread to the response.
-enum Piece {
+enum StreamMessage {
     Bytes(Bytes),
-    /// The body is complete. Without this, it ends in an error.
+    /// The body is complete. Without this message, the body ends in an error.
     End,
 }
 
-/// The thread's end of the queue.
-pub(crate) struct Pieces {
-    sender: mpsc::Sender<Piece>,
-    pace: Pace,
+/// Sends chunks from the writing thread to the response body.
+pub(crate) struct ChunkSender {
+    sender: mpsc::Sender<StreamMessage>,
+    pace: WaitBudget,
 }
 
-/// How long the thread still waits for its client: [`STREAM_STALL_TIMEOUT`] at most. The bytes that the client
-/// reads extend that time, at [`STREAM_BYTES_PER_SECOND_MIN`].
-struct Pace {
-    most: Duration,
+/// The time that the thread may still wait for its client: at most [`STREAM_STALL_TIMEOUT`]. Each byte that the client
+/// reads extends the time, at the rate [`STREAM_BYTES_PER_SECOND_MIN`].
+struct WaitBudget {
+    max: Duration,
     left: Duration,
     bytes_per_second: f64,
 }
 
-/// The body that `write` sends. If `write` returns before [`Pieces::end`], the body ends in an error.
-pub(crate) fn body(write: impl FnOnce(Pieces) + Send + 'static) -> Body {
+/// Runs `write` on a new thread, and returns the body that it streams. If `write` returns before calling
+/// [`ChunkSender::finish`], the body ends in an error.
+pub(crate) fn spawn_body(write: impl FnOnce(ChunkSender) + Send + 'static) -> Body {
     let (pieces, body) = queue(STREAM_STALL_TIMEOUT, STREAM_BYTES_PER_SECOND_MIN);
     let runtime = Handle::current();
     background::spawn("http-stream", move || {
@@ -73,37 +75,37 @@ pub(crate) fn body(write: impl FnOnce(Pieces) + Send + 'static) -> Body {
     body
 }
 
-/// A bounded queue and the body that is its other end.
-fn queue(most: Duration, bytes_per_second: u32) -> (Pieces, Body) {
+/// Creates a bounded queue, and returns its sender and the body that reads from it.
+fn queue(most: Duration, bytes_per_second: u32) -> (ChunkSender, Body) {
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
     let pieces = stream::unfold(Some(receiver), |receiver| async {
         let mut receiver = receiver?;
         match receiver.recv().await {
-            Some(Piece::Bytes(bytes)) => Some((Ok(bytes), Some(receiver))),
-            Some(Piece::End) => None,
+            Some(StreamMessage::Bytes(bytes)) => Some((Ok(bytes), Some(receiver))),
+            Some(StreamMessage::End) => None,
             None => Some((Err(io::Error::other("the body was cut off")), None)),
         }
     });
     // Compression polls once more after the end, which not every stream supports.
-    let pace = Pace { most, left: most, bytes_per_second: bytes_per_second.into() };
-    (Pieces { sender, pace }, Body::from_stream(pieces.fuse()))
+    let pace = WaitBudget { max: most, left: most, bytes_per_second: bytes_per_second.into() };
+    (ChunkSender { sender, pace }, Body::from_stream(pieces.fuse()))
 }
 
-impl Pieces {
-    /// Sends some bytes. Waits for the client while the queue is full. Blocks.
+impl ChunkSender {
+    /// Sends a chunk. Blocks while the queue is full.
     ///
     /// # Errors
     /// If the client has disconnected, or reads too slowly.
     pub(crate) fn send(&mut self, bytes: Vec<u8>) -> io::Result<()> {
-        self.push(bytes.len(), Piece::Bytes(bytes.into()))
+        self.push(bytes.len(), StreamMessage::Bytes(bytes.into()))
     }
 
     /// Marks the body as complete.
     ///
     /// # Errors
-    /// As [`Self::send`].
-    pub(crate) fn end(&mut self) -> io::Result<()> {
-        self.push(0, Piece::End)
+    /// See [`Self::send`].
+    pub(crate) fn finish(&mut self) -> io::Result<()> {
+        self.push(0, StreamMessage::End)
     }
 
     /// Fails if the client has disconnected.
@@ -114,13 +116,13 @@ impl Pieces {
         }
     }
 
-    fn push(&mut self, bytes: usize, piece: Piece) -> io::Result<()> {
+    fn push(&mut self, bytes: usize, piece: StreamMessage) -> io::Result<()> {
         let began = Instant::now();
         let sent = Handle::current()
             .block_on(async { timeout(self.pace.left, self.sender.send(piece)).await });
         match sent {
             Ok(Ok(())) => {
-                self.pace.took(bytes, began.elapsed());
+                self.pace.record_send(bytes, began.elapsed());
                 Ok(())
             }
             Ok(Err(_)) => Err(io::Error::other(ClientError::Disconnected)),
@@ -140,15 +142,15 @@ pub(crate) enum ClientError {
 
 impl ClientError {
     /// Returns the client's error that `error` carries, or `None` if this node has failed.
-    pub(crate) fn of(error: &io::Error) -> Option<&Self> {
+    pub(crate) fn from_io(error: &io::Error) -> Option<&Self> {
         error.get_ref()?.downcast_ref()
     }
 }
 
-impl Pace {
-    fn took(&mut self, bytes: usize, waited: Duration) {
+impl WaitBudget {
+    fn record_send(&mut self, bytes: usize, waited: Duration) {
         let earned = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second);
-        self.left = (self.left.saturating_sub(waited) + earned).min(self.most);
+        self.left = (self.left.saturating_sub(waited) + earned).min(self.max);
     }
 }
 
@@ -172,8 +174,8 @@ mod tests {
         }
     }
 
-    /// How many pieces of an endless body a client gets that reads 1,000 bytes every 20 ms.
-    async fn taken_at(bytes_per_second: u32) -> usize {
+    /// Returns the number of chunks of an endless body that a client receives if it reads 1,000 bytes every 20 ms.
+    async fn chunks_received(bytes_per_second: u32) -> usize {
         let (mut pieces, body) = queue(Duration::from_millis(200), bytes_per_second);
         let sending = spawn_blocking(move || while pieces.send(vec![b'x'; 1000]).is_ok() {});
         let mut body = body.into_data_stream();
@@ -191,7 +193,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_takes_next_to_nothing_is_cut_off() {
-        let (slow, fast) = tokio::join!(taken_at(1_000_000), taken_at(1_000));
+        let (slow, fast) = tokio::join!(chunks_received(1_000_000), chunks_received(1_000));
         assert!(slow < 50, "{slow} pieces at a twentieth of the rate that is asked for");
         assert_eq!(fast, 50, "at fifty times the rate");
     }

@@ -1,4 +1,4 @@
-//! Answers that are the same for all clients while the node runs, with entity tags for caches.
+//! Responses that are constant while the node runs, with entity tags for caches.
 
 use axum::body::Body;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
@@ -7,15 +7,15 @@ use axum::response::Response;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-/// A body with its entity tag, made once.
+/// A constant response body with its precomputed entity tag.
 #[derive(Clone)]
-pub(crate) struct Tagged {
+pub(crate) struct StaticBody {
     body: Bytes,
     content_type: &'static str,
     etag: HeaderValue,
 }
 
-impl Tagged {
+impl StaticBody {
     pub(crate) fn new(body: impl Into<Bytes>, content_type: &'static str) -> Self {
         let body = body.into();
         let hash = hex::encode(&Sha256::digest(&body)[..16]);
@@ -23,10 +23,10 @@ impl Tagged {
         Self { body, content_type, etag }
     }
 
-    /// The body, or 304 if the client has it already. Clients may cache it, but have to revalidate it each time.
-    pub(crate) fn answer(&self, headers: &HeaderMap) -> Response {
+    /// Returns the body, or 304 if the client has cached it. Clients must revalidate their copy on each use.
+    pub(crate) fn respond(&self, headers: &HeaderMap) -> Response {
         let mut response = Response::new(Body::empty());
-        if headers.get_all(IF_NONE_MATCH).iter().any(|value| self.is_among(value)) {
+        if headers.get_all(IF_NONE_MATCH).iter().any(|value| self.matches_etag(value)) {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
         } else {
             *response.body_mut() = Body::from(self.body.clone());
@@ -38,8 +38,9 @@ impl Tagged {
         response
     }
 
-    /// Whether `If-None-Match` names this body (RFC 9110, section 13.1.2). The body's tag has no comma.
-    fn is_among(&self, value: &HeaderValue) -> bool {
+    /// Returns true if an `If-None-Match` value matches this body's tag (RFC 9110, section 13.1.2). The tag contains no
+    /// comma.
+    fn matches_etag(&self, value: &HeaderValue) -> bool {
         let tags = value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
         tags.map(|tag| tag.strip_prefix(b"W/").unwrap_or(tag))
             .any(|tag| tag == b"*" || tag == self.etag.as_bytes())

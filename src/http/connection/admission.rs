@@ -12,29 +12,29 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_tls::ClientTls;
 
-use super::limits::{Admission, Connections};
+use super::limits::{ConnectionLimits, ConnectionPermit};
 use super::protocol::Server;
 use crate::base::budget::{Budget, Claim, Client};
 use crate::base::error;
 
-/// A node that was full counts as full until more than this part (1/n) of its connections is free. Otherwise it would
-/// be full again with the next client, and log that each time.
-const FREE_AGAIN: usize = 16;
+/// A node that reached its connection limit counts as full until more than this fraction (1/n) of its connections is
+/// free. Otherwise it would be full again with the next client, and log that each time.
+const RECOVERY_DIVISOR: usize = 16;
 
-/// The least time between two log lines about addresses that have reached their connection limit.
+/// Minimum time between two log lines about addresses that have reached their connection limit.
 const ADDRESS_LINE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Accepts connections, up to the limits.
 pub(super) struct Acceptor {
     free: Arc<Semaphore>,
-    /// The connections of the addresses that are limited.
-    places: Arc<Budget>,
-    /// Whether connections are being refused. This is logged when it begins.
+    /// Divides the connections between the addresses that are limited.
+    address_budget: Arc<Budget>,
+    /// Whether connections are being rejected. Only the first rejection is logged.
     full: bool,
     /// Throttles the log lines about addresses with too many connections.
     address_lines: LogThrottle,
     pub(super) connections: JoinSet<()>,
-    /// Without it, connections are not encrypted.
+    /// `None` if connections are not encrypted.
     tls: Option<Arc<ClientTls>>,
     server: Arc<Server>,
 }
@@ -45,7 +45,7 @@ impl Acceptor {
         let max = server.bounds.connections.max;
         Self {
             free: Arc::new(Semaphore::new(max)),
-            places: Budget::new("connections", max),
+            address_budget: Budget::new("connections", max),
             full: false,
             address_lines: LogThrottle::new(1, ADDRESS_LINE_INTERVAL),
             connections: JoinSet::new(),
@@ -54,71 +54,74 @@ impl Acceptor {
         }
     }
 
-    /// Serves a connection, or refuses it.
+    /// Spawns a task that serves the connection, or rejects the connection if a limit is reached.
     pub(super) fn admit(&mut self, stream: TcpStream, from: SocketAddr) {
         let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() else {
             if !self.full {
                 let max = self.connections.len();
-                tracing::warn!("connection limit of {max} reached: refusing more");
+                tracing::warn!("connection limit of {max} reached: rejecting new connections");
             }
             self.full = true;
             metrics().http_refused_connections.inc();
-            self.refuse(&stream, false);
+            self.reject(&stream, false);
             return;
         };
-        if self.free.available_permits() > self.server.bounds.connections.max / FREE_AGAIN {
+        if self.free.available_permits() > self.server.bounds.connections.max / RECOVERY_DIVISOR {
             self.full = false;
         }
         // A dual-stack listener reports an IPv4 address as an IPv4-mapped IPv6 address.
         let from = from.ip().to_canonical();
-        let Ok(place) = self.place(from) else {
-            self.refuse(&stream, true);
+        let Ok(place) = self.claim_slot(from) else {
+            self.reject(&stream, true);
             return;
         };
-        let admission = Admission { _permit: permit, _place: place };
+        let admission = ConnectionPermit { _permit: permit, _place: place };
         let server = Arc::clone(&self.server);
         match &self.tls {
-            None => self.connections.spawn(server.plain(stream, from, admission)),
+            None => self.connections.spawn(server.serve_plain(stream, from, admission)),
             Some(tls) => {
-                self.connections.spawn(server.secure(stream, from, Arc::clone(tls), admission))
+                self.connections.spawn(server.serve_tls(stream, from, Arc::clone(tls), admission))
             }
         };
     }
 
-    /// Claims one of the connections of an address, if the address is limited. Fails if it has reached its limit.
-    fn place(&mut self, from: IpAddr) -> Result<Option<Arc<Claim>>, ()> {
+    /// Claims a connection slot for an address. Returns `None` if the address is exempt, and fails if it has reached
+    /// its limit.
+    fn claim_slot(&mut self, from: IpAddr) -> Result<Option<Arc<Claim>>, ()> {
         if !(self.server.bounds.shares)(from) {
             return Ok(None);
         }
-        let client = Client::at(from);
-        let Connections { max, max_per_address } = self.server.bounds.connections;
-        if self.places.held_by(client) < max_per_address.unwrap_or(max)
-            && let Ok(place) = self.places.claim(client, 1)
+        let client = Client::from_address(from);
+        let ConnectionLimits { max, max_per_address } = self.server.bounds.connections;
+        if self.address_budget.used_by(client) < max_per_address.unwrap_or(max)
+            && let Ok(place) = self.address_budget.claim(client, 1)
         {
             return Ok(Some(place));
         }
         metrics().http_address_refused_connections.inc();
         if self.address_lines.allow().is_some() {
-            tracing::warn!("{from} has reached the connection limit of one address: refusing more");
+            tracing::warn!(
+                "{from} has reached the connection limit of one address: rejecting new connections"
+            );
         }
         Err(())
     }
 
-    /// Tells the client the reason, if the connection is not over TLS and its socket accepts the answer at once.
-    fn refuse(&self, stream: &TcpStream, is_of_address: bool) {
+    /// Sends a 503 response, if the connection does not use TLS and the socket accepts it without blocking.
+    fn reject(&self, stream: &TcpStream, is_per_address: bool) {
         if self.tls.is_none() {
-            let _ = stream.try_write(&error::too_many_connections(is_of_address));
+            let _ = stream.try_write(&error::too_many_connections(is_per_address));
         }
     }
 
     /// Updates the metric of open connections.
-    pub(super) fn count(&self) {
+    pub(super) fn update_gauge(&self) {
         metrics().http_connections.set(i64::try_from(self.connections.len()).unwrap_or(i64::MAX));
     }
 
-    /// Closes `listener`, but first accepts the connections in its backlog, which may have sent requests. This asks the
-    /// system directly, because the runtime's knowledge of the backlog may be out of date.
-    pub(super) fn admit_waiting(&mut self, listener: TcpListener) {
+    /// Closes `listener`, but first accepts the connections in its backlog, which may have sent requests. Calls the OS
+    /// directly, because the runtime's readiness information may be stale.
+    pub(super) fn drain_backlog(&mut self, listener: TcpListener) {
         let Ok(listener) = listener.into_std() else { return };
         while let Ok((stream, from)) = listener.accept() {
             let stream = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));

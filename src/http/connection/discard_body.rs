@@ -1,12 +1,12 @@
-//! Discards the unread rest of a request's body when the answer is ready. There is one if the request was refused by
-//! its head, or its route needs no body.
+//! Discards the unread remainder of a request's body once the response is ready. A remainder exists if the request was
+//! rejected based on its head, or if its route needs no body.
 //!
-//! A short rest that arrives soon is read and discarded before the answer is sent. Otherwise:
+//! A short remainder that arrives promptly is read and discarded before the response is sent. Otherwise:
 //!
-//! - HTTP/1.1 has the next request behind that body, so the connection has to be closed. The answer must say so
-//!   (`Connection: close`), or the client's next request on it fails.
-//! - HTTP/2 resets the stream after the answer, with no error (RFC 9113, section 8.1). Some clients, such as curl 7.88
-//!   of Debian 12, treat that as a failure and do not show the answer.
+//! - In HTTP/1.1 the next request follows the body, so the connection must be closed. The response must announce this
+//!   (`Connection: close`), or the client's next request on the connection fails.
+//! - HTTP/2 resets the stream after the response, with no error (RFC 9113, section 8.1). Some clients, such as curl
+//!   7.88 of Debian 12, treat that as a failure and do not show the response.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -22,35 +22,35 @@ use tokio::time::timeout;
 
 use crate::bounds::{CLIENT_LINGER_TIMEOUT, CLIENT_UNREAD_BYTES_MAX};
 
-/// A body that hands its unread rest to [`Unread`] when it is dropped.
-struct Lent {
+/// A request body that passes its unread remainder to [`UnreadBody`] when dropped.
+struct LentBody {
     /// Present until the drop.
     body: Option<Incoming>,
     back: Option<oneshot::Sender<Incoming>>,
 }
 
-/// Gets the unread rest of a body when its reader drops it.
-pub(super) struct Unread {
+/// Receives the unread remainder of a body when its reader drops it.
+pub(super) struct UnreadBody {
     /// `None` if the body was empty from the start.
     left: Option<oneshot::Receiver<Incoming>>,
-    /// The client sends its body only after `100 Continue`, and reading the body would send that.
+    /// Whether the client waits for `100 Continue` before sending the body. Reading the body would send that status.
     waits: bool,
 }
 
 /// Lends a request's body to the request's handler.
-pub(super) fn lend(request: hyper::Request<Incoming>) -> (Request, Unread) {
+pub(super) fn lend(request: hyper::Request<Incoming>) -> (Request, UnreadBody) {
     let waits = request.version() < Version::HTTP_2 && request.headers().contains_key(EXPECT);
     if request.body().is_end_stream() {
-        return (request.map(|_| Body::empty()), Unread { left: None, waits });
+        return (request.map(|_| Body::empty()), UnreadBody { left: None, waits });
     }
     let (back, returned) = oneshot::channel();
-    let request = request.map(|body| Body::new(Lent { body: Some(body), back: Some(back) }));
-    (request, Unread { left: Some(returned), waits })
+    let request = request.map(|body| Body::new(LentBody { body: Some(body), back: Some(back) }));
+    (request, UnreadBody { left: Some(returned), waits })
 }
 
-impl Unread {
-    /// Reads and discards the unread rest. The body's reader must have dropped it. Returns false if something remains:
-    /// it is too long, arrives too slowly, or waits for `100 Continue`.
+impl UnreadBody {
+    /// Reads and discards the unread remainder, after the reader has dropped the body. Returns false if bytes remain:
+    /// the body is too long, arrives too slowly, or waits for `100 Continue`.
     pub(super) async fn discard(self) -> bool {
         match self.left.and_then(|mut left| left.try_recv().ok()) {
             None => true,
@@ -73,11 +73,11 @@ async fn discard(rest: Incoming) -> bool {
         }
         true
     };
-    // A client that sends too much or nothing at all still gets its answer.
+    // A client that sends too much, or nothing at all, still gets its response.
     timeout(CLIENT_LINGER_TIMEOUT, to_the_end).await.unwrap_or(false)
 }
 
-impl HttpBody for Lent {
+impl HttpBody for LentBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -100,7 +100,7 @@ impl HttpBody for Lent {
     }
 }
 
-impl Drop for Lent {
+impl Drop for LentBody {
     fn drop(&mut self) {
         let unread = self.body.take().filter(|body| !body.is_end_stream());
         if let (Some(body), Some(back)) = (unread, self.back.take()) {

@@ -12,25 +12,25 @@ use crate::bounds::{
     CLIENT_STALL_TIMEOUT,
 };
 
-/// How many client connections a node accepts.
+/// Limits on the number of client connections of a node.
 #[derive(Clone, Copy, Debug)]
-pub struct Connections {
-    /// From all addresses together.
+pub struct ConnectionLimits {
+    /// Maximum number of connections from all addresses together.
     pub max: usize,
-    /// From one address, if that is less than its share.
+    /// Maximum number of connections from one address. Applies only if it is less than the address's fair share.
     pub max_per_address: Option<usize>,
 }
 
-/// What a connection holds while it is open.
-pub(super) struct Admission {
+/// The permits that a connection keeps while it is open.
+pub(super) struct ConnectionPermit {
     pub(super) _permit: OwnedSemaphorePermit,
     pub(super) _place: Option<Arc<Claim>>,
 }
 
-/// The limits for which tests have their own values.
-pub(super) struct Bounds {
-    pub(super) connections: Connections,
-    /// Whether the connections of an address are limited.
+/// Connection limits and timeouts. Tests override them.
+pub(super) struct ServerOptions {
+    pub(super) connections: ConnectionLimits,
+    /// Returns true if the per-address limit applies to an address.
     pub(super) shares: fn(IpAddr) -> bool,
     /// How long a TLS handshake may take.
     pub(super) handshake: Duration,
@@ -43,11 +43,11 @@ pub(super) struct Bounds {
     pub(super) stall: Duration,
 }
 
-impl Bounds {
-    pub(super) fn of(connections: Connections) -> Self {
+impl ServerOptions {
+    pub(super) fn new(connections: ConnectionLimits) -> Self {
         Self {
             connections,
-            shares: has_a_share,
+            shares: is_limited_address,
             handshake: CLIENT_HANDSHAKE_TIMEOUT,
             first_request: CLIENT_FIRST_REQUEST_TIMEOUT,
             idle: CLIENT_IDLE_TIMEOUT,
@@ -56,8 +56,8 @@ impl Bounds {
     }
 }
 
-/// Whether an address has a limit. This machine itself has none: its connections usually come from a proxy, and a local
-/// attacker has better ways to harm the node.
-pub(super) fn has_a_share(address: IpAddr) -> bool {
+/// Returns true if the per-address limit applies. Loopback addresses are exempt: their connections usually come from a
+/// proxy, and a local attacker has better ways to harm the node.
+pub(super) fn is_limited_address(address: IpAddr) -> bool {
     !address.is_loopback()
 }

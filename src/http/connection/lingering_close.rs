@@ -1,8 +1,8 @@
-//! Closes connections so that clients read a clean end and not an error, and gives up on clients that stop reading.
+//! Closes connections so that clients read a clean EOF instead of an error, and disconnects clients that stop reading.
 //!
-//! If a socket is closed while bytes from the client are unread or still on their way, the system answers them with a
-//! reset. A reset discards what the client has not read yet. So only the writing half is closed at first, and the other
-//! half is read until the client has closed its own (RFC 9112, section 9.6).
+//! If a socket is closed while bytes from the client are unread or in transit, the OS responds with a reset. A reset
+//! discards what the client has not read yet. So only the write half is closed at first, and the read half is drained
+//! until the client closes its side (RFC 9112, section 9.6).
 
 use std::io;
 use std::pin::Pin;
@@ -16,22 +16,25 @@ use tokio::time::{Sleep, sleep, timeout};
 
 use crate::bounds::CLIENT_LINGER_TIMEOUT;
 
-/// A stream that returns to its lender when its user drops it.
-pub(super) struct Lent {
+/// A TCP stream that is sent back to its owner when dropped, and whose writes time out.
+pub(super) struct LentStream {
     /// Present until the drop.
     stream: Option<TcpStream>,
     back: Option<oneshot::Sender<TcpStream>>,
     /// How long the client may read nothing while there is data for it.
     stall: Duration,
-    /// The timer for that. Present while a write is blocked.
+    /// The timer for `stall`. Set while a write is blocked.
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
-/// Lends out `stream`. The receiver gets it back when it is dropped. Writes fail once the client has read nothing for
-/// as long as `stall`.
-pub(super) fn lend(stream: TcpStream, stall: Duration) -> (Lent, oneshot::Receiver<TcpStream>) {
+/// Wraps `stream`, and returns a receiver that gets the stream back when the wrapper is dropped. Writes fail once the
+/// client has read nothing for the duration `stall`.
+pub(super) fn lend(
+    stream: TcpStream,
+    stall: Duration,
+) -> (LentStream, oneshot::Receiver<TcpStream>) {
     let (back, returned) = oneshot::channel();
-    (Lent { stream: Some(stream), back: Some(back), stall, stalled: None }, returned)
+    (LentStream { stream: Some(stream), back: Some(back), stall, stalled: None }, returned)
 }
 
 /// Closes the writing half of `stream`, and reads until the client closes the other, for at most
@@ -49,13 +52,13 @@ pub(super) async fn close(mut stream: TcpStream) {
     let _ = timeout(CLIENT_LINGER_TIMEOUT, until_closed).await;
 }
 
-impl Lent {
+impl LentStream {
     fn stream(self: Pin<&mut Self>) -> Pin<&mut TcpStream> {
         Pin::new(self.get_mut().stream.as_mut().expect("a stream until it is dropped"))
     }
 
     /// Returns the result of a write, or an error if the client has read nothing for too long.
-    fn unless_stalled(
+    fn check_stall(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         written: Poll<io::Result<usize>>,
@@ -73,7 +76,7 @@ impl Lent {
     }
 }
 
-impl Drop for Lent {
+impl Drop for LentStream {
     fn drop(&mut self) {
         if let (Some(stream), Some(back)) = (self.stream.take(), self.back.take()) {
             // If the lender does not wait for the stream any more, this closes it.
@@ -82,7 +85,7 @@ impl Drop for Lent {
     }
 }
 
-impl AsyncRead for Lent {
+impl AsyncRead for LentStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -92,14 +95,14 @@ impl AsyncRead for Lent {
     }
 }
 
-impl AsyncWrite for Lent {
+impl AsyncWrite for LentStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = self.as_mut().stream().poll_write(context, bytes);
-        self.unless_stalled(context, written)
+        self.check_stall(context, written)
     }
 
     fn poll_write_vectored(
@@ -108,7 +111,7 @@ impl AsyncWrite for Lent {
         pieces: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = self.as_mut().stream().poll_write_vectored(context, pieces);
-        self.unless_stalled(context, written)
+        self.check_stall(context, written)
     }
 
     fn is_write_vectored(&self) -> bool {

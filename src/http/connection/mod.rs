@@ -1,21 +1,21 @@
-//! Client connections: accepts, limits and ends them, with or without TLS. [`crate::middleware::request`] handles the requests on
-//! them.
+//! Accepts, limits and closes client connections, with or without TLS. [`crate::middleware::request`] handles their
+//! requests.
 //!
-//! Everything that a client could hold at no cost is limited. The handshake, the first request, a head, a body and an
-//! unread answer have timeouts. A head has a maximum size, and HTTP/2 a maximum number of streams. Idle connections are
-//! closed. The number of connections is limited too, in total and per address.
+//! Every resource that a client could tie up cheaply is limited. The handshake, the first request, a head, a body and
+//! an unread response have timeouts. A head has a maximum size, and HTTP/2 a maximum number of streams. Idle
+//! connections are closed. The number of connections is limited too, in total and per address.
 //!
-//! A stop has three steps, so that no request fails:
+//! Shutdown takes three steps, so that no request fails:
 //!
 //! 1. The listener is closed. New connections are refused, so their clients know that nothing was sent.
-//! 2. For [`DRAIN_BUSY`], connections are still served, but each HTTP/1.1 answer says `Connection: close`, so
+//! 2. For [`DRAIN_BUSY`], connections are still served, but each HTTP/1.1 response includes `Connection: close`, so
 //!    that busy clients switch to another node between two requests.
-//! 3. Idle connections are closed, and requests in flight are finished. A request that crosses the close finds a clean
-//!    end (`lingering_close.rs`). Connections that are still open after [`DRAIN_TIMEOUT`] are cut.
+//! 3. Idle connections are closed, and requests in flight are finished. A request that races with the close gets a
+//!    clean EOF (`lingering_close.rs`). Connections that are still open after [`DRAIN_TIMEOUT`] are aborted.
 //!
-//! The listener is closed first because the system then resets the connections that nobody has accepted, and one can
-//! always arrive between the last `accept` and the close. Clients that were told to close would reconnect at just that
-//! moment; clients that keep their connections do not.
+//! The listener is closed first because the OS then resets connections that were not accepted, and one can always
+//! arrive between the last `accept` and the close. Clients that received `Connection: close` would reconnect at exactly
+//! that moment; clients that keep their connections do not.
 
 mod admission;
 mod discard_body;
@@ -41,32 +41,33 @@ use tokio::time::{sleep, timeout};
 use tallykeep_tls::ClientTls;
 
 use self::admission::Acceptor;
-use self::limits::Bounds;
-pub use self::limits::Connections;
+pub use self::limits::ConnectionLimits;
+use self::limits::ServerOptions;
 use self::protocol::Server;
 use crate::bounds::{DRAIN_BUSY, DRAIN_TIMEOUT};
-use crate::middleware::request::Requests;
+use crate::middleware::request::RequestPipeline;
 
 /// How long to wait before accepting again when the system has no more sockets.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// Passes the requests on connections of `listener` to `requests`, until `shutdown` completes and the stop is over.
+/// Accepts connections on `listener` and passes their requests to `requests`. Returns after `shutdown` completes and
+/// the connections are drained.
 pub(crate) fn serve(
     listener: TcpListener,
     tls: Option<Arc<ClientTls>>,
-    connections: Connections,
-    requests: Requests,
+    connections: ConnectionLimits,
+    requests: RequestPipeline,
     shutdown: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
     // Boxed, so that axum and hyper are compiled in this crate only, and not in each crate that awaits this.
-    Box::pin(serve_within(Bounds::of(connections), listener, tls, requests, shutdown))
+    Box::pin(serve_with_options(ServerOptions::new(connections), listener, tls, requests, shutdown))
 }
 
-async fn serve_within(
-    bounds: Bounds,
+async fn serve_with_options(
+    bounds: ServerOptions,
     listener: TcpListener,
     tls: Option<Arc<ClientTls>>,
-    requests: Requests,
+    requests: RequestPipeline,
     shutdown: impl Future<Output = ()>,
 ) {
     let server = Arc::new(Server::new(bounds, requests));
@@ -77,35 +78,36 @@ async fn serve_within(
             () = &mut shutdown => break,
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => acceptor.admit(stream, from),
-                Err(error) => wait_out(&error).await,
+                Err(error) => handle_accept_error(&error).await,
             },
             Some(_) = acceptor.connections.join_next() => {}
         }
-        acceptor.count();
+        acceptor.update_gauge();
     }
 
-    acceptor.admit_waiting(listener);
-    // Answers of `/admin/tail`, and requests that wait for a feed, would keep their connections until these are cut.
+    acceptor.drain_backlog(listener);
+    // Otherwise `/admin/tail` responses and waiting feed requests would keep their connections open until they are
+    // aborted.
     server.requests.traffic.end_tail();
     server.draining.store(true, Ordering::Relaxed);
     // Returns earlier if all connections have ended.
-    let _ = timeout(DRAIN_BUSY, all_ended(&mut acceptor.connections)).await;
+    let _ = timeout(DRAIN_BUSY, join_connections(&mut acceptor.connections)).await;
     server.stopping.store(true, Ordering::Release);
     server.stop.cancel();
-    if timeout(DRAIN_TIMEOUT, all_ended(&mut acceptor.connections)).await.is_err() {
+    if timeout(DRAIN_TIMEOUT, join_connections(&mut acceptor.connections)).await.is_err() {
         let left = acceptor.connections.len();
         tracing::warn!("{left} connections were still open {:?} after the stop", DRAIN_TIMEOUT);
         acceptor.connections.shutdown().await;
     }
 }
 
-async fn all_ended(connections: &mut JoinSet<()>) {
+async fn join_connections(connections: &mut JoinSet<()>) {
     while connections.join_next().await.is_some() {}
 }
 
-/// Handles an error of `accept`. If only one connection has failed, nothing is done. Otherwise the system may have no
-/// more descriptors, so this waits: accepting again at once would only spin.
-async fn wait_out(error: &io::Error) {
+/// Handles an error of `accept`. Returns immediately if only one connection failed. Otherwise sleeps, because the
+/// process may be out of file descriptors, and retrying immediately would spin.
+async fn handle_accept_error(error: &io::Error) {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     if !matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset) {
         tracing::warn!("cannot accept client connections: {error}");

@@ -1,4 +1,4 @@
-//! One connection: its TLS handshake, its requests over HTTP/1.1 or HTTP/2, and its end.
+//! Serves one connection: its TLS handshake, its HTTP/1.1 or HTTP/2 requests, and its shutdown.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -23,14 +23,14 @@ use tokio_util::sync::CancellationToken;
 
 use tallykeep_tls::{self, ClientTls};
 
-use super::limits::{Admission, Bounds};
-use super::stalled_stream::Taken;
+use super::limits::{ConnectionPermit, ServerOptions};
+use super::stalled_stream::PollFlag;
 use super::{discard_body, lingering_close};
 use crate::base::error;
 use crate::bounds::{
     CLIENT_HEAD_BYTES_MAX, CLIENT_IDLE_TIMEOUT, CLIENT_STREAMS_MAX, CLIENT_WINDOW_BYTES,
 };
-use crate::middleware::request::Requests;
+use crate::middleware::request::RequestPipeline;
 
 fn builder() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
@@ -50,34 +50,34 @@ fn builder() -> Builder<TokioExecutor> {
     builder
 }
 
-/// What the requests on a connection have shown.
+/// Tracks the requests on a connection, to detect idle and stalled clients.
 #[derive(Default)]
 struct ConnectionActivity {
-    /// There was a request.
-    any: AtomicBool,
-    /// The connection uses HTTP/2.
+    /// Whether any request has arrived.
+    has_request: AtomicBool,
+    /// Whether the connection uses HTTP/2.
     is_http2: AtomicBool,
-    /// There was an HTTP/2 request since the last check.
-    was_polled: AtomicBool,
-    /// Whether the client reads its HTTP/2 answers.
-    taken: Taken,
-    /// Shared with each request that has no answer yet.
-    unanswered: Arc<()>,
+    /// Whether an HTTP/2 request has arrived since the last idle check.
+    has_recent_request: AtomicBool,
+    /// Whether the client is reading its HTTP/2 responses.
+    taken: PollFlag,
+    /// Cloned by each request that awaits its response, so the reference count tracks pending requests.
+    pending: Arc<()>,
 }
 
 impl ConnectionActivity {
-    fn note(&self, version: Version) {
-        self.any.store(true, Ordering::Relaxed);
+    fn record_request(&self, version: Version) {
+        self.has_request.store(true, Ordering::Relaxed);
         if version == Version::HTTP_2 {
             self.is_http2.store(true, Ordering::Relaxed);
-            self.was_polled.store(true, Ordering::Relaxed);
+            self.has_recent_request.store(true, Ordering::Relaxed);
         }
     }
 }
 
 /// Why the server ends a connection.
 enum CloseReason {
-    /// The server stops.
+    /// The server is shutting down.
     Stopping,
     /// No first request arrived in time.
     Silent,
@@ -85,20 +85,20 @@ enum CloseReason {
     Idle,
 }
 
-/// What all connections share.
+/// The settings and state that all connections share.
 pub(super) struct Server {
     builder: Builder<TokioExecutor>,
-    pub(super) requests: Requests,
-    pub(super) bounds: Bounds,
-    /// Answers ask clients to close their connections.
+    pub(super) requests: RequestPipeline,
+    pub(super) bounds: ServerOptions,
+    /// Whether responses ask clients to close their connections.
     pub(super) draining: AtomicBool,
-    /// Connections should end. Set before `stop` wakes the idle ones.
+    /// Whether connections should close. Set before `stop` wakes the idle connections.
     pub(super) stopping: AtomicBool,
     pub(super) stop: CancellationToken,
 }
 
 impl Server {
-    pub(super) fn new(bounds: Bounds, requests: Requests) -> Self {
+    pub(super) fn new(bounds: ServerOptions, requests: RequestPipeline) -> Self {
         Self {
             builder: builder(),
             requests,
@@ -110,30 +110,30 @@ impl Server {
     }
 
     /// Serves one connection without TLS until it ends.
-    pub(super) async fn plain(
+    pub(super) async fn serve_plain(
         self: Arc<Self>,
         stream: TcpStream,
         from: IpAddr,
-        _admission: Admission,
+        _admission: ConnectionPermit,
     ) {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!("a client disconnected immediately: {error}");
             return;
         }
         let (stream, returned) = lingering_close::lend(stream, self.bounds.stall);
-        self.connection(stream, from).await;
+        self.serve_requests(stream, from).await;
         if let Ok(stream) = returned.await {
             lingering_close::close(stream).await;
         }
     }
 
     /// Serves one connection over TLS until it ends.
-    pub(super) async fn secure(
+    pub(super) async fn serve_tls(
         self: Arc<Self>,
         mut stream: TcpStream,
         from: IpAddr,
         tls: Arc<ClientTls>,
-        _admission: Admission,
+        _admission: ConnectionPermit,
     ) {
         let handshake = async {
             stream.set_nodelay(true)?;
@@ -141,7 +141,7 @@ impl Server {
             if stream.peek(&mut first).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            if !tallykeep_tls::speaks_tls(first[0]) {
+            if !tallykeep_tls::is_tls_handshake(first[0]) {
                 stream.write_all(&error::not_tls()).await?;
                 lingering_close::close(stream).await;
                 return Err(io::Error::other("not TLS"));
@@ -158,14 +158,14 @@ impl Server {
                 }
             }
         };
-        // No request can have arrived during the handshake, so a stop does not wait for it.
+        // No request can have arrived during the handshake, so shutdown does not wait for it.
         let accepted = select! {
             accepted = timeout(self.bounds.handshake, handshake) => accepted,
             () = self.stop.cancelled() => return,
         };
         match accepted {
             Ok(Ok((stream, returned))) => {
-                self.connection(stream, from).await;
+                self.serve_requests(stream, from).await;
                 if let Ok(stream) = returned.await {
                     lingering_close::close(stream).await;
                 }
@@ -176,20 +176,20 @@ impl Server {
     }
 
     /// Serves the requests on a connection from `from` until it ends, and drops `stream`.
-    async fn connection(
+    async fn serve_requests(
         self: &Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         from: IpAddr,
     ) {
         let activity = ConnectionActivity::default();
         let service = service_fn(|request: hyper::Request<Incoming>| {
-            activity.note(request.version());
+            activity.record_request(request.version());
             let taken = (request.version() == Version::HTTP_2).then(|| activity.taken.clone());
-            let unanswered = activity.unanswered.clone();
+            let unanswered = activity.pending.clone();
             let (request, unread) = discard_body::lend(request);
             let server = Arc::clone(self);
             async move {
-                let mut response = server.requests.answer(request, from).await;
+                let mut response = server.requests.handle(request, from).await;
                 drop(unanswered);
                 let is_read = unread.discard().await;
                 match taken {
@@ -207,16 +207,16 @@ impl Server {
         let serving = self.builder.serve_connection(TokioIo::new(stream), service);
         let ended = async {
             let mut serving = pin!(serving);
-            match self.unless_over(serving.as_mut(), &activity).await {
+            match self.run_until_close(serving.as_mut(), &activity).await {
                 Ok(ended) => ended,
-                // Requests in flight are finished. A stop has its own timeout for that.
+                // Requests in flight are finished. Shutdown applies its own timeout.
                 Err(CloseReason::Stopping) => {
                     serving.as_mut().graceful_shutdown();
                     serving.await
                 }
                 Err(CloseReason::Idle) => {
                     serving.as_mut().graceful_shutdown();
-                    self.unless_stalled(serving, &activity.taken).await.unwrap_or(Ok(()))
+                    self.run_until_stalled(serving, &activity.taken).await.unwrap_or(Ok(()))
                 }
                 Err(CloseReason::Silent) => Ok(()),
             }
@@ -226,11 +226,11 @@ impl Server {
         }
     }
 
-    /// Awaits `serving`. Returns `None` if the client stops reading its answers.
-    async fn unless_stalled<T>(
+    /// Awaits `serving`. Returns `None` if the client stops reading its responses.
+    async fn run_until_stalled<T>(
         &self,
         mut serving: Pin<&mut impl Future<Output = T>>,
-        taken: &Taken,
+        taken: &PollFlag,
     ) -> Option<T> {
         loop {
             match timeout(self.bounds.stall, serving.as_mut()).await {
@@ -241,14 +241,14 @@ impl Server {
         }
     }
 
-    /// Awaits `serving`, or returns why the connection has to end before: the server stops, or no request arrived in
-    /// time. hyper's timeout does not cover a client that has not even shown its HTTP version, and a keep-alive does
-    /// not cover an HTTP/2 client that answers pings but sends no requests.
+    /// Awaits `serving`, or returns the reason to close the connection early: the server is shutting down, or no
+    /// request arrived in time. hyper's timeout does not cover a client that has not yet revealed its HTTP version, and
+    /// keep-alive does not cover an HTTP/2 client that acknowledges pings but sends no requests.
     ///
     /// A connection is polled several times per request, and polling a token or a timer takes a lock. So the token is
     /// only polled to register a new waker, the first timer only until a request has arrived, and the second only for
     /// HTTP/2, where hyper has no idle timeout.
-    async fn unless_over<T>(
+    async fn run_until_close<T>(
         &self,
         mut serving: Pin<&mut impl Future<Output = T>>,
         activity: &ConnectionActivity,
@@ -264,14 +264,14 @@ impl Server {
             if self.stopping.load(Ordering::Acquire) {
                 return Poll::Ready(Err(CloseReason::Stopping));
             }
-            if !activity.any.load(Ordering::Relaxed) {
+            if !activity.has_request.load(Ordering::Relaxed) {
                 if silence.as_mut().poll(context).is_ready() {
                     return Poll::Ready(Err(CloseReason::Silent));
                 }
             } else if activity.is_http2.load(Ordering::Relaxed) {
                 while idleness.as_mut().poll(context).is_ready() {
-                    let is_answered = Arc::strong_count(&activity.unanswered) == 1;
-                    if !activity.was_polled.swap(false, Ordering::Relaxed) && is_answered {
+                    let is_answered = Arc::strong_count(&activity.pending) == 1;
+                    if !activity.has_recent_request.swap(false, Ordering::Relaxed) && is_answered {
                         return Poll::Ready(Err(CloseReason::Idle));
                     }
                     idleness.as_mut().reset(Instant::now() + self.bounds.idle);

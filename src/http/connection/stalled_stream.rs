@@ -1,7 +1,7 @@
-//! Detects HTTP/2 clients that do not read their answers.
+//! Detects HTTP/2 clients that do not read their responses.
 //!
 //! hyper polls a body only while its stream's flow-control window has space (RFC 9113, section 5.2). So if no body of a
-//! connection is polled any more, its client reads nothing, however many pings it answers.
+//! connection is polled any more, the client is not reading, even if it acknowledges pings.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,20 +11,20 @@ use std::task::{Context, Poll};
 use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
 
-/// Set when a body of a connection is polled.
+/// A flag that is set whenever a response body of a connection is polled.
 #[derive(Clone, Default)]
-pub(super) struct Taken(Arc<AtomicBool>);
+pub(super) struct PollFlag(Arc<AtomicBool>);
 
-/// A body that sets [`Taken`] when it is polled.
-struct Watched {
+/// A body that sets a [`PollFlag`] when it is polled.
+struct WatchedBody {
     body: Body,
-    taken: Taken,
+    taken: PollFlag,
 }
 
-impl Taken {
-    /// Wraps a body, so that polling it sets this.
+impl PollFlag {
+    /// Wraps a body, so that polling it sets this flag.
     pub(super) fn watch(&self, body: Body) -> Body {
-        Body::new(Watched { body, taken: self.clone() })
+        Body::new(WatchedBody { body, taken: self.clone() })
     }
 
     /// Whether a body was polled since the last call.
@@ -33,7 +33,7 @@ impl Taken {
     }
 }
 
-impl HttpBody for Watched {
+impl HttpBody for WatchedBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -19,7 +19,7 @@ use tower::ServiceExt;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_trace::Tracer;
 
-use super::limits::has_a_share;
+use super::limits::is_limited_address;
 use super::*;
 use crate::base::budget::Budget;
 use crate::bindings::Bindings;
@@ -37,22 +37,22 @@ const LONG: Duration = Duration::from_secs(3600);
 /// More than the system's buffers between a client and its server hold.
 const LARGE_BYTES: usize = 64 * 1024 * 1024;
 
-/// A server: `/now` answers at once, `/slow` answers after `let_go`, and `/broken` breaks off after `let_go`.
-struct Running {
+/// A test server: `/now` responds immediately, `/slow` responds after `let_go`, and `/broken` aborts after `let_go`.
+struct TestServer {
     address: std::net::SocketAddr,
     /// Notified when `/slow` is requested.
     asked: Arc<Notify>,
-    /// Lets `/slow` answer and `/broken` break off.
+    /// Lets `/slow` respond and `/broken` abort.
     let_go: Arc<Notify>,
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
 }
 
 /// No limit that a test would reach, except the number of connections.
-fn bounds(max: usize) -> Bounds {
-    Bounds {
-        connections: Connections { max, max_per_address: None },
-        shares: has_a_share,
+fn bounds(max: usize) -> ServerOptions {
+    ServerOptions {
+        connections: ConnectionLimits { max, max_per_address: None },
+        shares: is_limited_address,
         handshake: LONG,
         first_request: LONG,
         idle: LONG,
@@ -60,11 +60,11 @@ fn bounds(max: usize) -> Bounds {
     }
 }
 
-async fn start(connections_max: usize, first_request: Duration) -> Running {
-    start_as(Bounds { first_request, ..bounds(connections_max) }, None).await
+async fn start(connections_max: usize, first_request: Duration) -> TestServer {
+    start_as(ServerOptions { first_request, ..bounds(connections_max) }, None).await
 }
 
-async fn start_as(bounds: Bounds, tls: Option<Arc<ClientTls>>) -> Running {
+async fn start_as(bounds: ServerOptions, tls: Option<Arc<ClientTls>>) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (asked, let_go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
@@ -94,9 +94,9 @@ async fn start_as(bounds: Bounds, tls: Option<Arc<ClientTls>>) -> Running {
         .route("/slow", get(slow))
         .route("/broken", get(broken));
     let telemetry = Telemetry { tracer: Tracer::default(), slow_request: LONG };
-    let requests = Requests {
+    let requests = RequestPipeline {
         router: &ROUTER,
-        answering: Arc::new(move |_: Target, request: Request| {
+        dispatch: Arc::new(move |_: Target, request: Request| {
             Box::pin(router.clone().oneshot(request).map(Result::unwrap))
         }),
         traffic: Traffic::new(
@@ -109,11 +109,11 @@ async fn start_as(bounds: Bounds, tls: Option<Arc<ClientTls>>) -> Running {
         memory: Budget::new("requests", 4 * LARGE_BYTES),
     };
     let stopped = stopped.map(|_| ());
-    let server = tokio::spawn(serve_within(bounds, listener, tls, requests, stopped));
-    Running { address, asked, let_go, stop, server }
+    let server = tokio::spawn(serve_with_options(bounds, listener, tls, requests, stopped));
+    TestServer { address, asked, let_go, stop, server }
 }
 
-/// Reads until the answer's body, `end`, has come.
+/// Reads until the response ends with `end`.
 async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let mut answer = String::new();
     while !answer.ends_with(end) {
@@ -126,7 +126,7 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
 }
 
 /// Opens a connection, and completes one request on it.
-async fn served_client(running: &Running) -> TcpStream {
+async fn served_client(running: &TestServer) -> TcpStream {
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(ASK).await.unwrap();
     read_until(&mut client, "now").await;
@@ -164,7 +164,7 @@ async fn a_stop_finishes_what_is_under_way_and_closes_what_is_idle() {
 }
 
 #[tokio::test]
-async fn a_client_that_is_told_to_close_cannot_come_back() {
+async fn a_client_that_is_asked_to_close_cannot_reconnect() {
     let running = start(10, LONG).await;
     let mut client = served_client(&running).await;
     running.stop.send(()).unwrap();
@@ -205,7 +205,7 @@ async fn a_body_that_breaks_off_never_looks_complete() {
 }
 
 #[tokio::test]
-async fn what_is_refused_at_its_head_leaves_the_connection_of_use_or_says_that_it_ends() {
+async fn an_early_rejection_keeps_the_connection_usable_or_announces_the_close() {
     let running = start(10, LONG).await;
     for (path, status) in [("/nothing", "404 Not Found"), ("/now", "405 Method Not Allowed")] {
         let head = |headers: &str| format!("POST {path} HTTP/1.1\r\nhost: x\r\n{headers}\r\n");
@@ -238,7 +238,7 @@ async fn what_is_refused_at_its_head_leaves_the_connection_of_use_or_says_that_i
 }
 
 #[tokio::test]
-async fn a_connection_too_many_is_told_so_and_room_is_given_again() {
+async fn an_excess_connection_gets_503_until_a_slot_is_free() {
     let running = start(1, LONG).await;
     let first = served_client(&running).await;
     let mut second = TcpStream::connect(running.address).await.unwrap();
@@ -249,8 +249,9 @@ async fn a_connection_too_many_is_told_so_and_room_is_given_again() {
     while status_of_another(&running).await.as_deref() != Some("HTTP/1.1 200") {}
 }
 
-/// The beginning of the answer to a request on a new connection. `None` if the connection breaks.
-async fn status_of_another(running: &Running) -> Option<String> {
+/// Sends a request on a new connection, and returns the start of the status line. Returns `None` if the connection
+/// breaks.
+async fn status_of_another(running: &TestServer) -> Option<String> {
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(ASK).await.ok()?;
     let mut status = [0; 12];
@@ -261,8 +262,9 @@ async fn status_of_another(running: &Running) -> Option<String> {
 #[tokio::test]
 async fn an_address_has_its_share_of_connections() {
     for (max, max_per_address, share) in [(10, Some(2), 2), (6, None, 3), (6, Some(5), 3)] {
-        let connections = Connections { max, max_per_address };
-        let running = start_as(Bounds { connections, shares: |_| true, ..bounds(10) }, None).await;
+        let connections = ConnectionLimits { max, max_per_address };
+        let running =
+            start_as(ServerOptions { connections, shares: |_| true, ..bounds(10) }, None).await;
         let refused = || metrics().http_address_refused_connections.get();
         let before = refused();
         let mut held = Vec::new();
@@ -281,8 +283,8 @@ async fn an_address_has_its_share_of_connections() {
 
 #[tokio::test]
 async fn this_machine_s_own_connections_are_not_counted() {
-    let connections = Connections { max: 10, max_per_address: Some(1) };
-    let running = start_as(Bounds { connections, ..bounds(10) }, None).await;
+    let connections = ConnectionLimits { max: 10, max_per_address: Some(1) };
+    let running = start_as(ServerOptions { connections, ..bounds(10) }, None).await;
     let mut held = Vec::new();
     for _ in 0..3 {
         held.push(served_client(&running).await);
@@ -292,7 +294,7 @@ async fn this_machine_s_own_connections_are_not_counted() {
 #[tokio::test]
 async fn a_client_that_takes_nothing_is_not_kept() {
     let stall = Duration::from_millis(50);
-    let running = start_as(Bounds { stall, ..bounds(1) }, None).await;
+    let running = start_as(ServerOptions { stall, ..bounds(1) }, None).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(b"GET /large HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     // The client holds the only connection until the server gives up.
@@ -331,7 +333,7 @@ async fn a_client_that_says_nothing_is_not_kept() {
     assert_eq!(read_to_end(&mut client).await, "");
 }
 
-fn over_tls(handshake: Duration) -> (Bounds, Option<Arc<ClientTls>>, tallykeep_tls::Trust) {
+fn over_tls(handshake: Duration) -> (ServerOptions, Option<Arc<ClientTls>>, tallykeep_tls::Trust) {
     let dir = tempfile::tempdir().unwrap();
     let shown = rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()]).unwrap();
     let files = tallykeep_tls::Files {
@@ -342,13 +344,13 @@ fn over_tls(handshake: Duration) -> (Bounds, Option<Arc<ClientTls>>, tallykeep_t
     };
     fs::write(&files.certificate, shown.cert.pem()).unwrap();
     fs::write(&files.key, shown.signing_key.serialize_pem()).unwrap();
-    let trust = tallykeep_tls::Trust::file(&files.certificate).unwrap();
+    let trust = tallykeep_tls::Trust::from_file(&files.certificate).unwrap();
     let clients = ClientTls::load(files).unwrap().0;
-    (Bounds { handshake, ..bounds(10) }, Some(Arc::new(clients)), trust)
+    (ServerOptions { handshake, ..bounds(10) }, Some(Arc::new(clients)), trust)
 }
 
 #[tokio::test]
-async fn a_client_over_tls_is_served_and_told_of_the_end() {
+async fn a_tls_client_is_served_and_closed_cleanly() {
     let (bounds, clients, trust) = over_tls(LONG);
     let running = start_as(bounds, clients).await;
     let stream = TcpStream::connect(running.address).await.unwrap();
@@ -369,7 +371,7 @@ async fn a_client_over_tls_is_served_and_told_of_the_end() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_speak_tls_is_told_that_it_has_to() {
+async fn plain_http_on_a_tls_port_gets_an_error() {
     let (bounds, clients, _) = over_tls(LONG);
     let running = start_as(bounds, clients).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
@@ -406,10 +408,10 @@ async fn a_stop_does_not_wait_for_a_handshake() {
 }
 
 #[tokio::test]
-async fn a_connection_too_many_over_tls_is_closed_and_room_is_given_again() {
+async fn an_excess_tls_connection_is_closed_until_a_slot_is_free() {
     let (bounds, clients, trust) = over_tls(LONG);
-    let connections = Connections { max: 1, max_per_address: None };
-    let running = start_as(Bounds { connections, ..bounds }, clients).await;
+    let connections = ConnectionLimits { max: 1, max_per_address: None };
+    let running = start_as(ServerOptions { connections, ..bounds }, clients).await;
     // The handshake already takes the only place.
     let mut first = TcpStream::connect(running.address).await.unwrap();
     first.write_all(b"\x16").await.unwrap();

@@ -11,16 +11,16 @@ use tallykeep_cosign::Cosign;
 use tallykeep_machine::Snapshot;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_propose::Proposer;
-use tallykeep_query::Source;
+use tallykeep_query::SnapshotSource;
 use tallykeep_raft::Node;
 use tallykeep_tls::Reloadable;
 
 use super::standard_headers::StandardHeaders;
-use super::trees::Trees;
+use super::trees::TreeCache;
 use crate::base::budget::{Budget, Client};
 use crate::base::cancellable::Cancellable;
 use crate::base::client_budget::ClientBudget;
-use crate::base::tagged::Tagged;
+use crate::base::tagged::StaticBody;
 use crate::bindings::Bindings;
 use crate::bounds::{
     BACKUPS_MAX, CLIENTS_BYTES_MAX, EXPORTS_MAX, FEEDS_WAITING_MAX, HASHES_MAX, INSPECTIONS_MAX,
@@ -29,32 +29,32 @@ use crate::bounds::{
 use crate::middleware::auth::Guard;
 use crate::middleware::tail::Tail;
 
-/// What all routes share.
+/// The state that all handlers share.
 pub struct Api {
-    /// The only way to change the state.
+    /// Proposes commands, which is the only way to change the state.
     pub(crate) proposer: Proposer,
     /// This node, as a member of the cluster.
     pub(crate) cluster: Node,
-    /// Proves what the audit log contains.
+    /// Provides signed checkpoints that prove the contents of the audit log.
     pub(crate) cosign: Cosign,
     /// The namespaces, by the names that clients use for them.
     pub(crate) bindings: Bindings,
-    /// What else the status and the metrics show.
+    /// Other components that the status and the metrics report on.
     pub(crate) monitored: Monitored,
     /// Decides which requests are allowed.
     pub guard: Arc<Guard>,
-    /// Further headers of decisions.
+    /// The revision of the IETF rate limit headers to add to check responses, if any.
     pub(crate) standard_headers: Option<StandardHeaders>,
-    /// The answer of `/openapi.json`.
-    pub(crate) description: Tagged,
-    /// Sends requests to clients of `/admin/tail`.
+    /// The response body of `/openapi.json`.
+    pub(crate) description: StaticBody,
+    /// Publishes requests to the clients of `/admin/tail`.
     pub(crate) tail: Tail,
     /// The budget for the memory of requests, in bytes.
     pub(crate) memory: Arc<Budget>,
     /// The budgets for concurrent work.
-    pub(crate) work: Work,
+    pub(crate) work: WorkBudgets,
     /// Finds the policies for descriptors of Envoy.
-    pub(crate) trees: Trees,
+    pub(crate) trees: TreeCache,
 }
 
 /// The parts of a node that the routes only report on.
@@ -62,20 +62,20 @@ pub struct Api {
 pub struct Monitored {
     /// The certificates that this node uses.
     pub certificates: Vec<Arc<dyn Reloadable>>,
-    /// Its scheduled backups.
+    /// The node's scheduled backups, if configured.
     pub backups: Option<Arc<Backups>>,
-    /// Why the archive fails, while this node leads and it does.
+    /// The archive's current error. Only set while this node is the leader and archiving fails.
     pub archive_error: watch::Sender<Option<String>>,
 }
 
-/// The budgets of all clients together that a memory limit reduces. The default is for a node without one.
+/// Resource budgets that all clients share. A memory limit reduces them; the default is for a node without one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budgets {
-    /// Memory of requests in flight.
+    /// Maximum memory of requests in flight, in bytes.
     pub request_bytes: usize,
-    /// Concurrent pages of `/query`.
+    /// Maximum number of concurrent `/query` requests.
     pub queries: usize,
-    /// Concurrent exports.
+    /// Maximum number of concurrent exports.
     pub exports: usize,
 }
 
@@ -86,26 +86,26 @@ impl Default for Budgets {
 }
 
 /// Limits how much work this node does at once for all clients together. Each running task takes one unit.
-pub(crate) struct Work {
-    /// Long bodies with audit entries.
+pub(crate) struct WorkBudgets {
+    /// Limits the parsing of large bodies of audit entries.
     pub(crate) long_bodies: Arc<Budget>,
-    /// Pages of `/query`.
+    /// Limits reads of `/query` pages.
     queries: Arc<Budget>,
-    /// Requests for `/feed` that wait for new entries.
+    /// Limits `/feed` requests that wait for new entries.
     pub(crate) feeds: Arc<Budget>,
-    /// Pages of objects.
+    /// Limits reads of object listings and object contents.
     inspections: Arc<Budget>,
-    /// Hashes of the whole state.
+    /// Limits computations of the hash of the whole state.
     pub(crate) hashes: Arc<Budget>,
-    /// Answers of `/metrics`.
+    /// Limits `/metrics` requests.
     pub(crate) metrics: Arc<Budget>,
-    /// Held while the health findings wait for the disk.
+    /// Locked while the health findings are read from disk.
     pub(crate) health: Arc<Mutex<()>>,
     pub(crate) exports: Arc<Budget>,
     pub(crate) backups: Arc<Budget>,
 }
 
-impl Work {
+impl WorkBudgets {
     pub(crate) fn new(budgets: Budgets) -> Self {
         Self {
             long_bodies: Budget::new("large uploads", LONG_BODIES_MAX),
@@ -122,39 +122,39 @@ impl Work {
 }
 
 impl Api {
-    /// Waits for the client's turn to query the audit log, and calls `read` on a blocking thread with a linearizable
-    /// snapshot. Reads from the snapshot fail once the client has disconnected.
+    /// Waits for a query slot, and calls `read` on a blocking thread with a linearizable snapshot. Reads from the
+    /// snapshot fail once the client has disconnected.
     pub(crate) async fn query<T: Send + 'static>(
         &self,
         client: Client,
         read: impl FnOnce(&dyn Snapshot) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let turn = self.work.queries.turn(client).await?;
+        let slot = self.work.queries.acquire(client).await?;
         let reads = self.cluster.reads().clone();
-        let work = |is_gone: CancellationToken| async move {
-            let snapshot = Cancellable::new(reads.snapshot().await?, is_gone);
+        let work = |cancellation: CancellationToken| async move {
+            let snapshot = Cancellable::new(reads.snapshot().await?, cancellation);
             spawn_blocking(move || read(&snapshot))
                 .await
                 .map_err(|error| Error::internal(format!("cannot read the audit log: {error}")))?
         };
-        turn.run(work).await
+        slot.run(work).await
     }
 
-    /// Waits for the client's turn, and calls `read` with the state and the cluster's time.
+    /// Waits for an inspection slot, and calls `read` on a blocking thread with the state and the cluster's time.
     pub(crate) async fn inspect<T: Send + 'static>(
         &self,
         client_budget: &ClientBudget,
-        read: impl FnOnce(&dyn Source, u64) -> Result<T> + Send + 'static,
+        read: impl FnOnce(&dyn SnapshotSource, u64) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let turn = self.work.inspections.turn(client_budget.client).await?;
+        let slot = self.work.inspections.acquire(client_budget.client).await?;
         let reads = self.cluster.reads().clone();
-        let work = |is_gone: CancellationToken| async move {
-            let (now_ms, source) = reads.objects().await?;
-            let source = Cancellable::new(source, is_gone);
+        let work = |cancellation: CancellationToken| async move {
+            let (now_ms, source) = reads.object_source().await?;
+            let source = Cancellable::new(source, cancellation);
             spawn_blocking(move || read(&source, now_ms))
                 .await
                 .map_err(|error| Error::internal(format!("cannot read the objects: {error}")))?
         };
-        turn.run(work).await
+        slot.run(work).await
     }
 }

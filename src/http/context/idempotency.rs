@@ -1,7 +1,8 @@
 //! `Idempotency-Key`, as defined by draft-ietf-httpapi-idempotency-key-header-07.
 //!
-//! A key belongs to its token, and to where it was sent: the path's object or, at the root, the endpoint and its binding.
-//! It is stored with a fingerprint of the whole request. [`tallykeep_machine::cluster::idempotency`] implements its effect.
+//! A key is scoped to its token and to its destination: the object in the path or, for a root route, the endpoint and
+//! its binding. The key is stored with a fingerprint of the whole request. [`tallykeep_machine::cluster::idempotency`]
+//! deduplicates the requests.
 
 use std::sync::Arc;
 
@@ -25,17 +26,18 @@ use crate::bounds::IDEMPOTENCY_TTL_S_MAX;
 use crate::routing::target::Target;
 
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// `Idempotency-Replayed: true`: the request was carried out before, and this is its stored result.
+/// `Idempotency-Replayed: true`: the request was applied earlier, and the response is its stored result.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
 
 /// The `Idempotency-Key` of a request, if it has one and its route supports it.
-pub(crate) struct KeyHeader(Option<Box<Sent>>);
+pub(crate) struct KeyHeader(Option<Box<KeyedRequest>>);
 
-struct Sent {
+struct KeyedRequest {
     key: Key,
-    /// The holder of the request's token. `None` without tokens: a retry may come from another address.
+    /// The client that owns the request's token. `None` if tokens are disabled, because a retry may come from another
+    /// address.
     owner: Option<Client>,
-    /// Whose share of the room for keys it uses.
+    /// The client whose share of the key storage this key uses.
     client: [u8; 16],
     /// The path and the query.
     target: String,
@@ -46,15 +48,15 @@ struct Sent {
 pub struct Key {
     /// The key itself.
     pub name: String,
-    /// How long the client may retry with this key, in seconds, if it says so.
+    /// How long the client may retry with this key, in seconds, if specified.
     pub ttl_s: Option<u64>,
 }
 
-/// Where a key was sent.
+/// The destination of a request, within which an idempotency key is unique.
 pub(crate) enum Scope<'a> {
-    /// To this endpoint of the root, for objects of this namespace.
+    /// A root endpoint, for objects of this namespace.
     Root(NamespaceId, &'static str),
-    /// To this object.
+    /// A single object.
     Object(&'a ObjectRef),
 }
 
@@ -75,29 +77,30 @@ impl FromRequestParts<Arc<Api>> for KeyHeader {
         let ClientBudget { client, .. } = ClientBudget::from_request_parts(parts, api).await?;
         let owner = api.guard.needs_tokens().then_some(client);
         let mut client = client.bytes();
-        // A client's entries have a share of their own, so that no flood of checks keeps them out of the log.
+        // Audit entries use a separate share, so that a client's flood of checks cannot block its logging.
         if route.is_some_and(|route| route.class == Some(Class::AuditLogger)) {
             client = client.map(|byte| !byte);
         }
-        Ok(Self(Some(Box::new(Sent { key, owner, client, target }))))
+        Ok(Self(Some(Box::new(KeyedRequest { key, owner, client, target }))))
     }
 }
 
 impl KeyHeader {
-    /// The key in the form that the state machine uses.
-    pub(crate) fn key<'a, const MAX: usize>(
+    /// Hashes the key, its scope and the request into the form that the state machine stores. Returns `None` if the
+    /// request has no key.
+    pub(crate) fn to_key<'a, const MAX: usize>(
         &self,
         scope: impl FnOnce() -> Scope<'a>,
         body: &Payload<MAX>,
     ) -> Option<IdempotencyKey> {
-        let Sent { key: Key { name, ttl_s }, owner, client, target } = self.0.as_deref()?;
+        let KeyedRequest { key: Key { name, ttl_s }, owner, client, target } = self.0.as_deref()?;
         let mut id = Sha256::new();
         id.update(owner.map(Client::bytes).unwrap_or_default());
         match scope() {
             Scope::Root(namespace, endpoint) => {
                 id.update([0]);
                 id.update(namespace.0);
-                part(&mut id, endpoint.as_bytes());
+                hash_part(&mut id, endpoint.as_bytes());
             }
             Scope::Object(object) => {
                 id.update([1]);
@@ -105,27 +108,27 @@ impl KeyHeader {
                 id.update(object.id.0);
             }
         }
-        part(&mut id, name.as_bytes());
+        hash_part(&mut id, name.as_bytes());
         let mut fingerprint = Sha256::new();
-        part(&mut fingerprint, b"POST");
-        part(&mut fingerprint, target.as_bytes());
-        part(&mut fingerprint, body.bytes());
+        hash_part(&mut fingerprint, b"POST");
+        hash_part(&mut fingerprint, target.as_bytes());
+        hash_part(&mut fingerprint, body.bytes());
         Some(IdempotencyKey {
-            id: first_half(id),
+            id: truncated_digest(id),
             client: *client,
-            fingerprint: first_half(fingerprint),
+            fingerprint: truncated_digest(fingerprint),
             ttl_ms: ttl_s.map(|ttl_s| ttl_s * 1000),
         })
     }
 }
 
-/// Hashes a part after its length, so that different lists of parts have different hashes.
-fn part(hash: &mut Sha256, bytes: &[u8]) {
+/// Hashes `bytes` with a length prefix, so that different sequences of parts have different hashes.
+fn hash_part(hash: &mut Sha256, bytes: &[u8]) {
     hash.update((bytes.len() as u64).to_be_bytes());
     hash.update(bytes);
 }
 
-fn first_half(hash: Sha256) -> [u8; 16] {
+fn truncated_digest(hash: Sha256) -> [u8; 16] {
     *hash.finalize().first_chunk().expect("32 bytes")
 }
 
@@ -136,15 +139,15 @@ fn first_half(hash: Sha256) -> [u8; 16] {
 /// stored key takes disk space, and a short `ttl` frees it earlier.
 ///
 /// # Errors
-/// `invalid_idempotency_key`. The message has the limit.
+/// `invalid_idempotency_key`. The message states the limit.
 pub fn parse(value: &[u8]) -> Result<Key> {
     let key = match value.strip_prefix(b"\"") {
         Some(rest) => {
-            let (name, behind) = quoted(rest)?;
-            let ttl_s = if behind.is_empty() { None } else { Some(ttl_s(behind)?) };
+            let (name, behind) = parse_quoted(rest)?;
+            let ttl_s = if behind.is_empty() { None } else { Some(parse_ttl_s(behind)?) };
             Key { name, ttl_s }
         }
-        None => Key { name: bare(value)?, ttl_s: None },
+        None => Key { name: parse_unquoted(value)?, ttl_s: None },
     };
     if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.name.len()) {
         return Err(malformed());
@@ -152,8 +155,8 @@ pub fn parse(value: &[u8]) -> Result<Key> {
     Ok(key)
 }
 
-/// Parses what follows the first quote. Returns the key, and what follows the second quote.
-fn quoted(mut rest: &[u8]) -> Result<(String, &[u8])> {
+/// Parses a quoted key, starting after the opening quote. Returns the key and the bytes after the closing quote.
+fn parse_quoted(mut rest: &[u8]) -> Result<(String, &[u8])> {
     let mut key = String::with_capacity(rest.len());
     while let Some((&byte, behind)) = rest.split_first() {
         rest = behind;
@@ -174,8 +177,8 @@ fn quoted(mut rest: &[u8]) -> Result<(String, &[u8])> {
     Err(malformed())
 }
 
-/// Parses the only known parameter: an Integer of RFC 9651 (section 3.3.1).
-fn ttl_s(parameters: &[u8]) -> Result<u64> {
+/// Parses `;ttl=SECONDS`, the only supported parameter. Its value is an Integer of RFC 9651 (section 3.3.1).
+fn parse_ttl_s(parameters: &[u8]) -> Result<u64> {
     let text = str::from_utf8(parameters).map_err(|_| malformed())?;
     let digits = text.strip_prefix(';').map(|text| text.trim_start_matches(' '));
     let digits = digits.and_then(|text| text.strip_prefix("ttl=")).ok_or_else(malformed)?;
@@ -186,8 +189,8 @@ fn ttl_s(parameters: &[u8]) -> Result<u64> {
     ttl_s.ok_or_else(|| invalid(&format!("must have a ttl from 1 to {bound} seconds, or none")))
 }
 
-/// Parses a key without quotes, which must not have characters with a meaning in headers.
-fn bare(value: &[u8]) -> Result<String> {
+/// Parses an unquoted key, which must not contain header delimiters.
+fn parse_unquoted(value: &[u8]) -> Result<String> {
     let is_plain =
         |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\' | b',' | b';');
     if !value.iter().all(is_plain) {
@@ -208,8 +211,8 @@ fn invalid(rule: &str) -> Error {
     Error::new(Code::InvalidIdempotencyKey, format!("Idempotency-Key {rule}"))
 }
 
-/// Marks a response that repeats a stored result.
-pub(crate) fn mark(mut response: Response, replayed: bool) -> Response {
+/// Adds `Idempotency-Replayed: true` to the response if `replayed` is true.
+pub(crate) fn mark_replayed(mut response: Response, replayed: bool) -> Response {
     if replayed {
         response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
     }
@@ -299,9 +302,9 @@ mod tests {
     fn key(key: &str, target: &str, scope: Scope, body: &'static str) -> IdempotencyKey {
         let client = [1; 16];
         let (key, target) = (parse(key.as_bytes()).unwrap(), target.to_owned());
-        let sent = Sent { key, owner: None, client, target };
+        let sent = KeyedRequest { key, owner: None, client, target };
         let header = KeyHeader(Some(Box::new(sent)));
-        header.key(|| scope, &Payload::of(body)).unwrap()
+        header.to_key(|| scope, &Payload::from_static(body)).unwrap()
     }
 
     #[test]
@@ -336,6 +339,6 @@ mod tests {
     #[test]
     fn a_request_without_a_key_has_none() {
         let scope = || -> Scope<'static> { panic!("nobody needs to know where it was sent") };
-        assert_eq!(KeyHeader(None).key(scope, &Payload::of("{}")), None);
+        assert_eq!(KeyHeader(None).to_key(scope, &Payload::from_static("{}")), None);
     }
 }

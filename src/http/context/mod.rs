@@ -1,4 +1,4 @@
-//! What handlers work with: the node ([`api::Api`]), and the objects and the idempotency key of a request.
+//! The context of a handler: the node ([`api::Api`]), and the objects and the idempotency key of a request.
 
 pub(crate) mod api;
 pub(crate) mod idempotency;

@@ -1,4 +1,4 @@
-//! The objects that a request is about.
+//! Resolves the objects that a request addresses.
 
 use std::sync::Arc;
 
@@ -12,22 +12,22 @@ use tallykeep_query::Filter;
 use super::api::Api;
 use super::idempotency::Scope;
 use crate::base::error::{self, Problem};
-use crate::base::json::Tenants;
+use crate::base::json::TenantRule;
 use crate::middleware::auth::Restrictions;
 use crate::routing::target::Target;
 
-/// Where the objects of a request are: the path names one, or they are in the root's binding.
-pub(crate) struct Place {
+/// The objects that a request addresses: the one named in the path or, for a root route, those of a binding.
+pub(crate) struct ObjectScope {
     pub(crate) namespace: Namespace,
-    /// The path's object.
+    /// The object named in the path, if any.
     pub(crate) object: Option<ObjectRef>,
-    /// The route's path at the root.
+    /// The route's path without an object prefix, such as `/check`.
     pub(crate) endpoint: &'static str,
     /// The names and the tenant that the request's token allows.
     pub(crate) restrictions: Restrictions,
 }
 
-impl FromRequestParts<Arc<Api>> for Place {
+impl FromRequestParts<Arc<Api>> for ObjectScope {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, Problem> {
@@ -39,7 +39,7 @@ impl FromRequestParts<Arc<Api>> for Place {
         let (object, binding) = if target.names_object() {
             target.object(&api.bindings).map(|(object, binding)| (Some(object), binding))?
         } else {
-            (None, api.bindings.choose(class, target.binding_name()?)?)
+            (None, api.bindings.resolve(class, target.binding_name()?)?)
         };
         let restrictions = parts.extensions.get().cloned().unwrap_or_default();
         Ok(Self {
@@ -51,9 +51,9 @@ impl FromRequestParts<Arc<Api>> for Place {
     }
 }
 
-impl Place {
-    /// The limiter of a request: the path's, or the one named `type:identifier`, or by the identifier alone (Guide,
-    /// "Naming Strategies").
+impl ObjectScope {
+    /// Returns the request's limiter: the object in the path, or else the one named `type:identifier`, or `identifier`
+    /// without a type (see "Naming Strategies" in the Durable Objects guide).
     pub(crate) fn limiter(&self, type_: Option<&str>, identifier: &str) -> ObjectRef {
         match (&self.object, type_) {
             (Some(object), _) => object.clone(),
@@ -62,7 +62,7 @@ impl Place {
         }
     }
 
-    /// The same, if the request's token allows it.
+    /// Returns the request's limiter like [`Self::limiter`], and checks that the request's token allows its name.
     ///
     /// # Errors
     /// `name_not_allowed`.
@@ -76,8 +76,8 @@ impl Place {
         Ok(object)
     }
 
-    /// Checks that the request's token allows the policy of `type_` for an identifier. Otherwise, with an object in the
-    /// path, it could learn the limits of somebody else's customer.
+    /// Checks that the request's token allows the policy of `type_` for an identifier. Otherwise a client could put its
+    /// own object in the path, and learn the limits of another client's customer.
     ///
     /// # Errors
     /// `name_not_allowed`.
@@ -88,7 +88,8 @@ impl Place {
         }
     }
 
-    /// The shard for new entries: the path's, or that of the day on which the leader stamps them.
+    /// Returns the shard for new entries: the object in the path, or else the shard of the day on which the leader
+    /// timestamps them.
     pub(crate) fn shard(&self) -> ShardRef {
         let key = *self.namespace.key();
         match &self.object {
@@ -97,17 +98,17 @@ impl Place {
         }
     }
 
-    /// The tenants that new entries may have.
-    pub(crate) fn tenants(&self) -> Tenants<'_> {
-        self.restrictions.tenant().map_or(Tenants::Any, Tenants::Only)
+    /// Returns the tenants that are allowed in new entries.
+    pub(crate) fn tenants(&self) -> TenantRule<'_> {
+        self.restrictions.tenant().map_or(TenantRule::Any, TenantRule::Only)
     }
 
-    /// The entries to read: those of the path's shard, or of all shards. If the request's token is bound to a tenant,
-    /// restricts `filter` to that one. So every handler that reads entries goes through here.
+    /// Returns the scope of a query: the shard in the path, or all shards. If the request's token is bound to a tenant,
+    /// restricts `filter` to that tenant. Every handler that reads entries must therefore call this.
     ///
     /// # Errors
-    /// `tenant_not_allowed` if the filter asks for another tenant.
-    pub(crate) fn entries(self, filter: &mut Filter) -> Result<tallykeep_query::Scope> {
+    /// `tenant_not_allowed` if the filter specifies another tenant.
+    pub(crate) fn query_scope(self, filter: &mut Filter) -> Result<tallykeep_query::Scope> {
         if let Some(own) = self.restrictions.tenant() {
             filter.is_confined = true;
             let asked = filter.texts.insert(Field::Tenant, [own.to_owned()].into());
@@ -121,8 +122,8 @@ impl Place {
         })
     }
 
-    /// The scope of an `Idempotency-Key`.
-    pub(crate) fn scope(&self) -> Scope<'_> {
+    /// Returns the scope of the request's `Idempotency-Key`.
+    pub(crate) fn key_scope(&self) -> Scope<'_> {
         match &self.object {
             Some(object) => Scope::Object(object),
             None => Scope::Root(self.namespace.id(), self.endpoint),

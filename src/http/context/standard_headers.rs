@@ -1,5 +1,5 @@
-//! The headers of the IETF's draft for rate limits, besides the guide's. They are still a draft, whose parameters were
-//! renamed more than once. So a setting has to name the revision.
+//! The rate limit headers of the IETF draft, which are sent in addition to those of the Durable Objects guide. The
+//! draft has renamed its parameters more than once, so the setting must name a revision.
 
 use std::fmt::Write as _;
 
@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_api_types as api;
 
-/// `"minute";q=100`: the most requests that the limit `minute` admits at once.
+/// `"minute";q=100`: the limit `minute` admits at most 100 requests at once.
 const POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
-/// `"minute";a=99;w=42`: whoever sends at most 99 requests in the next 42 seconds is not refused.
+/// `"minute";a=99;w=42`: a client that sends at most 99 requests in the next 42 seconds is not denied.
 const AVAILABLE: HeaderName = HeaderName::from_static("ratelimit");
 /// The largest integer in a header (RFC 9651).
 const INTEGER_MAX: u64 = 999_999_999_999_999;
@@ -24,12 +24,12 @@ pub enum StandardHeaders {
 }
 
 impl StandardHeaders {
-    /// Adds the headers of a decision at `now_ms`. `limit` is the one of the deciding limit.
+    /// Adds the headers for a decision made at `now_ms`. `limit` is the capacity of the limit that decided the check.
     pub(crate) fn add(
         self,
         headers: &mut HeaderMap,
         limit: u64,
-        shown: &api::Decision,
+        decision: &api::Decision,
         now_ms: u64,
     ) {
         let (mut policy, mut available) = (String::new(), String::new());
@@ -37,9 +37,9 @@ impl StandardHeaders {
         let mut add = |name: Option<&str>, limit: u64, limit_decision: &api::LimitDecision| {
             unnamed += usize::from(name.is_none());
             let name = match (name, unnamed) {
-                (Some(name), _) => quoted(name),
-                (None, 1) => quoted("default"),
-                (None, _) => quoted(&format!("default-{unnamed}")),
+                (Some(name), _) => quote_name(name),
+                (None, 1) => quote_name("default"),
+                (None, _) => quote_name(&format!("default-{unnamed}")),
             };
             let wait_ms = limit_decision.reset_time.saturating_sub(now_ms);
             let seconds =
@@ -50,10 +50,10 @@ impl StandardHeaders {
             write!(policy, "{comma}{name};q={limit}").expect("writing to a String cannot fail");
             write!(available, "{comma}{name};a={remaining};w={seconds}").expect("as above");
         };
-        if shown.limits.is_empty() {
-            add(None, limit, &shown.limit_decision);
+        if decision.limits.is_empty() {
+            add(None, limit, &decision.limit_decision);
         }
-        for one in &shown.limits {
+        for one in &decision.limits {
             add(one.name.as_deref(), one.limit, &one.limit_decision);
         }
         for (name, value) in [(POLICY, policy), (AVAILABLE, available)] {
@@ -62,8 +62,8 @@ impl StandardHeaders {
     }
 }
 
-/// A string of RFC 9651, which has only printable ASCII. Other characters are percent-encoded.
-fn quoted(name: &str) -> String {
+/// Encodes a name as a String of RFC 9651, which allows only printable ASCII. Other characters are percent-encoded.
+fn quote_name(name: &str) -> String {
     let mut quoted = String::from("\"");
     for byte in name.bytes() {
         match byte {

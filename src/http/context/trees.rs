@@ -1,4 +1,4 @@
-//! The policies as trees, in which the descriptors of Envoy's requests are looked up.
+//! Caches the policy trees in which Envoy's descriptors are looked up.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,17 +8,21 @@ use tallykeep_machine::limits::policy::{self, PolicyRecord};
 use tallykeep_machine::{NamespaceId, View};
 use tallykeep_primitives::descriptor::Tree;
 
-/// The policies of each namespace as a tree, with the [`policy::revision`] that it was made after.
+/// Caches the policy tree of each namespace, with the [`policy::revision`] from which it was built.
 #[derive(Default)]
-pub(crate) struct Trees(Mutex<BTreeMap<NamespaceId, Built>>);
+pub(crate) struct TreeCache(Mutex<BTreeMap<NamespaceId, CachedTree>>);
 
-/// A tree, after [`policy::revision`] when it was built.
-type Built = (u64, Arc<Tree>);
+/// A [`policy::revision`], and the tree that was built from it.
+type CachedTree = (u64, Arc<Tree>);
 
-impl Trees {
-    /// The policies that the view has now.
-    pub(crate) fn of(&self, view: &dyn View, namespace: NamespaceId) -> io::Result<Arc<Tree>> {
-        // This is read first, so that a tree is never older than its number.
+impl TreeCache {
+    /// Returns the policy tree of a namespace, and rebuilds it if the policies have changed.
+    pub(crate) fn get_or_build(
+        &self,
+        view: &dyn View,
+        namespace: NamespaceId,
+    ) -> io::Result<Arc<Tree>> {
+        // The revision is read first, so that a tree is never older than its revision.
         let revision = policy::revision(view)?;
         let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, tree)) = trees.get(&namespace).filter(|(known, _)| *known == revision) {
@@ -26,14 +30,14 @@ impl Trees {
         }
         let mut all = policy::list(view)?;
         all.retain(|one| one.namespace == namespace);
-        all.sort_by_key(|one| order(&one.record));
+        all.sort_by_key(|one| match_order(&one.record));
         let tree = Arc::new(Tree::new(all.into_iter().map(|one| one.type_)));
         trees.insert(namespace, (revision, Arc::clone(&tree)));
         Ok(tree)
     }
 }
 
-/// Imported patterns are tried in the order of their file, and before the others.
-pub(crate) fn order(record: &PolicyRecord) -> u32 {
+/// Returns the sort key of a policy for matching: imported patterns come first, in the order of their file.
+pub(crate) fn match_order(record: &PolicyRecord) -> u32 {
     record.position.unwrap_or(u32::MAX)
 }

@@ -1,11 +1,11 @@
 //! `POST /check/batch` and `POST /log/batch`: many checks or entries in one request.
 //!
-//! Each item is parsed like the body of a single request. Its result has the same position, and the status and members
-//! of a single answer. All valid items form one command: they are carried out together and in order, or not at all. So
-//! a 503, or a 507 because of low disk space, answers the whole batch. Exceeding a quota is a 507 for one item only.
-//! With an `Idempotency-Key`, each item is carried out once per key and position.
+//! Each item is parsed like the body of a single request. Its result has the same position, and the status and fields
+//! of a single response. All valid items form one command: they are applied together and in order, or not at all. So a
+//! 503, or a 507 for low disk space, applies to the whole batch. Exceeding a quota is a 507 for one item only. With an
+//! `Idempotency-Key`, each item is applied once per key and position.
 //!
-//! With `atomic`, the checks are counted together instead: all or none.
+//! With `atomic`, either all checks are counted or none.
 
 use std::sync::Arc;
 
@@ -15,10 +15,12 @@ use axum::response::{IntoResponse, Response};
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
-    AppliedLimits, CheckBatch, CheckResult, CheckResults, Done, LogResult, LogResults, Results,
-    read_exactly,
+    AppliedLimits, CheckBatch, CheckResult, CheckResults, LogResult, LogResults, Results,
+    SuccessResponse, parse_strict,
 };
-use tallykeep_machine::{Answered, Check, IdempotencyKey, NewEntry, Operation, Outcome, Refusal};
+use tallykeep_machine::{
+    Check, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome, Rejection,
+};
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Error, Result};
@@ -33,54 +35,54 @@ use crate::base::response::json_response;
 use crate::bounds::EVENTS_BYTES_MAX;
 use crate::context::api::Api;
 use crate::context::idempotency::KeyHeader;
-use crate::context::place::Place;
+use crate::context::place::ObjectScope;
 use crate::middleware::tail;
 
-/// `POST /check/batch`.
+/// `POST /check/batch`: decides several checks, independently or atomically.
 pub(crate) async fn check(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     header: KeyHeader,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let key = header.key(|| place.scope(), &body);
+    let key = header.to_key(|| place.key_scope(), &body);
     let mut is_atomic = false;
     let items: Vec<Result<api::Check>> = body.parse(|body| {
         let items = json::items(body, |text| {
-            let CheckBatch { checks, atomic } = read_exactly(text)?;
+            let CheckBatch { checks, atomic } = parse_strict(text)?;
             is_atomic = atomic;
             Ok(checks.0)
         })?;
-        Ok(items.into_iter().map(api::read).collect())
+        Ok(items.into_iter().map(api::parse_object).collect())
     })?;
     if is_atomic {
-        let checks = reserve::commands(&place, items.into_iter())?;
+        let checks = reserve::build_checks(&place, items.into_iter())?;
         let subjects = api.tail.subjects(checks.iter().map(Some));
-        let answer = reserve::together(&api, key, checks, None, false).await;
-        return Ok(tail::about(subjects, answer.into_response()));
+        let answer = reserve::check_atomically(&api, key, checks, None, false).await;
+        return Ok(tail::attach_subjects(subjects, answer.into_response()));
     }
-    let command = |item: Result<_>| item.and_then(|item| check::command(&place, item));
+    let command = |item: Result<_>| item.and_then(|item| check::build_check(&place, item));
     let items: Vec<Result<Check>> = items.into_iter().map(command).collect();
     let mut subjects = api.tail.subjects(items.iter().map(|item| item.as_ref().ok()));
-    let answer = each(&api, key, items).await.map(|(results, policies)| {
+    let answer = check_each(&api, key, items).await.map(|(results, policies)| {
         for (subject, result) in subjects.iter_mut().zip(&results) {
             subject.status = Some(result.status());
         }
         json_response(&CheckResults::Each { results, policies })
     });
-    Ok(tail::about(subjects, answer.into_response()))
+    Ok(tail::attach_subjects(subjects, answer.into_response()))
 }
 
-/// Decides each check by itself. Also returns the limits of those without their own.
-async fn each(
+/// Decides each check independently. Also returns the policy limits for the checks that specify no limits.
+async fn check_each(
     api: &Api,
     key: Option<IdempotencyKey>,
     items: Vec<Result<Check>>,
 ) -> Result<(Vec<CheckResult>, Vec<AppliedLimits>), Problem> {
-    let types: Vec<_> = items.iter().flatten().map(check::policy_of).collect();
-    let policies = check::policies(api, items.iter().flatten().collect()).await?;
+    let types: Vec<_> = items.iter().flatten().map(check::policy_type).collect();
+    let policies = check::applied_limits(api, items.iter().flatten().collect()).await?;
     let items = items.into_iter().map(|check| check.map(Operation::Check));
-    let answered = execute(api, key, items.collect()).await?;
+    let answered = execute_batch(api, key, items.collect()).await?;
     let mut types = types.into_iter();
     let results = answered.into_iter().map(|answered| {
         let type_ = answered.as_ref().ok().and_then(|_| types.next().flatten());
@@ -89,31 +91,32 @@ async fn each(
     Ok((results.collect(), policies))
 }
 
-/// `POST /log/batch`: logs to the same shard as `/log`.
+/// `POST /log/batch`: appends several entries to the shard that `/log` would use.
 ///
-/// Log shippers send an array, or an entry on each line, and only look at the status of the answer. So for them, an
-/// invalid entry is an error of the whole request, and so is a full quota. They cannot be told how much to send at once, so
-/// their requests may be larger. Some of them accept only short answers.
+/// Log shippers send a JSON array or NDJSON, and only read the response status. So in these formats, an invalid entry
+/// or an exceeded quota fails the whole request. Their batch size cannot be controlled, so their requests may be
+/// larger. Some shippers accept only short responses.
 pub(crate) async fn log(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload<EVENTS_BYTES_MAX>,
 ) -> Result<Response, Problem> {
-    api.guard.record.check_foreign(Some(place.namespace.id()), place.object.as_ref())?;
-    let key = header.key(|| place.scope(), &body);
-    let mapping = json::Mapping::of_batch(uri.query().unwrap_or_default())?;
+    api.guard.record.check_writable(Some(place.namespace.id()), place.object.as_ref())?;
+    let key = header.to_key(|| place.key_scope(), &body);
+    let mapping = json::Mapping::parse_batch(uri.query().unwrap_or_default())?;
     let (shard, tenants) = (place.shard(), place.tenants());
     let parse = |body: &[u8]| {
-        let json::Entries { items, is_batch } = json::entries(mapping.entries_of(body)?)?;
+        let json::Entries { items, is_batch } = json::entries(mapping.select_events(body)?)?;
         if is_batch && body.len() > BODY_BYTES_MAX {
             return Err(too_large(BODY_BYTES_MAX));
         }
         let log = |item: &[u8]| {
-            let entry = mapping.entry(item, tenants).map(|entry| entry.for_shard(shard.clone()));
-            // A mapping can make long entries of short events.
+            let entry =
+                mapping.map_event(item, tenants).map(|entry| entry.for_shard(shard.clone()));
+            // A mapping can expand a short event into a long entry.
             let bytes = entry.as_ref().map_or(0, codec::encoded_len);
             client_budget.memory.grow(bytes.saturating_sub(item.len()))?;
             Ok(entry)
@@ -123,22 +126,22 @@ pub(crate) async fn log(
     let (items, is_batch) =
         body.parse_entries(client_budget.client, &api.work.long_bodies, parse).await?;
     if !is_batch {
-        check_all(&items)?;
+        require_all_ok(&items)?;
         log_in_parts(&api, key, items.into_iter().flatten()).await?;
-        return Ok(json_response(&LogResults::All(Done { success: true })));
+        return Ok(json_response(&LogResults::All(SuccessResponse { success: true })));
     }
     let items = items.into_iter().map(|item| item.map(Operation::Log)).collect();
-    let results = execute(&api, key, items).await?.into_iter().map(|answered| {
-        let failed = |error| LogResult::Failed(error::of_item(&error));
-        logged(answered).unwrap_or_else(failed)
+    let results = execute_batch(&api, key, items).await?.into_iter().map(|answered| {
+        let failed = |error| LogResult::Failed(error::item_problem(&error));
+        to_log_result(answered).unwrap_or_else(failed)
     });
     Ok(json_response(&LogResults::Each(Results { results: results.collect() })))
 }
 
-/// Logs entries, with as many commands as they need.
+/// Appends entries, using as many commands as necessary.
 ///
 /// # Errors
-/// If one of them could not be logged. `UnknownOutcome` if others are in the log then.
+/// If an entry could not be logged. The code is `UnknownOutcome` if other entries were logged.
 async fn log_in_parts(
     api: &Api,
     key: Option<IdempotencyKey>,
@@ -150,7 +153,7 @@ async fn log_in_parts(
         let (mut part, mut bytes) = (Vec::new(), 0);
         while part.len() < BATCH_ITEMS_MAX
             && let Some(entry) = entries.next_if(|next| {
-                bytes += next.members.len();
+                bytes += next.fields.len();
                 part.is_empty() || bytes <= BODY_BYTES_MAX
             })
         {
@@ -159,35 +162,38 @@ async fn log_in_parts(
         if part.is_empty() {
             break;
         }
-        let key = key.map(|key| key.of_part(number));
-        let answered = execute(api, key, part).await;
+        let key = key.map(|key| key.for_part(number));
+        let answered = execute_batch(api, key, part).await;
         let done = answered.and_then(|answered| {
-            let results: Vec<_> = answered.into_iter().map(logged).collect();
+            let results: Vec<_> = answered.into_iter().map(to_log_result).collect();
             logged_count += results.iter().flatten().count();
-            check_all(&results)
+            require_all_ok(&results)
         });
-        done.map_err(|error| if logged_count == 0 { error } else { partly(logged_count, &error) })?;
+        done.map_err(
+            |error| if logged_count == 0 { error } else { partial_error(logged_count, &error) },
+        )?;
     }
     Ok(())
 }
 
-/// The error of a request of which only some entries were logged. All other codes would say that nothing was changed.
-fn partly(logged_count: usize, error: &Error) -> Error {
+/// Builds the error for a request that logged only some of its entries. Any other code would imply that nothing
+/// changed.
+fn partial_error(logged_count: usize, error: &Error) -> Error {
     let message = format!(
         "{logged_count} of the entries are in the log, and the others are not: {}; with an Idempotency-Key, the same \
          request can be sent again without logging an entry twice",
         error.message
     );
-    Error { message, ..Error::unknown() }
+    Error { message, ..Error::unknown_outcome() }
 }
 
-/// Returns the first error, if there is one, and says how many items have one.
-fn check_all<T>(items: &[Result<T>]) -> Result<()> {
+/// Returns the first error among `items`, if any, with the number of failed items in its message.
+fn require_all_ok<T>(items: &[Result<T>]) -> Result<()> {
     let mut errors =
         items.iter().enumerate().filter_map(|(at, item)| Some((at, item.as_ref().err()?)));
     let Some((at, first)) = errors.next() else { return Ok(()) };
     let message = format!(
-        "entry {}: {}; {} of {} entries are refused",
+        "entry {}: {}; {} of {} entries are rejected",
         at + 1,
         first.message,
         errors.count() + 1,
@@ -196,12 +202,12 @@ fn check_all<T>(items: &[Result<T>]) -> Result<()> {
     Err(Error { message, ..first.clone() })
 }
 
-/// Carries out the valid items. Returns the result of each item, in order.
-async fn execute(
+/// Executes the valid items as one command. Returns the result of each item, in order.
+async fn execute_batch(
     api: &Api,
     key: Option<IdempotencyKey>,
     items: Vec<Result<Operation>>,
-) -> Result<Vec<Result<Answered>>> {
+) -> Result<Vec<Result<OperationResult>>> {
     let mut operations = Vec::with_capacity(items.len());
     let items: Vec<Result<()>> =
         items.into_iter().map(|item| item.map(|operation| operations.push(operation))).collect();
@@ -210,36 +216,40 @@ async fn execute(
         0 => Vec::new(),
         _ => match api.proposer.execute_all(key, operations).await? {
             Outcome::Several(answered) if answered.len() == count => answered,
-            other => return Err(error::unexpected(&other)),
+            other => return Err(error::from_outcome(&other)),
         },
     };
     let mut answered = answered.into_iter();
     let in_place =
-        |item: Result<()>| item.map(|()| answered.next().expect("an answer to each item"));
+        |item: Result<()>| item.map(|()| answered.next().expect("an outcome for each item"));
     Ok(items.into_iter().map(in_place).collect())
 }
 
-/// The result of a check. `type_` is the type whose policy was the limit, if the check had no limit of its own.
-fn check_result(answered: Result<Answered>, type_: Option<&str>) -> CheckResult {
-    let failed = |error: Error| CheckResult::Failed(error::of_item(&error));
-    match answered {
-        Ok(Answered { outcome: Outcome::Checked(decision), replayed }) => {
-            CheckResult::decided(decision.limit_decision.limit, check::shown(&decision), replayed)
+/// Converts the outcome of a check to its batch result. `type_` is the policy's type, if the check specified no limits.
+fn check_result(result: Result<OperationResult>, type_: Option<&str>) -> CheckResult {
+    let failed = |error: Error| CheckResult::Failed(error::item_problem(&error));
+    match result {
+        Ok(OperationResult { outcome: Outcome::Checked(decision), replayed }) => {
+            CheckResult::from_decision(
+                decision.limit_decision.limit,
+                check::to_api_decision(&decision),
+                replayed,
+            )
         }
-        Ok(Answered { outcome: Outcome::Refused(Refusal::NoPolicy), .. }) => {
-            failed(check::no_policy(type_.unwrap_or_default()))
+        Ok(OperationResult { outcome: Outcome::Rejected(Rejection::NoPolicy), .. }) => {
+            failed(check::no_policy_error(type_.unwrap_or_default()))
         }
-        Ok(Answered { outcome, .. }) => failed(error::unexpected(&outcome)),
+        Ok(OperationResult { outcome, .. }) => failed(error::from_outcome(&outcome)),
         Err(error) => failed(error),
     }
 }
 
-fn logged(answered: Result<Answered>) -> Result<LogResult> {
-    match answered? {
-        Answered { outcome: Outcome::Logged { id }, replayed } => {
-            Ok(LogResult::Logged { status: 200, logged: entries::logged(id), replayed })
+fn to_log_result(result: Result<OperationResult>) -> Result<LogResult> {
+    match result? {
+        OperationResult { outcome: Outcome::Logged { id }, replayed } => {
+            Ok(LogResult::Logged { status: 200, logged: entries::log_response(id), replayed })
         }
-        Answered { outcome, .. } => Err(error::unexpected(&outcome)),
+        OperationResult { outcome, .. } => Err(error::from_outcome(&outcome)),
     }
 }
 
@@ -252,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_result_is_the_answer_that_the_item_would_have_alone_with_its_status() {
+    fn a_batch_result_equals_the_single_response_plus_its_status() {
         let limit_decision = LimitDecision {
             allowed: true,
             limit: 2,
@@ -263,17 +273,17 @@ mod tests {
         let decision = |limit_decision| Decision {
             limit_decision,
             limits: Vec::new(),
-            would_refuse: false,
+            would_deny: false,
             now_ms: 1_000,
         };
         let refused = LimitDecision { allowed: false, remaining: 0, ..limit_decision };
-        let answered = |outcome, replayed| Ok(Answered { outcome, replayed });
+        let answered = |outcome, replayed| Ok(OperationResult { outcome, replayed });
         let problem = |status: u16, title: &str, code: &str, detail: &str| {
             json!({"type": "about:blank", "title": title, "status": status, "detail": detail, "code": code,
                 "error": title})
         };
-        let full = error::refused(Refusal::ObjectFull).message;
-        let no_policy = check::no_policy("wix").message;
+        let full = error::from_rejection(Rejection::ObjectFull).message;
+        let no_policy = check::no_policy_error("wix").message;
         for (result, expected) in [
             (
                 answered(Outcome::Checked(decision(limit_decision)), true),
@@ -284,11 +294,11 @@ mod tests {
                 json!({"status": 429, "limit": 2, "allowed": false, "remaining": 0, "resetTime": 5000, "retryAfter": 4}),
             ),
             (
-                answered(Outcome::Refused(Refusal::NoPolicy), false),
+                answered(Outcome::Rejected(Rejection::NoPolicy), false),
                 problem(400, "Bad Request", "no_policy", &no_policy),
             ),
             (
-                answered(Outcome::Refused(Refusal::ObjectFull), false),
+                answered(Outcome::Rejected(Rejection::ObjectFull), false),
                 problem(507, "Insufficient Storage", "object_full", &full),
             ),
             (Err(Error::invalid_field("why")), problem(400, "Bad Request", "invalid_field", "why")),
@@ -297,7 +307,7 @@ mod tests {
         }
         let entry = answered(Outcome::Logged { id: [0x11; 16] }, false);
         assert_eq!(
-            json!(logged(entry).unwrap()),
+            json!(to_log_result(entry).unwrap()),
             json!({"status": 200, "success": true, "id": "11111111-1111-1111-1111-111111111111"})
         );
     }

@@ -1,4 +1,4 @@
-//! The revisions of policies and settings, as entity tags: a change can name the revision that it expects.
+//! The revisions of policies and settings as entity tags, for conditional requests.
 
 use axum::http::header::{ETAG, IF_MATCH};
 use axum::http::{HeaderMap, HeaderValue};
@@ -6,7 +6,7 @@ use axum::response::Response;
 
 use tallykeep_primitives::error::{Code, Error, Result};
 
-/// The revision in `If-Match`, such as `"7"`.
+/// Parses the revision in the `If-Match` header, such as `"7"`.
 pub(crate) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
     let Some(value) = headers.get(IF_MATCH) else { return Ok(None) };
     let text = value.to_str().unwrap_or_default();
@@ -16,7 +16,7 @@ pub(crate) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
     revision.map(Some).ok_or_else(|| Error::new(Code::InvalidHeader, wrong))
 }
 
-/// Adds the revision to an answer, as its `ETag`.
+/// Sets the `ETag` header of a response to the revision.
 pub(crate) fn with_revision(revision: u64, mut response: Response) -> Response {
     let etag = HeaderValue::try_from(format!("\"{revision}\"")).expect("digits in quotes");
     response.headers_mut().insert(ETAG, etag);

@@ -1,8 +1,8 @@
 //! `GET /ui`: the web interface, and its files.
 //!
-//! The files are part of the program, the same for everybody, and contain no secrets. The page gets its data from the
-//! other routes, like any client, with its user's token. The headers let a browser load and run only these files, and
-//! send requests only to this node, whatever an audit entry contains (docs/decisions/0034).
+//! The files are embedded in the binary, identical for all users, and contain no secrets. The page gets its data from
+//! the other routes, like any client, with its user's token. The headers let a browser load and run only these files,
+//! and send requests only to this node, whatever an audit entry contains (docs/decisions/0034).
 
 use std::sync::LazyLock;
 
@@ -13,12 +13,12 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
 use crate::base::error;
-use crate::base::tagged::Tagged;
+use crate::base::tagged::StaticBody;
 
 /// The file that `/ui` itself returns.
 const PAGE: &str = "index.html";
 
-/// The files of the folder `ui`, each under its name.
+/// Embeds files from the `ui` directory, as pairs of name and content.
 macro_rules! files {
     ($($name:literal,)*) => {
         &[$(($name, include_bytes!(concat!("../../../ui/", $name)).as_slice())),*]
@@ -75,8 +75,8 @@ const FILES: &[(&str, &[u8])] = files! {
     "vendor/uPlot.LICENSE.txt",
 };
 
-/// No inline scripts or styles, no other hosts, no embedding in frames. In browsers that support Trusted Types, text
-/// cannot become markup at all.
+/// The content security policy: no inline scripts or styles, no other hosts, no embedding in frames. In browsers that
+/// support Trusted Types, text cannot become markup at all.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
@@ -88,16 +88,16 @@ const HEADERS: [(HeaderName, &str); 4] = [
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
 ];
 
-static SERVED: LazyLock<Vec<(&str, Tagged)>> = LazyLock::new(|| {
+static SERVED: LazyLock<Vec<(&str, StaticBody)>> = LazyLock::new(|| {
     let serve = |(name, bytes): &(&'static str, &'static [u8])| {
-        (*name, Tagged::new(*bytes, content_type(name)))
+        (*name, StaticBody::new(*bytes, content_type(name)))
     };
     FILES.iter().map(serve).collect()
 });
 
-/// `GET /ui`.
+/// `GET /ui`: serves the HTML page of the web interface.
 pub(crate) async fn page(headers: HeaderMap) -> Response {
-    answer(PAGE, &headers).expect("the page is a file")
+    file_response(PAGE, &headers).expect("the page is a file")
 }
 
 /// `GET /ui/`: redirects to `/ui`. The page's links are relative to `/ui`, so that it works behind a proxy's prefix.
@@ -105,15 +105,15 @@ pub(crate) async fn redirect_trailing_slash() -> Response {
     (StatusCode::PERMANENT_REDIRECT, [(LOCATION, "../ui")]).into_response()
 }
 
-/// `GET /ui/…`.
+/// `GET /ui/…`: serves a static file of the web interface.
 pub(crate) async fn file(headers: HeaderMap, uri: Uri) -> Response {
     let name = uri.path().strip_prefix("/ui/").unwrap_or_default();
-    answer(name, &headers).unwrap_or_else(|| error::no_route(&uri).into_response())
+    file_response(name, &headers).unwrap_or_else(|| error::no_route(&uri).into_response())
 }
 
-fn answer(name: &str, headers: &HeaderMap) -> Option<Response> {
+fn file_response(name: &str, headers: &HeaderMap) -> Option<Response> {
     let (_, file) = SERVED.iter().find(|(served, _)| *served == name)?;
-    let mut response = file.answer(headers);
+    let mut response = file.respond(headers);
     for (header, value) in HEADERS {
         response.headers_mut().insert(header, HeaderValue::from_static(value));
     }
@@ -141,8 +141,8 @@ mod tests {
 
     use super::*;
 
-    fn names(folder: &Path, prefix: &str) -> BTreeSet<String> {
-        let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap());
+    fn names(directory: &Path, prefix: &str) -> BTreeSet<String> {
+        let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap());
         let each = entries.flat_map(|entry| {
             let name = format!("{prefix}{}", entry.file_name().to_str().unwrap());
             match entry.path().is_dir() {
@@ -155,22 +155,22 @@ mod tests {
 
     #[tokio::test]
     async fn every_file_is_served_as_it_is() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../ui");
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../ui");
         let served: BTreeSet<String> = FILES.iter().map(|(name, _)| (*name).to_owned()).collect();
-        assert_eq!(served, names(&folder, ""));
+        assert_eq!(served, names(&directory, ""));
         for name in served {
-            let response = answer(&name, &HeaderMap::new()).unwrap();
+            let response = file_response(&name, &HeaderMap::new()).unwrap();
             assert_eq!(response.headers()[CONTENT_TYPE], content_type(&name));
             let body = to_bytes(response.into_body(), usize::MAX).await.unwrap();
-            assert_eq!(body, fs::read(folder.join(&name)).unwrap(), "{name}");
+            assert_eq!(body, fs::read(directory.join(&name)).unwrap(), "{name}");
         }
     }
 
     #[tokio::test]
-    async fn every_answer_forbids_what_the_page_does_not_need() {
-        let first = answer(PAGE, &HeaderMap::new()).unwrap();
+    async fn every_response_forbids_what_the_page_does_not_need() {
+        let first = file_response(PAGE, &HeaderMap::new()).unwrap();
         let etag = first.headers()[ETAG].clone();
-        let second = answer(PAGE, &HeaderMap::from_iter([(IF_NONE_MATCH, etag)])).unwrap();
+        let second = file_response(PAGE, &HeaderMap::from_iter([(IF_NONE_MATCH, etag)])).unwrap();
         assert_eq!((first.status(), second.status()), (StatusCode::OK, StatusCode::NOT_MODIFIED));
         for response in [first, second] {
             let policy = response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap();
@@ -204,7 +204,7 @@ mod tests {
     #[tokio::test]
     async fn what_is_no_file_is_not_found() {
         for name in ["", "nothing.js", "../mod.rs", "page/index.html", "views", "vendor/"] {
-            assert!(answer(name, &HeaderMap::new()).is_none(), "{name}");
+            assert!(file_response(name, &HeaderMap::new()).is_none(), "{name}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What happens to every request before and after its handler. [`request`] has the steps in their order.
+//! The steps that run before and after every handler. [`request`] lists them in order.
 
 pub(crate) mod auth;
 pub(crate) mod request;

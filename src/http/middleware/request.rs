@@ -2,10 +2,11 @@
 //!
 //! 1. [`Router::target`]: finds the route and the object.
 //! 2. [`Traffic::begin`]: starts the timer, and assigns an id and, if the request is sampled, a span.
-//! 3. [`Guard::admit`]: authenticates and authorizes the client.
+//! 3. [`Guard::authorize`]: authenticates and authorizes the client.
 //! 4. [`ClientBudget`]: counts the request's memory towards its client's share.
 //! 5. The route's handler runs. If the request is recorded, the admin audit log gets an entry before and one after.
-//! 6. The answer is counted towards the client's share of memory. If it is streamed, it is cut off when its token ends.
+//! 6. The response is charged to the client's share of memory. A streamed response is aborted when its token becomes
+//!    invalid.
 //! 7. [`Traffic::end`]: counts and times the request, sends it to tail clients, and logs it if it failed or was slow.
 
 use std::net::IpAddr;
@@ -26,83 +27,84 @@ use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::routing::target::{Router, Target};
 
-/// `Tallykeep-Leader: true`: this node leads. A client that stays with it saves a round trip between the nodes.
+/// `Tallykeep-Leader: true`: this node is the leader. A client that keeps using it saves a round trip between nodes.
 const LEADER: HeaderName = HeaderName::from_static("tallykeep-leader");
 
-/// The future answer to a request. The handler does not run until this is polled.
-pub(crate) type Answer = Pin<Box<dyn Future<Output = Response> + Send>>;
+/// The future response to a request. The handler does not run until the future is polled.
+pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
 
-/// Answers a request for a [`Target`].
-pub(crate) type Answering = Arc<dyn Fn(Target, Request) -> Answer + Send + Sync>;
+/// Dispatches a request for a [`Target`] to its handler.
+pub(crate) type Dispatcher = Arc<dyn Fn(Target, Request) -> ResponseFuture + Send + Sync>;
 
-/// What the requests of all connections share.
-pub(crate) struct Requests {
+/// The request pipeline, which all connections share.
+pub(crate) struct RequestPipeline {
     pub(crate) router: &'static Router,
-    pub(crate) answering: Answering,
+    pub(crate) dispatch: Dispatcher,
     pub(crate) traffic: Traffic,
-    /// Without it, every request is allowed.
+    /// If `None`, every request is allowed.
     pub(crate) guard: Option<Arc<Guard>>,
     /// The memory of all requests in flight, in bytes.
     pub(crate) memory: Arc<Budget>,
 }
 
-impl Requests {
-    /// Answers a request of the client at `from`.
-    pub(crate) async fn answer(&self, mut request: Request, from: IpAddr) -> Response {
+impl RequestPipeline {
+    /// Handles a request from the client at the address `from`.
+    pub(crate) async fn handle(&self, mut request: Request, from: IpAddr) -> Response {
         let target = self.router.target(&request);
 
         let mut in_flight = self.traffic.begin(&request, &target);
         let id = in_flight.id().clone();
 
         let admitted = match &self.guard {
-            Some(guard) => guard.admit(&request, &target, from, &id),
+            Some(guard) => guard.authorize(&request, &target, from, &id),
             None => Ok(Admitted::default()),
         };
         if matches!(&admitted, Err(error) if error.code == Code::Unauthenticated) {
-            in_flight.withdraw_span();
+            in_flight.discard_span();
         }
         let (action, bearer) = match admitted {
             Ok(Admitted { action, bearer }) => (Ok(action), bearer),
             Err(error) => (Err(error), None),
         };
 
-        let client = bearer.as_ref().map_or_else(|| Client::at(from), |bearer| bearer.client);
+        let client =
+            bearer.as_ref().map_or_else(|| Client::from_address(from), |bearer| bearer.client);
         let client_budget = ClientBudget::new(client, &self.memory);
         // A short HTTP/1.1 request fits into the buffers of its connection.
         let held = match request.version() {
-            Version::HTTP_2 => client_budget.take_request(&request),
+            Version::HTTP_2 => client_budget.charge_request(&request),
             _ => Ok(()),
         };
         let action = action.and_then(|action| held.map(|()| action));
         request.extensions_mut().insert(client_budget.clone());
-        if let Some(restrictions) = bearer.as_ref().and_then(Restrictions::of) {
+        if let Some(restrictions) = bearer.as_ref().and_then(Restrictions::from_bearer) {
             request.extensions_mut().insert(restrictions);
         }
 
         let is_safe = request.method().is_safe();
         // The handler does not run until this is polled.
-        let mut answer = (self.answering)(target, request);
-        let traced = in_flight.traced();
-        let answered = async move {
+        let mut handling = (self.dispatch)(target, request);
+        let traced = in_flight.span();
+        let responding = async move {
             let response = match action {
                 Ok(action) => {
                     if let Some(action) = action {
-                        answer = Box::pin(action.around(answer));
+                        handling = Box::pin(action.run(handling));
                     }
                     if let Some(traced) = traced {
-                        answer = Box::pin(traced.scope(answer));
+                        handling = Box::pin(traced.scope(handling));
                     }
-                    answer.await
+                    handling.await
                 }
                 Err(error) => Problem(error).into_response(),
             };
-            client_budget.hold(response, is_safe)
+            client_budget.charge_response(response, is_safe)
         };
-        let mut response = deadline::scope(id.scope(answered)).await;
+        let mut response = deadline::scope(id.scope(responding)).await;
         if let (Some(guard), Some(bearer)) = (&self.guard, bearer) {
-            response = guard.bound(response, bearer);
+            response = guard.limit_to_token(response, bearer);
         }
-        if self.guard.as_ref().is_some_and(|guard| guard.leads()) {
+        if self.guard.as_ref().is_some_and(|guard| guard.is_leader()) {
             response.headers_mut().insert(LEADER, HeaderValue::from_static("true"));
         }
 

@@ -1,8 +1,8 @@
-//! Log lines of requests: those with an internal error, those that could not be carried out, slow ones, and refused
-//! admin requests.
+//! Logs notable requests: internal errors, requests that could not be served, slow requests, and rejected admin
+//! requests.
 //!
-//! A line has the endpoint, but never an object, an identifier or a token. The request's id leads to further details.
-//! The lines of each kind are throttled, and the next one says how many were left out.
+//! A line contains the endpoint, but never an object, an identifier or a token. The request's id leads to further
+//! details. Each kind of line is throttled, and the next line reports how many were suppressed.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use crate::base::error::Cause;
 use crate::bounds::{REQUEST_LINES_INTERVAL, REQUEST_LINES_MAX};
 
-/// Writes these lines.
+/// Logs failed, slow and rejected requests, with a throttle for each kind.
 pub(super) struct RequestLog {
     /// A request that takes at least this long is slow.
     slow: Duration,
-    /// Internal errors of this node. They have their own throttle, because clients can cause many lines of the other
+    /// Throttles lines about internal errors. They are separate, because clients can cause many lines of the other
     /// kinds.
     faulty: LogThrottle,
     failed: LogThrottle,
@@ -25,8 +25,8 @@ pub(super) struct RequestLog {
     refused: LogThrottle,
 }
 
-/// A request that was answered.
-pub(crate) struct Answered<'a> {
+/// The fields of a completed request's log line.
+pub(crate) struct CompletedRequest<'a> {
     pub(crate) method: &'a str,
     /// The endpoint: the path without the parts that clients choose.
     pub(crate) endpoint: &'a str,
@@ -60,19 +60,19 @@ macro_rules! write_line {
 }
 
 impl RequestLog {
-    /// Requests that take at least `slow` are logged.
+    /// Creates a request log that treats requests that take at least `slow` as slow.
     pub(crate) fn new(slow: Duration) -> Self {
         Self { slow, faulty: throttle(), failed: throttle(), late: throttle(), refused: throttle() }
     }
 
     /// Whether a request has to be logged. Called for every request.
     pub(super) fn is_notable(&self, status: StatusCode, elapsed: Duration, endpoint: &str) -> bool {
-        is_failed(status, endpoint) || elapsed >= self.slow || is_refused(status, endpoint)
+        is_failed(status, endpoint) || elapsed >= self.slow || is_rejected(status, endpoint)
     }
 
-    /// Writes the line of a request, if it has to be logged.
-    pub(crate) fn answered(&self, answered: &Answered<'_>) {
-        let Answered { status, elapsed, endpoint, cause, .. } = *answered;
+    /// Logs a request if it failed, was slow, or was a rejected admin request.
+    pub(crate) fn log(&self, answered: &CompletedRequest<'_>) {
+        let CompletedRequest { status, elapsed, endpoint, cause, .. } = *answered;
         if is_failed(status, endpoint) {
             if let Some(fault) = cause.and_then(|cause| cause.fault.as_deref()) {
                 let Some(left_out) = self.faulty.allow() else { return };
@@ -81,9 +81,9 @@ impl RequestLog {
                 let Some(left_out) = self.failed.allow() else { return };
                 write_line!(warn, answered, left_out, "a request could not be served");
             }
-        } else if is_refused(status, endpoint) {
+        } else if is_rejected(status, endpoint) {
             let Some(left_out) = self.refused.allow() else { return };
-            write_line!(warn, answered, left_out, "an admin request was refused");
+            write_line!(warn, answered, left_out, "an admin request was rejected");
         } else if elapsed >= self.slow {
             let Some(left_out) = self.late.allow() else { return };
             write_line!(warn, answered, left_out, "a request was slow");
@@ -96,8 +96,8 @@ fn is_failed(status: StatusCode, endpoint: &str) -> bool {
     status.is_server_error() && endpoint != "/readyz"
 }
 
-/// Whether an admin request was refused because the client is not allowed to make it.
-fn is_refused(status: StatusCode, endpoint: &str) -> bool {
+/// Returns true if an admin request was rejected with 401 or 403.
+fn is_rejected(status: StatusCode, endpoint: &str) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
         && endpoint.starts_with("/admin")
 }
@@ -151,8 +151,8 @@ mod tests {
         }
     }
 
-    fn answered(status: u16, elapsed_ms: u64, endpoint: &str) -> Answered<'_> {
-        Answered {
+    fn answered(status: u16, elapsed_ms: u64, endpoint: &str) -> CompletedRequest<'_> {
+        CompletedRequest {
             method: "POST",
             endpoint,
             binding: "",
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_of_is_told_with_what_leads_to_it() {
+    fn notable_requests_are_logged_with_their_context() {
         let request_log = RequestLog::new(Duration::from_millis(100));
         let fault = Cause { code: Code::Internal, fault: Some("the disk".to_owned()) };
         let busy = Cause { code: Code::Overloaded, fault: None };
@@ -177,16 +177,24 @@ mod tests {
                 let (status, elapsed_ms, endpoint) = quiet;
                 let answered = answered(status, elapsed_ms, endpoint);
                 assert!(!request_log.is_notable(answered.status, answered.elapsed, endpoint));
-                request_log.answered(&answered);
+                request_log.log(&answered);
             }
             for told in [
-                Answered { cause: Some(&fault), binding: "B", ..answered(500, 1, "/query") },
-                Answered { cause: Some(&busy), trace_id: Some("t"), ..answered(503, 1, "/check") },
-                Answered { cause: Some(&forbidden), ..answered(403, 1, "/admin/members") },
+                CompletedRequest {
+                    cause: Some(&fault),
+                    binding: "B",
+                    ..answered(500, 1, "/query")
+                },
+                CompletedRequest {
+                    cause: Some(&busy),
+                    trace_id: Some("t"),
+                    ..answered(503, 1, "/check")
+                },
+                CompletedRequest { cause: Some(&forbidden), ..answered(403, 1, "/admin/members") },
                 answered(200, 100, "/export"),
             ] {
                 assert!(request_log.is_notable(told.status, told.elapsed, told.endpoint));
-                request_log.answered(&told);
+                request_log.log(&told);
             }
         });
         let told = |line: &Value| {
@@ -203,7 +211,7 @@ mod tests {
             [
                 "ERROR 500 1.0 POST /query B internal r - a request failed: the disk",
                 "WARN 503 1.0 POST /check - overloaded r t a request could not be served",
-                "WARN 403 1.0 POST /admin/members - scope_missing r - an admin request was refused",
+                "WARN 403 1.0 POST /admin/members - scope_missing r - an admin request was rejected",
                 "WARN 200 100.0 POST /export - - r - a request was slow",
             ]
         );

@@ -1,8 +1,8 @@
-//! Publishes the requests that this node answers to the clients of `GET /admin/tail`.
+//! Publishes the requests that this node handles to the clients of `GET /admin/tail`.
 //!
-//! Without tail clients, a request only reads one counter. With them, an event for each request, or for each check of a
-//! request, goes into a queue of fixed length. A slow client loses the oldest events and gets their number, so no
-//! request ever waits for a tail client. Events are not stored: a client gets none from before it connected.
+//! Without tail clients, a request only reads one counter. With tail clients, an event for each request, or for each
+//! check of a request, enters a fixed-size queue. A slow client loses the oldest events and receives their count, so no
+//! request ever waits for a tail client. Events are not stored: a client receives none from before it connected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -34,22 +34,23 @@ pub(crate) struct Tail {
 struct Shared {
     /// The number of tail clients.
     watchers: AtomicUsize,
-    places: Arc<Budget>,
+    slots: Arc<Budget>,
     events: broadcast::Sender<Arc<TailedRequest>>,
     ended: CancellationToken,
     node: u64,
     now_ms: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
-/// A request in flight, which is shown to tail clients.
-pub(crate) struct Seen {
+/// The details of a request in flight that are captured for tail clients.
+pub(crate) struct CapturedRequest {
     method: Method,
     /// The object's name and id, if the path has them.
     name: Option<String>,
     id: Option<String>,
 }
 
-/// What a request, or one of its checks, is about, if its path does not say so. Stored with the answer.
+/// The object and identifier of a request or one of its checks, for requests whose path does not name them. Attached to
+/// the response.
 #[derive(Clone, Default)]
 pub(crate) struct Subject {
     name: Option<String>,
@@ -58,7 +59,7 @@ pub(crate) struct Subject {
     pub(crate) status: Option<u16>,
 }
 
-/// A tail client, until this is dropped.
+/// The subscription of one tail client. Dropping it unsubscribes.
 pub(crate) struct Watcher {
     tail: Tail,
     pub(crate) events: broadcast::Receiver<Arc<TailedRequest>>,
@@ -66,11 +67,11 @@ pub(crate) struct Watcher {
 }
 
 impl Tail {
-    /// For the node with this id. `now_ms` is the cluster's clock.
+    /// Creates the publisher for the node with the id `node`. `now_ms` reads the cluster's clock.
     pub(crate) fn new(node: u64, now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         let shared = Shared {
             watchers: AtomicUsize::new(0),
-            places: Budget::new("tails", TAILS_MAX),
+            slots: Budget::new("tails", TAILS_MAX),
             events: broadcast::Sender::new(TAIL_QUEUE_MAX),
             ended: CancellationToken::new(),
             node,
@@ -79,12 +80,12 @@ impl Tail {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Ends the answers to all tail clients.
-    pub(crate) fn end(&self) {
+    /// Ends the responses to all tail clients.
+    pub(crate) fn close(&self) {
         self.shared.ended.cancel();
     }
 
-    /// Completes when the node begins to stop.
+    /// Completes when the node starts to shut down.
     pub(crate) async fn ended(&self) {
         self.shared.ended.cancelled().await;
     }
@@ -93,25 +94,29 @@ impl Tail {
         self.shared.watchers.load(Ordering::Relaxed) > 0
     }
 
-    /// Remembers a request if there are tail clients. The requests of tail clients themselves are left out.
-    pub(crate) fn see<B>(&self, request: &Request<B>, target: &Target) -> Option<Seen> {
-        let is_told = self.is_watched() && request.uri().path() != "/admin/tail";
+    /// Captures a request's details if there are tail clients. Requests for `/admin/tail` itself are skipped.
+    pub(crate) fn capture<B>(
+        &self,
+        request: &Request<B>,
+        target: &Target,
+    ) -> Option<CapturedRequest> {
+        let is_published = self.is_watched() && request.uri().path() != "/admin/tail";
         // A longer name is not valid.
         let name = || target.object_name().filter(|name| name.len() <= OBJECT_NAME_BYTES_MAX);
         let id = || target.object_id().filter(|id| id.len() == 64);
-        is_told.then(|| Seen {
+        is_published.then(|| CapturedRequest {
             method: request.method().clone(),
             name: name().map(str::to_owned),
             id: id().map(str::to_ascii_lowercase),
         })
     }
 
-    /// What a request is about, if there are tail clients.
+    /// Returns the subject of a request, or `None` if there are no tail clients.
     pub(crate) fn subject(&self, object: &ObjectRef, identifier: &str) -> Option<Subject> {
         self.is_watched().then(|| Subject::new(object, identifier))
     }
 
-    /// What each check of a request is about, if there are tail clients. An invalid check is `None`.
+    /// Returns the subject of each check, or nothing if there are no tail clients. Pass `None` for an invalid check.
     pub(crate) fn subjects<'a>(
         &self,
         checks: impl Iterator<Item = Option<&'a Check>>,
@@ -123,16 +128,16 @@ impl Tail {
         }
     }
 
-    /// Sends an answered request to the tail clients. `labels` are its binding, class and endpoint.
-    pub(crate) fn answered(
+    /// Sends a completed request to the tail clients. `labels` are its binding, class and endpoint.
+    pub(crate) fn publish(
         &self,
-        seen: Seen,
+        captured: CapturedRequest,
         labels: [&str; 3],
         elapsed: Duration,
         request_id: &RequestId,
         response: &mut Response,
     ) {
-        let Seen { method, name, id } = seen;
+        let CapturedRequest { method, name, id } = captured;
         let [binding, class, endpoint] = labels;
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let request = TailedRequest {
@@ -146,9 +151,9 @@ impl Tail {
             name,
             id,
             identifier: None,
-            status: LoggedStatus::of(response).as_u16(),
+            status: LoggedStatus::for_response(response).as_u16(),
             duration_ms: elapsed.as_micros() as f64 / 1000.0,
-            request_id: request_id.text().to_owned(),
+            request_id: request_id.as_str().to_owned(),
         };
         let subjects = response.extensions_mut().remove::<Vec<Subject>>();
         for Subject { name, identifier, status } in
@@ -165,9 +170,9 @@ impl Tail {
         }
     }
 
-    /// Adds a tail client.
-    pub(crate) fn watch(&self, client: Client) -> Result<Watcher> {
-        let place = self.shared.places.claim(client, 1)?;
+    /// Subscribes a tail client. Fails if the client exceeds its share of subscriptions.
+    pub(crate) fn subscribe(&self, client: Client) -> Result<Watcher> {
+        let place = self.shared.slots.claim(client, 1)?;
         let events = self.shared.events.subscribe();
         self.shared.watchers.fetch_add(1, Ordering::Relaxed);
         metrics().tail_clients.inc();
@@ -182,8 +187,8 @@ impl Subject {
 }
 
 impl Watcher {
-    /// Cancelled when the node stops.
-    pub(crate) fn ended(&self) -> CancellationToken {
+    /// Returns a token that is cancelled when the node shuts down.
+    pub(crate) fn shutdown_token(&self) -> CancellationToken {
         self.tail.shared.ended.clone()
     }
 }
@@ -195,8 +200,8 @@ impl Drop for Watcher {
     }
 }
 
-/// Stores with an answer what its request is about.
-pub(crate) fn about(
+/// Attaches the request's subjects to its response, for tail clients.
+pub(crate) fn attach_subjects(
     subjects: impl IntoIterator<Item = Subject>,
     mut response: Response,
 ) -> Response {
@@ -215,24 +220,25 @@ mod tests {
     use crate::routes::ROUTER;
 
     #[test]
-    fn requests_are_told_of_while_somebody_watches() {
+    fn requests_are_published_only_while_a_client_is_subscribed() {
         let tail = Tail::new(7, || 1_000);
         let see = |path: &str| {
             let request = Request::post(path).body(()).unwrap();
-            tail.see(&request, &ROUTER.find(request.method(), path))
+            tail.capture(&request, &ROUTER.find(request.method(), path))
         };
         assert!(see("/check").is_none());
-        let mut watcher = tail.watch(Client::at([10, 0, 0, 1].into())).unwrap();
+        let mut watcher = tail.subscribe(Client::from_address([10, 0, 0, 1].into())).unwrap();
         let labels = ["B", "RateLimiter", "/check"];
         let seen = see("/do/B/name/w%2Fx/check").unwrap();
         let took = Duration::from_micros(1_500);
         let id = RequestId::new();
-        tail.answered(seen, labels, took, &id, &mut Response::new(Body::empty()));
+        tail.publish(seen, labels, took, &id, &mut Response::new(Body::empty()));
         let object = tallykeep_machine::Namespace::new("a").object("wix:u");
-        let mut response = about(tail.subject(&object, "u"), Response::new(Body::empty()));
+        let mut response =
+            attach_subjects(tail.subject(&object, "u"), Response::new(Body::empty()));
         *response.status_mut() = axum::http::StatusCode::TOO_MANY_REQUESTS;
-        tail.answered(see("/check").unwrap(), labels, took, &id, &mut response);
-        tail.answered(
+        tail.publish(see("/check").unwrap(), labels, took, &id, &mut response);
+        tail.publish(
             see("/admin/x").unwrap(),
             ["", "", "/admin"],
             took,
@@ -241,7 +247,7 @@ mod tests {
         );
         let mut told = || {
             let event = watcher.events.try_recv().unwrap();
-            assert_eq!(event.request_id, id.text());
+            assert_eq!(event.request_id, id.as_str());
             (event.name.clone(), event.identifier.clone(), event.binding.clone(), event.status)
         };
         let text = |text: &str| Some(text.to_owned());
@@ -254,9 +260,9 @@ mod tests {
     }
 
     #[test]
-    fn one_client_that_watches_as_often_as_it_may_leaves_room_for_the_next() {
+    fn one_client_cannot_take_all_subscriptions() {
         let tail = Tail::new(1, || 0);
-        let watch = |client: u8| tail.watch(Client::at([10, 0, 0, client].into()));
+        let watch = |client: u8| tail.subscribe(Client::from_address([10, 0, 0, client].into()));
         let mut watchers: Vec<_> = std::iter::from_fn(|| watch(1).ok()).collect();
         assert_eq!(watchers.len(), TAILS_MAX / 2);
         assert_eq!(watch(1).err().unwrap().code.as_str(), "overloaded");

@@ -46,14 +46,14 @@ pub(crate) struct Traffic {
 /// The labels of an endpoint, and its most used metrics, looked up once.
 struct Endpoint {
     labels: [String; 3],
-    /// Its name in logs and traces, which have more detail than metrics.
+    /// The endpoint's name in logs and traces, which is more specific than its metric label.
     name: &'static str,
     seconds: Histogram,
     ok: IntCounter,
     too_many: IntCounter,
 }
 
-/// A request that is being answered.
+/// The timing and tracing state of a request that is being handled.
 pub(crate) struct InFlight {
     /// The indexes of the route and its endpoint in [`Traffic::routes`]. `None` for [`Traffic::other`].
     endpoint: Option<(usize, usize)>,
@@ -62,24 +62,24 @@ pub(crate) struct InFlight {
     began: Instant,
     /// The client's trace, if it sent one.
     trace: Option<TraceId>,
-    /// Its span, if it is sampled.
+    /// The request's span, if it is sampled.
     traced: Option<RequestSpan>,
-    seen: Option<tail::Seen>,
+    seen: Option<tail::CapturedRequest>,
 }
 
 impl InFlight {
-    /// The request's id.
+    /// Returns the request's id.
     pub(crate) fn id(&self) -> &RequestId {
         &self.id
     }
 
-    /// The request's span, if it is sampled.
-    pub(super) fn traced(&self) -> Option<RequestSpan> {
+    /// Returns the request's span, if it is sampled.
+    pub(super) fn span(&self) -> Option<RequestSpan> {
         self.traced.clone()
     }
 
-    /// Removes the request's span. The client is unknown, so it must not decide which spans are stored.
-    pub(super) fn withdraw_span(&mut self) {
+    /// Discards the request's span. An unauthenticated client must not decide which spans are stored.
+    pub(super) fn discard_span(&mut self) {
         self.traced = None;
     }
 }
@@ -115,40 +115,40 @@ impl Traffic {
     pub(crate) fn begin<B>(&self, request: &Request<B>, target: &Target) -> InFlight {
         let began = Instant::now();
         let headers = request.headers();
-        let (id, parent) = (RequestId::of(headers), parent(headers));
-        let traced = self.tracer.begin(parent, id.own());
+        let (id, parent) = (RequestId::from_headers(headers), parent_context(headers));
+        let traced = self.tracer.begin(parent, id.trace_id());
         InFlight {
-            endpoint: self.place(target),
+            endpoint: self.endpoint_index(target),
             method: request.method().clone(),
             id,
             began,
             trace: parent.map(|parent| parent.trace),
             traced,
-            seen: self.tail.see(request, target),
+            seen: self.tail.capture(request, target),
         }
     }
 
-    /// Counts, traces and logs an answered request, and adds its id to the answer.
+    /// Counts, traces and logs a completed request, and adds its id to the response.
     pub(crate) fn end(&self, in_flight: InFlight, response: &mut Response) {
         let InFlight { endpoint, method, id, began, trace, traced, seen } = in_flight;
         let endpoint = self.endpoint(endpoint);
-        let waited = response.extensions().get().map_or(Duration::ZERO, |Waited(time)| *time);
+        let waited = response.extensions().get().map_or(Duration::ZERO, |LongPollTime(time)| *time);
         let (elapsed, status) =
-            (began.elapsed().saturating_sub(waited), LoggedStatus::of(response));
+            (began.elapsed().saturating_sub(waited), LoggedStatus::for_response(response));
         endpoint.seconds.observe(elapsed.as_secs_f64());
         let [binding, class, path] = endpoint.labels.each_ref().map(String::as_str);
         if let Some(seen) = seen {
-            self.tail.answered(seen, [binding, class, path], elapsed, &id, response);
+            self.tail.publish(seen, [binding, class, path], elapsed, &id, response);
         }
         let name = endpoint.name;
         if self.request_log.is_notable(status, elapsed, name) {
-            self.request_log.answered(&request_log::Answered {
-                method: known(&method),
+            self.request_log.log(&request_log::CompletedRequest {
+                method: method_label(&method),
                 endpoint: name,
                 binding,
                 status,
                 elapsed,
-                request_id: id.text(),
+                request_id: id.as_str(),
                 trace_id: trace.map(|trace| trace.to_string()).as_deref(),
                 cause: response.extensions().get::<Cause>(),
             });
@@ -156,53 +156,54 @@ impl Traffic {
         if let Some(traced) = traced {
             let names = || [binding, class].map(str::to_owned);
             let answered = tallykeep_trace::RequestInfo {
-                method: known(&method),
+                method: method_label(&method),
                 endpoint: name.to_owned(),
                 binding: (!binding.is_empty()).then(names),
                 status: status.as_u16(),
-                request_id: id.text().to_owned(),
+                request_id: id.as_str().to_owned(),
             };
             self.tracer.end(traced, answered);
         }
         match status {
             StatusCode::OK => endpoint.ok.inc(),
             StatusCode::TOO_MANY_REQUESTS => endpoint.too_many.inc(),
-            status => endpoint.answered(status).inc(),
+            status => endpoint.status_counter(status).inc(),
         }
         response.headers_mut().insert(request_id::HEADER, id.into_value());
     }
 
-    /// Ends the answers to all tail clients.
+    /// Ends the responses to all tail clients.
     pub(crate) fn end_tail(&self) {
-        self.tail.end();
+        self.tail.close();
     }
 
-    fn place(&self, target: &Target) -> Option<(usize, usize)> {
-        let route = target.nearest()?;
+    fn endpoint_index(&self, target: &Target) -> Option<(usize, usize)> {
+        let route = target.path_route()?;
         let Some(class) = route.object_class() else { return Some((route.index, 0)) };
         let wanted = target.binding(&self.bindings)?;
         let mut of_class = self.bindings.iter().filter(|binding| binding.class == class);
         Some((route.index, of_class.position(|binding| ptr::eq(binding, wanted))?))
     }
 
-    fn endpoint(&self, place: Option<(usize, usize)>) -> &Endpoint {
-        place.map_or(&self.other, |(route, binding)| &self.routes[route][binding])
+    fn endpoint(&self, index: Option<(usize, usize)>) -> &Endpoint {
+        index.map_or(&self.other, |(route, binding)| &self.routes[route][binding])
     }
 }
 
-/// How long a request has waited because its client asked for that. Stored with the answer, which is not slow for it.
+/// The time that a long-polling request waited at its client's request. Attached to the response, and subtracted from
+/// the request's latency.
 #[derive(Clone, Copy)]
-pub(crate) struct Waited(pub(crate) Duration);
+pub(crate) struct LongPollTime(pub(crate) Duration);
 
-/// The client's span, if the request has exactly one valid `traceparent`.
-fn parent(headers: &HeaderMap) -> Option<Context> {
+/// Returns the client's span context, if the request contains exactly one valid `traceparent`.
+fn parent_context(headers: &HeaderMap) -> Option<Context> {
     let mut sent = headers.get_all(TRACEPARENT).iter();
     let (first, second) = (sent.next()?, sent.next());
     second.is_none().then(|| Context::parse(first.as_bytes())).flatten()
 }
 
-/// The method for logs. Clients can send any text as a method, so unknown ones are `_OTHER`.
-fn known(method: &Method) -> &'static str {
+/// Returns the method's name for logs. Clients can send any string as a method, so unknown methods become `_OTHER`.
+fn method_label(method: &Method) -> &'static str {
     let known = ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PATCH", "CONNECT", "TRACE"];
     known.into_iter().find(|name| *name == method.as_str()).unwrap_or("_OTHER")
 }
@@ -212,7 +213,7 @@ impl Endpoint {
         let [binding, class, endpoint] = labels;
         let count =
             |status| metrics().http_requests.with_label_values(&[binding, class, endpoint, status]);
-        // An alert counts how many more there are than before, so it needs the 0.
+        // Alerts use the increase of these counters, so the series must exist at 0.
         if ["/export", "/admin"].contains(&endpoint) {
             for status in ["500", "503", "507"] {
                 count(status);
@@ -227,7 +228,7 @@ impl Endpoint {
         }
     }
 
-    fn answered(&self, status: StatusCode) -> IntCounter {
+    fn status_counter(&self, status: StatusCode) -> IntCounter {
         let [binding, class, endpoint] = self.labels.each_ref().map(String::as_str);
         metrics().http_requests.with_label_values(&[binding, class, endpoint, status.as_str()])
     }
@@ -274,7 +275,7 @@ mod tests {
             ("", "", "other"),
         ] {
             for method in [Method::GET, Method::POST] {
-                let place = traffic.place(&ROUTER.find(&method, path));
+                let place = traffic.endpoint_index(&ROUTER.find(&method, path));
                 let [found, _, place] = &traffic.endpoint(place).labels;
                 assert_eq!((found.as_str(), place.as_str()), (binding, endpoint), "{path}");
             }
@@ -301,18 +302,18 @@ mod tests {
         traffic.end(check, &mut answer(StatusCode::TOO_MANY_REQUESTS));
         assert!(at_check.too_many.get() > before);
         traffic.end(log, &mut answer(StatusCode::BAD_REQUEST));
-        assert!(at_log.answered(StatusCode::BAD_REQUEST).get() > 0);
+        assert!(at_log.status_counter(StatusCode::BAD_REQUEST).get() > 0);
     }
 
     #[test]
-    fn a_trace_is_told_once_or_not_at_all() {
+    fn traceparent_must_appear_exactly_once() {
         let value = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let of = |values: &[&str]| {
             let mut headers = HeaderMap::new();
             for value in values {
                 headers.append(TRACEPARENT, value.parse().unwrap());
             }
-            parent(&headers)
+            parent_context(&headers)
         };
         assert!(of(&[value]).is_some_and(|context| context.is_sampled));
         assert_eq!(of(&[]), None);
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn more_is_told_of_administration_than_is_counted() {
+    fn admin_endpoints_have_specific_names_in_logs() {
         let traffic = traffic();
         for (path, told) in [
             ("/admin/members", "/admin/members"),
@@ -330,10 +331,10 @@ mod tests {
             ("/admin/secret", "other"),
             ("/check", "/check"),
         ] {
-            let place = traffic.place(&ROUTER.find(&Method::GET, path));
+            let place = traffic.endpoint_index(&ROUTER.find(&Method::GET, path));
             assert_eq!(traffic.endpoint(place).name, told, "{path}");
         }
-        assert_eq!(known(&Method::PUT), "PUT");
-        assert_eq!(known(&"SECRET".parse().unwrap()), "_OTHER");
+        assert_eq!(method_label(&Method::PUT), "PUT");
+        assert_eq!(method_label(&"SECRET".parse().unwrap()), "_OTHER");
     }
 }

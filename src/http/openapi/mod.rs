@@ -22,56 +22,57 @@ use serde_json::{Map, Value, json};
 use tallykeep_primitives::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_NAME_BYTES_MAX};
 use tallykeep_primitives::error::Code;
 
-use self::names::{Named, Names};
+use self::names::{ClassNames, Names};
 use self::operation::{Operation, Schemas};
-use crate::base::tagged::Tagged;
+use crate::base::tagged::StaticBody;
 use crate::bindings::{Bindings, Class};
 use crate::bounds::IDEMPOTENCY_TTL_S_MAX;
 use crate::context::api::Api;
-use crate::routing::route::{Access, By, Route};
+use crate::routing::route::{Access, AddressedBy, Route};
 
 /// The introduction of the document.
 const INTRODUCTION: &str = "Exact rate limits and an audit log on machines of your own. Every node \
-    takes every request. A 200 means: fsynced on a majority of the nodes.\n\nBodies are JSON, whatever \
+    accepts every request. A 200 means: fsynced on a majority of the nodes.\n\nBodies are JSON, whatever \
     their `Content-Type` says; under `/admin` it has to be `application/json`. Errors are problems (RFC 9457); programs compare their `code`. A 4xx has \
-    changed nothing, and nor has a 5xx but for `unknown_outcome` and `internal`. A method that a route \
-    does not take is answered 405 `method_not_allowed`. Every answer has an `X-Request-Id`: the request's own if \
+    changed nothing, and neither has a 5xx except for `unknown_outcome` and `internal`. A method that a route \
+    does not support gets 405 `method_not_allowed`. Every response has an `X-Request-Id`: the request's own if \
     it has one of 1 to 128 visible characters of ASCII, a new one otherwise. JSON Schema counts a string's characters where \
-    the server counts its bytes in UTF-8, and takes `1.0` for an integer, which the server does not. Where a pattern \
-    excludes the control characters of ASCII, the server also refuses U+0080 to U+009F.";
+    the server counts its bytes in UTF-8, and accepts `1.0` as an integer, which the server does not. Where a pattern \
+    excludes the control characters of ASCII, the server also rejects U+0080 to U+009F.";
 
-const TOKEN: &str = "An API token, `tk_…`, made by `POST /admin/tokens` or an operator's. Needed where the nodes' \
-    configuration has `[auth]`. What stands beside it at each operation are the scopes of which the token \
-    needs one. A token may be for some bindings and some prefixes of objects' names alone.";
+const TOKEN: &str = "An API token, `tk_…`, created by `POST /admin/tokens`, or an operator token. Required if the nodes' \
+    configuration has `[auth]`. Each operation lists the scopes of which the token \
+    needs one. A token may be restricted to some bindings and object name prefixes.";
 
-/// What `/openapi.json` says of a route.
+/// The description of a route in `/openapi.json`.
 pub(crate) struct Doc {
     /// The `operationId`, without `ByName` and `ById`.
     pub(crate) id: &'static str,
     pub(crate) summary: &'static str,
-    /// Adds the route's own parameters, body and answers.
+    /// Adds the route's own parameters, request body and responses.
     pub(crate) describe: fn(Operation<'_>) -> Operation<'_>,
 }
 
-/// `GET /openapi.json`.
+/// `GET /openapi.json`: returns the OpenAPI document.
 pub(super) async fn serve(State(api): State<Arc<Api>>, headers: HeaderMap) -> Response {
-    api.description.answer(&headers)
+    api.description.respond(&headers)
 }
 
-/// The description of a node with these routes and bindings.
-pub(super) fn describe<'a>(
+/// Builds the OpenAPI document for a node with these routes and bindings.
+pub(super) fn build_document<'a>(
     routes: impl Iterator<Item = (&'a Route, &'a Doc)>,
     bindings: &Bindings,
     needs_tokens: bool,
-) -> Tagged {
-    let names = Names::of(bindings);
+) -> StaticBody {
+    let names = Names::new(bindings);
     let mut schemas = Schemas::new();
     let (mut paths, mut bodies) = (json!({}), Map::new());
     for (route, doc) in routes {
         for (path, by) in route.paths() {
-            let mut operation = operation(route, doc, by, Operation::new(&names, &mut schemas));
-            secure(&mut operation, route.access, needs_tokens);
-            bodies.extend(portable::name_body(&mut operation, doc.id));
+            let mut operation =
+                build_operation(route, doc, by, Operation::new(&names, &mut schemas));
+            add_security(&mut operation, route.access, needs_tokens);
+            bodies.extend(portable::extract_body_schema(&mut operation, doc.id));
             paths[path][route.method.as_str().to_ascii_lowercase()] = operation;
         }
     }
@@ -92,20 +93,20 @@ pub(super) fn describe<'a>(
             {"name": tag(Some(Class::RateLimiter)), "description": "Objects of the class `RateLimiter`."},
             {"name": tag(Some(Class::AuditLogger)),
                 "description": "Objects of the class `AuditLogger`: shards of a log, a day each at the root."},
-            {"name": tag(None), "description": "For those who run the nodes, and their probes."},
+            {"name": tag(None), "description": "Administration, monitoring and health probes."},
         ],
         "paths": paths,
         "components": {
             "schemas": schemas,
-            "responses": problems(),
+            "responses": problem_responses(),
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": TOKEN}},
         },
     });
     portable::rewrite(&mut document);
-    Tagged::new(document.to_string().into_bytes(), "application/json")
+    StaticBody::new(document.to_string().into_bytes(), "application/json")
 }
 
-/// The group of the routes for objects of this class.
+/// Returns the OpenAPI tag that groups the routes for objects of this class.
 fn tag(class: Option<Class>) -> &'static str {
     match class {
         Some(Class::RateLimiter) => "rate limits",
@@ -114,8 +115,14 @@ fn tag(class: Option<Class>) -> &'static str {
     }
 }
 
-/// Describes a route at one of its paths. `by` is how that path names the object.
-fn operation(route: &Route, doc: &Doc, by: Option<By>, operation: Operation<'_>) -> Value {
+/// Builds the OpenAPI operation for one path of a route. `by` specifies whether the path addresses an object by name or
+/// by id.
+fn build_operation(
+    route: &Route,
+    doc: &Doc,
+    by: Option<AddressedBy>,
+    operation: Operation<'_>,
+) -> Value {
     let names = operation.names;
     let mut operation = (doc.describe)(operation);
     let mut statuses = match route.access {
@@ -124,20 +131,22 @@ fn operation(route: &Route, doc: &Doc, by: Option<By>, operation: Operation<'_>)
     };
     statuses.append(&mut operation.problems);
     if let Some(by) = by {
-        let any = names.any();
-        let named = route.class.map_or(&any, |class| names.class(class));
-        operation = object(operation, by, named);
+        let any = names.all_classes();
+        let named = route.class.map_or(&any, |class| names.for_class(class));
+        operation = add_object_path(operation, by, named);
     } else if let Some(class) = route.object_class() {
-        let description = "Another binding than the one that the root uses by default.";
-        operation = operation.query("binding", description, names.class(class).schema());
+        let description = "The binding to use instead of the default binding.";
+        operation =
+            operation.query("binding", description, names.for_class(class).binding_schema());
     }
     if by.is_some() || route.class.is_some() || route.admin_subject().is_some() {
         // A binding, an object, a policy or a node may not exist.
         statuses.push(404);
     }
     if route.is_idempotent {
-        operation.parameter(idempotency_key());
-        let replayed = "`true` if the request was carried out before, and this is its answer.";
+        operation.add_parameter(idempotency_key_header());
+        let replayed =
+            "`true` if the request was executed before, and this is the stored response.";
         operation = operation.header(200, "Idempotency-Replayed", replayed, "string");
         statuses.extend([422, 507]);
     }
@@ -152,56 +161,60 @@ fn operation(route: &Route, doc: &Doc, by: Option<By>, operation: Operation<'_>)
     }
     let suffix = match by {
         None => "",
-        Some(By::Name) => "ByName",
-        Some(By::Id) => "ById",
+        Some(AddressedBy::Name) => "ByName",
+        Some(AddressedBy::Id) => "ById",
     };
     let mut operation = operation.json;
     operation["operationId"] = json!(format!("{}{suffix}", doc.id));
     operation["summary"] = json!(doc.summary);
     operation["tags"] = json!([tag(route.object_class())]);
     for status in statuses {
-        operation["responses"][status.to_string()] = problem_of(status);
+        operation["responses"][status.to_string()] = problem_ref(status);
     }
     operation
 }
 
-/// Describes the parts of a path that names an object.
-fn object<'a>(operation: Operation<'a>, by: By, named: &Named) -> Operation<'a> {
-    let binding = named.bindings.first().map_or("", String::as_str);
+/// Adds the path parameters that address an object.
+fn add_object_path<'a>(
+    operation: Operation<'a>,
+    by: AddressedBy,
+    names: &ClassNames,
+) -> Operation<'a> {
+    let binding = names.bindings.first().map_or("", String::as_str);
     let description = "A binding of this node's configuration.";
-    let operation = operation.path("binding", description, named.schema(), binding);
+    let operation = operation.path("binding", description, names.binding_schema(), binding);
     match by {
-        By::Id => {
+        AddressedBy::Id => {
             let id = json!({"type": "string", "pattern": "^[0-9a-fA-F]{64}$"});
-            let example = named.id.as_deref().unwrap_or_default();
+            let example = names.id.as_deref().unwrap_or_default();
             operation.path("id", "The object's id, as `idFromName` gives it.", id, example)
         }
-        By::Name => {
+        AddressedBy::Name => {
             let name =
                 json!({"type": "string", "minLength": 1, "maxLength": OBJECT_NAME_BYTES_MAX});
-            operation.path("name", "The object's name, percent-encoded.", name, named.object)
+            operation.path("name", "The object's name, percent-encoded.", name, names.object)
         }
     }
 }
 
-fn idempotency_key() -> Value {
+fn idempotency_key_header() -> Value {
     let bare = r"[!#-+\--:<-\[\]-~]";
     let quoted = r#"(?:[ !#-\[\]-~]|\\["\\])"#;
     let max = IDEMPOTENCY_KEY_BYTES_MAX;
     let pattern =
         format!(r#"^(?:{bare}{{1,{max}}}|"{quoted}{{1,{max}}}"(?:; *ttl=[0-9]{{1,15}})?)$"#);
     let description = format!(
-        "The request is carried out once, and sent again it gets the same answer. 1 to {max} \
+        "The request is executed once, and a retry gets the same response. 1 to {max} \
          characters of ASCII, in double quotes or, if none of them is a space, a comma, a semicolon, \
-         a quote or a backslash, without. Behind the quotes may stand `;ttl=` and 1 to \
-         {IDEMPOTENCY_TTL_S_MAX} seconds, for which the answer is kept at most."
+         a quote or a backslash, without. The quotes may be followed by `;ttl=` and 1 to \
+         {IDEMPOTENCY_TTL_S_MAX} seconds, the maximum time for which the response is stored."
     );
     json!({"name": "Idempotency-Key", "in": "header", "description": description,
         "schema": {"type": "string", "pattern": pattern}})
 }
 
-/// Describes which scopes a token needs for the operation.
-fn secure(operation: &mut Value, access: Access, needs_tokens: bool) {
+/// Adds the required token scopes, and the related error responses, to an operation.
+fn add_security(operation: &mut Value, access: Access, needs_tokens: bool) {
     let mut any = match access {
         Access::Open => {
             operation["security"] = json!([]);
@@ -217,12 +230,12 @@ fn secure(operation: &mut Value, access: Access, needs_tokens: bool) {
     operation["security"] = json!(any);
     let responses = &mut operation["responses"];
     for status in [401, 403] {
-        responses[status.to_string()] = problem_of(status);
+        responses[status.to_string()] = problem_ref(status);
     }
     match responses.get_mut("429") {
         // A check has a 429 of its own.
         Some(refused) => {
-            let problem = problem(429);
+            let problem = problem_response(429);
             refused["description"] = json!(format!(
                 "{} Or: {}",
                 refused["description"].as_str().unwrap_or_default(),
@@ -231,23 +244,23 @@ fn secure(operation: &mut Value, access: Access, needs_tokens: bool) {
             refused["content"]["application/problem+json"] =
                 problem["content"]["application/problem+json"].clone();
         }
-        None => responses["429"] = problem_of(429),
+        None => responses["429"] = problem_ref(429),
     }
 }
 
-/// A reference to the problems of a status.
-fn problem_of(status: u16) -> Value {
+/// Returns a reference to the shared error response for a status.
+fn problem_ref(status: u16) -> Value {
     json!({"$ref": format!("#/components/responses/Problem{status}")})
 }
 
-/// The problems of each status.
-fn problems() -> Map<String, Value> {
+/// Returns the shared error responses, one for each status.
+fn problem_responses() -> Map<String, Value> {
     let statuses = Code::ALL.iter().map(|code| code.status());
-    statuses.map(|status| (format!("Problem{status}"), problem(status))).collect()
+    statuses.map(|status| (format!("Problem{status}"), problem_response(status))).collect()
 }
 
-/// The problems of one status.
-fn problem(status: u16) -> Value {
+/// Builds the error response for a status, which lists its error codes.
+fn problem_response(status: u16) -> Value {
     let known = StatusCode::from_u16(status).expect("a status of HTTP");
     let title = known.canonical_reason().expect("every status used here has a phrase");
     let codes: Vec<&Code> = Code::ALL.iter().filter(|code| code.status() == status).collect();
@@ -260,7 +273,7 @@ fn problem(status: u16) -> Value {
             Some(("Retry-After", "Seconds to wait.", "integer"))
         }
         StatusCode::METHOD_NOT_ALLOWED => {
-            Some(("Allow", "The methods that the route takes.", "string"))
+            Some(("Allow", "The methods that the route supports.", "string"))
         }
         _ => None,
     };

@@ -1,26 +1,26 @@
-//! The bindings and objects that a client of this node can name.
+//! The binding names and example objects that the OpenAPI document uses.
 
 use serde_json::{Value, json};
 
 use crate::bindings::{Bindings, Class};
 
-/// The bindings and objects of each class that a client of this node can name.
+/// This node's binding names and an example object, for each class.
 pub(crate) struct Names {
-    limiters: Named,
-    logs: Named,
+    limiters: ClassNames,
+    logs: ClassNames,
 }
 
-/// The bindings of one class, and an object of the first one.
-pub(crate) struct Named {
+/// The binding names of one class, and an example object of the first binding.
+pub(crate) struct ClassNames {
     pub(super) bindings: Vec<String>,
     pub(super) object: &'static str,
-    /// The object's id.
+    /// The id of the example object.
     pub(super) id: Option<String>,
 }
 
-impl Named {
-    /// The schema of a binding's name.
-    pub(super) fn schema(&self) -> Value {
+impl ClassNames {
+    /// Returns the JSON schema for a binding name.
+    pub(super) fn binding_schema(&self) -> Value {
         match self.bindings.is_empty() {
             true => json!({"type": "string", "minLength": 1}),
             false => json!({"type": "string", "enum": self.bindings}),
@@ -29,13 +29,13 @@ impl Named {
 }
 
 impl Names {
-    pub(super) fn of(bindings: &Bindings) -> Self {
+    pub(super) fn new(bindings: &Bindings) -> Self {
         let named = |class: Class, object: &'static str| {
             let bound = || bindings.iter().filter(|binding| binding.class == class);
             let id = |namespace: &tallykeep_machine::Namespace| {
                 namespace.hex(namespace.object(object).id)
             };
-            Named {
+            ClassNames {
                 bindings: bound().map(|binding| binding.name.clone()).collect(),
                 object,
                 id: bound().next().map(|binding| id(&binding.namespace)),
@@ -47,15 +47,15 @@ impl Names {
         }
     }
 
-    /// The names for all classes together. The object belongs to the first binding.
-    pub(super) fn any(&self) -> Named {
+    /// Returns the names of all classes together. The example object belongs to the first binding.
+    pub(super) fn all_classes(&self) -> ClassNames {
         let first = if self.limiters.bindings.is_empty() { &self.logs } else { &self.limiters };
         let bindings = [&self.limiters.bindings[..], &self.logs.bindings].concat();
-        Named { bindings, object: first.object, id: first.id.clone() }
+        ClassNames { bindings, object: first.object, id: first.id.clone() }
     }
 
-    /// The names for one class.
-    pub(super) fn class(&self, class: Class) -> &Named {
+    /// Returns the names for one class.
+    pub(super) fn for_class(&self, class: Class) -> &ClassNames {
         match class {
             Class::RateLimiter => &self.limiters,
             Class::AuditLogger => &self.logs,

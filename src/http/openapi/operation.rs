@@ -1,4 +1,4 @@
-//! One operation of the document, as its entry in the table of routes describes it.
+//! A builder for one operation of the OpenAPI document.
 
 use schemars::generate::SchemaSettings;
 use schemars::transform::transform_subschemas;
@@ -7,12 +7,13 @@ use serde_json::{Map, Value, json};
 
 use super::names::Names;
 
-/// What a route's own entry says about it. [`super::describe`] adds what is the same for every route.
+/// Builds the route-specific part of an OpenAPI operation. [`super::build_document`] adds the parts that all routes
+/// share.
 pub(crate) struct Operation<'a> {
     pub(crate) names: &'a Names,
     schemas: &'a mut Schemas,
     pub(super) json: Value,
-    /// Statuses of problems that only this operation has.
+    /// The error statuses that are specific to this operation.
     pub(super) problems: Vec<u16>,
 }
 
@@ -26,33 +27,33 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Adds a description to the summary.
-    pub(crate) fn note(mut self, text: &str) -> Self {
+    /// Sets the operation's description, which supplements its summary.
+    pub(crate) fn description(mut self, text: &str) -> Self {
         self.json["description"] = json!(text);
         self
     }
 
-    /// The operation has problems of these statuses too.
-    pub(crate) fn problems(mut self, statuses: &[u16]) -> Self {
+    /// Adds error responses with these statuses.
+    pub(crate) fn errors(mut self, statuses: &[u16]) -> Self {
         self.problems.extend(statuses);
         self
     }
 
-    /// The body may be missing.
+    /// Marks the request body as optional.
     pub(crate) fn optional_body(mut self) -> Self {
         self.json["requestBody"]["required"] = false.into();
         self
     }
 
-    /// Adds an optional parameter of the query string.
+    /// Adds an optional query parameter.
     pub(crate) fn query(mut self, name: &str, description: &str, schema: Value) -> Self {
-        self.parameter(
+        self.add_parameter(
             json!({"name": name, "in": "query", "description": description, "schema": schema}),
         );
         self
     }
 
-    /// Describes a part of the path.
+    /// Adds a path parameter.
     pub(super) fn path(
         mut self,
         name: &str,
@@ -60,69 +61,69 @@ impl<'a> Operation<'a> {
         schema: Value,
         example: &str,
     ) -> Self {
-        self.parameter(json!({
+        self.add_parameter(json!({
             "name": name, "in": "path", "required": true, "description": description, "schema": schema,
             "example": example,
         }));
         self
     }
 
-    /// The operation accepts a `T` as its body.
-    pub(crate) fn takes<T: JsonSchema>(self) -> Self {
-        let schema = self.schemas.taken.subschema_for::<T>();
-        self.takes_json(schema)
+    /// Declares `T` as the request body.
+    pub(crate) fn accepts<T: JsonSchema>(self) -> Self {
+        let schema = self.schemas.requests.subschema_for::<T>();
+        self.accepts_schema(schema)
     }
 
-    /// The operation accepts a `T` without other fields as its body.
-    pub(crate) fn takes_exactly<T: JsonSchema>(self) -> Self {
-        let mut schema = T::json_schema(&mut self.schemas.taken);
+    /// Declares `T` as the request body, and forbids unknown fields.
+    pub(crate) fn accepts_strict<T: JsonSchema>(self) -> Self {
+        let mut schema = T::json_schema(&mut self.schemas.requests);
         schema.insert("additionalProperties".to_owned(), false.into());
-        self.takes_json(schema)
+        self.accepts_schema(schema)
     }
 
-    fn takes_json(mut self, schema: Schema) -> Self {
+    fn accepts_schema(mut self, schema: Schema) -> Self {
         self.json["requestBody"] =
             json!({"required": true, "content": {"application/json": {"schema": schema}}});
         self
     }
 
-    /// The operation answers 200 with a `T`.
-    pub(crate) fn answers<T: JsonSchema>(self) -> Self {
-        self.answers_as::<T>(200)
+    /// Declares `T` as the body of the 200 response.
+    pub(crate) fn returns<T: JsonSchema>(self) -> Self {
+        self.returns_with_status::<T>(200)
     }
 
-    pub(super) fn answers_as<T: JsonSchema>(mut self, status: u16) -> Self {
-        let schema = self.schemas.given.subschema_for::<T>();
-        let description = T::json_schema(&mut self.schemas.given).remove("description");
+    pub(super) fn returns_with_status<T: JsonSchema>(mut self, status: u16) -> Self {
+        let schema = self.schemas.responses.subschema_for::<T>();
+        let description = T::json_schema(&mut self.schemas.responses).remove("description");
         self.json["responses"][status.to_string()] = json!({"description": description, "content": {"application/json": {"schema": schema}}});
         self
     }
 
-    /// The operation answers 200 with text of this type, alone or beside JSON.
-    pub(crate) fn answers_text(self, content_type: &str, description: &str) -> Self {
-        self.answers_any("string", content_type, description)
+    /// Declares a 200 response with a text body of this content type, alone or in addition to JSON.
+    pub(crate) fn returns_text(self, content_type: &str, description: &str) -> Self {
+        self.returns_content("string", content_type, description)
     }
 
-    /// The operation answers 200 with an object whose members are not described.
-    pub(crate) fn answers_object(self, description: &str) -> Self {
-        self.answers_any("object", "application/json", description)
+    /// Declares a 200 response with a JSON object whose fields are not described.
+    pub(crate) fn returns_object(self, description: &str) -> Self {
+        self.returns_content("object", "application/json", description)
     }
 
-    fn answers_any(mut self, kind: &str, content_type: &str, description: &str) -> Self {
+    fn returns_content(mut self, json_type: &str, content_type: &str, description: &str) -> Self {
         let response = &mut self.json["responses"]["200"];
         if response.is_null() {
             *response = json!({"description": description});
         }
-        let schema = json!({"type": kind, "description": description});
+        let schema = json!({"type": json_type, "description": description});
         response["content"][content_type] = json!({"schema": schema});
         self
     }
 
-    pub(super) fn parameter(&mut self, parameter: Value) {
-        self.json["parameters"].as_array_mut().expect("made as an array").push(parameter);
+    pub(super) fn add_parameter(&mut self, parameter: Value) {
+        self.json["parameters"].as_array_mut().expect("created as an array").push(parameter);
     }
 
-    /// Adds a header to the answer with this status.
+    /// Adds a header to the response with this status.
     pub(crate) fn header(
         mut self,
         status: u16,
@@ -138,10 +139,10 @@ impl<'a> Operation<'a> {
 
 /// The schemas of bodies, which refer to each other by their names.
 pub(super) struct Schemas {
-    /// For what clients send.
-    taken: SchemaGenerator,
-    /// For what clients get.
-    given: SchemaGenerator,
+    /// Generates the schemas of request bodies.
+    requests: SchemaGenerator,
+    /// Generates the schemas of response bodies.
+    responses: SchemaGenerator,
 }
 
 impl Schemas {
@@ -151,24 +152,24 @@ impl Schemas {
             settings.meta_schema = None;
         });
         let taken = settings.clone().for_deserialize().into_generator();
-        let given = settings.for_serialize().with_transform(close).into_generator();
-        Self { taken, given }
+        let given = settings.for_serialize().with_transform(forbid_unknown_fields).into_generator();
+        Self { requests: taken, responses: given }
     }
 
-    /// All schemas, by their names.
+    /// Returns all generated schemas, by name.
     pub(super) fn into_json(mut self) -> Map<String, Value> {
-        let mut schemas = self.given.take_definitions(true);
-        // A type that is both has the schema of what the node accepts.
-        schemas.append(&mut self.taken.take_definitions(true));
+        let mut schemas = self.responses.take_definitions(true);
+        // A type that is used in both requests and responses gets the request schema.
+        schemas.append(&mut self.requests.take_definitions(true));
         schemas
     }
 }
 
-/// Forbids fields that are not described, because an answer has none. With `additionalProperties`, generated clients
-/// would fail on the answers of a later version.
-fn close(schema: &mut Schema) {
+/// Forbids undeclared fields in a response schema. Uses `unevaluatedProperties`, because with `additionalProperties`,
+/// generated clients would fail on the responses of a later version.
+fn forbid_unknown_fields(schema: &mut Schema) {
     if schema.get("properties").is_some() && schema.get("additionalProperties").is_none() {
         schema.insert("unevaluatedProperties".to_owned(), false.into());
     }
-    transform_subschemas(&mut close, schema);
+    transform_subschemas(&mut forbid_unknown_fields, schema);
 }

@@ -1,14 +1,14 @@
-//! Rewrites schemas in forms that generators of clients understand (docs/guide/generated-clients.md).
+//! Rewrites schemas into forms that client generators support (docs/guide/generated-clients.md).
 //!
-//! Generators read `type`, `format`, `properties`, `required`, `items` and `enum`. They make poor code of `anyOf` and
-//! `oneOf`, or code that does not compile. They ignore `if`, `dependentRequired` and `unevaluatedProperties`, so those
-//! say what only validators need to know.
+//! Generators read `type`, `format`, `properties`, `required`, `items` and `enum`. For `anyOf` and `oneOf`, they
+//! produce poor code, or code that does not compile. They ignore `if`, `dependentRequired` and `unevaluatedProperties`,
+//! so these keywords express the constraints that only validators need.
 
 use schemars::Schema;
 use schemars::transform::transform_subschemas;
 use serde_json::{Map, Value, json};
 
-type Members = Map<String, Value>;
+type JsonObject = Map<String, Value>;
 
 /// Rewrites every schema of a document.
 pub(super) fn rewrite(document: &mut Value) {
@@ -16,40 +16,40 @@ pub(super) fn rewrite(document: &mut Value) {
     let mut rewrite = |value: &mut Value| {
         rewrite_schema(value.try_into().expect("a schema is an object or a boolean"), &named);
     };
-    let schemas = document["components"]["schemas"].as_object_mut().expect("made as an object");
+    let schemas = document["components"]["schemas"].as_object_mut().expect("created as an object");
     schemas.values_mut().for_each(&mut rewrite);
-    each_schema(&mut document["components"]["responses"], &mut rewrite);
-    each_schema(&mut document["paths"], &mut rewrite);
+    for_each_schema(&mut document["components"]["responses"], &mut rewrite);
+    for_each_schema(&mut document["paths"], &mut rewrite);
 }
 
-/// Replaces the schema of a request's body by a reference, if it is none, and returns the schema with its name.
-/// Generators would name it after any of the operations that have it.
-pub(super) fn name_body(operation: &mut Value, id: &str) -> Option<(String, Value)> {
+/// Replaces an inline request body schema with a reference, and returns the schema with its new name. Otherwise
+/// generators would name the schema after any of the operations that use it.
+pub(super) fn extract_body_schema(operation: &mut Value, id: &str) -> Option<(String, Value)> {
     let schema = operation.pointer_mut("/requestBody/content/application~1json/schema")?;
     let name = format!("{}{}Request", id[..1].to_uppercase(), &id[1..]);
     let reference = json!({"$ref": format!("#/components/schemas/{name}")});
     schema.get("$ref").is_none().then(|| (name, std::mem::replace(schema, reference)))
 }
 
-/// Calls `see` with the schema of each parameter, header and body.
-fn each_schema(value: &mut Value, see: &mut impl FnMut(&mut Value)) {
+/// Calls `visit` with the schema of each parameter, header and body.
+fn for_each_schema(value: &mut Value, visit: &mut impl FnMut(&mut Value)) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| each_schema(item, see)),
+        Value::Array(items) => items.iter_mut().for_each(|item| for_each_schema(item, visit)),
         Value::Object(members) => {
             for (name, member) in members {
-                if name == "schema" { see(member) } else { each_schema(member, see) }
+                if name == "schema" { visit(member) } else { for_each_schema(member, visit) }
             }
         }
         _ => {}
     }
 }
 
-/// `named` has the schemas that references lead to.
-fn rewrite_schema(schema: &mut Schema, named: &Value) {
+/// Rewrites a schema and its subschemas. `definitions` contains the targets of references.
+fn rewrite_schema(schema: &mut Schema, definitions: &Value) {
     if let Some(members) = schema.as_object_mut() {
         for keyword in ["anyOf", "oneOf"] {
             if let Some(Value::Array(variants)) = members.remove(keyword) {
-                unite(members, keyword, variants, named);
+                add_union(members, keyword, variants, definitions);
             }
         }
         // Without this format, an integer gets 32 bits, which is too few for a time.
@@ -61,29 +61,29 @@ fn rewrite_schema(schema: &mut Schema, named: &Value) {
             members.remove("default");
         }
     }
-    transform_subschemas(&mut |inner: &mut Schema| rewrite_schema(inner, named), schema);
+    transform_subschemas(&mut |inner: &mut Schema| rewrite_schema(inner, definitions), schema);
 }
 
-fn has_type(schema: &Members, name: &str) -> bool {
+fn has_type(schema: &JsonObject, name: &str) -> bool {
     match schema.get("type") {
         Some(Value::Array(types)) => types.iter().any(|one| one == name),
         one => one.is_some_and(|one| one == name),
     }
 }
 
-/// Makes `schema` say that it is any, or exactly one, of `variants`.
-fn unite(schema: &mut Members, keyword: &str, variants: Vec<Value>, named: &Value) {
+/// Adds the union of `variants` to `schema`, in a form that generators support. `keyword` is `anyOf` or `oneOf`.
+fn add_union(schema: &mut JsonObject, keyword: &str, variants: Vec<Value>, definitions: &Value) {
     let resolved = variants.iter().map(|variant| match variant["$ref"].as_str() {
-        Some(path) => &named[path.rsplit('/').next().unwrap_or_default()],
+        Some(path) => &definitions[path.rsplit('/').next().unwrap_or_default()],
         None => variant,
     });
     let resolved: Vec<&Value> = resolved.collect();
     if resolved.iter().all(|variant| variant["const"].is_string()) {
-        enumerate(schema, &resolved);
+        add_enum(schema, &resolved);
     } else if resolved.iter().all(|variant| variant["properties"].is_object()) {
-        merge(schema, &resolved);
+        merge_objects(schema, &resolved);
         if keyword == "oneOf" {
-            // The name of the only member says which variant it is.
+            // The name of the only field identifies the variant.
             schema.extend(["minProperties", "maxProperties"].map(|it| (it.to_owned(), 1.into())));
         }
     } else if matches!(&variants[..], [one, null] if null["type"] == "null" && one.get("anyOf").is_none())
@@ -91,12 +91,12 @@ fn unite(schema: &mut Members, keyword: &str, variants: Vec<Value>, named: &Valu
         // Generators know this form of an optional value.
         schema.insert(keyword.to_owned(), variants.into());
     } else {
-        schema.extend(by_type(variants));
+        schema.extend(type_conditions(variants));
     }
 }
 
-/// Texts become an `enum`. Their descriptions become a list in that of the schema.
-fn enumerate(schema: &mut Members, variants: &[&Value]) {
+/// Converts string variants to an `enum`, and lists their descriptions in the schema's description.
+fn add_enum(schema: &mut JsonObject, variants: &[&Value]) {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let meanings = variants.iter().map(|variant| {
         format!("- `{}`: {}", text(&variant["const"]), text(&variant["description"]))
@@ -108,9 +108,10 @@ fn enumerate(schema: &mut Members, variants: &[&Value]) {
     schema.insert("enum".to_owned(), variants.iter().map(|it| it["const"].clone()).collect());
 }
 
-/// Objects become one with the members of all. A Java client would take every answer for the first variant.
-fn merge(schema: &mut Members, variants: &[&Value]) {
-    let mut properties = Members::new();
+/// Merges object variants into one object with all their fields. Otherwise a Java client would parse every response as
+/// the first variant.
+fn merge_objects(schema: &mut JsonObject, variants: &[&Value]) {
+    let mut properties = JsonObject::new();
     for variant in variants {
         for (name, property) in variant["properties"].as_object().into_iter().flatten() {
             let mut property = property.clone();
@@ -123,9 +124,9 @@ fn merge(schema: &mut Members, variants: &[&Value]) {
             properties.entry(name).or_insert(property);
         }
     }
-    // The members that are required by all variants that have `member`, or by all.
-    let required = |member: Option<&str>| -> Vec<&String> {
-        let has = |variant: &&&Value| member.is_none_or(|it| !variant["properties"][it].is_null());
+    // The fields that are required by all variants that contain `field`, or by all variants if it is `None`.
+    let required = |field: Option<&str>| -> Vec<&String> {
+        let has = |variant: &&&Value| field.is_none_or(|it| !variant["properties"][it].is_null());
         let is_required = |name: &&String| {
             let mut lists =
                 variants.iter().filter(has).map(|variant| variant["required"].as_array());
@@ -134,12 +135,12 @@ fn merge(schema: &mut Members, variants: &[&Value]) {
         properties.keys().filter(is_required).collect()
     };
     let always = required(None);
-    let dependent = properties.keys().filter_map(|member| {
-        let mut others = required(Some(member));
-        others.retain(|other| *other != member && !always.contains(other));
-        (!others.is_empty()).then(|| (member.clone(), json!(others)))
+    let dependent = properties.keys().filter_map(|field| {
+        let mut others = required(Some(field));
+        others.retain(|other| *other != field && !always.contains(other));
+        (!others.is_empty()).then(|| (field.clone(), json!(others)))
     });
-    let dependent: Members = dependent.collect();
+    let dependent: JsonObject = dependent.collect();
     schema.insert("type".to_owned(), "object".into());
     if !always.is_empty() {
         schema.insert("required".to_owned(), json!(always));
@@ -155,9 +156,9 @@ fn merge(schema: &mut Members, variants: &[&Value]) {
     }
 }
 
-/// Variants of different JSON types, such as a limit or an array of limits, become conditions. Clients get a member that
-/// takes any value. Only the first variant may lack a `type`.
-fn by_type(variants: Vec<Value>) -> Members {
+/// Converts variants of different JSON types, such as a limit or an array of limits, to `if` conditions. Generated
+/// clients get a field that accepts any value. Only the first variant may lack a `type`.
+fn type_conditions(variants: Vec<Value>) -> JsonObject {
     let flat = variants.into_iter().flat_map(|variant| match variant["anyOf"].as_array() {
         Some(inner) => inner.clone(),
         None => vec![variant],

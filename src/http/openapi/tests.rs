@@ -12,26 +12,26 @@ use serde_json::Value;
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
     Change, Check, CheckBatch, Commit, Exception, Extend, ImportBatch, LogBatch, NewLegalHold,
-    NewPolicy, NewRedaction, NewToken, Refund, Reserve, Reset, read_exactly,
+    NewPolicy, NewRedaction, NewToken, Refund, Reserve, Reset, parse_strict,
 };
 use tallykeep_primitives::error::Code;
 
 use super::*;
 use crate::base::json as readers;
 use crate::bindings::Binding;
-use crate::routes::documented;
+use crate::routes::documented_routes;
 
 /// The document of a node with the bindings of the guide, as it is served.
-fn served() -> Tagged {
-    describe(documented(), &Bindings::default_for("script"), true)
+fn default_document() -> StaticBody {
+    build_document(documented_routes(), &Bindings::default_for("script"), true)
 }
 
 async fn document() -> Value {
-    read(&served()).await
+    read(&default_document()).await
 }
 
-async fn read(served: &Tagged) -> Value {
-    let body = served.answer(&HeaderMap::new()).into_body();
+async fn read(served: &StaticBody) -> Value {
+    let body = served.respond(&HeaderMap::new()).into_body();
     serde_json::from_slice(&to_bytes(body, usize::MAX).await.unwrap()).unwrap()
 }
 
@@ -116,7 +116,8 @@ async fn every_route_says_what_of_a_token_it_needs() {
     assert_eq!(*cluster, serde_json::json!([{"token": ["read"]}, {"token": ["admin"]}]));
     assert_eq!(document["components"]["securitySchemes"]["token"]["scheme"], "bearer");
     // A token is optional if the node needs none.
-    let open = read(&describe(documented(), &Bindings::default_for("script"), false)).await;
+    let open =
+        read(&build_document(documented_routes(), &Bindings::default_for("script"), false)).await;
     let check = &open["paths"]["/check"]["post"]["security"];
     assert_eq!(*check, serde_json::json!([{"token": ["check"]}, {}]));
 }
@@ -174,33 +175,33 @@ async fn the_examples_are_what_the_readers_take() {
         let (body, id) = (body.as_bytes(), operation["operationId"].as_str().unwrap());
         let id = id.trim_end_matches("ByName").trim_end_matches("ById");
         let error = match id {
-            "check" => api::read::<Check>(body).err(),
-            "reserve" => api::read::<Reserve>(body).err(),
-            "commit" => api::read::<Commit>(body).err(),
-            "extend" => api::read::<Extend>(body).err(),
-            "reset" => api::read::<Reset>(body).err(),
+            "check" => api::parse_object::<Check>(body).err(),
+            "reserve" => api::parse_object::<Reserve>(body).err(),
+            "commit" => api::parse_object::<Commit>(body).err(),
+            "extend" => api::parse_object::<Extend>(body).err(),
+            "reset" => api::parse_object::<Reset>(body).err(),
             "log" => readers::entry(body).err(),
             "query" => readers::query(body).err(),
             "count" => readers::count(body).err(),
             "feed" => readers::feed(body).err(),
-            "checkBatch" => read_exactly::<CheckBatch<'_>>(body).err(),
-            "logBatch" => read_exactly::<LogBatch<'_>>(body).err(),
-            "import" => read_exactly::<ImportBatch<'_>>(body).err(),
-            "charge" => api::read::<Check>(body).err(),
-            "refund" => api::read::<Refund>(body).err(),
-            "members" => read_exactly::<Change>(body).err(),
-            "changeSettings" => read_exactly::<api::SettingsChange>(body).err(),
-            "confirmClock" => read_exactly::<api::ConfirmClock>(body).err(),
-            "putHold" => read_exactly::<NewLegalHold>(body).err(),
-            "redact" => read_exactly::<NewRedaction>(body).err(),
-            "redactMatching" => read_exactly::<api::FilteredRedaction<'_>>(body).err(),
-            "repeatRedactions" => read_exactly::<api::RepeatedRedactions>(body).err(),
-            "putPolicy" => read_exactly::<NewPolicy>(body).err(),
-            "putException" => read_exactly::<Exception>(body).err(),
-            "importPolicies" => read_exactly::<api::Domains>(body).err(),
-            "createJoinToken" => read_exactly::<api::NewJoinToken>(body).err(),
-            "join" | "promoteJoined" => read_exactly::<api::Candidate>(body).err(),
-            "createToken" => read_exactly::<NewToken>(body).err(),
+            "checkBatch" => parse_strict::<CheckBatch<'_>>(body).err(),
+            "logBatch" => parse_strict::<LogBatch<'_>>(body).err(),
+            "import" => parse_strict::<ImportBatch<'_>>(body).err(),
+            "charge" => api::parse_object::<Check>(body).err(),
+            "refund" => api::parse_object::<Refund>(body).err(),
+            "members" => parse_strict::<Change>(body).err(),
+            "changeSettings" => parse_strict::<api::SettingsChange>(body).err(),
+            "confirmClock" => parse_strict::<api::ConfirmClock>(body).err(),
+            "putHold" => parse_strict::<NewLegalHold>(body).err(),
+            "redact" => parse_strict::<NewRedaction>(body).err(),
+            "redactMatching" => parse_strict::<api::FilteredRedaction<'_>>(body).err(),
+            "repeatRedactions" => parse_strict::<api::RepeatedRedactions>(body).err(),
+            "putPolicy" => parse_strict::<NewPolicy>(body).err(),
+            "putException" => parse_strict::<Exception>(body).err(),
+            "importPolicies" => parse_strict::<api::Domains>(body).err(),
+            "createJoinToken" => parse_strict::<api::NewJoinToken>(body).err(),
+            "join" | "promoteJoined" => parse_strict::<api::Candidate>(body).err(),
+            "createToken" => parse_strict::<NewToken>(body).err(),
             _ => panic!("{route} takes a body that nobody tries"),
         };
         assert!(error.is_none(), "{route}: {error:?}");
@@ -213,7 +214,7 @@ async fn the_examples_are_what_the_readers_take() {
 async fn the_bindings_are_those_of_the_node() {
     let limits = Binding::new("LIMITS".to_owned(), Class::RateLimiter, "gate");
     let bindings = Bindings::new(vec![limits], Vec::new());
-    let document = read(&describe(documented(), &bindings, true)).await;
+    let document = read(&build_document(documented_routes(), &bindings, true)).await;
     let parameter = |path: &str, name: &str| {
         let parameters = document["paths"][path]["post"]["parameters"].as_array().unwrap();
         parameters.iter().find(|parameter| parameter["name"] == name).unwrap().clone()
@@ -228,12 +229,12 @@ async fn the_bindings_are_those_of_the_node() {
 }
 
 #[tokio::test]
-async fn a_client_that_has_the_document_is_told_so() {
-    let document = served();
-    let etag = document.answer(&HeaderMap::new()).headers()[ETAG].to_str().unwrap().to_owned();
+async fn a_cached_document_is_not_sent_again() {
+    let document = default_document();
+    let etag = document.respond(&HeaderMap::new()).headers()[ETAG].to_str().unwrap().to_owned();
     let ask = |value: &str| {
         let value = HeaderValue::from_str(value).unwrap();
-        document.answer(&HeaderMap::from_iter([(IF_NONE_MATCH, value)]))
+        document.respond(&HeaderMap::from_iter([(IF_NONE_MATCH, value)]))
     };
     for value in [&etag, "*", &format!("W/{etag}"), &format!("\"other\", {etag}")] {
         let answer = ask(value);
@@ -264,7 +265,7 @@ fn with_table(page: &str, head: &str, rows: &[String]) -> String {
 }
 
 /// The scope that a client needs for a route.
-fn needed(access: Access) -> String {
+fn required_scope(access: Access) -> String {
     match access {
         Access::Open => "no token".to_owned(),
         Access::AnyToken => "any".to_owned(),
@@ -276,15 +277,15 @@ fn needed(access: Access) -> String {
 
 #[test]
 fn the_page_has_every_route_and_every_code() {
-    let routes: Vec<String> = documented()
+    let routes: Vec<String> = documented_routes()
         .map(|(route, Doc { summary, .. })| {
             let path = route.path;
-            let objects = if route.is_of_objects {
+            let objects = if route.has_object_paths {
                 format!(", `/do/{{object}}{path}`")
             } else {
                 String::new()
             };
-            let needed = needed(route.access);
+            let needed = required_scope(route.access);
             format!("| {} `{path}`{objects} | {summary} | {needed} |", route.method)
         })
         .collect();

@@ -1,4 +1,4 @@
-//! An entry of the table of routes, and the words in which it is written.
+//! An entry of the route table, and the builder that creates it.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use axum::http::Method;
 
 use crate::bindings::Class;
 use crate::context::api::Api;
-use crate::middleware::request::Answer;
+use crate::middleware::request::ResponseFuture;
 use crate::openapi::Doc;
 use crate::openapi::operation::Operation;
 use crate::routing::route::{Access, Route};
@@ -18,11 +18,11 @@ pub(super) struct Entry {
     pub(super) route: Route,
     /// `None` if `/openapi.json` does not describe the route.
     pub(super) doc: Option<Doc>,
-    pub(super) handler: Box<dyn Fn(Request, Arc<Api>) -> Answer + Send + Sync>,
+    pub(super) handler: Box<dyn Fn(Request, Arc<Api>) -> ResponseFuture + Send + Sync>,
 }
 
-/// A route that cannot be in the table until it is described, or marked as undocumented.
-pub(super) struct UndocumentedRoute(Entry);
+/// A route builder. It becomes a table entry only when it is documented, or explicitly marked as undocumented.
+pub(super) struct RouteBuilder(Entry);
 
 macro_rules! methods {
     ($($name:ident: $method:ident,)*) => {$(
@@ -30,7 +30,7 @@ macro_rules! methods {
             path: &'static str,
             access: Access,
             handler: H,
-        ) -> UndocumentedRoute {
+        ) -> RouteBuilder {
             route(Method::$method, path, access, handler)
         }
     )*};
@@ -43,7 +43,7 @@ fn route<H: Handler<T, Arc<Api>>, T: 'static>(
     path: &'static str,
     access: Access,
     handler: H,
-) -> UndocumentedRoute {
+) -> RouteBuilder {
     let route = Route {
         is_recorded: path.starts_with("/admin/") && method != Method::GET,
         method,
@@ -51,26 +51,26 @@ fn route<H: Handler<T, Arc<Api>>, T: 'static>(
         access,
         class: None,
         index: 0,
-        is_of_objects: false,
+        has_object_paths: false,
         checks_names: false,
         is_idempotent: false,
-        is_of_node: false,
-        shows_entries: false,
-        is_for_tenants: false,
+        is_node_local: false,
+        returns_entries: false,
+        allows_tenants: false,
     };
-    UndocumentedRoute(Entry {
+    RouteBuilder(Entry {
         route,
         doc: None,
-        handler: Box::new(move |request: Request, api: Arc<Api>| -> Answer {
+        handler: Box::new(move |request: Request, api: Arc<Api>| -> ResponseFuture {
             Box::pin(handler.clone().call(request, api))
         }),
     })
 }
 
-impl UndocumentedRoute {
-    /// The route exists for every object of this class, and at the root for the class's binding.
-    pub(super) fn on(mut self, class: Class) -> Self {
-        self.0.route.is_of_objects = true;
+impl RouteBuilder {
+    /// Serves the route for every object of this class, and at the root for the class's default binding.
+    pub(super) fn per_object(mut self, class: Class) -> Self {
+        self.0.route.has_object_paths = true;
         self.0.route.checks_names = class == Class::RateLimiter;
         self.class(class)
     }
@@ -80,7 +80,7 @@ impl UndocumentedRoute {
         self
     }
 
-    /// The route is about objects of this class, but exists only at its own path.
+    /// Sets the class of the objects that the route accesses, without serving it under `/do/{object}`.
     pub(super) fn class(mut self, class: Class) -> Self {
         self.0.route.class = Some(class);
         self
@@ -91,25 +91,25 @@ impl UndocumentedRoute {
         self
     }
 
-    /// The admin audit log records the route although it changes nothing.
-    pub(super) fn recorded(mut self) -> Self {
+    /// Records requests to this route in the admin audit log, although they change nothing.
+    pub(super) fn audit_logged(mut self) -> Self {
         self.0.route.is_recorded = true;
         self
     }
 
-    pub(super) fn of_node(mut self) -> Self {
-        self.0.route.is_of_node = true;
+    pub(super) fn node_local(mut self) -> Self {
+        self.0.route.is_node_local = true;
         self
     }
 
-    pub(super) fn shows_entries(mut self) -> Self {
-        self.0.route.shows_entries = true;
+    pub(super) fn returns_entries(mut self) -> Self {
+        self.0.route.returns_entries = true;
         self
     }
 
     /// Opens the route to tokens that are bound to a tenant. tests/cluster/audit/tenants.rs then needs a request for it.
-    pub(super) fn for_tenants(mut self) -> Self {
-        self.0.route.is_for_tenants = true;
+    pub(super) fn allow_tenants(mut self) -> Self {
+        self.0.route.allows_tenants = true;
         self
     }
 

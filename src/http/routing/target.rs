@@ -1,8 +1,8 @@
-//! The target of a request: its route and its object. Found once, by method and path, before all other steps.
+//! Resolves the target of a request, its route and its object, once and before all other steps.
 //!
-//! The result, a [`Target`], is in the request's extensions, where all other code gets the route and the object. A path
-//! is matched before it is decoded, so a name may have any character, including `/`. Decoding is strict: a broken
-//! escape is refused, and not passed on unchanged.
+//! The resulting [`Target`] is stored in the request's extensions, where all other code reads it. A path is matched
+//! before it is decoded, so a name may contain any character, including `/`. Decoding is strict: a malformed escape is
+//! rejected, not passed through.
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
@@ -13,38 +13,38 @@ use tallykeep_machine::ObjectRef;
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
 
-use super::route::{By, Route};
+use super::route::{AddressedBy, Route};
 use crate::base::error::{self, Problem};
-use crate::base::parameters::named;
+use crate::base::parameters::parse_params;
 use crate::base::percent::percent_decode;
 use crate::bindings::{Binding, Bindings};
 
 /// The route and the object of a request.
 #[derive(Clone, Default)]
 pub(crate) struct Target {
-    /// `None` if no route has the path.
+    /// The routes of the request's path. `None` if the path is unknown.
     path: Option<&'static PathRoutes>,
     /// The route for the request's method, if there is one.
     route: Option<&'static Route>,
-    object: Option<Named>,
-    /// The parameter `binding`, by which a route at the root is about another binding.
+    object: Option<PathObject>,
+    /// The query parameter `binding`, which selects another binding for a root route.
     chosen: Option<Result<String>>,
 }
 
 /// The routes of one path, one for each method.
 struct PathRoutes {
     routes: Vec<&'static Route>,
-    by: Option<By>,
+    by: Option<AddressedBy>,
     /// The value of `Allow`.
     methods: HeaderValue,
 }
 
-/// An object as a path names it. The object or its binding may not exist.
+/// The binding and object that a path names. Neither has to exist.
 #[derive(Clone)]
-struct Named {
+struct PathObject {
     binding: Result<String>,
-    by: By,
-    /// Its name or its id.
+    by: AddressedBy,
+    /// The object's name or id.
     text: Result<String>,
 }
 
@@ -55,7 +55,7 @@ impl Router {
     /// # Panics
     /// If the paths of the routes contradict each other.
     pub(crate) fn new(routes: impl Iterator<Item = &'static Route>) -> Self {
-        let mut paths: Vec<(String, Option<By>, Vec<&'static Route>)> = Vec::new();
+        let mut paths: Vec<(String, Option<AddressedBy>, Vec<&'static Route>)> = Vec::new();
         for route in routes {
             for (path, by) in route.paths() {
                 match paths.iter_mut().find(|(known, ..)| *known == path) {
@@ -78,7 +78,7 @@ impl Router {
         Self(router)
     }
 
-    /// The target of a method and a path.
+    /// Returns the target for a method and a path.
     pub(crate) fn find(&'static self, method: &Method, path: &str) -> Target {
         let Ok(matched) = self.0.at(path) else { return Target::default() };
         let (path, params) = (matched.value, matched.params);
@@ -90,50 +90,51 @@ impl Router {
         let route = path.routes.iter().copied().find(|route| route.method == *method);
         let object = path.by.map(|by| {
             let (key, what) = match by {
-                By::Name => ("name", "the object's name"),
-                By::Id => ("id", "the object's id"),
+                AddressedBy::Name => ("name", "the object's name"),
+                AddressedBy::Id => ("id", "the object's id"),
             };
             let text = |key, what| percent_decode(params.get(key).unwrap_or_default(), what);
-            Named { binding: text("binding", "the binding's name"), by, text: text(key, what) }
+            PathObject { binding: text("binding", "the binding's name"), by, text: text(key, what) }
         });
         Target { path: Some(path), route, object, chosen: None }
     }
 
-    /// The target of a request, with the binding that its query string chooses.
+    /// Returns the target of a request, including the binding that its query string selects.
     pub(crate) fn target<B>(&'static self, request: &Request<B>) -> Target {
         let mut target = self.find(request.method(), request.uri().path());
-        if target.object.is_none() && target.nearest().and_then(Route::object_class).is_some() {
+        if target.object.is_none() && target.path_route().and_then(Route::object_class).is_some() {
             let pairs = request.uri().query().unwrap_or_default().split('&');
-            let pairs = pairs.filter(|pair| is_binding(pair)).collect::<Vec<_>>().join("&");
-            target.chosen = named(&pairs, ["binding"]).map(|[name]| name).transpose();
+            let pairs = pairs.filter(|pair| is_binding_param(pair)).collect::<Vec<_>>().join("&");
+            target.chosen = parse_params(&pairs, ["binding"]).map(|[name]| name).transpose();
         }
         target
     }
 }
 
 impl Target {
-    /// Removes what [`Router::target`] has read from a query string, so that handlers see only their own parameters.
-    pub(crate) fn consume(&self, uri: &mut Uri) {
+    /// Removes the parameter `binding`, which [`Router::target`] has read, so that handlers see only their own
+    /// parameters.
+    pub(crate) fn strip_binding_param(&self, uri: &mut Uri) {
         if self.chosen.is_some() {
             let pairs = uri.query().unwrap_or_default().split('&');
-            let rest = pairs.filter(|pair| !is_binding(pair)).collect::<Vec<_>>().join("&");
+            let rest = pairs.filter(|pair| !is_binding_param(pair)).collect::<Vec<_>>().join("&");
             *uri = format!("{}?{rest}", uri.path()).parse().expect("parts of a valid target");
         }
     }
 
-    /// The route that answers the request, if there is one.
+    /// Returns the route that handles the request, if any.
     pub(crate) fn route(&self) -> Option<&'static Route> {
         self.route
     }
 
-    /// The same, or, if the path does not support the request's method, any route of the path. Only for what all routes
-    /// of a path have in common.
-    pub(crate) fn nearest(&self) -> Option<&'static Route> {
+    /// Returns the request's route or, if the path does not support the method, any route of the path. Use it only for
+    /// properties that all routes of a path share.
+    pub(crate) fn path_route(&self) -> Option<&'static Route> {
         self.route.or_else(|| self.path?.routes.first().copied())
     }
 
-    /// The answer to a request that has no route.
-    pub(crate) fn refuse(&self, method: &Method, uri: &Uri, bindings: &Bindings) -> Response {
+    /// Returns the 404 or 405 response for a request without a route.
+    pub(crate) fn reject(&self, method: &Method, uri: &Uri, bindings: &Bindings) -> Response {
         let Some(path) = self.path else { return error::no_route(uri).into_response() };
         // If the object has no such route, the path is unknown for every method.
         if self.object.is_some()
@@ -142,28 +143,28 @@ impl Target {
         {
             return Problem(error).into_response();
         }
-        error::no_method(method, uri, &path.methods)
+        error::method_not_allowed(method, uri, &path.methods)
     }
 
-    /// The binding that the request is about, if there is one of the route's class.
+    /// Returns the binding that the request addresses, if it exists and is of the route's class.
     pub(crate) fn binding<'a>(&self, bindings: &'a Bindings) -> Option<&'a Binding> {
-        let class = self.nearest()?.class?;
+        let class = self.path_route()?.class?;
         match self.object.as_ref().map(|named| &named.binding).or(self.chosen.as_ref()) {
-            None => bindings.at_root(class),
+            None => bindings.root_binding(class),
             Some(name) => bindings.get(name.as_ref().ok()?).filter(|found| found.class == class),
         }
     }
 
-    /// The name of the binding, if the path or the query string has one.
+    /// Returns the binding's name, if the path or the query string specifies one.
     ///
     /// # Errors
     /// [`Code::InvalidEncoding`] if the binding or the object is badly encoded.
     pub(crate) fn binding_name(&self) -> Result<Option<&str>> {
-        let Some(Named { binding, by, text }) = &self.object else {
+        let Some(PathObject { binding, by, text }) = &self.object else {
             let chosen = self.chosen.as_ref().map(|name| name.as_deref().map_err(Error::clone));
             return chosen.transpose();
         };
-        if *by == By::Name {
+        if *by == AddressedBy::Name {
             text.as_ref().map_err(Error::clone)?;
         }
         binding.as_deref().map(Some).map_err(Error::clone)
@@ -174,33 +175,33 @@ impl Target {
         self.object.is_some()
     }
 
-    /// The name of the object, if the path has it.
+    /// Returns the object's name, if the path contains one.
     pub(crate) fn object_name(&self) -> Option<&str> {
-        self.text(By::Name)
+        self.object_segment(AddressedBy::Name)
     }
 
-    /// The id of the object, if the path has it.
+    /// Returns the object's id, if the path contains one.
     pub(crate) fn object_id(&self) -> Option<&str> {
-        self.text(By::Id)
+        self.object_segment(AddressedBy::Id)
     }
 
-    fn text(&self, wanted: By) -> Option<&str> {
-        let Named { by, text, .. } = self.object.as_ref()?;
-        text.as_deref().ok().filter(|_| *by == wanted)
+    fn object_segment(&self, kind: AddressedBy) -> Option<&str> {
+        let PathObject { by, text, .. } = self.object.as_ref()?;
+        text.as_deref().ok().filter(|_| *by == kind)
     }
 
-    /// The object that the path names, and its binding.
+    /// Resolves the object that the path names, and its binding.
     ///
     /// # Errors
     /// [`Code::NotFound`] if there is no such binding, or its class has no such route; a 400 if the
     /// object's name or id is not valid for the binding.
     pub(crate) fn object<'a>(&self, bindings: &'a Bindings) -> Result<(ObjectRef, &'a Binding)> {
         let named = self.object.as_ref();
-        let Named { binding, by, text } =
+        let PathObject { binding, by, text } =
             named.ok_or_else(|| Error::not_found("the path names no object"))?;
         let name = binding.as_deref().map_err(Error::clone)?;
         let binding = bindings.find(name)?;
-        let class = self.nearest().and_then(|route| route.class);
+        let class = self.path_route().and_then(|route| route.class);
         if class.is_some_and(|class| class != binding.class) {
             let class = binding.class.name();
             return Err(Error::not_found(format!(
@@ -209,8 +210,8 @@ impl Target {
         }
         let text = text.as_deref().map_err(Error::clone)?;
         let object = match by {
-            By::Name => by_name(binding, text)?,
-            By::Id => by_id(binding, text)?,
+            AddressedBy::Name => object_by_name(binding, text)?,
+            AddressedBy::Id => object_by_id(binding, text)?,
         };
         Ok((object, binding))
     }
@@ -226,12 +227,12 @@ impl<S: Send + Sync> FromRequestParts<S> for Target {
     }
 }
 
-fn is_binding(pair: &str) -> bool {
+fn is_binding_param(pair: &str) -> bool {
     let name = percent_decode(pair.split('=').next().unwrap_or_default(), "a parameter's name");
     name.is_ok_and(|name| name == "binding")
 }
 
-fn by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {
+fn object_by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {
     if name.len() > OBJECT_NAME_BYTES_MAX {
         let message = format!("an object's name may have at most {OBJECT_NAME_BYTES_MAX} bytes");
         return Err(Error::new(Code::NameTooLong, message));
@@ -239,7 +240,7 @@ fn by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {
     Ok(binding.namespace.object(name))
 }
 
-fn by_id(binding: &Binding, id: &str) -> Result<ObjectRef> {
+fn object_by_id(binding: &Binding, id: &str) -> Result<ObjectRef> {
     if id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(Code::InvalidId.into());
     }
@@ -273,13 +274,13 @@ mod tests {
         assert_eq!(post("/do/B/name/a%2Flog/check"), scopes(Scopes::CHECK));
         assert_eq!(post("/do/B/id/a/log/batch"), scopes(Scopes::LOG));
         assert_eq!(get("/do/B/id/a/export"), scopes(Scopes::READ));
-        let either = scopes(Scopes::READ.and(Scopes::ADMIN));
+        let either = scopes(Scopes::READ.union(Scopes::ADMIN));
         for path in ["/admin/policies/wix", "/admin/tail", "/admin/objects/B/name/tokens"] {
             assert_eq!(get(path), either, "{path}");
             assert_eq!(access(Method::HEAD, path), either, "{path}");
         }
         assert_eq!(get("/admin/tokens"), scopes(Scopes::ADMIN));
-        assert_eq!(get("/admin/backup"), scopes(Scopes::ADMIN.and(Scopes::BACKUP)));
+        assert_eq!(get("/admin/backup"), scopes(Scopes::ADMIN.union(Scopes::BACKUP)));
         for path in [
             "",
             "/",
@@ -294,12 +295,12 @@ mod tests {
             "/admin/secret",
         ] {
             assert!(post(path).is_none() && get(path).is_none(), "{path}");
-            assert!(ROUTER.find(&Method::POST, path).nearest().is_none(), "{path}");
+            assert!(ROUTER.find(&Method::POST, path).path_route().is_none(), "{path}");
         }
         // An unsupported method needs the same access as the path's routes.
         let patch = ROUTER.find(&Method::PATCH, "/check");
         assert!(patch.route().is_none());
-        assert_eq!(patch.nearest().unwrap().access, Access::Scopes(Scopes::CHECK));
+        assert_eq!(patch.path_route().unwrap().access, Access::Scopes(Scopes::CHECK));
     }
 
     #[test]

@@ -1,10 +1,11 @@
-//! What the cluster knows of its archive. The leader writes and reads the files, and reports each [`ArchiveStep`].
+//! The replicated state of the audit log's archive. The leader writes and reads the archive's files, and reports each
+//! [`ArchiveStep`].
 //!
 //! Invariants:
-//! - With an archive, no tick removes audit entries. Only [`ArchiveStep::Expire`] does, which the leader proposes right after
-//!   it has read them back. It leaves no permission behind.
-//! - Entries expire only if they are archived, and the archived ledger says so.
-//! - What was reported counts only in its [generation](ArchiveRecord::generation).
+//! - If an archive is configured, ticks do not remove audit entries. Only [`ArchiveStep::Expire`] does, which the
+//!   leader proposes right after it has read the entries back. The step does not authorize any later removal.
+//! - Entries expire only if they are archived, and the archived ledger records that.
+//! - A report is valid only within its [generation](ArchiveRecord::generation).
 
 use std::io;
 
@@ -16,37 +17,39 @@ use crate::audit::{self, ledger, legal_hold};
 use crate::cluster::settings::Cutoffs;
 use crate::format::EXPIRE_ENTRIES_MAX;
 use crate::object::{NamespaceId, ObjectRef, ObjectState, Shard};
-use crate::outcome::{self, Outcome, Ticked};
+use crate::outcome::{self, Outcome, TickStats};
 use crate::table::{Table, View, read};
 use crate::{Transaction, keys};
 
-/// The row of the archive.
+/// The stored state of the archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveRecord {
-    /// Grows with each new URL and each new incarnation of the cluster. Everything is then archived again.
+    /// Incremented for each new archive URL and each new incarnation of the cluster. All entries are then archived
+    /// again.
     pub generation: u64,
-    /// Whether the redactions that other incarnations have archived were applied to this one.
+    /// Whether the redactions archived by other incarnations have been applied to this incarnation.
     pub is_replayed: bool,
-    /// The size of the ledger after its last event `archived`. The files need that much of it.
+    /// The ledger's size after its last `archived` event. The ledger must be archived up to this size before entries
+    /// expire.
     pub ledger_needed: u64,
     /// When the ledger was last archived, in ms since the Unix epoch.
     pub ledger_ms: u64,
-    /// No file has a text that an event of the ledger before this sequence number has redacted.
+    /// The ledger's redactions before this sequence number have been erased from all archive files.
     pub erased: u64,
     /// The number of [`ArchiveStep::Rewind`]s.
     pub rewinds: u64,
 }
 
 impl ArchiveRecord {
-    /// Reads the row.
+    /// Reads the archive's state.
     ///
     /// # Errors
-    /// If the view cannot be read or is damaged.
+    /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View) -> io::Result<Self> {
         Ok(read(view, Table::Register, keys::ARCHIVE)?.unwrap_or_default())
     }
 
-    /// The sequence number of the first entry of a shard that has neither expired nor been archived.
+    /// Returns the sequence number of the shard's first entry that is neither expired nor archived.
     pub fn first_unarchived(&self, shard: &Shard) -> u64 {
         let archived = if shard.archive_generation == self.generation { shard.archived } else { 0 };
         archived.max(shard.first_sequence)
@@ -57,66 +60,67 @@ impl ArchiveRecord {
     }
 }
 
-/// The leader has done something in the archive.
+/// The leader's report of a completed archiving step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveReport {
-    /// The [generation](ArchiveRecord::generation) in which it has begun.
+    /// The [generation](ArchiveRecord::generation) in which the step was started.
     pub generation: u64,
-    /// What it has done.
+    /// The completed step.
     pub step: ArchiveStep,
 }
 
-/// See [`ArchiveReport`]. A step that is out of date changes nothing.
+/// An archiving step that the leader has completed. An outdated step changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ArchiveStep {
-    /// A file has the entries `from..size` of a log.
+    /// The entries `from..size` of a log were written to an archive file.
     Written {
         /// The log's object.
         object: ObjectRef,
-        /// The number of its shard.
+        /// The log's shard number.
         shard: u64,
         /// The sequence number of the first entry.
         from: u64,
         /// The sequence number after the last entry.
         size: u64,
     },
-    /// The entries of a log before `until` were read back just now. Removes those that are due, at most
-    /// [`EXPIRE_ENTRIES_MAX`] unless all are. The outcome is [`Outcome::Expired`].
+    /// The leader has just read back a log's entries before `until`. Removes the expired ones: the whole shard, or at
+    /// most [`EXPIRE_ENTRIES_MAX`] entries. The outcome is [`Outcome::Expired`].
     Expire {
         /// The log's object.
         object: ObjectRef,
-        /// The number of its shard.
+        /// The log's shard number.
         shard: u64,
-        /// The time in its alarm, in ms since the Unix epoch.
+        /// The time in the shard's alarm row, in ms since the Unix epoch.
         alarm_ms: u64,
-        /// The sequence number after the last entry that may go.
+        /// The sequence number after the last entry that may be removed.
         until: u64,
     },
     /// Advances [`ArchiveRecord::erased`].
     Erased {
-        /// Its new value.
+        /// The new value of [`ArchiveRecord::erased`].
         until: u64,
         /// [`ArchiveRecord::rewinds`] before the files were listed.
         rewinds: u64,
     },
-    /// Sets [`ArchiveRecord::erased`] back. A node has lost its leadership while it wrote a file, which may have a text that
-    /// its successor has erased meanwhile.
+    /// Lowers [`ArchiveRecord::erased`]. A node lost its leadership while writing a file, so the file may contain text
+    /// that the next leader has erased in the meantime.
     Rewind {
-        /// Its value when the node began.
+        /// The value of [`ArchiveRecord::erased`] when the node started to write.
         to: u64,
     },
     /// Sets [`ArchiveRecord::is_replayed`].
     Replayed,
 }
 
-/// Up to when the entries of a namespace have expired into an archive. Times are in ms since the Unix epoch.
+/// The time up to which a namespace's entries have expired and remain only in the archive. Times are in ms since the
+/// Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watermark {
-    /// No such entry of a day's log is later.
+    /// Upper bound for the timestamps of expired entries in daily logs.
     pub days_ms: Option<u64>,
-    /// The last of these days, in days since the Unix epoch.
+    /// The latest day with expired entries, in days since the Unix epoch.
     pub last_day: Option<u32>,
-    /// No such entry of another log is later.
+    /// Upper bound for the timestamps of expired entries in all other logs.
     pub others_ms: Option<u64>,
 }
 
@@ -124,26 +128,26 @@ impl Watermark {
     /// Reads the watermark of a namespace.
     ///
     /// # Errors
-    /// If the view cannot be read or is damaged.
+    /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View, namespace: NamespaceId) -> io::Result<Self> {
         Ok(read(view, Table::Register, &keys::watermark(namespace))?.unwrap_or_default())
     }
 }
 
-/// Begins a generation, in which nothing is archived yet.
-pub(crate) fn begin(tx: &mut Transaction) -> io::Result<()> {
+/// Starts a new archive generation, in which nothing is archived yet.
+pub(crate) fn start_generation(tx: &mut Transaction) -> io::Result<()> {
     let generation = ArchiveRecord::load(&tx.rows)?.generation + 1;
     ArchiveRecord { generation, ..ArchiveRecord::default() }.store(tx);
     Ok(())
 }
 
-/// Applies a step.
-pub(crate) fn report(tx: &mut Transaction, report: &ArchiveReport) -> io::Result<Outcome> {
+/// Applies an archiving step that the leader has reported.
+pub(crate) fn apply_report(tx: &mut Transaction, report: &ArchiveReport) -> io::Result<Outcome> {
     let before = ArchiveRecord::load(&tx.rows)?;
     let is_current = tx.settings.archive.is_some() && report.generation == before.generation;
     let mut record = before;
     match report.step {
-        // The next generation may have the same files.
+        // A rewind also applies across generations, because the next generation may use the same files.
         ArchiveStep::Rewind { to } => {
             (record.erased, record.rewinds) = (record.erased.min(to), record.rewinds + 1);
         }
@@ -152,7 +156,7 @@ pub(crate) fn report(tx: &mut Transaction, report: &ArchiveReport) -> io::Result
         }
         _ if !is_current => {}
         ArchiveStep::Written { ref object, shard, from, size } => {
-            written(tx, &mut record, object, shard, from, size)?;
+            mark_archived(tx, &mut record, object, shard, from, size)?;
         }
         ArchiveStep::Expire { ref object, shard, alarm_ms, until } => {
             let alarm_ms = expire(tx, &record, object, shard, alarm_ms, until)?;
@@ -170,21 +174,21 @@ pub(crate) fn report(tx: &mut Transaction, report: &ArchiveReport) -> io::Result
     Ok(Outcome::Done)
 }
 
-fn written(
+fn mark_archived(
     tx: &mut Transaction,
     archive: &mut ArchiveRecord,
     object: &ObjectRef,
-    number: u64,
+    shard_number: u64,
     from: u64,
     size: u64,
 ) -> io::Result<()> {
-    let Some(mut record) = audit::find(&tx.rows, object)? else { return Ok(()) };
+    let Some(mut record) = audit::find_object(&tx.rows, object)? else { return Ok(()) };
     let ObjectState::Shard(shard) = &mut record.state else { return Ok(()) };
     let unarchived = archive.first_unarchived(shard);
-    if shard.number != number || from > unarchived || size > shard.next_sequence {
+    if shard.number != shard_number || from > unarchived || size > shard.next_sequence {
         return Ok(());
     }
-    if number == ledger::NUMBER {
+    if shard_number == ledger::NUMBER {
         archive.ledger_ms = tx.now_ms();
     }
     if size <= unarchived {
@@ -192,15 +196,16 @@ fn written(
     }
     (shard.archive_generation, shard.archived) = (archive.generation, size);
     tx.rows.write(Table::Object, keys::object(object), &record);
-    // An event about the ledger would leave it unarchived again.
-    if number != ledger::NUMBER {
+    // Logging an event for the ledger itself would make the ledger unarchived again.
+    if shard_number != ledger::NUMBER {
         archive.ledger_needed =
-            ledger::log(tx, &Event::Archived { shard: number, from, size })? + 1;
+            ledger::log(tx, &Event::Archived { shard: shard_number, from, size })? + 1;
     }
     Ok(())
 }
 
-/// Returns the time in the shard's new alarm, if entries were removed and some before `until` are left.
+/// Removes a shard's expired entries before `until`, if they are archived. Returns the time of the shard's new alarm if
+/// some entries were removed and others before `until` remain.
 fn expire(
     tx: &mut Transaction,
     archive: &ArchiveRecord,
@@ -209,7 +214,9 @@ fn expire(
     alarm_ms: u64,
     until: u64,
 ) -> io::Result<Option<u64>> {
-    let Some(cutoff_ms) = Cutoffs::load(&tx.rows, tx.confirmed_ms())?.of(object.namespace) else {
+    let Some(cutoff_ms) =
+        Cutoffs::load(&tx.rows, tx.confirmed_ms())?.for_namespace(object.namespace)
+    else {
         return Ok(None);
     };
     let Some(shard) = audit::find_shard(&tx.rows, object)? else { return Ok(None) };
@@ -220,22 +227,23 @@ fn expire(
         && (shard.first_sequence + 1..=archive.first_unarchived(&shard)).contains(&until)
         && archive.first_unarchived(&ledger) >= archive.ledger_needed;
     let holds = legal_hold::list(&tx.rows)?;
-    if !is_due || !is_archived || legal_hold::keeps(&holds, &shard) {
+    if !is_due || !is_archived || legal_hold::covers_shard(&holds, &shard) {
         return Ok(None);
     }
-    let mut done = Ticked::default();
+    let mut done = TickStats::default();
     let budget = EXPIRE_ENTRIES_MAX;
     let alarm_ms = audit::expire(tx, &alarm, &holds, cutoff_ms, until, budget, &mut done)?;
     if done.entries + done.shards == 0 {
         return Ok(None);
     }
-    // The cutoff is too early only for a run from the future.
+    // The cutoff underestimates the timestamps only for a run that lies in the future.
     let last_ms = shard.runs().map(|run| run.last_ms.min(cutoff_ms)).max();
-    let mut mark = Watermark::load(&tx.rows, object.namespace)?;
-    let until_ms = if shard.day.is_some() { &mut mark.days_ms } else { &mut mark.others_ms };
+    let mut watermark = Watermark::load(&tx.rows, object.namespace)?;
+    let until_ms =
+        if shard.day.is_some() { &mut watermark.days_ms } else { &mut watermark.others_ms };
     *until_ms = last_ms.max(*until_ms);
-    mark.last_day = mark.last_day.max(shard.day);
-    tx.rows.write(Table::Register, keys::watermark(object.namespace), &mark);
+    watermark.last_day = watermark.last_day.max(shard.day);
+    tx.rows.write(Table::Register, keys::watermark(object.namespace), &watermark);
     tx.events.push(outcome::Event::Ticked(done));
     Ok(alarm_ms.filter(|_| shard.first_sequence + done.entries < until))
 }

@@ -1,82 +1,85 @@
-//! The dry run of an import: the import itself, whose writes are discarded.
+//! Dry run of an import: executes the real import, and discards its writes.
 //!
-//! A long import has several requests, and each depends on the writes of those before. Its entries are sorted, so little of
-//! these writes matters: see [`Progress`]. The client carries that from one request to the next, and no node keeps anything.
+//! A long import consists of several requests, and each depends on the writes of the earlier ones. Because the entries
+//! are sorted, a small [`DryRunCursor`] summarizes those writes. The client passes the cursor from one request to the
+//! next, so nodes keep no state.
 
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::entry::{id_in, shard_of};
+use super::entry::{daily_shard, entry_id};
 use super::terms::Terms;
 use crate::audit::{self, import};
 use crate::command::{Import, ImportedEntry, RANDOM_BYTES};
 use crate::object::{Namespace, ObjectState};
-use crate::outcome::Placed;
+use crate::outcome::ImportStatus;
 use crate::table::{Overlay, Table, View};
 use crate::{Machine, Transaction, keys};
 
-/// What the earlier requests of a dry run would have changed, as far as later entries depend on it.
+/// A summary of what the earlier requests of a dry run would have written, as far as later entries depend on it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
-    /// How many shards they would have opened.
+pub struct DryRunCursor {
+    /// Number of shards that the earlier requests would have created.
     opened: u64,
-    /// The time of the last entry that they would have added, in ms since the Unix epoch.
+    /// The timestamp of the last entry that would have been added, in ms since the Unix epoch.
     at_ms: u64,
-    /// That entry's id.
+    /// The id of the last entry.
     id: String,
-    /// The BLAKE3 hash of its body.
+    /// The BLAKE3 hash of the last entry's body.
     digest: [u8; 32],
-    /// The size of its shard with it, in bytes.
+    /// The size of the last entry's shard, including that entry, in bytes.
     shard_bytes: u64,
 }
 
-/// Returns what an import into the days of `namespace` would answer at the date `now_ms`, after the requests of `before`,
-/// and the progress for the next request. That is `None` until an entry would be added.
+/// Simulates an import into the daily logs of `namespace` at the date `now_ms`, continuing from `cursor`. Returns the
+/// status of each entry, and the cursor for the next request, which is `None` until an entry would be added.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
+/// If the view cannot be read or is corrupt.
 pub fn import(
     view: &dyn View,
     now_ms: u64,
     namespace: &Namespace,
     import: &Import,
-    before: Option<Progress>,
-) -> io::Result<(Vec<Placed>, Option<Progress>)> {
+    cursor: Option<DryRunCursor>,
+) -> io::Result<(Vec<ImportStatus>, Option<DryRunCursor>)> {
     let mut machine = Machine::load(view)?;
     machine.registers.steady_ms = machine.steady_ms().max(machine.clock().steady_ms(now_ms));
     let tx = &mut machine.begin(Overlay::new(view, import.entries.len()), [0; RANDOM_BYTES]).0;
-    if let Some(before) = &before {
-        resume(tx, namespace, import, before)?;
+    if let Some(cursor) = &cursor {
+        resume(tx, namespace, import, cursor)?;
     }
     let objects = tx.usage.objects(namespace.id());
     let placed = import::import(tx, import)?;
-    let last = import.entries.iter().zip(&placed).rfind(|(_, placed)| **placed == Placed::Added);
-    let Some((last, _)) = last else { return Ok((placed, before)) };
-    let shard_bytes = audit::find_shard(&tx.rows, &last.object)?.map_or(0, |it| it.bytes_taken());
+    let last =
+        import.entries.iter().zip(&placed).rfind(|(_, placed)| **placed == ImportStatus::Added);
+    let Some((last, _)) = last else { return Ok((placed, cursor)) };
+    let shard_bytes = audit::find_shard(&tx.rows, &last.object)?.map_or(0, |it| it.quota_bytes());
     let opened = tx.usage.objects(namespace.id()) - objects;
-    let progress = Progress {
-        opened: opened.saturating_add(before.map_or(0, |before| before.opened)),
+    let progress = DryRunCursor {
+        opened: opened.saturating_add(cursor.map_or(0, |cursor| cursor.opened)),
         at_ms: last.at_ms,
-        id: String::from_utf8_lossy(id_in(&last.body)).into_owned(),
+        id: String::from_utf8_lossy(entry_id(&last.body)).into_owned(),
         digest: blake3::hash(&last.body).into(),
         shard_bytes,
     };
     Ok((placed, Some(progress)))
 }
 
-/// Adds the last entry of the earlier requests again, and takes from the quotas what all their entries would have used.
+/// Restores the state that `cursor` summarizes: adds its last entry again, and deducts from the quotas what the earlier
+/// requests would have used.
 fn resume(
     tx: &mut Transaction,
     namespace: &Namespace,
     next: &Import,
-    before: &Progress,
+    cursor: &DryRunCursor,
 ) -> io::Result<()> {
-    let Progress { opened, at_ms, ref id, digest, shard_bytes } = *before;
-    // The entry's body matters only if it is sent again. Otherwise any body will do that differs from all others.
+    let DryRunCursor { opened, at_ms, ref id, digest, shard_bytes } = *cursor;
+    // The entry's body matters only if this request repeats the entry. Otherwise any unique body works.
     let again = next.entries.iter().find(|entry| blake3::hash(&entry.body) == digest);
     let body = again.map_or_else(|| format!(r#"{{"id":"{id}"}}"#).into(), |it| it.body.clone());
-    let (object, day) = shard_of(namespace, at_ms);
+    let (object, day) = daily_shard(namespace, at_ms);
     let last = ImportedEntry { object: object.clone(), day, at_ms, terms: Terms::default(), body };
     let objects = tx.usage.objects(namespace.id());
     import::import(tx, &Import { keep_expired: true, entries: vec![last] })?;
@@ -84,11 +87,11 @@ fn resume(
     if let Some(quota) = tx.settings.quotas.get_mut(&namespace.id()) {
         quota.objects_max = quota.objects_max.map(|max| max.saturating_sub(others));
     }
-    if let Some(mut record) = audit::find(&tx.rows, &object)?
+    if let Some(mut record) = audit::find_object(&tx.rows, &object)?
         && let ObjectState::Shard(shard) = &mut record.state
     {
-        // The number is from a client, and later sums must not overflow.
-        shard.bytes += shard_bytes.min(u64::MAX / 2).saturating_sub(shard.bytes_taken());
+        // `shard_bytes` comes from the client, so it is capped to keep later sums from overflowing.
+        shard.bytes += shard_bytes.min(u64::MAX / 2).saturating_sub(shard.quota_bytes());
         tx.rows.write(Table::Object, keys::object(&object), &record);
     }
     Ok(())
@@ -110,7 +113,7 @@ mod tests {
     fn apply(rows: &mut Memory, group: Group) -> Vec<Outcome> {
         let batch = Batch { at_ms: NOW_MS, random: [0; RANDOM_BYTES], groups: vec![group] };
         let (mut outcomes, effects) = Machine::load(rows).unwrap().apply(rows, &batch).unwrap();
-        rows.make(&effects);
+        rows.apply(&effects);
         let GroupOutcome::Done(outcomes) = outcomes.remove(0) else { panic!("not applied") };
         outcomes
     }
@@ -122,7 +125,7 @@ mod tests {
             let entry = |(day, id, length): (u64, u8, usize)| {
                 let (at_ms, text) = (day * DAY_MS, "x".repeat(40 * length));
                 let body = format!(r#"{{"id":"{id}","type":"{text}"}}"#).into();
-                let (object, day) = shard_of(&namespace, at_ms);
+                let (object, day) = daily_shard(&namespace, at_ms);
                 ImportedEntry { object, day, at_ms, terms: Terms::default(), body }
             };
             entries.into_iter().map(entry).collect()
@@ -131,7 +134,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_dry_run_answers_as_the_import_does(
+        fn a_dry_run_matches_the_real_import(
             there in entries(Namespace::new("n")),
             kept in 0..6usize,
             file in entries(Namespace::new("n")),
@@ -150,7 +153,7 @@ mod tests {
             let mut apply = |rows: &mut Memory, import| {
                 sequence += 1;
                 let commands = Arc::new(vec![Command::One(Operation::Import(import))]);
-                apply(rows, Group { session: 1, sequence, answered_below: sequence, commands })
+                apply(rows, Group { session: 1, sequence, acked_below: sequence, commands })
             };
             let entries = there.into_iter().rev().step_by(3).take(kept).rev().collect();
             apply(&mut rows, Import { keep_expired, entries });

@@ -1,4 +1,4 @@
-//! Derives an audit entry's id, time and shard of the day from its batch.
+//! Derives an audit entry's id, timestamp and daily shard from its batch.
 //!
 //! This module builds the JSON of an entry once, when the entry is applied. The JSON is stored and never built again.
 
@@ -12,8 +12,8 @@ use tallykeep_tlog::{SALT_BYTES, Salt};
 
 use crate::object::{Namespace, ObjectRef};
 
-/// A UUIDv7 (RFC 9562, section 6.2, method 1): `at_ms` ‖ a counter of 26 bits ‖ 48 random bits. `number` counts the
-/// entries of one millisecond, so ids sort in the order of the log.
+/// Builds a UUIDv7 (RFC 9562, section 6.2, method 1): `at_ms` ‖ a 26-bit counter ‖ 48 random bits. The counter,
+/// `number`, numbers the entries within one millisecond, so ids sort in log order.
 pub(crate) fn id(at_ms: u64, number: u32, random: [u8; 6]) -> [u8; 16] {
     let mut tail = [0; 10];
     let high = u16::try_from((number >> 14) & 0xfff).expect("12 bits");
@@ -24,47 +24,47 @@ pub(crate) fn id(at_ms: u64, number: u32, random: [u8; 6]) -> [u8; 16] {
     *uuid::Builder::from_unix_timestamp_millis(at_ms, &tail).as_uuid().as_bytes()
 }
 
-/// The salt of the entry with this body in a batch with these random bytes.
+/// Derives an entry's salt from the id in its body and the random bytes of its batch.
 pub(crate) fn salt(random: &[u8; SALT_BYTES], body: &[u8]) -> Salt {
-    let hash = Sha256::new_with_prefix(random).chain_update(id_in(body)).finalize();
+    let hash = Sha256::new_with_prefix(random).chain_update(entry_id(body)).finalize();
     *hash.first_chunk().expect("32 bytes")
 }
 
-/// The id at the beginning of an entry's body: `{"id":"…"`. Empty if there is none.
-pub fn id_in(body: &[u8]) -> &[u8] {
+/// Returns the id at the start of an entry's body (`{"id":"…"`), or an empty slice if there is none.
+pub fn entry_id(body: &[u8]) -> &[u8] {
     let text = body.strip_prefix(br#"{"id":""#).unwrap_or_default();
     &text[..text.iter().position(|byte| *byte == b'"').unwrap_or(0)]
 }
 
-/// Builds `{"id":"…","timestamp":…,` followed by the members that the client sent.
-pub(crate) fn body(id: [u8; 16], at_ms: u64, members: &[u8]) -> Vec<u8> {
-    let mut body = Vec::with_capacity(members.len() + 80);
+/// Builds an entry's JSON: `{"id":"…","timestamp":…,` followed by the fields that the client sent.
+pub(crate) fn build_body(id: [u8; 16], at_ms: u64, fields: &[u8]) -> Vec<u8> {
+    let mut body = Vec::with_capacity(fields.len() + 80);
     write!(body, "{{\"id\":\"{}\",\"timestamp\":{at_ms},", Uuid::from_bytes(id))
         .expect("writing to a Vec cannot fail");
-    body.extend_from_slice(members);
+    body.extend_from_slice(fields);
     body.push(b'}');
     body
 }
 
 /// Returns the shard of the UTC day of `at_ms` (ms since the Unix epoch), and that day in days since the Unix epoch.
-pub fn shard_of(namespace: &Namespace, at_ms: u64) -> (ObjectRef, u32) {
-    let day = day_at(at_ms);
+pub fn daily_shard(namespace: &Namespace, at_ms: u64) -> (ObjectRef, u32) {
+    let day = utc_day(at_ms);
     (namespace.object(&day_name(day)), day)
 }
 
-/// The UTC day of `at_ms` (ms since the Unix epoch), in days since the Unix epoch.
-pub fn day_at(at_ms: u64) -> u32 {
+/// Returns the UTC day of `at_ms` (ms since the Unix epoch), in days since the Unix epoch.
+pub fn utc_day(at_ms: u64) -> u32 {
     u32::try_from(at_ms / DAY_MS).unwrap_or(u32::MAX)
 }
 
-/// The name of a day's shard: `2024-01-15`.
+/// Returns the name of a day's shard, such as `2024-01-15`.
 fn day_name(day: u32) -> String {
     let date = chrono::DateTime::from_timestamp_millis((u64::from(day) * DAY_MS).cast_signed());
     date.map_or_else(|| "out-of-range".to_owned(), |date| date.format("%Y-%m-%d").to_string())
 }
 
-/// The day whose shard has this name, in days since the Unix epoch, if there is one.
-pub fn named_day(name: &str) -> Option<u32> {
+/// Parses the name of a daily shard into days since the Unix epoch. Returns `None` for any other name.
+pub fn parse_day(name: &str) -> Option<u32> {
     let date = chrono::NaiveDate::parse_from_str(name, "%Y-%m-%d").ok()?;
     let day = u32::try_from(date.signed_duration_since(chrono::NaiveDate::default()).num_days());
     day.ok().filter(|day| day_name(*day) == name)
@@ -88,9 +88,9 @@ mod tests {
     fn a_days_shard_has_the_date_as_its_name() {
         assert_eq!(day_name(19_737), "2024-01-15");
         assert_eq!(day_name(0), "1970-01-01");
-        assert_eq!(named_day("2024-01-15"), Some(19_737));
+        assert_eq!(parse_day("2024-01-15"), Some(19_737));
         for name in ["2024-1-15", "2024-02-30", " 2024-01-15", "1969-12-31", "tenant", ""] {
-            assert_eq!(named_day(name), None, "{name:?}");
+            assert_eq!(parse_day(name), None, "{name:?}");
         }
     }
 }

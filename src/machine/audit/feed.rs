@@ -1,13 +1,13 @@
-//! The feed of a namespace: the entries of all its logs, in the order of commit.
+//! The feed of a namespace: the entries of all its logs, in commit order.
 //!
-//! Each entry of a namespace gets the next *offset*. Offsets are stored as [`Extent`]s, so the feed needs
-//! further rows only when the namespace appends to another log than before. The ledger has no feed.
+//! Each entry of a namespace gets the next *offset*. Offsets are stored as [`Extent`]s, so the feed needs new rows only
+//! when consecutive entries go to different logs. The ledger has no feed.
 //!
 //! Invariants:
-//! - The last extent is the *tip*, and has one row. Each earlier one has two: by its offsets, and by its sequence
-//!   numbers.
+//! - The last extent is the *tip*, and has one row. Each earlier extent has two rows: one keyed by offset, and one by
+//!   sequence number.
 //! - An extent's rows are removed with its last entry.
-//! - [`Expiries`] knows of each entry that has expired.
+//! - [`Expiries`] accounts for every entry that has expired.
 
 use std::io;
 use std::ops::Range;
@@ -19,10 +19,10 @@ use tallykeep_primitives::codec;
 use crate::audit::ledger;
 use crate::format::{FEED_EXPIRIES_MAX, REMOVE_EXTENTS_MAX};
 use crate::object::{NamespaceId, ObjectId, ObjectRef, Shard};
-use crate::table::{Table, View, damaged, read};
+use crate::table::{Table, View, corrupt, read};
 use crate::{Transaction, keys};
 
-/// Entries that follow each other both in the feed and in one shard.
+/// A range of entries that are consecutive both in the feed and in one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The offset of the first entry.
@@ -38,17 +38,17 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// The offset after the last entry.
+    /// Returns the offset after the last entry.
     pub fn next_offset(&self) -> u64 {
         self.offset + self.entries
     }
 
-    /// The sequence number after the last entry.
+    /// Returns the sequence number after the last entry.
     pub fn next_sequence(&self) -> u64 {
         self.sequence + self.entries
     }
 
-    /// The keys of its rows.
+    /// Returns the keys of the extent's two index rows.
     pub(crate) fn keys(&self, namespace: NamespaceId) -> [Vec<u8>; 2] {
         [
             keys::extent_by_offset(namespace, self.next_offset()),
@@ -66,19 +66,20 @@ pub fn load_tip(view: &dyn View, namespace: NamespaceId) -> io::Result<Option<Ex
     read(view, Table::Index, &keys::feed_tip(namespace))
 }
 
-/// How far into a feed entries have expired, and when. Entries do not expire in the order of the feed: an import may go
-/// first, and a legal hold may keep one log. So one offset would not tell a new gap from an old one.
+/// A bounded history of a feed's expiries, used to detect whether a reader has missed entries. Entries do not expire in
+/// feed order: imported entries may expire first, and a legal hold may keep one log. So a single offset could not
+/// distinguish a new gap from an old one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiries {
-    /// Each expiry that no later one has passed both in offset and in time, the oldest first.
+    /// The expiries that no later expiry exceeds in both offset and time, oldest first.
     furthest: Vec<Expiry>,
 }
 
-/// One expiry, and the earlier ones that were merged into it.
+/// One removal of expired entries, including earlier removals that were merged into it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Expiry {
     number: u64,
-    /// The offset of the furthest entry.
+    /// The highest offset among the removed entries.
     offset: u64,
     /// The time of the newest entry, in ms since the Unix epoch.
     newest_ms: u64,
@@ -88,18 +89,19 @@ impl Expiries {
     /// Reads the expiries of a namespace.
     ///
     /// # Errors
-    /// If the view cannot be read or is damaged.
+    /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View, namespace: NamespaceId) -> io::Result<Self> {
         Ok(read(view, Table::Index, &keys::feed_expiries(namespace))?.unwrap_or_default())
     }
 
-    /// How many times entries have expired.
+    /// Returns the number of expiries so far.
     pub fn count(&self) -> u64 {
         self.furthest.last().map_or(0, |expiry| expiry.number)
     }
 
-    /// The time of the newest entry from `offset` on that has expired since [`Self::count`] returned `count`, in ms since
-    /// the Unix epoch. It may be too late, or present although there is no such entry, but never the reverse.
+    /// Returns the newest timestamp, in ms since the Unix epoch, among the entries at or after `offset` that have
+    /// expired since [`Self::count`] returned `count`. The result is an upper bound: it may be too late, or `Some`
+    /// although no such entry exists.
     pub fn newest_ms(&self, count: u64, offset: u64) -> Option<u64> {
         let since = self.furthest.iter().filter(|expiry| expiry.number > count);
         since.filter(|expiry| expiry.offset >= offset).map(|expiry| expiry.newest_ms).max()
@@ -110,7 +112,7 @@ impl Expiries {
         self.furthest.retain(|earlier| earlier.offset > offset || earlier.newest_ms > newest_ms);
         self.furthest.push(Expiry { number, offset, newest_ms });
         if self.furthest.len() > FEED_EXPIRIES_MAX {
-            // Merges the oldest two: the further offset and the newer time, as of the later expiry.
+            // Merges the two oldest expiries into the later one, keeping the higher offset and the newer time.
             let (oldest, later) = (self.furthest.remove(0), &mut self.furthest[0]);
             later.offset = later.offset.max(oldest.offset);
             later.newest_ms = later.newest_ms.max(oldest.newest_ms);
@@ -118,7 +120,7 @@ impl Expiries {
     }
 }
 
-/// Gives the next offset to the entry that is about to be appended to `shard`.
+/// Assigns the next feed offset to the entry that is about to be appended to `shard`.
 pub(crate) fn append(tx: &mut Transaction, object: &ObjectRef, shard: &Shard) -> io::Result<()> {
     if shard.number == ledger::NUMBER {
         return Ok(());
@@ -139,14 +141,15 @@ pub(crate) fn append(tx: &mut Transaction, object: &ObjectRef, shard: &Shard) ->
     Ok(())
 }
 
-/// Whether a shard has few enough extents to be removed at once. If not, it has more than [`REMOVE_EXTENTS_MAX`] entries.
+/// Returns true if a shard has few enough extents to be removed in one step. If not, it has more than
+/// [`REMOVE_EXTENTS_MAX`] entries.
 pub(crate) fn is_removable(view: &dyn View, shard: &Shard) -> io::Result<bool> {
     let all = shard.first_sequence..shard.next_sequence;
-    Ok(ending_in(view, shard.number, all, REMOVE_EXTENTS_MAX + 1)?.len() <= REMOVE_EXTENTS_MAX)
+    Ok(scan_extents(view, shard.number, all, REMOVE_EXTENTS_MAX + 1)?.len() <= REMOVE_EXTENTS_MAX)
 }
 
-/// Notes that the entries of a shard with these sequence numbers expire, and removes the extents that end with them.
-/// `newest_ms` is the latest of their times.
+/// Records that a shard's entries with the sequence numbers `expired` have expired, and removes the extents that end in
+/// that range. `newest_ms` is the latest timestamp among those entries.
 pub(crate) fn expire(
     tx: &mut Transaction,
     namespace: NamespaceId,
@@ -158,9 +161,9 @@ pub(crate) fn expire(
         return Ok(());
     }
     let (tip, sequence) = (load_tip(&tx.rows, namespace)?, expired.end - 1);
-    let extent = extent_from(&tx.rows, tip, shard, sequence)?
+    let extent = find_extent(&tx.rows, tip, shard, sequence)?
         .filter(|extent| extent.sequence <= sequence)
-        .ok_or_else(|| damaged("an audit entry is missing from its feed"))?;
+        .ok_or_else(|| corrupt("an audit entry is missing from its feed"))?;
     let offset = extent.offset + (sequence - extent.sequence);
     let mut expiries = Expiries::load(&tx.rows, namespace)?;
     expiries.push(offset, newest_ms);
@@ -169,7 +172,7 @@ pub(crate) fn expire(
         let empty = Extent { offset: extent.next_offset(), entries: 0, ..extent };
         tx.rows.write(Table::Index, keys::feed_tip(namespace), &empty);
     }
-    for extent in ending_in(&tx.rows, shard, expired, usize::MAX)? {
+    for extent in scan_extents(&tx.rows, shard, expired, usize::MAX)? {
         for key in extent.keys(namespace) {
             tx.rows.delete(Table::Index, key);
         }
@@ -177,22 +180,23 @@ pub(crate) fn expire(
     Ok(())
 }
 
-/// The first extent of a shard that has the entry `sequence`, or a later one. `tip` is that of the shard's namespace.
+/// Returns the shard's first extent that contains the entry `sequence` or a later entry. `tip` is the tip of the
+/// namespace's feed.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
-pub fn extent_from(
+/// If the view cannot be read or is corrupt.
+pub fn find_extent(
     view: &dyn View,
     tip: Option<Extent>,
     shard: u64,
     sequence: u64,
 ) -> io::Result<Option<Extent>> {
     let last = tip.filter(|tip| tip.shard == shard);
-    Ok(ending_in(view, shard, sequence..u64::MAX, 1)?.pop().or(last))
+    Ok(scan_extents(view, shard, sequence..u64::MAX, 1)?.pop().or(last))
 }
 
-/// The first `limit` extents of a shard whose last entries have one of these sequence numbers, without the tip's.
-fn ending_in(
+/// Returns the first `limit` extents of a shard whose last entry is in `sequences`, excluding the tip.
+fn scan_extents(
     view: &dyn View,
     shard: u64,
     sequences: Range<u64>,

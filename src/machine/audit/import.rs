@@ -1,14 +1,14 @@
-//! Imports entries with their ids and times, into the shards of their own days.
+//! Imports entries with their original ids and timestamps into the shards of their days.
 //!
 //! A shard is sorted by time and has dense sequence numbers, so an entry can only be appended. Within a millisecond,
 //! entries are sorted by id, as live entries are. So a client must send the entries of a day in that order. An entry
-//! that belongs before the last one is looked up at its place, so that sending entries twice changes nothing.
+//! that sorts before the shard's last entry is looked up instead, so that sending entries twice changes nothing.
 //!
 //! Invariants:
 //! - The time of an imported entry is before the machine's clock, so that live entries can follow it.
-//! - The leaf of an imported entry has the time of the import, and the ledger has an event about it. So nobody can pass it
-//!   off as one that was logged at its time.
-//! - An entry is never added twice: it is appended, found, or refused.
+//! - The leaf of an imported entry contains the time of the import, and the ledger records the import. So an imported
+//!   entry cannot be passed off as one that was logged at its timestamp.
+//! - An entry is never added twice: it is appended, found to be present, or rejected.
 //! - If an entry exceeds its object's quota, the same import adds no later entry to that object. So the client can send
 //!   the entry again when there is space.
 
@@ -18,60 +18,69 @@ use std::io;
 use tallykeep_tlog::Event;
 
 use super::EntryRecord;
-use super::entry::id_in;
+use super::entry::entry_id;
 use crate::audit::{self, head, redaction};
 use crate::command::{Import, ImportedEntry};
 use crate::object::{ObjectState, Run, Shard};
-use crate::outcome::{Placed, Refusal};
-use crate::table::{Overlay, Table, View, damaged};
+use crate::outcome::{ImportStatus, Rejection};
+use crate::table::{Overlay, Table, View, corrupt};
 use crate::{Transaction, keys};
 
 /// The sort key of entries in a shard: the time in ms, and the id as text.
-type Place<'a> = (u64, &'a [u8]);
+type SortKey<'a> = (u64, &'a [u8]);
 
-/// Where an entry belongs in a shard.
-pub(crate) enum Standing {
+/// The position of a sort key among a shard's entries.
+pub(crate) enum EntryPosition {
     /// After the last entry.
     After,
-    /// Before the last entry, where there is none with its time and id.
+    /// Before the last entry, and no entry has this time and id.
     Between,
-    /// Where this row is.
+    /// At an existing entry, whose encoded row is included.
     At(Vec<u8>),
 }
 
-/// Imports entries in their order.
-pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Placed>> {
+/// Imports entries in order, and returns the status of each.
+pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<ImportStatus>> {
     let (now_ms, retention_ms) = (tx.now_ms(), tx.settings.retention_ms);
     let mut expected = None;
     let (mut full, mut grown) = (BTreeMap::new(), BTreeSet::new());
     let placed = import.entries.iter().map(|entry| {
-        let known = audit::find(&tx.rows, &entry.object)?;
+        let known = audit::find_object(&tx.rows, &entry.object)?;
         if let Some(record) = &known {
             let ObjectState::Shard(shard) = &record.state else {
-                return Ok(Placed::Refused(Refusal::OtherClass));
+                return Ok(ImportStatus::Rejected(Rejection::OtherClass));
             };
-            match standing(&tx.rows, shard, (entry.at_ms, id_in(&entry.body)), &mut expected)? {
-                Standing::After => {}
-                Standing::Between => return Ok(Placed::Refused(Refusal::ImportOrder)),
-                Standing::At(row) => return compare(tx, &EntryRecord::decode(&row)?, entry),
+            match locate_entry(
+                &tx.rows,
+                shard,
+                (entry.at_ms, entry_id(&entry.body)),
+                &mut expected,
+            )? {
+                EntryPosition::After => {}
+                EntryPosition::Between => {
+                    return Ok(ImportStatus::Rejected(Rejection::ImportOrder));
+                }
+                EntryPosition::At(row) => {
+                    return compare_duplicate(tx, &EntryRecord::decode(&row)?, entry);
+                }
             }
         }
-        let refusal = refusal(now_ms, retention_ms, import.keep_expired, entry.at_ms);
-        if let Some(refusal) = refusal {
-            return Ok(Placed::Refused(refusal));
+        let rejection = check_timestamp(now_ms, retention_ms, import.keep_expired, entry.at_ms);
+        if let Some(rejection) = rejection {
+            return Ok(ImportStatus::Rejected(rejection));
         }
         let object = (entry.object.namespace, entry.object.id);
-        let refusal = full.get(&object).copied();
-        let refusal =
-            refusal.or_else(|| audit::refusal(tx, &entry.object, known.as_ref(), &entry.body));
-        if let Some(refusal) = refusal {
-            // A smaller entry after it might fit. Then this one could never be added.
-            full.insert(object, refusal);
-            return Ok(Placed::Refused(refusal));
+        let rejection = full.get(&object).copied();
+        let rejection = rejection
+            .or_else(|| audit::check_append(tx, &entry.object, known.as_ref(), &entry.body));
+        if let Some(rejection) = rejection {
+            // Later entries are rejected too: if a smaller one were added, this entry could never be added.
+            full.insert(object, rejection);
+            return Ok(ImportStatus::Rejected(rejection));
         }
         let mut record = match known {
             Some(record) => record,
-            None => audit::open(tx, entry.at_ms, &entry.object)?,
+            None => audit::create_shard(tx, entry.at_ms, &entry.object)?,
         };
         if is_expired(now_ms, retention_ms, entry.at_ms)
             && let ObjectState::Shard(shard) = &record.state
@@ -80,13 +89,14 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Pl
             audit::move_alarm(&mut tx.rows, &entry.object, shard, now_ms)?;
         }
         let ImportedEntry { object, day, at_ms, terms, body } = entry;
-        let entry = EntryRecord::new(*at_ms, *terms, tx.salt(body), body).imported(Some(now_ms));
+        let entry =
+            EntryRecord::new(*at_ms, *terms, tx.salt(body), body).with_import_time(Some(now_ms));
         assert!(
-            audit::add(tx, &mut record, object, Some(*day), entry)?,
+            audit::append(tx, &mut record, object, Some(*day), entry)?,
             "the object must be a shard"
         );
         grown.insert(keys::object(object));
-        Ok(Placed::Added)
+        Ok(ImportStatus::Added)
     });
     let placed = placed.collect::<io::Result<_>>()?;
     for key in grown {
@@ -95,12 +105,17 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Pl
     Ok(placed)
 }
 
-/// Returns why a new entry with the time `at_ms` is refused at `now_ms`, if so, whatever its place in the shard.
-fn refusal(now_ms: u64, retention_ms: u64, keep_expired: bool, at_ms: u64) -> Option<Refusal> {
+/// Returns the reason to reject a new entry because of its timestamp `at_ms`, if there is one.
+fn check_timestamp(
+    now_ms: u64,
+    retention_ms: u64,
+    keep_expired: bool,
+    at_ms: u64,
+) -> Option<Rejection> {
     if at_ms >= now_ms {
-        Some(Refusal::ImportFuture)
+        Some(Rejection::ImportFuture)
     } else if !keep_expired && is_expired(now_ms, retention_ms, at_ms) {
-        Some(Refusal::ImportExpired)
+        Some(Rejection::ImportExpired)
     } else {
         None
     }
@@ -110,76 +125,76 @@ fn is_expired(now_ms: u64, retention_ms: u64, at_ms: u64) -> bool {
     at_ms.saturating_add(retention_ms) <= now_ms
 }
 
-/// The result for an entry whose time and id are those of a stored one.
-fn compare(
+/// Returns the status of an imported entry whose time and id equal those of a stored entry.
+fn compare_duplicate(
     tx: &mut Transaction,
     stored: &EntryRecord<'_>,
     sent: &ImportedEntry,
-) -> io::Result<Placed> {
+) -> io::Result<ImportStatus> {
     if stored.body == &sent.body[..] {
-        return Ok(Placed::Present);
+        return Ok(ImportStatus::Present);
     }
-    if redaction::event_of(stored)?.is_none() {
-        return Ok(Placed::Refused(Refusal::ImportConflict));
+    if redaction::ledger_event(stored)?.is_none() {
+        return Ok(ImportStatus::Rejected(Rejection::ImportConflict));
     }
-    // There is no text to compare with. The entry stays redacted, but the Raft log has its text again.
+    // The stored entry has no text to compare with. It stays redacted, but the Raft log now contains its text again.
     tx.registers.erasures.begin();
-    Ok(Placed::Present)
+    Ok(ImportStatus::Present)
 }
 
-/// Finds where an entry belongs.
+/// Finds the position of a sort key among a shard's entries.
 ///
-/// `expected` is the shard and the sequence number after the entry that was found last. A client that repeats entries
-/// sends them in the order of the shard, so the next one is probably there.
-pub(crate) fn standing(
+/// `hint` is the shard number and the sequence number after the last match. A client that repeats entries sends them in
+/// shard order, so the next entry is probably there.
+pub(crate) fn locate_entry(
     rows: &Overlay,
     shard: &Shard,
-    wanted: Place<'_>,
-    expected: &mut Option<(u64, u64)>,
-) -> io::Result<Standing> {
-    let mut standing = Standing::After;
+    key: SortKey<'_>,
+    hint: &mut Option<(u64, u64)>,
+) -> io::Result<EntryPosition> {
+    let mut position = EntryPosition::After;
     for run in shard.runs() {
-        standing = standing_in(rows, shard.number, run, wanted, expected)?;
-        if matches!(standing, Standing::At(_)) {
+        position = locate_in_run(rows, shard.number, run, key, hint)?;
+        if matches!(position, EntryPosition::At(_)) {
             break;
         }
     }
-    Ok(standing)
+    Ok(position)
 }
 
-/// As [`standing`], in one run of the shard with this number.
-fn standing_in(
+/// Finds the position of a sort key within one run of a shard. See [`locate_entry`].
+fn locate_in_run(
     rows: &Overlay,
     shard: u64,
     run: Run,
-    wanted: Place<'_>,
-    expected: &mut Option<(u64, u64)>,
-) -> io::Result<Standing> {
-    if wanted.0 > run.last_ms {
-        return Ok(Standing::After);
+    key: SortKey<'_>,
+    hint: &mut Option<(u64, u64)>,
+) -> io::Result<EntryPosition> {
+    if key.0 > run.last_ms {
+        return Ok(EntryPosition::After);
     }
     let read = |sequence| {
         let value = rows.get(Table::Entry, &keys::entry(shard, sequence))?;
-        value.ok_or_else(|| damaged("an entry of a shard is missing"))
+        value.ok_or_else(|| corrupt("an entry of a shard is missing"))
     };
-    if place(&read(run.next_sequence - 1)?)? < wanted {
-        return Ok(Standing::After);
+    if sort_key(&read(run.next_sequence - 1)?)? < key {
+        return Ok(EntryPosition::After);
     }
     let is_within = |sequence: &u64| (run.first_sequence..run.next_sequence).contains(sequence);
-    let guess = expected.filter(|(number, _)| *number == shard).map(|(_, at)| at);
+    let guess = hint.filter(|(number, _)| *number == shard).map(|(_, at)| at);
     let mut found = None;
     if let Some(sequence) = guess.filter(is_within) {
         let value = read(sequence)?;
-        found = (place(&value)? == wanted).then_some((sequence, value));
+        found = (sort_key(&value)? == key).then_some((sequence, value));
     }
     let (sequence, value) = match found {
         Some(found) => found,
         None => {
-            // The last entry is not before the wanted one, so the search finds the first such entry.
+            // The last entry does not sort before `key`, so the search finds the first entry at or after `key`.
             let (mut low, mut high) = (run.first_sequence, run.next_sequence - 1);
             while low < high {
                 let middle = low + (high - low) / 2;
-                if place(&read(middle)?)? < wanted {
+                if sort_key(&read(middle)?)? < key {
                     low = middle + 1;
                 } else {
                     high = middle;
@@ -188,15 +203,15 @@ fn standing_in(
             (low, read(low)?)
         }
     };
-    if place(&value)? != wanted {
-        return Ok(Standing::Between);
+    if sort_key(&value)? != key {
+        return Ok(EntryPosition::Between);
     }
-    *expected = Some((shard, sequence + 1));
-    Ok(Standing::At(value))
+    *hint = Some((shard, sequence + 1));
+    Ok(EntryPosition::At(value))
 }
 
-/// The sort key of an entry's row.
-fn place(value: &[u8]) -> io::Result<Place<'_>> {
+/// Returns the sort key of an encoded entry.
+fn sort_key(value: &[u8]) -> io::Result<SortKey<'_>> {
     let EntryRecord { at_ms, body, .. } = EntryRecord::decode(value)?;
-    Ok((at_ms, id_in(body)))
+    Ok((at_ms, entry_id(body)))
 }

@@ -1,14 +1,14 @@
 //! Audit shards: appends entries, and removes them after their retention.
 //!
 //! Invariants:
-//! - The sequence numbers of a shard are dense, and times decrease with them only where the clock was set back
-//!   ([`Shard::runs`]). So a time range is a sequence range in each run.
+//! - The sequence numbers of a shard are dense, and timestamps decrease only where the clock was set back
+//!   ([`Shard::runs`]). So within each run, a time range is a range of sequence numbers.
 //! - The machine stores the body of an entry without parsing it. Only an import reads the id in it.
-//! - A shard has a row and exactly one alarm row while it has entries, and neither otherwise. Only the [`ledger`] has no
-//!   alarm, because it never expires. The alarm's time is the time of the oldest entry, or later if expired entries were
-//!   imported (`import.rs`), or if a legal hold needs the shard for longer. It is not the time at
-//!   which the entry is due, so a change of the retention rewrites no alarms. An entry is due when
-//!   `time + retention <= now`, by the confirmed date ([`super::Clock`]), or somewhat later with an archive
+//! - A shard has a row and exactly one alarm row while it has entries, and neither otherwise. Only the [`ledger`] has
+//!   no alarm, because it never expires. The alarm's time is the timestamp of the oldest entry, or later if expired
+//!   entries were imported (`import.rs`) or a legal hold covers the shard. The alarm's time does not include the
+//!   retention, so a change of the retention rewrites no alarms. An entry is due for removal when
+//!   `time + retention <= now`, by the confirmed date ([`super::Clock`]), or somewhat later if an archive is configured
 //!   ([`super::Settings::cutoff_ms`]).
 //! - Each entry is a leaf of its shard's Merkle tree ([`tallykeep_tlog`]). When the entry expires, its leaf stays until the whole
 //!   shard has expired. So the proofs of later entries stay valid.
@@ -32,73 +32,73 @@ use sha2::{Digest, Sha256};
 
 use tallykeep_tlog::{Event, SALT_BYTES, Salt};
 
-use self::entry::{day_at, id_in};
+use self::entry::{entry_id, utc_day};
 use self::legal_hold::LegalHolds;
 use self::terms::Terms;
 use crate::cluster::quota::KEY_BYTES;
 use crate::cluster::settings::Cutoffs;
 use crate::command::{NewEntry, ShardRef};
-use crate::format::{KEPT_INTERVAL_MS, TICK_READ_ENTRIES, TICK_SHARDS_MAX};
+use crate::format::{HOLD_RECHECK_MS, TICK_READ_ENTRIES, TICK_SHARDS_MAX};
 use crate::object::{
     NamespaceId, ObjectRecord, ObjectRef, ObjectState, Run, Shard, TimeRegression,
 };
-use crate::outcome::{Outcome, Refusal, Ticked};
-use crate::table::{Overlay, Table, View, damaged, read};
+use crate::outcome::{Outcome, Rejection, TickStats};
+use crate::table::{Overlay, Table, View, corrupt, read};
 use crate::{Transaction, keys};
 
-/// The hash under which a field's value is indexed: the first 8 bytes of its SHA-256.
-pub fn term(value: &str) -> u64 {
+/// Returns the hash under which a field's value is indexed: the first 8 bytes of its SHA-256.
+pub fn term_hash(value: &str) -> u64 {
     u64::from_be_bytes(*Sha256::digest(value.as_bytes()).first_chunk().expect("32 bytes"))
 }
 
-/// The bit of an [`EntryRecord`]'s `fields` that is set if it was imported.
+/// The bit in an [`EntryRecord`]'s `fields` byte that marks an imported entry.
 const IMPORTED: u8 = 0x80;
 
 /// The version of an [`EntryRecord`]'s layout.
 const ENTRY_VERSION: u8 = 1;
 
-/// A row of [`Table::Entry`]: `version (1) ‖ ms (8, big-endian) ‖ salt (16) ‖ checksum (4) ‖ fields (1) ‖ terms (8 each) ‖
-/// body`. Each bit of `fields` is set if the entry has the field with that number, and so a term for it. If the highest bit
-/// is set, the time of the import (8) follows `fields`.
+/// A row of [`Table::Entry`]: `version (1) ‖ ms (8, big-endian) ‖ salt (16) ‖ checksum (4) ‖ fields (1) ‖ terms (8
+/// each) ‖ body`. Bit n of `fields` is set if the entry has the indexed field n, and so a term for it. If the highest
+/// bit is set, the time of the import (8) follows `fields`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRecord<'a> {
     /// The entry's timestamp, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// When it was imported, in ms since the Unix epoch; `None` if it was logged at its time.
+    /// When the entry was imported, in ms since the Unix epoch; `None` if it was logged live.
     pub imported_ms: Option<u64>,
-    /// The hashes for the index.
+    /// The hashes of the entry's indexed fields.
     pub terms: Terms,
-    /// Hashed with the body, see [`tallykeep_tlog::payload`].
+    /// The salt that is hashed with the body, see [`tallykeep_tlog::payload`].
     pub salt: Salt,
-    /// The CRC-32 of the times, the salt and the body. It finds damage, and changes by somebody who does not know of it.
-    /// Only the tree finds all others.
+    /// The CRC-32 of the times, the salt and the body. It detects corruption and naive tampering. Only the Merkle tree
+    /// detects deliberate changes that also update the checksum.
     pub checksum: u32,
     /// The entry's JSON object.
     pub body: &'a [u8],
 }
 
 impl<'a> EntryRecord<'a> {
-    /// The record of a new entry.
+    /// Creates the record of a new entry, and computes its checksum.
     pub fn new(at_ms: u64, terms: Terms, salt: Salt, body: &'a [u8]) -> Self {
         let new = Self { at_ms, imported_ms: None, terms, salt, checksum: 0, body };
         Self { checksum: new.compute_checksum(), ..new }
     }
 
-    /// The same record, of an entry that was imported at this time, if there is one.
+    /// Returns the record with the given import time, and an updated checksum.
     #[must_use]
-    pub fn imported(self, imported_ms: Option<u64>) -> Self {
+    pub fn with_import_time(self, imported_ms: Option<u64>) -> Self {
         let new = Self { imported_ms, ..self };
         Self { checksum: new.compute_checksum(), ..new }
     }
 
-    /// The entry's leaf in the shard's tree.
+    /// Returns the entry's leaf in the shard's Merkle tree.
     pub fn leaf(&self) -> Vec<u8> {
-        let payload = tallykeep_tlog::payload(&self.salt, self.body);
-        let id = String::from_utf8_lossy(id_in(self.body));
-        tallykeep_tlog::leaf(&id, self.at_ms, &payload, self.imported_ms).into()
+        let payload = tallykeep_tlog::payload_hash(&self.salt, self.body);
+        let id = String::from_utf8_lossy(entry_id(self.body));
+        tallykeep_tlog::leaf_text(&id, self.at_ms, &payload, self.imported_ms).into()
     }
 
-    /// The entry as receipts and bundles have it.
+    /// Converts the record to the form used in receipts and bundles.
     pub fn to_entry(&self) -> tallykeep_tlog::Entry {
         tallykeep_tlog::Entry {
             salt: self.salt,
@@ -107,14 +107,14 @@ impl<'a> EntryRecord<'a> {
         }
     }
 
-    /// Compares the entry with its checksum.
+    /// Verifies the entry's checksum.
     ///
     /// # Errors
-    /// `Corruption` if it does not match: somebody or something has changed this node's files.
-    pub fn check(&self) -> io::Result<()> {
+    /// `Corruption` if the checksum does not match, which means that this node's files were modified.
+    pub fn verify_checksum(&self) -> io::Result<()> {
         match self.compute_checksum() == self.checksum {
             true => Ok(()),
-            false => Err(damaged("an audit entry was changed after it was logged")),
+            false => Err(corrupt("an audit entry was changed after it was logged")),
         }
     }
 
@@ -129,7 +129,7 @@ impl<'a> EntryRecord<'a> {
         checksum.finalize()
     }
 
-    /// The row's value.
+    /// Encodes the record as a row value.
     pub fn encode(&self) -> Vec<u8> {
         let header =
             1 + 8 + SALT_BYTES + size_of::<u32>() + 1 + size_of::<u64>() * self.terms.len();
@@ -148,15 +148,15 @@ impl<'a> EntryRecord<'a> {
         value
     }
 
-    /// Reads a row's value.
+    /// Decodes a row value.
     ///
     /// # Errors
     /// `Corruption` if the value is shorter than its header, or has an unknown version or field.
     pub fn decode(value: &'a [u8]) -> io::Result<Self> {
-        Self::split(value).ok_or_else(|| damaged("invalid entry header"))
+        Self::parse(value).ok_or_else(|| corrupt("invalid entry header"))
     }
 
-    fn split(value: &'a [u8]) -> Option<Self> {
+    fn parse(value: &'a [u8]) -> Option<Self> {
         let (ms, value) = value.strip_prefix(&[ENTRY_VERSION])?.split_first_chunk()?;
         let (salt, value) = value.split_first_chunk()?;
         let (checksum, value) = value.split_first_chunk()?;
@@ -181,36 +181,36 @@ impl<'a> EntryRecord<'a> {
     }
 }
 
-/// Appends an entry with the batch's time and a new id. The default shard is that of the day.
+/// Appends a client's entry with the batch's timestamp and a new id. The default shard is that of the current day.
 pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> io::Result<Outcome> {
     let now_ms = tx.now_ms();
-    let (object, day) = locate(tx, &new.shard);
+    let (object, day) = resolve_shard(tx, &new.shard);
     let id = tx.next_id();
-    let body = entry::body(id, now_ms, &new.members);
-    let known = find(&tx.rows, &object)?;
-    if let Some(refusal) = refusal(tx, &object, known.as_ref(), &body) {
-        return Ok(Outcome::Refused(refusal));
+    let body = entry::build_body(id, now_ms, &new.fields);
+    let known = find_object(&tx.rows, &object)?;
+    if let Some(rejection) = check_append(tx, &object, known.as_ref(), &body) {
+        return Ok(Outcome::Rejected(rejection));
     }
     let mut record = match known {
         Some(record) => record,
-        None => open(tx, now_ms, &object)?,
+        None => create_shard(tx, now_ms, &object)?,
     };
     let entry = EntryRecord::new(now_ms, new.terms, tx.salt(&body), &body);
-    if !add(tx, &mut record, &object, day, entry)? {
-        return Ok(Outcome::Refused(Refusal::OtherClass));
+    if !append(tx, &mut record, &object, day, entry)? {
+        return Ok(Outcome::Rejected(Rejection::OtherClass));
     }
     Ok(Outcome::Logged { id })
 }
 
-/// Returns the object of a shard, and the day if it is the shard of a day.
-fn locate(tx: &mut Transaction, shard: &ShardRef) -> (ObjectRef, Option<u32>) {
+/// Resolves a shard reference to its object, and to its day if it is a daily shard.
+fn resolve_shard(tx: &mut Transaction, shard: &ShardRef) -> (ObjectRef, Option<u32>) {
     match shard {
         ShardRef::Day { key } => {
             let (object, day) = tx.today(key);
             (object.clone(), Some(*day))
         }
         ShardRef::Object { object, key } => match &object.name {
-            Some(name) => (object.clone(), entry::named_day(name)),
+            Some(name) => (object.clone(), entry::parse_day(name)),
             // Only the id is known. Clients can compute the id of the day's shard themselves.
             None => match tx.today(key) {
                 (today, day) if today.id == object.id => (today.clone(), Some(*day)),
@@ -220,37 +220,38 @@ fn locate(tx: &mut Transaction, shard: &ShardRef) -> (ObjectRef, Option<u32>) {
     }
 }
 
-/// Returns why an entry with this body cannot be added to the object, if so. `known` is the object's record, if any.
-pub(super) fn refusal(
+/// Returns the reason to reject an entry with this body, if there is one: the object is a limiter, or a quota would be
+/// exceeded. `existing` is the object's record, if the object exists.
+pub(super) fn check_append(
     tx: &mut Transaction,
     object: &ObjectRef,
-    known: Option<&ObjectRecord>,
+    existing: Option<&ObjectRecord>,
     body: &[u8],
-) -> Option<Refusal> {
-    let before = match known.map(|record| &record.state) {
+) -> Option<Rejection> {
+    let before = match existing.map(|record| &record.state) {
         None => None,
-        Some(ObjectState::Shard(shard)) => Some(shard.bytes_taken()),
-        Some(ObjectState::Limiter(_)) => return Some(Refusal::OtherClass),
+        Some(ObjectState::Shard(shard)) => Some(shard.quota_bytes()),
+        Some(ObjectState::Limiter(_)) => return Some(Rejection::OtherClass),
     };
     let after = before.unwrap_or(0).saturating_add(KEY_BYTES + body.len() as u64);
-    tx.usage.refusal(&tx.settings.quotas, object, before, after)
+    tx.usage.check_growth(&tx.settings.quotas, object, before, after)
 }
 
 /// Reads an object's record, if the object exists.
-pub(super) fn find(view: &dyn View, object: &ObjectRef) -> io::Result<Option<ObjectRecord>> {
+pub(super) fn find_object(view: &dyn View, object: &ObjectRef) -> io::Result<Option<ObjectRecord>> {
     read(view, Table::Object, &keys::object(object))
 }
 
 /// Reads an object's shard. Returns `None` if the object does not exist or is a limiter.
 pub(super) fn find_shard(view: &dyn View, object: &ObjectRef) -> io::Result<Option<Shard>> {
-    Ok(match find(view, object)?.map(|record| record.state) {
+    Ok(match find_object(view, object)?.map(|record| record.state) {
         Some(ObjectState::Shard(shard)) => Some(shard),
         _ => None,
     })
 }
 
 /// Creates a shard whose first entry has the time `first_ms`, and logs that in the ledger.
-pub(super) fn open(
+pub(super) fn create_shard(
     tx: &mut Transaction,
     first_ms: u64,
     object: &ObjectRef,
@@ -259,12 +260,12 @@ pub(super) fn open(
     let number = tx.registers.shards;
     let alarm = keys::shard_alarm(first_ms, &keys::object(object));
     tx.rows.put(Table::Alarm, alarm, Vec::new());
-    ledger::opened(tx, number, object)?;
-    Ok(record(tx.now_ms(), number, object, first_ms))
+    ledger::log_new_shard(tx, number, object)?;
+    Ok(new_shard_record(tx.now_ms(), number, object, first_ms))
 }
 
-/// The record of a new shard without entries. Its first entry has the time `first_ms`.
-pub(super) fn record(
+/// Builds the record of an empty shard whose first entry will have the timestamp `first_ms`.
+pub(super) fn new_shard_record(
     created_ms: u64,
     number: u64,
     object: &ObjectRef,
@@ -275,9 +276,9 @@ pub(super) fn record(
     ObjectRecord { name: None, created_ms, state: ObjectState::Shard(shard) }
 }
 
-/// Appends an entry. Returns `false` if the object is not a shard. The first
-/// entry of a day seals the days before.
-pub(super) fn add(
+/// Appends an entry to a shard, and returns `false` if the object is not a shard. The first entry of a day seals the
+/// shards of earlier days.
+pub(super) fn append(
     tx: &mut Transaction,
     record: &mut ObjectRecord,
     object: &ObjectRef,
@@ -288,23 +289,23 @@ pub(super) fn add(
     if std::mem::take(&mut shard.is_sealed) {
         ledger::log(tx, &Event::Reopened { shard: shard.number })?;
     }
-    // A new shard has no day yet, nor has one that was created by its id alone on another day.
+    // The day is still unset if the shard is new, or was created by id alone on another day.
     if shard.day.is_none()
         && let Some(day) = day
     {
         shard.day = Some(day);
         tx.rows.put(Table::Day, keys::day(object.namespace, day), object.id.0.to_vec());
     }
-    // The log of today may have been created before today, by its name.
-    let today = day_at(tx.now_ms());
-    if shard.day == Some(today) && (shard.entries() == 0 || day_at(shard.last_ms) < today) {
+    // A client may have created today's log by name on an earlier day.
+    let today = utc_day(tx.now_ms());
+    if shard.day == Some(today) && (shard.entries() == 0 || utc_day(shard.last_ms) < today) {
         seal_before(tx, object.namespace, today)?;
     }
     if record.name.is_none() {
         record.name.clone_from(&object.name);
     }
     // The shard has a row only if it has entries.
-    let before = (shard.entries() > 0).then(|| shard.bytes_taken());
+    let before = (shard.entries() > 0).then(|| shard.quota_bytes());
     let sequence = shard.next_sequence;
     if entry.at_ms < shard.last_ms {
         shard.steps_back.push(TimeRegression {
@@ -317,7 +318,7 @@ pub(super) fn add(
         }
     }
     feed::append(tx, object, shard)?;
-    for key in keys::index_of(shard.number, sequence, entry.terms) {
+    for key in keys::index_keys(shard.number, sequence, entry.terms) {
         tx.rows.put(Table::Index, key, Vec::new());
     }
     tx.rows.put(Table::Entry, keys::entry(shard.number, sequence), entry.encode());
@@ -328,16 +329,16 @@ pub(super) fn add(
     shard.next_sequence += 1;
     shard.last_ms = entry.at_ms;
     shard.bytes += entry.body.len() as u64;
-    let after = shard.bytes_taken();
+    let after = shard.quota_bytes();
     tx.usage.resize(object.namespace, before, Some(after));
     tx.usage.warn_if_near(&tx.settings.quotas, object, before, after);
     let key = keys::object(object);
-    head::changed(tx, &key, shard, Some(entry.at_ms));
+    head::mark_changed(tx, &key, shard, Some(entry.at_ms));
     tx.rows.write(Table::Object, key, record);
     Ok(true)
 }
 
-/// Moves a shard's alarm from the time of its first entry, if it is still there, to `to_ms`.
+/// Moves a shard's alarm to `to_ms`, if the alarm is still at the timestamp of the shard's first entry.
 pub(super) fn move_alarm(
     rows: &mut Overlay,
     object: &ObjectRef,
@@ -353,13 +354,13 @@ pub(super) fn move_alarm(
     Ok(())
 }
 
-/// Logs the trees of all days before `day` in the ledger, unless it has them.
+/// Seals the namespace's unsealed daily shards before `day`, by recording their heads in the ledger.
 fn seal_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Result<()> {
     let (from, to) = (keys::day(namespace, 0), keys::day(namespace, day));
     for (_, id) in tx.rows.scan(Table::Day, &from, &to, usize::MAX)? {
         let key = [&namespace.0[..], &id].concat();
         let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, &key)?;
-        let mut record = record.ok_or_else(|| damaged("the day index refers to a missing log"))?;
+        let mut record = record.ok_or_else(|| corrupt("the day index refers to a missing log"))?;
         if let ObjectState::Shard(shard) = &mut record.state
             && !std::mem::replace(&mut shard.is_sealed, true)
         {
@@ -370,19 +371,23 @@ fn seal_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Re
     Ok(())
 }
 
-/// Removes expired data within the limits of one tick. At most `entries_max` entries are removed one by one. With an
-/// archive, [`super::audit::archive`] does that instead.
-pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) -> io::Result<()> {
+/// Removes expired audit entries within the limits of one tick: whole shards, and at most `entries_max` individual
+/// entries. If an archive is configured, [`super::audit::archive`] removes them instead.
+pub(super) fn tick(
+    tx: &mut Transaction,
+    entries_max: usize,
+    stats: &mut TickStats,
+) -> io::Result<()> {
     if tx.settings.archive.is_some() {
         return Ok(());
     }
     let Cutoffs { logs_ms, usage_ms } = Cutoffs::load(&tx.rows, tx.confirmed_ms())?;
     let mut due = Vec::new();
-    for (of_usage, cutoff_ms) in [(false, logs_ms), (true, usage_ms)] {
+    for (is_usage, cutoff_ms) in [(false, logs_ms), (true, usage_ms)] {
         let Some(cutoff_ms) = cutoff_ms else { continue };
-        let (from, to) = keys::shard_alarms(of_usage, cutoff_ms);
+        let (from, to) = keys::shard_alarms(is_usage, cutoff_ms);
         let alarms = tx.rows.scan(Table::Alarm, &from, &to, TICK_SHARDS_MAX)?;
-        done.more |= alarms.len() == TICK_SHARDS_MAX;
+        stats.more |= alarms.len() == TICK_SHARDS_MAX;
         due.extend(alarms.into_iter().map(|(alarm, _)| (alarm, cutoff_ms)));
     }
     let holds = if due.is_empty() { LegalHolds::new() } else { legal_hold::list(&tx.rows)? };
@@ -391,16 +396,17 @@ pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) 
         if budget == 0 {
             break;
         }
-        let before = done.entries;
-        expire(tx, &alarm, &holds, cutoff_ms, u64::MAX, budget, done)?;
-        budget -= done.entries - before;
+        let before = stats.entries;
+        expire(tx, &alarm, &holds, cutoff_ms, u64::MAX, budget, stats)?;
+        budget -= stats.entries - before;
     }
-    done.more |= budget == 0;
+    stats.more |= budget == 0;
     Ok(())
 }
 
-/// Removes the entries of the shard with this alarm that are due by `cutoff_ms`, and before the sequence number `until`.
-/// Unless the whole shard can go, at most `budget`. Returns the time in the shard's new alarm; `None` if the shard is gone.
+/// Removes the entries of the alarm's shard that are due by `cutoff_ms` and precede the sequence number `until`: either
+/// the whole shard, or at most `budget` entries. Returns the time of the shard's new alarm, or `None` if the shard was
+/// removed.
 pub(super) fn expire(
     tx: &mut Transaction,
     alarm: &[u8],
@@ -408,26 +414,26 @@ pub(super) fn expire(
     cutoff_ms: u64,
     until: u64,
     budget: u64,
-    done: &mut Ticked,
+    stats: &mut TickStats,
 ) -> io::Result<Option<u64>> {
-    let (_, object) = keys::split_alarm(alarm).ok_or_else(|| damaged("invalid alarm key"))?;
-    let namespace = object.first_chunk().ok_or_else(|| damaged("invalid object key"))?;
+    let (_, object) = keys::split_alarm(alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
+    let namespace = object.first_chunk().ok_or_else(|| corrupt("invalid object key"))?;
     let namespace = NamespaceId(*namespace);
     let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, object)?;
-    let mut record = record.ok_or_else(|| damaged("an alarm refers to a missing shard"))?;
+    let mut record = record.ok_or_else(|| corrupt("an alarm refers to a missing shard"))?;
     let ObjectState::Shard(shard) = &mut record.state else {
-        return Err(damaged("a shard's alarm refers to a limiter"));
+        return Err(corrupt("a shard's alarm refers to a limiter"));
     };
     tx.rows.delete(Table::Alarm, alarm.to_vec());
     let set_alarm = |tx: &mut Transaction, at_ms| {
         tx.rows.put(Table::Alarm, keys::shard_alarm(at_ms, object), Vec::new());
         Ok(Some(at_ms))
     };
-    if legal_hold::keeps(holds, shard) {
-        // Otherwise each tick would find the shards that are kept, and perhaps no others.
-        return set_alarm(tx, cutoff_ms.saturating_add(KEPT_INTERVAL_MS));
+    if legal_hold::covers_shard(holds, shard) {
+        // The alarm is postponed, because shards under a legal hold could otherwise use up every tick.
+        return set_alarm(tx, cutoff_ms.saturating_add(HOLD_RECHECK_MS));
     }
-    let (runs, before) = (due_until(shard, tx.now_ms(), cutoff_ms), shard.bytes_taken());
+    let (runs, before) = (run_cutoffs(shard, tx.now_ms(), cutoff_ms), shard.quota_bytes());
     let first = shard.first_sequence;
     if until >= shard.next_sequence
         && runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms)
@@ -437,23 +443,24 @@ pub(super) fn expire(
         feed::expire(tx, namespace, shard.number, first..shard.next_sequence, newest_ms)?;
         shard.first_sequence = shard.next_sequence;
         head::record(tx, object, shard, Event::Expired)?;
-        remove(&mut tx.rows, namespace, object, shard);
+        remove_shard(&mut tx.rows, namespace, object, shard);
         tx.usage.resize(namespace, Some(before), None);
-        done.shards += 1;
+        stats.shards += 1;
         return Ok(None);
     }
     let (run, due_ms) = runs[0];
-    // The last entry goes only with its shard.
+    // The last entry is removed only together with its shard.
     let until = until.min(run.next_sequence).min(shard.next_sequence - 1);
     let (removed, newest_ms) = trim(&mut tx.rows, shard, due_ms, budget.min(until - first))?;
     feed::expire(tx, namespace, shard.number, first..first + removed, newest_ms)?;
     shard.steps_back.retain(|step| step.sequence >= shard.first_sequence);
     if removed > 0 {
-        head::changed(tx, object, shard, None);
+        head::mark_changed(tx, object, shard, None);
     }
-    done.entries += removed;
-    tx.usage.resize(namespace, Some(before), Some(shard.bytes_taken()));
-    // A run from the future goes with the first entry after it. That is looked at once, or until the run is gone.
+    stats.entries += removed;
+    tx.usage.resize(namespace, Some(before), Some(shard.quota_bytes()));
+    // A run with future timestamps expires with the first entry after it. The alarm is set for that entry once, and
+    // again while the run is being removed.
     let next_ms = shard.runs().nth(1).map(|next| next.first_ms);
     let next_ms = next_ms.filter(|next_ms| *next_ms > cutoff_ms || removed > 0);
     let alarm_ms = shard.first_ms.min(next_ms.unwrap_or(u64::MAX));
@@ -461,9 +468,10 @@ pub(super) fn expire(
     set_alarm(tx, alarm_ms)
 }
 
-/// The runs of a shard, each with the time up to which its entries are due. That is `cutoff_ms`. But a run whose time is
-/// still in the future is due with the first entry after it. Otherwise it would keep all later entries, maybe for years.
-pub fn due_until(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, u64)> {
+/// Returns the runs of a shard, each with the timestamp up to which its entries are due. That is normally `cutoff_ms`.
+/// But a run that still lies in the future expires with the first entry after it, because it would otherwise block the
+/// removal of all later entries, possibly for years.
+pub fn run_cutoffs(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, u64)> {
     let next = shard.runs().skip(1).map(Some).chain([None]);
     let due = |(run, next): (Run, Option<Run>)| {
         let is_older = run.last_ms > now_ms && next.is_some_and(|next| next.first_ms <= cutoff_ms);
@@ -473,7 +481,7 @@ pub fn due_until(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, u64)> 
 }
 
 /// Removes a shard whose entries are all due.
-fn remove(rows: &mut Overlay, namespace: NamespaceId, object: &[u8], shard: &Shard) {
+fn remove_shard(rows: &mut Overlay, namespace: NamespaceId, object: &[u8], shard: &Shard) {
     let (from, to) = keys::entries(shard.number);
     rows.delete_range(Table::Entry, from.clone(), to.clone());
     rows.delete_range(Table::Tree, from.clone(), to.clone());
@@ -484,10 +492,10 @@ fn remove(rows: &mut Overlay, namespace: NamespaceId, object: &[u8], shard: &Sha
     rows.delete(Table::Object, object.to_vec());
 }
 
-/// Removes a shard's oldest entries: those up to `cutoff_ms`, and at most `budget` of them. Returns their number, and
-/// the latest of their times.
+/// Removes at most `budget` of a shard's oldest entries, up to the timestamp `cutoff_ms`. Returns the number of removed
+/// entries, and their latest timestamp.
 ///
-/// The shard has a later entry, so it never becomes empty.
+/// The caller ensures that at least one entry remains.
 fn trim(
     rows: &mut Overlay,
     shard: &mut Shard,
@@ -500,7 +508,7 @@ fn trim(
         let from = keys::entry(shard.number, shard.first_sequence);
         let next = rows.scan(Table::Entry, &from, &to, TICK_READ_ENTRIES)?;
         if next.is_empty() {
-            return Err(damaged("the last entry of a shard is missing"));
+            return Err(corrupt("the last entry of a shard is missing"));
         }
         for (key, value) in next {
             let entry = EntryRecord::decode(&value)?;
@@ -509,8 +517,8 @@ fn trim(
                 return Ok((removed, newest_ms));
             }
             newest_ms = newest_ms.max(entry.at_ms);
-            let sequence = keys::sequence(&key).ok_or_else(|| damaged("invalid entry key"))?;
-            for key in keys::index_of(shard.number, sequence, entry.terms) {
+            let sequence = keys::sequence(&key).ok_or_else(|| corrupt("invalid entry key"))?;
+            for key in keys::index_keys(shard.number, sequence, entry.terms) {
                 rows.delete(Table::Index, key);
             }
             shard.bytes -= entry.body.len() as u64;
@@ -550,17 +558,17 @@ mod tests {
                    7b226964223a2261227d"
         );
         assert!(record.leaf().starts_with(b"audit-leaf/v1\na\n258\n"));
-        assert!(record.check().is_ok());
+        assert!(record.verify_checksum().is_ok());
         for changed in [
             EntryRecord { at_ms: 259, ..record },
             EntryRecord { imported_ms: Some(300), ..record },
             EntryRecord { salt: [6; SALT_BYTES], ..record },
             EntryRecord { body: br#"{"id":"b"}"#, ..record },
         ] {
-            assert_eq!(changed.check().unwrap_err().kind(), io::ErrorKind::InvalidData);
+            assert_eq!(changed.verify_checksum().unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
         assert_eq!(EntryRecord::decode(&value).unwrap(), record);
-        let imported = record.imported(Some(300));
+        let imported = record.with_import_time(Some(300));
         assert_eq!(EntryRecord::decode(&imported.encode()).unwrap(), imported);
         assert!(imported.leaf().ends_with(b"\nimported 300\n"));
         let header = value.len() - record.body.len();
@@ -606,7 +614,7 @@ mod tests {
         let log = Command::One(Operation::Log(NewEntry {
             shard: ShardRef::Object { object, key },
             terms: Terms::default(),
-            members: bytes::Bytes::from_static(br#""type":"t""#),
+            fields: bytes::Bytes::from_static(br#""type":"t""#),
         }));
         let settings = Settings { retention_ms: 10, ..Settings::default() };
         let configure = Command::Configure { settings, revision: None };
@@ -614,7 +622,7 @@ mod tests {
         let group = |sequence, commands| Group {
             session: 1,
             sequence,
-            answered_below: 0,
+            acked_below: 0,
             commands: Arc::new(commands),
         };
         for (at_ms, group) in [
@@ -624,13 +632,13 @@ mod tests {
         ] {
             let batch = Batch { at_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
             let (_, effects) = machine.apply(&rows, &batch).unwrap();
-            rows.make(&effects);
+            rows.apply(&effects);
         }
         let view = Counting { rows: &rows, entries: Cell::new(0) };
         let groups = vec![outside(vec![Command::Tick])];
         let batch = Batch { at_ms: 11, random: [0; RANDOM_BYTES], groups };
         let (outcomes, _) = machine.apply(&view, &batch).unwrap();
-        let ticked = Ticked { entries: 1, ..Ticked::default() };
+        let ticked = TickStats { entries: 1, ..TickStats::default() };
         assert_eq!(outcomes, [GroupOutcome::Done(vec![Outcome::Ticked(ticked)])]);
         assert!(
             view.entries.get() <= TICK_READ_ENTRIES,

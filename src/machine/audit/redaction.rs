@@ -1,11 +1,11 @@
-//! Redactions: the text of an audit entry is removed, and its leaf stays in the tree. So all proofs remain valid.
+//! Redactions: the text of an audit entry is removed, but its leaf stays in the tree, so all proofs remain valid.
 //!
-//! Another entry takes its place, which has the hash that the leaf needs: [`tallykeep_tlog::redacted`]. The ledger has an event about
-//! it, so nobody can hide an entry by redacting it quietly.
+//! A placeholder with the payload hash of the leaf replaces the entry: [`tallykeep_tlog::redacted`]. The ledger records
+//! the redaction, so an entry cannot be hidden silently.
 //!
-//! The files of the nodes still have the text then, so each node *erases* it. The machine numbers these erasures. A text
-//! returns to the Raft log whenever a client sends it again, even if nothing is stored. If the machine recognises it, that
-//! begins an erasure at once. Otherwise the next [`Operation::Erase`] does.
+//! The nodes' files still contain the text after that, so each node *erases* it. The machine numbers these erasures. A
+//! text returns to the Raft log whenever a client sends it again, even if nothing is stored. If the machine recognises
+//! the text, it starts an erasure at once. Otherwise the next [`Operation::Erase`] starts one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,55 +13,57 @@ use std::io;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use tallykeep_tlog::{Event, NO_SALT, REDACTED, RedactedEntry, read_redacted};
+use tallykeep_tlog::{Event, NO_SALT, REDACTED, RedactedEntry, parse_redacted};
 
-use super::entry::{id_in, shard_of};
-use super::import::Standing;
-use super::{EntryRecord, term};
+use super::entry::{daily_shard, entry_id};
+use super::import::EntryPosition;
+use super::{EntryRecord, term_hash};
 use crate::audit::{self, import, ledger, legal_hold};
 use crate::command::{Command, NewEntry, Operation, Redact, ShardRef};
 use crate::format::{REDACT_BYTES_MAX, REDACT_ENTRIES_MAX};
 use crate::object::{Namespace, ObjectState, Shard};
-use crate::outcome::{Outcome, Placed, Redacted, Refusal};
-use crate::table::{Overlay, Table, View, damaged};
+use crate::outcome::{ImportStatus, Outcome, RedactStatus, Rejection};
+use crate::table::{Overlay, Table, View, corrupt};
 use crate::{Registers, Transaction, keys};
 
-/// What the nodes have to erase from their files.
+/// Tracks the erasures, in which the nodes remove redacted texts from their files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Erasures {
     /// The number of the newest erasure; 0 before the first.
     newest: u64,
-    /// Whether the Raft log has got the text of an entry since then that was not stored. It may be a redacted one.
+    /// Whether, since the newest erasure, the Raft log has received an entry that was not stored. Such an entry may
+    /// repeat a redacted text.
     has_stray_text: bool,
 }
 
 impl Erasures {
-    /// Has each node erase all redacted entries, and its Raft log up to here.
+    /// Starts a new erasure: each node must erase all redacted entries, and its Raft log up to this point.
     pub(crate) fn begin(&mut self) {
         *self = Self { newest: self.newest + 1, has_stray_text: false };
     }
 
-    /// Notes the entries of commands that were not stored. `outcomes` are those of the commands that were applied now.
-    pub(crate) fn note(&mut self, commands: &[Command], outcomes: &[Outcome]) {
+    /// Records whether `commands` contain entries that were not stored. `outcomes` belong to the commands that were
+    /// just applied.
+    pub(crate) fn track_unstored(&mut self, commands: &[Command], outcomes: &[Outcome]) {
         let operations = commands.iter().flat_map(Command::operations);
         let sent: usize = operations.map(Operation::entry_count).sum();
-        self.has_stray_text |= sent > outcomes.iter().map(stored).sum();
+        self.has_stray_text |= sent > outcomes.iter().map(count_stored).sum();
     }
 }
 
-/// How many entries a command has stored.
-fn stored(outcome: &Outcome) -> usize {
+/// Returns the number of audit entries that a command with this outcome has stored.
+fn count_stored(outcome: &Outcome) -> usize {
     match outcome {
         Outcome::Logged { .. } => 1,
-        Outcome::Imported(placed) => placed.iter().filter(|it| **it == Placed::Added).count(),
-        Outcome::Several(answered) => {
-            answered.iter().filter(|it| !it.replayed).map(|it| stored(&it.outcome)).sum()
+        Outcome::Imported(placed) => placed.iter().filter(|it| **it == ImportStatus::Added).count(),
+        Outcome::Several(results) => {
+            results.iter().filter(|it| !it.replayed).map(|it| count_stored(&it.outcome)).sum()
         }
         _ => 0,
     }
 }
 
-/// The number of the newest erasure; 0 before the first.
+/// Returns the number of the newest erasure, or 0 before the first.
 ///
 /// # Errors
 /// If the view cannot be read.
@@ -69,7 +71,7 @@ pub fn newest_erasure(view: &dyn View) -> io::Result<u64> {
     Ok(Registers::load(view)?.erasures.newest)
 }
 
-/// Returns the erasure after which no node has a text that was redacted until now. Begins one if that is needed.
+/// Returns the number of the erasure that removes all texts redacted so far. Starts a new erasure if needed.
 pub(crate) fn erase(tx: &mut Transaction) -> Outcome {
     let erasures = &mut tx.registers.erasures;
     if erasures.has_stray_text {
@@ -78,18 +80,19 @@ pub(crate) fn erase(tx: &mut Transaction) -> Outcome {
     Outcome::Erasing { erasure: erasures.newest }
 }
 
-/// Removes the texts of entries that no legal hold protects, with one event in the ledger. See [`Outcome::Redacted`].
+/// Redacts the requested entries that no legal hold covers, and records one event in the ledger. See
+/// [`Outcome::Redacted`].
 pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcome> {
     let Redact { object, entries } = redact;
-    let unknown = Redacted::Refused(Refusal::UnknownEntry);
+    let unknown = RedactStatus::Rejected(Rejection::UnknownEntry);
     let all_unknown = || Ok(Outcome::Redacted(vec![unknown; entries.len()]));
-    let Some(mut record) = audit::find(&tx.rows, object)? else { return all_unknown() };
+    let Some(mut record) = audit::find_object(&tx.rows, object)? else { return all_unknown() };
     let shard = match &mut record.state {
         ObjectState::Shard(shard) if shard.number != ledger::NUMBER => shard,
         _ => return all_unknown(),
     };
     let holds = legal_hold::list(&tx.rows)?;
-    // The result of each entry that is left as it is, and the rows of the others by their indexes.
+    // `results` has the status of each unchanged entry, and `rows` has the entries to redact, by index.
     let (mut results, mut rows, mut bytes) = (Vec::new(), BTreeMap::new(), 0);
     for RedactedEntry { index, id } in entries.iter().take(REDACT_ENTRIES_MAX) {
         if bytes >= REDACT_BYTES_MAX {
@@ -101,12 +104,12 @@ pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
         };
         bytes += row.len();
         let entry = EntryRecord::decode(&row)?;
-        results.push(if id_in(entry.body) != id.as_bytes() {
+        results.push(if entry_id(entry.body) != id.as_bytes() {
             Some(unknown)
-        } else if let Some(ledger) = event_of(&entry)? {
-            Some(Redacted::Earlier { ledger })
+        } else if let Some(ledger) = ledger_event(&entry)? {
+            Some(RedactStatus::Earlier { ledger })
         } else if legal_hold::is_held(&holds, entry.at_ms, entry.at_ms) {
-            Some(Redacted::Refused(Refusal::Held))
+            Some(RedactStatus::Rejected(Rejection::UnderLegalHold))
         } else {
             rows.insert(*index, (id, row));
             None
@@ -118,69 +121,70 @@ pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
     let entries = rows.iter().map(|(&index, &(id, _))| RedactedEntry { index, id: id.clone() });
     let ledger =
         ledger::log(tx, &Event::Redacted { shard: shard.number, entries: entries.collect() })?;
-    let before = shard.bytes_taken();
+    let before = shard.quota_bytes();
     for (index, (_, row)) in &rows {
-        replace(&mut tx.rows, shard, *index, &EntryRecord::decode(row)?, ledger);
+        write_placeholder(&mut tx.rows, shard, *index, &EntryRecord::decode(row)?, ledger);
     }
-    tx.usage.resize(object.namespace, Some(before), Some(shard.bytes_taken()));
+    tx.usage.resize(object.namespace, Some(before), Some(shard.quota_bytes()));
     tx.rows.write(Table::Object, keys::object(object), &record);
     tx.registers.erasures.begin();
-    let results = results.into_iter().map(|result| result.unwrap_or(Redacted::Now { ledger }));
+    let results = results.into_iter().map(|result| result.unwrap_or(RedactStatus::Now { ledger }));
     Ok(Outcome::Redacted(results.collect()))
 }
 
-/// Replaces an entry by one that refers to the event `ledger`.
-fn replace(
+/// Replaces an entry with a placeholder that refers to the ledger event with the sequence number `ledger`.
+fn write_placeholder(
     rows: &mut Overlay,
     shard: &mut Shard,
     index: u64,
     entry: &EntryRecord<'_>,
     ledger: u64,
 ) {
-    let id = String::from_utf8_lossy(id_in(entry.body));
-    let payload = tallykeep_tlog::payload(&entry.salt, entry.body);
-    let body = tallykeep_tlog::redacted(&id, entry.at_ms, ledger, &payload);
-    let terms = [Some(term(REDACTED)), Some(term(REDACTED)), None, None, None];
-    for key in keys::index_of(shard.number, index, entry.terms) {
+    let id = String::from_utf8_lossy(entry_id(entry.body));
+    let payload = tallykeep_tlog::payload_hash(&entry.salt, entry.body);
+    let body = tallykeep_tlog::redacted_text(&id, entry.at_ms, ledger, &payload);
+    let terms = [Some(term_hash(REDACTED)), Some(term_hash(REDACTED)), None, None, None];
+    for key in keys::index_keys(shard.number, index, entry.terms) {
         rows.delete(Table::Index, key);
     }
-    for key in keys::index_of(shard.number, index, terms) {
+    for key in keys::index_keys(shard.number, index, terms) {
         rows.put(Table::Index, key, Vec::new());
     }
     let redacted = EntryRecord::new(entry.at_ms, terms, NO_SALT, body.as_bytes());
-    let redacted = redacted.imported(entry.imported_ms);
+    let redacted = redacted.with_import_time(entry.imported_ms);
     rows.put(Table::Entry, keys::entry(shard.number, index), redacted.encode());
     shard.bytes = shard.bytes - entry.body.len() as u64 + body.len() as u64;
     shard.redacted += 1;
 }
 
-/// A client has sent an entry again that was logged with this id. Begins an erasure if it is redacted.
-pub(crate) fn note_duplicate(tx: &mut Transaction, new: &NewEntry, id: [u8; 16]) -> io::Result<()> {
-    let at_ms = keys::time_of(&id);
+/// Handles a retry of the entry that was logged with this id: starts an erasure if the entry has been redacted.
+pub(crate) fn on_duplicate(tx: &mut Transaction, new: &NewEntry, id: [u8; 16]) -> io::Result<()> {
+    let at_ms = keys::id_time_ms(&id);
     let object = match &new.shard {
-        ShardRef::Day { key } => shard_of(&Namespace::from_key(*key), at_ms).0,
+        ShardRef::Day { key } => daily_shard(&Namespace::from_key(*key), at_ms).0,
         ShardRef::Object { object, .. } => object.clone(),
     };
     let id = Uuid::from_bytes(id).to_string();
     if let Some(shard) = audit::find_shard(&tx.rows, &object)?
         && shard.redacted > 0
-        && let Standing::At(row) =
-            import::standing(&tx.rows, &shard, (at_ms, id.as_bytes()), &mut None)?
-        && event_of(&EntryRecord::decode(&row)?)?.is_some()
+        && let EntryPosition::At(row) =
+            import::locate_entry(&tx.rows, &shard, (at_ms, id.as_bytes()), &mut None)?
+        && ledger_event(&EntryRecord::decode(&row)?)?.is_some()
     {
         tx.registers.erasures.begin();
     }
     Ok(())
 }
 
-/// The sequence number of the ledger's event about a redacted entry; `None` if the entry was not redacted.
+/// Returns the sequence number of the ledger event that redacted the entry, or `None` if the entry is not redacted.
 ///
 /// # Errors
 /// `Corruption` if the entry is malformed.
-pub fn event_of(entry: &EntryRecord<'_>) -> io::Result<Option<u64>> {
+pub fn ledger_event(entry: &EntryRecord<'_>) -> io::Result<Option<u64>> {
     if entry.salt != NO_SALT {
         return Ok(None);
     }
-    let (ledger, _) = read_redacted(entry.body).ok_or_else(|| damaged("invalid redacted entry"))?;
+    let (ledger, _) =
+        parse_redacted(entry.body).ok_or_else(|| corrupt("invalid redacted entry"))?;
     Ok(Some(ledger))
 }

@@ -1,7 +1,7 @@
-//! The public keys that verify the signatures of audit shards' trees: one for each node, and one for the log, whose
-//! secret all nodes share.
+//! The public keys that verify the signatures on audit shards' trees: one for each node, and one for the log, whose
+//! private key all nodes share.
 //!
-//! The secrets are never part of the state. So they are not in snapshots and backups either.
+//! Private keys are never part of the state, so they are not in snapshots or backups either.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +16,7 @@ use crate::outcome::Outcome;
 use crate::table::{Table, View, read};
 use crate::{Transaction, keys};
 
-/// The stored keys.
+/// The stored public keys of the log and the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignersRecord {
     /// The log's key. `None` if no node has ever enrolled.
@@ -27,22 +27,22 @@ pub struct SignersRecord {
     pub nodes: BTreeMap<u64, [u8; 32]>,
 }
 
-/// Reads the keys.
+/// Reads the public keys of the log and the nodes.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
+/// If the view cannot be read or is corrupt.
 pub fn signers(view: &dyn View) -> io::Result<SignersRecord> {
     Ok(read(view, Table::Register, keys::SIGNERS)?.unwrap_or_default())
 }
 
-/// Stores the key of a node. The log's key is that of the first node, until a node replaces it.
+/// Stores a node's public key. The first node to enroll also sets the log's key, which stays until a node replaces it.
 pub(crate) fn enroll(tx: &mut Transaction, enroll: &Enroll) -> io::Result<Outcome> {
     let mut record = signers(&tx.rows)?;
     let Enroll { node, key, log, replaces, incarnation } = enroll;
     if record.incarnation != *incarnation {
-        // The keys of a cluster that was restored from a backup are those of other nodes.
+        // After a restore from a backup, the stored keys belong to the nodes of the old cluster.
         record = SignersRecord { incarnation: *incarnation, ..SignersRecord::default() };
-        archive::begin(tx)?;
+        archive::start_generation(tx)?;
         ledger::log(tx, &Event::Cluster { incarnation: format!("{incarnation:032x}") })?;
     }
     if record.nodes.insert(*node, *key) != Some(*key) {

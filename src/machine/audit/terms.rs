@@ -1,6 +1,6 @@
 //! The indexed fields of an audit entry.
 
-/// The hash of each [`Field`]'s value, in the order of [`Field`]; see [`super::term`].
+/// The hash of each [`Field`]'s value, in the order of [`Field`]; see [`super::term_hash`].
 pub type Terms = [Option<u64>; Field::ALL.len()];
 
 /// The indexed fields of an entry.
@@ -23,7 +23,7 @@ impl Field {
     pub const ALL: [Field; 5] =
         [Field::Type, Field::Action, Field::UserId, Field::Ip, Field::Tenant];
 
-    /// The name of the member in an entry, and of the filter.
+    /// Returns the field's name in an entry's JSON and in query filters.
     pub const fn name(self) -> &'static str {
         match self {
             Field::Type => "type",

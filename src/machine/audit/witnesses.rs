@@ -1,24 +1,25 @@
 //! The last checkpoint of the ledger that each outside witness has cosigned.
 //!
-//! It is state, so that every node can serve it. It is no event of the ledger: that would have to be cosigned in turn.
+//! These checkpoints are replicated state, so that every node can serve them. They are not ledger events, because each
+//! such event would have to be cosigned in turn.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::Witnessed;
+use crate::command::CosignedNotes;
 use crate::format::WITNESS_NOTES_MAX;
 use crate::outcome::Outcome;
 use crate::table::{Table, View, read};
 use crate::{Transaction, keys};
 
-/// What a witness has cosigned last.
+/// The latest ledger checkpoint that a witness has cosigned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WitnessedNote {
-    /// The number of the ledger's events that it covers.
+    /// The number of ledger events that the checkpoint covers.
     pub size: u64,
-    /// When it was stored, in ms since the Unix epoch.
+    /// When the checkpoint was stored, in ms since the Unix epoch.
     pub at_ms: u64,
     /// The checkpoint, signed by the log, by a majority of the nodes, and by the witness.
     pub note: String,
@@ -26,23 +27,23 @@ pub struct WitnessedNote {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct WitnessesRecord {
-    /// The ledger of another incarnation is another log to a witness.
+    /// The incarnation that the notes belong to. Witnesses treat each incarnation's ledger as a separate log.
     incarnation: u128,
-    /// By the name of the witness's key.
+    /// The latest note of each witness, by the name of its key.
     notes: BTreeMap<String, WitnessedNote>,
 }
 
-/// The last note of each witness about this incarnation's ledger, by the name of the witness's key.
+/// Reads each witness's latest note for this incarnation's ledger, by the name of the witness's key.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
+/// If the view cannot be read or is corrupt.
 pub fn notes(view: &dyn View, incarnation: u128) -> io::Result<BTreeMap<String, WitnessedNote>> {
     let record: WitnessesRecord = read(view, Table::Register, keys::WITNESSES)?.unwrap_or_default();
     Ok(if record.incarnation == incarnation { record.notes } else { BTreeMap::new() })
 }
 
-/// Stores the notes, except for those that another node has overtaken.
-pub(crate) fn witnessed(tx: &mut Transaction, new: &Witnessed) -> io::Result<Outcome> {
+/// Stores cosigned notes, unless a witness's stored note is for a larger checkpoint.
+pub(crate) fn store_notes(tx: &mut Transaction, new: &CosignedNotes) -> io::Result<Outcome> {
     let (incarnation, size, at_ms) = (new.incarnation, new.size, tx.now_ms());
     let mut notes = notes(&tx.rows, incarnation)?;
     for (name, note) in &new.notes {
@@ -50,7 +51,7 @@ pub(crate) fn witnessed(tx: &mut Transaction, new: &Witnessed) -> io::Result<Out
             notes.insert(name.clone(), WitnessedNote { size, at_ms, note: note.clone() });
         }
     }
-    // Witnesses that were removed from the nodes' files fall behind, and make room.
+    // Evicts the oldest notes, which belong to witnesses that were removed from the configuration.
     while notes.len() > WITNESS_NOTES_MAX {
         let oldest = notes.iter().min_by_key(|(_, note)| (note.size, note.at_ms));
         let oldest = oldest.map(|(name, _)| name.clone()).unwrap_or_default();

@@ -1,18 +1,19 @@
 //! Idempotency keys: an operation is executed once for a key, however often a client sends it.
 //!
-//! A key stores the results of operations that changed something: an admitted check, a reset, an entry. A client that
-//! sends the same request again gets the stored results. Refusals are not stored but decided again, so the retry of a
-//! batch completes it.
+//! A key stores the outcomes of operations that changed state: an admitted check, a reset, an entry. A client that
+//! repeats the request gets the stored outcomes. Denials and rejections are not stored but evaluated again, so retrying
+//! a batch completes it.
 //!
-//! The number of stored answers is limited. Each client may use half of the space that the other clients leave
-//! ([`bounds::share`]). The space in use is computed from times ([`Room`]), not from what ticks have removed.
+//! The number of stored outcomes is limited. Each client may use half of the capacity that the other clients leave free
+//! ([`bounds::share`]). The used capacity is computed from expiry times ([`KeyUsage`]), not from what ticks have
+//! removed.
 //!
 //! Invariants:
-//! - A key has a row, and is listed in an alarm row at [`KeyRecord::removed_ms`]. It may be in others from previous uses.
-//!   The keys that a client has stored in one group share such rows.
-//! - From [`KeyRecord::expires_ms`] on, a key counts as absent, whether or not a tick has removed it. So no answer
+//! - A key has a row, and is listed in an alarm row at [`KeyRecord::removed_ms`]. Alarm rows from earlier uses may also
+//!   list it. The keys that a client has stored in one group share alarm rows.
+//! - From [`KeyRecord::expires_ms`] on, a key counts as absent, whether or not a tick has removed it. So no outcome
 //!   depends on when ticks run.
-//! - A key is never forgotten before it expires. Without free space, the new key is refused.
+//! - A key is never evicted before it expires. If there is no capacity, the new key is rejected.
 //! - A client has a row only while an alarm row names the client. At its last alarm, all of its space is free again.
 
 use std::collections::BTreeMap;
@@ -28,75 +29,75 @@ use crate::audit::redaction;
 use crate::command::{IdempotencyKey, Operation};
 use crate::keys::{self, Alarm};
 use crate::limits::reservation;
-use crate::outcome::{Answered, Outcome, Refusal};
-use crate::table::{Overlay, Table, View, damaged, read};
+use crate::outcome::{OperationResult, Outcome, Rejection};
+use crate::table::{Overlay, Table, View, corrupt, read};
 
-/// The most keys in an alarm row.
+/// Maximum number of keys in an alarm row.
 const ALARM_KEYS_MAX: usize = 64;
 
-/// The stored record of a key.
+/// The stored record of an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRecord {
     /// The request's fingerprint, see [`IdempotencyKey::fingerprint`].
     #[serde(with = "serde_bytes")]
     pub fingerprint: [u8; 16],
-    /// The client whose space the answers use, see [`IdempotencyKey::client`].
+    /// The client whose share of the capacity the outcomes use, see [`IdempotencyKey::client`].
     #[serde(with = "serde_bytes")]
     pub client: [u8; 16],
     /// When the key expires, in ms of steady time.
     pub expires_ms: u64,
-    /// When the space is free again and the rows are removed: slightly later, see [`Room`].
+    /// When the key's rows are removed and its capacity is freed: slightly after it expires, see [`KeyUsage`].
     pub removed_ms: u64,
     /// The number of operations in the request.
     pub operations: u32,
-    /// The results of the operations that changed something, by position. There is at least one.
-    pub answers: BTreeMap<u32, Outcome>,
+    /// The outcomes of the operations that changed state, by position in the request. Never empty.
+    pub outcomes: BTreeMap<u32, Outcome>,
 }
 
-/// The stored totals of all keys.
+/// The stored totals of all idempotency keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeysRecord {
     /// The number of alarm rows for keys.
     pub alarms: u64,
-    /// How many there have ever been. It numbers them.
-    pub alarms_made: u64,
+    /// Number of alarm rows ever created, which is the number of the next one.
+    pub next_alarm: u64,
     /// No key has an earlier alarm than this time, in ms of steady time. Scans start here, so that they do not
     /// step over every deleted alarm.
     pub from_ms: u64,
-    /// The space that the answers of all clients use.
-    pub room: Room,
+    /// The capacity that all clients use together.
+    pub used: KeyUsage,
 }
 
-/// The number of stored answers, by the time in ms of steady time at which their space is free again. Times are
-/// rounded up by at most an eighth of the remaining time, so that there are few of them.
+/// Numbers of stored outcomes, by the steady time (in ms) at which their capacity is freed. Times are rounded up by at
+/// most an eighth of the remaining time, to keep the map small.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Room(BTreeMap<u64, u64>);
+pub struct KeyUsage(BTreeMap<u64, u64>);
 
-impl Room {
-    /// Returns when the space of an answer is free again, if the answer is stored from `now_ms` to `expires_ms`.
-    pub fn until(now_ms: u64, expires_ms: u64) -> u64 {
+impl KeyUsage {
+    /// Rounds `expires_ms` up by at most an eighth of the time from `now_ms`, so that few distinct expiry times exist.
+    pub fn round_up(now_ms: u64, expires_ms: u64) -> u64 {
         let kept_ms = expires_ms.saturating_sub(now_ms);
         let step_ms = (kept_ms.checked_next_power_of_two().unwrap_or(1 << 63) / 16).max(1);
         expires_ms.checked_next_multiple_of(step_ms).unwrap_or(expires_ms)
     }
 
-    /// The number of answers that use space at `now_ms`.
-    pub fn taken(&self, now_ms: u64) -> u64 {
+    /// Returns the number of outcomes that use capacity at `now_ms`.
+    pub fn count_at(&self, now_ms: u64) -> u64 {
         let kept = self.0.iter().filter(|(until_ms, _)| **until_ms > now_ms);
         kept.fold(0, |taken, (_, answers)| taken.saturating_add(*answers))
     }
 
-    fn take(&mut self, now_ms: u64, until_ms: u64, answers: u64) {
-        self.give_back(now_ms);
+    fn add(&mut self, now_ms: u64, until_ms: u64, outcomes: u64) {
+        self.remove_expired(now_ms);
         let taken = self.0.entry(until_ms).or_default();
-        *taken = taken.saturating_add(answers);
+        *taken = taken.saturating_add(outcomes);
     }
 
-    fn give_back(&mut self, now_ms: u64) {
+    fn remove_expired(&mut self, now_ms: u64) {
         self.0.retain(|until_ms, _| *until_ms > now_ms);
     }
 
-    /// Reads the space that one client uses.
+    /// Reads the capacity that one client uses.
     fn load(rows: &Overlay, client: &[u8; 16]) -> io::Result<Self> {
         Ok(read(rows, Table::Register, &keys::client(client))?.unwrap_or_default())
     }
@@ -115,29 +116,30 @@ impl KeysRecord {
     }
 }
 
-/// The totals of all keys, and what the current group has added to them.
+/// The in-memory state of idempotency keys: their totals, and the additions of the current group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Keys {
+pub(crate) struct KeyStore {
     pub(crate) totals: KeysRecord,
-    /// By client. Empty between groups.
-    added: BTreeMap<[u8; 16], Added>,
+    /// The current group's additions, by client. Empty between groups.
+    added: BTreeMap<[u8; 16], PendingKeys>,
 }
 
-/// What is written once for all keys of a client in a group.
+/// A client's new keys in the current group, buffered so that their shared rows are written once.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Added {
-    room: Room,
-    /// The new keys, by [`KeyRecord::removed_ms`]. Has an element, if only an empty one, once `room` has changed.
+struct PendingKeys {
+    used: KeyUsage,
+    /// The new keys, by [`KeyRecord::removed_ms`]. Once `used` has changed, the map has an element, possibly an empty
+    /// list.
     ids: BTreeMap<u64, Vec<[u8; 16]>>,
 }
 
-impl Keys {
+impl KeyStore {
     pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
         Ok(Self { totals: KeysRecord::load(view)?, added: BTreeMap::new() })
     }
 
     /// Executes the operations that have no stored result under the key, and stores their results.
-    pub(crate) fn once(
+    pub(crate) fn apply_once(
         &mut self,
         tx: &mut Transaction,
         key: &IdempotencyKey,
@@ -155,75 +157,77 @@ impl Keys {
                 fingerprint: *fingerprint,
                 client: *client,
                 expires_ms,
-                removed_ms: Room::until(now_ms, expires_ms),
+                removed_ms: KeyUsage::round_up(now_ms, expires_ms),
                 operations: count,
-                answers: BTreeMap::new(),
+                outcomes: BTreeMap::new(),
             }
         });
-        // The number differs if a later build parses the same request differently.
+        // The operation count can differ if a later build parses the same request differently.
         if record.fingerprint != *fingerprint || record.operations != count {
-            return Ok(Outcome::Refused(Refusal::KeyReused));
+            return Ok(Outcome::Rejected(Rejection::KeyReused));
         }
-        let before = record.answers.len();
-        let to_come = (operations.len() - before) as u64;
-        let Added { room, ids } = match self.added.entry(record.client) {
+        let before = record.outcomes.len();
+        let remaining = (operations.len() - before) as u64;
+        let PendingKeys { used, ids } = match self.added.entry(record.client) {
             Entry::Occupied(added) => added.into_mut(),
             Entry::Vacant(place) => {
-                let room = Room::load(&tx.rows, &record.client)?;
-                place.insert(Added { room, ids: BTreeMap::new() })
+                let used = KeyUsage::load(&tx.rows, &record.client)?;
+                place.insert(PendingKeys { used, ids: BTreeMap::new() })
             }
         };
-        let own = room.taken(now_ms);
-        let others = self.totals.room.taken(now_ms).saturating_sub(own);
-        if to_come > 0 && own.saturating_add(to_come) > bounds::share(settings.answers_max, others)
+        let own = used.count_at(now_ms);
+        let others = self.totals.used.count_at(now_ms).saturating_sub(own);
+        if remaining > 0
+            && own.saturating_add(remaining) > bounds::share(settings.answers_max, others)
         {
-            return Ok(Outcome::Refused(Refusal::KeysFull));
+            return Ok(Outcome::Rejected(Rejection::KeysFull));
         }
-        let mut answered = Vec::with_capacity(operations.len());
-        for (place, operation) in (0..).zip(operations) {
-            if let Some(outcome) = record.answers.get(&place) {
+        let mut results = Vec::with_capacity(operations.len());
+        for (position, operation) in (0..).zip(operations) {
+            if let Some(outcome) = record.outcomes.get(&position) {
                 if let (Operation::Log(new), Outcome::Logged { id }) = (operation, outcome) {
-                    redaction::note_duplicate(tx, new, *id)?;
+                    redaction::on_duplicate(tx, new, *id)?;
                 }
-                let outcome = reservation::replayed(tx, outcome.clone())?;
-                answered.push(Answered { outcome, replayed: true });
+                let outcome = reservation::replay_outcome(tx, outcome.clone())?;
+                results.push(OperationResult { outcome, replayed: true });
                 continue;
             }
             let outcome = operation.apply(tx)?;
-            if outcome.is_kept() {
-                record.answers.insert(place, outcome.clone());
+            if outcome.must_be_stored() {
+                record.outcomes.insert(position, outcome.clone());
             }
-            answered.push(Answered { outcome, replayed: false });
+            results.push(OperationResult { outcome, replayed: false });
         }
-        let kept = (record.answers.len() - before) as u64;
+        let kept = (record.outcomes.len() - before) as u64;
         if kept > 0 {
             ids.entry(record.removed_ms).or_default().extend((before == 0).then_some(*id));
             tx.rows.write(Table::Key, id.to_vec(), &record);
-            room.take(now_ms, record.removed_ms, kept);
-            self.totals.room.take(now_ms, record.removed_ms, kept);
+            used.add(now_ms, record.removed_ms, kept);
+            self.totals.used.add(now_ms, record.removed_ms, kept);
         }
-        Ok(Outcome::Several(answered))
+        Ok(Outcome::Several(results))
     }
 
     /// Writes the alarms and the totals of the keys that were stored since the last call.
     pub(crate) fn finish(&mut self, rows: &mut Overlay) {
         let totals = &mut self.totals;
         let added = std::mem::take(&mut self.added).into_iter();
-        for (client, Added { room, ids }) in added.filter(|(_, added)| !added.ids.is_empty()) {
+        for (client, PendingKeys { used, ids }) in added.filter(|(_, added)| !added.ids.is_empty())
+        {
             for (removed_ms, ids) in ids {
                 for ids in ids.chunks(ALARM_KEYS_MAX) {
-                    let alarm = keys::key_alarm(removed_ms, totals.alarms_made, &client);
+                    let alarm = keys::key_alarm(removed_ms, totals.next_alarm, &client);
                     rows.put(Table::Alarm, alarm, ids.concat());
                     totals.alarms += 1;
-                    totals.alarms_made += 1;
+                    totals.next_alarm += 1;
                 }
             }
-            room.write(rows, &client);
+            used.write(rows, &client);
             rows.write(Table::Register, keys::KEYS.to_vec(), totals);
         }
     }
 
-    /// Removes about `limit` due keys at most. Returns whether more may be due.
+    /// Removes up to about `limit` expired keys. Returns true if more may be due.
     pub(crate) fn tick(
         &mut self,
         rows: &mut Overlay,
@@ -239,7 +243,7 @@ impl Keys {
         let mut removed = 0;
         for (alarm, ids) in rows.scan(Table::Alarm, &from, &to, limit)? {
             let (at_ms, client) =
-                keys::split_key_alarm(&alarm).ok_or_else(|| damaged("invalid alarm key"))?;
+                keys::split_key_alarm(&alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
             for id in ids.chunks(16) {
                 // The key may have been used again since.
                 let record: Option<KeyRecord> = read(rows, Table::Key, id)?;
@@ -249,9 +253,9 @@ impl Keys {
                 removed += 1;
             }
             rows.delete(Table::Alarm, alarm);
-            let mut room = Room::load(rows, &client)?;
-            room.give_back(now_ms);
-            room.write(rows, &client);
+            let mut used = KeyUsage::load(rows, &client)?;
+            used.remove_expired(now_ms);
+            used.write(rows, &client);
             (totals.alarms, totals.from_ms) = (totals.alarms.saturating_sub(1), at_ms);
             if removed >= limit {
                 break;
@@ -262,7 +266,7 @@ impl Keys {
             // New alarms are always set for a later time.
             totals.from_ms = now_ms.saturating_add(1);
         }
-        totals.room.give_back(now_ms);
+        totals.used.remove_expired(now_ms);
         rows.write(Table::Register, keys::KEYS.to_vec(), totals);
         Ok(more)
     }

@@ -1,9 +1,9 @@
 //! Sessions: a group of commands is applied once, however often a node sends it.
 //!
-//! A node opens a session and numbers its groups. The machine keeps the outcomes of a group until the node confirms
-//! them in a later group. If the group arrives again, it gets the stored outcomes. After the confirmation its number is
-//! refused, so a delayed copy is never applied a second time. Session numbers are never reused. (Ongaro's dissertation,
-//! section 6.3.)
+//! A node opens a session and numbers its groups. The machine keeps the outcomes of a group until the node acknowledges
+//! them in a later group. If the group arrives again, the stored outcomes are returned. After the acknowledgement, the
+//! group's number is rejected, so a delayed copy is never applied a second time. Session numbers are never reused.
+//! (Ongaro's dissertation, section 6.3.)
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,21 +12,21 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::codec;
 
-use crate::format::{SESSION_ANSWERS_MAX, SESSION_TTL_MS};
+use crate::format::{SESSION_OUTCOMES_MAX, SESSION_TTL_MS};
 use crate::keys;
 use crate::outcome::Outcome;
-use crate::records::ANSWER;
-use crate::table::{Overlay, Table, View, damaged, read_as};
+use crate::records::OUTCOMES;
+use crate::table::{Overlay, Table, View, corrupt, read_as};
 
 /// The stored record of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionRecord {
-    /// The node that opened it.
+    /// The node that opened the session.
     pub node: u64,
     /// When the session last applied a group, in ms of steady time.
     pub used_ms: u64,
-    /// Groups below this number are confirmed and forgotten.
-    pub answered_below: u64,
+    /// Groups below this sequence number are acknowledged, and their outcomes are deleted.
+    pub acked_below: u64,
 }
 
 /// The open sessions in memory, as a copy of their rows. Each node has at most one.
@@ -38,9 +38,9 @@ pub(crate) struct Sessions {
 /// The status of a group before it is applied.
 pub(crate) enum GroupStatus {
     New,
-    Answered(Vec<Outcome>),
+    Applied(Vec<Outcome>),
     Unknown,
-    Forgotten,
+    Acknowledged,
     Full,
 }
 
@@ -49,8 +49,8 @@ impl Sessions {
         let mut open = BTreeMap::new();
         for (key, value) in view.scan(Table::Session, &[], &[0xff; 9], usize::MAX)? {
             let session = keys::sequence(&key).unwrap_or_default();
-            let (from, to) = keys::answers(session);
-            let answers = view.scan(Table::Answer, &from, &to, usize::MAX)?;
+            let (from, to) = keys::outcomes(session);
+            let answers = view.scan(Table::Outcome, &from, &to, usize::MAX)?;
             let kept = answers.iter().filter_map(|(key, _)| keys::sequence(key)).collect();
             open.insert(session, (codec::decode_stored(&value)?, kept));
         }
@@ -59,42 +59,42 @@ impl Sessions {
 
     /// Opens `session` for `node` and ends the node's earlier ones.
     pub(crate) fn open(&mut self, rows: &mut Overlay, now_ms: u64, session: u64, node: u64) {
-        self.end(rows, |record| record.node == node);
-        let record = SessionRecord { node, used_ms: now_ms, answered_below: 1 };
+        self.close_if(rows, |record| record.node == node);
+        let record = SessionRecord { node, used_ms: now_ms, acked_below: 1 };
         rows.write(Table::Session, keys::session(session), &record);
         self.open.insert(session, (record, BTreeSet::new()));
     }
 
     /// Ends the sessions that were not used for [`SESSION_TTL_MS`].
     pub(crate) fn expire(&mut self, rows: &mut Overlay, now_ms: u64) {
-        self.end(rows, |record| record.used_ms.saturating_add(SESSION_TTL_MS) <= now_ms);
+        self.close_if(rows, |record| record.used_ms.saturating_add(SESSION_TTL_MS) <= now_ms);
     }
 
-    pub(crate) fn standing(
+    pub(crate) fn group_status(
         &self,
         rows: &Overlay,
         session: u64,
         sequence: u64,
     ) -> io::Result<GroupStatus> {
         let Some((record, kept)) = self.open.get(&session) else { return Ok(GroupStatus::Unknown) };
-        if sequence < record.answered_below {
-            return Ok(GroupStatus::Forgotten);
+        if sequence < record.acked_below {
+            return Ok(GroupStatus::Acknowledged);
         }
         if kept.contains(&sequence) {
-            let key = keys::answer(session, sequence);
-            let outcomes = read_as(&ANSWER, rows, Table::Answer, &key)?;
-            return Ok(GroupStatus::Answered(
-                outcomes.ok_or_else(|| damaged("a stored answer is missing"))?,
+            let key = keys::outcome(session, sequence);
+            let outcomes = read_as(&OUTCOMES, rows, Table::Outcome, &key)?;
+            return Ok(GroupStatus::Applied(
+                outcomes.ok_or_else(|| corrupt("a stored outcome is missing"))?,
             ));
         }
-        // The oldest group must never be refused: the node can confirm the others only after it.
+        // The oldest group must never be rejected, because the node can acknowledge the later ones only after it.
         let is_oldest = kept.first().is_none_or(|first| sequence < *first);
-        let has_room = kept.len() < SESSION_ANSWERS_MAX;
-        Ok(if has_room || is_oldest { GroupStatus::New } else { GroupStatus::Full })
+        let has_capacity = kept.len() < SESSION_OUTCOMES_MAX;
+        Ok(if has_capacity || is_oldest { GroupStatus::New } else { GroupStatus::Full })
     }
 
-    /// Stores the outcomes of a group for which [`Self::standing`] returned `New`.
-    pub(crate) fn keep(
+    /// Stores the outcomes of a group for which [`Self::group_status`] returned `New`.
+    pub(crate) fn store_outcomes(
         &mut self,
         rows: &mut Overlay,
         now_ms: u64,
@@ -103,31 +103,31 @@ impl Sessions {
         outcomes: &Vec<Outcome>,
     ) {
         let Some((record, kept)) = self.open.get_mut(&session) else { return };
-        rows.put(Table::Answer, keys::answer(session, sequence), ANSWER.encode(outcomes));
+        rows.put(Table::Outcome, keys::outcome(session, sequence), OUTCOMES.encode(outcomes));
         kept.insert(sequence);
         record.used_ms = now_ms;
         rows.write(Table::Session, keys::session(session), record);
     }
 
-    /// Deletes the outcomes that the node has confirmed.
-    pub(crate) fn confirm(&mut self, rows: &mut Overlay, session: u64, answered_below: u64) {
+    /// Deletes the outcomes that the node has acknowledged.
+    pub(crate) fn acknowledge(&mut self, rows: &mut Overlay, session: u64, acked_below: u64) {
         let Some((record, kept)) = self.open.get_mut(&session) else { return };
-        if answered_below <= record.answered_below {
+        if acked_below <= record.acked_below {
             return;
         }
-        record.answered_below = answered_below;
-        let still = kept.split_off(&answered_below);
+        record.acked_below = acked_below;
+        let still = kept.split_off(&acked_below);
         for sequence in std::mem::replace(kept, still) {
-            rows.delete(Table::Answer, keys::answer(session, sequence));
+            rows.delete(Table::Outcome, keys::outcome(session, sequence));
         }
         rows.write(Table::Session, keys::session(session), record);
     }
 
-    fn end(&mut self, rows: &mut Overlay, is_over: impl Fn(&SessionRecord) -> bool) {
+    fn close_if(&mut self, rows: &mut Overlay, should_close: impl Fn(&SessionRecord) -> bool) {
         self.open.retain(|session, (record, kept)| {
-            if is_over(record) {
+            if should_close(record) {
                 for sequence in kept.iter() {
-                    rows.delete(Table::Answer, keys::answer(*session, *sequence));
+                    rows.delete(Table::Outcome, keys::outcome(*session, *sequence));
                 }
                 rows.delete(Table::Session, keys::session(*session));
                 return false;

@@ -1,15 +1,16 @@
-//! The settings of the cluster: retention, archive, idempotency keys and quotas. Every replica keeps, expires and refuses
-//! by them.
+//! The settings of the cluster: retention, archive, idempotency keys and quotas. They are replicated, so every replica
+//! stores, expires and rejects the same data.
 //!
-//! The files of a new cluster's nodes seed them ([`Seed`]). Afterwards only [`crate::Command::Configure`] changes them.
+//! The configuration files of a new cluster's nodes seed the settings ([`Seed`]). Afterwards only
+//! [`crate::Command::Configure`] changes them.
 //!
 //! Invariants:
-//! - No audit entry expires until each node of a new cluster has sent what its file says. The result does not depend on
-//!   the order in which they do, so it does not depend on who leads.
-//! - A cluster that continues from a backup, or with one survivor, keeps its settings. No audit entry expires there while
-//!   a node's file would keep more, until an operator has decided.
+//! - In a new cluster, no audit entry expires until every node has sent the settings from its file. The result does not
+//!   depend on the order of the seeds, and so not on which node leads.
+//! - A cluster that is restored from a backup, or recovered from one surviving node, keeps its settings. If a node's
+//!   file would retain more, no audit entry expires until an operator has decided.
 //! - A locked retention stays locked, and can only grow.
-//! - An entry counts as archived only in the archive that is in force.
+//! - An entry counts as archived only in the currently configured archive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,31 +26,31 @@ use crate::format::{KEY_ANSWERS_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, RETENTION
 use crate::limits::limiter::MetersRecord;
 use crate::limits::{policy, usage_log};
 use crate::object::NamespaceId;
-use crate::outcome::{Event, Outcome, Refusal};
+use crate::outcome::{Event, Outcome, Rejection};
 use crate::table::{Table, View, read};
 use crate::{Transaction, keys};
 
-/// The settings in force.
+/// The current settings of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// The age at which audit entries expire, in ms.
     pub retention_ms: u64,
-    /// Whether that can only grow from now on.
+    /// Whether the retention is locked, so that it can only be increased.
     pub retention_locked: bool,
-    /// The URL of the archive. With one, an audit entry expires only when it is there.
+    /// The URL of the archive. If set, an audit entry expires only after it has been archived.
     pub archive: Option<String>,
-    /// The limits of what is stored for idempotency keys.
+    /// The storage limits for idempotency keys.
     pub idempotency: KeySettings,
     /// The quotas of all namespaces.
     pub quotas: Quotas,
 }
 
-/// How long, and how many, answers are stored for idempotency keys.
+/// The retention and capacity of the outcomes that are stored for idempotency keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeySettings {
-    /// The retention of answers in ms, from the first request on.
+    /// How long outcomes are kept after the first request, in ms.
     pub retention_ms: u64,
-    /// The maximum number of answers for all keys together. A client that has used up its share gets a refusal.
+    /// Maximum number of stored outcomes for all keys together. A client that has used up its share is rejected.
     pub answers_max: u64,
 }
 
@@ -68,44 +69,46 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Reads the settings in force.
+    /// Reads the current settings.
     ///
     /// # Errors
-    /// If the view cannot be read or is damaged.
+    /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View) -> io::Result<Self> {
         Ok(SettingsRecord::load(view)?.settings)
     }
 
-    /// The time up to which audit entries are due at the date `now_ms`, if any are. Both are in ms since the Unix epoch.
+    /// Returns the timestamp up to which audit entries are due for removal at the date `now_ms`, or `None` if none can
+    /// be due. Both are in ms since the Unix epoch.
     ///
-    /// With an archive, it advances in steps of a day, or of the retention if that is shorter. Files are read back before
-    /// entries expire, and a busy log would otherwise have due entries all the time.
+    /// If an archive is configured, the cutoff advances in steps of a day, or of the retention if that is shorter.
+    /// Archive files are read back before entries expire, and a busy log would otherwise have due entries all the time.
     pub fn cutoff_ms(&self, now_ms: u64) -> Option<u64> {
         let step_ms = if self.archive.is_some() { self.retention_ms.clamp(1, DAY_MS) } else { 1 };
         let kept_ms = now_ms.checked_sub(self.retention_ms)?.saturating_add(1);
         (kept_ms - kept_ms % step_ms).checked_sub(1)
     }
 
-    /// Whether a locked retention forbids a change to `after`.
-    pub fn forbids(&self, after: &Self) -> bool {
+    /// Returns true if the retention is locked, and the settings `after` would unlock or shorten it.
+    pub fn lock_forbids(&self, after: &Self) -> bool {
         self.retention_locked && (!after.retention_locked || after.retention_ms < self.retention_ms)
     }
 }
 
-/// The times up to which entries are due, if any are, in ms since the Unix epoch. See [`Settings::cutoff_ms`].
+/// The timestamps up to which entries are due for removal, in ms since the Unix epoch. See [`Settings::cutoff_ms`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cutoffs {
-    /// In the logs of clients.
+    /// The cutoff for clients' audit logs.
     pub logs_ms: Option<u64>,
-    /// In the usage logs.
+    /// The cutoff for the usage logs.
     pub usage_ms: Option<u64>,
 }
 
 impl Cutoffs {
-    /// Those at the date `now_ms`. Nothing is due while files are awaited.
+    /// Computes the cutoffs at the date `now_ms`. Nothing is due while the cluster waits for a node's configuration
+    /// file.
     ///
     /// # Errors
-    /// If the view cannot be read or is damaged.
+    /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View, now_ms: u64) -> io::Result<Self> {
         let SettingsRecord { settings, awaited, .. } = SettingsRecord::load(view)?;
         if !awaited.is_empty() {
@@ -118,15 +121,16 @@ impl Cutoffs {
         Ok(Self { logs_ms, usage_ms: usage.and_then(|usage| usage.cutoff_ms(now_ms)) })
     }
 
-    /// That of a namespace's logs.
-    pub fn of(self, namespace: NamespaceId) -> Option<u64> {
+    /// Returns the cutoff for a namespace's logs.
+    pub fn for_namespace(self, namespace: NamespaceId) -> Option<u64> {
         if namespace == usage_log::NAMESPACE { self.usage_ms } else { self.logs_ms }
     }
 }
 
-/// The settings that a node's file states. What it omits is `None`: a default is no opinion.
+/// The cluster settings that a node's configuration file sets explicitly. Omitted settings are `None`, not their
+/// defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stated {
+pub struct ExplicitSettings {
     /// See [`Settings::retention_ms`].
     pub retention_ms: Option<u64>,
     /// See [`Settings::retention_locked`].
@@ -137,29 +141,30 @@ pub struct Stated {
     pub key_retention_ms: Option<u64>,
     /// See [`KeySettings::answers_max`].
     pub answers_max: Option<u64>,
-    /// By namespace.
-    pub quotas: BTreeMap<NamespaceId, StatedQuota>,
+    /// The explicit quotas, by namespace.
+    pub quotas: BTreeMap<NamespaceId, ExplicitQuota>,
 }
 
-/// The limits that a node's file states for a namespace.
+/// The quota that a node's configuration file sets explicitly for a namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StatedQuota {
+pub struct ExplicitQuota {
     /// See [`Quota::object_bytes_max`].
     pub object_bytes_max: Option<u64>,
     /// See [`Quota::objects_max`].
     pub objects_max: Option<u64>,
 }
 
-impl Stated {
-    /// Whether the file protects audit entries that `settings` do not.
+impl ExplicitSettings {
+    /// Returns true if the file protects audit entries more than `settings` do: by a longer retention, a lock or an
+    /// archive.
     fn keeps_more_than(&self, settings: &Settings) -> bool {
         self.retention_ms.is_some_and(|ms| ms > settings.retention_ms)
             || (self.retention_locked == Some(true) && !settings.retention_locked)
             || (self.archive.is_some() && settings.archive.is_none())
     }
 
-    /// `quota`, with the limits that the file states for its namespace.
-    fn quota(&self, namespace: NamespaceId, quota: Quota) -> Quota {
+    /// Returns `quota`, overridden by the file's explicit limits for the namespace.
+    fn override_quota(&self, namespace: NamespaceId, quota: Quota) -> Quota {
         let stated = self.quotas.get(&namespace).copied().unwrap_or_default();
         Quota {
             object_bytes_max: stated.object_bytes_max.or(quota.object_bytes_max),
@@ -169,75 +174,77 @@ impl Stated {
     }
 }
 
-/// What a node's files contribute to the cluster's settings.
+/// What a node's configuration files contribute to the cluster's settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileSettings {
-    /// What they state.
-    pub stated: Stated,
+    /// The settings that the files set explicitly.
+    pub stated: ExplicitSettings,
     /// The default quota of each of the node's bindings. A namespace that has a quota keeps it.
     pub default_quotas: Quotas,
-    /// Stored in a new cluster, unless it has had a policy already.
+    /// Initial policies. They are stored only in a new cluster that has never had a policy.
     pub policies: Vec<SetPolicy>,
     /// The node's bindings.
     pub bindings: BindingKeys,
 }
 
-/// The unique key of a namespace, by each name under which clients reach it.
+/// Maps each binding name to the unique key of its namespace.
 pub type BindingKeys = BTreeMap<String, String>;
 
-/// A node tells the cluster what its files say. A second time changes nothing.
+/// A node's report of the settings in its configuration files. Applying it again changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seed {
     /// The node's id.
     pub node: u64,
     /// The cluster's incarnation.
     pub incarnation: u128,
-    /// The ids of the nodes that vote.
+    /// The ids of the voting nodes.
     pub voters: BTreeSet<u64>,
-    /// What the files say.
+    /// The settings from the node's files.
     pub file: FileSettings,
 }
 
-/// The row of the settings.
+/// The stored cluster settings, with their revision and the state of seeding.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsRecord {
-    /// The settings in force.
+    /// The current settings.
     pub settings: Settings,
-    /// Grows with each change; 0 before the first.
+    /// Incremented with each change; 0 before the first.
     pub revision: u64,
     /// The incarnation of the last [`Seed`].
     pub incarnation: Option<u128>,
-    /// The nodes for whose files the expiry of audit entries waits.
+    /// The nodes whose configuration files must be accepted before any audit entry expires.
     pub awaited: BTreeSet<u64>,
-    /// While a new cluster waits for files: those that it has, by node. Empty otherwise.
-    pub files: BTreeMap<u64, Stated>,
+    /// The explicit settings received so far while a new cluster is being seeded, by node. Empty otherwise.
+    pub files: BTreeMap<u64, ExplicitSettings>,
     /// The bindings of each voter, as of its last start.
     pub bindings: BTreeMap<u64, BindingKeys>,
-    /// For each name, the last binding on which a majority of them has agreed.
+    /// For each name, the last binding on which a majority of the voters agreed.
     pub agreed_bindings: BindingKeys,
 }
 
 impl SettingsRecord {
-    /// Reads the row.
+    /// Reads the settings record.
     ///
     /// # Errors
-    /// If the view cannot be read or is damaged.
+    /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View) -> io::Result<Self> {
         Ok(read(view, Table::Register, keys::SETTINGS)?.unwrap_or_default())
     }
 
-    /// The age at which audit entries expire now, in ms; `u64::MAX` while files are awaited.
+    /// Returns the age at which audit entries currently expire, in ms; `u64::MAX` while the cluster waits for a node's
+    /// file.
     pub fn expiry_ms(&self) -> u64 {
         if self.awaited.is_empty() { self.settings.retention_ms } else { u64::MAX }
     }
 
-    /// Whether this is a new cluster whose settings a file may still change.
+    /// Returns true if this is a new cluster whose settings a configuration file may still change.
     pub fn is_seeding(&self) -> bool {
         self.revision == 0 || !self.files.is_empty()
     }
 
-    /// Puts each binding into force on which a majority of this many voters agrees. Others stay as they are.
-    fn count_bindings(&mut self, voters: usize) {
+    /// Adopts each binding on which a majority of the `voters` agrees, and drops names that no voter uses. Other
+    /// bindings are unchanged.
+    fn elect_bindings(&mut self, voters: usize) {
         for (name, key) in self.bindings.values().flatten() {
             let votes = self.bindings.values().filter(|all| all.get(name) == Some(key)).count();
             if votes > voters / 2 {
@@ -248,9 +255,9 @@ impl SettingsRecord {
         self.agreed_bindings.retain(|name, _| is_used(name));
     }
 
-    /// The row after a seed, but for its revision.
+    /// Returns the record that results from applying `seed`, without updating the revision.
     #[must_use]
-    pub fn seeded(&self, seed: &Seed) -> Self {
+    pub fn with_seed(&self, seed: &Seed) -> Self {
         let Seed { node, incarnation, voters, file } = seed;
         let mut after = self.clone();
         if self.incarnation != Some(*incarnation) {
@@ -259,14 +266,15 @@ impl SettingsRecord {
         }
         after.bindings.insert(*node, file.bindings.clone());
         after.bindings.retain(|node, _| voters.contains(node));
-        after.count_bindings(voters.len());
+        after.elect_bindings(voters.len());
         for (namespace, default) in &file.default_quotas {
             let quota = after.settings.quotas.entry(*namespace);
-            let quota = quota.or_insert_with(|| file.stated.quota(*namespace, *default));
+            let quota = quota.or_insert_with(|| file.stated.override_quota(*namespace, *default));
             quota.exempt = quota.exempt.or(default.exempt);
         }
         if self.is_seeding() {
-            // A node that was removed sends no file. After a restore an operator decides, because its file kept more.
+            // A removed node never sends its file, so it is not awaited. After a restore it stays awaited until an
+            // operator decides, because its file retained more.
             after.awaited.retain(|node| voters.contains(node));
             if after.awaited.remove(node) || self.revision == 0 {
                 after.files.insert(*node, file.stated.clone());
@@ -282,12 +290,14 @@ impl SettingsRecord {
     }
 }
 
-/// Sets what the files state. Where they disagree, the longest retention wins, and it is not locked by a file that has
-/// meant another one. Otherwise the node with the lowest id wins.
-fn merge(files: &BTreeMap<u64, Stated>, settings: &mut Settings) {
+/// Merges the files' explicit settings into `settings`. If files disagree, the longest retention wins, and only a file
+/// with that retention can lock it. For other settings, the node with the lowest id wins.
+fn merge(files: &BTreeMap<u64, ExplicitSettings>, settings: &mut Settings) {
     let longest = files.values().filter_map(|file| file.retention_ms).max();
     settings.retention_ms = longest.unwrap_or(RETENTION_MS_DEFAULT);
-    let locks = |file: &Stated| file.retention_locked == Some(true) && file.retention_ms == longest;
+    let locks = |file: &ExplicitSettings| {
+        file.retention_locked == Some(true) && file.retention_ms == longest
+    };
     settings.retention_locked = files.values().any(locks)
         && files.values().all(|file| file.retention_locked != Some(false));
     settings.archive = files.values().find_map(|file| file.archive.clone());
@@ -296,24 +306,25 @@ fn merge(files: &BTreeMap<u64, Stated>, settings: &mut Settings) {
         keys.retention_ms = file.key_retention_ms.unwrap_or(keys.retention_ms);
         keys.answers_max = file.answers_max.unwrap_or(keys.answers_max);
         for (namespace, quota) in &mut settings.quotas {
-            *quota = file.quota(*namespace, *quota);
+            *quota = file.override_quota(*namespace, *quota);
         }
     }
 }
 
-/// Applies what a node's files say, as far as the cluster has not decided it yet.
+/// Applies the settings from a node's configuration files, where the cluster has not decided them yet.
 pub(crate) fn seed(tx: &mut Transaction, seed: &Seed) -> io::Result<Outcome> {
     let before = SettingsRecord::load(&tx.rows)?;
-    // A policy that an operator has removed does not come back.
-    if before.is_seeding() && !policy::had_any(&tx.rows)? {
+    // A policy that an operator has removed is not restored.
+    if before.is_seeding() && !policy::was_ever_set(&tx.rows)? {
         for set in &seed.file.policies {
             policy::set(tx, set)?;
         }
     }
-    store(tx, &before, before.seeded(seed))
+    store(tx, &before, before.with_seed(seed))
 }
 
-/// Replaces the settings, if they have this `revision`. The operator has decided, so no file is awaited any more.
+/// Replaces the settings, if their revision equals `revision` or that is `None`. This is an operator's decision, so the
+/// cluster stops waiting for configuration files.
 pub(crate) fn configure(
     tx: &mut Transaction,
     settings: &Settings,
@@ -321,16 +332,16 @@ pub(crate) fn configure(
 ) -> io::Result<Outcome> {
     let before = SettingsRecord::load(&tx.rows)?;
     if revision.is_some_and(|revision| revision != before.revision) {
-        return Ok(Outcome::Refused(Refusal::RevisionChanged));
+        return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
-    if before.settings.forbids(settings) {
-        return Ok(Outcome::Refused(Refusal::RetentionLocked));
+    if before.settings.lock_forbids(settings) {
+        return Ok(Outcome::Rejected(Rejection::RetentionLocked));
     }
     let (settings, awaited, files) = (settings.clone(), BTreeSet::new(), BTreeMap::new());
     store(tx, &before, SettingsRecord { settings, awaited, files, ..before.clone() })
 }
 
-/// The same, and sets the retention of the usage logs, in ms.
+/// Replaces the settings like [`configure`], and also sets the retention of the usage logs, in ms.
 pub(crate) fn configure_usage(
     tx: &mut Transaction,
     settings: &Settings,
@@ -340,14 +351,14 @@ pub(crate) fn configure_usage(
     let mut record = SettingsRecord::load(&tx.rows)?;
     let before = &record.settings;
     if revision != record.revision {
-        return Ok(Outcome::Refused(Refusal::RevisionChanged));
+        return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
-    if before.forbids(settings)
+    if before.lock_forbids(settings)
         || (before.retention_locked && retention_ms < usage_log::retention_ms(&tx.rows)?)
     {
-        return Ok(Outcome::Refused(Refusal::RetentionLocked));
+        return Ok(Outcome::Rejected(Rejection::RetentionLocked));
     }
-    // Before the other settings, which may lock it.
+    // The usage retention is set first, because the other settings may lock it.
     usage_log::set_retention(tx, retention_ms)?;
     record.revision += 1;
     tx.rows.write(Table::Register, keys::SETTINGS.to_vec(), &record);
@@ -364,10 +375,10 @@ fn store(
         tx.settings.clone_from(&after.settings);
         tx.events.push(Event::Configured);
     }
-    // The ledger has each retention by which entries can expire.
-    let retention = |of: &SettingsRecord| {
-        let Settings { retention_ms, retention_locked, .. } = of.settings;
-        if of.files.is_empty() { (retention_ms, retention_locked) } else { (u64::MAX, false) }
+    // The ledger records every retention under which entries can expire.
+    let retention = |record: &SettingsRecord| {
+        let Settings { retention_ms, retention_locked, .. } = record.settings;
+        if record.files.is_empty() { (retention_ms, retention_locked) } else { (u64::MAX, false) }
     };
     if retention(&after) != retention(before) {
         let (retention_ms, locked) = retention(&after);
@@ -375,7 +386,7 @@ fn store(
         ledger::log(tx, &tallykeep_tlog::Event::Retention { retention_ms, locked })?;
     }
     if after.settings.archive.is_some() && after.settings.archive != before.settings.archive {
-        archive::begin(tx)?;
+        archive::start_generation(tx)?;
     }
     if after != *before {
         tx.rows.write(Table::Register, keys::SETTINGS.to_vec(), &after);

@@ -1,4 +1,4 @@
-//! API tokens: who may do what on the nodes' client ports.
+//! API tokens, which authorize requests on the nodes' client ports.
 //!
 //! The machine stores the permissions of a token and the SHA-256 of its secret. The node that receives the request for
 //! a token creates the secret, which never reaches the machine. The HTTP API decides whether a request is allowed.
@@ -8,7 +8,7 @@
 //! - [`TokensRecord::changes`] grows with every change of a row. So a reader can check whether cached rows are still
 //!   valid.
 //! - No two unexpired tokens have the same name.
-//! - A join token has one holder, and no two get the same new id.
+//! - A join token is claimed by at most one host, and no two hosts are assigned the same new node id.
 
 use std::io;
 
@@ -17,20 +17,20 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::codec;
 use tallykeep_primitives::scopes::Scopes;
 
-use super::clock::Correction;
+use super::clock::ClockCorrection;
 use crate::format::TOKENS_MAX;
-use crate::outcome::{Outcome, Refusal};
-use crate::table::{Row, Table, View, damaged};
+use crate::outcome::{Outcome, Rejection};
+use crate::table::{Row, Table, View, corrupt};
 use crate::{Transaction, keys, table};
 
-/// Identifies a token. It is no secret.
+/// The public identifier of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TokenId(#[serde(with = "serde_bytes")] pub [u8; 8]);
 
 /// The properties of a token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// The token's name, for people.
+    /// The token's human-readable name.
     pub name: String,
     /// What the token may be used for.
     pub scopes: Scopes,
@@ -45,63 +45,63 @@ pub struct Token {
     /// The SHA-256 of the secret in the form in which clients send it.
     #[serde(with = "serde_bytes")]
     pub sha256: [u8; 32],
-    /// Whom the token is for.
-    pub purpose: Purpose,
+    /// The kind of client that the token is for.
+    pub purpose: TokenPurpose,
 }
 
-/// Whom a token is for.
+/// The kind of client that a token is for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Purpose {
+pub enum TokenPurpose {
     /// Any client.
     #[default]
     General,
-    /// A machine that is to become a node. Boxed, because every command is as large as the largest.
-    Join(Box<Join>),
-    /// This tenant, who can only write and read its own audit entries.
+    /// A host that will join the cluster as a node. Boxed, because it would otherwise enlarge every command.
+    Join(Box<JoinScope>),
+    /// The named tenant, which can only write and read its own audit entries.
     Tenant(Box<str>),
 }
 
-/// What a join token is for, and who has used it.
+/// The scope of a join token, and the host that has claimed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Join {
-    /// The incarnation of the cluster. A backup may have the token from before it was used.
+pub struct JoinScope {
+    /// The cluster incarnation that the token is valid for. A backup may contain the token in its unused state.
     pub incarnation: u128,
     /// The id of the node that the new one replaces.
     pub replaces: Option<u64>,
-    /// `None` until a machine has used the token.
-    pub holder: Option<Holder>,
+    /// The host that has claimed the token; `None` while the token is unused.
+    pub holder: Option<Claimant>,
 }
 
-/// The only machine that may use a join token.
+/// The host that has claimed a join token. No other host may use the token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holder {
-    /// The SHA-256 of a secret of the machine.
+pub struct Claimant {
+    /// The SHA-256 of the host's secret.
     #[serde(with = "serde_bytes")]
     pub sha256: [u8; 32],
-    /// The id of its node.
+    /// The node id assigned to the host.
     pub node: u64,
 }
 
-/// A machine uses a join token.
+/// A host's request to claim a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct TokenClaim {
     /// The token's id.
     pub token: TokenId,
-    /// The SHA-256 of a secret of the machine.
+    /// The SHA-256 of the host's secret.
     #[serde(with = "serde_bytes")]
     pub sha256: [u8; 32],
-    /// The node's id, if the machine has one from another token.
+    /// The node id that the host was assigned through another token, if any.
     pub node: Option<u64>,
-    /// The greatest id of a node that the sender knows.
+    /// The highest node id known to the sender.
     pub known_max: u64,
 }
 
 impl Token {
-    /// The tenant that the token is bound to, if any.
+    /// Returns the tenant that the token is bound to, if any.
     pub fn tenant(&self) -> Option<&str> {
         match &self.purpose {
-            Purpose::Tenant(tenant) => Some(tenant),
-            Purpose::General | Purpose::Join(_) => None,
+            TokenPurpose::Tenant(tenant) => Some(tenant),
+            TokenPurpose::General | TokenPurpose::Join(_) => None,
         }
     }
 
@@ -136,7 +136,7 @@ pub struct TokensRecord {
     pub tokens: u64,
     /// The number of times that a token was stored or revoked.
     pub changes: u64,
-    /// The greatest id that a join token has given to a node.
+    /// The highest node id assigned through a join token.
     pub node_max: u64,
 }
 
@@ -155,65 +155,73 @@ impl TokensRecord {
     }
 }
 
-/// Stores a token. Expired tokens are removed, so that their names and their places are free again. One that has expired
-/// only by a date that is not confirmed stays, unless the new token replaces it.
+/// Stores a token, and removes expired tokens to free their names and capacity. A token that has expired only by the
+/// unconfirmed date is kept, unless the new token replaces it.
 pub(crate) fn create(tx: &mut Transaction, new: &NewToken) -> io::Result<Outcome> {
     let (now_ms, confirmed_ms) = (tx.now_ms(), tx.confirmed_ms());
-    let is_taken = |one: &StoredToken| one.id == new.id || one.record.token.name == new.token.name;
-    let (expired, live): (Vec<_>, Vec<_>) = list(&tx.rows)?.into_iter().partition(|one| {
-        one.record.token.is_expired(if is_taken(one) { now_ms } else { confirmed_ms })
+    let is_taken = |stored_token: &StoredToken| {
+        stored_token.id == new.id || stored_token.record.token.name == new.token.name
+    };
+    let (expired, live): (Vec<_>, Vec<_>) = list(&tx.rows)?.into_iter().partition(|stored_token| {
+        stored_token.record.token.is_expired(if is_taken(stored_token) {
+            now_ms
+        } else {
+            confirmed_ms
+        })
     });
     if live.iter().any(is_taken) {
-        return Ok(Outcome::Refused(Refusal::TokenExists));
+        return Ok(Outcome::Rejected(Rejection::TokenExists));
     }
     if live.len() as u64 >= TOKENS_MAX {
-        return Ok(Outcome::Refused(Refusal::TokensFull));
+        return Ok(Outcome::Rejected(Rejection::TokensFull));
     }
     for stored in expired {
         tx.rows.delete(Table::Register, keys::token(stored.id));
     }
     let record = TokenRecord { token: new.token.clone(), created_ms: now_ms };
     tx.rows.write(Table::Register, keys::token(new.id), &record);
-    changed(tx, live.len() as u64 + 1);
+    record_change(tx, live.len() as u64 + 1);
     Ok(Outcome::TokenCreated { created_ms: now_ms })
 }
 
-/// After the clock was set back: tokens that were created in the future keep their lifetimes, and no more.
-pub(crate) fn correct(tx: &mut Transaction, correction: Correction) -> io::Result<()> {
+/// Shifts back the tokens that were created in the future after the clock was set back, so that they keep their
+/// original lifetimes.
+pub(crate) fn correct_times(tx: &mut Transaction, correction: ClockCorrection) -> io::Result<()> {
     for StoredToken { id, mut record } in list(&tx.rows)? {
-        let by_ms = correction.of(record.created_ms);
+        let by_ms = correction.shift_ms(record.created_ms);
         if by_ms > 0 {
             record.created_ms -= by_ms;
             record.token.expires_ms = record.token.expires_ms.map(|ms| ms.saturating_sub(by_ms));
             tx.rows.write(Table::Register, keys::token(id), &record);
-            changed(tx, tx.tokens.tokens);
+            record_change(tx, tx.tokens.tokens);
         }
     }
     Ok(())
 }
 
-/// Binds a join token to the first machine that uses it, and gives that an id. The same machine gets the same id again.
-pub(crate) fn claim(tx: &mut Transaction, claim: &Claim) -> io::Result<Outcome> {
+/// Binds a join token to the first host that claims it, and assigns that host a node id. The same host gets the same id
+/// again.
+pub(crate) fn claim(tx: &mut Transaction, claim: &TokenClaim) -> io::Result<Outcome> {
     let key = keys::token(claim.token);
     let record: Option<TokenRecord> = table::read(&tx.rows, Table::Register, &key)?;
     let Some(mut record) = record.filter(|record| !record.token.is_expired(tx.now_ms())) else {
-        return Ok(Outcome::Refused(Refusal::TokenUsed));
+        return Ok(Outcome::Rejected(Rejection::TokenUsed));
     };
-    let Purpose::Join(join) = &mut record.token.purpose else {
-        return Ok(Outcome::Refused(Refusal::TokenUsed));
+    let TokenPurpose::Join(join) = &mut record.token.purpose else {
+        return Ok(Outcome::Rejected(Rejection::TokenUsed));
     };
     let node = match &mut join.holder {
         Some(holder) if holder.sha256 == claim.sha256 => holder.node,
         unused @ None => {
             let new = tx.tokens.node_max.max(claim.known_max).saturating_add(1);
             let node = claim.node.filter(|node| *node <= tx.tokens.node_max).unwrap_or(new);
-            *unused = Some(Holder { sha256: claim.sha256, node });
+            *unused = Some(Claimant { sha256: claim.sha256, node });
             tx.tokens.node_max = tx.tokens.node_max.max(node);
             tx.rows.write(Table::Register, key, &record);
-            changed(tx, tx.tokens.tokens);
+            record_change(tx, tx.tokens.tokens);
             node
         }
-        Some(_) => return Ok(Outcome::Refused(Refusal::TokenUsed)),
+        Some(_) => return Ok(Outcome::Rejected(Rejection::TokenUsed)),
     };
     Ok(Outcome::TokenClaimed { node })
 }
@@ -225,12 +233,12 @@ pub(crate) fn revoke(tx: &mut Transaction, id: TokenId) -> io::Result<Outcome> {
     if existed {
         tx.rows.delete(Table::Register, key);
         let left = tx.tokens.tokens - 1;
-        changed(tx, left);
+        record_change(tx, left);
     }
     Ok(Outcome::TokenRevoked { existed })
 }
 
-fn changed(tx: &mut Transaction, tokens: u64) {
+fn record_change(tx: &mut Transaction, tokens: u64) {
     *tx.tokens = TokensRecord { tokens, changes: tx.tokens.changes + 1, ..*tx.tokens };
     tx.rows.write(Table::Register, keys::TOKENS.to_vec(), tx.tokens);
 }
@@ -238,12 +246,12 @@ fn changed(tx: &mut Transaction, tokens: u64) {
 /// Lists all tokens by id, including expired ones.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
+/// If the view cannot be read or is corrupt.
 pub fn list(view: &dyn View) -> io::Result<Vec<StoredToken>> {
     let (from, to) = keys::tokens();
     let stored = view.scan(Table::Register, &from, &to, usize::MAX)?;
     let stored = stored.into_iter().map(|(key, value): Row| {
-        let id = keys::split_token(&key).ok_or_else(|| damaged("invalid token key"))?;
+        let id = keys::split_token(&key).ok_or_else(|| corrupt("invalid token key"))?;
         Ok(StoredToken { id, record: codec::decode_stored(&value)? })
     });
     stored.collect()
@@ -256,9 +264,9 @@ mod tests {
     #[test]
     fn scopes_have_names() {
         assert_eq!(Scopes::ALL.names().collect::<Vec<_>>(), Scopes::NAMES);
-        let some = Scopes::CHECK.and(Scopes::ADMIN);
+        let some = Scopes::CHECK.union(Scopes::ADMIN);
         assert_eq!(some.names().collect::<Vec<_>>(), ["check", "admin"]);
-        assert!(some.has_any_of(Scopes::ADMIN.and(Scopes::READ)));
-        assert!(!some.has_any_of(Scopes::LOG.and(Scopes::READ)));
+        assert!(some.intersects(Scopes::ADMIN.union(Scopes::READ)));
+        assert!(!some.intersects(Scopes::LOG.union(Scopes::READ)));
     }
 }

@@ -1,9 +1,9 @@
 //! Versions of the log, so that a cluster can be upgraded one node at a time.
 //!
-//! A build knows the commands up to [`VERSION_MAX`]. The state contains the newest version that the cluster's log may
-//! use now. The leader raises it ([`Command::Raise`]) once every node accepts a newer one. The first byte of a
-//! batch is the newest version among its commands, so a build that does not know it returns an error instead of
-//! guessing.
+//! A build supports the commands up to [`VERSION_MAX`]. The state contains the newest version that the cluster's log
+//! may currently use. The leader raises it ([`Command::Raise`]) once every node accepts a newer one. The first byte of
+//! a batch is the newest version among its commands, so a build that does not support that version returns an error
+//! instead of misreading the batch.
 
 use std::io;
 
@@ -17,8 +17,8 @@ use crate::{Transaction, keys};
 
 /// The log version of a new cluster.
 pub const VERSION_MIN: u8 = 1;
-/// The newest version that this build knows. It contains the same commands as [`VERSION_MIN`], so that every cluster and
-/// every test goes through an upgrade.
+/// The newest log version that this build supports. It contains the same commands as [`VERSION_MIN`], so that every
+/// cluster and every test goes through an upgrade.
 pub const VERSION_MAX: u8 = 2;
 
 /// Reads the newest version that the log may use.
@@ -26,7 +26,7 @@ pub(crate) fn load(view: &dyn View) -> io::Result<u8> {
     Ok(read_as(&VERSION, view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN))
 }
 
-/// Allows commands up to `version` from here on.
+/// Raises the log version, which allows commands up to `version` in later entries.
 pub(crate) fn raise(tx: &mut Transaction, version: u8) -> io::Result<Outcome> {
     if version > *tx.version {
         *tx.version = version;
@@ -45,7 +45,7 @@ pub fn check_state_version(view: &dyn View, max: u8) -> io::Result<()> {
 }
 
 impl Batch {
-    /// Encodes the batch, in the oldest version that has all of its commands.
+    /// Encodes the batch in the oldest version that supports all of its commands.
     pub fn encode(&self) -> Vec<u8> {
         let commands = self.groups.iter().flat_map(|group| group.commands.iter());
         codec::encode_as(commands.map(Command::version).max().unwrap_or(VERSION_MIN), self)
@@ -54,11 +54,11 @@ impl Batch {
     /// Decodes a batch that the leader encoded. Fails if the batch has a later version than `max`.
     ///
     /// # Errors
-    /// `InvalidData`, with the required version or a description of the damage.
+    /// `InvalidData`, with the required version or a description of the corruption.
     pub fn decode(bytes: &[u8], max: u8) -> io::Result<Self> {
         let version = bytes.first().map_or(VERSION_MIN, |version| VERSION_MIN.max(*version));
         if version > max {
-            return Err(newer("a log entry", version, max));
+            return Err(too_new_error("a log entry", version, max));
         }
         codec::decode_as(version, bytes)
     }
@@ -69,12 +69,12 @@ impl Batch {
 /// # Errors
 /// `InvalidData`, with both versions and what to do.
 pub fn check_version(version: u8, max: u8) -> io::Result<()> {
-    if version <= max { Ok(()) } else { Err(newer("the state", version, max)) }
+    if version <= max { Ok(()) } else { Err(too_new_error("the state", version, max)) }
 }
 
-fn newer(what: &str, version: u8, max: u8) -> io::Error {
+fn too_new_error(subject: &str, version: u8, max: u8) -> io::Error {
     let message = format!(
-        "{what} has version {version}, but this node supports versions up to {max}: upgrade this node, or \
+        "{subject} has version {version}, but this node supports versions up to {max}: upgrade this node, or \
          raise its version_max"
     );
     io::Error::new(io::ErrorKind::InvalidData, message)
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_of_a_later_version_is_refused_and_says_which() {
+    fn a_newer_batch_is_rejected_with_its_version() {
         let bytes = codec::encode_as(3, &raise(3));
         assert_eq!(Batch::decode(&bytes, 3).unwrap(), raise(3));
         let error = Batch::decode(&bytes, 2).unwrap_err().to_string();
@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(machine.version(), VERSION_MIN);
         for (to, then) in [(3, 3), (2, 3), (3, 3)] {
             let (outcomes, effects) = machine.apply(&rows, &raise(to)).unwrap();
-            rows.make(&effects);
+            rows.apply(&effects);
             assert_eq!(outcomes, [GroupOutcome::Done(vec![Outcome::Raised { version: then }])]);
             assert_eq!(machine.version(), then);
             assert_eq!(Machine::load(&rows).unwrap(), machine);

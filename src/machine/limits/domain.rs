@@ -1,4 +1,4 @@
-//! Replaces all policies of some of Envoy's domains at once: see [`tallykeep_primitives::descriptor`].
+//! Atomically replaces all policies of one or more Envoy domains: see [`tallykeep_primitives::descriptor`].
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,12 +12,12 @@ use crate::limits::policy;
 use crate::object::NamespaceId;
 use crate::outcome::Outcome;
 
-/// All policies that some domains shall have.
+/// The complete new set of policies for one or more Envoy domains.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetDomains {
     /// The namespace of the policies' limiters.
     pub namespace: NamespaceId,
-    /// For each domain, what its types begin with.
+    /// The type prefix of each domain.
     pub prefixes: Vec<String>,
     /// The policies.
     pub policies: Vec<DomainPolicy>,
@@ -26,33 +26,34 @@ pub struct SetDomains {
 /// A policy of a domain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DomainPolicy {
-    /// Its type.
+    /// The policy's type.
     pub type_: String,
-    /// Its content.
+    /// The policy's limits and mode.
     pub policy: NewPolicy,
     /// See [`policy::PolicyRecord::position`].
     pub position: u32,
 }
 
 impl SetDomains {
-    /// Whether a type is in one of the domains.
-    pub fn has(&self, type_: &str) -> bool {
+    /// Returns true if the type belongs to one of the domains.
+    pub fn contains_type(&self, type_: &str) -> bool {
         self.prefixes.iter().any(|prefix| type_.starts_with(prefix))
     }
 
-    /// Whether a stored policy is replaced or removed.
+    /// Returns true if this command replaces or removes the stored policy.
     pub fn replaces(&self, stored: &StoredPolicy) -> bool {
-        stored.namespace == self.namespace && self.has(&stored.type_)
+        stored.namespace == self.namespace && self.contains_type(&stored.type_)
     }
 }
 
-/// Stores the policies and removes the domains' others, or changes nothing. A policy that stays keeps its exceptions.
+/// Atomically stores the given policies and removes the domains' other policies. A policy that remains keeps its
+/// exceptions.
 pub(crate) fn set(tx: &mut Transaction, set: &SetDomains) -> io::Result<Outcome> {
     let namespace = set.namespace;
     let kept: BTreeSet<_> = set.policies.iter().map(|new| &new.type_).collect();
     let mut stored = policy::list(&tx.rows)?;
     stored.retain(|old| set.replaces(old));
-    // The removals come first, because they make room.
+    // Removals come first, because they free capacity.
     let removed = stored.iter().map(|old| &old.type_).filter(|type_| !kept.contains(type_));
     let removed = removed.map(|type_| (type_, None));
     let changes: Vec<_> =
@@ -61,8 +62,8 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetDomains) -> io::Result<Outcome>
         for (type_, new) in changes {
             let policy = new.map(|new| new.policy.clone());
             let change = SetPolicy { namespace, type_: type_.clone(), policy, revision: None };
-            let outcome = policy::set_at(tx, &change, new.map(|new| new.position))?;
-            if matches!(outcome, Outcome::Refused(_)) {
+            let outcome = policy::set_with_position(tx, &change, new.map(|new| new.position))?;
+            if matches!(outcome, Outcome::Rejected(_)) {
                 return Ok((outcome, false));
             }
         }

@@ -3,16 +3,16 @@
 //! Policies are the same for all callers, and change for all of them at once. A check uses the policy that is stored
 //! when the check is applied. A policy can have exceptions for single identifiers.
 //!
-//! An identifier's exceptions lie over each other, and the top one applies. One without an end is at the bottom. One with
-//! an end is put on top, so that what was there applies again afterwards.
+//! An identifier's exceptions form a stack, and the top one applies. A permanent exception is at the bottom. A
+//! temporary one is pushed on top, so that the previous one applies again after it expires.
 //!
 //! Invariants:
-//! - [`PoliciesRecord`] has the numbers of rows, and [`PolicyRecord::exceptions`] the number of a policy's exceptions.
-//!   Only the former counts those of deleted policies.
+//! - [`PoliciesRecord`] stores the total numbers of rows, and [`PolicyRecord::exceptions`] the number of one policy's
+//!   exceptions. Only the total includes the exceptions of deleted policies.
 //! - Each change of a row has its own revision, even if it restores an earlier limit. So a reader who finds the same
 //!   revision twice knows that nothing has changed in between.
-//! - An identifier's exceptions are one row, and count as one. When they are over, it is stored until its place is needed:
-//!   see [`sweep`].
+//! - An identifier's exceptions are one row, and count as one. After they expire, the row stays until its capacity is
+//!   needed: see [`sweep`].
 
 use std::io;
 
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::codec;
 use tallykeep_primitives::limit::{Limit, Limits};
 
-use super::limiter::{Rates, Source};
+use super::limiter::{RateSource, Rates};
 use super::sweep::SweepRecord;
 use crate::command::{NewPolicy, SetException, SetPolicy};
 use crate::format::{
@@ -29,8 +29,8 @@ use crate::format::{
 };
 use crate::limits::sweep;
 use crate::object::NamespaceId;
-use crate::outcome::{Outcome, Refusal};
-use crate::table::{Table, View, damaged, read};
+use crate::outcome::{Outcome, Rejection};
+use crate::table::{Table, View, corrupt, read};
 use crate::{Transaction, keys};
 
 /// The stored record of a policy.
@@ -38,36 +38,37 @@ use crate::{Transaction, keys};
 pub struct PolicyRecord {
     /// The limits. An imported policy may have none: then it admits everything, and counts nothing.
     pub limits: Limits,
-    /// Whether the policy only reports which requests it would refuse, and refuses none.
+    /// Whether the policy only reports the requests that it would deny, and admits them all.
     pub is_shadow: bool,
     /// When the policy was stored, in ms since the Unix epoch.
     pub updated_ms: u64,
-    /// [`PoliciesRecord::changes`] when it was stored.
+    /// The value of [`PoliciesRecord::changes`] when the policy was stored.
     pub revision: u64,
     /// The number of stored exceptions.
     pub exceptions: u64,
-    /// Only if it was imported: of two types with patterns, that with the smaller position is tried first.
+    /// The matching order of an imported policy: among types with patterns, the smaller position is tried first. `None`
+    /// for other policies.
     pub position: Option<u32>,
-    /// The token buckets of its earlier limits.
+    /// The refill rates of the policy's earlier token bucket limits.
     pub past: Rates,
 }
 
-/// What applies to one identifier instead of the policy's limits.
+/// An override of a policy's limits for one identifier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Exception {
-    /// Other limits.
+    /// Limits that replace those of the policy.
     Limits(Limits),
     /// No limit. Nothing is counted.
     Unlimited,
-    /// Every check is refused, unless the policy is a shadow.
+    /// Every check is denied, unless the policy is in shadow mode.
     Blocked {
-        /// Until this time, in ms since the Unix epoch.
+        /// When the block ends, in ms since the Unix epoch.
         until_ms: u64,
     },
 }
 
 impl Exception {
-    /// Its limits, if it has any.
+    /// Returns the exception's limits, which are empty if it is unlimited or a block.
     pub fn limits(&self) -> &[Limit] {
         match self {
             Self::Limits(limits) => limits,
@@ -79,29 +80,30 @@ impl Exception {
 /// The stored record of an exception.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExceptionRecord {
-    /// What applies.
+    /// The override that applies.
     pub exception: Exception,
-    /// When the exception is over, in ms since the Unix epoch; `None` if it stays.
+    /// When the exception expires, in ms since the Unix epoch; `None` if it is permanent.
     pub until_ms: Option<u64>,
-    /// When it was stored, in ms since the Unix epoch.
+    /// When the exception was stored, in ms since the Unix epoch.
     pub updated_ms: u64,
-    /// [`PoliciesRecord::changes`] when it was stored, or another one beneath it.
+    /// The value of [`PoliciesRecord::changes`] when this exception, or one beneath it, was last stored.
     pub revision: u64,
 }
 
 impl ExceptionRecord {
-    /// When the exception is over, in ms since the Unix epoch; `u64::MAX` if it stays.
+    /// Returns when the exception expires, in ms since the Unix epoch, or `u64::MAX` if it is permanent.
     pub fn ends_ms(&self) -> u64 {
         self.until_ms.unwrap_or(u64::MAX)
     }
 
-    /// Where its rates stand among others.
-    pub(crate) fn source(&self) -> Source {
+    /// Returns the source of the exception's refill rates, which determines their precedence.
+    pub(crate) fn source(&self) -> RateSource {
         let Self { until_ms, updated_ms, revision, .. } = *self;
-        until_ms.map_or(Source::Lasting, |_| Source::Timed { updated_ms, revision })
+        until_ms.map_or(RateSource::Lasting, |_| RateSource::Timed { updated_ms, revision })
     }
 
-    /// Whether this new exception takes the place of `old`. A block only replaces a block, because it may be lifted early.
+    /// Returns true if this new exception replaces `old`. A block replaces only another block, because it may be lifted
+    /// early.
     fn replaces(&self, old: &Self) -> bool {
         let is_block = |one: &Self| matches!(one.exception, Exception::Blocked { .. });
         match (self.until_ms, old.until_ms) {
@@ -116,30 +118,30 @@ impl ExceptionRecord {
 /// The row of an identifier's exceptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exceptions {
-    /// From the top down.
+    /// The stacked exceptions, from the top down.
     pub layers: Vec<ExceptionRecord>,
-    /// The token buckets of those that have ended.
+    /// The refill rates of the token bucket limits of past exceptions.
     pub past: Rates,
 }
 
 impl Exceptions {
-    /// The row without the exceptions that are over at `now_ms`.
-    pub(crate) fn at(mut self, now_ms: u64) -> Self {
-        self.end(now_ms, |layer| layer.until_ms.is_some_and(|until_ms| until_ms <= now_ms));
+    /// Returns the row without the exceptions that have expired at `now_ms`.
+    pub(crate) fn without_expired(mut self, now_ms: u64) -> Self {
+        self.remove_if(now_ms, |layer| layer.until_ms.is_some_and(|until_ms| until_ms <= now_ms));
         self
     }
 
-    /// Ends some exceptions, at `now_ms` at the latest.
-    fn end(&mut self, now_ms: u64, is_it: impl Fn(&ExceptionRecord) -> bool) {
-        for old in self.layers.extract_if(.., |layer| is_it(layer)) {
+    /// Removes the exceptions that match `predicate`, and records their rates as ending at `now_ms` at the latest.
+    fn remove_if(&mut self, now_ms: u64, predicate: impl Fn(&ExceptionRecord) -> bool) {
+        for old in self.layers.extract_if(.., |layer| predicate(layer)) {
             let during_ms = old.updated_ms..old.ends_ms().min(now_ms);
             self.past.add_past(old.exception.limits(), &during_ms, old.source());
         }
     }
 }
 
-/// The revision of an identifier's exceptions, which is that of the top one; 0 if there are none.
-pub fn revision_of(layers: &[ExceptionRecord]) -> u64 {
+/// Returns the revision of an identifier's topmost exception, or 0 if there are no exceptions.
+pub fn top_revision(layers: &[ExceptionRecord]) -> u64 {
     layers.first().map_or(0, |top| top.revision)
 }
 
@@ -150,9 +152,9 @@ pub struct PoliciesRecord {
     pub policies: u64,
     /// The number of exceptions of all policies.
     pub exceptions: u64,
-    /// Grows whenever a policy or an exception is stored or removed.
+    /// Increases whenever a policy or an exception is stored or removed.
     pub changes: u64,
-    /// What `changes` was after a policy was last stored or removed.
+    /// The value of `changes` after a policy was last stored or removed.
     pub revision: u64,
 }
 
@@ -169,11 +171,11 @@ pub struct StoredPolicy {
 
 /// Stores or removes a policy. Storing the same one again changes nothing.
 pub(crate) fn set(tx: &mut Transaction, set: &SetPolicy) -> io::Result<Outcome> {
-    set_at(tx, set, None)
+    set_with_position(tx, set, None)
 }
 
-/// The same with a new [`PolicyRecord::position`], if any.
-pub(crate) fn set_at(
+/// Stores or removes a policy like [`set`], and updates its [`PolicyRecord::position`] if one is given.
+pub(crate) fn set_with_position(
     tx: &mut Transaction,
     set: &SetPolicy,
     position: Option<u32>,
@@ -190,28 +192,29 @@ pub(crate) fn set_at(
     let position = position.or(before.as_ref().and_then(|before| before.position));
     let stored = before.as_ref().map(|before| (&before.limits, before.is_shadow, before.position));
     if stored == policy.as_ref().map(|new| (&new.limits, new.is_shadow, position)) {
-        // Perhaps this change was sent before, and its answer was lost. Then the revision has changed, too.
+        // This may be a retry whose response was lost, so the revision is not compared.
         return Ok(done);
     }
-    if revision.is_some_and(|wanted| before.as_ref().map_or(0, |before| before.revision) != wanted)
+    if revision
+        .is_some_and(|expected| before.as_ref().map_or(0, |before| before.revision) != expected)
     {
-        return Ok(Outcome::Refused(Refusal::RevisionChanged));
+        return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
-    let mut all = all(&tx.rows)?;
+    let mut all = totals(&tx.rows)?;
     all.changes += 1;
     all.revision = all.changes;
     let (mut sweep, name) = (SweepRecord::load(&tx.rows)?, (*namespace, type_.clone()));
     match policy {
         Some(_) if sweep.deleted.contains(&name) => {
-            return Ok(Outcome::Refused(Refusal::ExceptionsLeft));
+            return Ok(Outcome::Rejected(Rejection::ExceptionsLeft));
         }
         Some(new) => {
             if !existed && all.policies >= POLICIES_MAX {
-                return Ok(Outcome::Refused(Refusal::PoliciesFull));
+                return Ok(Outcome::Rejected(Rejection::PoliciesFull));
             }
             all.policies += u64::from(!existed);
             let (exceptions, past) = before.map_or_else(Default::default, |mut old| {
-                old.past.add_past(&old.limits, &(old.updated_ms..tx.now_ms()), Source::Policy);
+                old.past.add_past(&old.limits, &(old.updated_ms..tx.now_ms()), RateSource::Policy);
                 (old.exceptions, old.past)
             });
             let record = PolicyRecord {
@@ -227,7 +230,7 @@ pub(crate) fn set_at(
         }
         None => {
             all.policies -= 1;
-            // By the total, because one command can delete many policies.
+            // The total is compared, rather than this policy's number, because one command can delete many policies.
             if all.exceptions <= SWEEP_ROWS_MAX as u64 {
                 all.exceptions -= remove_exceptions(tx, *namespace, type_)?;
             } else if before.is_some_and(|old| old.exceptions > 0) {
@@ -245,12 +248,12 @@ pub(crate) fn set_at(
 pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Result<Outcome> {
     let SetException { namespace, type_, identifier, exception, until_ms, revision } = set;
     if find(&tx.rows, *namespace, type_)?.is_none() {
-        return Ok(Outcome::Refused(Refusal::NoPolicy));
+        return Ok(Outcome::Rejected(Rejection::NoPolicy));
     }
     let (key, now_ms) = (keys::exception(*namespace, type_, identifier), tx.now_ms());
     let stored: Option<Exceptions> = read(&tx.rows, Table::Register, &key)?;
     let was_stored = u64::from(stored.is_some());
-    let mut row = stored.unwrap_or_default().at(now_ms);
+    let mut row = stored.unwrap_or_default().without_expired(now_ms);
     let layers = &row.layers;
     let before = match (exception, until_ms) {
         (Some(_), None) => layers.last().filter(|last| last.until_ms.is_none()),
@@ -258,35 +261,36 @@ pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
     };
     let done =
         Outcome::ExceptionSet { before: before.map(|old| (old.exception.clone(), old.until_ms)) };
-    let place = if until_ms.is_some() { layers.first() } else { layers.last() };
-    let there = place.map(|there| (&there.exception, there.until_ms));
-    if there == exception.as_ref().map(|new| (new, *until_ms)) {
-        // As for a policy, this change may have been sent before.
+    let slot = if until_ms.is_some() { layers.first() } else { layers.last() };
+    let current = slot.map(|current| (&current.exception, current.until_ms));
+    if current == exception.as_ref().map(|new| (new, *until_ms)) {
+        // As for a policy, this may be a retry.
         return Ok(done);
     }
-    if revision.is_some_and(|wanted| revision_of(layers) != wanted) {
-        return Ok(Outcome::Refused(Refusal::RevisionChanged));
+    if revision.is_some_and(|expected| top_revision(layers) != expected) {
+        return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
-    let mut revision = all(&tx.rows)?.changes + 1;
+    let mut revision = totals(&tx.rows)?.changes + 1;
     if let Some(exception) = exception.clone() {
         let new = ExceptionRecord { exception, until_ms: *until_ms, updated_ms: now_ms, revision };
-        row.end(now_ms, |old| new.replaces(old));
+        row.remove_if(now_ms, |old| new.replaces(old));
         let layers = &mut row.layers;
         layers.insert(if until_ms.is_some() { 0 } else { layers.len() }, new);
-        // A change beneath the top one counts for that too. No two have the same revision, so a repeated deletion fails.
+        // A change beneath the top exception also updates the top one's revision. Revisions are unique, so a repeated
+        // deletion fails.
         revision += u64::from(layers[0].revision != revision);
         layers[0].revision = revision;
     } else {
-        let top = revision_of(layers);
-        row.end(now_ms, |layer| layer.revision == top);
+        let top = top_revision(layers);
+        row.remove_if(now_ms, |layer| layer.revision == top);
     }
     let is_stored = row != Exceptions::default();
-    if row.layers.len() > EXCEPTION_LAYERS_MAX || (was_stored == 0 && !make_room(tx)?) {
-        return Ok(Outcome::Refused(Refusal::ExceptionsFull));
+    if row.layers.len() > EXCEPTION_LAYERS_MAX || (was_stored == 0 && !ensure_capacity(tx)?) {
+        return Ok(Outcome::Rejected(Rejection::ExceptionsFull));
     }
     let policy = find(&tx.rows, *namespace, type_)?;
-    let mut policy = policy.ok_or_else(|| damaged("the policy of an exception is missing"))?;
-    let mut all = all(&tx.rows)?;
+    let mut policy = policy.ok_or_else(|| corrupt("the policy of an exception is missing"))?;
+    let mut all = totals(&tx.rows)?;
     all.changes = revision;
     for count in [&mut all.exceptions, &mut policy.exceptions] {
         *count = *count + u64::from(is_stored) - was_stored;
@@ -300,17 +304,21 @@ pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
     Ok(done)
 }
 
-/// Removes exceptions that are over, if many are stored. Returns whether there is room for another identifier's.
-fn make_room(tx: &mut Transaction) -> io::Result<bool> {
-    let stored = all(&tx.rows)?.exceptions;
+/// Removes expired exceptions if many are stored. Returns true if there is capacity for another identifier's
+/// exceptions.
+fn ensure_capacity(tx: &mut Transaction) -> io::Result<bool> {
+    let stored = totals(&tx.rows)?.exceptions;
     if stored < SWEEP_ROWS_MAX as u64 {
         return Ok(true);
     }
-    sweep::ended(tx, if stored < EXCEPTIONS_MAX { SWEEP_ROWS_EACH } else { SWEEP_ROWS_MAX })?;
-    Ok(all(&tx.rows)?.exceptions < EXCEPTIONS_MAX)
+    sweep::remove_expired(
+        tx,
+        if stored < EXCEPTIONS_MAX { SWEEP_ROWS_EACH } else { SWEEP_ROWS_MAX },
+    )?;
+    Ok(totals(&tx.rows)?.exceptions < EXCEPTIONS_MAX)
 }
 
-/// Removes all exceptions of a policy. Returns the number of their identifiers.
+/// Removes all exceptions of a policy. Returns the number of identifiers that had exceptions.
 fn remove_exceptions(tx: &mut Transaction, namespace: NamespaceId, type_: &str) -> io::Result<u64> {
     let (from, to) = keys::exceptions(namespace, type_);
     let rows = tx.rows.scan(Table::Register, &from, &to, usize::MAX)?;
@@ -322,7 +330,7 @@ fn remove_exceptions(tx: &mut Transaction, namespace: NamespaceId, type_: &str) 
 /// Reads the policy of a type, if there is one.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
+/// If the view cannot be read or is corrupt.
 pub fn find(
     view: &dyn View,
     namespace: NamespaceId,
@@ -334,8 +342,8 @@ pub fn find(
 /// Reads the policy of a type, if there is one, and an identifier's exceptions at `now_ms`.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
-pub fn layers(
+/// If the view cannot be read or is corrupt.
+pub fn find_with_exceptions(
     view: &dyn View,
     namespace: NamespaceId,
     type_: &str,
@@ -347,23 +355,24 @@ pub fn layers(
         0 => None,
         _ => read(view, Table::Register, &keys::exception(namespace, type_, identifier))?,
     };
-    Ok(Some((policy, row.unwrap_or_default().at(now_ms))))
+    Ok(Some((policy, row.unwrap_or_default().without_expired(now_ms))))
 }
 
-/// A part of a policy's exceptions.
+/// One page of a policy's exceptions.
 #[derive(Debug, Default)]
 pub struct ExceptionsPage {
-    /// By identifier, and from the top down.
+    /// The exceptions, sorted by identifier and then from the top down.
     pub exceptions: Vec<(String, ExceptionRecord)>,
     /// The identifier with which the next page begins, if there is one.
     pub next: Option<String>,
 }
 
-/// Lists the exceptions at `now_ms` of `limit` stored identifiers, from `first` on. `None` if the type has no policy.
+/// Lists the exceptions active at `now_ms` for up to `limit` stored identifiers, starting at `first`. Returns `None` if
+/// the type has no policy.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
-pub fn exceptions(
+/// If the view cannot be read or is corrupt.
+pub fn list_exceptions(
     view: &dyn View,
     namespace: NamespaceId,
     type_: &str,
@@ -376,16 +385,16 @@ pub fn exceptions(
     let (from, (_, to)) =
         (keys::exception(namespace, type_, first), keys::exceptions(namespace, type_));
     let mut page = ExceptionsPage::default();
-    for (place, (key, value)) in
+    for (index, (key, value)) in
         view.scan(Table::Register, &from, &to, limit + 1)?.iter().enumerate()
     {
         let identifier = keys::split_exception(key, type_);
-        let identifier = identifier.ok_or_else(|| damaged("invalid exception key"))?;
-        if place == limit {
+        let identifier = identifier.ok_or_else(|| corrupt("invalid exception key"))?;
+        if index == limit {
             page.next = Some(identifier.to_owned());
             break;
         }
-        let layers = codec::decode_stored::<Exceptions>(value)?.at(now_ms).layers;
+        let layers = codec::decode_stored::<Exceptions>(value)?.without_expired(now_ms).layers;
         page.exceptions.extend(layers.into_iter().map(|layer| (identifier.to_owned(), layer)));
     }
     Ok(Some(page))
@@ -394,13 +403,13 @@ pub fn exceptions(
 /// Lists all policies by namespace and type.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
+/// If the view cannot be read or is corrupt.
 pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
     let (from, to) = keys::policies();
     let rows = view.scan(Table::Register, &from, &to, usize::MAX)?;
     let stored = rows.into_iter().map(|(key, value)| {
         let (namespace, type_) =
-            keys::split_policy(&key).ok_or_else(|| damaged("invalid policy key"))?;
+            keys::split_policy(&key).ok_or_else(|| corrupt("invalid policy key"))?;
         Ok(StoredPolicy {
             namespace,
             type_: type_.to_owned(),
@@ -410,22 +419,22 @@ pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
     stored.collect()
 }
 
-/// Whether a policy was ever stored or removed.
+/// Returns true if a policy was ever stored or removed.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
-pub fn had_any(view: &dyn View) -> io::Result<bool> {
-    Ok(all(view)?.changes > 0)
+/// If the view cannot be read or is corrupt.
+pub fn was_ever_set(view: &dyn View) -> io::Result<bool> {
+    Ok(totals(view)?.changes > 0)
 }
 
-/// A number that grows whenever a policy is stored or removed.
+/// Returns a number that increases whenever a policy is stored or removed.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
+/// If the view cannot be read or is corrupt.
 pub fn revision(view: &dyn View) -> io::Result<u64> {
-    Ok(all(view)?.revision)
+    Ok(totals(view)?.revision)
 }
 
-pub(crate) fn all(view: &dyn View) -> io::Result<PoliciesRecord> {
+pub(crate) fn totals(view: &dyn View) -> io::Result<PoliciesRecord> {
     Ok(read(view, Table::Register, keys::POLICIES)?.unwrap_or_default())
 }

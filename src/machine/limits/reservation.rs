@@ -1,20 +1,21 @@
-//! Several checks together, and reservations: requests that are counted now, and whose real cost is set later.
+//! Atomic checks, and reservations: requests that are counted now, and whose actual cost is set later.
 //!
-//! A reservation counts its requests like a check, and remembers where. A commit sets their real cost: what was counted
-//! too many is given back as far as it still counts there, and what was counted too few is charged. So each request is
-//! counted in one place, once, however often the client repeats the commit, and whichever node it asks.
+//! A reservation counts its requests like a check, and records a *claim* for each limit. A commit sets the actual cost:
+//! a surplus is refunded as far as it still counts, and a shortfall is charged. So each request is counted exactly
+//! once, however often the client retries the commit, and on whichever node.
 //!
-//! Reservations go by steady time, and their holds, like counters, by the date: see [`Clock`].
+//! Reservations use steady time. Their claims, like counters, use the date: see [`Clock`].
 //!
 //! Invariants:
-//! - Its id begins with the time at which it expires. Ticks come to each reservation twice in the order of ids: when it
-//!   expires, and to remove it. Only a reservation that ends at quite another time has an alarm row instead.
-//! - Its holds are settled at most once. An expired reservation can still be committed until its row is removed.
-//! - A reset cannot visit reservations. So whoever says that one is held asks its counters first.
-//! - The number of rows is bounded, and so is that of open reservations. Of those, each client may have half of what the
-//!   other clients leave ([`bounds::share`]).
-//! - A tick gives back what an expired reservation has counted. So that, and no other answer, may depend on when ticks
-//!   run.
+//! - A reservation's id starts with its expiry time. Ticks visit each reservation twice in id order: to expire it, and
+//!   to remove it. Only a reservation that ends at a very different time has an alarm row instead.
+//! - A reservation's claims are settled at most once. An expired reservation can still be committed until its row is
+//!   removed.
+//! - A reset cannot update reservations. So a reservation is reported as active only after its counters were checked.
+//! - The number of rows is bounded, and so is the number of open reservations. Each client may use half of the open
+//!   reservations that the other clients leave free ([`bounds::share`]).
+//! - A tick refunds what an expired reservation has counted. So that refund may depend on when ticks run, unlike other
+//!   outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,10 +27,10 @@ use tallykeep_primitives::codec;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, OnExpiry};
 
-use super::limiter::{Count, Hold, Mark};
+use super::limiter::{CountMode, LimitClaim, ReservationRef};
 use crate::Transaction;
 use crate::cluster::clock::Clock;
-use crate::cluster::idempotency::Room;
+use crate::cluster::idempotency::KeyUsage;
 use crate::command::{Check, CheckAll, CheckLimits, Settle, Settlement};
 use crate::format::{
     RESERVATION_KEPT_MS, RESERVATION_LATE_MS, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX,
@@ -37,131 +38,138 @@ use crate::format::{
 use crate::keys::{self, Alarm};
 use crate::limits::limiter;
 use crate::object::{NamespaceId, ObjectId, ObjectRef};
-use crate::outcome::{Decision, NewReservation, Outcome, Refusal, Reservation, ReservationState};
+use crate::outcome::{Decision, NewReservation, Outcome, Rejection, Reservation, ReservationState};
 use crate::records::OPEN_RESERVATIONS;
-use crate::table::{Overlay, Table, View, damaged, read};
+use crate::table::{Overlay, Table, View, corrupt, read};
 
 /// The stored record of a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationRecord {
-    /// The namespace of its limiters.
+    /// The namespace of the reservation's limiters.
     pub namespace: NamespaceId,
-    /// Its limiter, if it has only one.
+    /// The reservation's limiter, if it has only one.
     pub object: Option<ObjectId>,
-    /// The client that has made it, and whose share it uses until it is settled.
+    /// The client that created the reservation. It counts against that client's share until it is settled.
     #[serde(with = "serde_bytes")]
     pub client: [u8; 16],
-    /// What has become of it.
+    /// The reservation's current state.
     pub state: ReservationState,
-    /// When it expires, in ms of steady time.
+    /// When the reservation expires, in ms of steady time.
     pub expires_ms: u64,
-    /// The time in its alarm row, in ms of steady time: not later than its expiry, or, after its end, when it is
-    /// removed. `None` if ticks come to it in the order of ids.
+    /// The time of the reservation's alarm row, in ms of steady time: at or before its expiry while it is active, and
+    /// afterwards the time of its removal. `None` if ticks visit it in id order.
     pub alarm_ms: Option<u64>,
-    /// What it has counted, until it is settled.
-    pub open: Option<Open>,
+    /// What the reservation has counted; `None` once it is settled.
+    pub open: Option<Unsettled>,
 }
 
-/// A reservation that is not settled.
+/// The details of a reservation that is not settled yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Open {
-    /// What happens when it expires.
+pub struct Unsettled {
+    /// What happens to the reserved requests when the reservation expires.
     pub on_expiry: OnExpiry,
-    /// What it has counted.
-    pub parts: Vec<Part>,
-    /// [`Clock::offset_ms`] when the holds were written.
+    /// What the reservation has counted, for each of its checks.
+    pub parts: Vec<ReservedCounts>,
+    /// [`Clock::offset_ms`] when the claims were written.
     pub offset_ms: i64,
 }
 
-/// What a reservation has counted of one identifier.
+/// What a reservation has counted for one identifier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct ReservedCounts {
     /// The limiter.
     pub object: ObjectRef,
     /// The identifier.
     pub identifier: String,
-    /// The type whose policy had the limits, if any. A commit may then name limits that this identifier does not have.
+    /// The type whose policy supplied the limits, if any. A commit may then name limits that this identifier does not
+    /// have.
     pub policy: Option<String>,
-    /// What was counted in each limit and meter. No limit has one if the identifier is unlimited, or a shadow policy has admitted it.
-    pub holds: Vec<Hold>,
+    /// One claim for each limit and meter. Limits have no claim if the identifier is unlimited, or was admitted only by
+    /// shadow mode.
+    pub claims: Vec<LimitClaim>,
 }
 
 /// The stored totals of all reservations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationsRecord {
-    /// The number of stored reservations, also of settled ones.
+    /// Number of stored reservations, including settled ones.
     pub reservations: u64,
-    /// The number of those that are not settled.
+    /// Number of unsettled reservations.
     pub open: u64,
-    /// The number of reservations that were ever made. The newest has it in its id.
-    pub made: u64,
-    /// Of the reservations with smaller ids, none without an alarm row is held.
+    /// Number of reservations ever created, which is also the counter in the newest id.
+    pub created: u64,
+    /// The cursor for expiry: no reservation with a smaller id and without an alarm row is active.
     #[serde(with = "serde_bytes")]
     pub from_id: [u8; 16],
-    /// Of the reservations with smaller ids, all without an alarm row are removed.
+    /// The cursor for removal: all reservations with a smaller id and without an alarm row are removed.
     #[serde(with = "serde_bytes")]
     pub removed_id: [u8; 16],
-    /// No alarm row is for an earlier time than this, in ms of steady time.
+    /// Lower bound for the times of the reservations' alarm rows, in ms of steady time.
     pub from_ms: u64,
 }
 
-/// Decides several checks: all are counted, or none. With a reservation, they can be settled later.
+/// Decides several checks atomically: all are counted, or none. Creates a reservation if one is requested.
 pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outcome> {
     let now_ms = tx.steady_ms();
     let expires_ms = all.reserve.map(|new| {
         // Rounded up, so that few reservations expire at different times: see `limiter/concurrency.rs`.
-        Room::until(now_ms, now_ms.saturating_add(new.ttl_ms.max(1)))
+        KeyUsage::round_up(now_ms, now_ms.saturating_add(new.ttl_ms.max(1)))
     });
     if let Some(new) = all.reserve
-        && !tx.reservations.has_room(&new.client)
+        && !tx.reservations.has_capacity(&new.client)
     {
-        return Ok(Outcome::Refused(Refusal::ReservationsFull));
+        return Ok(Outcome::Rejected(Rejection::ReservationsFull));
     }
     let clock = *tx.clock();
     let until_ms = expires_ms.map(|expires_ms| clock.date_ms(expires_ms));
-    let number = tx.reservations.all.made + 1;
-    let count =
-        until_ms.map_or(Count::Checked, |until_ms| Count::Reserved(Mark { number, until_ms }));
+    let number = tx.reservations.totals.created + 1;
+    let count = until_ms.map_or(CountMode::Checked, |until_ms| {
+        CountMode::Reserved(ReservationRef { number, until_ms })
+    });
     let counted = tx.all_or_none(all.checks.len(), |tx| {
-        let counted = each(tx, &all.checks, count)?;
+        let counted = check_each(tx, &all.checks, count)?;
         let is_kept =
             matches!(&counted, Ok((all, _)) if all.iter().all(|one| one.limit_decision.allowed));
         Ok((counted, is_kept))
     })?;
-    let (mut decisions, holds) = match counted {
+    let (mut decisions, claims) = match counted {
         Ok(counted) => counted,
-        Err((position, refusal)) => return Ok(Outcome::CheckRefused { position, refusal }),
+        Err((position, rejection)) => {
+            return Ok(Outcome::CheckRejected { position, rejection });
+        }
     };
     if !decisions.iter().all(|decision| decision.limit_decision.allowed) {
-        if let Some(position) = limiter::never_fits(&tx.rows, &all.checks, count, tx.now_ms())? {
-            return Ok(Outcome::CheckRefused { position, refusal: Refusal::CostExceedsLimit });
+        if let Some(position) =
+            limiter::find_unsatisfiable(&tx.rows, &all.checks, count, tx.now_ms())?
+        {
+            return Ok(Outcome::CheckRejected { position, rejection: Rejection::CostExceedsLimit });
         }
-        look_again(tx, &all.checks, count, &mut decisions)?;
-        limiter::wait_for_all(tx, &all.checks, count, &mut decisions)?;
+        refresh_decisions(tx, &all.checks, count, &mut decisions)?;
+        limiter::extend_retry_time(tx, &all.checks, count, &mut decisions)?;
         return Ok(Outcome::CheckedAll { decisions, reservation: None });
     }
-    let (Some(new), Some(expires_ms), false) = (all.reserve, expires_ms, holds.is_empty()) else {
+    let (Some(new), Some(expires_ms), false) = (all.reserve, expires_ms, claims.is_empty()) else {
         return Ok(Outcome::CheckedAll { decisions, reservation: None });
     };
-    let parts = all.checks.iter().zip(holds).map(|(check, holds)| Part {
+    let parts = all.checks.iter().zip(claims).map(|(check, claims)| ReservedCounts {
         object: check.object.clone(),
         identifier: check.identifier.clone(),
         policy: match &check.limits {
             CheckLimits::Policy(type_) => Some(type_.clone()),
             CheckLimits::Own(_) => None,
         },
-        holds,
+        claims,
     });
     let parts: Vec<_> = parts.collect();
-    let Part { object: ObjectRef { namespace, id, .. }, .. } = parts[0];
+    let ReservedCounts { object: ObjectRef { namespace, id, .. }, .. } = parts[0];
     let record = ReservationRecord {
         namespace,
         object: parts.iter().all(|part| part.object.id == id).then_some(id),
         client: new.client,
-        state: ReservationState::Held,
+        state: ReservationState::Active,
         expires_ms,
         alarm_ms: None,
-        open: Some(Open { on_expiry: new.on_expiry, parts, offset_ms: clock.offset_ms }),
+        open: Some(Unsettled { on_expiry: new.on_expiry, parts, offset_ms: clock.offset_ms }),
     };
     let id = tx.reservation_id(expires_ms);
     tx.reservations.add_stored(1);
@@ -171,33 +179,38 @@ pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
     Ok(Outcome::CheckedAll { decisions, reservation: Some(NewReservation { id, expires_ms }) })
 }
 
-/// What each check has decided and counted; or the first one that cannot be decided, and why.
-type Counted = Result<(Vec<Decision>, Vec<Vec<Hold>>), (u32, Refusal)>;
+/// The decisions and claims of all checks; or the index of the first rejected check, and the reason.
+type CheckResults = Result<(Vec<Decision>, Vec<Vec<LimitClaim>>), (u32, Rejection)>;
 
-fn each(tx: &mut Transaction, checks: &[Check], count: Count) -> io::Result<Counted> {
+fn check_each(
+    tx: &mut Transaction,
+    checks: &[Check],
+    count: CountMode,
+) -> io::Result<CheckResults> {
     let mut decisions = Vec::with_capacity(checks.len());
-    let mut holds = Vec::with_capacity(checks.len());
+    let mut claims = Vec::with_capacity(checks.len());
     for (position, check) in (0..).zip(checks) {
         match limiter::check(tx, check, count)? {
             Ok((decision, counted)) => {
                 decisions.push(decision);
-                holds.push(counted);
+                claims.push(counted);
             }
-            Err(refusal) => return Ok(Err((position, refusal))),
+            Err(rejection) => return Ok(Err((position, rejection))),
         }
     }
-    Ok(Ok((decisions, holds)))
+    Ok(Ok((decisions, claims)))
 }
 
-/// After a refusal, the checks that would have been admitted have more left than when they were counted.
-fn look_again(
+/// Recomputes the decisions of the admitted checks after a denial, because the rollback has restored their remaining
+/// requests.
+fn refresh_decisions(
     tx: &mut Transaction,
     checks: &[Check],
-    count: Count,
+    count: CountMode,
     decisions: &mut [Decision],
 ) -> io::Result<()> {
     for (check, decision) in checks.iter().zip(decisions) {
-        let next = limiter::refuse(tx, check, count)?;
+        let next = limiter::peek_after_denial(tx, check, count)?;
         if let Ok(next) = next
             && decision.limit_decision.allowed
         {
@@ -207,106 +220,105 @@ fn look_again(
     Ok(())
 }
 
-/// What the stored answer of a request says if it is sent again. A reservation is only confirmed while it is held.
-pub(crate) fn replayed(tx: &Transaction, mut outcome: Outcome) -> io::Result<Outcome> {
+/// Updates a stored outcome for a retry of its request. A reservation is confirmed only while it is still active.
+pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> io::Result<Outcome> {
     let Outcome::CheckedAll { reservation: Some(new), .. } = &mut outcome else {
         return Ok(outcome);
     };
     let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, &new.id)?;
-    let Some(record) = record else { return Ok(Outcome::Refused(Refusal::ReservationExpired)) };
-    let Reservation { state, expires_ms } =
-        record.standing(&tx.rows, tx.steady_ms(), tx.clock())?;
+    let Some(record) = record else { return Ok(Outcome::Rejected(Rejection::ReservationExpired)) };
+    let Reservation { state, expires_ms } = record.status(&tx.rows, tx.steady_ms(), tx.clock())?;
     new.expires_ms = expires_ms;
     Ok(match state {
-        ReservationState::Held if !record.has_lapsed(tx) => outcome,
-        ReservationState::Held | ReservationState::Expired => {
-            Outcome::Refused(Refusal::ReservationExpired)
+        ReservationState::Active if !record.has_lapsed(tx) => outcome,
+        ReservationState::Active | ReservationState::Expired => {
+            Outcome::Rejected(Rejection::ReservationExpired)
         }
-        _ => Outcome::Refused(Refusal::ReservationSettled),
+        _ => Outcome::Rejected(Rejection::ReservationSettled),
     })
 }
 
-/// Commits, releases or extends a reservation. To repeat it changes nothing.
+/// Commits, releases or extends a reservation. Repeating the request changes nothing.
 pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcome> {
     let Settle { namespace, object, id, settlement } = settle;
     let Some(mut record) = find(&tx.rows, *namespace, *object, id)? else {
-        return Ok(Outcome::Refused(Refusal::UnknownReservation));
+        return Ok(Outcome::Rejected(Rejection::UnknownReservation));
     };
     let now_ms = tx.steady_ms();
     let is_too_late = matches!(settlement, Settlement::Extend { .. }) && record.has_lapsed(tx);
-    if record.state == ReservationState::Held && (record.expires_ms <= now_ms || is_too_late) {
+    if record.state == ReservationState::Active && (record.expires_ms <= now_ms || is_too_late) {
         // As if a tick had just run.
         expire(tx, id, &mut record)?;
         tx.rows.write(Table::Reservation, id.to_vec(), &record);
     }
     if matches!(settlement, Settlement::Extend { .. })
-        && record.standing(&tx.rows, now_ms, tx.clock())?.state == ReservationState::Expired
+        && record.status(&tx.rows, now_ms, tx.clock())?.state == ReservationState::Expired
     {
-        return Ok(Outcome::Refused(Refusal::ReservationExpired));
+        return Ok(Outcome::Rejected(Rejection::ReservationExpired));
     }
     let Some(open) = &mut record.open else {
-        return Ok(match settlement.is_done(&record.state) {
-            true => Outcome::Settled(record.shown(now_ms, tx.clock())),
-            false => Outcome::Refused(Refusal::ReservationSettled),
+        return Ok(match settlement.is_applied(&record.state) {
+            true => Outcome::Settled(record.stored_status(now_ms, tx.clock())),
+            false => Outcome::Rejected(Rejection::ReservationSettled),
         });
     };
     let state = match settlement {
         Settlement::Commit { cost } => {
-            if cost.as_ref().is_some_and(|cost| !open.has_limits_of(cost)) {
-                return Ok(Outcome::Refused(Refusal::UnknownLimit));
+            if cost.as_ref().is_some_and(|cost| !open.accepts_names(cost)) {
+                return Ok(Outcome::Rejected(Rejection::UnknownLimit));
             }
             ReservationState::Committed { cost: cost.clone() }
         }
         Settlement::Release => ReservationState::Released,
         Settlement::Extend { ttl_ms } => {
-            record.expires_ms = Room::until(now_ms, now_ms.saturating_add((*ttl_ms).max(1)));
-            ReservationState::Held
+            record.expires_ms = KeyUsage::round_up(now_ms, now_ms.saturating_add((*ttl_ms).max(1)));
+            ReservationState::Active
         }
     };
-    let refusal = tx.all_or_none(open.parts.len(), |tx| {
-        let refusal = match &state {
+    let rejection = tx.all_or_none(open.parts.len(), |tx| {
+        let rejection = match &state {
             ReservationState::Committed { cost } => {
-                open.end(tx, |hold| real_cost(hold, cost.as_ref()))?
+                open.settle(tx, |claim| actual_cost(claim, cost.as_ref()))?
             }
-            ReservationState::Released => open.end(tx, |_| 0)?,
+            ReservationState::Released => open.settle(tx, |_| 0)?,
             _ => open.extend(tx, tx.clock().date_ms(record.expires_ms))?,
         };
-        Ok((refusal, refusal.is_none()))
+        Ok((rejection, rejection.is_none()))
     })?;
-    if let Some(refusal) = refusal {
-        return Ok(Outcome::Refused(refusal));
+    if let Some(rejection) = rejection {
+        return Ok(Outcome::Rejected(rejection));
     }
-    if state != ReservationState::Held {
+    if state != ReservationState::Active {
         tx.reservations.add_open(&record.client, -1);
         record.open = None;
-        keep(tx, id, &mut record);
-    } else if record.expires_ms < record.alarm_ms.unwrap_or(keys::time_of(id)) {
-        // Only a too late alarm is moved here. A too early one is moved by its tick, which is cheaper.
+        schedule_removal(tx, id, &mut record);
+    } else if record.expires_ms < record.alarm_ms.unwrap_or(keys::id_time_ms(id)) {
+        // The alarm is moved here only if it is too late. An early alarm is moved by its tick, which is cheaper.
         let expires_ms = record.expires_ms;
         set_alarm(tx, id, &mut record, expires_ms);
     }
     record.state = state;
     tx.rows.write(Table::Reservation, id.to_vec(), &record);
-    Ok(Outcome::Settled(record.shown(now_ms, tx.clock())))
+    Ok(Outcome::Settled(record.stored_status(now_ms, tx.clock())))
 }
 
-/// What a request has really cost in a limit, by the cost of its commit.
-fn real_cost(hold: &Hold, cost: Option<&Cost>) -> u64 {
+/// Returns the actual cost of a claim, given the cost in the commit.
+fn actual_cost(claim: &LimitClaim, cost: Option<&Cost>) -> u64 {
     match cost {
-        // The request is over.
-        _ if hold.limit.algorithm == Algorithm::Concurrency => 0,
-        None => hold.reserved,
+        // The request has finished, so it no longer counts as concurrent.
+        _ if claim.limit.algorithm == Algorithm::Concurrency => 0,
+        None => claim.reserved,
         Some(cost) if cost.by_name.is_empty() => cost.requests,
         Some(cost) => {
-            let named = hold.limit.name.as_ref().and_then(|name| cost.by_name.get(name));
-            named.copied().unwrap_or(hold.reserved)
+            let named = claim.limit.name.as_ref().and_then(|name| cost.by_name.get(name));
+            named.copied().unwrap_or(claim.reserved)
         }
     }
 }
 
 impl Settlement {
-    /// Whether a reservation in this state was settled in the same way before.
-    fn is_done(&self, state: &ReservationState) -> bool {
+    /// Returns true if `state` shows that the same settlement was already applied.
+    fn is_applied(&self, state: &ReservationState) -> bool {
         match (self, state) {
             (Self::Commit { cost }, ReservationState::Committed { cost: before }) => cost == before,
             (Self::Release, ReservationState::Released) => true,
@@ -316,114 +328,120 @@ impl Settlement {
 }
 
 impl ReservationRecord {
-    /// The reservation as clients see it at the steady time `now_ms`. It is not held if a reset has taken it out of a count.
-    fn standing(&self, view: &dyn View, now_ms: u64, clock: &Clock) -> io::Result<Reservation> {
-        let shown = self.shown(now_ms, clock);
-        if let (ReservationState::Held, Some(mut open)) = (&shown.state, self.open.clone()) {
-            open.correct(clock);
+    /// Returns the reservation's status at the steady time `now_ms`. It is reported as expired if a reset has removed
+    /// it from a counter.
+    fn status(&self, view: &dyn View, now_ms: u64, clock: &Clock) -> io::Result<Reservation> {
+        let stored = self.stored_status(now_ms, clock);
+        if let (ReservationState::Active, Some(mut open)) = (&stored.state, self.open.clone()) {
+            open.correct_times(clock);
             for part in &open.parts {
-                if limiter::is_forgotten(view, clock, part, clock.date_ms(now_ms))? {
-                    return Ok(Reservation { state: ReservationState::Expired, ..shown });
+                if limiter::is_dropped(view, clock, part, clock.date_ms(now_ms))? {
+                    return Ok(Reservation { state: ReservationState::Expired, ..stored });
                 }
             }
         }
-        Ok(shown)
+        Ok(stored)
     }
 
-    /// The same by its record alone.
-    fn shown(&self, now_ms: u64, clock: &Clock) -> Reservation {
+    /// Returns the reservation's status at the steady time `now_ms` from its record alone, without checking the
+    /// counters.
+    fn stored_status(&self, now_ms: u64, clock: &Clock) -> Reservation {
         let state = match &self.state {
             // A tick may be late.
-            ReservationState::Held if self.expires_ms <= now_ms => ReservationState::Expired,
+            ReservationState::Active if self.expires_ms <= now_ms => ReservationState::Expired,
             state => state.clone(),
         };
         Reservation { state, expires_ms: clock.date_ms(self.expires_ms) }
     }
 
-    /// Whether the date has skipped its end. Others may then have taken its place in a limit of concurrent requests.
+    /// Returns true if the date has jumped past the reservation's expiry. Other requests may then have taken its
+    /// capacity in a concurrency limit.
     fn has_lapsed(&self, tx: &Transaction) -> bool {
-        let ends_ms = |open: &Open| self.expires_ms.saturating_add_signed(open.offset_ms);
+        let ends_ms = |open: &Unsettled| self.expires_ms.saturating_add_signed(open.offset_ms);
         self.open.as_ref().is_some_and(|open| ends_ms(open) <= tx.now_ms())
     }
 
-    /// The number of identifiers that a tick may have to change for it, at least 1.
-    fn identifiers(&self) -> usize {
+    /// Returns the number of identifiers that a tick may have to update for this reservation, at least 1.
+    fn identifier_count(&self) -> usize {
         self.open.as_ref().map_or(1, |open| open.parts.len().max(1))
     }
 }
 
-impl Open {
-    /// Whether every name in `cost` is a limit of the reservation, as far as that is known.
-    fn has_limits_of(&self, cost: &Cost) -> bool {
+impl Unsettled {
+    /// Returns true if every name in `cost` is a limit of the reservation. Always true if a policy supplied limits.
+    fn accepts_names(&self, cost: &Cost) -> bool {
         let has = |name: &String| {
-            let mut holds = self.parts.iter().flat_map(|part| &part.holds);
-            holds.any(|hold| hold.limit.name.as_ref() == Some(name))
+            let mut claims = self.parts.iter().flat_map(|part| &part.claims);
+            claims.any(|claim| claim.limit.name.as_ref() == Some(name))
         };
         self.parts.iter().any(|part| part.policy.is_some()) || cost.by_name.keys().all(has)
     }
 
-    /// Lets the holds follow their counters, if the clock was set back.
-    fn correct(&mut self, clock: &Clock) {
+    /// Shifts the claims back like their counters, if the clock was set back.
+    fn correct_times(&mut self, clock: &Clock) {
         if let Some(correction) = clock.correction(self.offset_ms) {
-            let holds = self.parts.iter_mut().flat_map(|part| &mut part.holds);
-            let marks = holds.filter_map(|hold| hold.mark.as_mut());
+            let claims = self.parts.iter_mut().flat_map(|part| &mut part.claims);
+            let marks = claims.filter_map(|claim| claim.mark.as_mut());
             marks.for_each(|mark| correction.apply(&mut mark.until_ms));
         }
         self.offset_ms = clock.offset_ms;
     }
 
-    /// Sets what is counted to the real cost.
-    fn end(
+    /// Settles all claims at the actual cost that `cost` returns. Returns the first rejection, if any.
+    fn settle(
         &mut self,
         tx: &mut Transaction,
-        cost: impl Fn(&Hold) -> u64,
-    ) -> io::Result<Option<Refusal>> {
-        self.correct(tx.clock());
+        cost: impl Fn(&LimitClaim) -> u64,
+    ) -> io::Result<Option<Rejection>> {
+        self.correct_times(tx.clock());
         for part in &mut self.parts {
-            if let Some(refusal) = limiter::end_reservation(tx, part, &cost)? {
-                return Ok(Some(refusal));
+            if let Some(rejection) = limiter::settle_claims(tx, part, &cost)? {
+                return Ok(Some(rejection));
             }
         }
         Ok(None)
     }
 
-    fn extend(&mut self, tx: &mut Transaction, until_ms: u64) -> io::Result<Option<Refusal>> {
-        self.correct(tx.clock());
-        for Part { object, identifier, holds, .. } in &mut self.parts {
-            if let Some(refusal) = limiter::extend(tx, object, identifier, holds, until_ms)? {
-                return Ok(Some(refusal));
+    fn extend(&mut self, tx: &mut Transaction, until_ms: u64) -> io::Result<Option<Rejection>> {
+        self.correct_times(tx.clock());
+        for ReservedCounts { object, identifier, claims, .. } in &mut self.parts {
+            if let Some(rejection) =
+                limiter::extend_claims(tx, object, identifier, claims, until_ms)?
+            {
+                return Ok(Some(rejection));
             }
         }
         Ok(None)
     }
 }
 
-/// Gives back what an expired reservation has counted, unless it asked to be charged.
+/// Expires a reservation: refunds what it has counted, unless it is charged on expiry.
 fn expire(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) -> io::Result<()> {
     match &mut record.open {
-        // Nothing is charged, so no quota can refuse it.
-        Some(open) if open.on_expiry == OnExpiry::Release => drop(open.end(tx, |_| 0)?),
+        // Nothing is charged, so no quota can reject the release.
+        Some(open) if open.on_expiry == OnExpiry::Release => drop(open.settle(tx, |_| 0)?),
         Some(open) => {
             for part in &mut open.parts {
-                limiter::meter::charge(tx, part)?;
+                limiter::meter::charge_expired(tx, part)?;
             }
         }
         None => {}
     }
     record.state = ReservationState::Expired;
-    keep(tx, id, record);
+    schedule_removal(tx, id, record);
     Ok(())
 }
 
 /// How long after the time in its id a reservation without an alarm row is removed, in ms.
 const REMOVED_AFTER_MS: u64 = RESERVATION_KEPT_MS + RESERVATION_LATE_MS;
 
-/// Keeps a reservation that has just ended, for repeated commits. The caller writes its row.
-fn keep(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) {
-    let (now_ms, expires_ms) = (tx.steady_ms(), keys::time_of(id));
+/// Schedules the removal of a reservation that has just ended; it is kept until then for retried commits. The caller
+/// writes its row.
+fn schedule_removal(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) {
+    let (now_ms, expires_ms) = (tx.steady_ms(), keys::id_time_ms(id));
     let removed_ms = now_ms.saturating_add(RESERVATION_KEPT_MS);
-    // Nearly all are removed in the order of their ids, a little later. To write an alarm row, and to delete it, would
-    // cost as much as the reservation itself.
+    // Nearly all reservations are removed slightly later, in id order. Writing and deleting an alarm row would cost as
+    // much as the reservation itself.
     let is_near = expires_ms <= removed_ms && now_ms <= expires_ms + RESERVATION_LATE_MS;
     if record.alarm_ms.is_some() || !is_near {
         set_alarm(tx, id, record, removed_ms);
@@ -437,10 +455,10 @@ fn set_alarm(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord
     tx.rows.put(Table::Alarm, keys::alarm(Alarm::Reservation, at_ms, id), Vec::new());
 }
 
-/// Reads a reservation of this namespace and, if the client has named one, of this limiter.
+/// Reads a reservation, if it belongs to `namespace` and, if given, to the limiter `object`.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
+/// If the view cannot be read or is corrupt.
 pub fn find(
     view: &dyn View,
     namespace: NamespaceId,
@@ -453,11 +471,12 @@ pub fn find(
     }))
 }
 
-/// The same reservation as clients see it at the steady time `now_ms`. `view` may change during the call.
+/// Reads a reservation like [`find`], and returns its status at the steady time `now_ms`. `view` may change during the
+/// call.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
-pub fn show(
+/// If the view cannot be read or is corrupt.
+pub fn read_status(
     view: &dyn View,
     namespace: NamespaceId,
     object: Option<ObjectId>,
@@ -467,27 +486,28 @@ pub fn show(
 ) -> io::Result<Option<Reservation>> {
     let show = || {
         let record = find(view, namespace, object, id)?;
-        record.map(|record| record.standing(view, now_ms, clock)).transpose()
+        record.map(|record| record.status(view, now_ms, clock)).transpose()
     };
     match show()? {
-        // A settlement between the reads of its record and of its counters looks like a reset.
+        // A settlement between the reads of the record and of the counters would be mistaken for a reset, so read
+        // again.
         Some(Reservation { state: ReservationState::Expired, .. }) => show(),
-        shown => Ok(shown),
+        status => Ok(status),
     }
 }
 
-/// Reads the totals.
+/// Reads the totals of all reservations.
 ///
 /// # Errors
-/// If the view cannot be read or is damaged.
+/// If the view cannot be read or is corrupt.
 pub fn totals(view: &dyn View) -> io::Result<ReservationsRecord> {
     Ok(read(view, Table::Register, keys::RESERVATIONS)?.unwrap_or_default())
 }
 
-/// The totals in memory, as a copy of their rows.
+/// The reservation totals: an in-memory copy of their rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reservations {
-    all: ReservationsRecord,
+    totals: ReservationsRecord,
     /// The number of open reservations by client. Clients without any are not listed.
     open: BTreeMap<[u8; 16], u64>,
     /// Whether the totals have changed since their row was written. Always false between two batches.
@@ -498,40 +518,40 @@ pub(crate) struct Reservations {
 
 impl Reservations {
     pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
-        let (from, to) = keys::reservations_of_clients();
+        let (from, to) = keys::open_counts();
         let rows = view.scan(Table::Register, &from, &to, usize::MAX)?;
         let open = rows.iter().map(|(key, own)| {
             let client =
-                keys::split_reservations_of(key).ok_or_else(|| damaged("invalid client key"))?;
+                keys::split_open_count(key).ok_or_else(|| corrupt("invalid client key"))?;
             Ok((client, OPEN_RESERVATIONS.decode_stored(own)?))
         });
         let open = open.collect::<io::Result<_>>()?;
-        Ok(Self { all: totals(view)?, open, ..Self::default() })
+        Ok(Self { totals: totals(view)?, open, ..Self::default() })
     }
 
-    fn has_room(&self, client: &[u8; 16]) -> bool {
+    fn has_capacity(&self, client: &[u8; 16]) -> bool {
         let own = self.open.get(client).copied().unwrap_or_default();
-        let others = self.all.open.saturating_sub(own);
-        self.all.reservations < RESERVATIONS_STORED_MAX
+        let others = self.totals.open.saturating_sub(own);
+        self.totals.reservations < RESERVATIONS_STORED_MAX
             && own < bounds::share(RESERVATIONS_MAX, others)
     }
 
     /// Returns the number of the next reservation.
     pub(crate) fn next_number(&mut self) -> u64 {
-        self.all.made += 1;
+        self.totals.created += 1;
         self.has_changed = true;
-        self.all.made
+        self.totals.created
     }
 
     /// Adds to the number of stored reservations.
     fn add_stored(&mut self, stored: i64) {
-        self.all.reservations = self.all.reservations.saturating_add_signed(stored);
+        self.totals.reservations = self.totals.reservations.saturating_add_signed(stored);
         self.has_changed = true;
     }
 
     /// Adds to the number of a client's open reservations.
     fn add_open(&mut self, client: &[u8; 16], open: i64) {
-        self.all.open = self.all.open.saturating_add_signed(open);
+        self.totals.open = self.totals.open.saturating_add_signed(open);
         let own = self.open.entry(*client).or_default();
         *own = own.saturating_add_signed(open);
         if *own == 0 {
@@ -544,10 +564,10 @@ impl Reservations {
     /// Writes the rows that have changed.
     pub(crate) fn finish(&mut self, rows: &mut Overlay) {
         if std::mem::take(&mut self.has_changed) {
-            rows.write(Table::Register, keys::RESERVATIONS.to_vec(), &self.all);
+            rows.write(Table::Register, keys::RESERVATIONS.to_vec(), &self.totals);
         }
         for client in std::mem::take(&mut self.changed) {
-            let key = keys::reservations_of(&client);
+            let key = keys::open_count(&client);
             match self.open.get(&client) {
                 Some(own) => rows.put(Table::Register, key, OPEN_RESERVATIONS.encode(own)),
                 None => rows.delete(Table::Register, key),
@@ -556,26 +576,26 @@ impl Reservations {
     }
 }
 
-/// Lets reservations expire, and removes those that have long ended, until it has handled `max` identifiers. Returns how
-/// many have expired, and whether more may be due.
+/// Expires due reservations and removes old ones, handling at most about `max` identifiers. Returns the number of
+/// expired reservations, and whether more may be due.
 pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> {
-    let (now_ms, mut all) = (tx.steady_ms(), tx.reservations.all);
+    let (now_ms, mut all) = (tx.steady_ms(), tx.reservations.totals);
     if all.reservations == 0 {
         return Ok((0, false));
     }
     let (mut left, mut expired) = (max, 0);
-    let to = keys::first_id(now_ms.saturating_add(1));
-    all.from_id = in_order(tx, &mut left, (all.from_id, to), |tx, id, record| {
-        if record.alarm_ms.is_some() || record.state != ReservationState::Held {
+    let to = keys::first_id_at(now_ms.saturating_add(1));
+    all.from_id = visit_in_order(tx, &mut left, (all.from_id, to), |tx, id, record| {
+        if record.alarm_ms.is_some() || record.state != ReservationState::Active {
             return Ok(1);
         }
-        let identifiers = record.identifiers();
+        let identifiers = record.identifier_count();
         expired += u64::from(expire_if_due(tx, id, record)?);
         Ok(identifiers)
     })?;
-    let to = keys::first_id(now_ms.saturating_add(1).saturating_sub(REMOVED_AFTER_MS));
+    let to = keys::first_id_at(now_ms.saturating_add(1).saturating_sub(REMOVED_AFTER_MS));
     all.removed_id =
-        in_order(tx, &mut left, (all.removed_id, to.min(all.from_id)), |tx, id, record| {
+        visit_in_order(tx, &mut left, (all.removed_id, to.min(all.from_id)), |tx, id, record| {
             if record.alarm_ms.is_none() {
                 remove(tx, id, &record);
             }
@@ -587,13 +607,13 @@ pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
             break;
         }
         let (alarm_ms, id) =
-            keys::split_alarm(&alarm).ok_or_else(|| damaged("invalid alarm key"))?;
+            keys::split_alarm(&alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
         let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, id)?;
-        let record = record.ok_or_else(|| damaged("an alarm refers to a missing reservation"))?;
+        let record = record.ok_or_else(|| corrupt("an alarm refers to a missing reservation"))?;
         all.from_ms = alarm_ms;
-        let id = id_of(id)?;
-        if record.state == ReservationState::Held {
-            left = left.saturating_sub(record.identifiers());
+        let id = parse_id(id)?;
+        if record.state == ReservationState::Active {
+            left = left.saturating_sub(record.identifier_count());
             expired += u64::from(expire_if_due(tx, &id, record)?);
         } else {
             left -= 1;
@@ -605,46 +625,46 @@ pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
         all.from_ms = now_ms.saturating_add(1);
     }
     let totals = &mut tx.reservations;
-    (totals.all.from_id, totals.all.removed_id) = (all.from_id, all.removed_id);
-    (totals.all.from_ms, totals.has_changed) = (all.from_ms, true);
+    (totals.totals.from_id, totals.totals.removed_id) = (all.from_id, all.removed_id);
+    (totals.totals.from_ms, totals.has_changed) = (all.from_ms, true);
     Ok((expired, left == 0))
 }
 
-/// Rows of reservations that a tick reads at once. Some are long.
+/// Maximum number of reservation rows that a tick reads at once, because rows can be large.
 const ROWS_AT_ONCE: usize = 256;
 
-/// Calls `each` with the reservations between two ids. `each` returns the number of identifiers that it has handled. Ends
-/// when none are `left`. Returns the id from which to go on.
-fn in_order(
+/// Calls `visit` for the reservations between two ids, in order, until `budget` is used up. `visit` returns the number
+/// of identifiers that it has handled, which is deducted from `budget`. Returns the id at which to resume.
+fn visit_in_order(
     tx: &mut Transaction,
-    left: &mut usize,
+    budget: &mut usize,
     (mut from, to): ([u8; 16], [u8; 16]),
-    mut each: impl FnMut(&mut Transaction, &[u8; 16], ReservationRecord) -> io::Result<usize>,
+    mut visit: impl FnMut(&mut Transaction, &[u8; 16], ReservationRecord) -> io::Result<usize>,
 ) -> io::Result<[u8; 16]> {
-    while *left > 0 && from < to {
-        let most = ROWS_AT_ONCE.min(*left);
-        let rows = tx.rows.scan(Table::Reservation, &from, &to, most)?;
-        let are_all = rows.len() < most;
+    while *budget > 0 && from < to {
+        let limit = ROWS_AT_ONCE.min(*budget);
+        let rows = tx.rows.scan(Table::Reservation, &from, &to, limit)?;
+        let is_last_page = rows.len() < limit;
         for (id, value) in rows {
-            if *left == 0 {
+            if *budget == 0 {
                 return Ok(from);
             }
-            let id = id_of(&id)?;
-            *left = left.saturating_sub(each(tx, &id, codec::decode_stored(&value)?)?);
+            let id = parse_id(&id)?;
+            *budget = budget.saturating_sub(visit(tx, &id, codec::decode_stored(&value)?)?);
             from = (u128::from_be_bytes(id) + 1).to_be_bytes();
         }
-        if are_all {
+        if is_last_page {
             return Ok(to);
         }
     }
     Ok(from)
 }
 
-fn id_of(key: &[u8]) -> io::Result<[u8; 16]> {
-    key.try_into().map_err(|_| damaged("invalid reservation id"))
+fn parse_id(key: &[u8]) -> io::Result<[u8; 16]> {
+    key.try_into().map_err(|_| corrupt("invalid reservation id"))
 }
 
-/// Lets a reservation expire if its time has come, and else sets its alarm for then. Returns whether it has expired.
+/// Expires a reservation if it is due, and otherwise sets an alarm for its expiry. Returns true if it has expired.
 fn expire_if_due(
     tx: &mut Transaction,
     id: &[u8; 16],
@@ -672,18 +692,18 @@ fn remove(tx: &mut Transaction, id: &[u8; 16], record: &ReservationRecord) {
     tx.rows.delete(Table::Reservation, id.to_vec());
 }
 
-/// When a tick has to look at the reservations in the order of their ids next, in ms of steady time, if that is at
-/// `until_ms` or earlier.
-pub(crate) fn next_in_order(
+/// Returns when a tick must next visit the reservations in id order, in ms of steady time, or `None` if that is after
+/// `until_ms`.
+pub(crate) fn next_visit_ms(
     view: &dyn View,
-    all: &ReservationsRecord,
+    totals: &ReservationsRecord,
     until_ms: u64,
 ) -> io::Result<Option<u64>> {
     let next = |from: &[u8; 16], after_ms: u64| -> io::Result<Option<u64>> {
-        let to = keys::first_id(until_ms.saturating_sub(after_ms).saturating_add(1));
+        let to = keys::first_id_at(until_ms.saturating_sub(after_ms).saturating_add(1));
         let next = view.scan(Table::Reservation, from, &to, 1)?;
-        Ok(next.first().map(|(id, _)| keys::time_of(id).saturating_add(after_ms)))
+        Ok(next.first().map(|(id, _)| keys::id_time_ms(id).saturating_add(after_ms)))
     };
-    let times = [next(&all.from_id, 0)?, next(&all.removed_id, REMOVED_AFTER_MS)?];
+    let times = [next(&totals.from_id, 0)?, next(&totals.removed_id, REMOVED_AFTER_MS)?];
     Ok(times.into_iter().flatten().min())
 }

@@ -1,7 +1,8 @@
 //! Removes exceptions in steps, so that no command works on more than [`SWEEP_ROWS_MAX`] of them.
 //!
-//! - Each new exception looks at a few others, in a circle, and removes those that are over.
-//! - Ticks remove the exceptions of deleted policies. Until then, nothing reads them, and the type gets no new policy.
+//! - Each new exception triggers a round-robin scan of a few others, which removes the expired ones.
+//! - Ticks remove the exceptions of deleted policies. Until then, they are ignored, and the type cannot get a new
+//!   policy.
 //!
 //! Neither happens while all exceptions fit into one step.
 
@@ -16,13 +17,13 @@ use super::policy::{Exceptions, PolicyRecord};
 use crate::format::SWEEP_ROWS_MAX;
 use crate::limits::policy;
 use crate::object::NamespaceId;
-use crate::table::{Table, View, damaged, read};
+use crate::table::{Table, View, corrupt, read};
 use crate::{Transaction, keys};
 
-/// What is left to remove.
+/// The progress of the incremental removal of exceptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SweepRecord {
-    /// The key from which [`ended`] goes on; `None` for the first exception.
+    /// The key at which [`remove_expired`] resumes; `None` for the first exception.
     next: Option<Vec<u8>>,
     /// The namespaces and types of the deleted policies whose exceptions are still stored.
     pub(crate) deleted: BTreeSet<(NamespaceId, String)>,
@@ -38,15 +39,19 @@ impl SweepRecord {
     }
 }
 
-/// Looks at the exceptions of the next `count` identifiers, and removes those that are over.
-pub(crate) fn ended(tx: &mut Transaction, count: usize) -> io::Result<()> {
+/// Scans the exceptions of the next `count` identifiers, and removes those that have expired.
+pub(crate) fn remove_expired(tx: &mut Transaction, count: usize) -> io::Result<()> {
     let mut sweep = SweepRecord::load(&tx.rows)?;
     let (first, to) = keys::all_exceptions();
     let mut rows = tx.rows.scan(Table::Register, &sweep.next.unwrap_or(first), &to, count + 1)?;
     sweep.next = rows.get(count).map(|(key, _)| key.clone());
     rows.truncate(count);
     for (key, value) in rows {
-        if codec::decode_stored::<Exceptions>(&value)?.at(tx.confirmed_ms()).layers.is_empty() {
+        if codec::decode_stored::<Exceptions>(&value)?
+            .without_expired(tx.confirmed_ms())
+            .layers
+            .is_empty()
+        {
             remove(tx, key)?;
         }
     }
@@ -68,14 +73,14 @@ pub(crate) fn tick(tx: &mut Transaction) -> io::Result<bool> {
     Ok(!sweep.deleted.is_empty())
 }
 
-/// Removes the row of an identifier's exceptions, and counts it no more.
+/// Removes the row of an identifier's exceptions, and decrements the totals.
 fn remove(tx: &mut Transaction, key: Vec<u8>) -> io::Result<()> {
-    let owner = keys::policy_of_exception(&key).ok_or_else(|| damaged("invalid exception key"))?;
+    let owner = keys::policy_of_exception(&key).ok_or_else(|| corrupt("invalid exception key"))?;
     if let Some(mut policy) = read::<PolicyRecord>(&tx.rows, Table::Register, &owner)? {
         policy.exceptions -= 1;
         tx.rows.write(Table::Register, owner, &policy);
     }
-    let mut all = policy::all(&tx.rows)?;
+    let mut all = policy::totals(&tx.rows)?;
     all.exceptions -= 1;
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
     tx.rows.delete(Table::Register, key);
@@ -104,12 +109,13 @@ mod tests {
     }
 
     impl Replica {
-        /// With the policy `t`, and as many exceptions as fit into one step. They are over at `until_ms`.
+        /// Creates a replica with the policy `t`, and as many exceptions as fit into one step. They expire at
+        /// `until_ms`.
         fn full(until_ms: Option<u64>) -> Self {
             let mut replica = Self { rows: Memory::default(), now_ms: 1, sequence: 0 };
             replica.system(Command::OpenSession { node: 1 });
             replica.policy(true);
-            assert_eq!(replica.except(0..10_000, until_ms), 10_000);
+            assert_eq!(replica.add_exceptions(0..10_000, until_ms), 10_000);
             replica
         }
 
@@ -119,7 +125,7 @@ mod tests {
                 Batch { at_ms: self.now_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
             let mut machine = Machine::load(&self.rows).unwrap();
             let (mut outcomes, effects) = machine.apply(&self.rows, &batch).unwrap();
-            self.rows.make(&effects);
+            self.rows.apply(&effects);
             let Some(GroupOutcome::Done(outcomes)) = outcomes.pop() else { panic!("not applied") };
             outcomes
         }
@@ -132,7 +138,7 @@ mod tests {
             self.sequence += 1;
             let (sequence, commands) = (self.sequence, operations.map(Command::One).collect());
             let commands = Arc::new(commands);
-            self.apply(Group { session: 1, sequence, answered_below: sequence, commands })
+            self.apply(Group { session: 1, sequence, acked_below: sequence, commands })
         }
 
         fn policy(&mut self, is_stored: bool) -> Outcome {
@@ -141,8 +147,8 @@ mod tests {
             self.execute([Operation::SetPolicy(set)].into_iter()).remove(0)
         }
 
-        /// Returns how many were stored.
-        fn except(&mut self, identifiers: Range<u32>, until_ms: Option<u64>) -> usize {
+        /// Stores an exception for each identifier, and returns how many were accepted.
+        fn add_exceptions(&mut self, identifiers: Range<u32>, until_ms: Option<u64>) -> usize {
             let outcomes = self.execute(identifiers.map(|identifier| {
                 Operation::SetException(SetException {
                     namespace: NAMESPACE,
@@ -153,15 +159,15 @@ mod tests {
                     revision: None,
                 })
             }));
-            outcomes.iter().filter(|outcome| !matches!(outcome, Outcome::Refused(_))).count()
+            outcomes.iter().filter(|outcome| !matches!(outcome, Outcome::Rejected(_))).count()
         }
 
-        /// The number of rows, of those in the totals, and of those in the policy.
+        /// Returns the number of exceptions by three sources: the rows, the totals, and the policy.
         fn counts(&self) -> [u64; 3] {
             let rows = self.rows.table(Table::Register);
             let rows = rows.filter(|(key, _)| key.starts_with(b"except")).count() as u64;
             let policy = policy::find(&self.rows, NAMESPACE, "t").unwrap();
-            let total = policy::all(&self.rows).unwrap().exceptions;
+            let total = policy::totals(&self.rows).unwrap().exceptions;
             [rows, total, policy.map_or(0, |policy| policy.exceptions)]
         }
     }
@@ -169,37 +175,37 @@ mod tests {
     #[test]
     fn the_number_of_exceptions_is_bounded() {
         let mut replica = Replica::full(None);
-        assert_eq!(replica.except(10_000..10_002, None), 2);
+        assert_eq!(replica.add_exceptions(10_000..10_002, None), 2);
         assert_eq!(replica.counts(), [10_002; 3]);
 
-        let all = policy::all(&replica.rows).unwrap();
+        let all = policy::totals(&replica.rows).unwrap();
         let nearly_full = PoliciesRecord { exceptions: EXCEPTIONS_MAX - 1, ..all };
         replica.rows.put(Table::Register, keys::POLICIES.to_vec(), codec::encode(&nearly_full));
-        assert_eq!(replica.except(10_002..10_004, None), 1);
+        assert_eq!(replica.add_exceptions(10_002..10_004, None), 1);
     }
 
     #[test]
     fn new_exceptions_remove_those_that_are_over() {
         let mut replica = Replica::full(Some(100));
-        replica.except(10_000..10_200, None);
+        replica.add_exceptions(10_000..10_200, None);
         assert_eq!(replica.counts(), [10_200; 3]);
         replica.now_ms = 100;
-        replica.except(10_200..10_400, None);
+        replica.add_exceptions(10_200..10_400, None);
         let [rows, ..] = replica.counts();
         assert!((9_900..=10_000).contains(&rows), "{rows}");
         assert_eq!(replica.counts(), [rows; 3]);
-        let page = policy::exceptions(&replica.rows, NAMESPACE, "t", ("", 10_000), 100);
+        let page = policy::list_exceptions(&replica.rows, NAMESPACE, "t", ("", 10_000), 100);
         assert_eq!(page.unwrap().unwrap().exceptions.len(), 400);
     }
 
     #[test]
     fn ticks_remove_the_exceptions_of_a_deleted_policy_before_it_can_come_back() {
         let mut replica = Replica::full(None);
-        replica.except(10_000..10_005, None);
+        replica.add_exceptions(10_000..10_005, None);
         replica.policy(false);
         for left in [10_005, 5] {
             assert_eq!(replica.counts(), [left, left, 0]);
-            assert_eq!(replica.policy(true), Outcome::Refused(Refusal::ExceptionsLeft));
+            assert_eq!(replica.policy(true), Outcome::Rejected(Rejection::ExceptionsLeft));
             assert_eq!(next_alarm(&replica.rows, 1).unwrap(), Some(1));
             replica.system(Command::Tick);
         }

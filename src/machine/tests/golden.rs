@@ -1,7 +1,7 @@
 //! Golden tests of the machine: the scripts in `tests/scripts/`, one scenario per file.
 //!
-//! After an intended change, `UPDATE_GOLDENFILES=1 scripts/test.sh -p tallykeep-machine golden` writes the new answers
-//! into the scripts. Read the difference before you commit it.
+//! After an intended change, `UPDATE_GOLDENFILES=1 scripts/test.sh -p tallykeep-machine golden` writes the new output
+//! into the scripts. Review the diff before you commit it.
 //!
 //! | command | |
 //! |---|---|
@@ -22,7 +22,7 @@
 //! | `expire NAME shard=N alarm=ms until=N [generation=n]` | removes archived entries |
 //! | `erased N [rewinds=n]`, `rewind N` | moves the archive's cursor over the ledger's redactions |
 //! | `redact NAME INDEX[/ID]…` | removes the texts of entries; the default id is the right one |
-//! | `erase` | asks for the erasure that removes all redacted texts |
+//! | `erase` | requests the erasure that removes all redacted texts |
 //! | `head NAME`, `heads MS` | the ledger gets the head of this log, or of all that have changed until then |
 //! | `hold NAME [from=ms to=ms]` | without times, the hold ends |
 //! | `commit N [cost=COST]`, `release N`, `extend N for=ms` | N is 1 for the script's first reservation |
@@ -73,14 +73,15 @@ use super::memory::Memory;
 use crate::audit::EntryRecord;
 use crate::audit::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
 use crate::audit::ledger;
-use crate::cluster::idempotency::{KeyRecord, KeysRecord, Room};
+use crate::cluster::idempotency::{KeyRecord, KeyUsage, KeysRecord};
 use crate::cluster::session::SessionRecord;
-use crate::cluster::token::{Claim, Join, TokenRecord, TokensRecord};
+use crate::cluster::token::{JoinScope, TokenClaim, TokenRecord, TokensRecord};
 use crate::limits::limiter::{
-    Cell, Concurrency, Counter, Counters, Hold, Meters, SlidingWindow, Tally, TokenBucket, Window,
+    Cell, Concurrency, Counter, Counters, LimitClaim, LimitCounter, Meters, SlidingWindow,
+    TokenBucket, Window,
 };
 use crate::limits::policy::{Exception, ExceptionRecord, Exceptions, PoliciesRecord, PolicyRecord};
-use crate::limits::reservation::{Part, ReservationRecord, ReservationsRecord};
+use crate::limits::reservation::{ReservationRecord, ReservationsRecord, ReservedCounts};
 use crate::*;
 
 #[test]
@@ -264,7 +265,7 @@ impl Runner {
         }
         if name == "redact" {
             let object = self.object(subject);
-            let shard = match audit::find(&self.rows, &object)?.map(|record| record.state) {
+            let shard = match audit::find_object(&self.rows, &object)?.map(|record| record.state) {
                 Some(ObjectState::Shard(shard)) => shard.number,
                 _ => u64::MAX,
             };
@@ -273,7 +274,9 @@ impl Runner {
                 let (index, id) = argument.split_once('/').unwrap_or((argument, ""));
                 let index = index.parse()?;
                 let id = match self.rows.get(Table::Entry, &keys::entry(shard, index))? {
-                    Some(row) if id.is_empty() => id_in(EntryRecord::decode(&row)?.body).to_vec(),
+                    Some(row) if id.is_empty() => {
+                        entry_id(EntryRecord::decode(&row)?.body).to_vec()
+                    }
                     _ => id.into(),
                 };
                 entries.push(tallykeep_tlog::RedactedEntry { index, id: String::from_utf8(id)? });
@@ -293,7 +296,7 @@ impl Runner {
             let by = u8::try_from(number(args, "by")?.ok_or("by which machine?")?)?;
             let (node, known_max) = (number(args, "node")?, number(args, "known")?.unwrap_or(0));
             let claim =
-                Claim { token: token_id(subject.parse()?), sha256: [by; 32], node, known_max };
+                TokenClaim { token: token_id(subject.parse()?), sha256: [by; 32], node, known_max };
             return Ok(vec![Command::One(Operation::ClaimToken(claim))]);
         }
         if name == "revoke" {
@@ -418,22 +421,22 @@ impl Runner {
     fn append(&mut self, name: &str, options: &BTreeMap<&str, &str>) -> Result<Operation> {
         let terms = FIELDS.map(|field| {
             let value = options.get(field)?;
-            self.values.insert(audit::term(value), (*value).to_owned());
-            Some(audit::term(value))
+            self.values.insert(audit::term_hash(value), (*value).to_owned());
+            Some(audit::term_hash(value))
         });
         let key = *self.namespace.key();
         let shard = if name == "today" {
-            let (today, _) = shard_of(&self.namespace, self.at_ms);
+            let (today, _) = daily_shard(&self.namespace, self.at_ms);
             self.names.insert(today.id.0, today.name.unwrap_or_default());
             ShardRef::Day { key }
         } else {
             let mut object = self.object(name);
-            // Only the id is known, if the script says so.
+            // With `nameless=true`, the command contains only the object's id.
             object.name.take_if(|_| options.contains_key("nameless"));
             ShardRef::Object { object, key }
         };
         let members = Bytes::copy_from_slice(options.get("body").unwrap_or(&"").as_bytes());
-        Ok(Operation::Log(NewEntry { shard, terms, members }))
+        Ok(Operation::Log(NewEntry { shard, terms, fields: members }))
     }
 
     /// Sets the policy of one type, or of `repeat` numbered types.
@@ -466,7 +469,7 @@ impl Runner {
             next = args.next_pos();
         }
         let is_charged = args.take_key("charged").is_some();
-        Ok(vec![Command::One(Operation::Hit(Hits { checks, is_charged }))])
+        Ok(vec![Command::One(Operation::Hit(GatewayChecks { checks, is_charged }))])
     }
 
     fn domain(&self, name: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
@@ -500,13 +503,13 @@ impl Runner {
         let namespace =
             args.take_key("space").map_or(self.namespace.id(), |name| Namespace::new(name).id());
         let objects_max = number(args, "objects")?;
-        let stated = Stated {
+        let stated = ExplicitSettings {
             retention_ms: number(args, "retention")?,
             retention_locked: args.take_key("locked").map(str::parse).transpose()?,
             archive: args.take_key("archive").map(str::to_owned),
             key_retention_ms: number(args, "keep")?,
             answers_max: number(args, "answers")?,
-            quotas: [(namespace, StatedQuota { object_bytes_max: None, objects_max })].into(),
+            quotas: [(namespace, ExplicitQuota { object_bytes_max: None, objects_max })].into(),
         };
         let default = Quota { object_bytes_max: Some(1000), ..Quota::default() };
         Ok(vec![Command::Seed(Box::new(Seed {
@@ -559,12 +562,12 @@ impl Runner {
         while let Some(entry) = args.next_pos() {
             let (at_ms, id) = entry.split_once('/').ok_or("of which id?")?;
             let id = id.replacen('/', "\",\"text\":\"", 1);
-            self.values.insert(audit::term("imported"), "imported".to_owned());
+            self.values.insert(audit::term_hash("imported"), "imported".to_owned());
             entries.push(ImportedEntry {
                 object: object.clone(),
                 day: u32::try_from(day)?,
                 at_ms: at_ms.parse()?,
-                terms: [Some(audit::term("imported")), None, None, None, None],
+                terms: [Some(audit::term_hash("imported")), None, None, None, None],
                 body: format!(r#"{{"id":"{id}"{padding}}}"#).into(),
             });
         }
@@ -592,7 +595,8 @@ impl Runner {
         let sequence = number(args, "q")?.unwrap_or(*last + 1);
         *last = sequence.max(*last);
         let answered_below = number(args, "below")?.unwrap_or(0);
-        let group = Group { session, sequence, answered_below, commands: Arc::new(commands) };
+        let group =
+            Group { session, sequence, acked_below: answered_below, commands: Arc::new(commands) };
         match &mut self.batch {
             Some(batch) => {
                 batch.groups.push(group);
@@ -612,7 +616,7 @@ impl Runner {
             let group = Group {
                 session,
                 sequence: *sequence,
-                answered_below: 0,
+                acked_below: 0,
                 commands: Arc::new(Vec::new()),
             };
             output += &self.apply(batch(at_ms, vec![group]), context)?;
@@ -622,7 +626,7 @@ impl Runner {
 
     fn apply(&mut self, batch: Batch, context: &Context) -> Result<String> {
         let (outcomes, effects) = self.machine.apply(&self.rows, &batch)?;
-        self.rows.make(&effects);
+        self.rows.apply(&effects);
         assert_sound(&self.machine, &self.rows);
         let mut output = String::new();
         for outcome in &outcomes {
@@ -683,7 +687,10 @@ impl Runner {
             writeln!(output, "  no writes")?;
         }
         for event in &effects.events {
-            if let Event::NearQuota(NearQuota { object, used, max, is_refused, .. }) = event {
+            if let Event::NearQuota(NearQuota {
+                object, used, max, is_rejected: is_refused, ..
+            }) = event
+            {
                 let what = object.map_or("objects", |object| self.names[&object.0].as_str());
                 let refused = if *is_refused { ", and more was refused" } else { "" };
                 writeln!(output, "  near its quota: {what}, {used} of {max}{refused}")?;
@@ -700,7 +707,7 @@ impl Runner {
         }
         if tables.is_empty() {
             tables.extend(Table::ALL);
-            tables.retain(|table| !matches!(table, Table::Register | Table::Answer));
+            tables.retain(|table| !matches!(table, Table::Register | Table::Outcome));
         }
         let mut output = String::new();
         for table in tables {
@@ -734,11 +741,11 @@ impl Runner {
         let key = self.key(table, bytes);
         let value = match table {
             Table::Register if key == "keys" => {
-                let KeysRecord { alarms, from_ms, room, .. } = codec::decode(value)?;
+                let KeysRecord { alarms, from_ms, used: room, .. } = codec::decode(value)?;
                 format!("alarms={alarms} from={from_ms} {room:?}")
             }
             Table::Register if key.starts_with("keys of ") => {
-                format!("{:?}", codec::decode::<Room>(value)?)
+                format!("{:?}", codec::decode::<KeyUsage>(value)?)
             }
             Table::Register if key == "sweep" => {
                 format!("{:?}", codec::decode::<crate::limits::sweep::SweepRecord>(value)?)
@@ -809,8 +816,14 @@ impl Runner {
             }
             Table::Key => {
                 let record: KeyRecord = codec::decode(value)?;
-                let KeyRecord { fingerprint, expires_ms, removed_ms, operations, answers, .. } =
-                    record;
+                let KeyRecord {
+                    fingerprint,
+                    expires_ms,
+                    removed_ms,
+                    operations,
+                    outcomes: answers,
+                    ..
+                } = record;
                 let show = |place| answers.get(&place).map_or("nothing".to_owned(), show_outcome);
                 let answers: Vec<_> = (0..operations).map(show).collect();
                 let fingerprint = text(&fingerprint);
@@ -844,15 +857,16 @@ impl Runner {
             }
             Table::Day => self.names[value].clone(),
             Table::Session => {
-                let SessionRecord { node, used_ms, answered_below } = codec::decode(value)?;
+                let SessionRecord { node, used_ms, acked_below: answered_below } =
+                    codec::decode(value)?;
                 format!("node={node} used={used_ms} below={answered_below}")
             }
-            Table::Answer => {
-                let outcomes = crate::records::ANSWER.decode(value)?;
+            Table::Outcome => {
+                let outcomes = crate::records::OUTCOMES.decode(value)?;
                 outcomes.iter().map(show_outcome).collect::<Vec<_>>().join("; ")
             }
             Table::Tree if key.contains("/255/") => {
-                format!("event={}", codec::decode::<crate::audit::head::Recorded>(value)?.event)
+                format!("event={}", codec::decode::<crate::audit::head::RecordedHead>(value)?.event)
             }
             Table::Tree => hex::encode(value),
             Table::Alarm => value.chunks(16).map(text).collect::<Vec<_>>().join(" "),
@@ -867,20 +881,24 @@ impl Runner {
         Ok(format!("{} {key} {value}", table.name()).trim_end().to_owned())
     }
 
-    /// The entries of the usage logs that it has not shown before.
+    /// Formats the entries of the usage logs that were added since the last call.
     fn usage(&mut self) -> Result<String> {
         let mut shown = String::new();
         for (key, value) in self.rows.table(Table::Entry) {
             let entry = UsageEntry::parse(EntryRecord::decode(value)?.body);
             if let Some(entry) = entry.filter(|_| self.shown_usage.insert(key.to_vec())) {
                 let namespace = format!("namespace:{},", entry.action.period().namespace);
-                writeln!(shown, "{}", entry.members().replace('"', "").replace(&namespace, ""))?;
+                writeln!(
+                    shown,
+                    "{}",
+                    entry.json_fields().replace('"', "").replace(&namespace, "")
+                )?;
             }
         }
         Ok(shown)
     }
 
-    /// Formats a key for people.
+    /// Formats a key in human-readable form.
     fn key(&self, table: Table, key: &[u8]) -> String {
         let number = |at: usize| u64::from_be_bytes(*key[at..].first_chunk().unwrap());
         match table {
@@ -915,7 +933,7 @@ impl Runner {
             }
             Table::Key => text(key),
             Table::Reservation => self.reservation(key),
-            Table::Entry | Table::Answer => format!("{}/{}", number(0), number(8)),
+            Table::Entry | Table::Outcome => format!("{}/{}", number(0), number(8)),
             Table::Index if number(0) == u64::MAX => match key[16] {
                 0 => "tip".to_owned(),
                 1 => "expiries".to_owned(),
@@ -985,7 +1003,7 @@ fn count_operation(
     }
     if name == "refund" {
         let amount: Cost = serde_json::from_str(options.get("amount").ok_or("how many?")?)?;
-        let amount = amount.of_named_only();
+        let amount = amount.named_only();
         let type_ = |option| options.get(option).map(|type_| (*type_).to_owned());
         let charged = type_("charged").map(CheckLimits::Policy).map(RefundScope::Charged);
         let scope = charged.unwrap_or(RefundScope::All(type_("policy")));
@@ -1016,10 +1034,12 @@ fn new_token(name: &str, args: &mut ArgumentConsumer) -> Result<Operation> {
         name: name.to_owned(),
         scopes,
         purpose: match scopes {
-            Scopes::JOIN => {
-                Purpose::Join(Box::new(Join { incarnation: 0, replaces: None, holder: None }))
-            }
-            _ => Purpose::General,
+            Scopes::JOIN => TokenPurpose::Join(Box::new(JoinScope {
+                incarnation: 0,
+                replaces: None,
+                holder: None,
+            })),
+            _ => TokenPurpose::General,
         },
         bindings: some(args.take_key("binding")),
         name_prefixes: some(args.take_key("prefix")),
@@ -1042,8 +1062,8 @@ fn show_token(record: &TokenRecord) -> String {
     format!("name={name} may={scopes} of={places} created={created_ms} expires={expires}{rate}")
 }
 
-fn show_usage(usage: &BTreeMap<NamespaceId, NamespaceUsage>) -> String {
-    let show = |NamespaceUsage { objects, bytes }: &NamespaceUsage| {
+fn show_usage(usage: &BTreeMap<NamespaceId, NamespaceSize>) -> String {
+    let show = |NamespaceSize { objects, bytes }: &NamespaceSize| {
         format!("objects={objects} bytes={bytes}")
     };
     usage.values().map(show).collect::<Vec<_>>().join("; ")
@@ -1111,7 +1131,7 @@ fn show_outcome(outcome: &Outcome) -> String {
             let expires = reservation.map(|new| format!("\nreserved until {}", new.expires_ms));
             format!("{decisions}{}", expires.unwrap_or_default())
         }
-        Outcome::Hit { decisions, refusal, uncounted } => {
+        Outcome::Hit { decisions, rejection: refusal, uncounted } => {
             let lines = decisions.iter().map(|decision| {
                 let LimitDecision { allowed, remaining, retry_ms, .. } = decision.limit_decision;
                 let verdict = if allowed { "fits" } else { "over" };
@@ -1140,7 +1160,7 @@ fn show_outcome(outcome: &Outcome) -> String {
             let number = (bits >> 64 & 0xfff) << 14 | bits >> 48 & 0x3fff;
             format!("logged {}/{number}", bits >> 80)
         }
-        Outcome::Ticked(Ticked { windows, reservations, entries, shards, more }) => {
+        Outcome::Ticked(TickStats { windows, reservations, entries, shards, more }) => {
             let more = if *more { ", more is due" } else { "" };
             let reservations = match reservations {
                 0 => String::new(),
@@ -1150,12 +1170,12 @@ fn show_outcome(outcome: &Outcome) -> String {
                 "ticked: {windows} windows, {entries} entries, {shards} shards{reservations}{more}"
             )
         }
-        Outcome::Refused(refusal) => format!("not carried out: {refusal:?}"),
-        Outcome::CheckRefused { position, refusal } => {
+        Outcome::Rejected(refusal) => format!("not carried out: {refusal:?}"),
+        Outcome::CheckRejected { position, rejection: refusal } => {
             format!("not carried out: {refusal:?}, check {position}")
         }
         Outcome::Raised { version } => format!("raised to {version}"),
-        Outcome::Set { existed } => {
+        Outcome::LegalHoldSet { existed } => {
             format!("set, {}", if *existed { "in place of one" } else { "where there was none" })
         }
         Outcome::PolicySet { before: None } | Outcome::ExceptionSet { before: None } => {
@@ -1170,10 +1190,12 @@ fn show_outcome(outcome: &Outcome) -> String {
         Outcome::Expired { alarm_ms: None } => "no more to expire".to_owned(),
         Outcome::Expired { alarm_ms: Some(at_ms) } => format!("more to expire, alarm={at_ms}"),
         Outcome::Redacted(results) => {
-            let result = |result: &Redacted| match result {
-                Redacted::Now { ledger } => format!("redacted, see ledger {ledger}"),
-                Redacted::Earlier { ledger } => format!("redacted earlier, see ledger {ledger}"),
-                Redacted::Refused(refusal) => format!("not carried out: {refusal:?}"),
+            let result = |result: &RedactStatus| match result {
+                RedactStatus::Now { ledger } => format!("redacted, see ledger {ledger}"),
+                RedactStatus::Earlier { ledger } => {
+                    format!("redacted earlier, see ledger {ledger}")
+                }
+                RedactStatus::Rejected(refusal) => format!("not carried out: {refusal:?}"),
             };
             results.iter().map(result).collect::<Vec<_>>().join("; ")
         }
@@ -1185,9 +1207,11 @@ fn show_outcome(outcome: &Outcome) -> String {
         }
         Outcome::Done => "done".to_owned(),
         Outcome::Configured { .. } => "configured".to_owned(),
-        Outcome::Imported(placed) => placed.iter().map(show_placed).collect::<Vec<_>>().join("; "),
+        Outcome::Imported(placed) => {
+            placed.iter().map(show_import_status).collect::<Vec<_>>().join("; ")
+        }
         Outcome::Several(answered) => {
-            let show = |Answered { outcome, replayed }: &Answered| {
+            let show = |OperationResult { outcome, replayed }: &OperationResult| {
                 let replayed = if *replayed { "replayed: " } else { "" };
                 format!("{replayed}{}", show_outcome(outcome))
             };
@@ -1196,7 +1220,9 @@ fn show_outcome(outcome: &Outcome) -> String {
     }
 }
 
-fn show_decision(Decision { limit_decision, limits, would_refuse, now_ms }: &Decision) -> String {
+fn show_decision(
+    Decision { limit_decision, limits, would_deny: would_refuse, now_ms }: &Decision,
+) -> String {
     let named = limits.iter().map(|(name, limit_decision)| {
         let name = name.as_deref().unwrap_or("without a name");
         format!("\n  {name}: {}", show_limit_decision(limit_decision))
@@ -1211,7 +1237,7 @@ fn show_decision(Decision { limit_decision, limits, would_refuse, now_ms }: &Dec
 
 fn show_state(state: &ReservationState) -> String {
     match state {
-        ReservationState::Held => "held".to_owned(),
+        ReservationState::Active => "held".to_owned(),
         ReservationState::Expired => "expired".to_owned(),
         ReservationState::Committed { cost: None } => "committed as reserved".to_owned(),
         ReservationState::Committed { cost: Some(cost) } => {
@@ -1223,8 +1249,8 @@ fn show_state(state: &ReservationState) -> String {
 
 fn show_reservation(record: &ReservationRecord) -> String {
     let parts = record.open.iter().flat_map(|open| &open.parts);
-    let parts = parts.map(|Part { identifier, holds, .. }| {
-        let holds = holds.iter().map(|Hold { limit, reserved, requests, .. }| {
+    let parts = parts.map(|ReservedCounts { identifier, claims: holds, .. }| {
+        let holds = holds.iter().map(|LimitClaim { limit, reserved, requests, .. }| {
             let name = limit.name.as_ref().map_or(String::new(), |name| format!("{name}:"));
             format!(" {name}{requests}/{reserved}")
         });
@@ -1244,7 +1270,7 @@ fn show_limit_decision(limit_decision: &LimitDecision) -> String {
 }
 
 fn show_counters(counters: &Counters) -> String {
-    let all = counters.0.iter().map(|Tally { limit, counter, .. }| match &limit.name {
+    let all = counters.0.iter().map(|LimitCounter { limit, counter, .. }| match &limit.name {
         Some(name) => format!("{name}:{}", show_counter(counter)),
         None => show_counter(counter),
     });
@@ -1269,11 +1295,11 @@ fn show_counter(counter: &Counter) -> String {
     }
 }
 
-fn show_placed(placed: &Placed) -> String {
+fn show_import_status(placed: &ImportStatus) -> String {
     match placed {
-        Placed::Added => "added".to_owned(),
-        Placed::Present => "present".to_owned(),
-        Placed::Refused(refusal) => format!("not taken: {refusal:?}"),
+        ImportStatus::Added => "added".to_owned(),
+        ImportStatus::Present => "present".to_owned(),
+        ImportStatus::Rejected(refusal) => format!("not taken: {refusal:?}"),
     }
 }
 
@@ -1281,7 +1307,7 @@ fn show_object(record: &ObjectRecord) -> String {
     let name = record.name.as_deref().unwrap_or("-");
     let created_ms = record.created_ms;
     match &record.state {
-        ObjectState::Limiter(LimiterUsage { cells, bytes }) => {
+        ObjectState::Limiter(LimiterSize { cells, bytes }) => {
             format!("name={name} created={created_ms} cells={cells} bytes={bytes}")
         }
         ObjectState::Shard(shard) => {

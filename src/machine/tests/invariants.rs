@@ -8,7 +8,7 @@ use tallykeep_tlog::Frontier;
 use super::memory::Memory;
 use crate::audit::EntryRecord;
 use crate::audit::{feed, ledger};
-use crate::cluster::idempotency::{KeyRecord, Room};
+use crate::cluster::idempotency::{KeyRecord, KeyUsage};
 use crate::cluster::quota;
 use crate::cluster::token::TokensRecord;
 use crate::format::{POLICIES_MAX, TOKENS_MAX};
@@ -18,7 +18,7 @@ use crate::limits::policy::PoliciesRecord;
 use crate::limits::reservation::ReservationRecord;
 use crate::*;
 
-/// Panics unless the tables are sound and contain everything that the machine holds in memory.
+/// Panics unless the tables satisfy all invariants, and contain everything that the machine keeps in memory.
 pub(super) fn assert_sound(machine: &Machine, rows: &Memory) {
     assert_eq!(Machine::load(rows).unwrap(), *machine, "the tables hold the whole machine");
     let (limiters, shards) = objects(rows);
@@ -37,7 +37,7 @@ pub(super) fn assert_sound(machine: &Machine, rows: &Memory) {
     assert_reservations(rows);
 }
 
-type Limiters = BTreeMap<Vec<u8>, LimiterUsage>;
+type Limiters = BTreeMap<Vec<u8>, LimiterSize>;
 type Shards = BTreeMap<Vec<u8>, Shard>;
 
 fn objects(rows: &Memory) -> (Limiters, Shards) {
@@ -147,7 +147,7 @@ fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
         let tip = feed::load_tip(rows, namespace).unwrap();
         let mut from = shard.first_sequence;
         while shard.number != ledger::NUMBER && from != shard.next_sequence {
-            let extent = feed::extent_from(rows, tip, shard.number, from).unwrap();
+            let extent = feed::find_extent(rows, tip, shard.number, from).unwrap();
             let (extent, tip) = extent.zip(tip).expect("every entry has an offset");
             assert!(extent.sequence <= from, "extents leave no gap");
             assert!(extent.next_sequence() > from && extent.next_offset() <= tip.next_offset());
@@ -174,7 +174,7 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
         let (at_ms, parsed) =
             tallykeep_tlog::Event::parse(EntryRecord::decode(&value).unwrap().body).unwrap();
         if let Some(head) = parsed.head() {
-            let recorded = crate::audit::head::Recorded { size: head.size, event, at_ms };
+            let recorded = crate::audit::head::RecordedHead { size: head.size, event, at_ms };
             heads.insert((head.shard, head.size), (*head, recorded));
         }
     }
@@ -189,7 +189,7 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
             let leaf = match rows.get(Table::Entry, &keys::entry(shard.number, sequence)).unwrap() {
                 Some(value) => {
                     let entry = EntryRecord::decode(&value).unwrap();
-                    entry.check().unwrap();
+                    entry.verify_checksum().unwrap();
                     entry.leaf()
                 }
                 None => {
@@ -223,9 +223,9 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     let mut answers = 0;
     for (id, value) in rows.table(Table::Key) {
         let record: KeyRecord = codec::decode(value).unwrap();
-        assert!(!record.answers.is_empty(), "a key keeps something");
-        assert!(record.answers.values().all(Outcome::is_kept), "no refusal is kept");
-        assert!(record.answers.keys().all(|place| *place < record.operations));
+        assert!(!record.outcomes.is_empty(), "a key keeps something");
+        assert!(record.outcomes.values().all(Outcome::must_be_stored), "no refusal is kept");
+        assert!(record.outcomes.keys().all(|place| *place < record.operations));
         assert!(record.expires_ms <= record.removed_ms);
         let lists_it = |(alarm, ids): (&[u8], &[u8])| {
             found.contains(alarm)
@@ -234,7 +234,7 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
         };
         assert!(rows.table(Table::Alarm).any(lists_it), "a key has an alarm");
         if now_ms < record.expires_ms {
-            answers += record.answers.len() as u64;
+            answers += record.outcomes.len() as u64;
         }
     }
     assert_eq!(machine.keys.totals.alarms, found.len() as u64, "the alarms of keys are counted");
@@ -244,12 +244,12 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     let mut named = BTreeSet::new();
     for (key, value) in rows.table(Table::Register) {
         if let Some(client) = keys::split_client(key) {
-            taken += codec::decode::<Room>(value).unwrap().taken(now_ms);
+            taken += codec::decode::<KeyUsage>(value).unwrap().count_at(now_ms);
             named.insert(client);
         }
     }
     assert!(named.is_subset(&clients), "whoever has a row is named by an alarm, which removes it");
-    assert_eq!(machine.keys.totals.room.taken(now_ms), taken, "the room of all keys");
+    assert_eq!(machine.keys.totals.used.count_at(now_ms), taken, "the room of all keys");
     assert!(answers <= taken, "what is kept takes room");
     let from_ms = machine.keys.totals.from_ms;
     assert!(
@@ -289,14 +289,14 @@ fn assert_tokens(machine: &Machine, rows: &Memory) {
 
 /// The stored sums equal the sums over all objects.
 fn assert_usage(rows: &Memory) {
-    let mut counted: BTreeMap<NamespaceId, NamespaceUsage> = BTreeMap::new();
+    let mut counted: BTreeMap<NamespaceId, NamespaceSize> = BTreeMap::new();
     for (key, value) in rows.table(Table::Object) {
         let usage = counted.entry(NamespaceId(*key.first_chunk().unwrap())).or_default();
         usage.objects += 1;
         usage.bytes += codec::decode::<ObjectRecord>(value).unwrap().state.bytes();
     }
-    let mut stored = quota::usage(rows).unwrap();
-    stored.retain(|_, usage| *usage != NamespaceUsage::default());
+    let mut stored = quota::load_sizes(rows).unwrap();
+    stored.retain(|_, usage| *usage != NamespaceSize::default());
     assert_eq!(stored, counted, "the sums of namespaces");
 }
 
@@ -305,7 +305,7 @@ fn alarms(rows: &Memory, kind: Alarm) -> BTreeSet<Vec<u8>> {
     keys.filter(|key| key[0] == kind as u8).collect()
 }
 
-/// Ticks come to each reservation, by its id or by one alarm row. They are counted, in total and by client.
+/// Ticks visit each reservation, by its id or by one alarm row. The total and per-client counts are correct.
 fn assert_reservations(rows: &Memory) {
     let totals = reservation::totals(rows).unwrap();
     let (mut expected, mut clients) = (BTreeSet::new(), BTreeMap::<_, u64>::new());
@@ -314,20 +314,20 @@ fn assert_reservations(rows: &Memory) {
         let record: ReservationRecord = codec::decode(value).unwrap();
         reservations += 1;
         match record.alarm_ms {
-            None if record.state == ReservationState::Held => {
+            None if record.state == ReservationState::Active => {
                 assert!(id >= &totals.from_id[..], "it expires");
             }
             None => assert!(id >= &totals.removed_id[..], "it is removed"),
             Some(alarm_ms) => drop(expected.insert(keys::alarm(Alarm::Reservation, alarm_ms, id))),
         }
-        let is_open = matches!(record.state, ReservationState::Held | ReservationState::Expired);
+        let is_open = matches!(record.state, ReservationState::Active | ReservationState::Expired);
         assert_eq!(
             record.open.is_some(),
             is_open,
             "what it has counted is kept until it is settled"
         );
         if record.open.is_some() {
-            *clients.entry(keys::reservations_of(&record.client)).or_default() += 1;
+            *clients.entry(keys::open_count(&record.client)).or_default() += 1;
         }
     }
     let found = alarms(rows, Alarm::Reservation);

@@ -1,5 +1,5 @@
-//! Four kinds of tests of the machine: scripts that read like scenarios, an oracle that knows only what limits promise, a
-//! model of what is stored, and invariants of the tables after every batch.
+//! Four kinds of tests of the machine: golden scripts, an oracle based only on the documented guarantees of limits, a
+//! model of the stored state, and invariants of the tables that are checked after every batch.
 
 mod golden;
 mod invariants;

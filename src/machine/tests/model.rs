@@ -1,8 +1,8 @@
 //! A model of the machine that is too simple to be wrong in the same way.
 //!
-//! It keeps whole histories where the machine keeps counters and alarms, and shares no code with it. It knows limits only
-//! as far as sessions, keys, quotas and ticks need them, and the guide's window. [`super::oracle`] tests what limits promise,
-//! including atomic checks and reservations.
+//! The model keeps whole histories where the machine keeps counters and alarms, and shares no code with the machine. It
+//! implements limits only as far as sessions, keys, quotas and ticks need them, plus the guide's fixed window.
+//! [`super::oracle`] tests the guarantees of limits, including atomic checks and reservations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +16,13 @@ use super::memory::Memory;
 use crate::audit::ledger;
 use crate::audit::signers::SignersRecord;
 use crate::audit::witnesses::WitnessedNote;
-use crate::audit::{EntryRecord, term};
-use crate::cluster::idempotency::{KeyRecord, Room};
+use crate::audit::{EntryRecord, term_hash};
+use crate::cluster::idempotency::{KeyRecord, KeyUsage};
 use crate::cluster::quota;
 use crate::cluster::session::SessionRecord;
 use crate::cluster::token::TokenRecord;
 use crate::format::WITNESS_NOTES_MAX;
-use crate::limits::limiter::{Cell, Count};
+use crate::limits::limiter::{Cell, CountMode};
 use crate::limits::policy::Exception;
 use crate::*;
 
@@ -46,7 +46,7 @@ pub(super) struct Model {
     shards: BTreeMap<ObjectId, ModelShard>,
     /// The last record of every key that was ever used, even if it has expired.
     keys: BTreeMap<[u8; 16], KeyRecord>,
-    /// The space for answers: the client, when the space is free again, and the number of answers.
+    /// The capacity used by stored outcomes: the client, when the capacity is freed, and the number of outcomes.
     places: Vec<([u8; 16], u64, usize)>,
     /// The policies and their time, by namespace and type.
     policies: BTreeMap<(NamespaceId, String), (NewPolicy, u64)>,
@@ -95,16 +95,16 @@ impl History {
             && self.window_ms.is_none_or(|(start_ms, _)| now_ms < start_ms + limit.window_ms)
     }
 
-    /// Gives back at most `amount` requests, and returns how many.
+    /// Refunds at most `amount` requests, and returns the number refunded.
     fn refund(&mut self, amount: u64) -> u64 {
         let given = self.count().min(amount);
         self.counted.extend((given > 0).then_some(-given.cast_signed()));
         given
     }
 
-    /// Rules on a request, and counts it if it is admitted.
-    fn rule(&mut self, limit: &Limit, cost: u64, count: Count, now_ms: u64) -> LimitDecision {
-        let allowed = count == Count::Charged || self.count() + cost.max(1) <= limit.requests;
+    /// Decides a request, and counts it if it is admitted.
+    fn decide(&mut self, limit: &Limit, cost: u64, count: CountMode, now_ms: u64) -> LimitDecision {
+        let allowed = count == CountMode::Charged || self.count() + cost.max(1) <= limit.requests;
         if allowed && cost > 0 {
             self.counted.push(cost.cast_signed());
         }
@@ -174,10 +174,10 @@ impl Model {
         let Some(session) = self.sessions.get_mut(&group.session) else {
             return GroupOutcome::SessionUnknown;
         };
-        session.answered_below = session.answered_below.max(group.answered_below);
-        let below = session.answered_below;
+        session.acked_below = session.acked_below.max(group.acked_below);
+        let below = session.acked_below;
         if group.sequence < below {
-            return GroupOutcome::Forgotten;
+            return GroupOutcome::Acknowledged;
         }
         if let Some(outcomes) = self.applied.get(&id) {
             return GroupOutcome::Done(outcomes.clone());
@@ -190,13 +190,13 @@ impl Model {
             Command::One(operation) => self.operation(operation),
             Command::Several { key: Some(key), operations } => self.once(key, operations),
             Command::Several { key: None, operations } => {
-                let answered = operations.iter().map(|operation| Answered {
+                let answered = operations.iter().map(|operation| OperationResult {
                     outcome: self.operation(operation),
                     replayed: false,
                 });
                 Outcome::Several(answered.collect())
             }
-            _ => Outcome::Refused(Refusal::Misplaced),
+            _ => Outcome::Rejected(Rejection::Misplaced),
         });
         let outcomes: Vec<_> = outcomes.collect();
         self.applied.insert(id, outcomes.clone());
@@ -214,7 +214,7 @@ impl Model {
             Command::Configure { settings, revision } => self.configure(settings, *revision),
             Command::Seed(_) => unreachable!("the golden scripts test seeds"),
             Command::One(_) | Command::Several { .. } | Command::ConfigureUsage { .. } => {
-                Outcome::Refused(Refusal::Misplaced)
+                Outcome::Rejected(Rejection::Misplaced)
             }
             Command::StartClock { .. } => unreachable!("no plan moves the clock"),
         }
@@ -223,11 +223,11 @@ impl Model {
     fn configure(&mut self, settings: &Settings, revision: Option<u64>) -> Outcome {
         let before = self.settings.clone();
         if revision.unwrap_or(self.settings_changes) != self.settings_changes {
-            return Outcome::Refused(Refusal::RevisionChanged);
+            return Outcome::Rejected(Rejection::RevisionChanged);
         }
         let retention = |of: &Settings| (of.retention_locked, of.retention_ms);
         if before.retention_locked && retention(settings) < retention(&before) {
-            return Outcome::Refused(Refusal::RetentionLocked);
+            return Outcome::Rejected(Rejection::RetentionLocked);
         }
         if retention(&before) != retention(settings) {
             self.record_heads(u64::MAX);
@@ -248,8 +248,8 @@ impl Model {
             Operation::SetClock { .. } | Operation::ConfirmClock { .. } => {
                 unreachable!("no plan moves the clock")
             }
-            Operation::Check(check) => self.check(check, Count::Checked),
-            Operation::Charge(check) => self.check(check, Count::Charged),
+            Operation::Check(check) => self.check(check, CountMode::Checked),
+            Operation::Charge(check) => self.check(check, CountMode::Charged),
             Operation::Hit(_) | Operation::SetDomains(_) => unreachable!("no plan has a gateway"),
             Operation::CheckAll(_) | Operation::Settle(_) => unreachable!("the oracle tests them"),
             Operation::Reset(reset) => {
@@ -271,7 +271,7 @@ impl Model {
                 if (self.holds.get(name))
                     .is_some_and(|old| old.start_ms < new.start_ms || new.end_ms < old.end_ms) =>
             {
-                Outcome::Refused(Refusal::LegalHoldNarrowed)
+                Outcome::Rejected(Rejection::LegalHoldNarrowed)
             }
             Operation::SetLegalHold(SetLegalHold { name, hold }) => {
                 let before = self.holds.remove(name);
@@ -280,7 +280,7 @@ impl Model {
                     self.record_heads(u64::MAX);
                 }
                 self.ledger += u64::from(before != *hold);
-                Outcome::Set { existed: before.is_some() }
+                Outcome::LegalHoldSet { existed: before.is_some() }
             }
             Operation::Redact(redact) => self.redact(redact),
             Operation::Erase => unreachable!("no plan asks for an erasure"),
@@ -291,7 +291,7 @@ impl Model {
                 self.token_changes += u64::from(existed);
                 Outcome::TokenRevoked { existed }
             }
-            Operation::Witnessed(Witnessed { incarnation, size, notes }) => {
+            Operation::Witnessed(CosignedNotes { incarnation, size, notes }) => {
                 let (known, before) = std::mem::take(&mut self.witnessed);
                 let new = notes.clone().into_iter().map(|(name, note)| {
                     (name, WitnessedNote { size: *size, at_ms: self.now_ms, note })
@@ -328,7 +328,7 @@ impl Model {
         let known = self.keys.get(&key.id).filter(|record| live(record)).cloned();
         let mut record = match known {
             Some(record) if record.fingerprint == key.fingerprint => record,
-            Some(_) => return Outcome::Refused(Refusal::KeyReused),
+            Some(_) => return Outcome::Rejected(Rejection::KeyReused),
             None => {
                 let expires_ms = match key.ttl_ms {
                     Some(ttl_ms) if ttl_ms < settings.retention_ms => now_ms + ttl_ms,
@@ -338,9 +338,9 @@ impl Model {
                     fingerprint: key.fingerprint,
                     client: key.client,
                     expires_ms,
-                    removed_ms: Room::until(now_ms, expires_ms),
+                    removed_ms: KeyUsage::round_up(now_ms, expires_ms),
                     operations: operations.len() as u32,
-                    answers: BTreeMap::new(),
+                    outcomes: BTreeMap::new(),
                 }
             }
         };
@@ -350,28 +350,28 @@ impl Model {
             });
             places.map(|(_, _, answers)| answers).sum()
         };
-        let before = record.answers.len();
+        let before = record.outcomes.len();
         let wanted = taken(true) + operations.len() - before;
         // A client may use half of the space that the others leave, rounded up.
         let left = settings.answers_max.saturating_sub(taken(false) as u64);
         if before < operations.len() && wanted as u64 > left - left / 2 {
-            return Outcome::Refused(Refusal::KeysFull);
+            return Outcome::Rejected(Rejection::KeysFull);
         }
         let answered = (0..).zip(operations).map(|(place, operation)| {
-            let before = record.answers.get(&place).cloned();
+            let before = record.outcomes.get(&place).cloned();
             let replayed = before.is_some();
             let outcome = before.unwrap_or_else(|| self.operation(operation));
             let is_kept = match &outcome {
                 Outcome::Checked(decision) => decision.limit_decision.allowed,
-                other => !matches!(other, Outcome::Refused(_)),
+                other => !matches!(other, Outcome::Rejected(_)),
             };
             if is_kept {
-                record.answers.insert(place, outcome.clone());
+                record.outcomes.insert(place, outcome.clone());
             }
-            Answered { outcome, replayed }
+            OperationResult { outcome, replayed }
         });
         let answered = answered.collect();
-        let kept = record.answers.len() - before;
+        let kept = record.outcomes.len() - before;
         if kept > 0 {
             self.places.push((record.client, record.removed_ms, kept));
             self.keys.insert(key.id, record);
@@ -401,7 +401,7 @@ impl Model {
     fn set_exception(&mut self, set: &SetException) -> Outcome {
         let SetException { namespace, type_, identifier, exception, .. } = set;
         if !self.policies.contains_key(&(*namespace, type_.clone())) {
-            return Outcome::Refused(Refusal::NoPolicy);
+            return Outcome::Rejected(Rejection::NoPolicy);
         }
         let place = (*namespace, type_.clone(), identifier.clone());
         let before = self.exceptions.remove(&place);
@@ -416,7 +416,7 @@ impl Model {
         let mut live = self.tokens.clone();
         live.retain(|_, record| !record.token.is_expired(now_ms));
         if live.contains_key(id) || live.values().any(|record| record.token.name == token.name) {
-            return Outcome::Refused(Refusal::TokenExists);
+            return Outcome::Rejected(Rejection::TokenExists);
         }
         live.insert(*id, TokenRecord { token: token.clone(), created_ms: now_ms });
         self.tokens = live;
@@ -453,17 +453,17 @@ impl Model {
     fn open(&mut self, node: u64) -> Outcome {
         self.sessions_made += 1;
         self.sessions.retain(|_, session| session.node != node);
-        let record = SessionRecord { node, used_ms: self.now_ms, answered_below: 1 };
+        let record = SessionRecord { node, used_ms: self.now_ms, acked_below: 1 };
         self.sessions.insert(self.sessions_made, record);
         Outcome::SessionOpened { session: self.sessions_made }
     }
 
-    fn check(&mut self, check: &Check, count: Count) -> Outcome {
-        let is_look = check.cost.is_zero() && count == Count::Checked;
+    fn check(&mut self, check: &Check, count: CountMode) -> Outcome {
+        let is_look = check.cost.is_zero() && count == CountMode::Checked;
         let before = is_look.then(|| self.cells.clone());
         let mut outcome = self.decide(check, count);
         if is_look
-            && let refused @ Outcome::Refused(_) =
+            && let refused @ Outcome::Rejected(_) =
                 self.decide(&Check { cost: Cost::new(1), ..check.clone() }, count)
         {
             outcome = refused;
@@ -472,14 +472,14 @@ impl Model {
         outcome
     }
 
-    fn decide(&mut self, check: &Check, count: Count) -> Outcome {
+    fn decide(&mut self, check: &Check, count: CountMode) -> Outcome {
         let (mut is_shadow, mut names) = (false, Vec::new());
         let limits = match &check.limits {
             CheckLimits::Own(limits) => limits.clone(),
             CheckLimits::Policy(type_) => {
                 let place = (check.object.namespace, type_.clone());
                 let Some((policy, _)) = self.policies.get(&place) else {
-                    return Outcome::Refused(Refusal::NoPolicy);
+                    return Outcome::Rejected(Rejection::NoPolicy);
                 };
                 is_shadow = policy.is_shadow;
                 names.extend(policy.limits.iter().filter_map(|limit| limit.name.clone()));
@@ -500,7 +500,7 @@ impl Model {
                         return Outcome::Checked(Decision {
                             limit_decision,
                             limits: Vec::new(),
-                            would_refuse: false,
+                            would_deny: false,
                             now_ms,
                         });
                     }
@@ -510,15 +510,15 @@ impl Model {
         let Cost { requests: cost, by_name } = &check.cost;
         names.extend(limits.iter().filter_map(|limit| limit.name.clone()));
         if by_name.keys().any(|name| !names.contains(name)) {
-            return Outcome::Refused(Refusal::UnknownLimit);
+            return Outcome::Rejected(Rejection::UnknownLimit);
         }
         let costs = limits
             .iter()
             .map(|limit| limit.name.as_ref().and_then(|name| by_name.get(name)).unwrap_or(cost));
         let costs: Vec<u64> = costs.copied().collect();
         let is_too_much = |(limit, cost): (&Limit, &u64)| *cost > 1 && *cost > limit.requests;
-        if !is_shadow && count != Count::Charged && limits.iter().zip(&costs).any(is_too_much) {
-            return Outcome::Refused(Refusal::CostExceedsLimit);
+        if !is_shadow && count != CountMode::Charged && limits.iter().zip(&costs).any(is_too_much) {
+            return Outcome::Rejected(Rejection::CostExceedsLimit);
         }
         let (id, now_ms) = ((check.object.id, check.identifier.clone()), self.now_ms);
         let before = self.cells.get(&id).cloned();
@@ -530,7 +530,7 @@ impl Model {
         let rule = |costs: &[u64]| -> Vec<(History, LimitDecision)> {
             let each = histories.iter().cloned().zip(limits.iter().zip(costs));
             each.map(|(mut history, (limit, cost))| {
-                let limit_decision = history.rule(limit, *cost, count, now_ms);
+                let limit_decision = history.decide(limit, *cost, count, now_ms);
                 (history, limit_decision)
             })
             .collect()
@@ -552,7 +552,7 @@ impl Model {
         let names = limits.iter().map(|limit| limit.name.clone());
         let mut decision = Decision {
             limit_decision: *longest.or(least).unwrap(),
-            would_refuse: false,
+            would_deny: false,
             limits: if limits.len() > 1 {
                 names.zip(limit_decisions.clone()).collect()
             } else {
@@ -562,7 +562,7 @@ impl Model {
         };
         if is_shadow && !decision.limit_decision.allowed {
             (decision.limit_decision.allowed, decision.limit_decision.retry_ms) = (true, now_ms);
-            decision.would_refuse = true;
+            decision.would_deny = true;
         }
         let changed =
             limits.iter().zip(ruled).zip(&histories).filter_map(|((limit, (new, _)), old)| {
@@ -576,8 +576,8 @@ impl Model {
         cell.remove_ended(now_ms);
         cell.limits.extend(changed);
         let (object, identifier) = (&check.object, &check.identifier);
-        if let Some(refusal) = self.refusal_of_cell(object, identifier, before.as_ref(), &cell) {
-            return Outcome::Refused(refusal);
+        if let Some(refusal) = self.check_cell_quota(object, identifier, before.as_ref(), &cell) {
+            return Outcome::Rejected(refusal);
         }
         let ends_ms = cell.ends_ms().unwrap();
         cell.alarm_ms = before.map_or(ends_ms, |before| before.alarm_ms.min(ends_ms));
@@ -585,14 +585,14 @@ impl Model {
         Outcome::Checked(decision)
     }
 
-    /// Returns why a cell may not change so, if it grows and a quota refuses that.
-    fn refusal_of_cell(
+    /// Returns the rejection if the cell grows beyond a quota.
+    fn check_cell_quota(
         &self,
         object: &ObjectRef,
         identifier: &str,
         before: Option<&ModelCell>,
         after: &ModelCell,
-    ) -> Option<Refusal> {
+    ) -> Option<Rejection> {
         let (bytes, bytes_before) =
             (after.bytes(identifier), before.map(|before| before.bytes(identifier)));
         if bytes_before.is_some_and(|before| bytes <= before) {
@@ -600,7 +600,7 @@ impl Model {
         }
         let size = self.sizes().get(&object.id).copied();
         let after = size.unwrap_or(0) + bytes - bytes_before.unwrap_or(0);
-        self.refusal(object, size, after)
+        self.check_quota(object, size, after)
     }
 
     /// The size of each object in bytes.
@@ -616,24 +616,29 @@ impl Model {
         sizes
     }
 
-    /// Returns why an object may not grow to `after` bytes, if so.
-    fn refusal(&self, object: &ObjectRef, before: Option<u64>, after: u64) -> Option<Refusal> {
+    /// Returns the rejection if an object may not grow to `after` bytes.
+    fn check_quota(
+        &self,
+        object: &ObjectRef,
+        before: Option<u64>,
+        after: u64,
+    ) -> Option<Rejection> {
         let quota = self.settings.quotas.get(&object.namespace)?;
         let objects = self.sizes().len() as u64;
         if quota.exempt == Some(object.id) {
             None
         } else if before.is_none() && quota.objects_max.is_some_and(|max| objects >= max) {
-            Some(Refusal::ObjectsFull)
+            Some(Rejection::ObjectsFull)
         } else if quota.object_bytes_max.is_some_and(|max| after > max) {
-            Some(Refusal::ObjectFull)
+            Some(Rejection::ObjectFull)
         } else {
             None
         }
     }
 
-    fn refusal_of_entry(&self, object: &ObjectRef, body: &Bytes) -> Option<Refusal> {
+    fn check_entry_quota(&self, object: &ObjectRef, body: &Bytes) -> Option<Rejection> {
         let before = self.sizes().get(&object.id).copied();
-        self.refusal(object, before, before.unwrap_or(0) + 64 + body.len() as u64)
+        self.check_quota(object, before, before.unwrap_or(0) + 64 + body.len() as u64)
     }
 
     /// The shard, to which an entry is added. The first one of today seals the days before.
@@ -673,7 +678,7 @@ impl Model {
         let (now_ms, id) = (self.now_ms, self.next_id());
         let digits = format!("{id:032x}");
         let parts = [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]);
-        let members = String::from_utf8_lossy(&entry.members);
+        let members = String::from_utf8_lossy(&entry.fields);
         let text = format!(r#"{{"id":"{}","timestamp":{now_ms},{members}}}"#, parts.join("-"));
         let today = (now_ms / 86_400_000) as usize;
         let object = match &entry.shard {
@@ -682,8 +687,8 @@ impl Model {
         };
         let day = DAYS.iter().position(|day| super::plans::namespace().object(day).id == object.id);
         let body = Bytes::from(text);
-        if let Some(refusal) = self.refusal_of_entry(&object, &body) {
-            return Outcome::Refused(refusal);
+        if let Some(refusal) = self.check_entry_quota(&object, &body) {
+            return Outcome::Rejected(refusal);
         }
         let shard = self.shard(&object, day.map(|day| day as u32));
         shard.entries.push((now_ms, entry.terms, body));
@@ -693,15 +698,18 @@ impl Model {
     fn import(&mut self, import: &Import) -> Outcome {
         let mut full = BTreeMap::new();
         let place = |entry: &ImportedEntry| {
-            let placed = self.place(entry, import.keep_expired, &full);
-            if let Placed::Refused(Refusal::ObjectFull | Refusal::ObjectsFull) = placed {
+            let placed = self.import_entry(entry, import.keep_expired, &full);
+            if let ImportStatus::Rejected(Rejection::ObjectFull | Rejection::ObjectsFull) = placed {
                 full.insert(entry.object.id, placed);
             }
             placed
         };
         let placed: Vec<_> = import.entries.iter().map(place).collect();
-        let added =
-            import.entries.iter().zip(&placed).filter(|(_, placed)| **placed == Placed::Added);
+        let added = import
+            .entries
+            .iter()
+            .zip(&placed)
+            .filter(|(_, placed)| **placed == ImportStatus::Added);
         for (entry, _) in added {
             let shard = self.shards.get_mut(&entry.object.id).unwrap();
             self.ledger += u64::from(shard.changed_ms.take().is_some());
@@ -709,13 +717,14 @@ impl Model {
         Outcome::Imported(placed)
     }
 
-    /// `full` has the objects whose quotas have already refused an entry of the same import, with that refusal.
-    fn place(
+    /// Imports one entry. `full` maps the objects whose quotas have already rejected an entry of this import to that
+    /// rejection.
+    fn import_entry(
         &mut self,
         entry: &ImportedEntry,
         keep_expired: bool,
-        full: &BTreeMap<ObjectId, Placed>,
-    ) -> Placed {
+        full: &BTreeMap<ObjectId, ImportStatus>,
+    ) -> ImportStatus {
         let ImportedEntry { object, day, at_ms, terms, body } = entry;
         let place = |at_ms: u64, body: &Bytes| {
             let text = String::from_utf8_lossy(body);
@@ -728,25 +737,25 @@ impl Model {
         {
             let is_redacted = there.windows(10).any(|part| part == br#""payload":"#);
             return match there == body || is_redacted {
-                true => Placed::Present,
-                false => Placed::Refused(Refusal::ImportConflict),
+                true => ImportStatus::Present,
+                false => ImportStatus::Rejected(Rejection::ImportConflict),
             };
         }
         if entries.iter().any(|(ms, _, text)| place(*ms, text) > wanted) {
-            return Placed::Refused(Refusal::ImportOrder);
+            return ImportStatus::Rejected(Rejection::ImportOrder);
         }
         if *at_ms >= self.now_ms {
-            return Placed::Refused(Refusal::ImportFuture);
+            return ImportStatus::Rejected(Rejection::ImportFuture);
         }
         let is_expired = at_ms.saturating_add(self.settings.retention_ms) <= self.now_ms;
         if is_expired && !keep_expired {
-            return Placed::Refused(Refusal::ImportExpired);
+            return ImportStatus::Rejected(Rejection::ImportExpired);
         }
         if let Some(placed) = full.get(&object.id) {
             return *placed;
         }
-        if let Some(refusal) = self.refusal_of_entry(object, body) {
-            return Placed::Refused(refusal);
+        if let Some(refusal) = self.check_entry_quota(object, body) {
+            return ImportStatus::Rejected(refusal);
         }
         let now_ms = self.now_ms;
         let shard = self.shard(object, Some(*day));
@@ -754,14 +763,14 @@ impl Model {
             shard.held_ms = shard.held_ms.or(Some(now_ms));
         }
         shard.entries.push((*at_ms, *terms, body.clone()));
-        Placed::Added
+        ImportStatus::Added
     }
 
     fn redact(&mut self, redact: &Redact) -> Outcome {
         let ledger = self.ledger;
         let results = redact.entries.iter().map(|entry| self.redact_one(redact, entry, ledger));
         let results: Vec<_> = results.collect();
-        self.ledger += u64::from(results.contains(&Redacted::Now { ledger }));
+        self.ledger += u64::from(results.contains(&RedactStatus::Now { ledger }));
         Outcome::Redacted(results)
     }
 
@@ -770,29 +779,32 @@ impl Model {
         of: &Redact,
         entry: &tallykeep_tlog::RedactedEntry,
         ledger: u64,
-    ) -> Redacted {
+    ) -> RedactStatus {
         let found = self.shards.get_mut(&of.object.id).and_then(|shard| {
             let place = (entry.index as usize).checked_sub(shard.removed)?;
-            (id_in(&shard.entries.get(place)?.2) == entry.id.as_bytes()).then_some((shard, place))
+            (entry_id(&shard.entries.get(place)?.2) == entry.id.as_bytes())
+                .then_some((shard, place))
         });
-        let Some((shard, place)) = found else { return Redacted::Refused(Refusal::UnknownEntry) };
+        let Some((shard, place)) = found else {
+            return RedactStatus::Rejected(Rejection::UnknownEntry);
+        };
         let (at_ms, terms, body) = &mut shard.entries[place];
         let text = String::from_utf8(body.to_vec()).unwrap();
         if let Some((_, rest)) = text.split_once(r#""details":{"ledger":"#) {
             return match rest.split(',').next().unwrap().parse().unwrap() {
-                earlier if earlier < ledger => Redacted::Earlier { ledger: earlier },
-                _ => Redacted::Now { ledger },
+                earlier if earlier < ledger => RedactStatus::Earlier { ledger: earlier },
+                _ => RedactStatus::Now { ledger },
             };
         }
         if self.holds.values().any(|hold| (hold.start_ms..=hold.end_ms).contains(at_ms)) {
-            return Redacted::Refused(Refusal::Held);
+            return RedactStatus::Rejected(Rejection::UnderLegalHold);
         }
         let (id, payload) = (&entry.id, "x".repeat(44));
         let details = format!(r#"{{"ledger":{ledger},"payload":"{payload}"}}"#);
         let members = format!(r#""type":"redacted","action":"redacted","details":{details}"#);
         *body = format!(r#"{{"id":"{id}","timestamp":{at_ms},{members}}}"#).into();
-        *terms = [Some(term("redacted")), Some(term("redacted")), None, None, None];
-        Redacted::Now { ledger }
+        *terms = [Some(term_hash("redacted")), Some(term_hash("redacted")), None, None, None];
+        RedactStatus::Now { ledger }
     }
 
     fn tick(&mut self) -> Outcome {
@@ -806,7 +818,8 @@ impl Model {
             }
             !cell.limits.is_empty()
         });
-        let mut done = Ticked { windows: (cells - self.cells.len()) as u64, ..Ticked::default() };
+        let mut done =
+            TickStats { windows: (cells - self.cells.len()) as u64, ..TickStats::default() };
         let is_due = |at_ms: u64| at_ms.saturating_add(retention_ms) <= now_ms;
         self.shards.retain(|_, shard| {
             if self.settings.archive.is_some() {
@@ -851,15 +864,15 @@ impl Model {
         }
         assert_eq!(rows.table(Table::Session).count(), self.sessions.len());
         let kept = self.applied.iter().filter(|((session, sequence), _)| {
-            self.sessions.get(session).is_some_and(|open| *sequence >= open.answered_below)
+            self.sessions.get(session).is_some_and(|open| *sequence >= open.acked_below)
         });
         let kept: Vec<_> = kept
             .map(|((session, sequence), outcomes)| (*session, *sequence, outcomes.clone()))
             .collect();
         let found: Vec<(u64, u64, Vec<Outcome>)> = rows
-            .table(Table::Answer)
+            .table(Table::Outcome)
             .map(|(key, value)| {
-                (number(key), number(&key[8..]), crate::records::ANSWER.decode(value).unwrap())
+                (number(key), number(&key[8..]), crate::records::OUTCOMES.decode(value).unwrap())
             })
             .collect();
         assert_eq!(found, kept, "the outcomes that are kept for a retry");
@@ -912,7 +925,7 @@ impl Model {
             ((namespace, type_), (policy, record.updated_ms))
         });
         assert_eq!(found.collect::<BTreeMap<_, _>>(), self.policies, "the policies");
-        assert_eq!(policy::had_any(rows).unwrap(), self.had_policies);
+        assert_eq!(policy::was_ever_set(rows).unwrap(), self.had_policies);
 
         let found = token::list(rows).unwrap().into_iter().map(|stored| (stored.id, stored.record));
         assert_eq!(found.collect::<BTreeMap<_, _>>(), self.tokens, "the tokens");
@@ -923,7 +936,7 @@ impl Model {
         assert_eq!(legal_hold::list(rows).unwrap(), self.holds, "the legal holds");
 
         let sizes = self.sizes();
-        let usage = quota::usage(rows).unwrap();
+        let usage = quota::load_sizes(rows).unwrap();
         let usage = usage.get(&super::plans::namespace().id()).copied().unwrap_or_default();
         assert_eq!(usage.objects, sizes.len() as u64, "the number of objects");
         assert_eq!(usage.bytes, sizes.values().sum::<u64>(), "their bytes");

@@ -11,7 +11,7 @@ use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
 use tallykeep_primitives::scopes::Scopes;
 
-use crate::format::SESSION_ANSWERS_MAX;
+use crate::format::SESSION_OUTCOMES_MAX;
 use crate::limits::policy::Exception;
 use crate::*;
 
@@ -36,7 +36,7 @@ enum PlannedGroup {
         /// 0 is the newest session, 1 the one before it. If that session does not exist, the next one is used.
         back: u64,
         number: Number,
-        /// The number of newest groups that are unanswered, if the group reports it.
+        /// The number of newest groups that are unacknowledged, if the group reports it.
         unanswered: Option<u64>,
         commands: Vec<PlannedCommand>,
     },
@@ -131,7 +131,7 @@ fn full_session() -> Plan {
         unanswered: None,
         commands: Vec::new(),
     };
-    let groups = (0..=SESSION_ANSWERS_MAX).map(|_| unconfirmed());
+    let groups = (0..=SESSION_OUTCOMES_MAX).map(|_| unconfirmed());
     Plan { clock: Clock::Forward(0), groups: groups.collect() }
 }
 
@@ -164,7 +164,7 @@ fn group() -> impl Strategy<Value = PlannedGroup> {
 
 fn settings() -> impl Strategy<Value = Settings> {
     let keys = prop::sample::select(vec![1, 20, 100, 5000]);
-    // Few enough answers that some keys are refused.
+    // A capacity small enough that some keys are rejected.
     let keys = keys.prop_map(|retention_ms| KeySettings { retention_ms, answers_max: 8 });
     // Small quotas in bytes and objects, so that they are reached, and whether a shard is exempt.
     let bytes = prop::sample::select(vec![69, 140, 260, 500, 5000]);
@@ -253,7 +253,7 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
             expires_ms: None,
             requests_per_second: rate,
             sha256: [id; 32],
-            purpose: Purpose::General,
+            purpose: TokenPurpose::General,
         };
         PlannedOperation::CreateToken { new: NewToken { id: TokenId([id; 8]), token }, ttl_ms }
     });
@@ -263,10 +263,10 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
         let (replaces, incarnation) = (replaced.map(|byte| [byte; 32]), u128::from(node / 2));
         Operation::Enroll(Enroll { node, key, log, replaces, incarnation })
     });
-    // More names than the state has room for.
+    // More names than the state can store.
     let notes = prop::collection::btree_map("[a-z]", "[ab]", 0..20);
     let witnessed = (0..2u128, 0..3u64, notes).prop_map(|(incarnation, size, notes)| {
-        Operation::Witnessed(Witnessed { incarnation, size, notes })
+        Operation::Witnessed(CosignedNotes { incarnation, size, notes })
     });
     // Some holds cover all times, so that redactions meet them.
     let times = prop_oneof![2 => (0..1_000u64, 0..1_000u64), 1 => Just((0, u64::MAX))];
@@ -477,7 +477,7 @@ pub(super) struct Sender {
     requests: BTreeMap<(u8, u8), Vec<Operation>>,
     batches: u8,
     logged: u64,
-    /// The ids of the reservations that were made, as far as the test has told them.
+    /// The ids of the reservations created so far, as passed to `learn`.
     pub(super) reserved: Vec<[u8; 16]>,
 }
 
@@ -544,7 +544,7 @@ impl Sender {
         };
         let answered_below = unanswered.map_or(0, |unanswered| next.saturating_sub(unanswered));
         let commands = self.sent.entry((session, sequence)).or_insert(Arc::new(commands)).clone();
-        Group { session, sequence, answered_below, commands }
+        Group { session, sequence, acked_below: answered_below, commands }
     }
 
     fn command(&mut self, planned: &PlannedCommand) -> Command {
@@ -572,7 +572,7 @@ impl Sender {
             PlannedOperation::Log { shard, terms } => {
                 self.logged += 1;
                 let members = Bytes::from(format!(r#""number":{}"#, self.logged));
-                Operation::Log(NewEntry { shard: shard.clone(), terms: *terms, members })
+                Operation::Log(NewEntry { shard: shard.clone(), terms: *terms, fields: members })
             }
             PlannedOperation::CreateToken { new, ttl_ms } => {
                 let mut new = new.clone();

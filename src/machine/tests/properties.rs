@@ -22,7 +22,7 @@ impl Replica {
 
     fn apply(&mut self, batch: &Batch) -> Vec<GroupOutcome> {
         let (outcomes, effects) = self.machine.apply(&self.rows, batch).unwrap();
-        self.rows.make(&effects);
+        self.rows.apply(&effects);
         assert_sound(&self.machine, &self.rows);
         outcomes
     }
@@ -31,7 +31,7 @@ impl Replica {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// The answers and tables equal the model's.
+    /// The machine's outcomes and tables equal the model's.
     #[test]
     fn the_machine_agrees_with_the_model(plans in plans(2 * TTL_MS)) {
         let (mut model, mut sender) = (Model::default(), Sender::default());
@@ -54,10 +54,10 @@ proptest! {
         }
     }
 
-    /// Ticks change no answer except that to an import or a redaction, which shows whether an entry still exists. This holds while no
-    /// session expires, and without quotas, because ticks free their space.
+    /// Ticks change no outcome except that of an import or a redaction, which shows whether an entry still exists. This
+    /// holds while no session expires, and without quotas, because ticks free storage.
     #[test]
-    fn no_answer_depends_on_ticks(plans in plans(1_000)) {
+    fn no_outcome_depends_on_ticks(plans in plans(1_000)) {
         let (mut ticked, mut sender) = (Replica::new(), Sender::default());
         let mut unticked = Replica::new();
         for plan in &plans {
@@ -65,7 +65,7 @@ proptest! {
             batch.groups.retain(|group| {
                 let commands = group.commands.iter();
                 let mut operations = commands.flat_map(Command::operations);
-                // A tick gives back what expired reservations have counted.
+                // A tick refunds what expired reservations have counted.
                 !matches!(group.commands[..], [Command::Configure { .. }])
                     && !operations.any(|operation| matches!(operation, Operation::CheckAll(_)))
             });
@@ -106,7 +106,7 @@ proptest! {
                 let to_ms = replica.machine.now_ms().saturating_add_signed(by * scale_ms);
                 let commands = std::sync::Arc::new(vec![Command::One(Operation::SetClock { to_ms })]);
                 let (session, sequence) = (replica.machine.registers.sessions, (1 << 32) + batch.at_ms);
-                batch.groups.insert(0, Group { session, sequence, answered_below: 0, commands });
+                batch.groups.insert(0, Group { session, sequence, acked_below: 0, commands });
             }
             replica.apply(&batch);
         }

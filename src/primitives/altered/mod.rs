@@ -1,7 +1,8 @@
-//! Alters values that an audit entry cannot store as they were sent, and lists the changes in its member `altered`.
+//! Alters values that an audit entry cannot store as they were sent, and lists the changes in the entry's field
+//! `altered`.
 //!
-//! Attackers choose some of the logged texts, such as user names, and must not be able to keep an entry out of the log.
-//! So such texts are altered and not refused:
+//! Attackers control some of the logged strings, such as user names, and must not be able to keep an entry out of the
+//! log. So such strings are altered instead of rejected:
 //! - `type`, `action`, `userId` and `ip`, which filters can match: see [`Name`];
 //! - other values: see `writer.rs`;
 //! - values that are too long: see `shorten.rs`.
@@ -38,30 +39,30 @@ use writer::{Key, Names, Writer};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Alteration {
-    /// It was not UTF-8, and was read as Latin-1.
+    /// The value was not UTF-8, and was decoded as Latin-1.
     Latin1,
-    /// It was replaced by its JSON, as a string.
+    /// The value was replaced by a string that contains its JSON.
     Quoted,
     /// Characters that cannot be stored were replaced by `\u` and four hexadecimal digits, and `\` by `\\`.
     Escaped,
-    /// It was too long, and was replaced by its beginning and the SHA-256 of the original.
+    /// The value was too long, and was replaced by its prefix and the SHA-256 of the original.
     Cut,
-    /// Another member had the same name: `part` became `part#2`.
+    /// Another field had the same name: `part` became `part#2`.
     Renamed,
-    /// It was not an object, and was wrapped into one as its member `value`.
+    /// The value was not an object, and was wrapped in one as the field `value`.
     Wrapped,
     /// The list was full. Further changes are only counted.
     More,
 }
 
-/// A change, as `altered` lists it.
+/// One item of the list `altered`.
 #[derive(Serialize, Deserialize)]
 struct Change {
-    /// Where the value is in the entry: a JSON Pointer (RFC 6901), kept as a [`Name`].
+    /// The value's location in the entry: a JSON Pointer (RFC 6901), stored as a [`Name`].
     #[serde(skip_serializing_if = "Option::is_none")]
     path: Option<String>,
     how: Alteration,
-    /// The length of the original in bytes, if the text was cut.
+    /// The length of the original in bytes, if the text was truncated.
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,17 +72,17 @@ struct Change {
     count: Option<u64>,
 }
 
-/// Identifies the original of a text that was cut.
+/// The length and hash of a text before it was truncated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Original {
     /// The original's length in bytes of UTF-8.
     bytes: usize,
-    /// The SHA-256 of its UTF-8, in hexadecimal digits.
+    /// The SHA-256 of the original's UTF-8, in hexadecimal digits.
     sha256: String,
 }
 
-/// Cuts a text to at most [`CUT_BYTES`], at the end of a character, and appends the hash of the original.
-fn cut(text: &str) -> (String, Original) {
+/// Truncates a text to at most [`CUT_BYTES`], at a character boundary, and appends the hash of the original.
+fn truncate(text: &str) -> (String, Original) {
     let sha256 = hex::encode(Sha256::digest(text.as_bytes()));
     let beginning = &text[..text.floor_char_boundary(CUT_BYTES)];
     let original = Original { bytes: text.len(), sha256 };
@@ -104,27 +105,27 @@ enum Step<'a> {
 }
 
 impl<'a> Pointer<'a> {
-    /// A position in the value at `above`, or in the entry itself.
+    /// Creates a pointer to a child of the value at `above`, or of the entry itself.
     fn new(above: Option<&'a Pointer<'a>>, step: Step<'a>) -> Self {
         Self { above, step, depth: above.map_or(0, |above| above.depth) + 1 }
     }
 
-    /// A member of the value at `above`, or of the entry itself.
-    fn member(above: Option<&'a Pointer<'a>>, name: &'a str) -> Self {
+    /// Creates a pointer to a field of the value at `above`, or of the entry itself.
+    fn field(above: Option<&'a Pointer<'a>>, name: &'a str) -> Self {
         Self::new(above, Step::Member(name))
     }
 
     /// Appends the JSON Pointer.
-    fn write(&self, to: &mut String) {
+    fn write(&self, out: &mut String) {
         if let Some(above) = self.above {
-            above.write(to);
+            above.write(out);
         }
         match self.step {
             Step::Member(name) => {
-                to.push('/');
-                to.push_str(&name.replace('~', "~0").replace('/', "~1"));
+                out.push('/');
+                out.push_str(&name.replace('~', "~0").replace('/', "~1"));
             }
-            Step::Item(index) => write!(to, "/{index}").expect("writing to a String cannot fail"),
+            Step::Item(index) => write!(out, "/{index}").expect("writing to a String cannot fail"),
         }
     }
 }
@@ -140,7 +141,7 @@ struct Changes {
 
 impl Changes {
     /// Parses the value of `altered`. Returns `None` unless [`Changes::into_json`] could have written it.
-    fn read(value: &str) -> Option<Self> {
+    fn parse(value: &str) -> Option<Self> {
         let mut list: Vec<Change> = serde_json::from_str(value).ok()?;
         if list.is_empty() || value.len() > ALTERED_BYTES_MAX || json(&list) != value {
             return None;
@@ -152,17 +153,17 @@ impl Changes {
     }
 
     /// Whether the value of `altered` lists a change at `path`, even if another program has formatted it.
-    fn has(value: &str, path: &str) -> bool {
+    fn contains_path(value: &str, path: &str) -> bool {
         let list: Vec<Change> = serde_json::from_str(value).unwrap_or_default();
         list.iter().any(|change| change.path.as_deref() == Some(path))
     }
 
-    /// Adds a change of the value at `place`.
-    fn add(&mut self, place: &Pointer<'_>, how: Alteration, original: Option<Original>) {
+    /// Records a change to the value at `pointer`.
+    fn add(&mut self, pointer: &Pointer<'_>, how: Alteration, original: Option<Original>) {
         if self.more == 0 {
             let mut path = String::new();
-            place.write(&mut path);
-            let path = Some(Name::of(&path).text.into_owned());
+            pointer.write(&mut path);
+            let path = Some(Name::new(&path).text.into_owned());
             let (bytes, sha256) =
                 original.map(|Original { bytes, sha256 }| (bytes, sha256)).unzip();
             let change = json(&Change { path, how, bytes, sha256, count: None });
@@ -186,7 +187,7 @@ impl Changes {
         self.listed.is_empty() && self.more == 0
     }
 
-    /// The value of `altered`.
+    /// Returns the JSON value of `altered`.
     fn into_json(mut self) -> String {
         if self.more > 0 {
             let (path, bytes, sha256) = (None, None, None);

@@ -6,39 +6,40 @@ use std::ops::Range;
 
 use super::source::latin1;
 use super::writer::compact;
-use super::{Alteration, Changes, Original, Pointer, Source, cut};
+use super::{Alteration, Changes, Original, Pointer, Source, truncate};
 use crate::bounds::NAME_BYTES_MAX;
 
 /// The stored form of a text that filters can match.
 ///
-/// It has no control characters, and at most [`NAME_BYTES_MAX`] bytes. Filters are converted in the same way,
-/// so that the original text finds the entry.
+/// It contains no control characters, and at most [`NAME_BYTES_MAX`] bytes. Filters are converted in the same way, so
+/// that a filter with the original text matches the entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Name<'a> {
-    /// The text.
+    /// The stored text.
     pub text: Cow<'a, str>,
     changes: Vec<(Alteration, Option<Original>)>,
 }
 
 impl<'a> Name<'a> {
-    /// Converts a text.
-    pub fn of(text: &'a str) -> Self {
-        Self { text: Cow::Borrowed(text), changes: Vec::new() }.fit()
+    /// Converts a string into its stored form.
+    pub fn new(text: &'a str) -> Self {
+        Self { text: Cow::Borrowed(text), changes: Vec::new() }.sanitize()
     }
 
-    /// Converts bytes that should be UTF-8.
-    pub fn of_bytes(bytes: &'a [u8]) -> Self {
+    /// Converts bytes into their stored form. Invalid UTF-8 is decoded as Latin-1.
+    pub fn from_bytes(bytes: &'a [u8]) -> Self {
         match std::str::from_utf8(bytes) {
-            Ok(text) => Self::of(text),
+            Ok(text) => Self::new(text),
             Err(_) => {
-                Self { text: latin1(bytes).into(), changes: vec![(Alteration::Latin1, None)] }.fit()
+                Self { text: latin1(bytes).into(), changes: vec![(Alteration::Latin1, None)] }
+                    .sanitize()
             }
         }
     }
 
     /// Converts a JSON value: a string to its content, any other value to its JSON.
-    pub fn of_value(source: &'a Source<'_>, value: Range<usize>) -> Self {
-        let (value, is_latin1) = source.part(value);
+    pub fn from_json(source: &'a Source<'_>, value: Range<usize>) -> Self {
+        let (value, is_latin1) = source.decode(value);
         let mut changes = Vec::new();
         if is_latin1 {
             changes.push((Alteration::Latin1, None));
@@ -47,15 +48,15 @@ impl<'a> Name<'a> {
             changes.push((Alteration::Quoted, None));
             compact(&value).into()
         } else if value.contains('\\') {
-            let (text, is_escaped) = escape_units(&units(&value), false);
+            let (text, is_escaped) = escape_units(&utf16_units(&value), false);
             if is_escaped {
                 changes.push((Alteration::Escaped, None));
             }
             text.into()
         } else {
-            unquoted(value)
+            strip_quotes(value)
         };
-        Self { text, changes }.fit()
+        Self { text, changes }.sanitize()
     }
 
     /// Whether the text is unchanged.
@@ -63,22 +64,26 @@ impl<'a> Name<'a> {
         self.changes.is_empty()
     }
 
-    /// Adds the changes to the list, and returns the text.
-    pub(super) fn record(self, place: &Pointer<'_>, changes: &mut Changes) -> Cow<'a, str> {
+    /// Appends this name's alterations to `changes`, and returns the text.
+    pub(super) fn record_changes(
+        self,
+        pointer: &Pointer<'_>,
+        changes: &mut Changes,
+    ) -> Cow<'a, str> {
         for (how, original) in self.changes {
-            changes.add(place, how, original);
+            changes.add(pointer, how, original);
         }
         self.text
     }
 
-    fn fit(mut self) -> Self {
+    fn sanitize(mut self) -> Self {
         if self.text.chars().any(char::is_control) {
             let units: Vec<u16> = self.text.encode_utf16().collect();
             self.text = escape_units(&units, false).0.into();
             self.changes.push((Alteration::Escaped, None));
         }
         if self.text.len() > NAME_BYTES_MAX {
-            let (text, original) = cut(&self.text);
+            let (text, original) = truncate(&self.text);
             self.text = text.into();
             self.changes.push((Alteration::Cut, Some(original)));
         }
@@ -86,17 +91,17 @@ impl<'a> Name<'a> {
     }
 }
 
-/// A string's lexeme without its quotes.
-pub(super) fn unquoted(lexeme: Cow<'_, str>) -> Cow<'_, str> {
+/// Removes the quotes from a JSON string literal.
+pub(super) fn strip_quotes(lexeme: Cow<'_, str>) -> Cow<'_, str> {
     match lexeme {
         Cow::Borrowed(lexeme) => Cow::Borrowed(&lexeme[1..lexeme.len() - 1]),
         Cow::Owned(lexeme) => Cow::Owned(lexeme[1..lexeme.len() - 1].to_owned()),
     }
 }
 
-/// The UTF-16 code units of a string's lexeme, which must be valid. JSON may contain unpaired surrogates, which a Rust
+/// Decodes a valid JSON string literal into UTF-16 code units. JSON may contain unpaired surrogates, which a Rust
 /// string cannot.
-pub(super) fn units(lexeme: &str) -> Vec<u16> {
+pub(super) fn utf16_units(lexeme: &str) -> Vec<u16> {
     let mut units = Vec::with_capacity(lexeme.len());
     let mut rest = lexeme[1..lexeme.len() - 1].chars();
     while let Some(character) = rest.next() {

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use super::name::{escape_units, units};
-use super::{Alteration, Changes, Key, Pointer, Source, cut, json};
+use super::name::{escape_units, utf16_units};
+use super::{Alteration, Changes, Key, Pointer, Source, json, truncate};
 use crate::bounds::CUT_BYTES;
 
-/// Cuts the largest members of `object` until it has at most `bytes_max` bytes. Members in `kept` are not cut, and must
-/// be short enough. If there are too many members, one cut member, `value`, replaces all others.
+/// Truncates the largest fields of `object` until its size is at most `bytes_max`. Fields in `kept` are not truncated,
+/// and must be short enough. If there are too many fields, one truncated field, `value`, replaces all others.
 ///
 /// `above` is the position of the object, if it is not the entry itself.
 ///
@@ -22,10 +22,10 @@ pub(super) fn shorten(
     changes: &mut Changes,
 ) -> Vec<u8> {
     let source = Source::new(object);
-    let members = source.members().expect("an object");
+    let members = source.field_ranges().expect("an object");
     let mut members: Vec<(Cow<'_, str>, Cow<'_, str>)> = members
         .into_iter()
-        .map(|(name, value)| (Key::read(&source, name).text, source.part(value).0))
+        .map(|(name, value)| (Key::read(&source, name).text, source.decode(value).0))
         .collect();
     let is_kept = |name: &str| kept.contains(&name);
 
@@ -36,11 +36,11 @@ pub(super) fn shorten(
     let mut cuts = Vec::new();
     for &index in &by_size {
         let value = &members[index].1;
-        // Cutting a short value would make it longer.
+        // Truncating a short value would make it longer.
         if bytes <= bytes_max || value.len() <= CUT_BYTES {
             break;
         }
-        let (short, original) = cut(&text_of(value));
+        let (short, original) = truncate(&value_text(value));
         let short = json(&short);
         if short.len() < value.len() {
             bytes -= value.len() - short.len();
@@ -49,28 +49,24 @@ pub(super) fn shorten(
     }
     if bytes <= bytes_max {
         for (index, short, original) in cuts {
-            changes.add(
-                &Pointer::member(above, &members[index].0),
-                Alteration::Cut,
-                Some(original),
-            );
+            changes.add(&Pointer::field(above, &members[index].0), Alteration::Cut, Some(original));
             members[index].1 = short.into();
         }
     } else {
         let (kept, others): (Vec<_>, Vec<_>) =
             members.into_iter().partition(|(name, _)| is_kept(name));
-        let (short, original) = cut(&to_json(&others));
-        changes.add(&Pointer::member(above, "value"), Alteration::Cut, Some(original));
+        let (short, original) = truncate(&to_json(&others));
+        changes.add(&Pointer::field(above, "value"), Alteration::Cut, Some(original));
         members = kept;
         members.push(("value".into(), json(&short).into()));
     }
     to_json(&members).into_bytes()
 }
 
-/// The content of a string, or the JSON of any other value.
-fn text_of(value: &str) -> Cow<'_, str> {
+/// Returns the content of a JSON string, or the JSON text of any other value.
+fn value_text(value: &str) -> Cow<'_, str> {
     match value.starts_with('"') {
-        true => escape_units(&units(value), true).0.into(),
+        true => escape_units(&utf16_units(value), true).0.into(),
         false => Cow::Borrowed(value),
     }
 }

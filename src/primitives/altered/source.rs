@@ -12,52 +12,55 @@ use super::Key;
 /// JSON whose strings may contain bytes that are not UTF-8.
 pub struct Source<'a> {
     bytes: &'a [u8],
-    /// The same with a `?` for each such byte, so that positions are the same in both.
+    /// A copy of `bytes` with `?` in place of each invalid byte, so that offsets are identical in both.
     text: Cow<'a, str>,
 }
 
-/// The positions of a member's name and value.
-pub(super) type Member = (Range<usize>, Range<usize>);
+/// The byte ranges of a field's name and value.
+pub(super) type FieldRanges = (Range<usize>, Range<usize>);
 
 impl<'a> Source<'a> {
-    /// Accepts bytes that should be JSON. They are checked when the members are read.
+    /// Wraps bytes that should be JSON. They are validated when the fields are read.
     pub fn new(bytes: &'a [u8]) -> Self {
         let text = match std::str::from_utf8(bytes) {
             Ok(text) => Cow::Borrowed(text),
-            Err(_) => Cow::Owned(readable(bytes)),
+            Err(_) => Cow::Owned(replace_invalid_utf8(bytes)),
         };
         Self { bytes, text }
     }
 
-    /// The JSON as UTF-8, for parsers.
+    /// Returns the JSON as valid UTF-8, for parsers.
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// The original bytes of a part of [`Source::text`].
-    pub fn bytes_of(&self, part: &str) -> &'a [u8] {
+    /// Returns the original bytes of `part`, which must be a slice of [`Source::text`].
+    pub fn original_bytes(&self, part: &str) -> &'a [u8] {
         &self.bytes[self.range(part)]
     }
 
-    /// The members of this JSON object.
+    /// Returns the byte ranges of the fields of this JSON object.
     ///
     /// # Errors
     /// If this is not a JSON object.
-    pub(super) fn members(&self) -> serde_json::Result<Vec<Member>> {
+    pub(super) fn field_ranges(&self) -> serde_json::Result<Vec<FieldRanges>> {
         let Object(members) = serde_json::from_str(&self.text)?;
         let range = |value: &RawValue| self.range(value.get());
         Ok(members.into_iter().map(|(name, value)| (range(name), range(value))).collect())
     }
 
-    /// The JSON of the name and of the value of each member, in their order.
+    /// Returns the raw JSON of each field's name and value, in order.
     ///
     /// # Errors
     /// If this is not a JSON object.
-    pub fn pairs(&self) -> serde_json::Result<impl Iterator<Item = (&str, &str)>> {
-        Ok(self.members()?.into_iter().map(|(name, value)| (&self.text[name], &self.text[value])))
+    pub fn fields(&self) -> serde_json::Result<impl Iterator<Item = (&str, &str)>> {
+        Ok(self
+            .field_ranges()?
+            .into_iter()
+            .map(|(name, value)| (&self.text[name], &self.text[value])))
     }
 
-    /// The JSON of the first member with each of these names.
+    /// Returns the raw JSON value of the first field with each of these names.
     ///
     /// # Errors
     /// If this is not a JSON object.
@@ -66,7 +69,7 @@ impl<'a> Source<'a> {
         names: [&str; N],
     ) -> serde_json::Result<[Option<&str>; N]> {
         let mut values = [None; N];
-        for (name, value) in self.members()? {
+        for (name, value) in self.field_ranges()? {
             let name = Key::read(self, name).text;
             if let Some(index) = names.iter().position(|wanted| *wanted == name) {
                 values[index].get_or_insert(&self.text[value]);
@@ -75,14 +78,14 @@ impl<'a> Source<'a> {
         Ok(values)
     }
 
-    /// The position of a part of [`Source::text`].
+    /// Returns the byte range of `part`, which must be a slice of [`Source::text`].
     pub fn range(&self, part: &str) -> Range<usize> {
         let start = part.as_ptr() as usize - self.text.as_ptr() as usize;
         start..start + part.len()
     }
 
-    /// A part, and whether it had to be read as Latin-1.
-    pub(super) fn part(&self, range: Range<usize>) -> (Cow<'_, str>, bool) {
+    /// Decodes a byte range. The flag is true if it was not UTF-8, and was decoded as Latin-1.
+    pub(super) fn decode(&self, range: Range<usize>) -> (Cow<'_, str>, bool) {
         if matches!(self.text, Cow::Borrowed(_)) {
             return (Cow::Borrowed(&self.text[range]), false);
         }
@@ -99,7 +102,7 @@ pub fn latin1(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| char::from(*byte)).collect()
 }
 
-fn readable(bytes: &[u8]) -> String {
+fn replace_invalid_utf8(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());
@@ -108,7 +111,7 @@ fn readable(bytes: &[u8]) -> String {
     text
 }
 
-/// An object's members, as JSON text.
+/// The fields of an object, as raw JSON.
 struct Object<'a>(Vec<(&'a RawValue, &'a RawValue)>);
 
 impl<'de> Deserialize<'de> for Object<'de> {

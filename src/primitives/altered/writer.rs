@@ -5,24 +5,24 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::name::{escape_units, units, unquoted};
+use super::name::{escape_units, strip_quotes, utf16_units};
 use super::{Alteration, Changes, Pointer, Source, Step, json};
 use crate::bounds::JSON_DEPTH_MAX;
 
-/// Writes values without the white space outside of strings. Number lexemes, escapes and the order of members do not
-/// change.
+/// Writes JSON values without the white space outside of strings. Number literals, escapes and the order of fields are
+/// preserved.
 ///
-/// These values do change: strings with an unpaired surrogate or with bytes that are not UTF-8, members with the same
-/// name, and values that are nested deeper than [`JSON_DEPTH_MAX`].
+/// These values are altered: strings with an unpaired surrogate or invalid UTF-8, fields with duplicate names, and
+/// values that are nested deeper than [`JSON_DEPTH_MAX`].
 pub(super) struct Writer<'a> {
     source: &'a Source<'a>,
-    /// The output.
+    /// The JSON that has been written.
     pub out: Vec<u8>,
-    /// The changes.
+    /// The alterations that have been made.
     pub changes: Changes,
 }
 
-/// The name of a member, as it was sent.
+/// The name of a field, as the client sent it.
 pub(super) struct Key<'a> {
     /// The decoded name.
     pub text: Cow<'a, str>,
@@ -33,31 +33,32 @@ pub(super) struct Key<'a> {
 }
 
 impl<'a> Key<'a> {
-    /// A name that the server chooses.
-    pub fn named(text: &'static str) -> Self {
+    /// Creates a key with a name that the server chooses.
+    pub fn new(text: &'static str) -> Self {
         Self { text: text.into(), lexeme: None, is_latin1: false, is_escaped: false }
     }
 
-    /// Reads the name at `at`.
-    pub fn read(source: &'a Source<'_>, at: Range<usize>) -> Self {
-        let (lexeme, is_latin1) = source.part(at);
+    /// Parses the field name at `range`.
+    pub fn read(source: &'a Source<'_>, range: Range<usize>) -> Self {
+        let (lexeme, is_latin1) = source.decode(range);
         let (text, is_escaped) = if lexeme.contains('\\') {
-            let (text, is_escaped) = escape_units(&units(&lexeme), true);
+            let (text, is_escaped) = escape_units(&utf16_units(&lexeme), true);
             (text.into(), is_escaped)
         } else {
-            (unquoted(lexeme.clone()), false)
+            (strip_quotes(lexeme.clone()), false)
         };
         let lexeme = Some(lexeme).filter(|_| !is_latin1 && !is_escaped);
         Self { text, lexeme, is_latin1, is_escaped }
     }
 }
 
-/// The names of an object's members.
+/// The field names that an object already uses.
 #[derive(Default)]
 pub(super) struct Names<'a>(BTreeMap<Cow<'a, str>, u64>);
 
 impl<'a> Names<'a> {
-    /// Returns a name that the object does not have yet: this one or, if it is taken, this one with a number appended.
+    /// Registers a unique field name, and returns it: `name` itself or, if that is taken, `name` with a number
+    /// appended.
     fn add(&mut self, name: Cow<'a, str>) -> Cow<'a, str> {
         let Some(count) = self.0.get(&name) else {
             self.0.insert(name.clone(), 1);
@@ -68,7 +69,7 @@ impl<'a> Names<'a> {
             count += 1;
             let other = Cow::Owned(format!("{name}#{count}"));
             if !self.0.contains_key(&other) {
-                // The next member with this name does not need to try the same numbers.
+                // The next field with this name does not need to try the same numbers.
                 self.0.insert(name, count);
                 self.0.insert(other.clone(), 1);
                 return other;
@@ -78,14 +79,14 @@ impl<'a> Names<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Writes parts of `source`, which must be valid JSON.
+    /// Creates a writer for parts of `source`, which must be valid JSON.
     pub fn new(source: &'a Source<'a>) -> Self {
         let out = Vec::with_capacity(source.text().len() + 64);
         Self { source, out, changes: Changes::default() }
     }
 
-    /// Writes a member's name and the colon. Returns the name, which is a new one if `names` already has it.
-    pub fn name(
+    /// Writes a field's name and the colon. Returns the name, which is changed if `names` already contains it.
+    pub fn write_name(
         &mut self,
         key: Key<'a>,
         names: &mut Names<'a>,
@@ -98,40 +99,40 @@ impl<'a> Writer<'a> {
             None => self.out.extend_from_slice(json(&name).as_bytes()),
         }
         self.out.push(b':');
-        let place = Pointer::member(above, &name);
+        let pointer = Pointer::field(above, &name);
         for (is_changed, how) in [
             (key.is_latin1, Alteration::Latin1),
             (key.is_escaped, Alteration::Escaped),
             (is_renamed, Alteration::Renamed),
         ] {
             if is_changed {
-                self.changes.add(&place, how, None);
+                self.changes.add(&pointer, how, None);
             }
         }
         name
     }
 
-    /// Writes the value that begins at `at`, and returns its end.
-    pub fn value(&mut self, at: usize, place: &Pointer<'_>) -> usize {
+    /// Writes the value that starts at the offset `at`, and returns its end offset.
+    pub fn write_value(&mut self, at: usize, pointer: &Pointer<'_>) -> usize {
         let text = self.source.text();
         match text.as_bytes()[at] {
             b'"' => {
                 let end = string_end(text, at);
-                self.string(at..end, place);
+                self.write_string(at..end, pointer);
                 end
             }
-            b'{' | b'[' if place.depth == JSON_DEPTH_MAX => {
+            b'{' | b'[' if pointer.depth == JSON_DEPTH_MAX => {
                 let end = value_end(text, at);
-                let (value, is_latin1) = self.source.part(at..end);
+                let (value, is_latin1) = self.source.decode(at..end);
                 self.out.extend_from_slice(json(&compact(&value)).as_bytes());
                 if is_latin1 {
-                    self.changes.add(place, Alteration::Latin1, None);
+                    self.changes.add(pointer, Alteration::Latin1, None);
                 }
-                self.changes.add(place, Alteration::Quoted, None);
+                self.changes.add(pointer, Alteration::Quoted, None);
                 end
             }
-            b'{' => self.object(at, place),
-            b'[' => self.array(at, place),
+            b'{' => self.write_object(at, pointer),
+            b'[' => self.write_array(at, pointer),
             _ => {
                 let end = text[at..].find([',', ']', '}', ' ', '\t', '\n', '\r']);
                 let end = end.map_or(text.len(), |length| at + length);
@@ -141,55 +142,58 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn object(&mut self, at: usize, place: &Pointer<'_>) -> usize {
+    fn write_object(&mut self, at: usize, pointer: &Pointer<'_>) -> usize {
         let text = self.source.text();
         let mut names = Names::default();
         self.out.push(b'{');
-        let mut at = skip(text, at + 1);
+        let mut at = skip_space(text, at + 1);
         while text.as_bytes()[at] != b'}' {
             if text.as_bytes()[at] == b',' {
                 self.out.push(b',');
-                at = skip(text, at + 1);
+                at = skip_space(text, at + 1);
             }
             let end = string_end(text, at);
-            let name = self.name(Key::read(self.source, at..end), &mut names, Some(place));
-            let value = skip(text, skip(text, end) + 1);
-            at = skip(text, self.value(value, &Pointer::member(Some(place), &name)));
+            let name = self.write_name(Key::read(self.source, at..end), &mut names, Some(pointer));
+            let value = skip_space(text, skip_space(text, end) + 1);
+            at = skip_space(text, self.write_value(value, &Pointer::field(Some(pointer), &name)));
         }
         self.out.push(b'}');
         at + 1
     }
 
-    fn array(&mut self, at: usize, place: &Pointer<'_>) -> usize {
+    fn write_array(&mut self, at: usize, pointer: &Pointer<'_>) -> usize {
         let text = self.source.text();
         self.out.push(b'[');
-        let mut at = skip(text, at + 1);
+        let mut at = skip_space(text, at + 1);
         let mut index = 0;
         while text.as_bytes()[at] != b']' {
             if text.as_bytes()[at] == b',' {
                 self.out.push(b',');
-                at = skip(text, at + 1);
+                at = skip_space(text, at + 1);
             }
-            at = skip(text, self.value(at, &Pointer::new(Some(place), Step::Item(index))));
+            at = skip_space(
+                text,
+                self.write_value(at, &Pointer::new(Some(pointer), Step::Item(index))),
+            );
             index += 1;
         }
         self.out.push(b']');
         at + 1
     }
 
-    fn string(&mut self, at: Range<usize>, place: &Pointer<'_>) {
-        let (lexeme, is_latin1) = self.source.part(at);
+    fn write_string(&mut self, at: Range<usize>, pointer: &Pointer<'_>) {
+        let (lexeme, is_latin1) = self.source.decode(at);
         // This also finds complete surrogate pairs.
         let has_surrogates = lexeme.contains("\\ud") || lexeme.contains("\\uD");
         if is_latin1 || has_surrogates {
-            let (text, is_escaped) = escape_units(&units(&lexeme), true);
+            let (text, is_escaped) = escape_units(&utf16_units(&lexeme), true);
             if is_latin1 || is_escaped {
                 self.out.extend_from_slice(json(&text).as_bytes());
                 for (is_changed, how) in
                     [(is_latin1, Alteration::Latin1), (is_escaped, Alteration::Escaped)]
                 {
                     if is_changed {
-                        self.changes.add(place, how, None);
+                        self.changes.add(pointer, how, None);
                     }
                 }
                 return;
@@ -199,25 +203,25 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// JSON without the white space outside of its strings.
+/// Removes the white space outside of strings from `json`.
 pub(super) fn compact(json: &str) -> String {
     let mut compact = String::with_capacity(json.len());
-    let mut at = skip(json, 0);
+    let mut at = skip_space(json, 0);
     while at < json.len() {
         let end = if json.as_bytes()[at] == b'"' { string_end(json, at) } else { at + 1 };
         compact.push_str(&json[at..end]);
-        at = skip(json, end);
+        at = skip_space(json, end);
     }
     compact
 }
 
-/// The position after the white space at `at`.
-fn skip(json: &str, at: usize) -> usize {
+/// Returns the offset after the white space that starts at `at`.
+fn skip_space(json: &str, at: usize) -> usize {
     let is_space = |byte: &u8| matches!(byte, b' ' | b'\t' | b'\n' | b'\r');
     at + json.as_bytes()[at..].iter().take_while(|byte| is_space(byte)).count()
 }
 
-/// The position after the string that begins at `at`.
+/// Returns the offset after the string that starts at `at`.
 fn string_end(json: &str, at: usize) -> usize {
     let bytes = json.as_bytes();
     let mut at = at + 1;
@@ -227,7 +231,7 @@ fn string_end(json: &str, at: usize) -> usize {
     at + 1
 }
 
-/// The position after the array or object that begins at `at`.
+/// Returns the offset after the array or object that starts at `at`.
 fn value_end(json: &str, mut at: usize) -> usize {
     let mut open = 0_usize;
     loop {

@@ -1,9 +1,9 @@
 //! Envoy's descriptors, and which policies apply to them.
 //!
 //! A descriptor is a list of keys with values, such as `path=/login, remote_address=10.0.0.1`. The type of its policy
-//! has the domain and the keys: `edge/path/remote_address`. A type can also require a value,
-//! `edge/path=%2Flogin/remote_address`, or a pattern, `edge/path=%2Fapi%2F*`. The values that it leaves open are the
-//! identifier: each one is counted by itself. After `==`, all values of a pattern are counted together.
+//! consists of the domain and the keys: `edge/path/remote_address`. A type can also require a value,
+//! `edge/path=%2Flogin/remote_address`, or a pattern, `edge/path=%2Fapi%2F*`. The values that the type does not fix
+//! form the identifier, so each is counted separately. After `==`, all values that match a pattern share one count.
 //!
 //! Keys and values are bytes: Envoy copies them from requests.
 
@@ -17,36 +17,36 @@ use crate::bounded::Name;
 use crate::calendar::Period;
 use crate::limit::Limit;
 
-pub use tree::{Entry, Found, Tree};
+pub use tree::{Entry, PolicyMatch, Tree};
 
-/// The identifier if the type leaves no value open.
-pub const ONLY: &str = "all";
+/// The identifier that is used if the type fixes all values.
+pub const SHARED_IDENTIFIER: &str = "all";
 
 /// The type of a policy for descriptors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DescriptorType(String);
 
 impl DescriptorType {
-    /// For descriptors without keys. Longer types begin with it and a `/`.
-    pub fn of_domain(domain: &[u8]) -> Self {
+    /// Creates the type for a domain, without keys.
+    pub fn from_domain(domain: &[u8]) -> Self {
         Self(escape(domain))
     }
 
-    /// For descriptors that also have this key, with any value.
+    /// Appends a key that matches any value.
     #[must_use]
     pub fn with_key(self, key: &[u8]) -> Self {
         Self(self.0 + "/" + &escape(key))
     }
 
-    /// For descriptors that also have this key with this value, in which `*` stands for any bytes. `is_shared` tells
-    /// whether all such values are counted together.
+    /// Appends a key that must match `value`, in which `*` matches any bytes. With `is_shared`, all matching values
+    /// share one count.
     #[must_use]
     pub fn with_value(self, key: &[u8], value: &[u8], is_shared: bool) -> Self {
         let sign = if is_shared { "==" } else { "=" };
         Self(format!("{}{sign}{}", self.with_key(key), escape(value)))
     }
 
-    /// What all longer types begin with.
+    /// Returns the prefix of all types that extend this one.
     pub fn prefix(&self) -> String {
         format!("{self}/")
     }
@@ -58,7 +58,7 @@ impl fmt::Display for DescriptorType {
     }
 }
 
-/// Checks that a type has no value that was meant to begin with `/`, as in `web/path=/login`.
+/// Checks that no value in a type starts with an unescaped `/`, as in `web/path=/login`.
 ///
 /// # Errors
 /// A message that says what is expected.
@@ -74,21 +74,22 @@ pub fn has_value(type_: &str) -> bool {
     type_.split('/').skip(1).any(|key| key.contains('='))
 }
 
-/// The identifier under which a descriptor is counted. `values` are its values for the keys to which the policy's type
-/// gives no fixed value. A single value is not escaped; several are escaped and joined by `/`.
+/// Returns the identifier under which a descriptor is counted. `values` are its values for the keys that the policy's
+/// type does not fix. A single value is not escaped; several are escaped and joined by `/`.
 pub fn identifier(values: &[&[u8]]) -> String {
     match values {
-        [] => ONLY.to_owned(),
-        [value] => name(value),
+        [] => SHARED_IDENTIFIER.to_owned(),
+        [value] => name_or_hash(value),
         _ => {
             let escaped: Vec<_> = values.iter().map(|value| escape(value)).collect();
-            name(escaped.join("/").as_bytes())
+            name_or_hash(escaped.join("/").as_bytes())
         }
     }
 }
 
-/// The bytes as text if they are a valid [`Name`], and else their SHA-256 in hexadecimal digits.
-pub fn name(bytes: &[u8]) -> String {
+/// Converts bytes into a valid [`Name`]: the bytes themselves if they are valid, and otherwise their SHA-256 in
+/// hexadecimal digits.
+pub fn name_or_hash(bytes: &[u8]) -> String {
     match str::from_utf8(bytes) {
         Ok(text) if Name::check(text).is_ok() => text.to_owned(),
         _ => hex::encode(Sha256::digest(bytes)),
@@ -118,25 +119,25 @@ impl Unit {
     const ALL: [Self; 7] =
         [Self::Second, Self::Minute, Self::Hour, Self::Day, Self::Month, Self::Year, Self::Week];
 
-    /// The unit with this number, if there is one.
-    pub fn numbered(number: i32) -> Option<Self> {
+    /// Returns the unit with this protobuf number, if any.
+    pub fn from_number(number: i32) -> Option<Self> {
         Self::ALL.into_iter().find(|unit| *unit as i32 == number)
     }
 
-    /// The unit with this name, such as `minute`, if there is one.
-    pub fn named(name: &str) -> Option<Self> {
+    /// Returns the unit with this name, such as `minute`, if any.
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|unit| format!("{unit:?}").eq_ignore_ascii_case(name))
     }
 
-    /// The unit of a limit's window, if it is one.
-    pub fn of(limit: &Limit) -> Option<Self> {
+    /// Returns the unit that equals the limit's window, if any.
+    pub fn from_limit(limit: &Limit) -> Option<Self> {
         Self::ALL.into_iter().find(|unit| match limit.period {
             Some(_) => unit.period() == limit.period,
             None => unit.window_ms() == limit.window_ms,
         })
     }
 
-    /// The limit of `requests` in one unit.
+    /// Returns a limit of `requests` per unit.
     pub fn limit(self, requests: u64) -> Limit {
         match self.period() {
             Some(period) => Limit { period: Some(period), ..Limit::new(requests, 0) },
@@ -166,7 +167,7 @@ impl Unit {
     }
 }
 
-/// Percent-encodes what separates keys and values, and what a name cannot have.
+/// Percent-encodes separators, `%`, and bytes that are not allowed in a name.
 fn escape(bytes: &[u8]) -> String {
     fn encode(bytes: &[u8], text: &mut String) {
         for byte in bytes {
@@ -206,17 +207,17 @@ mod tests {
     #[test]
     fn a_unit_is_found_by_its_number_its_name_and_its_limit() {
         for unit in Unit::ALL {
-            assert_eq!(Unit::numbered(unit as i32), Some(unit));
-            assert_eq!(Unit::of(&unit.limit(7)), Some(unit));
+            assert_eq!(Unit::from_number(unit as i32), Some(unit));
+            assert_eq!(Unit::from_limit(&unit.limit(7)), Some(unit));
         }
-        assert_eq!(Unit::named("MINUTE"), Some(Unit::Minute));
-        assert_eq!((Unit::named("unknown"), Unit::numbered(0)), (None, None));
-        assert_eq!(Unit::of(&Limit::new(1, 5000)), None);
+        assert_eq!(Unit::from_name("MINUTE"), Some(Unit::Minute));
+        assert_eq!((Unit::from_name("unknown"), Unit::from_number(0)), (None, None));
+        assert_eq!(Unit::from_limit(&Limit::new(1, 5000)), None);
     }
 
     #[test]
     fn different_descriptors_have_different_types() {
-        let edge = || DescriptorType::of_domain(b"edge");
+        let edge = || DescriptorType::from_domain(b"edge");
         let login = edge().with_value(b"path", b"/login?a=b", false).with_key(b"remote_address");
         assert_eq!(login.to_string(), "edge/path=%2Flogin?a%3Db/remote_address");
         assert_ne!(edge().with_value(b"a", b"b", false), edge().with_key(b"a=b"));

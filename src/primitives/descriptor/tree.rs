@@ -1,19 +1,19 @@
 //! Finds the policies of a descriptor.
 //!
-//! The types of a domain's policies form a tree. As in envoyproxy/ratelimit, each entry of a descriptor takes one step
-//! down: to the node with its value, else to the first with a pattern that matches, else to that for any value. No step
-//! is taken back. The policy of the last node applies, if it has one.
+//! The types of a domain's policies form a tree. As in envoyproxy/ratelimit, each entry of a descriptor descends one
+//! level: to the node with its exact value, else to the first matching pattern, else to the node for any value. There
+//! is no backtracking. The policy of the final node applies, if it has one.
 
 use std::collections::BTreeMap;
 
 use memchr::memmem;
 
-use super::{ONLY, identifier, unescape};
+use super::{SHARED_IDENTIFIER, identifier, unescape};
 
 /// A key and its value.
 pub type Entry<'a> = (&'a [u8], &'a [u8]);
 
-/// Policies by their types, each with a `T`.
+/// A tree of policy types, for matching descriptors.
 #[derive(Debug)]
 pub struct Tree {
     domains: BTreeMap<Vec<u8>, Node>,
@@ -21,10 +21,10 @@ pub struct Tree {
 
 /// A policy that applies to a descriptor.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Found<'a> {
-    /// Its type.
+pub struct PolicyMatch<'a> {
+    /// The policy's type.
     pub type_: &'a str,
-    /// Whose requests it counts.
+    /// The identifier under which the descriptor is counted.
     pub identifier: String,
 }
 
@@ -46,7 +46,7 @@ struct Branches {
 #[derive(Debug, PartialEq, Eq)]
 enum Value {
     Exact(Vec<u8>),
-    /// `parts` are what is before, between and after its `*`.
+    /// A wildcard pattern. `parts` are the pattern split at each `*`.
     Pattern {
         parts: Vec<Vec<u8>>,
         is_shared: bool,
@@ -55,46 +55,47 @@ enum Value {
 }
 
 impl Tree {
-    /// The tree of these types. Patterns are tried in the order in which they first appear.
+    /// Builds the tree from policy types. Patterns are tried in the order in which they first appear.
     pub fn new(types: impl IntoIterator<Item = String>) -> Self {
         let mut domains = BTreeMap::<_, Node>::new();
         for type_ in types {
             let (domain, steps) = parse(&type_);
             if !steps.is_empty() {
                 let top = domains.entry(domain).or_default();
-                let node = steps.into_iter().fold(top, |node, (key, value)| node.add(key, value));
+                let node =
+                    steps.into_iter().fold(top, |node, (key, value)| node.child_mut(key, value));
                 node.type_.get_or_insert(type_);
             }
         }
         Self { domains }
     }
 
-    /// The policies that apply to a descriptor: at most one, unless it is Kuadrant's. That has the entries of all its
-    /// limits in one descriptor, and is limited by each policy whose keys and values are among them, in any order.
-    pub fn find(&self, domain: &[u8], entries: &[Entry]) -> Vec<Found<'_>> {
+    /// Returns the policies that apply to a descriptor: at most one, except for Kuadrant. Kuadrant puts the entries of
+    /// all its limits in one descriptor, so every policy whose keys and values appear in it applies, in any order.
+    pub fn find(&self, domain: &[u8], entries: &[Entry]) -> Vec<PolicyMatch<'_>> {
         let Some(top) = self.domains.get(domain) else { return Vec::new() };
-        if !entries.iter().any(names_kuadrant_limit) {
-            return top.follow(entries).into_iter().collect();
+        if !entries.iter().any(is_kuadrant_marker) {
+            return top.match_path(entries).into_iter().collect();
         }
         let mut found = Vec::new();
-        top.collect(&entries.iter().copied().collect(), &[], &mut found);
+        top.collect_matches(&entries.iter().copied().collect(), &[], &mut found);
         found
     }
 
-    /// Checks that some descriptor is counted under this type and identifier. A type without keys passes.
+    /// Checks that some descriptor would be counted under this type and identifier. A type without keys always passes.
     ///
     /// # Errors
-    /// Why none is.
+    /// A message that explains why no descriptor matches.
     pub fn check_identifier(&self, type_: &str, identifier: &str) -> Result<(), String> {
         let (domain, steps) = parse(type_);
-        let count = steps.iter().filter(|(_, value)| value.is_open()).count();
+        let count = steps.iter().filter(|(_, value)| value.is_variable()).count();
         let is_hash = identifier.len() == 64 && hex::decode(identifier).is_ok();
         let open = match count {
             _ if steps.is_empty() || (is_hash && count > 0) => return Ok(()),
-            0 if identifier == ONLY => Vec::new(),
+            0 if identifier == SHARED_IDENTIFIER => Vec::new(),
             0 => {
                 return Err(format!(
-                    "the type has no variable value, so its identifier must be {ONLY:?}"
+                    "the type has no variable value, so its identifier must be {SHARED_IDENTIFIER:?}"
                 ));
             }
             1 => vec![identifier.as_bytes().to_vec()],
@@ -116,7 +117,7 @@ impl Tree {
         let values: Vec<_> = values.collect();
         let entries = steps.iter().zip(&values).map(|((key, _), value)| (&key[..], &value[..]));
         let entries: Vec<_> = entries.collect();
-        match self.domains.get(&domain).and_then(|top| top.follow(&entries)) {
+        match self.domains.get(&domain).and_then(|top| top.match_path(&entries)) {
             Some(found) if found.type_ == type_ => Ok(()),
             Some(found) => Err(format!("the policy of {:?} applies to it instead", found.type_)),
             None => Err("its values do not match this policy".to_owned()),
@@ -125,8 +126,8 @@ impl Tree {
 }
 
 impl Node {
-    /// The node below this one; a new one if there is none.
-    fn add(&mut self, key: Vec<u8>, value: Value) -> &mut Self {
+    /// Returns the child node for a key and a value, and creates it if necessary.
+    fn child_mut(&mut self, key: Vec<u8>, value: Value) -> &mut Self {
         let Branches { exact, others } = self.keys.entry(key).or_default();
         if let Value::Exact(value) = value {
             return exact.entry(value).or_default();
@@ -139,52 +140,53 @@ impl Node {
         &mut others[index].1
     }
 
-    /// The policy at the end of the path that these entries take from here.
-    fn follow(&self, entries: &[Entry]) -> Option<Found<'_>> {
+    /// Descends along `entries`, and returns the policy of the final node, if any.
+    fn match_path(&self, entries: &[Entry]) -> Option<PolicyMatch<'_>> {
         let (mut node, mut open) = (self, Vec::new());
         for (key, value) in entries {
             let (is_open, next) = node.keys.get(*key)?.matching(value).next()?;
             open.extend(is_open.then_some(*value));
             node = next;
         }
-        node.found(&open)
+        node.to_match(&open)
     }
 
-    /// Adds the policies on all paths that some of the entries take from here.
-    fn collect<'a>(
+    /// Appends the policies on every path below this node that a subset of `entries` matches.
+    fn collect_matches<'a>(
         &'a self,
         entries: &BTreeMap<&[u8], &[u8]>,
         open: &[&[u8]],
-        found: &mut Vec<Found<'a>>,
+        found: &mut Vec<PolicyMatch<'a>>,
     ) {
-        found.extend(self.found(open));
+        found.extend(self.to_match(open));
         for (key, branches) in &self.keys {
             let Some(value) = entries.get(&key[..]) else { continue };
             for (is_open, node) in branches.matching(value) {
                 let open: Vec<_> = open.iter().copied().chain(is_open.then_some(*value)).collect();
-                node.collect(entries, &open, found);
+                node.collect_matches(entries, &open, found);
             }
         }
     }
 
-    fn found(&self, open: &[&[u8]]) -> Option<Found<'_>> {
+    fn to_match(&self, open: &[&[u8]]) -> Option<PolicyMatch<'_>> {
         let type_ = self.type_.as_ref()?;
-        Some(Found { type_, identifier: identifier(open) })
+        Some(PolicyMatch { type_, identifier: identifier(open) })
     }
 }
 
 impl Branches {
-    /// The nodes for a value, the most specific one first, each with whether the value is counted by itself there.
+    /// Returns the nodes that match `value`, most specific first. The flag is true if the value becomes part of the
+    /// identifier.
     fn matching(&self, value: &[u8]) -> impl Iterator<Item = (bool, &Node)> {
         let others = self.others.iter().filter(move |(required, _)| required.matches(value));
-        let others = others.map(|(required, node)| (required.is_open(), node));
+        let others = others.map(|(required, node)| (required.is_variable(), node));
         self.exact.get(value).map(|node| (false, node)).into_iter().chain(others)
     }
 }
 
 impl Value {
     /// Whether the value is a part of the identifier.
-    fn is_open(&self) -> bool {
+    fn is_variable(&self) -> bool {
         matches!(self, Self::Any | Self::Pattern { is_shared: false, .. })
     }
 
@@ -207,7 +209,7 @@ impl Value {
     }
 }
 
-/// The domain of a type, and its keys with what it requires of their values.
+/// Parses a type into its domain, and its keys with their value requirements.
 fn parse(type_: &str) -> (Vec<u8>, Vec<(Vec<u8>, Value)>) {
     let mut segments = type_.split('/');
     let domain = unescape(segments.next().unwrap_or_default());
@@ -226,8 +228,8 @@ fn parse(type_: &str) -> (Vec<u8>, Vec<(Vec<u8>, Value)>) {
     (domain, steps.collect())
 }
 
-/// Kuadrant marks each limit that applies by such an entry, as in `limit.per_user__5f1c=1`.
-fn names_kuadrant_limit((key, value): &Entry) -> bool {
+/// Returns true for an entry by which Kuadrant marks an applicable limit, such as `limit.per_user__5f1c=1`.
+fn is_kuadrant_marker((key, value): &Entry) -> bool {
     *value == b"1" && (key.starts_with(b"limit.") || key.starts_with(b"tokenlimit."))
 }
 

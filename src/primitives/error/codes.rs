@@ -129,7 +129,7 @@ codes! {
     NotCosigned = 503, "not_cosigned", "too few nodes have signed the latest state of the audit log";
     NotRecorded = 503, "not_recorded", "the admin audit log cannot be written, so nothing was changed";
     NotYetSupported = 503, "not_yet_supported", "the operation is not available until all nodes are upgraded",
-        "not all nodes support this operation yet: an upgrade is not finished, or version_max holds it back";
+        "not all nodes support this operation yet: an upgrade is not finished, or version_max prevents it";
     Overloaded = 503, "overloaded", "the node is overloaded";
     UnknownOutcome = 503, "unknown_outcome", "the request timed out, and may have been applied";
     IdempotencyKeysFull = 507, "idempotency_keys_full", "the client has too many stored idempotency keys",

@@ -8,7 +8,7 @@ mod codes;
 pub use codes::Code;
 
 use crate::corruption::Corruption;
-use crate::finding::Finding;
+use crate::finding::IntegrityFault;
 
 /// An error that is returned to an API client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,9 +39,9 @@ impl Error {
         Self::new(Code::NotFound, message)
     }
 
-    /// Creates a [`Code::Overloaded`] error. `what` says which queue or budget is full.
-    pub fn overloaded(what: &str) -> Self {
-        Self::new(Code::Overloaded, format!("{what}; try again shortly"))
+    /// Creates a [`Code::Overloaded`] error. `reason` states which queue or budget is full.
+    pub fn overloaded(reason: &str) -> Self {
+        Self::new(Code::Overloaded, format!("{reason}; try again shortly"))
     }
 
     /// Creates a [`Code::NoLeader`] error: this node cannot serve the request now, and nothing was changed.
@@ -50,15 +50,15 @@ impl Error {
     }
 
     /// Creates a [`Code::UnknownOutcome`] error: the command's outcome did not arrive in time.
-    pub fn unknown() -> Self {
+    pub fn unknown_outcome() -> Self {
         Code::UnknownOutcome.into()
     }
 
     /// Converts a failure to read this node's state. Corruption becomes [`Code::NoLeader`], because another node can
     /// serve the request. Every other failure becomes [`Code::Internal`].
     pub fn unreadable(error: std::io::Error) -> Self {
-        match Corruption::of(&error) {
-            Some(corruption) => Self::unavailable(Finding::from(corruption).describe()),
+        match Corruption::from_io(&error) {
+            Some(corruption) => Self::unavailable(IntegrityFault::from(corruption).describe()),
             None => Self::internal(format!("cannot read the state: {error}")),
         }
     }

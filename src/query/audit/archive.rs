@@ -1,4 +1,4 @@
-//! What the archive has to do for each log, and whether a query reaches into it.
+//! Determines the archiver's work for each log, and whether a query's time range includes archived entries.
 
 use std::io;
 
@@ -6,42 +6,42 @@ use tallykeep_machine::audit::archive::{ArchiveRecord, Watermark};
 use tallykeep_machine::audit::legal_hold;
 use tallykeep_machine::audit::{self, EntryRecord};
 use tallykeep_machine::keys::{self, Alarm};
-use tallykeep_machine::{Cutoffs, ObjectRef, Settings, Shard, Table, View, day_at, named_day};
+use tallykeep_machine::{Cutoffs, ObjectRef, Settings, Shard, Table, View, parse_day, utc_day};
 
-use super::ledger::events;
-use super::shards::shard;
-use super::span::{SequenceRange, missing};
+use super::ledger::ledger_events;
+use super::shards::load_shard;
+use super::span::{SequenceRange, missing_entry};
 use crate::bounds::DAY_OVER_MS;
 use crate::{Filter, Scope, Snapshot, inconsistent};
 
-/// A log, and what the archive has to do for it.
+/// The archiver's pending work for one log.
 #[derive(Clone, Debug)]
 pub struct ArchiveTask {
     /// The log's object.
     pub object: ObjectRef,
-    /// Its shard.
+    /// The log's shard.
     pub shard: Shard,
-    /// The time in its alarm, in ms since the Unix epoch.
+    /// The time of the shard's alarm, in ms since the Unix epoch.
     pub alarm_ms: u64,
-    /// The sequence number from which entries are to be written, if any are.
+    /// The sequence number of the first entry to archive, if any are due.
     pub write_from: Option<u64>,
-    /// The sequence number before which entries are to expire, if any are.
+    /// The sequence number before which entries should expire, if any are due.
     pub expire_until: Option<u64>,
 }
 
 impl ArchiveTask {
-    /// Where a sweep goes on after this log.
+    /// Returns the position at which a sweep resumes after this log.
     pub fn position(&self) -> Vec<u8> {
         keys::shard_alarm(self.alarm_ms, &keys::object(&self.object))
     }
 }
 
-/// The next `limit` logs after a [position](ArchiveTask::position), oldest first. The ledger is left out. `now_ms` is
-/// the date, in ms since the Unix epoch.
+/// Returns the tasks for the next `limit` logs after a [position](ArchiveTask::position), oldest first, excluding the
+/// ledger. `now_ms` is the current time, in ms since the Unix epoch.
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn tasks(
+pub fn archive_tasks(
     snapshot: &dyn Snapshot,
     registers: &dyn View,
     after: Option<&[u8]>,
@@ -54,9 +54,10 @@ pub fn tasks(
     let from = after.map_or(first, |after| [after, &[0]].concat());
     let alarms = snapshot.scan(Table::Alarm, &from, &to, limit)?;
     let tasks = alarms.iter().map(|(alarm, _)| {
-        let (alarm_ms, object, shard) = of_alarm(snapshot, alarm)?;
-        let cutoff_ms = cutoffs.of(object.namespace).filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
-        let cutoff_ms = cutoff_ms.filter(|_| !legal_hold::keeps(&holds, &shard));
+        let (alarm_ms, object, shard) = resolve_alarm(snapshot, alarm)?;
+        let cutoff_ms =
+            cutoffs.for_namespace(object.namespace).filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
+        let cutoff_ms = cutoff_ms.filter(|_| !legal_hold::covers_shard(&holds, &shard));
         let until = cutoff_ms.map(|cutoff_ms| due_until(snapshot, &shard, now_ms, cutoff_ms));
         let expire_until = until.transpose()?.filter(|until| *until > shard.first_sequence);
         let first = archive.first_unarchived(&shard);
@@ -73,36 +74,37 @@ pub fn tasks(
     tasks.collect()
 }
 
-/// The time in the key of a shard's alarm, in ms since the Unix epoch, and the shard with its object.
-pub(crate) fn of_alarm(
+/// Resolves the key of a shard's alarm to its time (ms since the Unix epoch), its object and its shard.
+pub(crate) fn resolve_alarm(
     snapshot: &dyn Snapshot,
     alarm: &[u8],
 ) -> io::Result<(u64, ObjectRef, Shard)> {
     let orphan = || inconsistent("an alarm refers to a missing shard");
     let (alarm_ms, object) = keys::split_shard_alarm(alarm).ok_or_else(orphan)?;
     let object = keys::split_object(object).ok_or_else(orphan)?;
-    let shard = shard(snapshot, &object)?.ok_or_else(orphan)?;
+    let shard = load_shard(snapshot, &object)?.ok_or_else(orphan)?;
     Ok((alarm_ms, object, shard))
 }
 
-/// The sequence number after the entries that can be removed next: all, or those that are due in the first run.
+/// Returns the sequence number up to which entries can expire next: all entries, or those that are due in the first
+/// run.
 fn due_until(
     snapshot: &dyn Snapshot,
     shard: &Shard,
     now_ms: u64,
     cutoff_ms: u64,
 ) -> io::Result<u64> {
-    let runs = audit::due_until(shard, now_ms, cutoff_ms);
+    let runs = audit::run_cutoffs(shard, now_ms, cutoff_ms);
     if runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms) {
         return Ok(shard.next_sequence);
     }
     let (run, due_ms) = runs[0];
-    SequenceRange::of_run(run)
-        .first_where(snapshot, (shard.number, run), due_ms, |it| it.at_ms > due_ms)
+    SequenceRange::from_run(run)
+        .find_first(snapshot, (shard.number, run), due_ms, |it| it.at_ms > due_ms)
 }
 
-/// Whether an entry from `first` on was logged on a day that is over, or on a future one, by a clock that was ahead.
-/// A client can log to any day by its name, so the name of the log does not say that.
+/// Returns true if an entry from `first` onward is dated on a past day, or on a future day because the clock was ahead.
+/// The log's name does not show this, because a client can write to any day's log by name.
 fn has_other_day(
     snapshot: &dyn Snapshot,
     shard: &Shard,
@@ -113,28 +115,28 @@ fn has_other_day(
         return Ok(false);
     }
     let row = snapshot.get(Table::Entry, &keys::entry(shard.number, first))?;
-    let row = row.ok_or_else(|| missing(shard.number, SequenceRange::of(first)))?;
+    let row = row.ok_or_else(|| missing_entry(shard.number, SequenceRange::single(first)))?;
     let later_runs = shard.runs().filter(|run| run.first_sequence > first);
     let at_ms = later_runs.map(|run| run.first_ms).fold(EntryRecord::decode(&row)?.at_ms, u64::min);
     // An entry can still be logged to the day before, if the next leader's clock is behind.
-    let is_past = day_at(at_ms) < day_at(now_ms.saturating_sub(DAY_OVER_MS));
+    let is_past = utc_day(at_ms) < utc_day(now_ms.saturating_sub(DAY_OVER_MS));
     // `verify` goes by the corrected clock, and would miss the entry until its date has come.
-    Ok(is_past || day_at(at_ms) > day_at(now_ms))
+    Ok(is_past || utc_day(at_ms) > utc_day(now_ms))
 }
 
-/// Whether the cluster has an archive, which has not followed all redactions yet.
+/// Returns true if the cluster has an archive to which some redactions have not been applied yet.
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn is_erasing(view: &dyn View) -> io::Result<bool> {
+pub fn is_archive_erasing(view: &dyn View) -> io::Result<bool> {
     let erased = ArchiveRecord::load(view)?.erased;
     Ok(Settings::load(view)?.archive.is_some()
-        && !events(view, tallykeep_tlog::REDACTED, erased, 1)?.is_empty())
+        && !ledger_events(view, tallykeep_tlog::REDACTED, erased, 1)?.is_empty())
 }
 
-/// If entries in the time range of a query may have expired into an archive: the time of the last one or a later time,
-/// in ms since the Unix epoch. The cluster remembers that for each namespace, not for each log.
-/// `view` must have registers, and be at least as new as what the query has read.
+/// Returns an upper bound on the time of the last entry that expired into the archive, in ms since the Unix epoch, if
+/// the query's time range may include such entries. The bound is tracked per namespace, not per log. `view` must
+/// include registers, and be at least as new as the data that the query read.
 ///
 /// # Errors
 /// If the state cannot be read.
@@ -143,7 +145,7 @@ pub fn archived_until(view: &dyn View, scope: &Scope, filter: &Filter) -> io::Re
         Scope::Namespace(namespace) => Watermark::load(view, *namespace)?.days_ms,
         Scope::Object(object) => {
             let mark = Watermark::load(view, object.namespace)?;
-            match object.name.as_deref().map(named_day) {
+            match object.name.as_deref().map(parse_day) {
                 Some(Some(day)) => mark.days_ms.filter(|_| Some(day) <= mark.last_day),
                 Some(None) => mark.others_ms,
                 None => mark.days_ms.max(mark.others_ms),

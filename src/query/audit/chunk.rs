@@ -13,41 +13,41 @@ use crate::{Order, inconsistent};
 /// An entry's sequence number and its row's value.
 pub(crate) type EntryRow = (u64, Bytes);
 
-/// Rows are added in key order. The chunk keeps the first of them or, in descending order, the last: at least one row,
-/// and more up to [`READ_BYTES_MAX`].
+/// A size-bounded buffer of entry rows, which are added in key order. It keeps the first rows (in descending order, the
+/// last): at least one, and more up to [`READ_BYTES_MAX`].
 pub(crate) struct Chunk {
     order: Order,
     /// The sequence number and the length of each row.
     rows: VecDeque<(u64, usize)>,
-    /// The values of these rows, one after the other: a piece of memory for each would take longer.
+    /// The concatenated values of the rows, which is faster than one allocation per row.
     values: Vec<u8>,
-    /// The bytes at the beginning of `values` whose rows were removed.
+    /// Number of bytes at the start of `values` that belong to removed rows.
     removed: usize,
-    is_cut: bool,
-    is_damaged: bool,
+    is_truncated: bool,
+    is_corrupt: bool,
 }
 
 impl Chunk {
     pub fn new(order: Order) -> Self {
         let (rows, values) = (VecDeque::new(), Vec::new());
-        Self { order, rows, values, removed: 0, is_cut: false, is_damaged: false }
+        Self { order, rows, values, removed: 0, is_truncated: false, is_corrupt: false }
     }
 
     /// Adds the next row. Returns whether the chunk needs more rows.
     pub fn add(&mut self, key: &[u8], value: &[u8]) -> bool {
         let Some(sequence) = keys::sequence(key) else {
-            self.is_damaged = true;
+            self.is_corrupt = true;
             return false;
         };
         let has_room = self.bytes() + value.len() <= READ_BYTES_MAX;
         if self.order == Order::Asc && !has_room && !self.rows.is_empty() {
-            self.is_cut = true;
+            self.is_truncated = true;
             return false;
         }
         self.rows.push_back((sequence, value.len()));
         self.values.extend_from_slice(value);
         while self.bytes() > READ_BYTES_MAX && self.rows.len() > 1 {
-            self.is_cut = true;
+            self.is_truncated = true;
             self.removed += self.rows.pop_front().map_or(0, |(_, length)| length);
         }
         if self.removed > READ_BYTES_MAX {
@@ -61,16 +61,16 @@ impl Chunk {
     }
 
     /// Whether some rows did not fit.
-    pub fn is_cut(&self) -> bool {
-        self.is_cut
+    pub fn is_truncated(&self) -> bool {
+        self.is_truncated
     }
 
-    /// The rows, in the chunk's order.
+    /// Returns the rows in the chunk's order.
     ///
     /// # Errors
-    /// If a key is not that of an entry.
+    /// If a key was not a valid entry key.
     pub fn into_rows(self) -> io::Result<Vec<EntryRow>> {
-        if self.is_damaged {
+        if self.is_corrupt {
             return Err(inconsistent("invalid entry key"));
         }
         let mut values = Bytes::from(self.values).split_off(self.removed);
@@ -106,7 +106,7 @@ mod tests {
                         break;
                     }
                 }
-                assert_eq!(chunk.is_cut(), kept.len() < sizes.len(), "{sizes:?} {order:?}");
+                assert_eq!(chunk.is_truncated(), kept.len() < sizes.len(), "{sizes:?} {order:?}");
                 let rows = chunk.into_rows().unwrap();
                 let expected: Vec<_> = kept
                     .iter()

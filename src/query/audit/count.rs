@@ -9,7 +9,7 @@ use tallykeep_primitives::error::{Error, Result};
 
 use super::cursor::{Cursor, Position};
 use super::details::{DetailsPath, Scalar};
-use super::filter::{Filter, Members, Order, Scope, parsing_cost};
+use super::filter::{EntryFields, Filter, Order, Scope, parsing_cost};
 use super::reader::Match;
 use super::walk::Walk;
 use crate::Snapshot;
@@ -18,22 +18,22 @@ use crate::bounds::{COUNT_BYTES_MAX, COUNT_GROUPS_MAX, QUERY_ROWS_MAX};
 /// How entries are grouped. By default, all are in one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grouping {
-    /// By intervals of this length in ms, which are counted from the Unix epoch.
+    /// Groups by time intervals of this length in ms, aligned to the Unix epoch.
     pub interval_ms: Option<NonZeroU64>,
-    /// By a value.
-    pub by: Option<By>,
+    /// Groups by the value of a field.
+    pub by: Option<GroupBy>,
 }
 
 /// The value by which entries are grouped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum By {
+pub enum GroupBy {
     /// The text of a field.
     Field(Field),
     /// A scalar in `details`.
     Details(DetailsPath),
 }
 
-impl By {
+impl GroupBy {
     /// Parses the name of a field, or `details.PATH`.
     ///
     /// # Errors
@@ -49,61 +49,61 @@ impl By {
         })
     }
 
-    /// The value of an entry. `looked_at` counts the work.
-    fn value(&self, found: &Match, looked_at: &mut usize) -> io::Result<Option<Scalar>> {
-        let members = Members::read(&found.text)?;
+    /// Returns the value by which an entry is grouped, and adds the cost of parsing to `rows_read`.
+    fn value(&self, entry: &Match, rows_read: &mut usize) -> io::Result<Option<Scalar>> {
+        let fields = EntryFields::parse(&entry.text)?;
         match self {
-            // A member that is not indexed is not that field: see `Field::Tenant`.
-            Self::Field(field) if found.terms[*field as usize].is_none() => Ok(None),
-            Self::Field(field) => Ok(members.get(*field).map(Scalar::string)),
+            // A JSON field that is not indexed does not count as that field: see `Field::Tenant`.
+            Self::Field(field) if entry.terms[*field as usize].is_none() => Ok(None),
+            Self::Field(field) => Ok(fields.get(*field).map(Scalar::string)),
             Self::Details(path) => {
-                *looked_at += parsing_cost(&found.text) * path.depth();
-                path.find(members.details)
+                *rows_read += parsing_cost(&entry.text) * path.depth();
+                path.find(fields.details)
             }
         }
     }
 }
 
 impl Grouping {
-    /// The start of the interval that has this time; both in ms since the Unix epoch.
-    fn time_ms(&self, at_ms: u64) -> Option<u64> {
+    /// Returns the start of the interval that contains `at_ms`, in ms since the Unix epoch.
+    fn interval_start_ms(&self, at_ms: u64) -> Option<u64> {
         self.interval_ms.map(|interval_ms| at_ms - at_ms % interval_ms)
     }
 
-    /// Identifies the grouping in a cursor.
+    /// Returns a string that identifies the grouping in a cursor.
     pub(crate) fn name(&self) -> String {
         let by = match &self.by {
             None => String::new(),
-            Some(By::Field(field)) => field.name().to_owned(),
-            Some(By::Details(path)) => format!("details.{}", path.as_str()),
+            Some(GroupBy::Field(field)) => field.name().to_owned(),
+            Some(GroupBy::Details(path)) => format!("details.{}", path.as_str()),
         };
         format!("{} {by}", self.interval_ms.map_or(0, NonZeroU64::get))
     }
 }
 
-/// What the entries of a group have in common.
+/// The key of a group: the interval and the value that its entries share.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
     /// The start of the interval, in ms since the Unix epoch. `None` without intervals.
     pub time_ms: Option<u64>,
-    /// `None` if they are not grouped by a value, or have none.
+    /// The shared value. `None` if the entries are not grouped by a value, or lack it.
     pub value: Option<Scalar>,
 }
 
-/// The counts of a part of the log.
+/// One page of counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// The number of entries in each group that has any.
+    /// Number of entries in each non-empty group.
     pub groups: BTreeMap<Group, u64>,
     /// Present if there may be more entries. They may belong to the same groups.
     pub cursor: Option<String>,
 }
 
-/// The limits of one page. It ends with the entry, or the chunk, that reaches one of them.
+/// The limits of one page, which ends with the entry or chunk that reaches one of them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
     pub groups: usize,
-    /// Bytes of the groups' values.
+    /// Maximum total size of the groups' values.
     pub bytes: usize,
     pub rows: usize,
 }
@@ -122,11 +122,11 @@ pub fn count(
     cursor: Option<&Cursor>,
 ) -> io::Result<Counts> {
     let budget = Budget { groups: COUNT_GROUPS_MAX, bytes: COUNT_BYTES_MAX, rows: QUERY_ROWS_MAX };
-    count_within(snapshot, scope, filter, grouping, cursor, budget)
+    count_with_budget(snapshot, scope, filter, grouping, cursor, budget)
 }
 
-/// [`count`] with a given budget.
-pub(crate) fn count_within(
+/// Like [`count`], with a custom budget.
+pub(crate) fn count_with_budget(
     snapshot: &dyn Snapshot,
     scope: &Scope,
     filter: &Filter,
@@ -144,7 +144,7 @@ pub(crate) fn count_within(
     Ok(Counts { groups: counter.groups, cursor })
 }
 
-/// Counts one page. Its methods return where the next one begins, if there is one.
+/// Counts one page. The methods return the position of the next page, if there is one.
 struct Counter<'a> {
     walk: Walk,
     grouping: &'a Grouping,
@@ -160,7 +160,7 @@ impl Counter<'_> {
             if count > 0 {
                 *self.groups.entry(Group { time_ms, value: None }).or_default() += count;
             }
-            if self.groups.len() >= self.budget.groups || self.walk.looked_at() >= self.budget.rows
+            if self.groups.len() >= self.budget.groups || self.walk.rows_read() >= self.budget.rows
             {
                 return Ok(self.walk.position());
             }
@@ -170,24 +170,24 @@ impl Counter<'_> {
 
     /// Reads each entry, and counts it.
     fn count_entries(&mut self, snapshot: &dyn Snapshot) -> io::Result<Option<Position>> {
-        let (mut bytes, mut looked_at) = (0, 0);
+        let (mut bytes, mut rows_read) = (0, 0);
         while let Some(matches) = self.walk.next_chunk(snapshot)? {
             for found in matches {
                 if self.groups.len() >= self.budget.groups || bytes >= self.budget.bytes {
                     return Ok(self.walk.position_before(found.sequence));
                 }
-                looked_at += parsing_cost(&found.text);
+                rows_read += parsing_cost(&found.text);
                 let value = match &self.grouping.by {
-                    Some(by) => by.value(&found, &mut looked_at)?,
+                    Some(by) => by.value(&found, &mut rows_read)?,
                     None => None,
                 };
-                let group = Group { time_ms: self.grouping.time_ms(found.at_ms), value };
+                let group = Group { time_ms: self.grouping.interval_start_ms(found.at_ms), value };
                 *self.groups.entry(group).or_insert_with_key(|group| {
                     bytes += group.value.as_ref().map_or(0, |value| value.as_json().len());
                     0
                 }) += 1;
             }
-            if self.walk.looked_at() + looked_at >= self.budget.rows {
+            if self.walk.rows_read() + rows_read >= self.budget.rows {
                 return Ok(self.walk.position());
             }
         }

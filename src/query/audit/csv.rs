@@ -1,7 +1,7 @@
 //! Entries as CSV: RFC 4180 with a header, safe to open in a spreadsheet.
 //!
-//! The guide's seven columns come first. The eighth, `other`, is a JSON object with all members that they do not show.
-//! Cells that a spreadsheet would run as a formula are escaped ([`tallykeep_primitives::spreadsheet`]).
+//! The guide's seven columns come first. The eighth, `other`, is a JSON object with all remaining fields. Cells that a
+//! spreadsheet would run as a formula are escaped ([`tallykeep_primitives::spreadsheet`]).
 
 use std::borrow::Cow;
 use std::io;
@@ -16,10 +16,10 @@ use tallykeep_primitives::spreadsheet;
 
 use super::filter::Text;
 
-/// The header, and how a row ends.
+/// The header row and the row terminator.
 const HEADER: &[u8] = b"id,timestamp,type,action,userId,ip,details,other\r\n";
 const ROW_END: &[u8] = b"\r\n";
-/// The members that have a column of their own.
+/// The fields that have their own column.
 const COLUMNS: [&str; 7] = ["id", "timestamp", "type", "action", "userId", "ip", "details"];
 
 /// Converts entries to CSV.
@@ -28,7 +28,7 @@ pub struct Csv {
     escape: bool,
 }
 
-/// The members of an entry that have a column.
+/// The fields of an entry that have their own column.
 #[derive(Deserialize)]
 struct Columns<'a> {
     #[serde(borrow)]
@@ -47,17 +47,18 @@ struct Columns<'a> {
 }
 
 impl Csv {
-    /// With `escape`, cells that a spreadsheet would run get a leading apostrophe.
+    /// Creates a converter. If `escape` is true, cells that a spreadsheet would run as a formula get a leading
+    /// apostrophe.
     pub fn new(escape: bool) -> Self {
         Self { escape }
     }
 
-    /// The header row.
+    /// Returns the header row.
     pub fn header(self) -> &'static [u8] {
         HEADER
     }
 
-    /// Returns the rows of the entries with these bodies.
+    /// Converts the JSON bodies of entries to CSV rows.
     ///
     /// # Errors
     /// If a body is not an entry's JSON object.
@@ -84,7 +85,7 @@ impl Csv {
             rows.extend_from_slice(row.strip_suffix(ROW_END).unwrap_or(row));
             written = cells.get_ref().len();
             // `details` is always in quotes, as in the guide; the writer has one style for all.
-            let other = other_members(body.as_ref())?;
+            let other = other_fields(body.as_ref())?;
             for json in [entry.details.map(RawValue::get), other.as_deref()] {
                 rows.push(b',');
                 if let Some(json) = json {
@@ -103,19 +104,19 @@ impl Csv {
     }
 }
 
-/// A JSON object with the members that have no column, or whose cell is empty as if they were missing. `None` if there are
-/// none.
-fn other_members(body: &[u8]) -> io::Result<Option<String>> {
+/// Returns a JSON object of the fields that have no column, or whose empty cell would look like a missing field.
+/// Returns `None` if there are no such fields.
+fn other_fields(body: &[u8]) -> io::Result<Option<String>> {
     let source = Source::new(body);
     let mut other = Vec::new();
-    for (name, value) in source.pairs()? {
+    for (name, value) in source.fields()? {
         let Text(column) = serde_json::from_str(name)?;
         let column = COLUMNS.iter().position(|known| *known == column);
         if column.is_none() || matches!(value, "null" | r#""""#) {
             other.push((column.unwrap_or(COLUMNS.len()), format!("{name}:{value}")));
         }
     }
-    // As an import orders them, so that the same CSV comes out again.
+    // Use the order that an import produces, so that the CSV survives a round trip.
     other.sort_by_key(|(column, _)| *column);
     let other: Vec<_> = other.into_iter().map(|(_, member)| member).collect();
     Ok((!other.is_empty()).then(|| format!("{{{}}}", other.join(","))))

@@ -68,15 +68,17 @@ impl Cursor {
 
     fn parse_for(text: &str, scope: &Scope, query: [u8; 8]) -> Result<Self> {
         let cursor = opaque::from_text::<Self>(text, CURSOR_CHARS_MAX)
-            .ok_or_else(|| bad("invalid cursor: use one that this query returned"))?;
+            .ok_or_else(|| bad_cursor("invalid cursor: use one that this query returned"))?;
         let of_a_day = matches!(scope, Scope::Namespace(_));
         if cursor.query != query || cursor.position.day.is_some() != of_a_day {
-            return Err(bad("cursor belongs to a query with a different scope, filters or order"));
+            return Err(bad_cursor(
+                "cursor belongs to a query with a different scope, filters or order",
+            ));
         }
         Ok(cursor)
     }
 
-    /// The cursor's text: hexadecimal digits.
+    /// Encodes the cursor as hex text for clients.
     pub(crate) fn to_text(&self) -> String {
         opaque::to_text(self)
     }
@@ -101,7 +103,7 @@ fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [
     *Sha256::digest(bytes).first_chunk().expect("a digest has 32 bytes")
 }
 
-fn bad(message: &str) -> Error {
+fn bad_cursor(message: &str) -> Error {
     Error::new(Code::BadCursor, message)
 }
 

@@ -1,4 +1,4 @@
-//! Values in the `details` of an entry. No index has them, so they are read from its JSON.
+//! Values in an entry's `details`. They are not indexed, so they are read from the entry's JSON.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,11 +11,11 @@ use tallykeep_primitives::error::{Error, Result};
 
 use super::filter::Text;
 
-/// Where a value is in `details`: the names of nested members, joined by dots.
+/// The path of a value in `details`: the names of nested fields, joined by dots.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DetailsPath(String);
 
-/// A string, a number or a boolean. Equal values have the same JSON here, however they were written.
+/// A JSON string, number or boolean in canonical form, so that equal values have equal text.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Scalar(String);
 
@@ -34,29 +34,30 @@ impl DetailsPath {
         Ok(Self(text.to_owned()))
     }
 
-    /// The path as it was parsed.
+    /// Returns the path as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The number of names: how often [`Self::find`] may parse each byte.
+    /// Returns the number of path segments, which bounds how often [`Self::find`] parses each byte.
     pub(crate) fn depth(&self) -> usize {
         self.0.split('.').count()
     }
 
-    /// The scalar at this path, if there is one.
+    /// Returns the scalar at this path in `details`, if there is one.
     pub(crate) fn find(&self, details: Option<&RawValue>) -> io::Result<Option<Scalar>> {
         details.map_or(Ok(None), |details| find(details, &self.0))
     }
 }
 
-/// Names may contain dots, as OpenTelemetry's do. So `a.b` is found in `{"a":{"b":1}}`, or else in `{"a.b":1}`.
+/// Returns the scalar at `path`. Field names may contain dots, as in OpenTelemetry, so `a.b` matches `{"a":{"b":1}}` or
+/// else `{"a.b":1}`.
 fn find(object: &RawValue, path: &str) -> io::Result<Option<Scalar>> {
     if !object.get().starts_with('{') {
         return Ok(None);
     }
-    let members: BTreeMap<Text<'_>, &RawValue> = serde_json::from_str(object.get())?;
-    for (Text(name), value) in members {
+    let fields: BTreeMap<Text<'_>, &RawValue> = serde_json::from_str(object.get())?;
+    for (Text(name), value) in fields {
         let found = match path.strip_prefix(&*name) {
             Some("") => Scalar::parse(value.get()),
             Some(rest) if rest.starts_with('.') => find(value, &rest[1..])?,
@@ -88,12 +89,12 @@ impl Scalar {
         Some(Self(if json == "-0" { "0".to_owned() } else { json.into_owned() }))
     }
 
-    /// A string.
+    /// Creates a string scalar.
     pub(crate) fn string(text: &str) -> Self {
         Self(serde_json::Value::from(text).to_string())
     }
 
-    /// The value as JSON.
+    /// Returns the value as JSON text.
     pub fn as_json(&self) -> &str {
         &self.0
     }

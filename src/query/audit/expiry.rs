@@ -1,61 +1,67 @@
-//! Counts the entries of clients that other settings would delete, by the rules of a tick ([`tallykeep_machine::audit`]).
+//! Previews how many client entries new settings would delete, using the expiry rules of a tick
+//! ([`tallykeep_machine::audit`]).
 
 use std::io;
 
 use tallykeep_machine::audit::archive::ArchiveRecord;
 use tallykeep_machine::audit::legal_hold;
-use tallykeep_machine::format::KEPT_INTERVAL_MS;
+use tallykeep_machine::format::HOLD_RECHECK_MS;
 use tallykeep_machine::{Settings, Table, keys};
 
-use super::archive::of_alarm;
+use super::archive::resolve_alarm;
 use super::span::SequenceRange;
 use crate::{Filter, Snapshot};
 
-/// How many alarms are read at once.
+/// Number of alarms read per scan.
 const ALARMS_READ: usize = 256;
 
-/// The entries that are past a retention.
+/// Counts of the entries that are older than a retention.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Expiring {
-    /// Entries up to this time are, in ms since the Unix epoch.
+pub struct ExpiryPreview {
+    /// The retention cutoff: entries up to this time are due, in ms since the Unix epoch.
     pub until_ms: u64,
-    /// How many of them are deleted.
+    /// Number of entries that would be deleted.
     pub entries: u64,
-    /// The number of logs that have these entries.
+    /// Number of logs that contain these entries.
     pub logs: u64,
-    /// How many of the deleted entries are in no archive, and will not be.
+    /// Number of entries that would be deleted without being archived.
     pub unarchived: u64,
-    /// How many others a legal hold keeps.
+    /// Number of further due entries that a legal hold protects.
     pub held: u64,
 }
 
-/// What `settings` delete within an hour, if they are in force from `now_ms`, in ms since the Unix epoch.
+/// Counts the entries that `settings` would delete within an hour if they took effect at `now_ms` (ms since the Unix
+/// epoch).
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn expiring(snapshot: &dyn Snapshot, settings: &Settings, now_ms: u64) -> io::Result<Expiring> {
+pub fn preview_expiry(
+    snapshot: &dyn Snapshot,
+    settings: &Settings,
+    now_ms: u64,
+) -> io::Result<ExpiryPreview> {
     let until_ms = settings.cutoff_ms(now_ms).unwrap_or(0);
     let (archive, holds) = (ArchiveRecord::load(snapshot)?, legal_hold::list(snapshot)?);
-    let mut all = Expiring { until_ms, ..Expiring::default() };
-    // A tick that had to keep a shard has put its alarm off by this interval.
-    let last_ms = until_ms.saturating_add(KEPT_INTERVAL_MS);
+    let mut all = ExpiryPreview { until_ms, ..ExpiryPreview::default() };
+    // A tick that had to keep a shard has postponed its alarm by this interval.
+    let last_ms = until_ms.saturating_add(HOLD_RECHECK_MS);
     let (mut from, to) = keys::shard_alarms(false, last_ms);
     loop {
         let alarms = snapshot.scan(Table::Alarm, &from, &to, ALARMS_READ)?;
         let Some((last, _)) = alarms.last() else { return Ok(all) };
         from = [last, &[0][..]].concat();
         for (alarm, _) in &alarms {
-            let (_, _, shard) = of_alarm(snapshot, alarm)?;
+            let (_, _, shard) = resolve_alarm(snapshot, alarm)?;
             if shard.runs().all(|run| run.first_ms > until_ms) {
                 continue;
             }
             let filter = Filter { end_ms: Some(until_ms), ..Filter::default() };
             let due: u64 =
-                SequenceRange::within(snapshot, &shard, &filter, &(0..u64::MAX), &mut 0)?
+                SequenceRange::for_filter(snapshot, &shard, &filter, &(0..u64::MAX), &mut 0)?
                     .into_iter()
                     .map(SequenceRange::len)
                     .sum();
-            if legal_hold::keeps(&holds, &shard) {
+            if legal_hold::covers_shard(&holds, &shard) {
                 all.held += due;
                 continue;
             }

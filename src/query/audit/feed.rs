@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::feed::{Expiries, Extent, load_tip};
 use tallykeep_machine::{
-    NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, id_in, keys, read,
+    NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, entry_id, keys, read,
 };
 use tallykeep_primitives::bounds::{CURSOR_CHARS_MAX, READ_ROWS_FIRST};
 use tallykeep_primitives::codec::{self, Format};
@@ -27,17 +27,17 @@ use crate::{Filter, Snapshot, inconsistent, opaque};
 pub struct Feed {
     /// The namespace of its logs.
     pub namespace: NamespaceId,
-    /// The cluster's incarnation. After a restore, the same offsets are given to other entries.
+    /// The cluster's incarnation. After a restore, the same offsets are assigned to different entries.
     pub incarnation: [u8; 16],
 }
 
-/// Where a reader continues.
+/// The position at which a reader resumes a feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     feed: Feed,
-    /// An offset. All entries before it were read, were left out by a filter, or had expired before the reader began.
+    /// The next offset to read. All earlier entries were read, filtered out, or had expired before the reader started.
     position: u64,
-    /// [`Expiries::count`] when the cursor was made.
+    /// The value of [`Expiries::count`] when the cursor was created.
     expiries: u64,
     /// The [`fingerprint`] at `position`.
     fingerprint: Option<u32>,
@@ -58,10 +58,10 @@ pub enum Start {
 
 /// Receives the entries of a page.
 pub trait Sink {
-    /// Whether the entries of this log are to be read.
-    fn wants(&self, log: &ObjectRef) -> bool;
+    /// Returns true if the entries of this log should be read.
+    fn accepts_log(&self, log: &ObjectRef) -> bool;
 
-    /// Takes an entry's JSON object. Returns false if the page ends before it.
+    /// Receives an entry's JSON object. Returns false to end the page before this entry.
     fn take(&mut self, log: &ObjectRef, text: Bytes) -> bool;
 }
 
@@ -76,20 +76,20 @@ impl Cursor {
         opaque::from_text(text, CURSOR_CHARS_MAX).ok_or_else(invalid)
     }
 
-    /// The cursor's text: hexadecimal digits.
+    /// Encodes the cursor as hex text for clients.
     pub fn to_text(&self) -> String {
         opaque::to_text(self)
     }
 
-    /// Whether the feed goes on after the cursor. This reads one row.
+    /// Returns true if the feed has entries after the cursor. Reads one row.
     ///
     /// # Errors
-    /// If the view cannot be read or is damaged.
+    /// If the view cannot be read or is corrupt.
     pub fn is_behind(&self, view: &dyn View) -> io::Result<bool> {
-        Ok(self.position < end(load_tip(view, self.feed.namespace)?))
+        Ok(self.position < end_offset(load_tip(view, self.feed.namespace)?))
     }
 
-    /// Checks that a reader of `feed` misses no entry within the filter's times if it continues here.
+    /// Checks that resuming `feed` at this cursor skips no entry in the filter's time range.
     fn check(
         &self,
         view: &dyn View,
@@ -101,11 +101,12 @@ impl Cursor {
         if self.feed.namespace != feed.namespace {
             return Err(Error::new(Code::BadCursor, "the cursor belongs to another binding"));
         }
-        // A cluster that goes on from a disk snapshot keeps its incarnation, and gives lost offsets to other entries.
+        // A cluster that restarts from a disk snapshot keeps its incarnation, and reassigns lost offsets to other
+        // entries.
         let found = fingerprint(view, feed.namespace, tip, self.position);
         let fingerprints = self.fingerprint.zip(found.map_err(Error::unreadable)?);
         if self.feed.incarnation != feed.incarnation
-            || self.position > end(tip)
+            || self.position > end_offset(tip)
             || self.expiries > expiries.count()
             || fingerprints.is_some_and(|(then, now)| then != now)
         {
@@ -144,10 +145,10 @@ fn fingerprint(
     let key = keys::entry(extent.shard, extent.sequence + (offset - extent.offset));
     let Some(row) = view.get(Table::Entry, &key)? else { return Ok(None) };
     let entry = EntryRecord::decode(&row)?;
-    Ok(Some(crc32fast::hash(&[id_in(entry.body), &entry.at_ms.to_be_bytes()].concat())))
+    Ok(Some(crc32fast::hash(&[entry_id(entry.body), &entry.at_ms.to_be_bytes()].concat())))
 }
 
-/// The first `limit` extents that end after `offset`, without the tip's.
+/// Returns the first `limit` extents that end after `offset`, excluding the tip.
 fn extents_from(
     view: &dyn View,
     namespace: NamespaceId,
@@ -159,13 +160,13 @@ fn extents_from(
     rows.iter().map(|(_, value)| codec::decode_stored(value)).collect()
 }
 
-/// The position of the next entry that will be committed.
-fn end(tip: Option<Extent>) -> u64 {
+/// Returns the offset that the next committed entry will get.
+fn end_offset(tip: Option<Extent>) -> u64 {
     tip.map_or(0, |tip| tip.next_offset())
 }
 
-/// Passes the entries from `start` on that match `filter`, whose order must be ascending, to `sink`. Stops early after
-/// [`QUERY_ROWS_MAX`] rows or [`FEED_EXTENTS_MAX`] extents. Returns where to continue.
+/// Passes to `sink` the entries from `start` onward that match `filter`, which must be ascending. Stops early after
+/// [`QUERY_ROWS_MAX`] rows or [`FEED_EXTENTS_MAX`] extents. Returns the cursor for the next page.
 ///
 /// # Errors
 /// `bad_cursor`, `foreign_cursor`, `cursor_expired`; `internal` if the store cannot be read or is inconsistent.
@@ -181,13 +182,13 @@ pub fn page(
     let expiries = Expiries::load(snapshot, namespace).map_err(Error::unreadable)?;
     let position = match start {
         Start::Oldest => 0,
-        Start::Now => end(tip),
+        Start::Now => end_offset(tip),
         Start::At(cursor) => {
             cursor.check(snapshot, feed, tip, &expiries, filter).map(|()| cursor.position)?
         }
     };
     let ahead = VecDeque::new();
-    let mut walk = Walk { snapshot, namespace, tip, filter, sink, ahead, looked_at: 0 };
+    let mut walk = Walk { snapshot, namespace, tip, filter, sink, ahead, rows_read: 0 };
     let position = walk.read_from(position).map_err(Error::unreadable)?;
     let fingerprint = fingerprint(snapshot, namespace, tip, position).map_err(Error::unreadable)?;
     Ok(Cursor { feed, position, expiries: expiries.count(), fingerprint })
@@ -200,17 +201,17 @@ struct Walk<'a> {
     tip: Option<Extent>,
     filter: &'a Filter,
     sink: &'a mut dyn Sink,
-    /// The next extents.
+    /// Prefetched extents.
     ahead: VecDeque<Extent>,
     /// The number of entry and index rows that were read. A search counts as [`SEARCH_ROWS`](crate::bounds::SEARCH_ROWS).
-    looked_at: usize,
+    rows_read: usize,
 }
 
 impl Walk<'_> {
-    /// Returns the position after everything that was read.
+    /// Reads one page, starting at `position`. Returns the position at which the next page starts.
     fn read_from(&mut self, mut position: u64) -> io::Result<u64> {
         for _ in 0..FEED_EXTENTS_MAX {
-            if position == end(self.tip) || self.looked_at >= QUERY_ROWS_MAX {
+            if position == end_offset(self.tip) || self.rows_read >= QUERY_ROWS_MAX {
                 break;
             }
             let is_cut;
@@ -228,7 +229,7 @@ impl Walk<'_> {
             self.ahead = extents_from(self.snapshot, self.namespace, offset, READ_ROWS_FIRST)?;
         }
         let Some(extent) = self.ahead.pop_front().or(self.tip) else {
-            return Ok((end(None), true));
+            return Ok((end_offset(None), true));
         };
         let log = ObjectRef { namespace: self.namespace, id: extent.object, name: None };
         let first = extent.sequence + offset.saturating_sub(extent.offset);
@@ -237,7 +238,7 @@ impl Walk<'_> {
         Ok((extent.offset + read, cut.is_some()))
     }
 
-    /// Reads the entries with these sequence numbers. If the page ends before that, returns where.
+    /// Reads a log's entries in `sequences`. If the page ends early, returns the sequence number at which to resume.
     fn read_log(
         &mut self,
         log: ObjectRef,
@@ -247,29 +248,34 @@ impl Walk<'_> {
         if sequences.is_empty() {
             return Ok(None);
         }
-        let (log, shard) = self.find(log, number)?;
-        if !self.sink.wants(&log) {
+        let (log, shard) = self.load_log(log, number)?;
+        if !self.sink.accepts_log(&log) {
             return Ok(None);
         }
-        let mut reader =
-            Reader::among(self.snapshot, &shard, self.filter, &sequences, &mut self.looked_at)?;
+        let mut reader = Reader::with_range(
+            self.snapshot,
+            &shard,
+            self.filter,
+            &sequences,
+            &mut self.rows_read,
+        )?;
         loop {
             let matches =
-                reader.next(self.snapshot, self.filter, usize::MAX, &mut self.looked_at)?;
+                reader.next(self.snapshot, self.filter, usize::MAX, &mut self.rows_read)?;
             let Some(matches) = matches else { return Ok(None) };
             for Match { sequence, text, .. } in matches {
                 if !self.sink.take(&log, text) {
                     return Ok(Some(sequence));
                 }
             }
-            if self.looked_at >= QUERY_ROWS_MAX {
+            if self.rows_read >= QUERY_ROWS_MAX {
                 return Ok(Some(reader.boundary().clamp(sequences.start, sequences.end)));
             }
         }
     }
 
-    /// The log with its name, and its shard, which must have this number.
-    fn find(&self, log: ObjectRef, number: u64) -> io::Result<(ObjectRef, Shard)> {
+    /// Loads a log's name and its shard, which must have this number.
+    fn load_log(&self, log: ObjectRef, number: u64) -> io::Result<(ObjectRef, Shard)> {
         match read(self.snapshot, Table::Object, &keys::object(&log))? {
             Some(ObjectRecord { name, state: ObjectState::Shard(shard), .. })
                 if shard.number == number =>

@@ -7,7 +7,7 @@ use std::io;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use tallykeep_machine::audit::{EntryRecord, term};
+use tallykeep_machine::audit::{EntryRecord, term_hash};
 use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run, Terms};
 use tallykeep_primitives::error::{Code, Error, Result};
 
@@ -18,7 +18,7 @@ use crate::inconsistent;
 /// The shards that a query covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// All shards by date of a namespace, as for the endpoints at the root.
+    /// All daily shards of a namespace, which the root endpoints query.
     Namespace(NamespaceId),
     /// One shard.
     Object(ObjectRef),
@@ -35,10 +35,10 @@ pub enum Order {
 }
 
 impl Order {
-    /// The boundary just before `sequence` when reading in this order.
+    /// Returns the boundary just before `sequence` when reading in this order.
     ///
-    /// A boundary is the sequence number above it, so that it means the same in both orders. In ascending order, the
-    /// rest starts at this number. In descending order, the rest ends below it.
+    /// A boundary lies between two entries, and is represented by the higher sequence number in both orders. An
+    /// ascending read resumes at this number, and a descending read resumes below it.
     pub(crate) fn before(self, sequence: u64) -> u64 {
         match self {
             Order::Asc => sequence,
@@ -46,8 +46,8 @@ impl Order {
         }
     }
 
-    /// The boundary just after `sequence` when reading in this order.
-    pub(crate) fn behind(self, sequence: u64) -> u64 {
+    /// Returns the boundary just after `sequence` when reading in this order.
+    pub(crate) fn after(self, sequence: u64) -> u64 {
         match self {
             Order::Asc => sequence.saturating_add(1),
             Order::Desc => sequence,
@@ -63,19 +63,19 @@ pub struct Filter {
     pub start_ms: Option<u64>,
     /// Not after this time, in ms since the Unix epoch.
     pub end_ms: Option<u64>,
-    /// For each of these fields, the entry has one of these texts. An empty set matches no entry.
+    /// The accepted values of each field. An entry must match every field, so an empty set matches no entry.
     pub texts: BTreeMap<Field, BTreeSet<String>>,
-    /// At each of these paths in its `details`, the entry has one of these values.
+    /// The accepted values at each path in `details`. An entry must match every path.
     pub details: BTreeMap<DetailsPath, BTreeSet<Scalar>>,
-    /// The reader may only know of the entries of the tenant in `texts`. Then only the tenant's index is used. In those of
-    /// other fields, the entries of other tenants would affect where a page ends.
+    /// Whether the caller may see only the tenant in `texts`. If so, only the tenant index is used: with other indexes,
+    /// the entries of other tenants would affect where a page ends.
     pub is_confined: bool,
     /// The order of the results.
     pub order: Order,
 }
 
 impl Filter {
-    /// The same filter, with `text` as one more of the texts that `field` may have.
+    /// Adds `text` to the accepted values of `field`.
     #[must_use]
     pub fn with(mut self, field: Field, text: impl Into<String>) -> Self {
         self.texts.entry(field).or_default().insert(text.into());
@@ -109,13 +109,13 @@ impl Filter {
         !self.is_confined || field == Field::Tenant
     }
 
-    /// Whether the matches are known without reading entries.
+    /// Returns true if the indexes alone determine the matches, without reading entries.
     pub(crate) fn is_indexed(&self) -> bool {
         self.details.is_empty() && self.texts.keys().all(|field| self.uses_index(*field))
     }
 
-    /// Whether the run can have an entry in the time range.
-    pub(crate) fn touches(&self, run: &Run) -> bool {
+    /// Returns true if the run overlaps the filter's time range.
+    pub(crate) fn overlaps(&self, run: &Run) -> bool {
         self.start_ms.is_none_or(|start| start <= run.last_ms)
             && self.end_ms.is_none_or(|end| end >= run.first_ms)
     }
@@ -127,46 +127,46 @@ impl Filter {
         if self.texts.is_empty() && self.details.is_empty() {
             return Ok(true);
         }
-        let members = Members::read(body)?;
-        for (field, wanted) in &self.texts {
-            if !members.get(*field).is_some_and(|text| wanted.contains(text)) {
+        let fields = EntryFields::parse(body)?;
+        for (field, accepted) in &self.texts {
+            if !fields.get(*field).is_some_and(|text| accepted.contains(text)) {
                 return Ok(false);
             }
         }
-        for (path, wanted) in &self.details {
-            if !path.find(members.details)?.is_some_and(|value| wanted.contains(&value)) {
+        for (path, accepted) in &self.details {
+            if !path.find(fields.details)?.is_some_and(|value| accepted.contains(&value)) {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// The work of comparing an entry, in rows, beyond the one row that it is.
+    /// Returns the extra cost of matching an entry against this filter, measured in rows.
     pub(crate) fn cost(&self, body: &[u8]) -> usize {
         let depths: usize = self.details.keys().map(DetailsPath::depth).sum();
         body.len() / PARSED_BYTES_PER_ROW + parsing_cost(body) * depths
     }
 }
 
-/// The work of parsing an entry once, in rows.
+/// Returns the cost of parsing an entry once, measured in rows.
 pub(crate) fn parsing_cost(body: &[u8]) -> usize {
     body.len().div_ceil(PARSED_BYTES_PER_ROW)
 }
 
-/// The terms under which the index must have an entry.
+/// Returns the terms under which an entry must be indexed.
 ///
 /// # Errors
 /// If the body is not that of an entry.
-pub(crate) fn terms_of(entry: &EntryRecord<'_>) -> io::Result<Terms> {
-    let mut texts = Members::read(entry.body)?;
-    // The body does not show whether its member `tenant` was taken as one: see `Field::Tenant`.
+pub(crate) fn index_terms(entry: &EntryRecord<'_>) -> io::Result<Terms> {
+    let mut texts = EntryFields::parse(entry.body)?;
+    // The body does not show whether its `tenant` field was treated as a tenant: see `Field::Tenant`.
     texts.tenant.take_if(|_| entry.terms[Field::Tenant as usize].is_none());
-    Ok(Field::ALL.map(|field| texts.get(field).map(term)))
+    Ok(Field::ALL.map(|field| texts.get(field).map(term_hash)))
 }
 
-/// The members of an entry that a filter can match.
+/// The fields of an entry that a filter can match.
 #[derive(Deserialize)]
-pub(crate) struct Members<'a> {
+pub(crate) struct EntryFields<'a> {
     #[serde(borrow, rename = "type")]
     type_: Option<Text<'a>>,
     #[serde(borrow)]
@@ -177,19 +177,19 @@ pub(crate) struct Members<'a> {
     ip: Option<Text<'a>>,
     #[serde(borrow)]
     pub details: Option<&'a RawValue>,
-    #[serde(borrow, default, deserialize_with = "if_string")]
+    #[serde(borrow, default, deserialize_with = "string_or_none")]
     tenant: Option<Text<'a>>,
 }
 
 /// Reads any value, and returns it if it is a string.
-fn if_string<'de: 'a, 'a, D: Deserializer<'de>>(
+fn string_or_none<'de: 'a, 'a, D: Deserializer<'de>>(
     from: D,
 ) -> std::result::Result<Option<Text<'a>>, D::Error> {
     Ok(serde_json::from_str(<&RawValue>::deserialize(from)?.get()).ok())
 }
 
-impl<'a> Members<'a> {
-    pub fn read(body: &'a [u8]) -> io::Result<Self> {
+impl<'a> EntryFields<'a> {
+    pub fn parse(body: &'a [u8]) -> io::Result<Self> {
         serde_json::from_slice(body)
             .map_err(|error| inconsistent(format!("an entry is not valid JSON: {error}")))
     }

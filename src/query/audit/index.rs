@@ -3,17 +3,17 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 
-use tallykeep_machine::audit::term;
+use tallykeep_machine::audit::term_hash;
 use tallykeep_machine::{Field, Table, keys};
 use tallykeep_primitives::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 
 use super::span::SequenceRange;
 use crate::{Filter, Order, Snapshot, inconsistent, scan};
 
-/// The least number of index rows that a stream reads at once. Used where most rows are skipped.
+/// Minimum number of index rows that a stream reads at once. Applies when most rows are skipped.
 const ROWS_MIN: usize = 8;
 
-/// The sequence numbers of a shard that are indexed, for each field of a filter, under one of its texts.
+/// Yields the sequence numbers in a shard that the indexes list for every field of a filter, under any accepted value.
 ///
 /// This is a leapfrog join: each field in turn skips to the furthest sequence number that another one has reached.
 /// Where all fields agree, there is a match. So the rarest field determines how much is read.
@@ -30,19 +30,19 @@ struct Union(Vec<Stream>);
 struct Stream {
     field: Field,
     term: u64,
-    /// Sequence numbers that were read but not passed yet.
+    /// Prefetched sequence numbers.
     ahead: VecDeque<u64>,
     /// The number of rows to read at once.
     rows: usize,
 }
 
 impl Intersection {
-    /// `None` if the filter uses no index.
+    /// Creates the intersection for the shard with this number. Returns `None` if the filter uses no index.
     pub fn new(number: u64, filter: &Filter) -> Option<Self> {
         let union = |(&field, texts): (&Field, &BTreeSet<String>)| {
             let stream =
                 |term| Stream { field, term, ahead: VecDeque::new(), rows: READ_ROWS_FIRST };
-            Union(texts.iter().map(|text| stream(term(text))).collect())
+            Union(texts.iter().map(|text| stream(term_hash(text))).collect())
         };
         let fields: Vec<_> = filter
             .texts
@@ -55,23 +55,23 @@ impl Intersection {
 
     /// Returns the next matches, at most `limit`, and removes the searched part from `span`.
     ///
-    /// Stops early, possibly without a match, after reading about [`READ_INDEX_ROWS_MAX`] rows. `looked_at`
-    /// counts the rows.
+    /// Stops early, possibly without a match, after about [`READ_INDEX_ROWS_MAX`] rows. Adds the rows read to
+    /// `rows_read`.
     pub fn next(
         &mut self,
         snapshot: &dyn Snapshot,
         span: &mut SequenceRange,
         limit: usize,
-        looked_at: &mut usize,
+        rows_read: &mut usize,
     ) -> io::Result<Vec<u64>> {
-        // The first read of each stream is extra. Otherwise a search that starts anew in each step might never advance.
+        // Each stream's first read is free. Otherwise a search that restarts in each step might never advance.
         let streams: usize = self.fields.iter().map(|union| union.0.len()).sum();
-        let pause_at = *looked_at + READ_INDEX_ROWS_MAX + streams * 2 * READ_ROWS_FIRST;
+        let pause_at = *rows_read + READ_INDEX_ROWS_MAX + streams * 2 * READ_ROWS_FIRST;
         let mut matches = Vec::new();
         let (mut candidate, mut agreeing) = (None, 0);
         for turn in (0..self.fields.len()).cycle() {
             let union = &mut self.fields[turn];
-            let found = union.seek(snapshot, self.number, self.order, *span, looked_at)?;
+            let found = union.seek(snapshot, self.number, self.order, *span, rows_read)?;
             let Some(found) = found else {
                 span.finish(self.order);
                 break;
@@ -83,13 +83,13 @@ impl Intersection {
             agreeing += 1;
             if agreeing == self.fields.len() {
                 matches.push(found);
-                span.resume(self.order, self.order.behind(found));
+                span.resume(self.order, self.order.after(found));
                 (candidate, agreeing) = (None, 0);
                 if matches.len() == limit {
                     break;
                 }
             }
-            if *looked_at >= pause_at {
+            if *rows_read >= pause_at {
                 break;
             }
         }
@@ -98,17 +98,18 @@ impl Intersection {
 }
 
 impl Union {
-    /// Returns the first sequence number in `span` that any stream has. The spans of later calls only shrink.
+    /// Returns the first sequence number in `span` that any stream contains. Later calls must pass a subrange of
+    /// `span`.
     fn seek(
         &mut self,
         snapshot: &dyn Snapshot,
         number: u64,
         order: Order,
         span: SequenceRange,
-        looked_at: &mut usize,
+        rows_read: &mut usize,
     ) -> io::Result<Option<u64>> {
         for stream in &mut self.0 {
-            stream.seek(snapshot, number, order, span, looked_at)?;
+            stream.seek(snapshot, number, order, span, rows_read)?;
         }
         self.0.retain(|stream| !stream.ahead.is_empty());
         let firsts = self.0.iter().map(|stream| stream.ahead[0]);
@@ -127,7 +128,7 @@ impl Stream {
         number: u64,
         order: Order,
         span: SequenceRange,
-        looked_at: &mut usize,
+        rows_read: &mut usize,
     ) -> io::Result<()> {
         let mut passed = 0;
         while self.ahead.front().is_some_and(|sequence| !span.contains(*sequence)) {
@@ -144,7 +145,7 @@ impl Stream {
             let (from, to) =
                 span.keys(|sequence| keys::index(number, self.field, self.term, sequence));
             let rows = scan(snapshot, order, Table::Index, (&from, &to), self.rows)?;
-            *looked_at += rows.len().max(1);
+            *rows_read += rows.len().max(1);
             for (key, _) in rows {
                 let sequence =
                     keys::sequence(&key).ok_or_else(|| inconsistent("invalid index key"))?;

@@ -1,6 +1,6 @@
 //! An audit log in memory for tests, with a minimal writer.
 
-use tallykeep_machine::audit::{EntryRecord, term};
+use tallykeep_machine::audit::{EntryRecord, term_hash};
 use tallykeep_machine::{
     NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, Terms, View, keys,
     read,
@@ -37,7 +37,7 @@ impl Log {
 
     /// Appends an entry as the machine does, and returns its body.
     pub fn append(&mut self, day: u32, at_ms: u64, texts: Texts) -> Vec<u8> {
-        let [type_, action, user_id, ip] = texts.map(|text| text.map(term));
+        let [type_, action, user_id, ip] = texts.map(|text| text.map(term_hash));
         self.append_under(day, at_ms, texts, [type_, action, user_id, ip, None])
     }
 
@@ -93,7 +93,7 @@ impl Log {
                 self.rows.put(Table::Tree, keys::tree(shard.number, level, index), root.to_vec());
             },
         );
-        for key in keys::index_of(shard.number, sequence, terms) {
+        for key in keys::index_keys(shard.number, sequence, terms) {
             self.rows.put(Table::Index, key, Vec::new());
         }
         shard.next_sequence += 1;
@@ -108,7 +108,7 @@ impl Log {
         for _ in 0..entries.min(shard.next_sequence - shard.first_sequence - 1) {
             let sequence = shard.first_sequence;
             let (_, terms) = self.first(&shard);
-            for key in keys::index_of(shard.number, sequence, terms) {
+            for key in keys::index_keys(shard.number, sequence, terms) {
                 self.rows.delete(Table::Index, &key);
             }
             let key = keys::entry(shard.number, sequence);
@@ -139,7 +139,7 @@ impl Log {
         self.rows.delete(Table::Entry, &keys::entry(shard.number, sequence));
     }
 
-    /// Changes an entry as somebody would who can write this node's files.
+    /// Tampers with an entry, like an attacker with write access to this node's files.
     pub fn change_entry(&mut self, day: u32, sequence: u64) {
         let key =
             keys::entry(self.shard(day).expect("the test has made this shard").number, sequence);
@@ -150,7 +150,7 @@ impl Log {
     }
 
     /// Returns the entries that match a filter, in ascending order, by checking every entry.
-    pub fn naive(&self, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
+    pub fn brute_force(&self, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
         let days = self.rows.table(Table::Day);
         let days = days.map(|(key, _)| u32::from_be_bytes(*key.last_chunk().unwrap()));
         let mut found = Vec::new();

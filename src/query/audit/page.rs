@@ -26,17 +26,16 @@ pub struct Page {
 /// The limits of one page.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
-    /// Bytes of entries. Only the first entry may exceed this limit.
+    /// Maximum total size of the entries. Only the first entry may exceed it.
     pub bytes: usize,
-    /// Rows to read. The page ends after the chunk that reaches this limit.
+    /// Maximum number of rows to read. The page ends after the chunk that reaches it.
     pub rows: usize,
 }
 
 /// Returns the first `limit` entries that match a filter, or those that follow `cursor`.
 ///
-/// The page ends earlier at [`QUERY_BYTES_MAX`] or [`QUERY_ROWS_MAX`], and before an entry with which
-/// the page would have more bytes than `has_room` allows, possibly the first. With a limit of 0, the page is empty and
-/// has no cursor.
+/// The page ends early at [`QUERY_BYTES_MAX`] or [`QUERY_ROWS_MAX`], or before any entry (even the first) for which
+/// `try_reserve` rejects the page's new total size. With a limit of 0, the page is empty and has no cursor.
 ///
 /// In ascending order, entries that arrive between two pages follow the last one. In descending order they do not
 /// appear, because they are newer than the rest.
@@ -49,21 +48,21 @@ pub fn page(
     filter: &Filter,
     limit: usize,
     cursor: Option<&Cursor>,
-    has_room: &mut dyn FnMut(usize) -> bool,
+    try_reserve: &mut dyn FnMut(usize) -> bool,
 ) -> io::Result<Page> {
     let budget = Budget { bytes: QUERY_BYTES_MAX, rows: QUERY_ROWS_MAX };
-    page_within(snapshot, scope, filter, limit, cursor, budget, has_room)
+    page_with_budget(snapshot, scope, filter, limit, cursor, budget, try_reserve)
 }
 
-/// [`page`] with a given budget.
-pub(crate) fn page_within(
+/// Like [`page`], with a custom budget.
+pub(crate) fn page_with_budget(
     snapshot: &dyn Snapshot,
     scope: &Scope,
     filter: &Filter,
     limit: usize,
     cursor: Option<&Cursor>,
     budget: Budget,
-    has_room: &mut dyn FnMut(usize) -> bool,
+    try_reserve: &mut dyn FnMut(usize) -> bool,
 ) -> io::Result<Page> {
     let mut entries = Vec::new();
     if limit == 0 {
@@ -82,12 +81,12 @@ pub(crate) fn page_within(
         for Match { sequence, text, .. } in matches {
             bytes += text.len();
             let is_full = entries.len() == limit || (bytes > budget.bytes && !entries.is_empty());
-            if is_full || !has_room(bytes) {
+            if is_full || !try_reserve(bytes) {
                 break 'walk walk.position_before(sequence);
             }
             entries.push(text);
         }
-        if walk.looked_at() >= budget.rows {
+        if walk.rows_read() >= budget.rows {
             break walk.position();
         }
     };

@@ -12,8 +12,8 @@ use crate::{Snapshot, inconsistent, key_after, scan};
 
 /// The shards of a scope that overlap a time range, in the order of the query.
 ///
-/// Most entries of a shard by date have a time of its day. But if a client sends an entry to yesterday's shard by name,
-/// the entry gets today's time. So the shard's first and last times decide whether a range overlaps it, not its day.
+/// Most entries in a daily shard are timestamped on that day. But an entry that a client sends to yesterday's shard by
+/// name gets today's time. Overlap is therefore determined by the shard's first and last timestamps, not by its day.
 pub(crate) struct Shards {
     /// The unread keys of [`Table::Day`]: `from` (inclusive) to `to` (exclusive). Empty if the scope is one object.
     from: Vec<u8>,
@@ -51,8 +51,8 @@ impl Shards {
                 self.read_days(snapshot, filter.order)?;
             }
             let Some((day, object)) = self.ahead.pop_front() else { return Ok(None) };
-            if let Some(shard) = shard(snapshot, &object)?
-                && shard.runs().any(|run| filter.touches(&run))
+            if let Some(shard) = load_shard(snapshot, &object)?
+                && shard.runs().any(|run| filter.overlaps(&run))
             {
                 return Ok(Some((day, object, shard)));
             }
@@ -80,7 +80,7 @@ impl Shards {
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn shard(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<Shard>> {
+pub fn load_shard(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<Shard>> {
     let Some(value) = snapshot.get(Table::Object, &keys::object(object))? else {
         return Ok(None);
     };

@@ -10,7 +10,7 @@ use tallykeep_machine::{Run, Shard, Table, keys};
 use crate::bounds::SEARCH_ROWS;
 use crate::{Filter, Order, Snapshot, inconsistent};
 
-/// How many entries a search chooses by their times before it becomes a binary search.
+/// Maximum number of interpolation steps before a search falls back to bisection.
 const GUESSES_MAX: usize = 8;
 
 /// The sequence numbers from `low` (inclusive) to `high` (exclusive); `low <= high`.
@@ -23,50 +23,50 @@ pub(crate) struct SequenceRange {
 }
 
 impl SequenceRange {
-    /// The entries of a shard that are within a filter's time range: a span for each run that has any, in order.
-    /// Only `sequences` are searched. `looked_at` counts the searches.
-    pub fn within(
+    /// Returns the ranges of a shard's entries that lie in `sequences` and in the filter's time range: at most one per
+    /// run, in order. Adds the cost of the searches to `rows_read`.
+    pub fn for_filter(
         snapshot: &dyn Snapshot,
         shard: &Shard,
         filter: &Filter,
         sequences: &Range<u64>,
-        looked_at: &mut usize,
+        rows_read: &mut usize,
     ) -> io::Result<Vec<Self>> {
         let mut spans = Vec::new();
-        for run in shard.runs().filter(|run| filter.touches(run)) {
+        for run in shard.runs().filter(|run| filter.overlaps(run)) {
             if run.first_sequence > run.next_sequence {
                 return Err(inconsistent(format!("shard {} ends before it starts", shard.number)));
             }
-            let (mut span, of) = (Self::of_run(run), (shard.number, run));
+            let (mut span, of) = (Self::from_run(run), (shard.number, run));
             span.resume(Order::Asc, sequences.start);
             span.resume(Order::Desc, sequences.end);
             if span.is_empty() {
                 continue;
             }
             if let Some(start) = filter.start_ms.filter(|start| *start > run.first_ms) {
-                *looked_at += SEARCH_ROWS;
-                span.low = span.first_where(snapshot, of, start, |entry| entry.at_ms >= start)?;
+                *rows_read += SEARCH_ROWS;
+                span.low = span.find_first(snapshot, of, start, |entry| entry.at_ms >= start)?;
             }
             if let Some(end) = filter.end_ms.filter(|end| *end < run.last_ms) {
-                *looked_at += SEARCH_ROWS;
-                span.high = span.first_where(snapshot, of, end, |entry| entry.at_ms > end)?;
+                *rows_read += SEARCH_ROWS;
+                span.high = span.find_first(snapshot, of, end, |entry| entry.at_ms > end)?;
             }
             spans.push(span);
         }
         Ok(spans)
     }
 
-    /// All entries of a run.
-    pub fn of_run(run: Run) -> Self {
+    /// Returns the range of all entries in a run.
+    pub fn from_run(run: Run) -> Self {
         Self { low: run.first_sequence, high: run.next_sequence }
     }
 
-    /// The span of one entry's sequence number.
-    pub fn of(sequence: u64) -> Self {
+    /// Returns the range that contains only `sequence`.
+    pub fn single(sequence: u64) -> Self {
         Self { low: sequence, high: sequence + 1 }
     }
 
-    /// The first `limit` sequence numbers in `order`.
+    /// Returns the first `limit` sequence numbers in `order`.
     pub fn head(self, order: Order, limit: usize) -> Self {
         let Self { low, high } = self;
         let length = self.len().min(limit as u64);
@@ -76,33 +76,33 @@ impl SequenceRange {
         }
     }
 
-    /// The smallest span that contains all `sequences`, which must be sorted in either direction.
-    pub fn around(sequences: &[u64]) -> Option<Self> {
+    /// Returns the smallest range that contains all `sequences`, which must be sorted in either direction.
+    pub fn enclosing(sequences: &[u64]) -> Option<Self> {
         let (first, last) = (*sequences.first()?, *sequences.last()?);
         Some(Self { low: first.min(last), high: first.max(last) + 1 })
     }
 
-    /// The number of sequence numbers.
+    /// Returns the length of the range.
     pub fn len(self) -> u64 {
         self.high - self.low
     }
 
-    /// Whether nothing is left.
+    /// Returns true if the range is empty.
     pub fn is_empty(self) -> bool {
         self.low == self.high
     }
 
-    /// Whether `sequence` is left.
+    /// Returns true if the range contains `sequence`.
     pub fn contains(self, sequence: u64) -> bool {
         (self.low..self.high).contains(&sequence)
     }
 
-    /// The keys of the span's rows, from (inclusive) and to (exclusive).
+    /// Maps the range to a start key (inclusive) and an end key (exclusive).
     pub fn keys(self, key: impl Fn(u64) -> Vec<u8>) -> (Vec<u8>, Vec<u8>) {
         (key(self.low), key(self.high))
     }
 
-    /// The boundary that reading in `order` has reached.
+    /// Returns the end of the range at which reading in `order` continues.
     pub fn boundary(self, order: Order) -> u64 {
         match order {
             Order::Asc => self.low,
@@ -119,7 +119,7 @@ impl SequenceRange {
         }
     }
 
-    /// Removes everything that is left.
+    /// Empties the range, as if it had been read to its end in `order`.
     pub fn finish(&mut self, order: Order) {
         match order {
             Order::Asc => self.low = self.high,
@@ -141,21 +141,22 @@ impl SequenceRange {
         let run = Run { first_sequence: self.low, next_sequence: self.high, first_ms, last_ms };
         let rest = Self { low: self.low + 1, ..*self };
         self.high =
-            rest.first_where(snapshot, (shard, run), end_ms, |entry| entry.at_ms >= end_ms)?;
+            rest.find_first(snapshot, (shard, run), end_ms, |entry| entry.at_ms >= end_ms)?;
         Ok(start_ms)
     }
 
-    /// The first sequence number whose entry passes the test, or `high`. All entries after it must pass too. It has about
-    /// the time `near_ms`. The span is part of `run`, in the shard with the number `shard`.
+    /// Returns the first sequence number whose entry satisfies `predicate`, or `high`. All later entries must satisfy
+    /// it too. `near_ms` is the approximate timestamp of the result. The range must be part of `run`, in the shard
+    /// numbered `shard`.
     ///
-    /// Each entry that is looked at may have to come from the disk. So the first ones are chosen by their times, as if
-    /// entries were logged evenly. In ten million entries, that saves most of the 23 steps of a binary search.
-    pub fn first_where(
+    /// Each probe may read from disk, so the first probes interpolate by timestamp. For ten million entries, this saves
+    /// most of the 23 steps of a binary search.
+    pub fn find_first(
         self,
         snapshot: &dyn Snapshot,
         (shard, run): (u64, Run),
         near_ms: u64,
-        passes: impl Fn(&EntryRecord<'_>) -> bool,
+        predicate: impl Fn(&EntryRecord<'_>) -> bool,
     ) -> io::Result<u64> {
         let Self { mut low, mut high } = self;
         let (mut low_ms, mut high_ms) = (run.first_ms, run.last_ms);
@@ -174,7 +175,7 @@ impl SequenceRange {
             let number = low + step;
             let value = entry_row(snapshot, shard, number)?;
             let entry = EntryRecord::decode(&value)?;
-            if passes(&entry) {
+            if predicate(&entry) {
                 (high, high_ms) = (number, entry.at_ms);
             } else {
                 (low, low_ms) = (number + 1, entry.at_ms);
@@ -184,31 +185,32 @@ impl SequenceRange {
     }
 }
 
-/// The row of an entry that must exist.
+/// Reads the row of an entry that must exist.
 fn entry_row(snapshot: &dyn Snapshot, shard: u64, sequence: u64) -> io::Result<Vec<u8>> {
     let row = snapshot.get(Table::Entry, &keys::entry(shard, sequence))?;
-    row.ok_or_else(|| missing(shard, SequenceRange::of(sequence)))
+    row.ok_or_else(|| missing_entry(shard, SequenceRange::single(sequence)))
 }
 
-/// The error for a missing entry. Sequence numbers are dense, so the store must have lost it.
-pub(crate) fn missing(number: u64, SequenceRange { low, high }: SequenceRange) -> io::Error {
+/// Returns the error for a missing entry. Sequence numbers have no gaps, so the store must have lost the entry.
+pub(crate) fn missing_entry(number: u64, SequenceRange { low, high }: SequenceRange) -> io::Error {
     inconsistent(format!("shard {number} is missing an entry in the range {low}..{high}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::log::Log;
-    use super::super::shards::shard;
+    use super::super::shards::load_shard;
     use super::*;
 
     #[test]
     fn only_the_given_entries_are_searched_and_searches_are_counted() {
         let mut log = Log::default();
         (0..100).for_each(|at_ms| drop(log.append(1, at_ms, [None; 4])));
-        let shard = shard(&log.rows, &Log::object(1)).unwrap().expect("it has entries");
+        let shard = load_shard(&log.rows, &Log::object(1)).unwrap().expect("it has entries");
         let filter = Filter { start_ms: Some(15), end_ms: Some(50), ..Filter::default() };
         let mut looked_at = 0;
-        let spans = SequenceRange::within(&log.rows, &shard, &filter, &(10..20), &mut looked_at);
+        let spans =
+            SequenceRange::for_filter(&log.rows, &shard, &filter, &(10..20), &mut looked_at);
         assert_eq!(spans.unwrap(), [SequenceRange { low: 15, high: 20 }]);
         assert_eq!(looked_at, 2 * SEARCH_ROWS);
     }
@@ -222,13 +224,13 @@ mod tests {
             let mut log = Log::default();
             let times: Vec<u64> = (0..2_000).map(spread).collect();
             times.iter().for_each(|at_ms| drop(log.append(day, *at_ms, [None; 4])));
-            let shard = shard(&log.rows, &Log::object(day)).unwrap().expect("it has entries");
+            let shard = load_shard(&log.rows, &Log::object(day)).unwrap().expect("it has entries");
             for wanted in
                 times.iter().flat_map(|at_ms| [at_ms.saturating_sub(1), *at_ms, at_ms + 1])
             {
                 let passes = |entry: &EntryRecord<'_>| entry.at_ms >= wanted;
                 let run = shard.runs().next().unwrap();
-                let found = SequenceRange::of_run(run).first_where(
+                let found = SequenceRange::from_run(run).find_first(
                     &log.rows,
                     (shard.number, run),
                     wanted,

@@ -4,28 +4,28 @@ use std::io;
 
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::redaction;
-use tallykeep_machine::{ObjectRef, Shard, Table, Terms, id_in, keys};
+use tallykeep_machine::{ObjectRef, Shard, Table, Terms, entry_id, keys};
 use tallykeep_tlog::bundle::Line;
 use tallykeep_tlog::{
-    Extra, Hash, Hashes, Proof, Salt, SignedCheckpoint, TILE_HEIGHT, TILE_WIDTH, Tile, Tree,
+    Extra, Hash, HashReader, Proof, Salt, SignedCheckpoint, TILE_HEIGHT, TILE_WIDTH, Tile, Tree,
     leaf_hash,
 };
 
-use super::filter::terms_of;
+use super::filter::index_terms;
 use super::ledger::Redaction;
 use super::shards::Shards;
-pub use super::shards::shard;
-use super::span::{SequenceRange, missing};
+pub use super::shards::load_shard;
+use super::span::{SequenceRange, missing_entry};
 use crate::audit::ledger;
 use crate::{Filter, Order, Scope, Snapshot, inconsistent};
 
-/// An entry of a shard.
-pub struct Found {
+/// An entry that [`find`] has located, with its shard.
+pub struct LocatedEntry {
     /// The shard's object.
     pub object: ObjectRef,
     /// The shard.
     pub shard: Shard,
-    /// The entry's sequence number, which is also that of its leaf.
+    /// The entry's sequence number, which is also its leaf index.
     pub sequence: u64,
     /// Hashed with the entry's text.
     pub salt: Salt,
@@ -34,12 +34,12 @@ pub struct Found {
     terms: Terms,
 }
 
-impl Found {
-    /// Whether a query for the texts of `filter` finds this entry.
+impl LocatedEntry {
+    /// Returns true if a query with the field values of `filter` would return this entry.
     ///
     /// # Errors
-    /// If the entry is damaged.
-    pub fn has_texts_of(&self, filter: &Filter) -> io::Result<bool> {
+    /// If the entry is corrupt.
+    pub fn matches_fields(&self, filter: &Filter) -> io::Result<bool> {
         let is_indexed = filter.texts.keys().all(|field| self.terms[*field as usize].is_some());
         Ok(is_indexed && filter.accepts(&self.text)?)
     }
@@ -54,25 +54,25 @@ pub fn find(
     scope: &Scope,
     at_ms: u64,
     id: &str,
-) -> io::Result<Option<Found>> {
+) -> io::Result<Option<LocatedEntry>> {
     let (start_ms, end_ms) = (Some(at_ms), Some(at_ms));
     let filter = Filter { start_ms, end_ms, order: Order::Asc, ..Filter::default() };
     let mut shards = Shards::new(scope, filter.order, None);
     while let Some((_, object, shard)) = shards.next(snapshot, &filter)? {
-        for run in shard.runs().filter(|run| filter.touches(run)) {
+        for run in shard.runs().filter(|run| filter.overlaps(run)) {
             // Entries are sorted by time, and those with the same time by id.
             let (wanted, of) = ((at_ms, id.as_bytes()), (shard.number, run));
             let sequence =
-                SequenceRange::of_run(run).first_where(snapshot, of, at_ms, |entry| {
-                    (entry.at_ms, id_in(entry.body)) >= wanted
+                SequenceRange::from_run(run).find_first(snapshot, of, at_ms, |entry| {
+                    (entry.at_ms, entry_id(entry.body)) >= wanted
                 })?;
             let value = snapshot.get(Table::Entry, &keys::entry(shard.number, sequence))?;
             let Some(value) = value else { continue };
             let entry = EntryRecord::decode(&value)?;
-            if (entry.at_ms, id_in(entry.body)) == wanted {
-                entry.check()?;
+            if (entry.at_ms, entry_id(entry.body)) == wanted {
+                entry.verify_checksum()?;
                 let (salt, text, terms) = (entry.salt, entry.body.to_vec(), entry.terms);
-                return Ok(Some(Found {
+                return Ok(Some(LocatedEntry {
                     object,
                     shard: shard.clone(),
                     sequence,
@@ -86,12 +86,12 @@ pub fn find(
     Ok(None)
 }
 
-/// The tree of the first `size` entries of a shard, which must have that many.
-pub fn tree<'a>(
+/// Returns the Merkle tree of the first `size` entries of a shard, which must have at least that many.
+pub fn open<'a>(
     snapshot: &'a dyn Snapshot,
     shard: &Shard,
     size: u64,
-) -> Tree<impl Hashes + use<'a>> {
+) -> Tree<impl HashReader + use<'a>> {
     let (number, first_sequence) = (shard.number, shard.first_sequence);
     Tree::new(ShardHashes { snapshot, number, first_sequence }, size)
 }
@@ -103,7 +103,7 @@ struct ShardHashes<'a> {
     first_sequence: u64,
 }
 
-impl Hashes for ShardHashes<'_> {
+impl HashReader for ShardHashes<'_> {
     fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
         let mut hashes = Vec::with_capacity(count);
         if level == 0 {
@@ -130,24 +130,24 @@ impl Hashes for ShardHashes<'_> {
     }
 }
 
-/// The leaves with the numbers from `first` on, `count` of them. Compares each entry with its checksum.
+/// Reads `count` leaves, starting at index `first`. Verifies each entry's checksum.
 ///
 /// # Errors
 /// As [`find`].
-pub fn leaves(
+pub fn read_leaves(
     snapshot: &dyn Snapshot,
     shard: &Shard,
     first: u64,
     count: usize,
 ) -> io::Result<Vec<Vec<u8>>> {
-    each_checked(snapshot, shard, first, count, |leaf| match leaf {
+    map_leaves(snapshot, shard, first, count, |leaf| match leaf {
         Leaf::Expired(leaf) => leaf.to_vec(),
         Leaf::Entry(entry) => entry.leaf(),
     })
 }
 
-/// The hashes of the leaves with the numbers from `first` on, `count` of them. Compares each entry with its checksum,
-/// with the index, by which queries find it, and a redacted one with the ledger.
+/// Verifies `count` entries, starting at index `first`, and returns their leaf hashes. Checks each entry's checksum and
+/// index rows, and that the ledger records each redaction.
 ///
 /// # Errors
 /// As [`find`].
@@ -157,10 +157,10 @@ pub fn verify(
     first: u64,
     count: usize,
 ) -> io::Result<Vec<Hash>> {
-    let leaves = each_checked(snapshot, shard, first, count, |leaf| match leaf {
+    let leaves = map_leaves(snapshot, shard, first, count, |leaf| match leaf {
         Leaf::Expired(leaf) => (leaf_hash(leaf), Ok(Terms::default()), Ok(None)),
         Leaf::Entry(entry) => {
-            (leaf_hash(&entry.leaf()), terms_of(entry), redaction::event_of(entry))
+            (leaf_hash(&entry.leaf()), index_terms(entry), redaction::ledger_event(entry))
         }
     })?;
     let (mut hashes, mut indexed) = (Vec::with_capacity(count), Vec::new());
@@ -168,15 +168,15 @@ pub fn verify(
         hashes.push(hash);
         let redaction = Redaction { shard: shard.number, index: sequence };
         if let Some(event) = event?
-            && !ledger::has(snapshot, event, redaction)?
+            && !ledger::has_redaction(snapshot, event, redaction)?
         {
             return Err(inconsistent("an entry is redacted, but the ledger has no event for it"));
         }
-        indexed.extend(keys::index_of(shard.number, sequence, terms?));
+        indexed.extend(keys::index_keys(shard.number, sequence, terms?));
     }
     indexed.sort_unstable();
     let mut is_complete = true;
-    snapshot.each_of(Table::Index, &indexed, &mut |row| {
+    snapshot.visit_keys(Table::Index, &indexed, &mut |row| {
         is_complete = row.is_some();
         is_complete
     })?;
@@ -186,17 +186,17 @@ pub fn verify(
     }
 }
 
-/// The leaves with the numbers from `first` on, `count` of them, each as a line of a bundle.
+/// Reads `count` entries as bundle lines, starting at index `first`.
 ///
 /// # Errors
 /// As [`find`].
-pub fn lines(
+pub fn bundle_lines(
     snapshot: &dyn Snapshot,
     shard: &Shard,
     first: u64,
     count: usize,
 ) -> io::Result<Vec<Line>> {
-    let lines = each_checked(snapshot, shard, first, count, |leaf| match leaf {
+    let lines = map_leaves(snapshot, shard, first, count, |leaf| match leaf {
         Leaf::Expired(leaf) => {
             tallykeep_tlog::Leaf::parse(&String::from_utf8_lossy(leaf)).map(Line::Expired)
         }
@@ -205,8 +205,8 @@ pub fn lines(
     lines.into_iter().collect::<Option<_>>().ok_or_else(|| inconsistent("malformed leaf"))
 }
 
-/// The receipt for the entry with this index in a signed tree of the shard. If it was redacted, `prove_event` gives the
-/// receipt of the ledger's event about that. Returns `None` if the entry has expired, or if `prove_event` returns `None`.
+/// Builds the receipt for entry `index` against a signed checkpoint. For a redacted entry, `prove_event` supplies the
+/// receipt of the redaction event. Returns `None` if the entry has expired, or if `prove_event` returns `None`.
 ///
 /// # Errors
 /// `Corruption` if this node's tree is not the signed one, or as [`find`].
@@ -217,23 +217,23 @@ pub fn receipt(
     signed: SignedCheckpoint,
     prove_event: impl FnOnce(u64) -> io::Result<Option<Proof>>,
 ) -> io::Result<Option<Proof>> {
-    let Some(Line::Entry(entry)) = lines(snapshot, shard, index, 1)?.pop() else {
+    let Some(Line::Entry(entry)) = bundle_lines(snapshot, shard, index, 1)?.pop() else {
         return Ok(None);
     };
-    let mut tree = tree(snapshot, shard, signed.checkpoint.size);
+    let mut tree = open(snapshot, shard, signed.checkpoint.size);
     if tree.root()? != signed.checkpoint.root {
         return Err(inconsistent("this node's audit log differs from that of the other nodes"));
     }
-    let redaction = match entry.redaction().map(prove_event).transpose()? {
+    let redaction = match entry.redaction_event().map(prove_event).transpose()? {
         Some(None) => return Ok(None),
         redaction => redaction.flatten(),
     };
     let extra = Extra { entry, redaction }.to_bytes();
-    Ok(Some(Proof { extra, index, hashes: tree.inclusion(index)?, signed }))
+    Ok(Some(Proof { extra, index, hashes: tree.inclusion_proof(index)?, signed }))
 }
 
-/// What `read` returns for each of these leaves. Compares each entry with its checksum.
-fn each_checked<T>(
+/// Maps `count` leaves through `read`, starting at index `first`. Verifies each entry's checksum.
+fn map_leaves<T>(
     snapshot: &dyn Snapshot,
     shard: &Shard,
     first: u64,
@@ -244,14 +244,14 @@ fn each_checked<T>(
     let (mut all, mut changed) = (Vec::with_capacity(count), None);
     ShardHashes { snapshot, number, first_sequence }.each_leaf(first, count, &mut |leaf| {
         if let Leaf::Entry(entry) = &leaf {
-            changed = changed.take().or(entry.check().err());
+            changed = changed.take().or(entry.verify_checksum().err());
         }
         all.push(read(&leaf));
     })?;
     changed.map_or(Ok(all), Err)
 }
 
-/// Whether the state has this root for the complete subtree at `level` with this number.
+/// Returns true if `root` is the stored hash of the complete subtree at `level` and `index`.
 ///
 /// # Errors
 /// If the state cannot be read.
@@ -264,8 +264,8 @@ pub fn has_root(
     Ok(stored.is_some_and(|stored| stored == root))
 }
 
-/// The bytes of a tile; `None` if the shard does not have it yet. Hashes are joined. The leaves in a tile of entries each
-/// have their length in front, in 2 bytes.
+/// Reads a tile, or returns `None` if the shard is too small for it. A hash tile is the concatenation of its hashes. In
+/// an entry bundle, each leaf has a 2-byte length prefix.
 ///
 /// # Errors
 /// As [`find`].
@@ -279,7 +279,7 @@ pub fn tile(snapshot: &dyn Snapshot, shard: &Shard, tile: Tile) -> io::Result<Op
     }
     let count = usize::try_from(width).expect("at most 256");
     let Some(level) = level else {
-        let leaves = leaves(snapshot, shard, first, count)?.into_iter().map(|leaf| {
+        let leaves = read_leaves(snapshot, shard, first, count)?.into_iter().map(|leaf| {
             let length =
                 u16::try_from(leaf.len()).map_err(|_| inconsistent("a leaf is too long"))?;
             Ok([&length.to_be_bytes()[..], &leaf].concat())
@@ -291,8 +291,8 @@ pub fn tile(snapshot: &dyn Snapshot, shard: &Shard, tile: Tile) -> io::Result<Op
     Ok(Some(hashes.concat()))
 }
 
-/// For more entries than these, it pays to read ahead.
-const FEW: u64 = 16;
+/// Reads of more entries than this use read-ahead.
+const READ_AHEAD_THRESHOLD: u64 = 16;
 
 enum Leaf<'a> {
     /// The leaf of an entry that has expired.
@@ -305,30 +305,37 @@ impl ShardHashes<'_> {
         &self,
         first: u64,
         count: usize,
-        show: &mut dyn FnMut(Leaf<'_>),
+        visit: &mut dyn FnMut(Leaf<'_>),
     ) -> io::Result<()> {
         let end = first + count as u64;
         let border = self.first_sequence.clamp(first, end);
         let (from, to) = [first, border].map(|index| keys::tree(self.number, 0, index)).into();
-        let mut shown = 0;
-        self.snapshot.each(Table::Tree, (&from, &to), false, &mut |_, leaf| {
-            show(Leaf::Expired(leaf));
-            shown += 1;
+        let mut visited = 0;
+        self.snapshot.visit_range(Table::Tree, (&from, &to), false, &mut |_, leaf| {
+            visit(Leaf::Expired(leaf));
+            visited += 1;
             true
         })?;
         let (from, to) = [border, end].map(|index| keys::entry(self.number, index)).into();
-        let mut damaged = None;
-        self.snapshot.each(Table::Entry, (&from, &to), end - border > FEW, &mut |_, value| {
-            match EntryRecord::decode(value) {
-                Ok(entry) => show(Leaf::Entry(entry)),
-                Err(error) => damaged = Some(error),
-            }
-            shown += 1;
-            damaged.is_none()
-        })?;
-        match damaged {
+        let mut corruption = None;
+        self.snapshot.visit_range(
+            Table::Entry,
+            (&from, &to),
+            end - border > READ_AHEAD_THRESHOLD,
+            &mut |_, value| {
+                match EntryRecord::decode(value) {
+                    Ok(entry) => visit(Leaf::Entry(entry)),
+                    Err(error) => corruption = Some(error),
+                }
+                visited += 1;
+                corruption.is_none()
+            },
+        )?;
+        match corruption {
             Some(error) => Err(error),
-            None if shown != count => Err(missing(self.number, SequenceRange::of(first))),
+            None if visited != count => {
+                Err(missing_entry(self.number, SequenceRange::single(first)))
+            }
             None => Ok(()),
         }
     }
@@ -336,7 +343,7 @@ impl ShardHashes<'_> {
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_tlog::includes;
+    use tallykeep_tlog::verify_inclusion;
 
     use super::super::log::Log;
     use super::*;
@@ -348,19 +355,20 @@ mod tests {
         log.expire(3, 300);
         let scope = Scope::Namespace(super::super::log::NAMESPACE);
         for wanted in [300usize, 301, 512, 699] {
-            let id = String::from_utf8(id_in(&entries[wanted]).to_vec()).unwrap();
+            let id = String::from_utf8(entry_id(&entries[wanted]).to_vec()).unwrap();
             let at_ms = 1000 + wanted as u64 / 3;
             let found = find(&log.rows, &scope, at_ms, &id).unwrap().expect("it is there");
             assert_eq!(found.text, entries[wanted]);
-            let payload = tallykeep_tlog::payload(&found.salt, &found.text);
-            let leaf = leaf_hash(tallykeep_tlog::leaf(&id, at_ms, &payload, None).as_bytes());
+            let payload = tallykeep_tlog::payload_hash(&found.salt, &found.text);
+            let leaf = leaf_hash(tallykeep_tlog::leaf_text(&id, at_ms, &payload, None).as_bytes());
             for size in [found.sequence + 1, 700] {
-                let mut tree = tree(&log.rows, &found.shard, size);
-                let (root, proof) = (tree.root().unwrap(), tree.inclusion(found.sequence).unwrap());
-                assert!(includes((size, &root), found.sequence, &leaf, &proof));
+                let mut tree = open(&log.rows, &found.shard, size);
+                let (root, proof) =
+                    (tree.root().unwrap(), tree.inclusion_proof(found.sequence).unwrap());
+                assert!(verify_inclusion((size, &root), found.sequence, &leaf, &proof));
             }
-            assert_eq!(tree(&log.rows, &found.shard, 700).root().unwrap(), found.shard.tree.root());
-            let leaves = leaves(&log.rows, &found.shard, 256, 256).unwrap();
+            assert_eq!(open(&log.rows, &found.shard, 700).root().unwrap(), found.shard.tree.root());
+            let leaves = read_leaves(&log.rows, &found.shard, 256, 256).unwrap();
             assert_eq!(leaves.len(), 256);
             for (at_ms, id) in [(at_ms + 1, id.as_str()), (at_ms, "no")] {
                 assert!(find(&log.rows, &scope, at_ms, id).unwrap().is_none());
@@ -373,9 +381,9 @@ mod tests {
         let terms_of = |tenant: &str, term| {
             let body = format!(r#"{{"id":"a","timestamp":1,"tenant":{tenant}}}"#);
             let terms = [None, None, None, None, term];
-            terms_of(&EntryRecord::new(1, terms, [3; 16], body.as_bytes())).unwrap()[4]
+            index_terms(&EntryRecord::new(1, terms, [3; 16], body.as_bytes())).unwrap()[4]
         };
-        let acme = Some(tallykeep_machine::audit::term("acme"));
+        let acme = Some(tallykeep_machine::audit::term_hash("acme"));
         assert_eq!(terms_of(r#""acme""#, acme), acme);
         assert_eq!(terms_of(r#""acme""#, None), None);
         assert_eq!(terms_of(r#"{"id":7}"#, None), None);
@@ -387,7 +395,7 @@ mod tests {
         let body = log.append(3, 1000, [None; 4]);
         let scope = Scope::Namespace(super::super::log::NAMESPACE);
         log.change_entry(3, 0);
-        let error = find(&log.rows, &scope, 1000, std::str::from_utf8(id_in(&body)).unwrap());
+        let error = find(&log.rows, &scope, 1000, std::str::from_utf8(entry_id(&body)).unwrap());
         assert!(error.err().unwrap().to_string().contains("was changed"));
     }
 }

@@ -14,30 +14,30 @@ use crate::Snapshot;
 pub struct Walk {
     filter: Filter,
     shards: Shards,
-    /// Where to start in the shard of the same day.
+    /// The cursor's position, at which reading resumes in the shard of the cursor's day.
     start: Option<Position>,
-    current: Option<Current>,
-    looked_at: usize,
+    current: Option<CurrentShard>,
+    rows_read: usize,
 }
 
 /// The shard that is being read, or was read last.
-struct Current {
+struct CurrentShard {
     day: Option<u32>,
     number: u64,
     reader: Reader,
 }
 
 impl Walk {
-    /// A walk through all of `scope`.
+    /// Creates a walk over all of `scope`.
     pub fn new(scope: &Scope, filter: Filter) -> Self {
         Self::starting_at(scope, filter, None)
     }
 
-    /// A walk that continues from `cursor`.
+    /// Creates a walk that resumes from `cursor`, if one is given.
     pub(crate) fn starting_at(scope: &Scope, filter: Filter, cursor: Option<&Cursor>) -> Self {
         let start = cursor.map(|cursor| cursor.position);
         let shards = Shards::new(scope, filter.order, start.and_then(|start| start.day));
-        Self { filter, shards, start, current: None, looked_at: 0 }
+        Self { filter, shards, start, current: None, rows_read: 0 }
     }
 
     /// Returns the next entries, usually about half of [`READ_BYTES_MAX`](crate::bounds::READ_BYTES_MAX). The list may be empty if many
@@ -49,14 +49,14 @@ impl Walk {
         self.next_matches(snapshot, usize::MAX)
     }
 
-    /// Like [`Self::next_chunk`], with at most `wanted` matches, which belong to one shard.
+    /// Like [`Self::next_chunk`], but returns at most `limit` matches, all from one shard.
     pub(crate) fn next_matches(
         &mut self,
         snapshot: &dyn Snapshot,
-        wanted: usize,
+        limit: usize,
     ) -> io::Result<Option<Vec<Match>>> {
-        self.advance(snapshot, |reader, filter, looked_at| {
-            reader.next(snapshot, filter, wanted, looked_at)
+        self.advance(snapshot, |reader, filter, rows_read| {
+            reader.next(snapshot, filter, limit, rows_read)
         })
     }
 
@@ -66,12 +66,12 @@ impl Walk {
         snapshot: &dyn Snapshot,
         interval_ms: Option<NonZeroU64>,
     ) -> io::Result<Option<(Option<u64>, u64)>> {
-        self.advance(snapshot, |reader, filter, looked_at| {
-            reader.count(snapshot, filter, interval_ms, looked_at)
+        self.advance(snapshot, |reader, filter, rows_read| {
+            reader.count(snapshot, filter, interval_ms, rows_read)
         })
     }
 
-    /// Takes a step in the first shard that is not at its end.
+    /// Calls `step` on the current shard's reader, and moves on to the next shard whenever it returns `None`.
     fn advance<T>(
         &mut self,
         snapshot: &dyn Snapshot,
@@ -79,7 +79,7 @@ impl Walk {
     ) -> io::Result<Option<T>> {
         loop {
             if let Some(current) = &mut self.current
-                && let Some(found) = step(&mut current.reader, &self.filter, &mut self.looked_at)?
+                && let Some(found) = step(&mut current.reader, &self.filter, &mut self.rows_read)?
             {
                 return Ok(Some(found));
             }
@@ -89,18 +89,18 @@ impl Walk {
         }
     }
 
-    /// The number of entry and index rows that were read.
-    pub(crate) fn looked_at(&self) -> usize {
-        self.looked_at
+    /// Returns the number of entry and index rows read so far.
+    pub(crate) fn rows_read(&self) -> usize {
+        self.rows_read
     }
 
-    /// The position before an entry of the current shard.
+    /// Returns the position just before an entry of the current shard.
     pub(crate) fn position_before(&self, sequence: u64) -> Option<Position> {
         let current = self.current.as_ref()?;
         Some(current.position(self.filter.order.before(sequence)))
     }
 
-    /// The position after everything that was read.
+    /// Returns the position after the last entry read.
     pub(crate) fn position(&self) -> Option<Position> {
         let current = self.current.as_ref()?;
         Some(current.position(current.reader.boundary()))
@@ -109,8 +109,8 @@ impl Walk {
     fn enter_next_shard(&mut self, snapshot: &dyn Snapshot) -> io::Result<bool> {
         while let Some((day, _, shard)) = self.shards.next(snapshot, &self.filter)? {
             let start = self.start.filter(|start| start.day == day);
-            // The cursor's shard was removed, and this later one has its place. Its entries are newer than the rest of
-            // the walk. Numbers are never reused.
+            // The cursor's shard was removed, and replaced by this one, whose entries are newer than the rest of the
+            // walk. Shard numbers are never reused.
             let is_newer = start.is_some_and(|start| shard.number > start.shard);
             if is_newer && self.filter.order == Order::Desc {
                 continue;
@@ -119,14 +119,14 @@ impl Walk {
             if let Some(start) = start.filter(|start| start.shard == shard.number) {
                 reader.resume(start.boundary);
             }
-            self.current = Some(Current { day, number: shard.number, reader });
+            self.current = Some(CurrentShard { day, number: shard.number, reader });
             return Ok(true);
         }
         Ok(false)
     }
 }
 
-impl Current {
+impl CurrentShard {
     fn position(&self, boundary: u64) -> Position {
         Position { day: self.day, shard: self.number, boundary }
     }

@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_machine::limits::limiter::{Meters, Rule, type_hash};
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{Field, NamespaceId, Shard, Table, View, day_at, id_in, keys};
+use tallykeep_machine::{Field, NamespaceId, Shard, Table, View, entry_id, keys, utc_day};
 use tallykeep_primitives::codec::{self, Format};
 use tallykeep_tlog::usage::{Action, LATE_CORRECTION, STATEMENT, UsageEntry};
 
 use crate::audit::reader::{Match, Reader};
 use crate::audit::shards::Shards;
 use crate::bounds::{OBJECT_CURSOR_CHARS_MAX, READ_OBJECTS, USAGE_ENTRIES_MAX, USAGE_ROWS_MAX};
-use crate::{Filter, Order, Scope, Snapshot, Source, inconsistent, opaque};
+use crate::{Filter, Order, Scope, Snapshot, SnapshotSource, inconsistent, opaque};
 
-/// Which periods are wanted.
+/// Selects the usage periods to return.
 #[derive(Clone, Debug)]
 pub struct Query {
     /// The namespace of the limiters.
@@ -25,11 +25,12 @@ pub struct Query {
     pub type_: Option<String>,
     /// The identifier.
     pub identifier: Option<String>,
-    /// Where the last millisecond of a period is, in ms since the Unix epoch. So adjacent ranges have each period once.
+    /// The range that must contain a period's last millisecond, in ms since the Unix epoch. Adjacent ranges therefore
+    /// never share a period.
     pub last_ms: RangeInclusive<u64>,
     /// Only open periods, or only closed ones.
     pub is_open: Option<bool>,
-    /// Only open periods whose total is at least this share of their quota.
+    /// Selects only open periods whose total is at least this percentage of their limit.
     pub percent_min: Option<u64>,
 }
 
@@ -75,18 +76,19 @@ impl Cursor {
     }
 }
 
-/// Returns about `limit` periods, and a cursor if there may be more. An identifier's open periods are on one page. A page
-/// ends early after [`USAGE_ROWS_MAX`] rows. `registers` has the policies, and `now_ms` is the date.
+/// Returns about `limit` periods, and a cursor if there may be more. An identifier's open periods are never split
+/// across pages. A page ends early after [`USAGE_ROWS_MAX`] rows. `registers` supplies the policies, and `now_ms` is
+/// the current time.
 ///
 /// # Errors
-/// If the state cannot be read or is damaged.
+/// If the state cannot be read or is corrupt.
 pub fn page(
-    (source, registers, now_ms): (&dyn Source, &dyn View, u64),
+    (source, registers, now_ms): (&dyn SnapshotSource, &dyn View, u64),
     query: &Query,
     limit: usize,
     cursor: Option<Cursor>,
 ) -> io::Result<(Vec<Period>, Option<Cursor>)> {
-    let mut page = Page { query, limit, periods: Vec::new(), looked_at: 0 };
+    let mut page = Page { query, limit, periods: Vec::new(), rows_read: 0 };
     let (mut from, mut closed) = (Some(Vec::new()), (u32::MAX, u64::MAX));
     match cursor {
         Some(Cursor::Open(key)) => from = Some(key),
@@ -105,7 +107,7 @@ pub fn page(
             (snapshot, None)
         }
         (Some(from), _) => {
-            let snapshot = source.whole()?;
+            let snapshot = source.full_snapshot()?;
             let next = page.scan_open(&*snapshot, now_ms, from)?;
             (snapshot, next)
         }
@@ -120,12 +122,12 @@ struct Page<'a> {
     query: &'a Query,
     limit: usize,
     periods: Vec<Period>,
-    looked_at: usize,
+    rows_read: usize,
 }
 
 impl Page<'_> {
     fn is_full(&self) -> bool {
-        self.periods.len() >= self.limit || self.looked_at >= USAGE_ROWS_MAX
+        self.periods.len() >= self.limit || self.rows_read >= USAGE_ROWS_MAX
     }
 
     fn scan_open(
@@ -140,7 +142,7 @@ impl Page<'_> {
         let after_type = |hash| [keys::meters(*namespace, hash, ""), vec![0xff]].concat();
         let mut from = from.max(keys::meters(*namespace, hash.unwrap_or(0), ""));
         let to = after_type(hash.unwrap_or(u64::MAX));
-        // For one identifier, it jumps from type to type.
+        // For a single identifier, the scan seeks from type to type.
         let rows = if wanted.is_some() { 1 } else { READ_OBJECTS };
         while from < to {
             let rows = snapshot.scan(Table::Cell, &from, &to, rows)?;
@@ -151,7 +153,7 @@ impl Page<'_> {
                 if self.is_full() {
                     return Ok(Some(Cursor::Open(key)));
                 }
-                self.looked_at += 1;
+                self.rows_read += 1;
                 let (_, hash, identifier) =
                     keys::split_meters(&key).ok_or_else(|| inconsistent("invalid meter key"))?;
                 if wanted.as_ref().is_none_or(|wanted| wanted == identifier) {
@@ -176,14 +178,16 @@ impl Page<'_> {
         row: &[u8],
     ) -> io::Result<()> {
         let Meters { type_, open } = codec::decode_stored(row)?;
-        let rule = Rule::stored(registers, self.query.namespace, &type_, identifier, now_ms)?;
+        let rule = Rule::load(registers, self.query.namespace, &type_, identifier, now_ms)?;
         for meter in open {
             // The plan may have changed since the last request.
-            let quota = rule.as_ref().and_then(|rule| rule.quota(&meter.limit));
+            let quota = rule.as_ref().and_then(|rule| rule.allowance(&meter.limit));
             let has_reached = |percent| {
                 quota.is_some_and(|quota| meter.total() * 100 >= quota.saturating_mul(percent))
             };
-            if self.has(meter.span.end_ms) && self.query.percent_min.is_none_or(has_reached) {
+            if self.selects_period(meter.span.end_ms)
+                && self.query.percent_min.is_none_or(has_reached)
+            {
                 self.periods.push(Period {
                     type_: type_.clone(),
                     identifier: identifier.to_owned(),
@@ -201,7 +205,7 @@ impl Page<'_> {
         Ok(())
     }
 
-    fn has(&self, end_ms: u64) -> bool {
+    fn selects_period(&self, end_ms: u64) -> bool {
         self.query.last_ms.contains(&end_ms.saturating_sub(1))
     }
 
@@ -216,7 +220,7 @@ impl Page<'_> {
             filter = text.iter().fold(filter, |filter, text| filter.with(field, text));
         }
         let [first_day, last_day] =
-            [last_ms.start(), last_ms.end()].map(|ms| day_at(ms.saturating_add(1)));
+            [last_ms.start(), last_ms.end()].map(|ms| utc_day(ms.saturating_add(1)));
         let scope = Scope::Namespace(usage_log::NAMESPACE);
         let mut shards = Shards::new(&scope, Order::Desc, Some(from_day.min(last_day)));
         let namespace = hex::encode(namespace.0);
@@ -228,23 +232,23 @@ impl Page<'_> {
                 reader.resume(before);
             }
             while let Some(matches) =
-                reader.next(snapshot, &filter, self.limit, &mut self.looked_at)?
+                reader.next(snapshot, &filter, self.limit, &mut self.rows_read)?
             {
                 for found in matches {
                     if self.periods.len() >= self.limit {
                         return Ok(Some(Cursor::Closed(day, found.sequence + 1)));
                     }
-                    let entry = parse(&found)?;
+                    let entry = parse_entry(&found)?;
                     if entry.action.period().namespace == namespace
-                        && self.has(entry.action.period().end_time)
+                        && self.selects_period(entry.action.period().end_time)
                     {
                         self.add_closed(snapshot, &shard, &found, entry)?;
                     }
-                    if self.looked_at >= USAGE_ROWS_MAX {
+                    if self.rows_read >= USAGE_ROWS_MAX {
                         return Ok(Some(Cursor::Closed(day, found.sequence)));
                     }
                 }
-                if self.looked_at >= USAGE_ROWS_MAX {
+                if self.rows_read >= USAGE_ROWS_MAX {
                     return Ok(Some(Cursor::Closed(day, reader.boundary())));
                 }
             }
@@ -264,7 +268,7 @@ impl Page<'_> {
         let Action::Statement { period, quota, granted, refunded, reset, .. } = action else {
             return Err(inconsistent("the index lists another entry as a statement"));
         };
-        let id = |found: &Match| String::from_utf8_lossy(id_in(&found.text)).into_owned();
+        let id = |found: &Match| String::from_utf8_lossy(entry_id(&found.text)).into_owned();
         let (mut late, mut entries) = (0_i64, vec![id(found)]);
         let filter = Filter { order: Order::Asc, ..Filter::default() };
         let filter = filter
@@ -274,10 +278,10 @@ impl Page<'_> {
         let mut reader = Reader::new(snapshot, shard, &filter)?;
         reader.resume(found.sequence);
         while let Some(matches) =
-            reader.next(snapshot, &filter, READ_OBJECTS, &mut self.looked_at)?
+            reader.next(snapshot, &filter, READ_OBJECTS, &mut self.rows_read)?
         {
             for found in matches {
-                if let Action::LateCorrection { period: of, amount } = parse(&found)?.action
+                if let Action::LateCorrection { period: of, amount } = parse_entry(&found)?.action
                     && of == period
                 {
                     late = late.saturating_add(amount);
@@ -303,6 +307,6 @@ impl Page<'_> {
     }
 }
 
-fn parse(found: &Match) -> io::Result<UsageEntry> {
+fn parse_entry(found: &Match) -> io::Result<UsageEntry> {
     UsageEntry::parse(&found.text).ok_or_else(|| inconsistent("malformed entry in a usage log"))
 }

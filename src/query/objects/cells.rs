@@ -1,9 +1,9 @@
-//! The cells of a limiter, and how they are shown.
+//! Reads the cells of a limiter, and formats them as JSON.
 
 use std::collections::BTreeMap;
 use std::io;
 
-use tallykeep_machine::limits::limiter::{Cell, Counter, SlidingWindow, Tally, Window};
+use tallykeep_machine::limits::limiter::{Cell, Counter, LimitCounter, SlidingWindow, Window};
 use tallykeep_machine::{CellSnapshot, ObjectRef, Table, keys, read};
 
 use super::Sizes;
@@ -12,27 +12,27 @@ use crate::bounds::OBJECT_IDENTIFIERS_MAX;
 /// Cells with their identifiers, sorted by identifier.
 pub(super) type Cells = Vec<(String, Cell)>;
 
-/// The identifiers for which `/check` uses the object with this name. The guide names the object `type:identifier`, or
-/// like the identifier alone, and both parts may contain colons.
+/// Returns the identifiers that `/check` could map to the object with this name. The guide names an object
+/// `type:identifier` or just `identifier`, and both parts may contain colons.
 pub(super) fn identifiers(name: &str) -> impl Iterator<Item = &str> {
     let behind_colons = name.match_indices(':').map(move |(at, _)| &name[at + 1..]);
     std::iter::once(name).chain(behind_colons).take(OBJECT_IDENTIFIERS_MAX)
 }
 
-/// The keys of the cells that an object of this name may have.
+/// Returns the keys of the cells that an object with this name may have.
 pub(super) fn keys_by_name(object: &ObjectRef, name: &str) -> Vec<Vec<u8>> {
     identifiers(name).map(|identifier| keys::cell(object, identifier)).collect()
 }
 
-/// Reads the cells of [`keys_by_name`] that exist.
-pub(super) fn by_name(
+/// Reads the existing cells among [`keys_by_name`].
+pub(super) fn read_by_name(
     snapshot: &CellSnapshot,
     object: &ObjectRef,
     name: &str,
 ) -> io::Result<Cells> {
     let mut cells = Cells::new();
     for identifier in identifiers(name) {
-        if let Some(cell) = cell(snapshot, object, identifier)? {
+        if let Some(cell) = read_cell(snapshot, object, identifier)? {
             cells.push((identifier.to_owned(), cell));
         }
     }
@@ -41,8 +41,8 @@ pub(super) fn by_name(
     Ok(cells)
 }
 
-/// The cell of an identifier.
-pub(super) fn cell(
+/// Reads the cell of an identifier.
+pub(super) fn read_cell(
     snapshot: &CellSnapshot,
     object: &ObjectRef,
     identifier: &str,
@@ -50,7 +50,7 @@ pub(super) fn cell(
     read(&**snapshot, Table::Cell, &keys::cell(object, identifier))
 }
 
-/// The sizes of an object that has exactly these cells.
+/// Computes the sizes of an object that consists of exactly these cells.
 pub(super) fn sizes(cells: &[(String, Cell)]) -> Sizes {
     Sizes {
         keys: cells.len() as u64,
@@ -62,11 +62,11 @@ pub(super) fn sizes(cells: &[(String, Cell)]) -> Sizes {
     }
 }
 
-/// `{"count":3,"windowStart":…}`, as the Durable Objects guide stores it, and the same for each limit with a name:
-/// `"limits":{"day":{"count":…,"windowStart":…}}`. Limits of concurrent requests are in `"concurrent"`.
-/// Where that would not tell two counts apart, the later one has its whole limit as its name.
-pub(super) fn value(cell: &Cell) -> String {
-    let members = |counter: &Counter| match counter {
+/// Formats a cell as the Durable Objects guide stores it: `{"count":3,"windowStart":…}`. Named limits are nested, as in
+/// `"limits":{"day":{"count":…,"windowStart":…}}`, and concurrency limits are under `"concurrent"`. If two counters
+/// would get the same key, the later one uses its full limit as the key.
+pub(super) fn to_json(cell: &Cell) -> String {
+    let fields = |counter: &Counter| match counter {
         Counter::FixedWindow(Window { count, start_ms, .. }) => {
             format!(r#""count":{count},"windowStart":{start_ms}"#)
         }
@@ -83,16 +83,16 @@ pub(super) fn value(cell: &Cell) -> String {
         }
     };
     let (mut parts, mut named, mut concurrent) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-    for Tally { limit, counter, .. } in &cell.counters.0 {
+    for LimitCounter { limit, counter, .. } in &cell.counters.0 {
         let is_concurrent = matches!(counter, Counter::Concurrency(_));
         if limit.name.is_none() && !is_concurrent && parts.is_empty() {
-            parts.push(members(counter));
+            parts.push(fields(counter));
             continue;
         }
         let all = if is_concurrent { &mut concurrent } else { &mut named };
         let name = limit.name.clone().or(is_concurrent.then(String::new));
         let name = name.filter(|name| !all.contains_key(name)).unwrap_or_else(|| limit.to_string());
-        all.insert(name, members(counter));
+        all.insert(name, fields(counter));
     }
     for (member, all) in [("limits", named), ("concurrent", concurrent)] {
         let all = all

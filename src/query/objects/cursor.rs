@@ -13,15 +13,15 @@ use crate::bounds::OBJECT_CURSOR_CHARS_MAX;
 /// The key after which a list continues.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
-    /// A hash of what the list contains.
+    /// The fingerprint of the list that the cursor belongs to.
     of: [u8; 8],
     /// The last key that the previous page has read.
     pub(super) last: Vec<u8>,
 }
 
-/// What a list contains.
+/// Identifies the list that a cursor belongs to.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) enum Of<'a> {
+pub(super) enum ListScope<'a> {
     /// The objects of a namespace whose names have this prefix.
     Objects(NamespaceId, &'a str),
     /// The storage of an object.
@@ -31,7 +31,7 @@ pub(super) enum Of<'a> {
 tallykeep_primitives::records! { Cursor = Format::new("a cursor of objects"); }
 
 impl Cursor {
-    pub(super) fn new(of: Of<'_>, last: Vec<u8>) -> Self {
+    pub(super) fn new(of: ListScope<'_>, last: Vec<u8>) -> Self {
         Self { of: fingerprint(of), last }
     }
 
@@ -41,29 +41,29 @@ impl Cursor {
     /// `bad_cursor` if the text is not a cursor.
     pub fn parse(text: &str) -> Result<Self> {
         opaque::from_text::<Self>(text, OBJECT_CURSOR_CHARS_MAX)
-            .ok_or_else(|| bad("invalid cursor: use one that this list returned"))
+            .ok_or_else(|| bad_cursor("invalid cursor: use one that this list returned"))
     }
 
-    /// The key after which the list continues, if the cursor belongs to this list.
-    pub(super) fn last(&self, of: Of<'_>) -> Result<&[u8]> {
-        match self.of == fingerprint(of) {
+    /// Returns the key after which the list continues. Fails if the cursor belongs to a different list.
+    pub(super) fn last_key(&self, scope: ListScope<'_>) -> Result<&[u8]> {
+        match self.of == fingerprint(scope) {
             true => Ok(&self.last),
-            false => {
-                Err(bad("cursor belongs to a list with a different binding, prefix or object"))
-            }
+            false => Err(bad_cursor(
+                "cursor belongs to a list with a different binding, prefix or object",
+            )),
         }
     }
 
-    /// The cursor's text: hexadecimal digits.
+    /// Encodes the cursor as hex text for clients.
     pub fn to_text(&self) -> String {
         opaque::to_text(self)
     }
 }
 
-fn fingerprint(of: Of<'_>) -> [u8; 8] {
-    *Sha256::digest(codec::encode_as(1, &of)).first_chunk().expect("a digest has 32 bytes")
+fn fingerprint(scope: ListScope<'_>) -> [u8; 8] {
+    *Sha256::digest(codec::encode_as(1, &scope)).first_chunk().expect("a digest has 32 bytes")
 }
 
-fn bad(message: &str) -> Error {
+fn bad_cursor(message: &str) -> Error {
     Error::new(Code::BadCursor, message)
 }

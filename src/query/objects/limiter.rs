@@ -4,7 +4,7 @@ use tallykeep_machine::ObjectRef;
 use tallykeep_machine::limits::limiter::Cell;
 use tallykeep_primitives::error::{Error, Result};
 
-use super::super::Source;
+use super::super::SnapshotSource;
 use super::{cells, record};
 
 /// The state of an identifier in a limiter.
@@ -23,7 +23,7 @@ pub struct LimiterStatus {
 /// # Errors
 /// `other_class` if the object belongs to another class, `Internal` if the store cannot be read.
 pub fn status(
-    source: &dyn Source,
+    source: &dyn SnapshotSource,
     object: &ObjectRef,
     identifier: Option<&str>,
 ) -> Result<LimiterStatus> {
@@ -42,7 +42,7 @@ pub fn status(
         let snapshot = source.with_cells(keys);
         let mut found = None;
         for candidate in &candidates {
-            if let Some(cell) = cells::cell(&snapshot, object, candidate)? {
+            if let Some(cell) = cells::read_cell(&snapshot, object, candidate)? {
                 found = Some(((*candidate).to_owned(), cell));
                 break;
             }

@@ -6,24 +6,24 @@ use tallykeep_machine::{NamespaceId, ObjectId, ObjectRecord, ObjectState, Table,
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Error, Result};
 
-use super::super::{Snapshot, Source, inconsistent, key_after};
-use super::cursor::{Cursor, Of};
+use super::super::{Snapshot, SnapshotSource, inconsistent, key_after};
+use super::cursor::{Cursor, ListScope};
 use super::{Sizes, cells, sizes};
 use crate::bounds::{OBJECT_ROWS_MAX, READ_OBJECTS};
 
-/// A page of a list.
+/// One page of a list of objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct List {
+pub struct ObjectPage {
     /// The objects, sorted by id.
-    pub objects: Vec<Listed>,
+    pub objects: Vec<ObjectSummary>,
     /// Present if there may be more objects. A page may be short or empty and still have a cursor: only a missing
     /// cursor means the end.
     pub cursor: Option<Cursor>,
 }
 
-/// An object of a list.
+/// The summary of one object in a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct ObjectSummary {
     /// The object's id.
     pub id: ObjectId,
     /// The object's name, if a client ever used it.
@@ -40,44 +40,44 @@ pub struct Listed {
 /// # Errors
 /// `bad_cursor` if the cursor belongs to another list, `Internal` if the store cannot be read.
 pub fn list(
-    source: &dyn Source,
+    source: &dyn SnapshotSource,
     namespace: NamespaceId,
     prefix: &str,
     limit: usize,
     cursor: Option<&Cursor>,
     retention_ms: u64,
-) -> Result<List> {
-    let of = Of::Objects(namespace, prefix);
-    let last = cursor.map(|cursor| cursor.last(of)).transpose()?;
-    let (found, position) = find(&*source.without_cells(), namespace, prefix, limit, last)
+) -> Result<ObjectPage> {
+    let of = ListScope::Objects(namespace, prefix);
+    let last = cursor.map(|cursor| cursor.last_key(of)).transpose()?;
+    let (found, position) = find_objects(&*source.without_cells(), namespace, prefix, limit, last)
         .map_err(Error::unreadable)?;
     let cursor = position.map(|last| Cursor::new(of, last));
-    let objects = measure(source, found, retention_ms).map_err(Error::unreadable)?;
-    Ok(List { objects, cursor })
+    let objects = read_summaries(source, found, retention_ms).map_err(Error::unreadable)?;
+    Ok(ObjectPage { objects, cursor })
 }
 
-/// An object of a page, with the name that leads to its cells.
-struct Found {
+/// An object selected for a page, with the name from which its cells' keys are derived.
+struct ObjectKey {
     key: Vec<u8>,
     name: Option<String>,
 }
 
 /// Finds the objects of a page. Also returns the key after which the next page starts, if there is one.
-fn find(
+fn find_objects(
     snapshot: &dyn Snapshot,
     namespace: NamespaceId,
     prefix: &str,
     limit: usize,
     last: Option<&[u8]>,
-) -> io::Result<(Vec<Found>, Option<Vec<u8>>)> {
+) -> io::Result<(Vec<ObjectKey>, Option<Vec<u8>>)> {
     let (first, to) = keys::objects(namespace);
     // Never starts before the namespace's first object, whatever the cursor contains.
     let mut from = last.map(key_after).unwrap_or_default().max(first);
-    let (mut found, mut looked_at): (Vec<Found>, _) = (Vec::new(), 0);
+    let (mut found, mut rows_read): (Vec<ObjectKey>, _) = (Vec::new(), 0);
     loop {
         let rows = snapshot.scan(Table::Object, &from, &to, READ_OBJECTS)?;
         let is_last = rows.len() < READ_OBJECTS;
-        looked_at += rows.len();
+        rows_read += rows.len();
         for (key, value) in rows {
             from = key_after(&key);
             let name = codec::decode_stored::<ObjectRecord>(&value)?.name;
@@ -89,12 +89,12 @@ fn find(
                 let position = found.last().map(|found| found.key.clone());
                 return Ok((found, position));
             }
-            found.push(Found { key, name });
+            found.push(ObjectKey { key, name });
         }
         if is_last {
             return Ok((found, None));
         }
-        if looked_at >= OBJECT_ROWS_MAX {
+        if rows_read >= OBJECT_ROWS_MAX {
             from.pop();
             return Ok((found, Some(from)));
         }
@@ -102,7 +102,11 @@ fn find(
 }
 
 /// Reads the sizes of the found objects at one moment. Leaves out objects that were removed in the meantime.
-fn measure(source: &dyn Source, found: Vec<Found>, retention_ms: u64) -> io::Result<Vec<Listed>> {
+fn read_summaries(
+    source: &dyn SnapshotSource,
+    found: Vec<ObjectKey>,
+    retention_ms: u64,
+) -> io::Result<Vec<ObjectSummary>> {
     let wanted = found
         .iter()
         .filter_map(|found| Some((keys::split_object(&found.key)?, found.name.as_ref()?)));
@@ -110,7 +114,7 @@ fn measure(source: &dyn Source, found: Vec<Found>, retention_ms: u64) -> io::Res
     let snapshot = source.with_cells(wanted);
     let rows: Vec<_> = found.iter().map(|found| found.key.clone()).collect();
     let mut records = Vec::with_capacity(rows.len());
-    snapshot.each_of(Table::Object, &rows, &mut |value| {
+    snapshot.visit_keys(Table::Object, &rows, &mut |value| {
         records.push(value.map(<[u8]>::to_vec));
         true
     })?;
@@ -124,12 +128,12 @@ fn measure(source: &dyn Source, found: Vec<Found>, retention_ms: u64) -> io::Res
         if matches!(record.state, ObjectState::Limiter(_))
             && let Some(name) = &found.name
         {
-            let cells = cells::by_name(&snapshot, &object, name)?;
+            let cells = cells::read_by_name(&snapshot, &object, name)?;
             if cells.len() as u64 == sizes.keys {
                 sizes = cells::sizes(&cells);
             }
         }
-        listed.push(Listed { id: object.id, name: record.name, sizes });
+        listed.push(ObjectSummary { id: object.id, name: record.name, sizes });
     }
     Ok(listed)
 }

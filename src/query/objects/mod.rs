@@ -2,7 +2,7 @@
 //!
 //! The row of an object has its name, if a client ever used it, and its sizes, but not the cells of a limiter. Cells
 //! have their own table, whose newest rows are only in memory and not sorted (see [`super::Source::with_cells`] and
-//! [`super::Source::whole`] for the cost). Nearly all limiters are those of `/check`, with one cell whose identifier is
+//! [`super::Source::full_snapshot`] for the cost). Nearly all limiters are those of `/check`, with one cell whose identifier is
 //! part of the name. So the few cells that a name may refer to are read by their keys. If the object has other cells,
 //! the whole table has to be read in order. Only a request for this one object does that, to find the time of its
 //! alarm.
@@ -21,21 +21,21 @@ mod tests;
 
 use std::io;
 
-use tallykeep_machine::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState, Table, keys, read};
+use tallykeep_machine::{LimiterSize, ObjectRecord, ObjectRef, ObjectState, Table, keys, read};
 
 use super::Snapshot;
 
 pub use cursor::Cursor;
 pub use limiter::{LimiterStatus, status};
-pub use list::{List, Listed, list};
-pub use show::{Shown, show};
+pub use list::{ObjectPage, ObjectSummary, list};
+pub use show::{ObjectContents, show};
 
 /// The sizes of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
     /// The number of keys in its storage: identifiers of a limiter, entries of a shard.
     pub keys: u64,
-    /// Their size in bytes: see [`tallykeep_machine::cluster::quota`].
+    /// The total size of the keys, in bytes. See [`tallykeep_machine::cluster::quota`].
     pub bytes: u64,
     /// The time of the object's alarm, in ms since the Unix epoch; `None` if it is not known.
     pub alarm_ms: Option<u64>,
@@ -46,16 +46,16 @@ fn record(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<Obje
     read(snapshot, Table::Object, &keys::object(object))
 }
 
-/// The sizes in a record, without its cells. The alarm of a shard is due once its oldest entry is as old as
-/// `retention_ms`, or later if that entry had expired when it was imported.
+/// Returns an object's sizes from its record, without reading cells. A shard's alarm is due when its oldest entry
+/// reaches the age `retention_ms`, or later if that entry had already expired when it was imported.
 fn sizes(record: &ObjectRecord, retention_ms: u64) -> Sizes {
     match &record.state {
-        ObjectState::Limiter(LimiterUsage { cells, bytes }) => {
+        ObjectState::Limiter(LimiterSize { cells, bytes }) => {
             Sizes { keys: *cells, bytes: *bytes, alarm_ms: None }
         }
         ObjectState::Shard(shard) => Sizes {
             keys: shard.entries(),
-            bytes: shard.bytes_taken(),
+            bytes: shard.quota_bytes(),
             alarm_ms: Some(shard.first_ms.saturating_add(retention_ms)),
         },
     }

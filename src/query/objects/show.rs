@@ -6,24 +6,24 @@ use bytes::Bytes;
 
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::{
-    LimiterUsage, ObjectRecord, ObjectRef, ObjectState, Shard, Table, id_in, keys,
+    LimiterSize, ObjectRecord, ObjectRef, ObjectState, Shard, Table, entry_id, keys,
 };
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Error, Result};
 
 use super::super::audit::chunk::Chunk;
-use super::super::{Order, Snapshot, Source, inconsistent};
+use super::super::{Order, Snapshot, SnapshotSource, inconsistent};
 use super::cells::{self, Cells};
-use super::cursor::{Cursor, Of};
+use super::cursor::{Cursor, ListScope};
 use super::{Sizes, record, sizes};
 use crate::bounds::{OBJECT_BYTES_SHOWN_MAX, OBJECT_CELLS_MAX};
 
 /// Keys and their values.
 pub type Storage = Vec<(String, Bytes)>;
 
-/// An object, and a part of its storage.
+/// An object with one page of its storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shown {
+pub struct ObjectContents {
     /// The object's name, if a client ever used it.
     pub name: Option<String>,
     /// The object's sizes.
@@ -41,18 +41,23 @@ pub struct Shown {
 /// # Errors
 /// `bad_cursor` if the cursor belongs to another object, `Internal` if the store cannot be read.
 pub fn show(
-    source: &dyn Source,
+    source: &dyn SnapshotSource,
     object: &ObjectRef,
     limit: usize,
     cursor: Option<&Cursor>,
     retention_ms: u64,
-) -> Result<Option<Shown>> {
-    let of = Of::Storage(object.namespace, object.id);
-    let last = cursor.map(|cursor| cursor.last(of)).transpose()?;
-    let shown = read(source, object, limit, last, retention_ms).map_err(Error::unreadable)?;
+) -> Result<Option<ObjectContents>> {
+    let of = ListScope::Storage(object.namespace, object.id);
+    let last = cursor.map(|cursor| cursor.last_key(of)).transpose()?;
+    let shown = read_page(source, object, limit, last, retention_ms).map_err(Error::unreadable)?;
     Ok(shown.map(|(record, page)| {
         let Page { sizes, storage, last } = page;
-        Shown { name: record.name, sizes, storage, cursor: last.map(|last| Cursor::new(of, last)) }
+        ObjectContents {
+            name: record.name,
+            sizes,
+            storage,
+            cursor: last.map(|last| Cursor::new(of, last)),
+        }
     }))
 }
 
@@ -63,8 +68,8 @@ struct Page {
     last: Option<Vec<u8>>,
 }
 
-fn read(
-    source: &dyn Source,
+fn read_page(
+    source: &dyn SnapshotSource,
     object: &ObjectRef,
     limit: usize,
     last: Option<&[u8]>,
@@ -77,30 +82,30 @@ fn read(
     let page = match &record.state {
         ObjectState::Shard(shard) => {
             let sizes = sizes(&record, retention_ms);
-            let (storage, last) = entries(&*snapshot, shard, limit, last)?;
+            let (storage, last) = read_entries(&*snapshot, shard, limit, last)?;
             Page { sizes, storage, last }
         }
-        ObjectState::Limiter(LimiterUsage { cells, .. }) => {
-            let known = cells::by_name(&snapshot, object, &name)?;
+        ObjectState::Limiter(LimiterSize { cells, .. }) => {
+            let known = cells::read_by_name(&snapshot, object, &name)?;
             if known.len() as u64 == *cells {
-                identifiers(cells::sizes(&known), known, limit, last)
+                cells_page(cells::sizes(&known), known, limit, last)
             } else {
                 drop(snapshot);
-                return whole(source, object, limit, last);
+                return scan_page(source, object, limit, last);
             }
         }
     };
     Ok(Some((record, page)))
 }
 
-/// Like [`read`], for a limiter with other identifiers than those in its name.
-fn whole(
-    source: &dyn Source,
+/// Like [`read_page`], but scans the cell table. Needed for a limiter with identifiers that are not part of its name.
+fn scan_page(
+    source: &dyn SnapshotSource,
     object: &ObjectRef,
     limit: usize,
     last: Option<&[u8]>,
 ) -> io::Result<Option<(ObjectRecord, Page)>> {
-    let snapshot = source.whole()?;
+    let snapshot = source.full_snapshot()?;
     let Some(record) = record(&*snapshot, object)? else { return Ok(None) };
     let sizes = sizes(&record, 0);
     let is_small = sizes.keys <= OBJECT_CELLS_MAX;
@@ -117,10 +122,10 @@ fn whole(
         cells.push((identifier, codec::decode_stored(&value)?));
     }
     let sizes = if is_small { cells::sizes(&cells) } else { sizes };
-    Ok(Some((record, identifiers(sizes, cells, limit, last))))
+    Ok(Some((record, cells_page(sizes, cells, limit, last))))
 }
 
-fn identifiers(sizes: Sizes, mut cells: Cells, limit: usize, last: Option<&[u8]>) -> Page {
+fn cells_page(sizes: Sizes, mut cells: Cells, limit: usize, last: Option<&[u8]>) -> Page {
     if let Some(last) = last {
         cells.retain(|(identifier, _)| identifier.as_bytes() > last);
     }
@@ -129,12 +134,12 @@ fn identifiers(sizes: Sizes, mut cells: Cells, limit: usize, last: Option<&[u8]>
     let last = cells.last().filter(|_| has_more).map(|(last, _)| last.clone().into_bytes());
     let storage = cells
         .iter()
-        .map(|(identifier, cell)| (format!("ratelimit:{identifier}"), cells::value(cell).into()));
+        .map(|(identifier, cell)| (format!("ratelimit:{identifier}"), cells::to_json(cell).into()));
     Page { sizes, storage: storage.collect(), last }
 }
 
 /// Reads entries of a shard. Also returns the key after which the next page starts, if there is one.
-fn entries(
+fn read_entries(
     snapshot: &dyn Snapshot,
     shard: &Shard,
     limit: usize,
@@ -149,16 +154,16 @@ fn entries(
     while storage.len() < limit && bytes < OBJECT_BYTES_SHOWN_MAX {
         let (from, mut wanted) = (keys::entry(shard.number, next), limit - storage.len());
         let mut chunk = Chunk::new(Order::Asc);
-        snapshot.each(Table::Entry, (&from, &to), false, &mut |key, value| {
+        snapshot.visit_range(Table::Entry, (&from, &to), false, &mut |key, value| {
             wanted -= 1;
             chunk.add(key, value) && wanted > 0
         })?;
-        let is_last = !chunk.is_cut();
+        let is_last = !chunk.is_truncated();
         for (sequence, row) in chunk.into_rows()? {
             next = sequence + 1;
             let entry = EntryRecord::decode(&row)?;
-            entry.check().map_err(|error| snapshot.report_damage(error))?;
-            let id = String::from_utf8_lossy(id_in(entry.body));
+            entry.verify_checksum().map_err(|error| snapshot.report_corruption(error))?;
+            let id = String::from_utf8_lossy(entry_id(entry.body));
             let key = format!("log:{}:{id}", entry.at_ms);
             let value = row.slice_ref(entry.body);
             bytes += value.len();

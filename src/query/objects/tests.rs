@@ -5,13 +5,13 @@ use std::io;
 
 use bytes::Bytes;
 
-use tallykeep_machine::limits::limiter::{Cell, Counter, Counters, Origin, Tally, Window};
+use tallykeep_machine::limits::limiter::{Cell, Counter, Counters, LimitCounter, Origin, Window};
 use tallykeep_machine::{CellSnapshot, Namespace, Row, View};
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
 
 use super::super::audit::log::{Log, NAMESPACE};
-use super::super::{Snapshot, Source};
+use super::super::{Snapshot, SnapshotSource};
 use super::*;
 use crate::bounds::{OBJECT_CURSOR_CHARS_MAX, OBJECT_ROWS_MAX};
 
@@ -20,23 +20,26 @@ const RETENTION_MS: u64 = 1_000_000;
 /// A store in memory.
 struct Store(Log);
 
-impl Source for Store {
+impl SnapshotSource for Store {
     fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
-        CellSnapshot(Box::new(With { rows: self.0.rows.clone(), keys: keys.into_iter().collect() }))
+        CellSnapshot(Box::new(StrictSnapshot {
+            rows: self.0.rows.clone(),
+            keys: keys.into_iter().collect(),
+        }))
     }
 
-    fn whole(&self) -> io::Result<Box<dyn Snapshot>> {
+    fn full_snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
         Ok(Box::new(self.0.rows.clone()))
     }
 }
 
 /// A snapshot that panics if a cell is read that was not requested.
-struct With {
+struct StrictSnapshot {
     rows: Memory,
     keys: BTreeSet<Vec<u8>>,
 }
 
-impl View for With {
+impl View for StrictSnapshot {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         assert!(table != Table::Cell || self.keys.contains(key), "this cell was not asked for");
         self.rows.get(table, key)
@@ -48,7 +51,7 @@ impl View for With {
     }
 }
 
-impl Snapshot for With {
+impl Snapshot for StrictSnapshot {
     fn scan_back(&self, _: Table, _: &[u8], _: &[u8], _: usize) -> io::Result<Vec<Row>> {
         panic!("nothing is read backwards")
     }
@@ -60,13 +63,13 @@ fn namespace() -> Namespace {
 
 /// Stores a limiter with these identifiers. The first has one request, the second has two, and so on.
 fn limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
-    let mut usage = LimiterUsage::default();
+    let mut usage = LimiterSize::default();
     for (place, identifier) in identifiers.iter().enumerate() {
         let count = place as u64 + 1;
         let window = Window { count, start_ms: 7, ends_ms: 100 + count, ..Window::default() };
         let (limit, counter) =
             (tallykeep_primitives::limit::Limit::new(1, 1), Counter::FixedWindow(window));
-        let counters = Counters(vec![Tally { limit, origin: Origin::Guide, counter }]);
+        let counters = Counters(vec![LimitCounter { limit, origin: Origin::Guide, counter }]);
         let cell = Cell { alarm_ms: 90 + count, offset_ms: 0, counters };
         log.rows.put(Table::Cell, keys::cell(object, identifier), codec::encode(&cell));
         usage.cells += 1;
@@ -82,8 +85,8 @@ fn pages(
     store: &mut Store,
     prefix: &str,
     limit: usize,
-    mut between: impl FnMut(&mut Log, &List),
-) -> Vec<Listed> {
+    mut between: impl FnMut(&mut Log, &ObjectPage),
+) -> Vec<ObjectSummary> {
     let (mut all, mut cursor) = (Vec::new(), None);
     loop {
         let namespace = namespace().id();
@@ -118,7 +121,7 @@ fn store() -> Store {
 }
 
 #[test]
-fn pages_hold_each_object_once_in_every_length() {
+fn pages_contain_each_object_once_for_every_limit() {
     for limit in 1..=NAMES.len() + 1 {
         for prefix in ["", "wix:", "wix:u", "w", "a/", "a%", "ü", "nobody"] {
             let mut calls = 0;
@@ -157,7 +160,7 @@ fn a_page_looks_at_a_bounded_number_of_objects() {
 
 /// An object that stays is listed exactly once, even if others are added between the pages.
 #[test]
-fn a_list_bears_writes_between_its_pages() {
+fn a_list_tolerates_writes_between_its_pages() {
     let mut store = store();
     let mut number = 0;
     let listed = pages(&mut store, "", 2, |log, _| {
@@ -172,7 +175,7 @@ fn a_list_bears_writes_between_its_pages() {
 }
 
 #[test]
-fn a_limiter_that_has_more_than_its_name_tells_is_read_whole_when_it_is_looked_at() {
+fn showing_a_limiter_with_extra_identifiers_scans_all_cells() {
     let Store(mut log) = store();
     let shared = namespace().object("shared");
     let identifiers = ["c", "a", "b", "é"];
@@ -236,7 +239,7 @@ fn a_shard_is_shown_in_the_order_of_its_log() {
 }
 
 #[test]
-fn who_stands_for_a_limiter_is_found_by_its_name() {
+fn the_default_identifier_is_derived_from_the_limiters_name() {
     let store = store();
     let identifier = |name: &str, given| {
         let found = status(&store, &namespace().object(name), given).unwrap();

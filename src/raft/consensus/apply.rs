@@ -1,4 +1,4 @@
-//! openraft's state machine over ours: entry → [`Machine::apply`] → one commit → responder.
+//! Adapts tallykeep's state machine to openraft: entry → [`Machine::apply`] → one commit → responder.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -22,7 +22,7 @@ use crate::records::{LOG_ID, MEMBERSHIP};
 use crate::recovery::history::History;
 use crate::types::{Applied, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// A node that has this many entries to apply at once is behind.
+/// A node with this many entries ready to apply is considered to be catching up.
 const ENTRIES_BEHIND: usize = 64;
 
 /// How far this node has applied the log.
@@ -34,11 +34,11 @@ pub struct Progress {
     pub term: u64,
     /// The steady time of the last batch, in ms.
     pub steady_ms: u64,
-    /// How the date relates to steady time.
+    /// The mapping from steady time to the date.
     pub clock: tallykeep_machine::Clock,
-    /// The newest command version that the log may hold.
+    /// The newest command version that the log may contain.
     pub version: u8,
-    /// The machine's hash.
+    /// The state machine's hash over all effects so far.
     pub hash: [u8; 32],
 }
 
@@ -49,8 +49,8 @@ pub(crate) struct EventListener(Arc<OnceLock<Box<OnEvents>>>);
 type OnEvents = dyn Fn(u64, &[Event]) + Send + Sync;
 
 impl EventListener {
-    /// Sets the callback. It gets the steady time of each batch, in ms, and its events. It can be set
-    /// only once.
+    /// Sets the callback, which receives the steady time, in ms, and the events of each batch. Only the first call has
+    /// an effect.
     pub(crate) fn set(&self, on_events: impl Fn(u64, &[Event]) + Send + Sync + 'static) {
         let _ = self.0.set(Box::new(on_events));
     }
@@ -77,17 +77,17 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// Opens the machine in `store`; also returns its progress. Commands of later versions than `version_max` are an
-    /// error.
+    /// Opens the state machine in `store`, and returns it with a receiver for its progress. Applying a command that is
+    /// newer than `version_max` fails.
     ///
     /// # Errors
-    /// If the store cannot be read, or holds data that this build does not understand.
+    /// If the store cannot be read, or contains data that this build does not support.
     pub fn open(
         store: Arc<dyn StateStorage>,
         snapshots: Snapshots,
         version_max: u8,
     ) -> io::Result<(Self, watch::Receiver<Progress>)> {
-        let machine = load(&*store, version_max)?;
+        let machine = load_machine(&*store, version_max)?;
         let (progress, watched) = watch::channel(Progress::default());
         let (tokens, _) = watch::channel(machine.token_changes());
         let listener = EventListener::default();
@@ -105,11 +105,11 @@ impl StateMachine {
         };
         let applied = decode_applied(&*state.store)?;
         state.history.load(&*state.store, applied, state.machine.hash())?;
-        state.publish(applied);
+        state.publish_progress(applied);
         Ok((state, watched))
     }
 
-    /// How many times a token was stored or revoked, as of the last entry applied here.
+    /// Returns a receiver that tracks the number of token creations and revocations that this node has applied.
     pub fn token_changes(&self) -> watch::Receiver<u64> {
         self.tokens.subscribe()
     }
@@ -119,7 +119,7 @@ impl StateMachine {
         self.listener.clone()
     }
 
-    /// What reads ahead for this state machine.
+    /// Returns the read-ahead state of this state machine.
     pub(crate) fn read_ahead(&self) -> Arc<ReadAhead> {
         self.read_ahead.clone()
     }
@@ -129,7 +129,7 @@ impl StateMachine {
         self.history.clone()
     }
 
-    fn publish(&self, applied: Option<LogId>) {
+    fn publish_progress(&self, applied: Option<LogId>) {
         let changes = self.machine.token_changes();
         self.tokens.send_if_modified(|known| std::mem::replace(known, changes) != changes);
         self.progress.send_replace(Progress {
@@ -177,8 +177,8 @@ impl StateMachine {
                 outcomes
             }
         };
-        // Published before the caller gets its answer, so that its next read here sees this entry.
-        self.publish(Some(log_id));
+        // Published before the caller gets its outcome, so that its next read on this node sees this entry.
+        self.publish_progress(Some(log_id));
         if let Some(responder) = responder {
             responder.send(Applied(outcomes));
         }
@@ -199,14 +199,14 @@ impl StateMachine {
     }
 }
 
-fn load(store: &dyn StateStorage, version_max: u8) -> io::Result<Machine> {
+fn load_machine(store: &dyn StateStorage, version_max: u8) -> io::Result<Machine> {
     check_state_version(store, version_max)?;
     Machine::load(store)
 }
 
-/// The log id that the store was last committed with.
+/// Returns the id of the last entry that was applied to `store`.
 pub(crate) fn decode_applied(store: &dyn StateStorage) -> io::Result<Option<LogId>> {
-    store.marks().applied.map(|bytes| LOG_ID.decode(&bytes)).transpose()
+    store.position().applied.map(|bytes| LOG_ID.decode(&bytes)).transpose()
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -214,7 +214,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let membership = self.store.marks().membership;
+        let membership = self.store.position().membership;
         let membership = membership.map(|bytes| MEMBERSHIP.decode(&bytes)).transpose()?;
         Ok((decode_applied(&*self.store)?, membership.unwrap_or_default()))
     }
@@ -247,7 +247,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), io::Error> {
         let (store, received) = (self.store.clone(), snapshot.clone());
         blocking(move || store.install(received.path())).await?;
-        self.machine = load(&*self.store, self.version_max)?;
+        self.machine = load_machine(&*self.store, self.version_max)?;
         let applied = decode_applied(&*self.store)?;
         if applied != meta.last_log_id {
             let expected = meta.last_log_id;
@@ -257,7 +257,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         self.history.load(&*self.store, applied, self.machine.hash())?;
         metrics().snapshots.with_label_values(&["installed"]).inc();
-        self.publish(applied);
+        self.publish_progress(applied);
         // A snapshot that this node received is already its newest one.
         let newest = self.snapshots.newest();
         if newest.is_none_or(|newest| newest.path() != snapshot.path()) {

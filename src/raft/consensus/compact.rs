@@ -1,8 +1,9 @@
-//! Log compaction (the Raft paper, section 7): decides when to make a snapshot, so that openraft purges the entries
+//! Log compaction (the Raft paper, section 7): decides when to take a snapshot, so that openraft purges the entries
 //! before it.
 //!
-//! Waits while a follower is catching up. While a snapshot is sent, the log grows. If the next snapshot purged those
-//! entries before the follower has them, the follower would need that snapshot too, and so on without end.
+//! Compaction is postponed while a follower is catching up. The log grows while a snapshot is sent. If the next
+//! snapshot purged those entries before the follower received them, the follower would need that snapshot too, and so
+//! on indefinitely.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,21 +19,22 @@ use crate::consensus::snapshot;
 use crate::node::Inner;
 use crate::types::LogId;
 
-/// Entries before a snapshot that stay in the log, for followers that are slightly behind.
+/// Number of entries before a snapshot that stay in the log, for followers that are slightly behind.
 pub(crate) const KEEP_ENTRIES: u64 = 512;
-/// How often the length of the log is checked.
+/// Interval between checks of the log's size.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Inner {
-    /// Makes a snapshot whenever the log has grown by `snapshot_log_bytes` since the last one. Counts bytes, because an
-    /// entry may hold one command or a thousand. Returns when Raft has stopped.
+    /// Takes a snapshot whenever the log has grown by `snapshot_log_bytes` since the last snapshot. Counts bytes,
+    /// because an entry may contain one command or a thousand. Returns when Raft has stopped.
     pub(crate) async fn compact_when_due(&self) {
         let mut is_kept = false;
         loop {
             sleep(POLL_INTERVAL).await;
             let snapshot = self.raft.metrics().borrow_watched().snapshot;
             let grown = self.log.bytes_since(snapshot.map_or(0, |id| id.index + 1));
-            // Somebody may have deleted it to make room. Sending it would look like damage, on each leader in turn.
+            // An operator may have deleted the snapshot to free space. Sending it would look like corruption, on each
+            // leader in turn.
             let newest = self.snapshots.newest();
             let is_deleted = blocking(move || Ok(newest.is_some_and(|it| !it.path().exists())));
             let is_useless = is_deleted.await.unwrap_or(false) || self.is_snapshot_outdated();
@@ -41,9 +43,9 @@ impl Inner {
             if !is_due || self.disk() == Disk::Full {
                 continue;
             }
-            let behind = self.catching_up().filter(|_| !is_useless);
-            let is_room = grown < LOG_KEPT_BYTES_MAX && self.disk().has_reserve();
-            if is_room && let Some(node) = behind {
+            let behind = self.lagging_follower().filter(|_| !is_useless);
+            let has_space = grown < LOG_KEPT_BYTES_MAX && self.disk().has_reserve();
+            if has_space && let Some(node) = behind {
                 if !is_kept {
                     tracing::info!(node, "keeping the log for a follower that is catching up");
                 }
@@ -65,26 +67,27 @@ impl Inner {
         }
     }
 
-    /// Whether entries after the stored snapshot are purged. Of two snapshots that are built or received at the same time,
-    /// the older one may be stored last.
+    /// Returns true if entries after the stored snapshot have been purged. If two snapshots are built or received at
+    /// the same time, the older snapshot may be stored last.
     fn is_snapshot_outdated(&self) -> bool {
         let purged = self.log.purged_to();
         let stored = snapshot::current(&self.snapshots).ok().flatten();
         stored.is_some_and(|stored| stored.meta.last_log_id.map(|id| id.index) < purged)
     }
 
-    /// A reachable node that still needs entries which the next snapshot would purge. `None` unless this node leads.
-    pub(crate) fn catching_up(&self) -> Option<u64> {
+    /// Returns a reachable follower that still needs entries that the next snapshot would purge. Returns `None` unless
+    /// this node is the leader.
+    pub(crate) fn lagging_follower(&self) -> Option<u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let (last, mut matching) = (metrics.last_log_index?, metrics.replication?);
         let reachable = self.peers.reachable();
         matching.retain(|node, _| reachable.contains_key(node));
-        behind(last, matching)
+        furthest_behind(last, matching)
     }
 }
 
-/// The node that is furthest behind `last`, if it is more than [`KEEP_ENTRIES`] entries behind.
-fn behind(last: u64, matching: BTreeMap<u64, Option<LogId>>) -> Option<u64> {
+/// Returns the node that is furthest behind `last`, if it lags by more than [`KEEP_ENTRIES`] entries.
+fn furthest_behind(last: u64, matching: BTreeMap<u64, Option<LogId>>) -> Option<u64> {
     let has = |(node, id): (u64, Option<LogId>)| (id.map_or(0, |id| id.index), node);
     let (has, node) = matching.into_iter().map(has).min()?;
     (last.saturating_sub(has) > KEEP_ENTRIES).then_some(node)
@@ -99,11 +102,11 @@ mod tests {
         let id = |index| Some(LogId::new_term_index(1, index));
         let last = 10_000;
         let near = last - KEEP_ENTRIES;
-        assert_eq!(behind(last, BTreeMap::new()), None);
-        assert_eq!(behind(last, [(2, id(last)), (3, id(near))].into()), None);
-        assert_eq!(behind(last, [(2, id(near - 1)), (3, id(near))].into()), Some(2));
+        assert_eq!(furthest_behind(last, BTreeMap::new()), None);
+        assert_eq!(furthest_behind(last, [(2, id(last)), (3, id(near))].into()), None);
+        assert_eq!(furthest_behind(last, [(2, id(near - 1)), (3, id(near))].into()), Some(2));
         // Node 3 has no entries, and gets a snapshot.
-        assert_eq!(behind(last, [(1, id(last)), (2, id(9)), (3, None)].into()), Some(3));
-        assert_eq!(behind(5, [(2, None)].into()), None);
+        assert_eq!(furthest_behind(last, [(1, id(last)), (2, id(9)), (3, None)].into()), Some(3));
+        assert_eq!(furthest_behind(5, [(2, None)].into()), None);
     }
 }

@@ -1,18 +1,18 @@
-//! Replaces a leader whose process has ended, without waiting for its lease.
+//! Fast failover: replaces a leader whose process has exited, without waiting for its lease to expire.
 //!
-//! Each follower has a call at the leader that is answered only when the leader resigns. If its process ends, the machine
-//! closes the connection, and from then on refuses new ones. So the followers know within milliseconds that nobody leads
-//! any more.
+//! Each follower keeps a call open that the leader completes only when it resigns. If the leader's process exits, its
+//! operating system closes the connection and refuses new ones. So the followers detect the exit within milliseconds.
 //!
-//! One node may be wrong about that, for example behind a firewall that rejects its connections. So it asks the others
-//! to try too, and stands for election only if a majority is refused. This takes the place of the pre-vote. Only the
-//! lease is ignored, and no other rule by which nodes vote. Reads do not rely on leases (`read.rs`).
+//! A single node may be mistaken, for example behind a firewall that rejects its connections. So it asks the other
+//! nodes to connect too, and campaigns only if the connections of a majority are refused. This replaces the pre-vote.
+//! Only the lease is ignored; all other voting rules apply. Reads do not rely on leases (`read.rs`).
 //!
-//! A majority may be wrong too, behind a firewall at the leader. That leader may win the next election, while it refuses
-//! connections. So a refusal counts only if the leader has answered in its term. Otherwise it resigns (`supervisor/`).
+//! A majority may be mistaken too, if there is a firewall at the leader. That leader may win the next election while it
+//! still refuses connections. So a refused connection counts only if the leader has replied during its term. Otherwise
+//! the leader resigns (`supervisor/`).
 //!
-//! If a whole machine is gone, or its network, nobody refuses connections, and the followers wait for the election
-//! timeout.
+//! If a whole machine or its network fails, connections time out instead of being refused, and the followers wait for
+//! the election timeout.
 
 use std::cmp::Reverse;
 use std::io;
@@ -29,30 +29,31 @@ use crate::calls::{LEADER_GONE, RESIGNED};
 use crate::membership::peers::Status;
 use crate::node::{Inner, Leadership};
 
-/// How long a follower waits before it asks again whether the leader's process has ended.
+/// Initial interval between a follower's checks of whether the leader's process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The same after many failures: the leader runs, but always closes the connection, for example because a certificate
-/// has expired.
+/// Maximum interval between checks of the leader's process. It is reached if the leader runs but always closes the
+/// connection, for example because a certificate has expired.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// How long a follower waits for another one to be elected, before it looks again.
-const TURN: Duration = Duration::from_millis(100);
-/// How long the others may take to confirm. After that, the election timeout is as fast.
+/// How long a follower waits for the election of a successor before it checks again.
+const SUCCESSOR_WAIT: Duration = Duration::from_millis(100);
+/// Timeout for the other followers to confirm that the leader is gone. Beyond it, the election timeout is just as fast.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Inner {
-    /// Returns once this node does not lead any more.
+    /// Waits until this node is no longer the leader.
     pub(crate) async fn wait_for_step_down(&self) {
         while let was @ Leadership::Local { .. } = self.leadership() {
             self.leadership_changed_from(was).await;
         }
     }
 
-    /// Answers another follower with this node's status, if this node's connections to its leader are refused.
+    /// Returns this node's status to another follower if this node's connections to the leader are refused. Fails
+    /// otherwise.
     pub(crate) async fn confirm_leader_gone(&self) -> io::Result<Status> {
         let was = self.leadership();
         match was {
             Leadership::Remote(leader)
-                if self.is_gone(leader).await && self.leadership() == was =>
+                if self.has_leader_exited(leader).await && self.leadership() == was =>
             {
                 Ok(self.status())
             }
@@ -60,13 +61,14 @@ impl Inner {
         }
     }
 
-    /// Whether `leader` has answered this node in its term, and now refuses connections.
-    async fn is_gone(&self, leader: u64) -> bool {
+    /// Returns true if `leader` has replied to this node during its term, and now refuses connections.
+    async fn has_leader_exited(&self, leader: u64) -> bool {
         let term = self.raft.server_metrics().borrow_watched().vote.leader_id.term;
-        self.peers.last_term_of(leader) >= Some(term) && self.peers.refuses(leader).await
+        self.peers.last_term_of(leader) >= Some(term)
+            && self.peers.refuses_connections(leader).await
     }
 
-    /// Replaces each leader that dies. Runs until dropped.
+    /// Starts an election whenever the leader's process exits. Runs until dropped.
     pub(crate) async fn replace_dead_leaders(&self) {
         loop {
             let was = self.leadership();
@@ -80,9 +82,10 @@ impl Inner {
         }
     }
 
-    /// Returns once this node stands for election.
+    /// Monitors `leader`, and returns once it has exited and this node has started an election.
     async fn replace_when_dead(&self, leader: u64) {
-        // Otherwise a new leader could not be found gone before the next regular round.
+        // Without a status from its term, a new leader's exit could not be detected before the next regular status
+        // round.
         self.peers.refresh(leader).await;
         let mut pause = POLL_INTERVAL;
         loop {
@@ -90,10 +93,10 @@ impl Inner {
             if let Some(link) = self.peers.link(leader) {
                 if link.call(RESIGNED, &()).await.is_ok() {
                     // Its successor is being elected.
-                    sleep(TURN).await;
+                    sleep(SUCCESSOR_WAIT).await;
                     continue;
                 }
-                if self.is_gone(leader).await && self.succeed(leader).await {
+                if self.has_leader_exited(leader).await && self.try_campaign(leader).await {
                     return;
                 }
             }
@@ -102,9 +105,9 @@ impl Inner {
         }
     }
 
-    /// Stands for election, if a majority finds `leader` gone, and this node has the longest log among them. Returns
-    /// whether it does.
-    async fn succeed(&self, leader: u64) -> bool {
+    /// Starts an election if a majority confirms that `leader` is gone, and this node has the longest log in that
+    /// majority. Returns true if an election was started.
+    async fn try_campaign(&self, leader: u64) -> bool {
         let (members, id) = (self.members(), self.settings.id);
         let vote = self.raft.server_metrics().borrow_watched().vote;
         if !self.gate.is_open() || self.check_trusted().is_err() || !members.is_voter(id) {
@@ -117,7 +120,7 @@ impl Inner {
             let call = self.peers.link(other)?.call(LEADER_GONE, &());
             Some(timeout(CONFIRM_TIMEOUT, call).await.ok()?.ok()?.0)
         }));
-        // This node's status comes last. If it were older than the others', two nodes could leave it to each other.
+        // This node's status is read last. If it were older than the others, two nodes could each defer to the other.
         let mut agreeing: Vec<Status> = answers.await.into_iter().flatten().collect();
         agreeing.push(self.status());
         agreeing.retain(|status| {

@@ -1,33 +1,34 @@
-//! Takes entries and snapshots from the leader, unless this node must not store them.
+//! The follower's side of replication: accepts entries and snapshots from the leader, unless this node must not store
+//! them.
 
 use std::io;
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
 
 use tallykeep_api_types::Disk;
-use tallykeep_primitives::finding::Finding;
+use tallykeep_primitives::finding::IntegrityFault;
 
 use super::apply::Progress;
-use super::snapshot::{Begin, End};
+use super::snapshot::{BeginSnapshot, EndSnapshot};
 use crate::consensus::snapshot;
 use crate::node::Inner;
 use crate::types::TypeConfig;
 
 impl Inner {
-    pub(crate) async fn append(
+    pub(crate) async fn handle_append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> io::Result<AppendEntriesResponse<TypeConfig>> {
         self.gate.check_may_follow(request.vote.leader_id.term)?;
         self.check_not_diverged()?;
-        check_keeps_applied(&request, &self.progress.borrow())?;
+        check_no_overwrite(&request, &self.progress.borrow())?;
         if !request.entries.is_empty() {
             self.check_disk_not_full()?;
         }
         self.raft.append_entries(request).await.map_err(io::Error::other)
     }
 
-    pub(crate) async fn begin_snapshot(&self, from: u64, begin: Begin) -> io::Result<()> {
+    pub(crate) async fn begin_snapshot(&self, from: u64, begin: BeginSnapshot) -> io::Result<()> {
         self.gate.check_may_follow(begin.vote.leader_id.term)?;
         self.check_disk_not_full()?;
         tracing::info!(from, files = begin.manifest.files.len(), "receiving a snapshot");
@@ -37,19 +38,20 @@ impl Inner {
     pub(crate) async fn end_snapshot(
         &self,
         from: u64,
-        end: End,
+        end: EndSnapshot,
         before_install: impl Future<Output = io::Result<()>>,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
         self.gate.check_may_follow(end.vote.leader_id.term)?;
-        // Before, because the next start installs a stored snapshot, and after, because storing takes time.
+        // Checked before storing the snapshot, because the next start would install it, and again afterwards, because
+        // storing takes time.
         self.check_not_diverged()?;
         let handle = self.transfers.finish(from, before_install).await?;
         self.check_not_diverged()?;
-        let snapshot = snapshot::describe(handle)?;
-        let state = self.state.number();
+        let snapshot = snapshot::with_metadata(handle)?;
+        let state = self.state.generation();
         let response = self.raft.install_full_snapshot(end.vote, snapshot).await;
-        if self.state.number() == state {
-            // Raft has refused it. It must not stay the newest snapshot, or the next start may install it.
+        if self.state.generation() == state {
+            // Raft rejected the snapshot. It must not remain the newest snapshot, or the next start may install it.
             self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
         }
         response.map_err(io::Error::other)
@@ -58,7 +60,9 @@ impl Inner {
     /// Fails if this node has diverged: entries or a snapshot would overwrite a history that only it has.
     fn check_not_diverged(&self) -> io::Result<()> {
         match self.damage.finding() {
-            Some(finding @ Finding::Diverged(_)) => Err(io::Error::other(finding.describe())),
+            Some(finding @ IntegrityFault::Diverged(_)) => {
+                Err(io::Error::other(finding.describe()))
+            }
             _ => Ok(()),
         }
     }
@@ -72,9 +76,9 @@ impl Inner {
     }
 }
 
-/// Fails if a request has a later term for an entry that this node has applied. Only a liar sends that, or the leader of
-/// another history, and openraft would replace committed entries.
-fn check_keeps_applied(
+/// Fails if a request assigns a later term to an entry that this node has already applied. Only a faulty peer or the
+/// leader of a different history sends such a request, and openraft would overwrite committed entries.
+fn check_no_overwrite(
     request: &AppendEntriesRequest<TypeConfig>,
     applied: &Progress,
 ) -> io::Result<()> {
@@ -105,7 +109,7 @@ mod tests {
                 entries: vec![Entry { log_id: id(next), payload: EntryPayload::Blank }],
                 leader_commit: Some(id(commit)),
             };
-            check_keeps_applied(&request, &applied).is_ok()
+            check_no_overwrite(&request, &applied).is_ok()
         };
         assert!(is_taken((3, 10), (4, 11), (4, 11)));
         assert!(is_taken((2, 5), (3, 6), (3, 8)));

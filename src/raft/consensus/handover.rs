@@ -1,4 +1,4 @@
-//! Transfer of leadership, and how a node stops.
+//! Leadership transfer and shutdown.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use crate::membership::peers::Status;
 use crate::node::{Inner, Leadership, Node};
 use crate::types::TypeConfig;
 
-/// How long one attempt to transfer leadership may take. The successor may be behind, or just have failed.
+/// Timeout for one attempt to transfer leadership. The successor may be behind, or may just have failed.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Node {
@@ -23,9 +23,10 @@ impl Node {
         self.inner.draining.store(true, Ordering::Release);
     }
 
-    /// Transfers leadership to another node, if this one leads. Returns once another node leads, or after `limit`.
-    pub async fn transfer_leadership(&self, limit: Duration) {
-        self.inner.transfer_leadership(limit).await;
+    /// Transfers leadership to another node, if this node is the leader. Returns once another node leads, or after
+    /// `max_wait`.
+    pub async fn transfer_leadership(&self, max_wait: Duration) {
+        self.inner.transfer_leadership(max_wait).await;
     }
 
     /// Stops Raft, flushes the state and closes the log.
@@ -46,15 +47,15 @@ impl Node {
 }
 
 impl Inner {
-    /// As [`Node::transfer_leadership`].
-    pub(crate) async fn transfer_leadership(&self, limit: Duration) {
-        let deadline = Instant::now() + limit;
+    /// Implements [`Node::transfer_leadership`].
+    pub(crate) async fn transfer_leadership(&self, max_wait: Duration) {
+        let deadline = Instant::now() + max_wait;
         let is_stopping = || self.draining.load(Ordering::Acquire);
         while let Leadership::Local { .. } = self.leadership() {
             let mut to = choose_successor(self.peers.reachable().values(), is_stopping());
             if to.is_none() {
                 // A follower may have become ready since it was last asked.
-                let asked = timeout_at(deadline, self.peers.ask_statuses()).await;
+                let asked = timeout_at(deadline, self.peers.fetch_statuses()).await;
                 to = choose_successor(asked.iter().flatten(), is_stopping());
             }
             let Some(to) = to else { return };
@@ -68,24 +69,24 @@ impl Inner {
         }
     }
 
-    /// Asks the follower `to` to take over. Returns whether the leadership has changed within `limit`.
+    /// Asks the follower `to` to take over leadership. Returns true if the leadership changed within `max_wait`.
     ///
     /// # Errors
     /// If Raft has stopped.
     pub(crate) async fn transfer_to(
         &self,
         to: u64,
-        limit: Duration,
+        max_wait: Duration,
     ) -> Result<bool, Fatal<TypeConfig>> {
         tracing::info!(to, "transferring leadership");
         let was = self.leadership();
         self.raft.trigger().transfer_leader(to).await?;
-        Ok(timeout(limit, self.leadership_changed_from(was)).await.is_ok())
+        Ok(timeout(max_wait, self.leadership_changed_from(was)).await.is_ok())
     }
 }
 
-/// Returns the ready follower with the longest log. Only a leader that `is_stopping` accepts one that is not ready: nobody
-/// would lead until that follower has caught up, because a transfer cannot be taken back.
+/// Returns the ready follower with the longest log. A follower that is not ready is chosen only if the leader
+/// `is_stopping`: a transfer cannot be revoked, so there would be no leader until that follower has caught up.
 pub(crate) fn choose_successor<'a>(
     peers: impl Iterator<Item = &'a Status>,
     is_stopping: bool,

@@ -24,17 +24,17 @@ use crate::bounds::{APPEND_BYTES_MAX, LOG_RECENT_BYTES_MAX};
 use crate::records::{ENTRY, LOG_ID, VOTE};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// A commit index that has not changed for this long gets a sync of its own.
+/// The commit index is synced separately once it has not changed for this long.
 const COMMITTED_SAVE_DELAY: Duration = Duration::from_millis(20);
 
-/// An fsync that takes this long is reported as a disk that hangs.
+/// The disk is reported as hanging if an fsync takes this long.
 const SYNC_HANGS_AFTER: Duration = Duration::from_secs(2);
 
-/// Reads what [`put_synced`] wrote.
+/// Reads and decodes a metadata value of the log, as written by [`put_synced`].
 ///
 /// # Errors
-/// If it cannot be read or decoded.
-pub(crate) fn get_stored<T: Serialize + DeserializeOwned>(
+/// If the value cannot be read or decoded.
+pub(crate) fn read_meta<T: Serialize + DeserializeOwned>(
     log: &dyn LogStorage,
     meta: Meta,
     format: Format<T>,
@@ -42,10 +42,10 @@ pub(crate) fn get_stored<T: Serialize + DeserializeOwned>(
     log.get_meta(meta)?.map(|bytes| format.decode(&bytes)).transpose()
 }
 
-/// Writes `value` beside the entries, and syncs the log.
+/// Writes a metadata value to the log store, and syncs the log.
 ///
 /// # Errors
-/// If it cannot be written.
+/// If the value cannot be written.
 pub(crate) async fn put_synced<T: Serialize + DeserializeOwned>(
     log: &dyn LogStorage,
     meta: Meta,
@@ -61,94 +61,95 @@ pub(crate) async fn put_synced<T: Serialize + DeserializeOwned>(
     synced.await.map_err(|_| io::Error::other("the sync thread ended"))?
 }
 
-/// The log of one node. Clones share it.
+/// A node's Raft log. Clones refer to the same log.
 #[derive(Clone)]
 pub struct Log {
     store: Arc<dyn LogStorage>,
-    recent: Arc<Mutex<Recent>>,
-    synced: Arc<Synced>,
-    /// `None` if nobody applies the entries.
+    recent: Arc<Mutex<EntryCache>>,
+    synced: Arc<SyncTracker>,
+    /// `None` if no state machine applies the entries.
     read_ahead: Option<Arc<ReadAhead>>,
 }
 
-/// What has been synced to disk.
+/// Tracks which vote and which entries have been synced to disk.
 #[derive(Debug, Default)]
-pub(crate) struct Synced {
-    marks: Mutex<Marks>,
+pub(crate) struct SyncTracker {
+    marks: Mutex<SyncPositions>,
     /// Notified when the commit index changes.
     committed: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Marks {
+struct SyncPositions {
     term: u64,
     last: u64,
     truncations: u64,
-    /// When each append began that is not synced yet, the oldest first.
+    /// The start time of each append that is not synced yet, oldest first.
     unsynced: VecDeque<Instant>,
     /// The newest commit index, and the last one that was written to the log.
     committed: Option<LogId>,
     committed_written: Option<LogId>,
 }
 
-impl Synced {
-    /// The term of the vote, and the index of the last entry.
-    pub(crate) fn get(&self) -> (u64, u64) {
-        let marks = self.marks();
+impl SyncTracker {
+    /// Returns the term of the synced vote, and the index of the last synced entry.
+    pub(crate) fn term_and_index(&self) -> (u64, u64) {
+        let marks = self.positions();
         (marks.term, marks.last)
     }
 
-    /// Whether an append has been waiting for its fsync for so long that requests which need this disk would fail.
-    pub(crate) fn hangs(&self) -> bool {
-        self.marks().unsynced.front().is_some_and(|began| began.elapsed() >= SYNC_HANGS_AFTER)
+    /// Returns true if an append has waited so long for its fsync that requests that need this disk would fail.
+    pub(crate) fn is_hanging(&self) -> bool {
+        self.positions().unsynced.front().is_some_and(|began| began.elapsed() >= SYNC_HANGS_AFTER)
     }
 
-    /// Adds what was in the log when the node started, once it is synced.
-    pub(crate) fn set(&self, term: u64, last: u64) {
-        let mut marks = self.marks();
+    /// Records the term and last index that were in the log at startup, once they are synced.
+    pub(crate) fn record_initial(&self, term: u64, last: u64) {
+        let mut marks = self.positions();
         marks.term = marks.term.max(term);
         marks.last = marks.last.max(last);
     }
 
-    /// Stores the commit index soon after the last append. Until then, each append takes it along. Runs until dropped.
+    /// Syncs the commit index shortly after the last append. While appends continue, each append writes it too. Runs
+    /// until dropped.
     ///
-    /// Raft needs none. But a node that starts applies its log up to it, so that the comparison of histories covers these
-    /// entries before a leader can replace them.
-    pub(crate) async fn keep_committed(&self, log: &dyn LogStorage) {
+    /// Raft does not require a stored commit index. But a starting node applies its log up to that index, so that the
+    /// history comparison covers these entries before a leader can replace them.
+    pub(crate) async fn persist_committed(&self, log: &dyn LogStorage) {
         loop {
             self.committed.notified().await;
-            let (mut seen, newest) = (None, || self.marks().committed);
+            let (mut seen, newest) = (None, || self.positions().committed);
             while std::mem::replace(&mut seen, newest()) != seen {
                 sleep(COMMITTED_SAVE_DELAY).await;
             }
-            if let Some(committed) = self.unwritten_committed() {
+            if let Some(committed) = self.take_committed() {
                 // If the log cannot be written, the node stops by itself.
                 let _ = put_synced(log, Meta::Committed, LOG_ID, &committed).await;
             }
         }
     }
 
-    /// The commit index, unless it was returned before.
-    fn unwritten_committed(&self) -> Option<LogId> {
-        let mut marks = self.marks();
+    /// Returns the commit index and marks it as written. Returns `None` if it was already written.
+    fn take_committed(&self) -> Option<LogId> {
+        let mut marks = self.positions();
         let committed = marks.committed;
         committed
             .filter(|_| std::mem::replace(&mut marks.committed_written, committed) != committed)
     }
 
-    fn marks(&self) -> MutexGuard<'_, Marks> {
+    fn positions(&self) -> MutexGuard<'_, SyncPositions> {
         self.marks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The newest entries, without gaps up to the last one.
+/// A cache of the newest entries, contiguous up to the last entry.
 #[derive(Default)]
-struct Recent {
+struct EntryCache {
     entries: VecDeque<(Entry, usize)>,
     bytes: usize,
 }
 
-impl Recent {
+impl EntryCache {
     fn push(&mut self, entry: Entry, bytes: usize) {
         let dense = self.entries.back().is_none_or(|(last, _)| last.index() + 1 == entry.index());
         if !dense {
@@ -168,7 +169,8 @@ impl Recent {
         self.bytes = 0;
     }
 
-    /// The entries of `from..to` within `max_bytes`, at least one; `None` if the first one is not cached.
+    /// Returns the entries of `from..to` that fit into `max_bytes`, but at least one. Returns `None` if entry `from` is
+    /// not cached.
     fn read(&self, from: u64, to: u64, max_bytes: usize) -> Option<Vec<Entry>> {
         let first = self.entries.front()?.0.index();
         let skip = usize::try_from(from.checked_sub(first)?).ok()?;
@@ -191,27 +193,31 @@ impl Recent {
 }
 
 impl Log {
-    /// The log in `store`.
+    /// Creates a Raft log backed by `store`.
     pub fn new(store: Arc<dyn LogStorage>) -> Self {
         let (recent, synced) = Default::default();
         Self { store, recent, synced, read_ahead: None }
     }
 
-    /// This log, which lets `read_ahead` know of new entries.
-    pub(crate) fn reading_ahead(self, read_ahead: Arc<ReadAhead>) -> Self {
+    /// Makes the log notify `read_ahead` of new entries.
+    pub(crate) fn with_read_ahead(self, read_ahead: Arc<ReadAhead>) -> Self {
         Self { read_ahead: Some(read_ahead), ..self }
     }
 
-    /// What has been synced to disk through this log.
-    pub(crate) fn synced(&self) -> Arc<Synced> {
+    /// Returns the tracker of what this log has synced to disk.
+    pub(crate) fn synced(&self) -> Arc<SyncTracker> {
         self.synced.clone()
     }
 
-    /// The log's last entry, if the log has the entry `applied` or was purged up to it. Otherwise `applied`.
+    /// Returns the id of the last entry if the log contains `applied` or was purged up to it. Otherwise returns
+    /// `applied`.
     ///
     /// # Errors
-    /// If it cannot be read.
-    pub(crate) async fn last_after(&mut self, applied: Option<LogId>) -> io::Result<Option<LogId>> {
+    /// If the log cannot be read.
+    pub(crate) async fn last_valid_id(
+        &mut self,
+        applied: Option<LogId>,
+    ) -> io::Result<Option<LogId>> {
         let LogState { last_purged_log_id, last_log_id } = self.get_log_state().await?;
         let Some(id) = applied.filter(|_| applied != last_purged_log_id) else {
             return Ok(last_log_id);
@@ -220,14 +226,14 @@ impl Log {
         Ok(if logged.first().map(RaftEntry::log_id) == applied { last_log_id } else { applied })
     }
 
-    /// Empties the log, unless it has the entry `applied`. The state has the entries up to that one, and entries that do not
-    /// follow a committed one can never be committed.
+    /// Resets the log to start after `applied`, unless it contains that entry. The state covers the entries up to
+    /// `applied`, and entries that do not follow a committed entry can never be committed.
     ///
     /// # Errors
-    /// If it cannot be read or written.
+    /// If the log cannot be read or written.
     pub(crate) async fn continue_from(&mut self, applied: Option<LogId>) -> io::Result<()> {
         let LogState { last_purged_log_id, last_log_id } = self.get_log_state().await?;
-        if self.last_after(applied).await? != last_log_id
+        if self.last_valid_id(applied).await? != last_log_id
             && let Some(applied) = applied
         {
             tracing::info!(
@@ -240,7 +246,7 @@ impl Log {
         Ok(())
     }
 
-    fn recent(&self) -> MutexGuard<'_, Recent> {
+    fn lock_cache(&self) -> MutexGuard<'_, EntryCache> {
         // At worst, a panic has left an entry out of the cache. It is then read from the store.
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -249,7 +255,7 @@ impl Log {
         if from >= to {
             return Ok(Vec::new());
         }
-        if let Some(entries) = self.recent().read(from, to, max_bytes) {
+        if let Some(entries) = self.lock_cache().read(from, to, max_bytes) {
             return Ok(entries);
         }
         let rows = self.store.read(from..to, max_bytes)?;
@@ -257,8 +263,8 @@ impl Log {
     }
 }
 
-/// A range of indexes, from inclusive to exclusive.
-fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+/// Converts a range of indexes to an inclusive start and an exclusive end.
+fn to_half_open(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,
         Bound::Excluded(index) => index + 1,
@@ -277,7 +283,7 @@ impl RaftLogReader<TypeConfig> for Log {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        let (from, to) = bounds(&range);
+        let (from, to) = to_half_open(&range);
         let mut entries: Vec<Entry> = Vec::new();
         // The cache or the store may return only a part.
         loop {
@@ -290,7 +296,7 @@ impl RaftLogReader<TypeConfig> for Log {
         }
     }
 
-    /// Entries to apply are read in pieces: after a restart they may be the whole log.
+    /// Reads the entries to apply in chunks, because after a restart they may be the whole log.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -298,7 +304,7 @@ impl RaftLogReader<TypeConfig> for Log {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = bounds(&range);
+        let (from, to) = to_half_open(&range);
         let log = self.clone();
         let pieces = stream::try_unfold(from, move |next| {
             let piece = log.read(next, to, APPEND_BYTES_MAX);
@@ -322,7 +328,7 @@ impl RaftLogReader<TypeConfig> for Log {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        get_stored(&*self.store, Meta::Vote, VOTE)
+        read_meta(&*self.store, Meta::Vote, VOTE)
     }
 }
 
@@ -330,7 +336,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let last_purged_log_id: Option<LogId> = get_stored(&*self.store, Meta::Purged, LOG_ID)?;
+        let last_purged_log_id: Option<LogId> = read_meta(&*self.store, Meta::Purged, LOG_ID)?;
         let last = self.store.last()?.map(|(_, bytes)| ENTRY.decode(&bytes));
         let last_log_id = last.transpose()?.map(|entry| entry.log_id()).or(last_purged_log_id);
         Ok(LogState { last_purged_log_id, last_log_id })
@@ -342,21 +348,21 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         put_synced(&*self.store, Meta::Vote, VOTE, vote).await?;
-        self.synced.marks().term = vote.leader_id.term;
+        self.synced.positions().term = vote.leader_id.term;
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        // An older commit index is valid too: see `Synced::keep_committed`.
-        self.synced.marks().committed = committed;
+        // An older commit index is valid too: see `SyncTracker::persist_committed`.
+        self.synced.positions().committed = committed;
         self.synced.committed.notify_one();
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        let newest = self.synced.marks().committed;
+        let newest = self.synced.positions().committed;
         newest.map_or_else(
-            || get_stored(&*self.store, Meta::Committed, LOG_ID),
+            || read_meta(&*self.store, Meta::Committed, LOG_ID),
             |newest| Ok(Some(newest)),
         )
     }
@@ -374,10 +380,10 @@ impl RaftLogStorage<TypeConfig> for Log {
         let rows: Vec<(u64, Vec<u8>)> =
             entries.iter().map(|entry| (entry.index(), ENTRY.encode(entry))).collect();
         let sizes: Vec<usize> = rows.iter().map(|(_, bytes)| bytes.len()).collect();
-        let (synced, truncations) = (self.synced.clone(), self.synced.marks().truncations);
+        let (synced, truncations) = (self.synced.clone(), self.synced.positions().truncations);
         let last = entries.last().map_or(0, |last| last.index());
         let done = move |result: io::Result<()>| {
-            let mut marks = synced.marks();
+            let mut marks = synced.positions();
             marks.unsynced.pop_front();
             // Entries that were truncated meanwhile do not count.
             if result.is_ok() && marks.truncations == truncations {
@@ -386,15 +392,15 @@ impl RaftLogStorage<TypeConfig> for Log {
             drop(marks);
             callback.io_completed(result);
         };
-        if let Some(committed) = self.synced.unwritten_committed() {
+        if let Some(committed) = self.synced.take_committed() {
             self.store.put_meta(Meta::Committed, &LOG_ID.encode(&committed))?;
         }
-        self.synced.marks().unsynced.push_back(Instant::now());
+        self.synced.positions().unsynced.push_back(Instant::now());
         self.store.append(rows, Box::new(done))?;
         if let Some(read_ahead) = &self.read_ahead {
             read_ahead.start(&entries);
         }
-        let mut recent = self.recent();
+        let mut recent = self.lock_cache();
         for (entry, bytes) in entries.into_iter().zip(sizes) {
             recent.push(entry, bytes);
         }
@@ -402,10 +408,10 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        self.recent().clear();
+        self.lock_cache().clear();
         let last = last.map(|last| last.index);
         {
-            let mut marks = self.synced.marks();
+            let mut marks = self.synced.positions();
             marks.truncations += 1;
             marks.last = marks.last.min(last.unwrap_or(0));
         }
@@ -413,7 +419,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        self.recent().clear();
+        self.lock_cache().clear();
         self.store.purge_to(log_id.index, &LOG_ID.encode(&log_id))
     }
 }

@@ -1,8 +1,8 @@
 //! openraft's calls to other nodes, over [`tallykeep_peer::Link`]s.
 //!
-//! Entries and snapshots have connections of their own, so that nothing waits behind them. Heartbeats and votes use the
-//! link that is always connected (`cluster.rs`): a new connection takes three round trips, and an election cannot wait
-//! that long.
+//! Entries and snapshots use dedicated connections, so that they delay no other requests. Heartbeats and votes use the
+//! link that is always connected (`membership/peers.rs`), because a new connection takes three round trips, which is
+//! too long for an election.
 
 use std::future::Future;
 use std::io;
@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 
 use tallykeep_peer::bounds::{APPENDS_IN_FLIGHT_MAX, PEER_LINE_INTERVAL};
 use tallykeep_peer::{Call, Link, Message};
-use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::damage::CorruptionMonitor;
 use tallykeep_runtime::log_throttle::LogThrottle;
 
 use super::apply::Progress;
@@ -43,14 +43,14 @@ use crate::types::{LogId, NodeAddress, Snapshot, TypeConfig, Vote};
 /// [`snapshot::INSTALL_TIMEOUT`].
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Makes the connections of one node to its peers.
+/// openraft's network factory, which creates this node's clients for its peers.
 #[derive(Clone)]
 pub struct Network {
     peers: Arc<Peers>,
     verdict: watch::Receiver<Verdict>,
     tie_breaker: Arc<PreVoteTieBreaker>,
     progress: watch::Receiver<Progress>,
-    damage: Damage,
+    damage: CorruptionMonitor,
     snapshot_failures: Arc<LogThrottle>,
     late_votes: Arc<LogThrottle>,
 }
@@ -61,7 +61,7 @@ impl Network {
         verdict: watch::Receiver<Verdict>,
         tie_breaker: Arc<PreVoteTieBreaker>,
         progress: watch::Receiver<Progress>,
-        damage: Damage,
+        damage: CorruptionMonitor,
     ) -> Self {
         let throttle = || LogThrottle::new(1, PEER_LINE_INTERVAL).into();
         Self {
@@ -75,62 +75,63 @@ impl Network {
         }
     }
 
-    /// Checks that peer `id` has the same history as this node. No request of Raft goes to any other.
-    async fn check_same(&self, id: u64, link: &Link) -> io::Result<()> {
+    /// Checks that peer `id` has the same history as this node. Raft requests are sent only to such peers.
+    async fn check_same_history(&self, id: u64, link: &Link) -> io::Result<()> {
         tokio::time::timeout(REPLY_TIMEOUT, self.peers.history.check_same(id, link)).await?
     }
 
-    fn connect(&self, target: u64, node: &NodeAddress, reply_timeout: Duration) -> Peer {
+    fn connect(&self, target: u64, node: &NodeAddress, reply_timeout: Duration) -> PeerClient {
         let link = self.peers.new_link(target, node, reply_timeout);
-        Peer { link, id: target, is_for_heartbeats: false, network: self.clone() }
+        PeerClient { link, id: target, is_for_heartbeats: false, network: self.clone() }
     }
 }
 
-/// Breaks the tie between two nodes whose pre-votes cross: the one with the greater id gives its round up.
+/// Breaks the tie between two nodes that request pre-votes at the same time: the node with the greater id abandons its
+/// round.
 ///
-/// Otherwise both would stand, and neither would be elected. Random timeouts make that rare only if a round trip is much
-/// shorter than they are.
+/// Otherwise both would campaign, and neither would be elected. Random timeouts make that rare only if they are much
+/// longer than a round trip.
 pub(crate) struct PreVoteTieBreaker {
     id: u64,
-    /// How many pre-votes this node has granted to nodes with smaller ids.
+    /// Number of pre-votes that this node has granted to nodes with smaller ids.
     granted: AtomicU64,
 }
 
 impl PreVoteTieBreaker {
-    /// For the node `id`.
+    /// Creates the tie breaker of node `id`.
     pub(crate) fn new(id: u64) -> Self {
         Self { id, granted: AtomicU64::new(0) }
     }
 
-    /// Records this node's answer to a pre-vote of node `from`.
-    pub(crate) fn answered(&self, from: u64, answer: &VoteResponse<TypeConfig>) {
-        self.granted.fetch_add(u64::from(answer.vote_granted && from < self.id), Ordering::Relaxed);
+    /// Records this node's reply to a pre-vote request from node `from`.
+    pub(crate) fn record_reply(&self, from: u64, reply: &VoteResponse<TypeConfig>) {
+        self.granted.fetch_add(u64::from(reply.vote_granted && from < self.id), Ordering::Relaxed);
     }
 
-    fn count(&self) -> u64 {
+    fn granted_count(&self) -> u64 {
         self.granted.load(Ordering::Relaxed)
     }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Peer;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &NodeAddress) -> Peer {
+    async fn new_client(&mut self, target: u64, node: &NodeAddress) -> PeerClient {
         self.connect(target, node, REPLY_TIMEOUT)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &NodeAddress) -> Peer {
-        Peer { is_for_heartbeats: true, ..self.connect(target, node, REPLY_TIMEOUT) }
+    async fn new_heartbeat_client(&mut self, target: u64, node: &NodeAddress) -> PeerClient {
+        PeerClient { is_for_heartbeats: true, ..self.connect(target, node, REPLY_TIMEOUT) }
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &NodeAddress) -> Peer {
+    async fn new_snapshot_client(&mut self, target: u64, node: &NodeAddress) -> PeerClient {
         self.connect(target, node, snapshot::INSTALL_TIMEOUT)
     }
 }
 
-/// Makes calls to one peer.
-pub struct Peer {
-    /// Its own link, which connects when it is first used.
+/// openraft's client for one peer.
+pub struct PeerClient {
+    /// A dedicated link, which connects on first use.
     link: Link,
     id: u64,
     is_for_heartbeats: bool,
@@ -143,13 +144,14 @@ fn unreachable_peer(error: io::Error) -> RpcError {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-impl Peer {
-    /// The link that is always connected. A member that was added or removed a moment ago has none.
+impl PeerClient {
+    /// Returns the link that is always connected. Falls back to the dedicated link for a member that was just added or
+    /// removed.
     fn shared_link(&self) -> Link {
         self.network.peers.link(self.id).unwrap_or_else(|| self.link.clone())
     }
 
-    /// Says why elections fail, if a peer is there but too slow for them.
+    /// Logs a warning if the peer is reachable but replies too slowly for elections to succeed.
     fn log_late_vote(&self, limit: Duration) {
         if self.network.peers.reachable().contains_key(&self.id)
             && let Some(left_out) = self.network.late_votes.allow()
@@ -172,10 +174,10 @@ impl Peer {
     ) -> Result<R, RpcError> {
         let link = self.shared_link();
         let reply = async {
-            self.network.check_same(self.id, &link).await?;
+            self.network.check_same_history(self.id, &link).await?;
             io::Result::Ok(link.call(call, request).await?)
         };
-        // All of the election timeout, but for a moment: after it, openraft drops this future.
+        // Slightly less than the election timeout, after which openraft drops this future.
         let limit = option.hard_ttl() * 19 / 20;
         let reply = tokio::time::timeout(limit, reply).await.unwrap_or_else(|elapsed| {
             self.log_late_vote(limit);
@@ -185,14 +187,14 @@ impl Peer {
     }
 }
 
-impl NetBackoff<TypeConfig> for Peer {
+impl NetBackoff<TypeConfig> for PeerClient {
     fn backoff(&self) -> Option<Backoff> {
         // openraft then uses the backoff in its configuration.
         None
     }
 }
 
-impl NetStreamAppend<TypeConfig> for Peer {
+impl NetStreamAppend<TypeConfig> for PeerClient {
     /// Pipelines appends: each request is sent as soon as openraft has it. Replies arrive in order.
     fn stream_append<'s, S>(
         &'s mut self,
@@ -208,18 +210,19 @@ impl NetStreamAppend<TypeConfig> for Peer {
         let link = if self.is_for_heartbeats { self.shared_link() } else { self.link.clone() };
         let (id, network) = (self.id, &self.network);
         let reply_timeout = option.soft_ttl().max(REPLY_TIMEOUT);
-        let mut stall = Stall::default();
-        let input = input.take_while(move |request| std::future::ready(!stall.is_reached(request)));
+        let mut stall = StallDetector::default();
+        let input = input.take_while(move |request| std::future::ready(!stall.is_stalled(request)));
         let replies = coalesce_commit_updates(mark_repeated(input))
-            // Not before the stream: openraft backs off only while it is asked for a request.
+            // Compared per request instead of before the stream, because openraft backs off only while the stream polls
+            // it for a request.
             .then({
                 let link = link.clone();
                 move |sent| {
                     let link = link.clone();
-                    async move { (sent, network.check_same(id, &link).await) }
+                    async move { (sent, network.check_same_history(id, &link).await) }
                 }
             })
-            .map(move |(Sent { request, is_repeated }, compared)| {
+            .map(move |(StreamRequest { request, is_repeated }, compared)| {
                 let previous = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(previous);
                 let is_silent =
@@ -246,31 +249,32 @@ impl NetStreamAppend<TypeConfig> for Peer {
 }
 
 /// A request of a replication stream.
-struct Sent {
+struct StreamRequest {
     request: AppendEntriesRequest<TypeConfig>,
     /// Whether the next request of the stream is an empty one, which has the same last log id.
     is_repeated: Arc<AtomicBool>,
 }
 
-/// Marks each request that an empty one follows. See [`without_repeated`].
+/// Marks each request that is followed by an empty request. See [`without_repeated`].
 fn mark_repeated(
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
-) -> impl Stream<Item = Sent> + Unpin {
+) -> impl Stream<Item = StreamRequest> + Unpin {
     let mut last = Arc::new(AtomicBool::new(false));
     requests.map(move |request| {
         if request.entries.is_empty() {
             last.store(true, Ordering::Relaxed);
         }
         last = Arc::new(AtomicBool::new(false));
-        Sent { request, is_repeated: last.clone() }
+        StreamRequest { request, is_repeated: last.clone() }
     })
 }
 
-/// Drops replies to requests that an empty one has followed. The reply to the empty one says as much.
+/// Drops the reply to each request that was followed by an empty request. The reply to the empty request acknowledges
+/// the same entries.
 ///
-/// openraft goes by log ids alone, and would take such a reply for one to the empty request too. So it would believe
-/// that the follower was still with this leader when the empty request was made. If this node was cut off and deposed
-/// meanwhile, it could answer reads from its old state.
+/// openraft matches replies by log id only, so it would count such a reply for the empty request too. It would then
+/// assume that the follower still accepted this leader when the empty request was created. If this node was partitioned
+/// and deposed in the meantime, it could serve stale reads.
 fn without_repeated<E>(
     replies: impl Stream<Item = (Result<StreamAppendResult<TypeConfig>, E>, Arc<AtomicBool>)>,
 ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, E>> {
@@ -283,7 +287,9 @@ fn without_repeated<E>(
 /// Delays a request that only carries a new commit index, for up to [`COMMIT_UPDATE_DELAY`]. The next request
 /// with entries carries it too. Otherwise each entry would cost two requests per follower under load. Readers do not
 /// wait for it, because their round of heartbeats carries the commit index as well.
-fn coalesce_commit_updates(input: impl Stream<Item = Sent> + Unpin) -> impl Stream<Item = Sent> {
+fn coalesce_commit_updates(
+    input: impl Stream<Item = StreamRequest> + Unpin,
+) -> impl Stream<Item = StreamRequest> {
     stream::unfold(input.fuse(), async |mut input| {
         let mut next = input.next().await?;
         let deadline = Instant::now() + COMMIT_UPDATE_DELAY;
@@ -301,16 +307,16 @@ fn coalesce_commit_updates(input: impl Stream<Item = Sent> + Unpin) -> impl Stre
 
 /// Detects a replication stream that makes no progress.
 ///
-/// If the follower's log was allowed to revert, and the entries that it needs have been purged, openraft sends the same
-/// empty request for ever instead of a snapshot. Ending the stream makes openraft choose again what to send.
+/// If the follower's log was allowed to revert, and the entries that it needs have been purged, openraft keeps sending
+/// the same empty request instead of a snapshot. Ending the stream makes openraft decide again what to send.
 #[derive(Default)]
-struct Stall {
+struct StallDetector {
     /// The position of the last request, if it was empty although there are further committed entries.
     idle_at: Option<Option<LogId>>,
 }
 
-impl Stall {
-    fn is_reached(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+impl StallDetector {
+    fn is_stalled(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let is_idle = request.entries.is_empty() && request.leader_commit > request.prev_log_id;
         let before = std::mem::replace(&mut self.idle_at, is_idle.then_some(request.prev_log_id));
         // A single idle request may be a race with the commit. The next request then carries the entries.
@@ -328,7 +334,7 @@ fn until_first_failure(
     })
 }
 
-impl NetVote<TypeConfig> for Peer {
+impl NetVote<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
@@ -342,16 +348,16 @@ impl NetVote<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let tie_breaker = self.network.tie_breaker.count();
-        let answer = self.rpc(PRE_VOTE, &request, &option).await?;
-        if answer.vote_granted && self.network.tie_breaker.count() != tie_breaker {
+        let tie_breaker = self.network.tie_breaker.granted_count();
+        let reply = self.rpc(PRE_VOTE, &request, &option).await?;
+        if reply.vote_granted && self.network.tie_breaker.granted_count() != tie_breaker {
             return Err(unreachable_peer(io::Error::other("yielding to another candidate")));
         }
-        Ok(answer)
+        Ok(reply)
     }
 }
 
-impl NetSnapshot<TypeConfig> for Peer {
+impl NetSnapshot<TypeConfig> for PeerClient {
     type SnapshotData = Handle;
 
     async fn full_snapshot(
@@ -364,13 +370,13 @@ impl NetSnapshot<TypeConfig> for Peer {
         let (damage, mut progress) = (&self.network.damage, self.network.progress.clone());
         let send = async {
             // A snapshot would replace entries that only this peer has.
-            self.network.check_same(self.id, &self.link).await?;
+            self.network.check_same_history(self.id, &self.link).await?;
             snapshot::send(&self.link, vote, &snapshot.snapshot, &mut progress, damage).await
         };
         let reply = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            finding = damage.found() => Err(io::Error::other(finding.describe())),
+            finding = damage.wait_for_finding() => Err(io::Error::other(finding.describe())),
             sent = send => sent,
         };
         reply.map_err(|error| {
@@ -382,7 +388,7 @@ impl NetSnapshot<TypeConfig> for Peer {
     }
 }
 
-impl NetTransferLeader<TypeConfig> for Peer {
+impl NetTransferLeader<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
@@ -464,7 +470,7 @@ mod tests {
 
     #[test]
     fn only_a_stream_without_progress_is_stalled() {
-        let mut stall = Stall::default();
+        let mut stall = StallDetector::default();
         for fine in [
             request(5, &[], 5),
             request(5, &[], 5),
@@ -473,8 +479,8 @@ mod tests {
             request(6, &[], 7),
             request(7, &[], 8),
         ] {
-            assert!(!stall.is_reached(&fine), "{fine}");
+            assert!(!stall.is_stalled(&fine), "{fine}");
         }
-        assert!(stall.is_reached(&request(7, &[], 9)));
+        assert!(stall.is_stalled(&request(7, &[], 9)));
     }
 }

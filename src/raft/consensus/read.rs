@@ -1,8 +1,8 @@
 //! Linearizable reads on every node, with the leader's read index (Ongaro's dissertation, 6.4).
 //!
-//! A reader asks the leader for the current commit index. The leader first confirms its leadership with a round of
-//! heartbeats. Once that index is applied on this node, its state holds everything that was acknowledged before the
-//! read began. Waiting readers share one round, and read this node's own state.
+//! A reader requests the current commit index from the leader, which first confirms its leadership with a round of
+//! heartbeats. Once this node has applied that index, its state contains every write that was acknowledged before the
+//! read started. Waiting readers share one round, and read this node's local state.
 
 use std::io;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use tallykeep_machine::{Snapshot, Source};
+use tallykeep_machine::{Snapshot, SnapshotSource};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_runtime::deadline;
@@ -25,15 +25,15 @@ use crate::clock::SteadyTime;
 use crate::recovery::history::Position;
 use crate::{Inner, Leadership, Progress};
 
-/// How long to wait after a failed round before the leader is asked again.
+/// Delay before a failed read index request is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// How long to wait after a failed readiness probe before the next one.
+/// Delay before a failed readiness probe is retried.
 const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long one round may take before it is retried, perhaps with another leader.
+/// Timeout for one read index request, after which it is retried, possibly with another leader.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// A node is ready if a read that began within this many election timeouts has succeeded. That allows for an election,
-/// and for a machine that is busy for a moment.
+/// A node is ready if a read that started within this many election timeouts has succeeded. This tolerates an election,
+/// or a briefly overloaded machine.
 const READ_AGE_ELECTIONS_MAX: u32 = 4;
 
 /// A handle for linearizable reads on this node.
@@ -43,44 +43,45 @@ pub struct Reads {
     waiting: mpsc::Sender<oneshot::Sender<ReadIndex>>,
 }
 
-/// What a read that starts now has to see.
+/// The log index and time that a linearizable read must observe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadIndex {
     /// The log index that has to be applied.
     pub(crate) index: u64,
     /// The steady time on the leader, in ms.
     pub(crate) steady_ms: u64,
-    /// The leader's history up to that index. Only for other nodes.
+    /// The leader's history position at `index`. Set only in replies to other nodes.
     position: Option<Position>,
-    /// What the leader knows of the time, so that a node that is ready can lead on with it. Only for other nodes.
+    /// The leader's reading of steady time, so that any ready node knows the time if it becomes the leader. Set only in
+    /// replies to other nodes.
     time: Option<SteadyTime>,
 }
 
 impl Reads {
     pub(crate) fn new(inner: Arc<Inner>) -> Self {
         let (waiting, readers) = mpsc::channel(READS_WAITING_MAX);
-        let rounds = answer_readers(inner.clone(), readers);
-        tokio::spawn(inner.essential.unless_panicked("reads", rounds));
+        let rounds = serve_readers(inner.clone(), readers);
+        tokio::spawn(inner.essential.watch_for_panic("reads", rounds));
         Self { inner, waiting }
     }
 
-    /// A consistent snapshot of this node's state. It holds everything that any node had acknowledged when this was
-    /// called.
+    /// Returns a consistent snapshot of this node's state, which includes every write that was acknowledged before this
+    /// call.
     ///
     /// # Errors
-    /// `Overloaded` if too many readers wait. `NoLeader` if no leader answers by the request's deadline
-    /// ([`deadline::current`]), or at once if this node knows that there is no quorum.
+    /// `Overloaded` if too many readers are waiting. `NoLeader` if no leader replies by the request's deadline
+    /// ([`deadline::current`]), or immediately if the quorum is known to be lost.
     pub async fn snapshot(&self) -> Result<Box<dyn Snapshot>> {
         self.barrier(deadline::current()).await?;
         Ok(self.inner.state.without_cells())
     }
 
-    /// The cluster's clock, in ms since the Unix epoch, and a source of snapshots of this node's state, from which
-    /// objects of any kind can be read. They hold everything that any node had acknowledged when this was called.
+    /// Returns the cluster's clock, in ms since the Unix epoch, and a source of state snapshots from which objects of
+    /// any kind can be read. The snapshots include every write that was acknowledged before this call.
     ///
     /// # Errors
     /// As [`Reads::snapshot`].
-    pub async fn objects(&self) -> Result<(u64, Arc<dyn Source>)> {
+    pub async fn object_source(&self) -> Result<(u64, Arc<dyn SnapshotSource>)> {
         let now_ms = self.barrier(deadline::current()).await?;
         Ok((now_ms, self.inner.state.clone()))
     }
@@ -94,7 +95,7 @@ impl Reads {
         self.inner.check_trusted()?;
         self.inner.check_quorum()?;
         let ReadIndex { index, steady_ms, position, .. } = self.read_index(deadline).await?;
-        let applied = self.until_applied(index, deadline).await?;
+        let applied = self.wait_until_applied(index, deadline).await?;
         if self.inner.history.contradicts(position) {
             return Err(Error::unavailable("this node has a different history than the leader"));
         }
@@ -103,7 +104,8 @@ impl Reads {
         Ok(applied.clock.date_ms(steady_ms.max(applied.steady_ms)))
     }
 
-    /// The read index for another node, with this node's position there. Shares a heartbeat round with other readers.
+    /// Returns the read index for another node, with this node's history position at that index. Shares a heartbeat
+    /// round with other readers.
     pub(crate) async fn read_index_for_peer(&self) -> io::Result<ReadIndex> {
         let was @ Leadership::Local { .. } = self.inner.leadership() else {
             return Err(io::Error::other("this node is not the leader"));
@@ -111,7 +113,7 @@ impl Reads {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let read = async {
             let read_index = self.read_index(deadline).await?;
-            self.until_applied(read_index.index, deadline).await?;
+            self.wait_until_applied(read_index.index, deadline).await?;
             let position = self.inner.history.position_at(read_index.index);
             Ok::<_, Error>(ReadIndex {
                 position,
@@ -128,7 +130,7 @@ impl Reads {
         }
     }
 
-    async fn until_applied(&self, index: u64, deadline: Instant) -> Result<Progress> {
+    async fn wait_until_applied(&self, index: u64, deadline: Instant) -> Result<Progress> {
         let is_applied = |progress: &Progress| progress.applied >= Some(index);
         let progress = *self.inner.progress.borrow();
         if is_applied(&progress) {
@@ -140,17 +142,17 @@ impl Reads {
         }
     }
 
-    /// Whether a read on this node has succeeded lately. If not, its state may be old.
+    /// Checks that a read on this node has succeeded recently. Otherwise its state may be stale.
     ///
     /// # Errors
-    /// The reason, if it has not.
+    /// The reason why no recent read has succeeded.
     pub fn check_recent(&self) -> std::result::Result<(), String> {
         self.inner.check_last_read()
     }
 
-    /// The readiness probe: reads periodically, as a client would, and records the result. Shares the rounds of other
-    /// readers. Runs until dropped.
-    pub(crate) async fn probe(&self) {
+    /// Runs the readiness probe until dropped: reads periodically, as a client would, and records the result. Shares
+    /// the rounds of other readers.
+    pub(crate) async fn run_readiness_probe(&self) {
         loop {
             let began = Instant::now();
             let next = began + self.inner.election_timeout();
@@ -158,18 +160,18 @@ impl Reads {
             let deadline = began + self.inner.read_age_max() - self.inner.election_timeout();
             let read = self.barrier(deadline).await;
             let next = if read.is_ok() { next } else { Instant::now() + PROBE_RETRY_INTERVAL };
-            self.inner.last_read().ended(began, read.map_err(|error| error.message).err());
+            self.inner.last_read().record(began, read.map_err(|error| error.message).err());
             sleep_until(next).await;
         }
     }
 
-    /// The read index of a round that begins after this was called.
+    /// Returns the read index from a round that starts after this call.
     async fn read_index(&self, deadline: Instant) -> Result<ReadIndex> {
         let (reply, read_index) = oneshot::channel();
         self.waiting.try_send(reply).map_err(|_| Error::overloaded("too many pending reads"))?;
         match timeout_at(deadline, read_index).await {
             Ok(Ok(read_index)) => Ok(read_index),
-            _ => Err(Error::unavailable("no leader answered in time")),
+            _ => Err(Error::unavailable("no leader responded in time")),
         }
     }
 }
@@ -177,14 +179,14 @@ impl Reads {
 /// The result of the readiness probe.
 #[derive(Debug, Default)]
 pub(crate) struct LastRead {
-    /// When the last successful read began.
+    /// When the last successful read started.
     began: Option<Instant>,
-    /// Why later reads have failed.
+    /// The error of the latest read, if it failed.
     error: Option<String>,
 }
 
 impl LastRead {
-    fn ended(&mut self, began: Instant, error: Option<String>) {
+    fn record(&mut self, began: Instant, error: Option<String>) {
         if error.is_none() {
             self.began = Some(began);
         }
@@ -192,11 +194,8 @@ impl LastRead {
     }
 }
 
-/// Answers all waiting readers with the result of one round, which began after their calls.
-async fn answer_readers(
-    inner: Arc<Inner>,
-    mut readers: mpsc::Receiver<oneshot::Sender<ReadIndex>>,
-) {
+/// Replies to all waiting readers with the read index from one round, which starts after their calls.
+async fn serve_readers(inner: Arc<Inner>, mut readers: mpsc::Receiver<oneshot::Sender<ReadIndex>>) {
     let mut waiting = Vec::new();
     while readers.recv_many(&mut waiting, READS_WAITING_MAX).await > 0 {
         let read_index = loop {
@@ -242,10 +241,10 @@ async fn fetch_read_index(inner: &Inner) -> io::Result<ReadIndex> {
             tokio::select! {
                 reply = link.call(READ_INDEX, &()) => {
                     let read_index = reply?;
-                    if let Some(time) = read_index.time { inner.learn_time(leader, time); }
+                    if let Some(time) = read_index.time { inner.adopt_peer_time(leader, time); }
                     Ok(read_index)
                 }
-                // The new leader may be this node, or answer sooner.
+                // The new leader may be this node, or may reply sooner.
                 () = inner.leadership_changed_from(Leadership::Remote(leader)) => {
                     Err(io::Error::other("the leader changed"))
                 }
@@ -256,10 +255,10 @@ async fn fetch_read_index(inner: &Inner) -> io::Result<ReadIndex> {
 }
 
 impl Inner {
-    /// Whether the readiness probe has succeeded recently.
+    /// Checks that the readiness probe has succeeded recently.
     ///
     /// # Errors
-    /// The reason, if it has not.
+    /// The reason why no recent probe has succeeded.
     pub(crate) fn check_last_read(&self) -> std::result::Result<(), String> {
         let last = self.last_read();
         if last.began.is_some_and(|began| began.elapsed() <= self.read_age_max()) {
@@ -281,7 +280,7 @@ impl Inner {
         self.election_timeout() * READ_AGE_ELECTIONS_MAX
     }
 
-    /// The index that a read which starts now must wait for.
+    /// Confirms this node's leadership, and returns the log index that a read starting now must wait for.
     pub(crate) async fn read_index_as_leader(&self) -> io::Result<u64> {
         let (index, _) = self
             .raft

@@ -1,8 +1,8 @@
 //! Reads limiter cells before the entries that need them are applied.
 //!
-//! Entries are applied one after the other, and the cell of a rarely checked identifier is in a file. So while an entry is
-//! being synced and replicated, other threads read its cells into memory. Those of frequent identifiers are there already:
-//! as long as entries need no others, nothing is read ahead.
+//! Entries are applied sequentially, and the cell of a rarely checked identifier has to be read from disk. So while an
+//! entry is being synced and replicated, other threads load its cells into memory. The cells of frequently checked
+//! identifiers are already in memory, and nothing is read ahead while entries need only those.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -17,25 +17,27 @@ use tallykeep_storage::bounds::READ_KEYS_MAX;
 
 use crate::types::Entry;
 
-/// Cells are read ahead if the last entry needed at least this many from a file. For fewer, it takes longer to wake a thread
-/// than to read them.
+/// Cells are read ahead only if the last entry had at least this many cache misses. For fewer, waking a thread takes
+/// longer than reading them.
 const CELLS_MIN: usize = 8;
 /// The maximum number of threads that read the cells of one entry.
 const THREADS_MAX: usize = 4;
-/// If all cells of an entry were in memory, those of the next 15 entries usually are too, and are not looked for.
-const TRUSTED_MAX: usize = 15;
-/// A node that receives more entries at once is catching up. It applies them right away.
+/// Number of entries for which loading is skipped after an entry without cache misses. Their cells are usually in
+/// memory too.
+const SKIPPED_MAX: usize = 15;
+/// Maximum number of entries in an append that is read ahead. A node that receives more is catching up, and applies
+/// them immediately.
 const ENTRIES_MAX: usize = 4;
 
-/// What the log, which receives entries, and the state machine, which applies them, share.
+/// The read-ahead state, shared by the log, which receives entries, and the state machine, which applies them.
 pub(crate) struct ReadAhead {
     store: Arc<dyn StateStorage>,
     version_max: u8,
-    /// Cells that were not in memory, since the last entry was applied.
+    /// Number of cache misses since the last entry was applied.
     missed: AtomicUsize,
-    /// Whether the last entry needed enough of them.
+    /// Whether the last entry had enough cache misses for reading ahead to be worthwhile.
     pays: AtomicBool,
-    /// The number of next entries whose cells are not looked for.
+    /// Number of upcoming entries for which loading is skipped.
     trusted: AtomicUsize,
     /// Held by each thread that reads ahead.
     reading: RwLock<()>,
@@ -47,7 +49,7 @@ impl ReadAhead {
         Self { store, version_max, missed, pays, trusted, reading }
     }
 
-    /// Starts to read what these entries need. The log has them, but they are not applied yet.
+    /// Starts loading the cells that `entries` need. The entries are in the log, but not applied yet.
     pub(crate) fn start(self: &Arc<Self>, entries: &[Entry]) {
         if entries.len() > ENTRIES_MAX || !self.pays.load(Ordering::Relaxed) {
             return;
@@ -56,7 +58,7 @@ impl ReadAhead {
             let EntryPayload::Normal(batch) = &entry.payload else { continue };
             let (all, batch) = (self.clone(), batch.0.clone());
             spawn_blocking(move || {
-                // If it cannot be decoded, the state machine says so.
+                // The state machine reports decoding errors.
                 let Ok(batch) = Batch::decode(&batch, all.version_max) else { return };
                 let cells = batch.cells();
                 let share = cells.len().div_ceil(THREADS_MAX).max(READ_KEYS_MAX);
@@ -64,7 +66,7 @@ impl ReadAhead {
                     let (all, cells) = (all.clone(), cells.to_vec());
                     spawn_blocking(move || {
                         let _reading = all.reading.read().unwrap_or_else(PoisonError::into_inner);
-                        // If they cannot be read, the same happens when the entry is applied.
+                        // A read error occurs again, and is reported, when the entry is applied.
                         let _ = all.load(cells);
                     });
                 }
@@ -88,7 +90,7 @@ impl ReadAhead {
         self.load(batch.cells())?;
         let missed = self.missed.swap(0, Ordering::Relaxed);
         self.pays.store(missed >= CELLS_MIN, Ordering::Relaxed);
-        self.trusted.store(if missed == 0 { TRUSTED_MAX } else { 0 }, Ordering::Relaxed);
+        self.trusted.store(if missed == 0 { SKIPPED_MAX } else { 0 }, Ordering::Relaxed);
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! Snapshots: directories of hard links to a checkpoint's files.
 //!
-//! A transfer is a [`Begin`] with the list of files, any number of [`Chunk`]s, and an [`End`], which is answered once
-//! the snapshot is installed. The sender verifies each file while it reads it, and the receiver all of them before it
-//! replaces its state: both against the checksums from when the files were written.
+//! A transfer consists of a [`BeginSnapshot`] with the list of files, any number of [`Chunk`]s, and an [`EndSnapshot`],
+//! which gets its reply once the snapshot is installed. The sender verifies each file while reading it, and the
+//! receiver verifies all files before it replaces its state. Both use the checksums from when the files were written.
 
 use std::io;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use tallykeep_peer::Link;
 use tallykeep_runtime::background::blocking;
-use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::damage::CorruptionMonitor;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_storage::{Manifest, SnapshotDir, Snapshots, StateStorage, Verified};
+use tallykeep_storage::{Manifest, SnapshotDir, Snapshots, StateStorage, VerifyingReader};
 
 use super::apply::Progress;
 use crate::bounds::SNAPSHOT_CHUNK_BYTES;
@@ -26,14 +26,14 @@ use crate::calls::{SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END};
 use crate::records::{LOG_ID, MEMBERSHIP, SNAPSHOT};
 use crate::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
 
-/// How long a peer may take to answer [`Begin`] or a [`Chunk`].
+/// Timeout for the reply to a [`BeginSnapshot`] or a [`Chunk`].
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Under load, sending takes one part of the time, and leaves this many to requests.
-const CHUNK_PAUSES: u32 = 3;
-/// How long a peer may take to check and install a snapshot.
+/// The pause after each chunk while the sender is under load, as a multiple of the time that the chunk took.
+const CHUNK_PAUSE_FACTOR: u32 = 3;
+/// Timeout for a peer to verify and install a snapshot.
 pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// openraft's handle of a snapshot: a directory that exists as long as the handle.
+/// openraft's handle to a snapshot: a directory that exists as long as the handle does.
 pub type Handle = SnapshotDir;
 
 /// Builds snapshots, concurrently with apply.
@@ -56,7 +56,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let began = Instant::now();
         let built = blocking(move || {
             snapshots.build(|path| {
-                // The checkpoint's own marks, because apply continues meanwhile.
+                // Uses the positions in the checkpoint, because entries continue to be applied to the live state.
                 let marks = store.checkpoint(path)?;
                 let membership = marks.membership.map(|bytes| MEMBERSHIP.decode(&bytes));
                 let last_membership = membership.transpose()?.unwrap_or_default();
@@ -64,9 +64,11 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 Ok(SNAPSHOT.encode(&SnapshotMeta { last_log_id, last_membership }))
             })
         });
-        let handle = built.await.map_err(|error| self.store.damage().note(error))?;
+        let handle = built
+            .await
+            .map_err(|error| self.store.corruption_monitor().report_if_corrupt(error))?;
         let (bytes, copied_bytes) = (handle.manifest().bytes(), handle.copied_bytes()?);
-        let snapshot = describe(handle)?;
+        let snapshot = with_metadata(handle)?;
         let applied = snapshot.meta.last_log_id.map(|id| id.index);
         let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         metrics().snapshot_seconds.observe(began.elapsed().as_secs_f64());
@@ -76,73 +78,76 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// The newest complete snapshot on disk.
+/// Returns the newest complete snapshot on disk.
 pub(crate) fn current(snapshots: &Snapshots) -> io::Result<Option<Snapshot>> {
-    snapshots.newest().map(describe).transpose()
+    snapshots.newest().map(with_metadata).transpose()
 }
 
-pub(crate) fn describe(handle: Handle) -> io::Result<Snapshot> {
+pub(crate) fn with_metadata(handle: Handle) -> io::Result<Snapshot> {
     let meta = SNAPSHOT.decode(handle.meta())?;
     Ok(Snapshot { meta, snapshot: handle })
 }
 
-/// A snapshot follows.
+/// The request that starts a snapshot transfer.
 #[derive(Serialize, Deserialize)]
-pub struct Begin {
+pub struct BeginSnapshot {
     /// The leader's vote.
     pub vote: Vote,
     /// The snapshot's files and metadata.
     pub manifest: Manifest,
 }
 
-/// A piece of a file.
+/// One chunk of a snapshot file.
 #[derive(Serialize, Deserialize)]
 pub struct Chunk {
-    /// The file, as the manifest names it.
+    /// The file's name in the manifest.
     pub file: String,
-    /// Where in the file the bytes belong.
+    /// The offset of `bytes` in the file.
     pub offset: u64,
-    /// At most [`SNAPSHOT_CHUNK_BYTES`].
+    /// The data, at most [`SNAPSHOT_CHUNK_BYTES`].
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
 }
 
-/// Every file was sent: check and install.
+/// The request to verify and install a snapshot whose files have all been sent.
 #[derive(Serialize, Deserialize)]
-pub struct End {
+pub struct EndSnapshot {
     /// The leader's vote.
     pub vote: Vote,
 }
 
-/// Sends a snapshot over `link`; returns the reply to [`End`]. While this node applies entries, it sends slowly, because
-/// requests need the same processors and disks. The log keeps the entries that follow the snapshot: see `compact.rs`.
+/// Sends a snapshot over `link`, and returns the reply to [`EndSnapshot`]. The transfer is throttled while this node
+/// applies entries, because requests need the same CPUs and disks. The log keeps the entries that follow the snapshot:
+/// see `compact.rs`.
 pub(crate) async fn send(
     link: &Link,
     vote: Vote,
     snapshot: &Handle,
     progress: &mut watch::Receiver<Progress>,
-    damage: &Damage,
+    damage: &CorruptionMonitor,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
     let manifest = snapshot.manifest().clone();
-    let begin = Begin { vote, manifest: manifest.clone() };
+    let begin = BeginSnapshot { vote, manifest: manifest.clone() };
     timeout(CHUNK_TIMEOUT, link.call(SNAPSHOT_BEGIN, &begin)).await??;
     for file in &manifest.files {
         let (handle, entry, damage) = (snapshot.clone(), file.clone(), damage.clone());
-        let mut from = blocking(move || Verified::open(handle.path(), &entry, &damage)).await?;
+        let mut from =
+            blocking(move || VerifyingReader::open(handle.path(), &entry, &damage)).await?;
         let mut offset = 0;
         while offset < file.bytes {
             let began = Instant::now();
             let bytes;
-            (bytes, from) = blocking(move || Ok((from.piece(SNAPSHOT_CHUNK_BYTES)?, from))).await?;
+            (bytes, from) =
+                blocking(move || Ok((from.read_chunk(SNAPSHOT_CHUNK_BYTES)?, from))).await?;
             let sent = bytes.len() as u64;
             let chunk = Chunk { file: file.name.clone(), offset, bytes };
             timeout(CHUNK_TIMEOUT, link.call(SNAPSHOT_CHUNK, &chunk)).await??;
             offset += sent;
             if progress.has_changed().is_ok_and(|has_changed| has_changed) {
                 progress.mark_unchanged();
-                sleep(began.elapsed() * CHUNK_PAUSES).await;
+                sleep(began.elapsed() * CHUNK_PAUSE_FACTOR).await;
             }
         }
     }
-    Ok(timeout(INSTALL_TIMEOUT, link.call(SNAPSHOT_END, &End { vote })).await??)
+    Ok(timeout(INSTALL_TIMEOUT, link.call(SNAPSHOT_END, &EndSnapshot { vote })).await??)
 }

@@ -1,4 +1,4 @@
-//! Snapshots that other nodes are sending to this one.
+//! Incoming snapshot transfers.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,11 +12,11 @@ use tallykeep_storage::{Incoming, Manifest, SnapshotDir, Snapshots};
 
 use super::snapshot::Chunk;
 
-/// A transfer without a new piece for so long is given up. Its sender has stopped, or does not lead any more. Another
+/// A transfer is abandoned after this long without a chunk: its sender has stopped or is no longer the leader. The next
 /// leader may never send a snapshot, so nothing else would remove the files.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// The snapshot that each peer is sending. A new transfer of a peer replaces its previous one.
+/// The snapshot transfer in progress from each peer. A new transfer from a peer replaces its previous transfer.
 pub(crate) struct IncomingSnapshots {
     snapshots: Snapshots,
     by_peer: Mutex<BTreeMap<u64, IncomingSnapshot>>,
@@ -24,7 +24,7 @@ pub(crate) struct IncomingSnapshots {
 
 struct IncomingSnapshot {
     incoming: Arc<Mutex<Incoming>>,
-    /// When the last piece arrived.
+    /// When the last chunk arrived.
     changed: Instant,
 }
 
@@ -42,14 +42,15 @@ impl IncomingSnapshots {
         Ok(())
     }
 
-    /// Writes a piece of a file.
+    /// Writes one chunk of the snapshot that node `from` is sending.
     ///
     /// # Errors
-    /// `NotFound` if this node has no such transfer: the sender must begin again. Also if the piece cannot be written.
+    /// `NotFound` if there is no such transfer, in which case the sender must start again. Also fails if the chunk
+    /// cannot be written.
     pub(crate) async fn write(&self, from: u64, chunk: Chunk) -> io::Result<()> {
         let incoming = {
             let mut by_peer = self.by_peer();
-            let transfer = by_peer.get_mut(&from).ok_or_else(no_transfer)?;
+            let transfer = by_peer.get_mut(&from).ok_or_else(unknown_transfer)?;
             transfer.changed = Instant::now();
             transfer.incoming.clone()
         };
@@ -60,26 +61,26 @@ impl IncomingSnapshots {
         .await
     }
 
-    /// Makes the transferred files the newest snapshot of this node, once `before` has succeeded. However long that takes, the
-    /// transfer is not idle.
+    /// Awaits `before`, and then makes the transferred files this node's newest snapshot. The transfer does not expire
+    /// while `before` runs.
     ///
     /// # Errors
-    /// As [`Self::write`]; `InvalidData` if a file is not as its manifest says.
+    /// As [`Self::write`]; `InvalidData` if a file does not match the manifest.
     pub(crate) async fn finish(
         &self,
         from: u64,
         before: impl Future<Output = io::Result<()>>,
     ) -> io::Result<SnapshotDir> {
-        let transfer = self.by_peer().remove(&from).ok_or_else(no_transfer)?;
+        let transfer = self.by_peer().remove(&from).ok_or_else(unknown_transfer)?;
         before.await?;
         blocking(move || {
-            let incoming = Arc::into_inner(transfer.incoming).ok_or_else(no_transfer)?;
+            let incoming = Arc::into_inner(transfer.incoming).ok_or_else(unknown_transfer)?;
             incoming.into_inner().unwrap_or_else(PoisonError::into_inner).finish()
         })
         .await
     }
 
-    /// Removes the files of transfers that were given up. Runs for ever.
+    /// Removes the files of abandoned transfers. Runs until dropped.
     pub(crate) async fn remove_idle(&self) {
         loop {
             sleep(IDLE_MAX).await;
@@ -88,7 +89,7 @@ impl IncomingSnapshots {
             let idle: Vec<_> = self.by_peer().extract_if(.., is_idle).collect();
             for (from, transfer) in idle {
                 tracing::info!(from, "a snapshot transfer stalled: removing its files");
-                // Large files take a while. It fails only if the node is being stopped.
+                // Removing large files blocks for a while. The call fails only if the node is stopping.
                 let remove = move || {
                     drop(transfer);
                     Ok(())
@@ -103,7 +104,7 @@ impl IncomingSnapshots {
     }
 }
 
-fn no_transfer() -> io::Error {
+fn unknown_transfer() -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, "unknown snapshot transfer: start it again")
 }
 
@@ -121,7 +122,7 @@ mod tests {
         let file = FileEntry { name: "a".to_owned(), bytes: 2, crc32c: 0 };
         let manifest = Manifest { meta: Vec::new(), files: vec![file] };
         let chunk = |offset| Chunk { file: "a".to_owned(), offset, bytes: vec![0] };
-        let has_files = || !snapshots.is_only_newest().unwrap();
+        let has_files = || !snapshots.has_only_newest().unwrap();
 
         let writes = async {
             transfers.begin(1, manifest).await.unwrap();

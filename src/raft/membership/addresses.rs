@@ -1,8 +1,8 @@
-//! The addresses of the nodes, from every source that this node has.
+//! The addresses of the nodes, collected from all available sources.
 //!
-//! A node may move to another address. It reports its address to every node that it reaches, and these forward it.
-//! Other sources are the configuration and the membership in the log. An address may be outdated. Nodes try it, and the
-//! hello of the connection shows which node answers there. The leader writes reported addresses into the log.
+//! A node may move to another address. It reports its address to every node that it reaches, and those nodes forward
+//! it. The other sources are the configuration and the membership in the log. An outdated address is safe to try,
+//! because the handshake identifies the node that listens there. The leader writes reported addresses to the log.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,33 +12,34 @@ use tallykeep_peer::{Addresses, check_address};
 use crate::bounds::NODES_MAX;
 use crate::types::NodeAddress;
 
-/// The known addresses. Clones share them.
+/// The known addresses of all nodes. Clones share the same data.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct AddressBook(Arc<Mutex<Known>>);
+pub(crate) struct AddressBook(Arc<Mutex<AddressSources>>);
 
 #[derive(Debug, Default)]
-struct Known {
-    /// What each node reports of itself.
+struct AddressSources {
+    /// The address that each node has reported for itself.
     reported: BTreeMap<u64, NodeAddress>,
     configured: BTreeMap<u64, NodeAddress>,
-    /// What nodes have reported to other nodes, which forward it.
+    /// Addresses that were reported to other nodes, and forwarded by them.
     forwarded: BTreeMap<u64, NodeAddress>,
-    /// The newest membership in the log.
+    /// The addresses in the newest membership in the log.
     logged: BTreeMap<u64, NodeAddress>,
-    /// What callers report of themselves that are neither in the log nor in the configuration.
+    /// The addresses reported by callers that are neither in the log nor in the configuration.
     strangers: BTreeMap<u64, NodeAddress>,
 }
 
 impl AddressBook {
-    /// Begins with the addresses in this node's configuration.
+    /// Creates an address book from the addresses in this node's configuration.
     pub(crate) fn new(configured: BTreeMap<u64, NodeAddress>) -> Self {
-        Self(Arc::new(Mutex::new(Known { configured, ..Known::default() })))
+        Self(Arc::new(Mutex::new(AddressSources { configured, ..AddressSources::default() })))
     }
 
-    /// Sets the addresses of the log. Forgets the reports of nodes that are neither there nor in the configuration.
+    /// Sets the addresses from the log. Removes the reports of nodes that are neither in the log nor in the
+    /// configuration.
     pub(crate) fn set_logged(&self, logged: &BTreeMap<u64, NodeAddress>) {
-        let mut known = self.known();
-        let Known { reported, configured, forwarded, logged: before, .. } = &mut *known;
+        let mut known = self.lock();
+        let AddressSources { reported, configured, forwarded, logged: before, .. } = &mut *known;
         if before != logged {
             before.clone_from(logged);
             for heard in [reported, forwarded] {
@@ -47,12 +48,12 @@ impl AddressBook {
         }
     }
 
-    /// Sets what node `id` reports of itself, if the addresses are valid.
+    /// Records the addresses that node `id` has reported for itself, if they are valid.
     pub(crate) fn set_reported(&self, id: u64, reported: NodeAddress) {
         if check_address(&reported.http).and(check_address(&reported.peer)).is_err() {
             return;
         }
-        let mut known = self.known();
+        let mut known = self.lock();
         if known.logged.contains_key(&id) || known.configured.contains_key(&id) {
             known.reported.insert(id, reported);
         } else if known.strangers.len() < NODES_MAX {
@@ -60,38 +61,38 @@ impl AddressBook {
         }
     }
 
-    /// The unknown nodes that have called since this was last asked.
+    /// Removes and returns the unknown nodes that have called this node.
     pub(crate) fn take_unknown_callers(&self) -> BTreeMap<u64, NodeAddress> {
-        std::mem::take(&mut self.known().strangers)
+        std::mem::take(&mut self.lock().strangers)
     }
 
-    /// What the nodes have reported to this one, to be forwarded to others.
+    /// Returns the addresses that nodes have reported directly to this node, for forwarding to other nodes.
     pub(crate) fn reported(&self) -> BTreeMap<u64, NodeAddress> {
-        self.known().reported.clone()
+        self.lock().reported.clone()
     }
 
-    /// Adds what was reported to another node.
+    /// Adds addresses that another node has forwarded.
     pub(crate) fn add_forwarded(&self, reported: &BTreeMap<u64, NodeAddress>) {
-        let mut known = self.known();
-        let Known { configured, forwarded, logged, .. } = &mut *known;
+        let mut known = self.lock();
+        let AddressSources { configured, forwarded, logged, .. } = &mut *known;
         let members = |id: &u64| logged.contains_key(id) || configured.contains_key(id);
         forwarded.extend(reported.clone().into_iter().filter(|(id, _)| members(id)));
     }
 
-    /// What node `id` has reported of itself.
+    /// Returns the addresses that node `id` has reported for itself.
     pub(crate) fn reported_by(&self, id: u64) -> Option<NodeAddress> {
-        self.known().reported.get(&id).cloned()
+        self.lock().reported.get(&id).cloned()
     }
 
-    /// Where peers may reach node `id`, the likeliest address first. The last resort is `otherwise`.
-    pub(crate) fn of(&self, id: u64, otherwise: &NodeAddress) -> Addresses {
-        let (book, otherwise) = (self.clone(), otherwise.peer.clone());
+    /// Returns a function that lists the peer addresses of node `id`, most likely first. `fallback` comes last.
+    pub(crate) fn candidates(&self, id: u64, fallback: &NodeAddress) -> Addresses {
+        let (book, fallback) = (self.clone(), fallback.peer.clone());
         Arc::new(move || {
-            let known = book.known();
+            let known = book.lock();
             let nodes = [&known.reported, &known.configured, &known.forwarded, &known.logged];
             let mut addresses: Vec<String> = Vec::new();
             let all = nodes.into_iter().filter_map(|nodes| Some(&nodes.get(&id)?.peer));
-            for address in all.chain([&otherwise]) {
+            for address in all.chain([&fallback]) {
                 if !addresses.contains(address) {
                     addresses.push(address.clone());
                 }
@@ -100,7 +101,7 @@ impl AddressBook {
         })
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, AddressSources> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -113,7 +114,7 @@ mod tests {
     fn reported_addresses_come_first_then_configured_then_logged_ones() {
         let at = |name: &str| NodeAddress { http: format!("{name}:2"), peer: format!("{name}:1") };
         let book = AddressBook::new(BTreeMap::from([(1, at("configured"))]));
-        let addresses = book.of(1, &at("old"));
+        let addresses = book.candidates(1, &at("old"));
         assert_eq!(addresses(), ["configured:1", "old:1"]);
         book.set_logged(&BTreeMap::from([(1, at("logged"))]));
         book.set_reported(1, at("said"));

@@ -5,7 +5,7 @@
 //! writes a membership with both sets of voters, and then one with the new set alone. If the leader fails between the
 //! two, its successor writes the second.
 //!
-//! A step that would leave no reachable majority is refused, unless it is forced.
+//! A step that would leave no reachable majority is rejected, unless it is forced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use tallykeep_api_types::{Change, Changed, Member, Role};
+use tallykeep_api_types::{Change, Member, MembersResponse, Role};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::deadline;
 
@@ -27,27 +27,27 @@ use crate::calls::CHANGE;
 use crate::node::{Inner, Leadership, Node};
 use crate::types::{NodeAddress, TypeConfig};
 
-/// A new node gets a vote once it is at most this many entries behind.
+/// A learner can be promoted once it is at most this many entries behind.
 const BEHIND_MAX: u64 = 256;
-/// How long to wait for a new leader before asking again.
+/// Delay before a change is retried, for example while a leader is being elected.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout of a step, which writes at most two log entries.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error of a membership change, as nodes send it to each other.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Refused {
+pub enum ChangeError {
     /// The cluster's current state does not allow the change.
     Conflict { code: Code, message: String },
-    /// Retry later: this node does not lead, or another change is in progress.
+    /// The caller should retry: this node is not the leader, or another change is in progress.
     Unavailable(String),
     /// The change may or may not take effect.
     Unknown,
 }
 
-type Step = std::result::Result<(), Refused>;
+type StepResult = std::result::Result<(), ChangeError>;
 
-/// Checks the id and the addresses of a change, without the cluster's state.
+/// Validates the id and the addresses in a membership change, without consulting the cluster's state.
 ///
 /// # Errors
 /// One sentence about the invalid field.
@@ -62,84 +62,93 @@ pub fn check(change: &Change) -> std::result::Result<(), String> {
     Ok(())
 }
 
-/// The error for a step that no majority has confirmed in time. The leader may have appended it.
-fn unconfirmed() -> Error {
+/// Returns the error for a step that no majority has confirmed in time. The leader may have appended it.
+fn unconfirmed_error() -> Error {
     let message = "a majority of the nodes did not confirm the step in time. It may still take \
-        effect once a majority answers";
+        effect once a majority responds";
     Error::new(Code::UnknownOutcome, message)
 }
 
-fn conflict(code: Code, message: impl Into<String>) -> Refused {
-    Refused::Conflict { code, message: message.into() }
+fn conflict(code: Code, message: impl Into<String>) -> ChangeError {
+    ChangeError::Conflict { code, message: message.into() }
 }
 
 impl Node {
-    /// Makes one membership change through the leader, wherever it is. Returns the new members.
+    /// Executes one membership change on the leader, forwarding it if necessary. Returns the new members.
     ///
     /// # Errors
     /// A 409 if the cluster's current state does not allow the change. `NoLeader` if no leader was reached in
     /// time, or another change is in progress. `UnknownOutcome` if the outcome is not known in time.
-    pub async fn change(&self, change: Change) -> Result<Changed> {
+    pub async fn change_membership(&self, change: Change) -> Result<MembersResponse> {
         let deadline = deadline::current();
         let mut reason = "no leader could be reached in time".to_owned();
         let mut is_unknown = false;
         while Instant::now() < deadline {
             let step = match self.leadership() {
-                Leadership::Local { .. } => timeout_at(deadline, self.inner.change(change.clone()))
-                    .await
-                    .unwrap_or(Err(Refused::Unknown)),
+                Leadership::Local { .. } => {
+                    timeout_at(deadline, self.inner.execute_change(change.clone()))
+                        .await
+                        .unwrap_or(Err(ChangeError::Unknown))
+                }
                 Leadership::Remote(leader) => {
                     match timeout_at(deadline, self.call(leader, CHANGE, &change)).await {
                         Ok(Ok(step)) => step,
                         Ok(Err(error)) => {
                             is_unknown |= matches!(error, tallykeep_peer::CallError::Failed(_));
-                            Err(Refused::Unavailable(error.to_string()))
+                            Err(ChangeError::Unavailable(error.to_string()))
                         }
-                        Err(_) => Err(Refused::Unknown),
+                        Err(_) => Err(ChangeError::Unknown),
                     }
                 }
-                Leadership::Unknown => Err(Refused::Unavailable(reason.clone())),
+                Leadership::Unknown => Err(ChangeError::Unavailable(reason.clone())),
             };
             match step {
                 Ok(changed) => return Ok(changed),
-                Err(Refused::Conflict { code, message }) => {
+                Err(ChangeError::Conflict { code, message }) => {
                     return Err(Error::new(code, message));
                 }
-                Err(Refused::Unknown) => return Err(unconfirmed()),
-                Err(Refused::Unavailable(message)) => reason = message,
+                Err(ChangeError::Unknown) => return Err(unconfirmed_error()),
+                Err(ChangeError::Unavailable(message)) => reason = message,
             }
             sleep(RETRY_DELAY).await;
         }
-        Err(if is_unknown { unconfirmed() } else { Error::unavailable(reason) })
+        Err(if is_unknown { unconfirmed_error() } else { Error::unavailable(reason) })
     }
 }
 
 impl Inner {
-    /// Makes one membership change, if this node leads.
-    pub(crate) async fn change(&self, change: Change) -> std::result::Result<Changed, Refused> {
+    /// Executes one membership change. Fails unless this node is the leader.
+    pub(crate) async fn execute_change(
+        &self,
+        change: Change,
+    ) -> std::result::Result<MembersResponse, ChangeError> {
         let Leadership::Local { .. } = self.leadership() else {
-            return Err(Refused::Unavailable("this node is not the leader".to_owned()));
+            return Err(ChangeError::Unavailable("this node is not the leader".to_owned()));
         };
         let Ok(_changing) = self.changing.try_lock() else {
-            return Err(Refused::Unavailable(
+            return Err(ChangeError::Unavailable(
                 "another membership change is in progress".to_owned(),
             ));
         };
         match change {
-            Change::Add { id, http, peer } => self.add(id, NodeAddress { http, peer }).await,
+            Change::Add { id, http, peer } => {
+                self.add_learner(id, NodeAddress { http, peer }).await
+            }
             Change::Promote { id, instead_of, force } => self.promote(id, instead_of, force).await,
-            Change::Remove { id, force } => self.remove(id, force).await,
-            Change::Lead { id } => self.lead(id).await,
+            Change::Remove { id, force } => self.remove_member(id, force).await,
+            Change::Lead { id } => self.make_leader(id).await,
         }?;
         // An earlier attempt may have appended the step, but it may not be committed yet.
-        timeout(STEP_TIMEOUT, self.members_committed()).await.map_err(|_| Refused::Unknown)?;
+        timeout(STEP_TIMEOUT, self.wait_members_committed())
+            .await
+            .map_err(|_| ChangeError::Unknown)?;
         // Or it may have ended after the first of its two entries.
         if self.members().is_joint() {
-            self.finish().await?;
+            self.finish_change().await?;
         }
         let members = self.members();
         if members.nodes.len() == 1 {
-            self.gate.step(Event::LeftAlone).await.map_err(|_| Refused::Unknown)?;
+            self.gate.step(Event::LeftAlone).await.map_err(|_| ChangeError::Unknown)?;
         }
         let member = |(id, at): (&u64, &NodeAddress)| Member {
             id: *id,
@@ -147,10 +156,10 @@ impl Inner {
             http: at.http.clone(),
             peer: at.peer.clone(),
         };
-        Ok(Changed { members: members.nodes.iter().map(member).collect() })
+        Ok(MembersResponse { members: members.nodes.iter().map(member).collect() })
     }
 
-    async fn add(&self, id: u64, node: NodeAddress) -> Step {
+    async fn add_learner(&self, id: u64, node: NodeAddress) -> StepResult {
         let members = self.members();
         if members.nodes.get(&id) == Some(&node) {
             // An earlier attempt made this step, but its reply was lost.
@@ -168,16 +177,16 @@ impl Inner {
             let message = format!("a cluster has at most {} nodes", NODES_MAX);
             return Err(conflict(Code::TooManyNodes, message));
         }
-        let status = self.peers.status_at(id, &node).await.map_err(|error| {
+        let status = self.peers.fetch_status_at(id, &node).await.map_err(|error| {
             let message = format!(
-                "node {id} does not answer at {} ({error}): start it first, on an empty data folder",
+                "node {id} does not respond at {} ({error}): start it first, on an empty data directory",
                 node.peer
             );
             conflict(Code::NodeNotReached, message)
         })?;
         if status.role != Role::Joining {
             let message = format!(
-                "node {id} at {} already has data: start it on an empty data folder",
+                "node {id} at {} already has data: start it on an empty data directory",
                 node.peer
             );
             return Err(conflict(Code::NodeNotEmpty, message));
@@ -191,16 +200,16 @@ impl Inner {
             return Err(conflict(Code::NodeTooOld, message));
         }
         tracing::info!(id, http = node.http, peer = node.peer, "adding a node");
-        self.write(ChangeMembers::AddNodes(BTreeMap::from([(id, node)]))).await
+        self.commit_change(ChangeMembers::AddNodes(BTreeMap::from([(id, node)]))).await
     }
 
-    async fn promote(&self, id: u64, instead_of: Option<u64>, force: bool) -> Step {
+    async fn promote(&self, id: u64, instead_of: Option<u64>, force: bool) -> StepResult {
         let mut members = self.members();
         if members.is_voter(id) && instead_of.is_none_or(|other| !members.is_voter(other)) {
             return Ok(());
         }
-        self.must_be_member(id)?;
-        let behind = self.behind(id).await;
+        self.require_member(id)?;
+        let behind = self.learner_lag(id).await;
         if behind.is_none_or(|behind| behind > BEHIND_MAX) {
             let message = match behind {
                 Some(behind) => format!("node {id} is {behind} entries behind"),
@@ -209,27 +218,27 @@ impl Inner {
             return Err(conflict(Code::NotCaughtUp, message));
         }
         if let Some(other) = instead_of {
-            self.give_way(other).await?;
+            self.resign_if_leaving(other).await?;
         }
         for voters in &mut members.voters {
             voters.insert(id);
             voters.retain(|voter| Some(*voter) != instead_of);
         }
-        self.must_have_quorum(&members, force).await?;
+        self.require_quorum(&members, force).await?;
         tracing::info!(id, ?instead_of, "promoting a learner to voter");
         let mut changes = vec![ChangeMembers::AddVoterIds(BTreeSet::from([id]))];
         changes.extend(instead_of.map(|other| ChangeMembers::RemoveVoters([other].into())));
-        self.write(ChangeMembers::Batch(changes)).await
+        self.commit_change(ChangeMembers::Batch(changes)).await
     }
 
-    async fn remove(&self, id: u64, force: bool) -> Step {
+    async fn remove_member(&self, id: u64, force: bool) -> StepResult {
         let mut members = self.members();
         if !members.nodes.contains_key(&id) {
             return Ok(());
         }
         if !members.is_voter(id) {
             tracing::info!(id, "removing a learner");
-            return self.write(ChangeMembers::RemoveNodes([id].into())).await;
+            return self.commit_change(ChangeMembers::RemoveNodes([id].into())).await;
         }
         for voters in &mut members.voters {
             voters.remove(&id);
@@ -240,31 +249,31 @@ impl Inner {
                 ));
             }
         }
-        self.must_have_quorum(&members, force).await?;
-        self.give_way(id).await?;
+        self.require_quorum(&members, force).await?;
+        self.resign_if_leaving(id).await?;
         tracing::info!(id, "removing a node");
-        self.write(ChangeMembers::RemoveVoters([id].into())).await
+        self.commit_change(ChangeMembers::RemoveVoters([id].into())).await
     }
 
-    async fn lead(&self, id: u64) -> Step {
+    async fn make_leader(&self, id: u64) -> StepResult {
         if id == self.settings.id {
             return Ok(());
         }
-        self.must_be_member(id)?;
+        self.require_member(id)?;
         if !self.members().is_voter(id) {
             return Err(conflict(Code::NotAMember, format!("node {id} is not a voter")));
         }
-        // Asked now, because a node that has just become ready must not be refused.
-        match self.peers.ask_status(id).await {
+        // Requests a fresh status, so that a node that has just become ready is not rejected.
+        match self.peers.fetch_status(id).await {
             None => {
-                return Err(conflict(Code::NodeNotReached, format!("node {id} does not answer")));
+                return Err(conflict(Code::NodeNotReached, format!("node {id} does not respond")));
             }
             Some(status) if !status.is_fit() => {
                 // An unfit leader would transfer leadership away again.
                 let message = format!("node {id} cannot lead: its disk is full");
                 return Err(conflict(Code::NodeNotFit, message));
             }
-            // Until it has caught up, nobody would lead: this node cannot take the transfer back.
+            // The transfer cannot be revoked, so there would be no leader until the node has caught up.
             Some(status) if !status.ready => {
                 return Err(conflict(Code::NotCaughtUp, format!("node {id} is not ready")));
             }
@@ -272,41 +281,48 @@ impl Inner {
         }
         match self.transfer_to(id, STEP_TIMEOUT).await {
             Ok(true) => Ok(()),
-            Ok(false) => Err(Refused::Unavailable(format!("node {id} did not take over in time"))),
-            Err(error) => Err(Refused::Unavailable(error.to_string())),
+            Ok(false) => {
+                Err(ChangeError::Unavailable(format!("node {id} did not take over in time")))
+            }
+            Err(error) => Err(ChangeError::Unavailable(error.to_string())),
         }
     }
 
-    /// If `going` is this node, transfers leadership and returns an error, so that the caller asks the new leader.
-    async fn give_way(&self, going: u64) -> Step {
-        if going != self.settings.id {
+    /// If `leaving` is this node, transfers leadership and returns an error, so that the caller retries on the new
+    /// leader.
+    async fn resign_if_leaving(&self, leaving: u64) -> StepResult {
+        if leaving != self.settings.id {
             return Ok(());
         }
         self.transfer_leadership(STEP_TIMEOUT).await;
-        Err(Refused::Unavailable("leadership must be transferred to another node first".to_owned()))
+        Err(ChangeError::Unavailable(
+            "leadership must be transferred to another node first".to_owned(),
+        ))
     }
 
-    fn must_be_member(&self, id: u64) -> Step {
+    fn require_member(&self, id: u64) -> StepResult {
         if self.members().nodes.contains_key(&id) {
             return Ok(());
         }
         Err(conflict(Code::NotAMember, format!("node {id} is not a member")))
     }
 
-    /// Asks the peers now, because a peer that failed a moment ago must not count.
-    async fn must_have_quorum(&self, members: &Members, force: bool) -> Step {
-        self.peers.ask_all().await;
+    /// Fails unless a quorum of `members` is reachable or `force` is set. Requests fresh statuses, so that a peer that
+    /// has just failed does not count.
+    async fn require_quorum(&self, members: &Members, force: bool) -> StepResult {
+        self.peers.refresh_all().await;
         let reachable = self.peers.reachable();
         if force || members.has_quorum(|id| id == self.settings.id || reachable.contains_key(&id)) {
             return Ok(());
         }
-        let message = "a majority of the remaining nodes does not answer";
+        let message = "a majority of the remaining nodes does not respond";
         Err(conflict(Code::WouldLoseQuorum, message))
     }
 
-    /// How many entries learner `id` is behind this leader. `None` if the learner is not ready.
-    async fn behind(&self, id: u64) -> Option<u64> {
-        let status = self.peers.ask_status(id).await?;
+    /// Returns the number of entries by which learner `id` lags behind this leader, or `None` if the learner is not
+    /// ready.
+    async fn learner_lag(&self, id: u64) -> Option<u64> {
+        let status = self.peers.fetch_status(id).await?;
         let applied = status.applied?;
         let last = self.raft.metrics().borrow_watched().last_log_index?;
         // A joining node has not stored everything yet that it needs before it may vote. A node that is not ready may
@@ -314,39 +330,39 @@ impl Inner {
         (status.role == Role::Learner && status.ready).then(|| last.saturating_sub(applied))
     }
 
-    async fn members_committed(&self) {
+    async fn wait_members_committed(&self) {
         let mut server = self.raft.server_metrics();
-        while !self.membership().committed && server.changed().await.is_ok() {}
+        while !self.membership_position().committed && server.changed().await.is_ok() {}
     }
 
-    async fn membership_reaches(&self, index: u64) {
+    async fn wait_for_membership(&self, index: u64) {
         let mut server = self.raft.server_metrics();
-        while self.membership().index < index && server.changed().await.is_ok() {}
+        while self.membership_position().index < index && server.changed().await.is_ok() {}
     }
 
-    /// Leaves the old set of voters of a change that is half done.
-    pub(crate) async fn finish(&self) -> Step {
+    /// Completes a half-finished membership change by leaving the joint configuration.
+    pub(crate) async fn finish_change(&self) -> StepResult {
         tracing::info!("finishing a membership change");
-        self.write(ChangeMembers::AddVoterIds(BTreeSet::new())).await
+        self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
 
-    async fn write(&self, change: ChangeMembers<u64, NodeAddress>) -> Step {
+    async fn commit_change(&self, change: ChangeMembers<u64, NodeAddress>) -> StepResult {
         // `false`: a removed voter does not stay as a learner.
         let written = timeout(STEP_TIMEOUT, self.raft.change_membership(change, false)).await;
         match written {
             Ok(Ok(written)) => {
-                // openraft answers before its metrics have the change, and the next step reads them.
-                let seen = self.membership_reaches(written.log_id.index);
-                timeout(STEP_TIMEOUT, seen).await.map_err(|_| Refused::Unknown)
+                // openraft returns before its metrics include the change, and the next step reads the metrics.
+                let seen = self.wait_for_membership(written.log_id.index);
+                timeout(STEP_TIMEOUT, seen).await.map_err(|_| ChangeError::Unknown)
             }
-            Ok(Err(RaftError::APIError(error))) => Err(refusal(error)),
-            Ok(Err(RaftError::Fatal(error))) => Err(Refused::Unavailable(error.to_string())),
-            Err(_) => Err(Refused::Unknown),
+            Ok(Err(RaftError::APIError(error))) => Err(to_change_error(error)),
+            Ok(Err(RaftError::Fatal(error))) => Err(ChangeError::Unavailable(error.to_string())),
+            Err(_) => Err(ChangeError::Unknown),
         }
     }
 
-    /// Finds a member that reports another address than the log has.
-    pub(crate) fn moved(&self, members: &Members) -> Option<(u64, NodeAddress)> {
+    /// Returns the id and new address of a member whose reported address differs from the address in the log.
+    pub(crate) fn find_moved_member(&self, members: &Members) -> Option<(u64, NodeAddress)> {
         members.nodes.iter().find_map(|(id, logged)| {
             let said = match *id == self.settings.id {
                 true => self.settings.members.get(id).cloned(),
@@ -357,13 +373,13 @@ impl Inner {
     }
 
     /// Writes the new address of member `id` to the log.
-    pub(crate) async fn set_address(&self, id: u64, node: NodeAddress) -> Step {
+    pub(crate) async fn set_address(&self, id: u64, node: NodeAddress) -> StepResult {
         tracing::info!(id, http = node.http, peer = node.peer, "a node has a new address");
-        self.write(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await
+        self.commit_change(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await
     }
 
     /// Executes `step` for the supervisor, unless another membership change is in progress.
-    pub(crate) async fn change_if_idle(&self, step: impl Future<Output = Step>) {
+    pub(crate) async fn change_if_idle(&self, step: impl Future<Output = StepResult>) {
         if let Ok(_changing) = self.changing.try_lock()
             && let Err(refused) = step.await
         {
@@ -372,12 +388,12 @@ impl Inner {
     }
 }
 
-fn refusal(error: ClientWriteError<TypeConfig>) -> Refused {
+fn to_change_error(error: ClientWriteError<TypeConfig>) -> ChangeError {
     match error {
-        ClientWriteError::LogEntryDiscarded(_) => Refused::Unknown,
+        ClientWriteError::LogEntryDiscarded(_) => ChangeError::Unknown,
         ClientWriteError::ForwardToLeader(_) => {
-            Refused::Unavailable("this node is no longer the leader".to_owned())
+            ChangeError::Unavailable("this node is no longer the leader".to_owned())
         }
-        other => Refused::Unavailable(other.to_string()),
+        other => ChangeError::Unavailable(other.to_string()),
     }
 }

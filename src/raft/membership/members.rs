@@ -1,4 +1,5 @@
-//! The members of the cluster, by the newest membership in this node's log, or by the settings if there is none.
+//! The members of the cluster, according to the newest membership in this node's log, or to the settings if there is
+//! none.
 //!
 //! During a change there are two sets of voters, and a decision needs a majority of each (joint consensus, Ongaro's
 //! dissertation, section 4.3).
@@ -17,11 +18,11 @@ use super::peers::Status;
 use crate::node::Inner;
 use crate::types::{NodeAddress, StoredMembership};
 
-/// The file in the data folder with the members of the log, if they are not those of the configuration.
+/// The file in the data directory that lists the log's members, if they differ from the configured members.
 const LAST_MEMBERS: &str = "MEMBERS";
 
-/// Whom a node can ask that has lost its log, besides the nodes of its configuration, which may be out of date. Only a
-/// hint: a file that is missing or damaged names nobody.
+/// Reads the last known members from the data directory. A node that has lost its log contacts them in addition to its
+/// configured peers, which may be outdated. This is only a hint: a missing or corrupt file yields no members.
 pub(crate) fn last_members(dir: &Path) -> BTreeMap<u64, NodeAddress> {
     serde_json::from_slice(&fs::read(dir.join(LAST_MEMBERS)).unwrap_or_default())
         .unwrap_or_default()
@@ -36,12 +37,12 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// A cluster in which every node votes.
-    pub(crate) fn all(nodes: &BTreeMap<u64, NodeAddress>) -> Self {
+    /// Creates a membership in which all `nodes` are voters.
+    pub(crate) fn all_voters(nodes: &BTreeMap<u64, NodeAddress>) -> Self {
         Self { nodes: nodes.clone(), voters: vec![nodes.keys().copied().collect()] }
     }
 
-    fn of(membership: &StoredMembership) -> Option<Self> {
+    fn from_stored(membership: &StoredMembership) -> Option<Self> {
         let nodes: BTreeMap<u64, NodeAddress> =
             membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
         let voters = membership.get_joint_config().clone();
@@ -52,15 +53,15 @@ impl Members {
         self.voters.iter().any(|voters| voters.contains(&id))
     }
 
-    /// Whether node `id` cannot rejoin under this id after a loss of data. With more than three voters, a candidate
-    /// that no leader knows of may have the vote that the node has forgotten (decision 0011). A node that was never
-    /// added cannot join either.
+    /// Returns true if node `id` cannot rejoin under the same id after a loss of data. With more than three voters, the
+    /// node's lost vote may have gone to a candidate that is unknown to the leader (decision 0011). A node that was
+    /// never added cannot join either.
     pub(crate) fn forbids_rejoin(&self, id: u64) -> bool {
         !self.nodes.contains_key(&id)
             || self.voters.iter().any(|voters| voters.len() > 3 && voters.contains(&id))
     }
 
-    /// Whether the voters are being changed.
+    /// Returns true if the voters are being changed, so that there are two sets of them.
     pub(crate) fn is_joint(&self) -> bool {
         self.voters.len() > 1
     }
@@ -72,16 +73,16 @@ impl Members {
 }
 
 impl Inner {
-    /// The newest membership in this node's log, committed or not.
+    /// Returns the newest membership in this node's log, whether or not it is committed.
     pub(crate) fn members(&self) -> Members {
-        self.logged().unwrap_or_else(|| Members::all(&self.settings.members))
+        self.members_in_log().unwrap_or_else(|| Members::all_voters(&self.settings.members))
     }
 
-    /// The nodes that this one asks for their status. Without a log it has only its settings, which may lack nodes that
-    /// were added later, even the leader. So it also asks the members that other nodes report.
+    /// Returns the nodes that this node polls for their status. Without a log, it has only its settings, which may lack
+    /// nodes that were added later, including the leader. So it then also polls the members that other nodes report.
     pub(crate) fn status_targets(&self) -> Members {
-        self.logged().unwrap_or_else(|| {
-            let mut members = Members::all(&self.settings.members);
+        self.members_in_log().unwrap_or_else(|| {
+            let mut members = Members::all_voters(&self.settings.members);
             let is_member = |status: &Status| status.join.state == JoinState::Member;
             for status in self.peers.reachable().into_values().filter(is_member) {
                 for (id, node) in status.members {
@@ -108,8 +109,8 @@ impl Inner {
         }
     }
 
-    /// The position of the newest membership in the log.
-    pub(crate) fn membership(&self) -> api::Membership {
+    /// Returns the log position of the newest membership, and whether it is committed.
+    pub(crate) fn membership_position(&self) -> api::Membership {
         let server = self.raft.server_metrics();
         let server = server.borrow_watched();
         let newest = server.membership_config.log_id();
@@ -118,10 +119,10 @@ impl Inner {
         api::Membership { term, index, committed }
     }
 
-    fn logged(&self) -> Option<Members> {
+    fn members_in_log(&self) -> Option<Members> {
         let server = self.raft.server_metrics();
         let membership = server.borrow_watched().membership_config.clone();
-        Members::of(&membership)
+        Members::from_stored(&membership)
     }
 }
 
@@ -134,7 +135,7 @@ mod tests {
         let nodes = (1..=5).map(|id| (id, NodeAddress::default())).collect();
         let with = |voters: &[&[u64]]| Members {
             voters: voters.iter().map(|set| set.iter().copied().collect()).collect(),
-            ..Members::all(&nodes)
+            ..Members::all_voters(&nodes)
         };
         let three = with(&[&[1, 2, 3]]);
         assert!(three.has_quorum(|id| id <= 2));

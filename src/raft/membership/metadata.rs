@@ -1,8 +1,8 @@
-//! The metadata of a data folder: which node of which cluster it belongs to, and how far that node has joined.
+//! The metadata of a data directory: which node of which cluster it belongs to, and that node's join state.
 //!
-//! It is stored in the log, beside the votes and entries. So it is lost or replaced together with them, and a node
-//! without its log cannot believe that it still remembers its votes. The state and the snapshots have the folder's id
-//! too, so that a mix of two folders is detected.
+//! The metadata is stored in the log, with the votes and entries. So it is lost or replaced together with them, and a
+//! node without its log cannot assume that it still has its votes. The state and the snapshots also store the
+//! directory's id, so that a mix of two directories is detected.
 
 use std::io;
 
@@ -11,32 +11,32 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::corruption::Corruption;
 use tallykeep_storage::{LogStorage, Meta, REBUILD, Snapshots, StateStorage};
 
-use super::join::{Founders, JoinState, Record};
+use super::join::{Founders, JoinRecord, JoinState};
 use crate::Stores;
 use crate::consensus::log::put_synced;
 use crate::records::METADATA;
 
-/// Which node of which cluster a data folder belongs to, and how far that node has joined.
+/// Identifies the cluster and node that a data directory belongs to, and stores the node's join state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Metadata {
     cluster: String,
     node: u64,
-    /// How far the node has joined. The state has its folder id too.
-    pub join: Record,
+    /// The node's join state. Its directory id is also stored in the state.
+    pub join: JoinRecord,
 }
 
 impl Metadata {
-    /// The metadata of a new node of `cluster`.
+    /// Creates the metadata of a new node of `cluster`.
     pub(crate) fn new(cluster: &str, node: u64) -> Self {
-        let join = Record { folder: rand::random(), ..Record::default() };
+        let join = JoinRecord { folder: rand::random(), ..JoinRecord::default() };
         Self { cluster: cluster.to_owned(), node, join }
     }
 
-    /// Reads the metadata of a data folder. Checks that the folder is complete and belongs to node `node` of `cluster`.
-    /// Initializes an empty folder.
+    /// Reads the metadata of a data directory, and checks that the directory is complete and belongs to node `node` of
+    /// `cluster`. Initializes an empty directory.
     ///
     /// # Errors
-    /// `InvalidData`, with what to do, if a part is missing or comes from another folder.
+    /// `InvalidData`, with advice for the operator, if a part is missing or comes from another directory.
     pub(crate) async fn open(
         cluster: &str,
         node: u64,
@@ -46,11 +46,13 @@ impl Metadata {
     ) -> io::Result<Self> {
         let metadata = match read(log)? {
             Some(known) => known,
-            None if state.folder_id()?.is_some() => return Err(missing("log/ is")),
-            None if snapshots.were_used()? => return Err(missing("log/ and state/ are")),
-            None if is_used(log)? || state.marks().index.is_some() => {
-                return Err(refused(format!(
-                    "log/ does not say which node it belongs to: {REBUILD}"
+            None if state.data_dir_id()?.is_some() => return Err(missing_store_error("log/ is")),
+            None if snapshots.is_initialized()? => {
+                return Err(missing_store_error("log/ and state/ are"));
+            }
+            None if is_used(log)? || state.position().index.is_some() => {
+                return Err(invalid_data(format!(
+                    "log/ does not record which node it belongs to: {REBUILD}"
                 )));
             }
             None => {
@@ -60,40 +62,43 @@ impl Metadata {
             }
         };
         if (metadata.cluster.as_str(), metadata.node) != (cluster, node) {
-            return Err(refused(format!(
+            return Err(invalid_data(format!(
                 "it belongs to node {} of cluster {:?}, and this is node {node} of cluster {cluster:?}: \
                  correct `data`, `id` or `cluster` in the configuration, or the volume that is mounted",
                 metadata.node, metadata.cluster
             )));
         }
-        metadata.check_parts(log, state, snapshots)?;
+        metadata.check_stores(log, state, snapshots)?;
         Ok(metadata)
     }
 
-    /// Checks that the log, the state and the snapshots belong to this folder, and that no entry is missing between them.
+    /// Checks that the log, the state and the snapshots belong to this data directory, and that no entry is missing
+    /// between them.
     ///
     /// # Errors
     /// As [`Self::open`].
-    pub(crate) fn check_parts(
+    pub(crate) fn check_stores(
         &self,
         log: &dyn LogStorage,
         state: &dyn StateStorage,
         snapshots: &Snapshots,
     ) -> io::Result<()> {
-        let applied = state.marks().index;
-        match state.folder_id()? {
+        let applied = state.position().index;
+        match state.data_dir_id()? {
             Some(folder) if folder == self.join.folder => {}
             Some(_) => {
-                return Err(refused(format!(
-                    "log/ and state/ come from two data folders: put back the one that is missing, or, {REBUILD}"
+                return Err(invalid_data(format!(
+                    "log/ and state/ come from two data directories: put back the one that is missing, or, {REBUILD}"
                 )));
             }
             // Both are new: the log is marked first.
-            None if !is_used(log)? && applied.is_none() => state.set_folder_id(self.join.folder)?,
+            None if !is_used(log)? && applied.is_none() => {
+                state.set_data_dir_id(self.join.folder)?
+            }
             None if applied.is_some() => {
                 return Err(Corruption::error("state/FOLDER_ID is missing"));
             }
-            None => return Err(missing("state/ is")),
+            None => return Err(missing_store_error("state/ is")),
         }
         if log.purged_to() > applied {
             return Err(Corruption::error(
@@ -103,10 +108,11 @@ impl Metadata {
         snapshots.remove_foreign(self.join.folder)
     }
 
-    /// Marks these stores as the data folder of node `node` of `cluster`, restored from the backup with this id.
+    /// Marks the stores as the data directory of node `node` of `cluster`, restored from the backup with the id
+    /// `backup`.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// If the stores cannot be written.
     pub(crate) async fn write_restored(
         cluster: &str,
         node: u64,
@@ -116,7 +122,7 @@ impl Metadata {
         let mut new = Self::new(cluster, node);
         new.join.restored = Some(backup);
         snapshots.remove_foreign(new.join.folder)?;
-        state.set_folder_id(new.join.folder)?;
+        state.set_data_dir_id(new.join.folder)?;
         new.write(log).await
     }
 
@@ -129,44 +135,44 @@ impl Metadata {
     }
 }
 
-/// Makes empty stores those of node `node`, which is the only founder of the new cluster `cluster`.
+/// Initializes empty stores for node `node`, as the only founder of the new cluster `cluster`.
 ///
 /// # Errors
-/// If they belong to another node, or cannot be written.
+/// If the stores belong to another node, or cannot be written.
 pub async fn initialize_founder(stores: &Stores, cluster: &str, node: u64) -> io::Result<()> {
     let (log, state, snapshots) = stores;
     let mut metadata = Metadata::open(cluster, node, log, state, snapshots).await?;
     if metadata.join.state == JoinState::New {
-        metadata.join.begin(Founders::from([(node, metadata.join.folder)]));
+        metadata.join.set_founders(Founders::from([(node, metadata.join.folder)]));
     }
     metadata.write(log).await
 }
 
-/// Reads the metadata in a log, if it has any.
+/// Reads the node's metadata from `log`. Returns `None` if there is none.
 ///
 /// # Errors
-/// If it cannot be read.
+/// If the metadata cannot be read.
 pub(crate) fn read(log: &dyn LogStorage) -> io::Result<Option<Metadata>> {
     let Some(bytes) = log.get_meta(Meta::Node)? else { return Ok(None) };
     METADATA.decode(&bytes).map(Some).map_err(|error| {
-        refused(format!(
+        invalid_data(format!(
             "it was written by another build in an unsupported format ({error}): start the node \
              with that build"
         ))
     })
 }
 
-/// Whether a log has had an entry or a vote.
+/// Returns true if `log` has ever contained an entry or a vote.
 fn is_used(log: &dyn LogStorage) -> io::Result<bool> {
     Ok(log.last()?.is_some() || log.purged_to().is_some() || log.get_meta(Meta::Vote)?.is_some())
 }
 
-fn refused(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.into())
+fn invalid_data(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
-fn missing(parts_are: &str) -> io::Error {
-    refused(format!(
+fn missing_store_error(parts_are: &str) -> io::Error {
+    invalid_data(format!(
         "{parts_are} missing or empty, and the rest of the data is there: if it is on a volume of its own, \
          mount that; if it is lost, {REBUILD}"
     ))
@@ -200,7 +206,7 @@ pub(crate) mod tests {
         Metadata::open(cluster, node, &log, &state, &snapshots).await
     }
 
-    /// A folder in which a node has voted and applied an entry.
+    /// Creates a data directory in which a node has voted and applied an entry.
     async fn used(node: u64) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         metadata(dir.path(), "c", node).await.unwrap();
@@ -214,7 +220,7 @@ pub(crate) mod tests {
         dir
     }
 
-    async fn refused(dir: &Path, why: &str) {
+    async fn assert_rejected(dir: &Path, why: &str) {
         let error = metadata(dir, "c", 1).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert!(error.to_string().contains(why), "{error}");
@@ -235,8 +241,8 @@ pub(crate) mod tests {
             ("log", None, "log/ is missing"),
             ("state", None, "state/ is missing"),
             ("log", Some(3), "it belongs to node 3"),
-            ("state", Some(3), "come from two data folders"),
-            ("log", Some(1), "come from two data folders"),
+            ("state", Some(3), "come from two data directories"),
+            ("log", Some(1), "come from two data directories"),
         ] {
             let dir = used(1).await;
             let path = dir.path().join(part);
@@ -244,9 +250,9 @@ pub(crate) mod tests {
             if let Some(other) = other {
                 fs::rename(used(other).await.path().join(part), &path).unwrap();
             }
-            refused(dir.path(), why).await;
+            assert_rejected(dir.path(), why).await;
             // The next start is refused too.
-            refused(dir.path(), why).await;
+            assert_rejected(dir.path(), why).await;
         }
     }
 
@@ -257,8 +263,8 @@ pub(crate) mod tests {
         for part in ["log", "state"] {
             fs::remove_dir_all(dir.path().join(part)).unwrap();
         }
-        refused(dir.path(), "log/ and state/ are missing").await;
-        refused(dir.path(), "log/ and state/ are missing").await;
+        assert_rejected(dir.path(), "log/ and state/ are missing").await;
+        assert_rejected(dir.path(), "log/ and state/ are missing").await;
     }
 
     #[tokio::test]
@@ -275,16 +281,16 @@ pub(crate) mod tests {
         metadata(dir.path(), "c", 1).await.unwrap();
         fs::remove_dir_all(&state).unwrap();
         fs::rename(&old, &state).unwrap();
-        refused(dir.path(), "state/ is older than the first log entry").await;
+        assert_rejected(dir.path(), "state/ is older than the first log entry").await;
     }
 
     #[tokio::test]
-    async fn data_of_another_builds_formats_is_refused_with_what_to_do() {
+    async fn an_unsupported_format_is_rejected_with_advice() {
         let dir = used(1).await;
         let (log, state, snapshots) = open(dir.path());
         log.put_meta(Meta::Node, &[u8::MAX, 1]).unwrap();
         drop((log, state, snapshots));
-        refused(dir.path(), "another build").await;
+        assert_rejected(dir.path(), "another build").await;
     }
 
     #[tokio::test]
@@ -293,6 +299,6 @@ pub(crate) mod tests {
         let (log, _, _) = open(dir.path());
         log.put_meta(Meta::Vote, b"1").unwrap();
         drop(log);
-        refused(dir.path(), "does not say which node").await;
+        assert_rejected(dir.path(), "does not record which node").await;
     }
 }

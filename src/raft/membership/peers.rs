@@ -1,7 +1,7 @@
-//! The status of each peer, asked for twice a second.
+//! Tracks the status of each peer by polling it twice a second.
 //!
-//! A peer is lost when it has not answered for [`LOST_AFTER`], however often it was asked meanwhile. Reports for
-//! operators ([`Peers::statuses`]) ask the peers too, and have no effect on what this node does.
+//! A peer is lost when it has not replied for [`LOST_AFTER`], regardless of the number of requests. Reports for
+//! operators ([`Peers::statuses`]) also query the peers, but do not affect this node's behavior.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,73 +18,73 @@ use tallykeep_api_types::{Disk, Role};
 use tallykeep_peer::{Addresses, Dial, Identity, Link};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_runtime::clock::Clock;
-use tallykeep_runtime::essential::Essential;
+use tallykeep_runtime::essential::TaskMonitor;
 
 use super::addresses::AddressBook;
-use super::join::{DurableWatermark, Grant, Memory, PeerWatermarks, Report};
+use super::join::{DurableWatermark, Grant, JoinReport, PeerRecord, PeerWatermarks};
 use super::members::Members;
 use crate::calls::{REJOIN, STATUS};
 use crate::clock::{PeerClock, SteadyTime};
 use crate::recovery::history::History;
 use crate::types::NodeAddress;
 
-/// How often peers are asked for their status.
+/// Interval between status requests to each peer.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a peer may take to answer.
+/// Timeout for a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same for a node that this one has not called before: its name is looked up, and a connection is made.
+/// Timeout for the first status request to a node, which includes the DNS lookup and connection setup.
 const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer is lost when a request fails this long after the first failure. This is less than [`STATUS_INTERVAL`], so
 /// that the second failure decides.
 const LOST_AFTER: Duration = Duration::from_millis(400);
-/// How much the estimate of a round trip may rise with each status, at least.
+/// Lower bound of the step by which the round-trip estimate may rise with each status.
 const ROUND_TRIP_STEP_MIN: Duration = Duration::from_micros(50);
 /// The maximum age of a status whose clocks are used.
 const CLOCKS_AGE_MAX: Duration = Duration::from_secs(2);
 /// The maximum age of the statuses in `/admin/cluster`.
 const STATUSES_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// A node's status, as the node reports it. A new field needs a default, for the status of an earlier build.
+/// A node's status, as reported by that node. A new field needs a default, for compatibility with earlier builds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Its id.
+    /// The node's id.
     pub id: u64,
-    /// Its role.
+    /// The node's Raft role.
     pub role: Role,
-    /// The leader that it follows.
+    /// The leader that the node follows.
     pub leader: Option<u64>,
-    /// Its term.
+    /// The node's current term.
     pub term: u64,
-    /// Index of the last entry in its log.
+    /// Index of the last entry in the node's log.
     pub last_log: Option<u64>,
-    /// Index of the last entry that it has applied.
+    /// Index of the last entry that the node has applied.
     pub applied: Option<u64>,
-    /// Whether it can serve clients.
+    /// Whether the node can serve clients.
     pub ready: bool,
-    /// Its wall clock, in ms since the Unix epoch.
+    /// The node's wall clock, in ms since the Unix epoch.
     pub wall_ms: u64,
-    /// Its steady time.
+    /// The node's steady time.
     pub steady: SteadyTime,
-    /// How much space its disk has left.
+    /// The free space level of the node's disk.
     pub disk: Disk,
-    /// Whether its log has been waiting for an fsync for seconds.
+    /// Whether the node's log has been waiting for an fsync for seconds.
     pub disk_hangs: bool,
-    /// Whether it leads, and its log has stood still for some time.
+    /// Whether the node is the leader, and its log has made no progress for some time.
     pub is_stalled: bool,
-    /// The peers that answer it, and that could vote for it and store its entries.
+    /// The peers that reply to the node, and that could vote for it and store its entries.
     pub reaches: BTreeSet<u64>,
-    /// The members of the cluster, according to its log.
+    /// The members of the cluster, according to the node's log.
     pub members: BTreeMap<u64, NodeAddress>,
-    /// The addresses that nodes have reported to it.
+    /// The addresses that other nodes have reported to the node.
     pub reported_addresses: BTreeMap<u64, NodeAddress>,
-    /// The newest command version that it supports.
+    /// The newest command version that the node supports.
     pub version_max: u8,
-    /// How far it has joined.
-    pub join: Report,
-    /// What is durable on its disk.
+    /// The node's join state.
+    pub join: JoinReport,
+    /// The start number, term and commit index that are durable on the node's disk.
     pub watermark: DurableWatermark,
-    /// What it knows of the requesting node.
-    pub memory: Memory,
+    /// The node's record of the peer that requested this status.
+    pub memory: PeerRecord,
 }
 
 impl Status {
@@ -93,8 +93,8 @@ impl Status {
         self.disk.has_reserve()
     }
 
-    /// Whether this node votes, if it is a voter, and stores entries.
-    pub(crate) fn takes_part(&self) -> bool {
+    /// Returns true if the node can store entries and, if it is a voter, vote.
+    pub(crate) fn is_participating(&self) -> bool {
         self.role != Role::Joining && self.disk != Disk::Full
     }
 }
@@ -106,31 +106,32 @@ struct Peer {
     status: Option<Status>,
     /// When the peer reported `status`, by this node's monotonic clock.
     at: Duration,
-    /// Since when all status requests have failed, by the same clock.
+    /// The monotonic time since which all status requests have failed.
     failing_since: Option<Duration>,
-    /// Whether they have failed for [`LOST_AFTER`].
+    /// Whether status requests have been failing for [`LOST_AFTER`].
     is_lost: bool,
-    /// The least time that recent status requests have taken. It falls at once and rises slowly, so load hardly moves it.
+    /// The minimum duration of recent status requests. It falls immediately and rises slowly, so load barely affects
+    /// it.
     round_trip: Option<Duration>,
 }
 
-/// The other nodes, with a link to each for everything but entries and snapshots. The requests for their statuses keep
-/// these links connected.
+/// The other nodes, with one link to each for all requests except entries and snapshots. Status polling keeps these
+/// links connected.
 pub(crate) struct Peers {
     identity: Identity,
-    /// Where this node listens. Sent with each request for a status.
+    /// This node's addresses, which are sent with each status request.
     own: NodeAddress,
     addresses: AddressBook,
-    /// What this node remembers of each peer's disk.
+    /// The last known watermark of each peer.
     remembered: PeerWatermarks,
     pub(crate) history: Arc<History>,
     peers: Mutex<BTreeMap<u64, Peer>>,
     members: Mutex<Members>,
-    /// Read by every request.
+    /// Whether a majority is unreachable. Atomic, because every client request reads it.
     quorum_lost: AtomicBool,
     clock: Arc<dyn Clock>,
     dial: Arc<dyn Dial>,
-    essential: Essential,
+    essential: TaskMonitor,
     /// The latest statuses for operators' reports, and when they arrived.
     latest: tokio::sync::Mutex<Option<(Instant, Arc<[Status]>)>>,
 }
@@ -145,7 +146,7 @@ impl Peers {
         history: Arc<History>,
         clock: Arc<dyn Clock>,
         dial: Arc<dyn Dial>,
-        essential: Essential,
+        essential: TaskMonitor,
     ) -> Self {
         let peers = Self {
             own: members.nodes.get(&identity.id()).cloned().unwrap_or_default(),
@@ -165,25 +166,32 @@ impl Peers {
         peers
     }
 
-    /// Asks the node at the address `node`, which should have the id `id`, for its status.
+    /// Requests the status of node `id` at the address `node`.
     ///
     /// # Errors
-    /// If it does not answer in time, or in an unknown format.
-    pub(crate) async fn status_at(&self, id: u64, node: &NodeAddress) -> io::Result<Status> {
+    /// If the node does not reply in time, or replies in an unknown format.
+    pub(crate) async fn fetch_status_at(&self, id: u64, node: &NodeAddress) -> io::Result<Status> {
         let address = node.peer.clone();
         let there: Addresses = Arc::new(move || vec![address.clone()]);
-        self.status_within(FIRST_STATUS_TIMEOUT, &self.link_to(id, there)).await
+        self.status_with_timeout(FIRST_STATUS_TIMEOUT, &self.link_to(id, there)).await
     }
 
-    /// Asks a peer for its current status; `None` if the peer does not answer.
-    pub(crate) async fn ask_status(&self, peer: u64) -> Option<Status> {
-        self.status_of(&self.link(peer)?).await.ok()
+    /// Requests a peer's current status. Returns `None` if the peer does not reply.
+    pub(crate) async fn fetch_status(&self, peer: u64) -> Option<Status> {
+        self.request_status(&self.link(peer)?).await.ok()
     }
 
-    /// Another link to member `id`, for what must not delay other requests.
+    /// Creates a dedicated link to member `id`, for traffic that must not delay other requests.
     pub(crate) fn new_link(&self, id: u64, node: &NodeAddress, reply_timeout: Duration) -> Link {
         let (dial, identity) = (self.dial.clone(), self.identity.clone());
-        Link::new(dial, identity, id, self.addresses.of(id, node), reply_timeout, &self.essential)
+        Link::new(
+            dial,
+            identity,
+            id,
+            self.addresses.candidates(id, node),
+            reply_timeout,
+            &self.essential,
+        )
     }
 
     fn link_to(&self, id: u64, addresses: Addresses) -> Link {
@@ -198,7 +206,7 @@ impl Peers {
         peers.retain(|id, _| members.nodes.contains_key(id));
         for (id, node) in members.nodes.iter().filter(|(id, _)| **id != self.identity.id()) {
             peers.entry(*id).or_insert_with(|| Peer {
-                link: self.link_to(*id, self.addresses.of(*id, node)),
+                link: self.link_to(*id, self.addresses.candidates(*id, node)),
                 status: None,
                 at: Duration::ZERO,
                 failing_since: None,
@@ -209,9 +217,10 @@ impl Peers {
         *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members.clone();
     }
 
-    /// Asks all peers for their status every [`STATUS_INTERVAL`], for ever. `members` returns the current members.
-    pub(crate) async fn watch(&self, members: impl Fn() -> Members) {
-        tokio::join!(self.poll(members), self.remembered.keep());
+    /// Polls all peers for their status every [`STATUS_INTERVAL`], until dropped. `members` returns the current
+    /// members.
+    pub(crate) async fn monitor(&self, members: impl Fn() -> Members) {
+        tokio::join!(self.poll(members), self.remembered.persist_changes());
     }
 
     async fn poll(&self, members: impl Fn() -> Members) {
@@ -220,30 +229,30 @@ impl Peers {
         loop {
             ticks.tick().await;
             self.set_members(&members());
-            self.ask_all().await;
+            self.refresh_all().await;
         }
     }
 
-    /// Asks every peer for its status, now, compares their histories, and records the answers.
-    pub(crate) async fn ask_all(&self) -> Vec<Option<Status>> {
+    /// Requests the status of every peer, compares its history with this node's, and records the results.
+    pub(crate) async fn refresh_all(&self) -> Vec<Option<Status>> {
         let answers = join_all(self.links().into_keys().map(|peer| self.refresh(peer))).await;
         let said = answers.iter().flatten().map(|status| (status.id, status.watermark)).collect();
-        self.remembered.add(&said);
+        self.remembered.merge(&said);
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let lost = !members.has_quorum(|id| !self.is_lost(id));
         self.quorum_lost.store(lost, Ordering::Relaxed);
         answers
     }
 
-    /// Asks `peer` for its status, compares their histories, and records the answer.
+    /// Requests the status of `peer`, compares its history with this node's, and records the result.
     pub(crate) async fn refresh(&self, peer: u64) -> Option<Status> {
         let (link, sent) = (self.link(peer)?, self.clock.monotonic());
         let compared = timeout(STATUS_TIMEOUT, self.history.compare(peer, &link));
-        let status = self.status_of(&link).inspect_ok(|_| self.record_round_trip(peer, sent));
+        let status = self.request_status(&link).inspect_ok(|_| self.record_round_trip(peer, sent));
         let (answer, compared) = tokio::join!(status, compared);
         let compared = compared.map_err(io::Error::from).flatten();
         let answer = answer.and_then(|status| compared.map(|()| status));
-        self.record(peer, &answer, sent);
+        self.record_status(peer, &answer, sent);
         answer.ok()
     }
 
@@ -262,16 +271,16 @@ impl Peers {
         answering.filter_map(|peer| peer.round_trip).max().unwrap_or_default()
     }
 
-    /// Records the answer, or failure, of a peer that was asked at `sent`, by this node's monotonic clock.
-    fn record(&self, peer: u64, answer: &io::Result<Status>, sent: Duration) {
+    /// Records the result of a status request that was sent at the monotonic time `sent`.
+    fn record_status(&self, peer: u64, result: &io::Result<Status>, sent: Duration) {
         let now = self.clock.monotonic();
         let mut peers = self.peers();
         // The peer may have been removed meanwhile.
         let Some(known) = peers.get_mut(&peer) else { return };
-        match answer {
+        match result {
             Ok(status) => {
                 if known.is_lost {
-                    tracing::info!(peer, "a peer answers again");
+                    tracing::info!(peer, "a peer responds again");
                 }
                 self.addresses.add_forwarded(&status.reported_addresses);
                 (known.status, known.at) = (Some(status.clone()), (sent + now) / 2);
@@ -280,15 +289,15 @@ impl Peers {
             Err(error) => {
                 let since = *known.failing_since.get_or_insert(now);
                 if !known.is_lost && now.saturating_sub(since) >= LOST_AFTER {
-                    tracing::warn!(peer, %error, "a peer does not answer");
+                    tracing::warn!(peer, %error, "a peer does not respond");
                     known.is_lost = true;
                 }
             }
         }
     }
 
-    /// The statuses of all peers that answer, for reports to operators. Concurrent callers share the answers, and
-    /// nothing that this node does depends on them.
+    /// Returns the statuses of all reachable peers, for operator reports. Concurrent callers share one round of
+    /// requests, and the results do not affect this node's behavior.
     pub(crate) async fn statuses(&self) -> Arc<[Status]> {
         let mut latest = self.latest.lock().await;
         if let Some((at, statuses)) = &*latest
@@ -296,25 +305,25 @@ impl Peers {
         {
             return statuses.clone();
         }
-        let statuses: Arc<[Status]> = self.ask_statuses().await.into();
+        let statuses: Arc<[Status]> = self.fetch_statuses().await.into();
         *latest = Some((Instant::now(), statuses.clone()));
         statuses
     }
 
-    /// The statuses of all peers that answer, as they are now.
-    pub(crate) async fn ask_statuses(&self) -> Vec<Status> {
+    /// Requests the current status of all peers, and returns the statuses of those that reply.
+    pub(crate) async fn fetch_statuses(&self) -> Vec<Status> {
         let links = self.links();
-        let answers = join_all(links.values().map(|link| self.status_of(link))).await;
+        let answers = join_all(links.values().map(|link| self.request_status(link))).await;
         answers.into_iter().flatten().collect()
     }
 
-    /// What this node remembers of `peer`.
-    pub(crate) fn remembered(&self, peer: u64) -> Option<DurableWatermark> {
-        self.remembered.of(peer)
+    /// Returns the last known watermark of `peer`.
+    pub(crate) fn watermark_of(&self, peer: u64) -> Option<DurableWatermark> {
+        self.remembered.get(peer)
     }
 
-    /// Asks every peer for permission to rejoin, and returns the grant of the latest term.
-    pub(crate) async fn ask_to_rejoin(&self, version_max: u8) -> Option<Grant> {
+    /// Requests permission to rejoin from every peer, and returns the grant with the latest term.
+    pub(crate) async fn request_rejoin(&self, version_max: u8) -> Option<Grant> {
         let links = self.links();
         let calls =
             links.values().map(|link| timeout(REQUEST_TIMEOUT, link.call(REJOIN, &version_max)));
@@ -322,16 +331,16 @@ impl Peers {
         grants.max_by_key(|grant| grant.term)
     }
 
-    /// The term in the last status of `peer`, however old.
+    /// Returns the term in the last status of `peer`, regardless of its age.
     pub(crate) fn last_term_of(&self, peer: u64) -> Option<u64> {
         Some(self.peers().get(&peer)?.status.as_ref()?.term)
     }
 
     /// Whether the peer's machine refuses connections at all of the peer's addresses, because no process listens there.
-    pub(crate) async fn refuses(&self, peer: u64) -> bool {
+    pub(crate) async fn refuses_connections(&self, peer: u64) -> bool {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let node = members.nodes.get(&peer).cloned().unwrap_or_default();
-        for address in (self.addresses.of(peer, &node))() {
+        for address in (self.addresses.candidates(peer, &node))() {
             let dialled = timeout(STATUS_TIMEOUT, self.dial.dial(peer, &address)).await;
             let refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
             if !dialled.is_ok_and(|dialled| dialled.err().is_some_and(refused)) {
@@ -349,7 +358,7 @@ impl Peers {
         self.peers().iter().map(|(id, peer)| (*id, peer.link.clone())).collect()
     }
 
-    /// The last status of each peer that still answers.
+    /// Returns the last status of each peer whose latest status request succeeded.
     pub(crate) fn reachable(&self) -> BTreeMap<u64, Status> {
         self.peers()
             .iter()
@@ -358,16 +367,16 @@ impl Peers {
             .collect()
     }
 
-    /// See [`Status::reaches`]. A single request that fails does not count.
-    pub(crate) fn reached(&self) -> BTreeSet<u64> {
-        let takes_part = |peer: &Peer| peer.status.as_ref().is_some_and(Status::takes_part);
+    /// Returns the peers for [`Status::reaches`]. A single failed request does not exclude a peer.
+    pub(crate) fn participating(&self) -> BTreeSet<u64> {
+        let takes_part = |peer: &Peer| peer.status.as_ref().is_some_and(Status::is_participating);
         let peers = self.peers();
         let reached = peers.iter().filter(|(_, peer)| !peer.is_lost && takes_part(peer));
         reached.map(|(id, _)| *id).collect()
     }
 
-    /// The peers that answer, and report that `node` answers them.
-    pub(crate) fn reaching(&self, node: u64) -> BTreeSet<u64> {
+    /// Returns the reachable peers that report that they can reach `node`.
+    pub(crate) fn connected_to(&self, node: u64) -> BTreeSet<u64> {
         let reaches =
             |peer: &Peer| peer.status.as_ref().is_some_and(|it| it.reaches.contains(&node));
         let peers = self.peers();
@@ -375,18 +384,18 @@ impl Peers {
         reaching.map(|(id, _)| *id).collect()
     }
 
-    /// Whether the last status of `peer` says that it is stalled.
+    /// Returns true if the last status of `peer` reports that it is stalled.
     pub(crate) fn is_stalled(&self, peer: u64) -> bool {
         let peers = self.peers();
         peers.get(&peer).and_then(|peer| peer.status.as_ref()).is_some_and(|it| it.is_stalled)
     }
 
-    /// Whether this node knows that it cannot reach a majority.
+    /// Returns true if a majority is known to be unreachable.
     pub(crate) fn quorum_is_lost(&self) -> bool {
         self.quorum_lost.load(Ordering::Relaxed)
     }
 
-    /// Whether a node does not answer any more.
+    /// Returns true if node `id` has stopped replying to status requests.
     pub(crate) fn is_lost(&self, id: u64) -> bool {
         self.peers().get(&id).is_some_and(|peer| peer.is_lost)
     }
@@ -401,8 +410,8 @@ impl Peers {
         })
     }
 
-    /// The clocks of the peers that have answered lately. Adds the monotonic time since, so that a jump of this node's
-    /// wall clock has no effect on them.
+    /// Returns the clocks of the peers that have replied recently. The readings are advanced by the monotonic time
+    /// since the reply, so that a jump of this node's wall clock does not affect them.
     pub(crate) fn clocks(&self) -> Vec<PeerClock> {
         let now = self.clock.monotonic();
         let of = |(id, peer): (&u64, &Peer)| {
@@ -415,11 +424,11 @@ impl Peers {
         self.peers().iter().filter_map(of).collect()
     }
 
-    async fn status_of(&self, link: &Link) -> io::Result<Status> {
-        self.status_within(STATUS_TIMEOUT, link).await
+    async fn request_status(&self, link: &Link) -> io::Result<Status> {
+        self.status_with_timeout(STATUS_TIMEOUT, link).await
     }
 
-    async fn status_within(&self, limit: Duration, link: &Link) -> io::Result<Status> {
+    async fn status_with_timeout(&self, limit: Duration, link: &Link) -> io::Result<Status> {
         Ok(timeout(limit, link.call(STATUS, &self.own)).await??.0)
     }
 
@@ -440,14 +449,14 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Both clocks, in ms.
+    /// A manually advanced wall clock and monotonic clock, in ms.
     #[derive(Default)]
-    struct Hands {
+    struct ManualClock {
         wall_ms: AtomicU64,
         monotonic_ms: AtomicU64,
     }
 
-    impl Clock for Hands {
+    impl Clock for ManualClock {
         fn wall_ms(&self) -> u64 {
             self.wall_ms.load(Ordering::Relaxed)
         }
@@ -475,35 +484,35 @@ pub(crate) mod tests {
             members: BTreeMap::new(),
             reported_addresses: BTreeMap::new(),
             version_max: tallykeep_machine::VERSION_MIN,
-            join: Report::default(),
+            join: JoinReport::default(),
             watermark: DurableWatermark::default(),
-            memory: Memory::default(),
+            memory: PeerRecord::default(),
         }
     }
 
     /// The peers of node 1 in a cluster of three. Its log is in `dir`.
-    fn peers(dir: &Path, clock: Arc<Hands>, dial: Arc<dyn Dial>) -> Peers {
+    fn peers(dir: &Path, clock: Arc<ManualClock>, dial: Arc<dyn Dial>) -> Peers {
         let nodes = (1..=3).map(|id| (id, NodeAddress::default())).collect();
         let log = LogStore::open(dir, Flushed::default(), 1 << 20).unwrap();
         let identity = Identity::new("test", 1, None);
         let remembered = PeerWatermarks::open(Arc::new(log), &identity).unwrap();
         Peers::new(
             identity,
-            &Members::all(&nodes),
+            &Members::all_voters(&nodes),
             AddressBook::default(),
             remembered,
             Arc::default(),
             clock,
             dial,
-            Essential::default(),
+            TaskMonitor::default(),
         )
     }
 
     /// A network in which no node can be reached. Counts the attempts.
     #[derive(Default)]
-    struct Nobody(AtomicU64);
+    struct UnreachableNetwork(AtomicU64);
 
-    impl Dial for Nobody {
+    impl Dial for UnreachableNetwork {
         fn dial(&self, _: u64, _: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
             self.0.fetch_add(1, Ordering::Relaxed);
             Box::pin(std::future::ready(Err(io::ErrorKind::ConnectionRefused.into())))
@@ -511,8 +520,9 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reports_share_the_answers_and_have_no_effect() {
-        let (hands, nobody) = (Arc::new(Hands::default()), Arc::new(Nobody::default()));
+    async fn reports_share_the_replies_and_have_no_effect() {
+        let (hands, nobody) =
+            (Arc::new(ManualClock::default()), Arc::new(UnreachableNetwork::default()));
         let dir = tempfile::tempdir().unwrap();
         let peers = peers(dir.path(), hands.clone(), nobody.clone());
         for round in 1..=3 {
@@ -527,24 +537,24 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn a_peer_is_lost_after_a_time_however_often_it_is_asked() {
-        let hands = Arc::new(Hands::default());
+        let hands = Arc::new(ManualClock::default());
         let dir = tempfile::tempdir().unwrap();
-        let peers = peers(dir.path(), hands.clone(), Arc::new(Nobody::default()));
+        let peers = peers(dir.path(), hands.clone(), Arc::new(UnreachableNetwork::default()));
         for _ in 0..100 {
-            peers.ask_all().await;
+            peers.refresh_all().await;
         }
         assert!(!peers.quorum_is_lost() && !peers.is_lost(2));
         hands.monotonic_ms.store(LOST_AFTER.as_millis() as u64, Ordering::Relaxed);
-        peers.ask_all().await;
+        peers.refresh_all().await;
         assert!(peers.quorum_is_lost() && peers.is_lost(2));
     }
 
     #[tokio::test]
     async fn a_peers_clock_goes_on_by_the_monotonic_one_for_a_short_time() {
-        let hands = Arc::new(Hands::default());
+        let hands = Arc::new(ManualClock::default());
         let dir = tempfile::tempdir().unwrap();
         let peers = peers(dir.path(), hands.clone(), Arc::new(Tcp));
-        peers.record(2, &Ok(status(2, 10_000)), Duration::ZERO);
+        peers.record_status(2, &Ok(status(2, 10_000)), Duration::ZERO);
         hands.wall_ms.store(3_600_000, Ordering::Relaxed);
         hands.monotonic_ms.store(700, Ordering::Relaxed);
         assert_eq!(peers.clocks().iter().map(|peer| peer.wall_ms).collect::<Vec<_>>(), [10_700]);

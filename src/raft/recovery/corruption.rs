@@ -1,13 +1,13 @@
-//! What a node does once its data cannot be trusted ([`tallykeep_runtime::damage`]).
+//! How a node recovers once its data cannot be trusted ([`tallykeep_runtime::damage`]).
 //!
-//! 1. At once it answers no client, proposes nothing, and sends no snapshot.
-//! 2. The supervisor transfers its leadership, and it stops Raft ([`Node::step_down_after_damage`]).
-//! 3. It waits until a leader has confirmed a majority, which this node cannot be part of. Then it moves its data aside
-//!    ([`set_aside`]).
+//! 1. It immediately stops serving clients, proposing and sending snapshots.
+//! 2. The supervisor transfers leadership, and the node stops Raft ([`Node::wait_until_dispensable`]).
+//! 3. It waits until a leader has confirmed a majority without this node. Then it quarantines its data
+//!    ([`quarantine_when_safe`]).
 //! 4. It rejoins like a node that has lost its disk.
 //!
-//! A node in step 3 confirms no leader, and one in step 4 none before it follows a leader again. So of a majority that
-//! has stopped, no node gives up its copy.
+//! A node in step 3 confirms no leader, and a node in step 4 confirms none until it follows a leader again. So if a
+//! majority has stopped, none of its nodes gives up its copy of the data.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,10 +21,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tallykeep_peer::{Dial, Identity, Link};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_primitives::error::{Error, Result};
-use tallykeep_primitives::finding::Finding;
+use tallykeep_primitives::finding::IntegrityFault;
 use tallykeep_runtime::background::blocking;
-use tallykeep_runtime::damage::Damage;
-use tallykeep_runtime::essential::Essential;
+use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::essential::TaskMonitor;
 use tallykeep_storage::Quarantine;
 
 use crate::RaftSettings;
@@ -33,31 +33,31 @@ use crate::membership::members::last_members;
 use crate::node::{Inner, Node};
 use crate::types::NodeAddress;
 
-/// How often the other nodes are asked.
+/// Interval between status requests to the other nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a disk that could not be read is tried again.
+/// Interval between attempts to read a disk that has failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a leader waits for the supervisor to transfer its leadership.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Where to report that this node's data cannot be trusted.
-    pub fn damage(&self) -> &Damage {
+    /// Returns the handle for reporting that this node's data is corrupt or has diverged.
+    pub fn damage(&self) -> &CorruptionMonitor {
         &self.inner.damage
     }
 
-    /// After a finding: returns when this node has to stop.
+    /// Waits until this node should stop, after its data was found to be corrupt or diverged.
     ///
-    /// A damaged node goes on voting and storing entries for as long as the others are no majority without it. Damage is
-    /// often found while a snapshot is sent to a node that has no vote yet, and that node needs a leader to catch up.
-    pub async fn step_down_after_damage(&self) {
+    /// A corrupt node keeps voting and storing entries until the other nodes form a majority without it. Corruption is
+    /// often found while a snapshot is sent to a node that cannot vote yet, and that node needs a leader to catch up.
+    pub async fn wait_until_dispensable(&self) {
         let inner = &self.inner;
         let mut is_logged = false;
         while inner.members().nodes.keys().any(|id| *id != self.id()) {
             let _ = timeout(HANDOVER_TIMEOUT, inner.wait_for_step_down()).await;
-            // It follows no leader any more (`rpc.rs`).
-            let is_diverged = matches!(inner.damage.finding(), Some(Finding::Diverged(_)));
-            if is_diverged || inner.others_suffice().await {
+            // A diverged node no longer follows any leader (`consensus/follow.rs`).
+            let is_diverged = matches!(inner.damage.finding(), Some(IntegrityFault::Diverged(_)));
+            if is_diverged || inner.others_have_quorum().await {
                 return;
             }
             if !std::mem::replace(&mut is_logged, true) {
@@ -76,21 +76,22 @@ impl Inner {
         Err(Error::unavailable(format!("{}; {why}", finding.describe())))
     }
 
-    async fn others_suffice(&self) -> bool {
-        let others = self.peers.ask_statuses().await;
+    async fn others_have_quorum(&self) -> bool {
+        let others = self.peers.fetch_statuses().await;
         self.members().has_quorum(|id| others.iter().any(|other| other.id == id && other.ready))
     }
 }
 
-/// Waits until the marked data of a stopped node may be set aside, and moves it. Meanwhile `waiting` says why it waits.
-/// Returns early if an operator removes the mark, or if a disk that has failed works again. The node must not listen for peers.
-pub async fn set_aside(
+/// Waits until the untrusted data of a stopped node can safely be quarantined, and then quarantines it. Publishes the
+/// reason for waiting to `waiting`. Returns early if an operator removes the corruption marker, or if a failed disk
+/// works again. The node must not be listening for peers.
+pub async fn quarantine_when_safe(
     settings: &RaftSettings,
     dial: Arc<dyn Dial>,
     waiting: &watch::Sender<String>,
 ) {
-    let quarantine = Quarantine::of(&settings.dir);
-    let mut others = Others::new(settings, dial);
+    let quarantine = Quarantine::new(&settings.dir);
+    let mut others = PeerProbe::new(settings, dial);
     let mut retried = Instant::now();
     while let Some(finding) = quarantine.finding() {
         if retried.elapsed() >= RETRY_INTERVAL {
@@ -104,11 +105,11 @@ pub async fn set_aside(
             retried = Instant::now();
         }
         let (quarantine, reserve_bytes) = (quarantine.clone(), settings.disk_reserve_bytes);
-        let moved = match others.have_leader().await {
+        let moved = match others.has_confirmed_leader().await {
             true => {
                 blocking(move || {
-                    quarantine.check_room(reserve_bytes)?;
-                    quarantine.set_aside()
+                    quarantine.check_capacity(reserve_bytes)?;
+                    quarantine.move_data()
                 })
                 .await
             }
@@ -118,8 +119,8 @@ pub async fn set_aside(
         };
         match moved {
             Ok(copy) => {
-                let (reason, what, copy) = (finding.reason(), finding.what(), copy.display());
-                tracing::warn!(reason, what, %copy, "moved this node's data aside: it will get \
+                let (reason, what, copy) = (finding.reason(), finding.detail(), copy.display());
+                tracing::warn!(reason, what, %copy, "quarantined this node's data: it will get \
                     a new copy from the others");
                 return;
             }
@@ -136,17 +137,17 @@ pub async fn set_aside(
     }
 }
 
-/// The other nodes, for a node that cannot read its own log.
-struct Others {
+/// Queries the other nodes on behalf of a node that cannot read its own log.
+struct PeerProbe {
     identity: Identity,
     dial: Arc<dyn Dial>,
     configured: BTreeMap<u64, NodeAddress>,
-    /// The members as the others know them. The configuration may be out of date.
+    /// The members as reported by the other nodes. The configuration may be outdated.
     named: BTreeMap<u64, NodeAddress>,
     links: BTreeMap<(u64, String), Link>,
 }
 
-impl Others {
+impl PeerProbe {
     fn new(settings: &RaftSettings, dial: Arc<dyn Dial>) -> Self {
         let identity = Identity::new(&settings.cluster, settings.id, None);
         let configured = settings.members.clone();
@@ -154,13 +155,13 @@ impl Others {
         Self { identity, dial, configured, named, links: BTreeMap::new() }
     }
 
-    /// Whether one of them leads, and a majority has confirmed that since this was called.
-    async fn have_leader(&mut self) -> bool {
-        self.connect();
+    /// Returns true if another node is the leader, and a majority has confirmed its leadership during this call.
+    async fn has_confirmed_leader(&mut self) -> bool {
+        self.update_links();
         let own = &self.configured.get(&self.identity.id()).cloned().unwrap_or_default();
         let asked = self.links.values().map(|link| async move {
             let Json(status) = link.call(STATUS, own).await?;
-            // Only a leader answers it, after a round of heartbeats.
+            // Only a leader replies to this call, after a round of heartbeats.
             let is_confirmed = link.call(READ_INDEX, &()).await.is_ok();
             io::Result::Ok((status, is_confirmed))
         });
@@ -173,7 +174,7 @@ impl Others {
     }
 
     /// Keeps a link to each known address of each other node.
-    fn connect(&mut self) {
+    fn update_links(&mut self) {
         let mut before = std::mem::take(&mut self.links);
         let nodes = self.configured.iter().chain(&self.named);
         for (id, node) in nodes.filter(|(id, _)| **id != self.identity.id()) {
@@ -183,7 +184,7 @@ impl Others {
                 let address = node.peer.clone();
                 let addresses = Arc::new(move || vec![address.clone()]);
                 let timeout = REQUEST_TIMEOUT;
-                Link::new(dial, identity, *id, addresses, timeout, &Essential::default())
+                Link::new(dial, identity, *id, addresses, timeout, &TaskMonitor::default())
             });
             self.links.entry(key).or_insert(link);
         }

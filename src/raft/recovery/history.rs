@@ -1,15 +1,17 @@
-//! Whether two nodes have applied the same entries, with the same results.
+//! Verifies that two nodes have applied the same entries, with the same results.
 //!
-//! Raft assumes it. It is false if a node has voted with an old copy of its disk, so that a log position was filled
-//! twice, or if applying an entry is not deterministic. So nodes compare their [`Position`]s twice a second, and:
+//! Raft assumes that they have. The assumption fails if a node has voted with an old copy of its disk, so that a log
+//! position was filled twice, or if applying an entry is not deterministic. So nodes compare their [`Position`]s twice
+//! a second, and:
 //!
-//! - A node sends Raft's requests only to a peer whose history it has just found to be the same (`network.rs`).
-//! - A follower answers a read only if its history has the leader's position (`read.rs`).
-//! - A node that differs from a majority stops, and keeps its data (`supervisor/`, `damage.rs`).
+//! - A node sends Raft requests only to a peer whose history has recently matched its own (`consensus/network.rs`).
+//! - A follower serves a read only if its history contains the leader's position (`consensus/read.rs`).
+//! - A node that differs from a majority stops, and keeps its data (`supervisor/`, `corruption.rs`).
 //!
-//! The machine's hash covers all effects so far, so one position stands for a whole history. A node keeps the hashes of its
-//! latest entries. To compare a node that is far behind, the state also has the beginning of each leader's time, like
-//! PostgreSQL's timeline history. A comparison costs the same whatever the size of the state.
+//! The state machine's hash covers all effects so far, so one position identifies a whole history. A node keeps the
+//! hashes of its latest entries. For comparisons with a node that is far behind, the state also stores the start of
+//! each leader's epoch, like PostgreSQL's timeline history. The cost of a comparison does not depend on the size of the
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -26,12 +28,12 @@ use crate::calls::COMPARE;
 use crate::records::EPOCHS;
 use crate::types::LogId;
 
-/// How many of the latest entries' hashes are kept: half a minute at full load.
+/// Number of recent entries whose hashes are kept: half a minute at full load.
 const HASHES_MAX: usize = 65_536;
-/// How many epochs are kept. A node that has missed more than half as many elections cannot be compared. Part of the
-/// format: it decides what is in the state.
+/// Number of epochs that are kept. A node that has missed more than half as many elections cannot be compared. This is
+/// part of the format, because it determines the contents of the state.
 const EPOCHS_MAX: usize = 1024;
-/// How long the result of a comparison counts. Two nodes need longer to start another history.
+/// How long the result of a comparison stays valid. Two nodes need longer than this to start a different history.
 const COMPARISON_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// A run of entries from one leader. It begins with the first entry of a term, and again with its first batch: two
@@ -40,25 +42,25 @@ const COMPARISON_AGE_MAX: Duration = Duration::from_secs(2);
 pub(crate) struct Epoch {
     term: u64,
     has_batch: bool,
-    /// The index of its first entry.
+    /// The index of the epoch's first entry.
     index: u64,
-    /// The hash after that entry.
+    /// The state machine's hash after the first entry.
     hash: u64,
 }
 
-/// An applied entry, which stands for the history up to it.
+/// An applied entry, which identifies the whole history up to that entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     index: u64,
-    /// The first 8 bytes of the machine's hash after it.
+    /// The first 8 bytes of the state machine's hash after the entry.
     hash: u64,
     epoch: Epoch,
 }
 
-/// The reply to [`COMPARE`], which carries the caller's position. Only the node that is further ahead can
-/// judge, so both do.
+/// The reply to a [`COMPARE`] request, which carries the caller's position. Only the node that is further ahead can
+/// detect a difference, so both nodes check.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Compared {
+pub struct CompareReply {
     position: Option<Position>,
     /// Whether the caller's position is not in this node's history.
     differs: bool,
@@ -67,20 +69,20 @@ pub struct Compared {
 /// This node's history, and how its peers' histories compare with it.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    applied: Mutex<Applied>,
+    applied: Mutex<LocalHistory>,
     /// For each peer: when it was last compared, and whether it differed.
     peers: Mutex<BTreeMap<u64, (Instant, bool)>>,
 }
 
 #[derive(Debug, Default)]
-struct Applied {
+struct LocalHistory {
     epochs: VecDeque<Epoch>,
     /// The hashes after the entries up to `last`, without gaps.
     hashes: VecDeque<u64>,
     last: u64,
 }
 
-impl Applied {
+impl LocalHistory {
     fn hash_at(&self, index: u64) -> Option<u64> {
         let back = usize::try_from(self.last.checked_sub(index)?).ok()?;
         self.hashes.iter().nth_back(back).copied()
@@ -96,7 +98,7 @@ impl Applied {
 }
 
 impl History {
-    /// Continues from a state that is at the entry `applied`, and whose machine has `hash`.
+    /// Resets the history to that of `state`, whose last entry is `applied` and whose state machine has `hash`.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -108,16 +110,17 @@ impl History {
     ) -> io::Result<()> {
         let epochs = tallykeep_machine::read_as(&EPOCHS, state, Table::Register, keys::EPOCHS)?
             .unwrap_or_default();
-        let hashes = applied.map(|_| short(hash)).into_iter().collect();
-        *self.applied() = Applied { epochs, hashes, last: applied.map_or(0, |id| id.index) };
+        let hashes = applied.map(|_| truncate_hash(hash)).into_iter().collect();
+        *self.lock_local() =
+            LocalHistory { epochs, hashes, last: applied.map_or(0, |id| id.index) };
         Ok(())
     }
 
-    /// Adds the next entry, after which the machine has `hash`. Returns a write that belongs to its effects, if it begins
-    /// an epoch.
+    /// Adds the next entry, after which the state machine has `hash`. If the entry starts an epoch, returns a write
+    /// that must be committed with the entry's effects.
     pub(crate) fn extend(&self, id: LogId, is_batch: bool, hash: [u8; 32]) -> Option<Write> {
-        let (term, index, hash) = (id.leader_id.term, id.index, short(hash));
-        let mut applied = self.applied();
+        let (term, index, hash) = (id.leader_id.term, id.index, truncate_hash(hash));
+        let mut applied = self.lock_local();
         if applied.hashes.len() == HASHES_MAX {
             applied.hashes.pop_front();
         }
@@ -135,37 +138,38 @@ impl History {
         Some(Write::Put { table: Table::Register, key, value })
     }
 
-    /// The position of the entry `index`, if it is among the latest ones.
+    /// Returns the position of entry `index`, if it is among the recent entries.
     pub(crate) fn position_at(&self, index: u64) -> Option<Position> {
-        self.applied().position_at(index)
+        self.lock_local().position_at(index)
     }
 
     fn position(&self) -> Option<Position> {
-        let applied = self.applied();
+        let applied = self.lock_local();
         applied.position_at(applied.last)
     }
 
-    /// Whether `other` is surely not in this history. A position that this node has not reached yet may be.
+    /// Returns true if `other` is definitely not in this history. Returns false for a position that this node has not
+    /// reached yet.
     pub(crate) fn contradicts(&self, other: Option<Position>) -> bool {
-        let applied = self.applied();
+        let applied = self.lock_local();
         other.filter(|other| other.index <= applied.last).is_some_and(|other| {
             applied.hash_at(other.index).is_some_and(|hash| hash != other.hash)
                 || applied.epoch_at(other.index).is_some_and(|epoch| epoch != other.epoch)
         })
     }
 
-    /// Answers [`COMPARE`].
-    pub(crate) fn answer(&self, other: Option<Position>) -> Compared {
-        Compared { position: self.position(), differs: self.contradicts(other) }
+    /// Handles a [`COMPARE`] request.
+    pub(crate) fn handle_compare(&self, other: Option<Position>) -> CompareReply {
+        CompareReply { position: self.position(), differs: self.contradicts(other) }
     }
 
     /// Compares this history with that of `peer`, and records the result.
     ///
     /// # Errors
-    /// If the peer does not answer.
+    /// If the peer does not reply.
     pub(crate) async fn compare(&self, peer: u64, link: &Link) -> io::Result<()> {
         let asked = Instant::now();
-        let Compared { position, differs } = link.call(COMPARE, &self.position()).await?;
+        let CompareReply { position, differs } = link.call(COMPARE, &self.position()).await?;
         let differs = differs || self.contradicts(position);
         let before = self.peers().insert(peer, (asked, differs));
         if differs && before.is_none_or(|(_, differed)| !differed) {
@@ -175,7 +179,7 @@ impl History {
         Ok(())
     }
 
-    /// Whether the history of `peer` differs from this one. `None` if they were not compared lately.
+    /// Returns whether the history of `peer` differs from this node's, or `None` if they were not compared recently.
     pub(crate) fn differs_from(&self, peer: u64) -> Option<bool> {
         let (at, differs) = *self.peers().get(&peer)?;
         (at.elapsed() <= COMPARISON_AGE_MAX).then_some(differs)
@@ -187,10 +191,11 @@ impl History {
         compared.into_iter().filter(|peer| self.differs_from(*peer) == Some(true)).collect()
     }
 
-    /// Checks that `peer` has the same history. Compares them first, unless that was done lately.
+    /// Checks that `peer` has the same history as this node. Compares the histories first, unless there is a recent
+    /// result.
     ///
     /// # Errors
-    /// If it has another one, or does not answer.
+    /// If the peer has a different history, or does not reply.
     pub(crate) async fn check_same(&self, peer: u64, link: &Link) -> io::Result<()> {
         if self.differs_from(peer).is_none() {
             self.compare(peer, link).await?;
@@ -202,7 +207,7 @@ impl History {
         }
     }
 
-    fn applied(&self) -> MutexGuard<'_, Applied> {
+    fn lock_local(&self) -> MutexGuard<'_, LocalHistory> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -211,7 +216,7 @@ impl History {
     }
 }
 
-fn short(hash: [u8; 32]) -> u64 {
+fn truncate_hash(hash: [u8; 32]) -> u64 {
     u64::from_le_bytes(*hash.first_chunk().expect("more than 8 bytes"))
 }
 
@@ -231,15 +236,15 @@ mod tests {
         history
     }
 
-    /// The same, after a restart: it has only the last hash.
+    /// Builds the history of these entries as it is after a restart, with only the last hash.
     fn restarted(entries: &[(u64, u8)]) -> History {
         let history = history(entries);
-        history.applied().hashes.drain(..entries.len() - 1);
+        history.lock_local().hashes.drain(..entries.len() - 1);
         history
     }
 
     fn differ(one: &History, other: &History) -> bool {
-        let Compared { position, differs } = other.answer(one.position());
+        let CompareReply { position, differs } = other.handle_compare(one.position());
         differs || one.contradicts(position)
     }
 
@@ -283,8 +288,8 @@ mod tests {
     fn a_history_is_bounded_and_what_it_has_forgotten_does_not_differ() {
         let entries: Vec<_> = (0..HASHES_MAX as u64 + 9).map(|index| (index / 99, 1)).collect();
         let long = history(&[entries, (9999..11_111).map(|term| (term, 0)).collect()].concat());
-        assert_eq!(long.applied().hashes.len(), HASHES_MAX);
-        assert_eq!(long.applied().epochs.len(), EPOCHS_MAX);
+        assert_eq!(long.lock_local().hashes.len(), HASHES_MAX);
+        assert_eq!(long.lock_local().epochs.len(), EPOCHS_MAX);
         assert!(!differ(&long, &history(&[(0, 1)])));
     }
 }

@@ -1,4 +1,4 @@
-//! Makes the log, the state and the snapshot of a node fit each other after a crash.
+//! Restores consistency between a node's log, state and snapshot after a crash.
 //!
 //! They are synced independently. A follower applies committed entries, and stores a snapshot that it receives, before its
 //! log is synced. After a power cut, the log may lack these entries, or have a deposed leader's in their place.
@@ -12,11 +12,11 @@ use tallykeep_runtime::background::blocking;
 use crate::consensus::apply::StateMachine;
 use crate::consensus::log::Log;
 
-/// Brings the state up to the snapshot, lets the log continue the state, and the snapshot cover what the log lacks.
-/// After another crash, it can be run again.
+/// Installs the snapshot if it is ahead of the state, resets the log if it does not continue the state, and takes a new
+/// snapshot if the current snapshot does not cover the purged entries. It is safe to run again after another crash.
 ///
 /// # Errors
-/// If one of them cannot be read or written, or is damaged.
+/// If the log, the state or the snapshot is corrupt, or cannot be read or written.
 pub(crate) async fn reconcile(log: &mut Log, machine: &mut StateMachine) -> io::Result<()> {
     let snapshot = machine.get_current_snapshot().await?;
     let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
@@ -80,8 +80,8 @@ mod tests {
         machine.apply(stream::iter(entries)).await.unwrap();
     }
 
-    /// A data folder whose log has entries of the terms `logged`. Its state has applied [`COMMITTED`] up to `applied`, and
-    /// its snapshot is of the entries up to `covered`.
+    /// Creates a data directory whose log has entries of the terms `logged`. Its state has applied [`COMMITTED`] up to
+    /// `applied`, and its snapshot covers the entries up to `covered`.
     async fn crashed(dir: &Path, logged: &[u64], applied: usize, covered: usize) {
         let committed = entries(&COMMITTED);
         let (log, state, snapshots) = open(dir);
@@ -101,7 +101,7 @@ mod tests {
         }
     }
 
-    /// Starts on a data folder. Returns the last entry of its log, the last purged one, and the last one in its snapshot.
+    /// Starts on a data directory. Returns the log's last entry, the last purged entry, and the snapshot's last entry.
     async fn start(dir: &Path) -> [Option<LogId>; 3] {
         let (log, state, snapshots) = open(dir);
         let mut log = Log::new(Arc::new(log));
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_damaged_snapshot_does_not_replace_the_state() {
+    async fn a_corrupt_snapshot_does_not_replace_the_state() {
         let dir = tempfile::tempdir().unwrap();
         crashed(dir.path(), STALE[0], 1, COMMITTED.len()).await;
         let (log, state, snapshots) = open(dir.path());
@@ -141,7 +141,7 @@ mod tests {
         std::fs::remove_file(snapshot.path().join(&snapshot.manifest().files[0].name)).unwrap();
         let (mut machine, _) = StateMachine::open(Arc::new(state), snapshots, VERSION_MAX).unwrap();
         let error = reconcile(&mut Log::new(Arc::new(log)), &mut machine).await.unwrap_err();
-        assert!(Corruption::of(&error).is_some(), "{error}");
+        assert!(Corruption::from_io(&error).is_some(), "{error}");
         assert_eq!(machine.applied_state().await.unwrap().0, last(&[1]));
     }
 
@@ -172,11 +172,11 @@ mod tests {
         crashed(dir.path(), &COMMITTED, COMMITTED.len(), 1).await;
         crashed(other.path(), &COMMITTED, 1, 1).await;
         let (whole, state) = (survivor(dir.path()), survivor(other.path()).state);
-        state.set_folder_id(whole.state.folder_id().unwrap().unwrap()).unwrap();
+        state.set_data_dir_id(whole.state.data_dir_id().unwrap().unwrap()).unwrap();
         let survivor = Survivor { state, ..whole };
         Log::new(survivor.log.clone()).purge(LogId::new_term_index(1, 2)).await.unwrap();
         let error = survivor.force_new_cluster(1, NodeAddress::default()).await.unwrap_err();
-        assert!(Corruption::of(&error).is_some(), "{error}");
+        assert!(Corruption::from_io(&error).is_some(), "{error}");
         assert_eq!(survivor.log.last().unwrap().map(|(index, _)| index), Some(4));
     }
 }

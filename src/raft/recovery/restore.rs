@@ -1,13 +1,13 @@
 //! Prepares a node's stores for the first start of a cluster from a backup.
 //!
 //! The stores get the backup's state and an empty log, as if the node had taken a snapshot and purged its log up to it.
-//! What makes that safe:
+//! This is safe for these reasons:
 //!
-//! - All nodes that are restored from one backup, with one list of nodes, begin with the same state and the same
+//! - All nodes that are restored from one backup, with one list of nodes, start with the same state and the same
 //!   membership at the same log position.
-//! - They begin in a new term, [`TERM_GAP`] after the backup's. So they do not elect nodes of the old cluster, whose
-//!   last terms are smaller. Each node begins with a vote for itself in that term, so nobody leads in it.
-//! - The restored cluster gets a new incarnation, so that nodes of the old cluster are refused.
+//! - They start in a new term, [`TERM_GAP`] after the backup's. So they do not elect nodes of the old cluster, whose
+//!   last terms are smaller. Each node starts with a vote for itself, so that term has no leader.
+//! - The restored cluster gets a new incarnation, so that nodes of the old cluster are rejected.
 //! - No node votes or follows before all nodes are known to be restored from the same backup: see
 //!   [`crate::membership::join`].
 
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use openraft::Membership;
 use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder};
 
-use tallykeep_api_types::cluster::backup::Contents;
+use tallykeep_api_types::cluster::backup::BackupManifest;
 use tallykeep_machine::{Effects, Machine};
 use tallykeep_storage::{LogStore, Snapshots, StateStorage, StateStore};
 
@@ -29,27 +29,27 @@ use crate::membership::metadata::Metadata;
 use crate::records::{LOG_ID, MEMBERSHIP};
 use crate::types::{LogId, NodeAddress, StoredMembership, Vote};
 
-/// Terms between a backup and the cluster that is restored from it: more elections than the old cluster can have held
-/// since, at two a second.
+/// Number of terms that a restored cluster skips. It exceeds the number of elections that the old cluster can have held
+/// since the backup, at two per second.
 const TERM_GAP: u64 = 1_000_000_000;
 
-/// The stores in a node's data folder.
+/// The stores in a node's data directory.
 pub type Stores = (LogStore, StateStore, Snapshots);
 
-/// Turns stores that hold the state of the backup `id`, which `contents` describes, into the stores of node `node` in
-/// the new cluster `cluster` of `members`.
+/// Initializes `stores` for node `node` of the new cluster `cluster` with these `members`. The stores must contain the
+/// state of the backup `id`, which `contents` describes.
 ///
 /// # Errors
-/// `InvalidData` if the state does not match `contents`. Also if something cannot be written.
+/// `InvalidData` if the state does not match `contents`. Also fails if a store cannot be written.
 pub async fn initialize_restored(
     stores: &Stores,
     id: String,
-    contents: &Contents,
+    contents: &BackupManifest,
     (cluster, node): (&str, u64),
     members: BTreeMap<u64, NodeAddress>,
 ) -> io::Result<()> {
     let (log, state, snapshots) = stores;
-    check(state, contents)?;
+    check_state(state, contents)?;
     let term = contents
         .term
         .checked_add(TERM_GAP)
@@ -70,8 +70,8 @@ pub async fn initialize_restored(
     Ok(())
 }
 
-/// Checks that the state is the one that the backup's contents describe.
-fn check(state: &StateStore, contents: &Contents) -> io::Result<()> {
+/// Checks that `state` matches the backup's description.
+fn check_state(state: &StateStore, contents: &BackupManifest) -> io::Result<()> {
     let applied = decode_applied(state)?.ok_or_else(|| invalid("the backup has no state"))?;
     let machine = Machine::load(state)?;
     let found = (applied.leader_id.term, applied.index, hex::encode(machine.hash()));

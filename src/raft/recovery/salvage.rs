@@ -1,7 +1,7 @@
-//! The audit entries of a data folder that no node runs on, and that may be damaged.
+//! Salvages the audit entries from the possibly corrupt data directory of a stopped node.
 //!
-//! The Raft log is replayed in memory on each state in the folder, up to the first gap. All audit entries come from the
-//! replay that gets furthest. The last log entries are included, although they may never have been committed.
+//! The Raft log is replayed in memory on each state in the directory, up to the first gap. All audit entries come from
+//! the replay that gets furthest. The last log entries are included, although they may never have been committed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,96 +17,96 @@ use tallykeep_machine::{
     Batch, BindingKeys, Machine, ObjectRecord, ObjectRef, ObjectState, Row, SettingsRecord, Table,
     VERSION_MAX, View, Write,
 };
-use tallykeep_storage::{Base, SalvageReader};
+use tallykeep_storage::{BaseState, SalvageReader};
 
 use crate::records::ENTRY;
 
-/// Rows that are read at once.
-const ROWS: usize = 1024;
+/// Number of rows per scan.
+const SCAN_ROWS: usize = 1024;
 
-/// Is told what cannot be read.
-pub type Lost<'a> = &'a mut dyn FnMut(String);
+/// A callback that receives a description of any data that cannot be read.
+pub type LossCallback<'a> = &'a mut dyn FnMut(String);
 
-/// A state of a data folder, with the Raft log replayed on it.
+/// A state from a data directory, with the Raft log replayed on it in memory.
 pub struct Salvage<'a> {
     /// `None` if the log is replayed from its first entry, on an empty state.
-    base: Option<&'a Base>,
-    /// What the log adds to the base. `None` is a removed row.
+    base: Option<&'a BaseState>,
+    /// The rows that the replay has changed. `None` marks a deleted row.
     changes: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
     /// The index of the first log entry that is not applied.
     next: u64,
 }
 
-/// An audit log in a data folder.
+/// An audit log that was found in a data directory.
 pub struct SalvagedLog {
-    /// Its object, with the name if that is known.
+    /// The log's object, with its name if known.
     pub object: ObjectRef,
-    /// The sequence numbers of its entries.
+    /// The sequence numbers of the log's entries.
     pub sequences: Range<u64>,
     shard: u64,
 }
 
 impl<'a> Salvage<'a> {
-    /// Replays the log of `remains`, and tells `lost` which log entries cannot be applied.
+    /// Replays the Raft log of `reader`, and reports the entries that cannot be applied to `on_loss`.
     ///
     /// # Errors
     /// If no state can be opened, and the log does not begin with its first entry.
-    pub fn new(remains: &'a SalvageReader, lost: Lost<'_>) -> io::Result<Self> {
-        let bases = [None].into_iter().chain(remains.bases.iter().map(Some));
+    pub fn new(reader: &'a SalvageReader, on_loss: LossCallback<'_>) -> io::Result<Self> {
+        let bases = [None].into_iter().chain(reader.bases.iter().map(Some));
         let (salvage, error) = bases
             .map(|base| {
                 let next = base.map_or(0, |base| base.next);
                 let mut salvage = Self { base, changes: BTreeMap::new(), next };
-                let error = salvage.replay(&remains.entries).err();
+                let error = salvage.replay(&reader.entries).err();
                 (salvage, error)
             })
             .filter(|(salvage, _)| salvage.base.is_some() || salvage.next > 0)
             // Of those that get equally far, the first one that is fully readable.
             .min_by_key(|(salvage, _)| {
-                Reverse((salvage.next, salvage.base.is_none_or(Base::is_readable)))
+                Reverse((salvage.next, salvage.base.is_none_or(BaseState::is_readable)))
             })
             .ok_or_else(|| {
                 io::Error::other(
                     "it has no readable state or snapshot, and its Raft log alone is incomplete",
                 )
             })?;
-        if let Some((last, _)) = remains.entries.range(salvage.next..).next_back() {
+        if let Some((last, _)) = reader.entries.range(salvage.next..).next_back() {
             let first = salvage.next;
             let reason = error.map_or("it is missing".to_owned(), |error| error.to_string());
-            lost(format!(
+            on_loss(format!(
                 "log entries {first} to {last}, because entry {first} cannot be applied: {reason}"
             ));
         }
         Ok(salvage)
     }
 
-    /// The bindings that the folder's cluster had. Empty if they cannot be read.
+    /// Returns the bindings of the salvaged cluster, or none if they cannot be read.
     pub fn bindings(&self) -> BindingKeys {
         let Ok(record) = SettingsRecord::load(self) else { return BindingKeys::default() };
         record.bindings.into_values().chain([record.agreed_bindings]).flatten().collect()
     }
 
-    /// All audit logs but the ledger, which is each cluster's own.
-    pub fn logs(&self, lost: Lost<'_>) -> Vec<SalvagedLog> {
+    /// Returns all audit logs except the ledger, which is specific to each cluster.
+    pub fn logs(&self, on_loss: LossCallback<'_>) -> Vec<SalvagedLog> {
         let mut logs = Vec::new();
-        if let Err(error) = self.shards(&mut logs) {
-            lost(format!("the list of logs, so some may be missing: {error}"));
+        if let Err(error) = self.collect_shards(&mut logs) {
+            on_loss(format!("the list of logs, so some may be missing: {error}"));
         }
         logs.retain(|log| log.shard != ledger::NUMBER);
         logs
     }
 
-    /// The time, in ms since the Unix epoch, and the JSON of each entry of `log` that has one of these sequence numbers.
-    /// Leaves out redacted entries, and those that cannot be read.
+    /// Returns the time, in ms since the Unix epoch, and the JSON of each entry of `log` in `sequences`. Omits redacted
+    /// and unreadable entries.
     pub fn entries(
         &self,
         log: &SalvagedLog,
-        wanted: Range<u64>,
-        lost: Lost<'_>,
+        sequences: Range<u64>,
+        on_loss: LossCallback<'_>,
     ) -> Vec<(u64, Vec<u8>)> {
         let (mut entries, mut missing, mut why) = (Vec::new(), 0, None);
-        // One by one, so that a damaged block costs no more than its own entries.
-        for sequence in wanted {
+        // Read one by one, so that a corrupt block loses only its own entries.
+        for sequence in sequences {
             match self.entry(log.shard, sequence) {
                 Ok(entry) => entries.extend(entry),
                 Err(error) => {
@@ -117,12 +117,14 @@ impl<'a> Salvage<'a> {
         }
         if let Some((first, error)) = why {
             let title = log.object.title();
-            lost(format!("{missing} entries of the log {title}, from number {first} on: {error}"));
+            on_loss(format!(
+                "{missing} entries of the log {title}, from number {first} on: {error}"
+            ));
         }
         entries
     }
 
-    /// Applies `entries` up to the first one that is missing. Fails at one that needs an unreadable row.
+    /// Applies `entries` up to the first gap. Fails at an entry that needs an unreadable row.
     fn replay(&mut self, entries: &BTreeMap<u64, Vec<u8>>) -> io::Result<()> {
         let mut machine = Machine::load(self)?;
         while let Some(entry) = entries.get(&self.next) {
@@ -140,34 +142,36 @@ impl<'a> Salvage<'a> {
             match write {
                 Write::Put { table, key, value } => self.changes.insert((table, key), Some(value)),
                 Write::Delete { table, key } => self.changes.insert((table, key), None),
-                // Rows of a log that has expired, which nothing leads to any more.
+                // These are rows of an expired log, which are no longer referenced.
                 Write::DeleteRange { .. } => None,
             };
         }
         Ok(())
     }
 
-    /// Adds the shards to `found`. After an error, some may be missing or too short.
-    fn shards(&self, found: &mut Vec<SalvagedLog>) -> io::Result<()> {
+    /// Adds all shards to `logs`. After an error, some may be missing or truncated.
+    fn collect_shards(&self, logs: &mut Vec<SalvagedLog>) -> io::Result<()> {
         // Each log has an alarm. Without those, all objects are read, of which most may be limiters.
         let (from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
         let mut objects = BTreeSet::new();
-        let by_alarm = self.each(Table::Alarm, from, &to, |(alarm, _)| {
+        let by_alarm = self.for_each_row(Table::Alarm, from, &to, |(alarm, _)| {
             objects.extend(keys::split_alarm(&alarm).map(|(_, object)| object.to_vec()));
         });
         let mut listed = by_alarm.or_else(|_| {
-            self.each(Table::Object, Vec::new(), &[u8::MAX; 32], |(key, _)| objects.extend([key]))
+            self.for_each_row(Table::Object, Vec::new(), &[u8::MAX; 32], |(key, _)| {
+                objects.extend([key])
+            })
         });
         for object in objects.iter().filter_map(|key| keys::split_object(key)) {
             match tallykeep_machine::read(self, Table::Object, &keys::object(&object)) {
                 Ok(Some(ObjectRecord { name, state: ObjectState::Shard(shard), .. })) => {
                     let object = ObjectRef { name, ..object };
                     let sequences = shard.first_sequence..shard.next_sequence;
-                    found.push(SalvagedLog { object, sequences, shard: shard.number });
+                    logs.push(SalvagedLog { object, sequences, shard: shard.number });
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    found.extend(self.without_record(object));
+                    logs.extend(self.shard_from_ledger(object));
                     listed = Err(error);
                 }
             }
@@ -175,12 +179,14 @@ impl<'a> Salvage<'a> {
         listed
     }
 
-    /// The shard of an object whose record is unreadable, by the ledger's last event that has opened one.
-    fn without_record(&self, object: ObjectRef) -> Option<SalvagedLog> {
-        let (place, mut opened) = (format!(r#""object":"{}""#, ledger::place(&object)), None);
+    /// Reconstructs the shard of an object whose record is unreadable, from the last ledger event that opened a shard
+    /// for it.
+    fn shard_from_ledger(&self, object: ObjectRef) -> Option<SalvagedLog> {
+        let (place, mut opened) =
+            (format!(r#""object":"{}""#, ledger::encode_object(&object)), None);
         let (from, to) = keys::entries(ledger::NUMBER);
         // The caller reports an error anyway.
-        let _ = self.each(Table::Entry, from, &to, |(_, row)| {
+        let _ = self.for_each_row(Table::Entry, from, &to, |(_, row)| {
             let Ok(event) = EntryRecord::decode(&row) else { return };
             let text = String::from_utf8_lossy(event.body);
             if text.contains(&place) {
@@ -192,7 +198,7 @@ impl<'a> Salvage<'a> {
         let title = text.split_once(r#""log":""#)?.1.split_once('"')?.0;
         let name = (title != object.title() && !title.contains('%')).then(|| title.to_owned());
         let ((from, to), mut sequences) = (keys::entries(number), None::<Range<u64>>);
-        let _ = self.each(Table::Entry, from, &to, |(key, _)| {
+        let _ = self.for_each_row(Table::Entry, from, &to, |(key, _)| {
             let sequence = keys::sequence(&key).unwrap_or_default();
             sequences.get_or_insert(sequence..sequence).end = sequence + 1;
         });
@@ -200,27 +206,27 @@ impl<'a> Salvage<'a> {
         Some(SalvagedLog { object, sequences: sequences?, shard: number })
     }
 
-    /// An entry's time and JSON; `None` if it was redacted.
+    /// Returns an entry's time and JSON, or `None` if it was redacted.
     fn entry(&self, shard: u64, sequence: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
         let row = self.get(Table::Entry, &keys::entry(shard, sequence))?;
         let row = row.ok_or_else(|| io::Error::other("its row is missing"))?;
         let entry = EntryRecord::decode(&row)?;
-        entry.check()?;
-        Ok(redaction::event_of(&entry)?.is_none().then(|| (entry.at_ms, entry.body.to_vec())))
+        entry.verify_checksum()?;
+        Ok(redaction::ledger_event(&entry)?.is_none().then(|| (entry.at_ms, entry.body.to_vec())))
     }
 
-    fn each(
+    fn for_each_row(
         &self,
         table: Table,
         mut from: Vec<u8>,
         to: &[u8],
-        mut show: impl FnMut(Row),
+        mut visit: impl FnMut(Row),
     ) -> io::Result<()> {
         loop {
-            let rows = self.scan(table, &from, to, ROWS)?;
+            let rows = self.scan(table, &from, to, SCAN_ROWS)?;
             let Some((last, _)) = rows.last() else { return Ok(()) };
             from = [&last[..], &[0]].concat();
-            rows.into_iter().for_each(&mut show);
+            rows.into_iter().for_each(&mut visit);
         }
     }
 }

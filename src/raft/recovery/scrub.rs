@@ -1,5 +1,5 @@
-//! Compares the table files of the log and the state with their checksums, so that damage to rows that nobody reads is
-//! found while the other copies are intact.
+//! Verifies the table files of the log and the state against their checksums, so that corruption in rows that are never
+//! read is found while the other replicas are intact.
 
 use std::io;
 use std::sync::Arc;
@@ -9,28 +9,28 @@ use tokio::time::sleep;
 
 use tallykeep_primitives::corruption::Corruption;
 use tallykeep_runtime::background::blocking;
-use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::damage::CorruptionMonitor;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_storage::{FileEntry, LogStorage, StateStorage, TableFiles, Verified};
+use tallykeep_storage::{FileEntry, LogStorage, StateStorage, TableFiles, VerifyingReader};
 
 use crate::node::Inner;
 
-/// The pause between two passes. The first one begins at the start.
+/// The pause between two passes. The first pass runs at startup.
 const INTERVAL: Duration = Duration::from_hours(1);
 /// The pause after each read, as a multiple of the time that the read took.
-const PAUSES: u32 = 19;
-const PIECE_BYTES: usize = 256 * 1024;
+const PAUSE_FACTOR: u32 = 19;
+const CHUNK_BYTES: usize = 256 * 1024;
 
-type List = Arc<dyn Fn() -> io::Result<TableFiles> + Send + Sync>;
+type FileLister = Arc<dyn Fn() -> io::Result<TableFiles> + Send + Sync>;
 
 impl Inner {
-    /// Runs for ever.
+    /// Periodically verifies all table files, and reports corruption. Runs until dropped.
     pub(crate) async fn scrub(&self) {
-        let stores = stores(self.log.clone(), self.state.clone());
+        let stores = file_listers(self.log.clone(), self.state.clone());
         loop {
             for list in &stores {
-                if let Err(error) = scrub(list, PAUSES).await {
-                    match Corruption::of(&error) {
+                if let Err(error) = scrub_store(list, PAUSE_FACTOR).await {
+                    match Corruption::from_io(&error) {
                         Some(corruption) => self.damage.report(corruption.into()),
                         None => tracing::warn!(%error, "cannot verify this node's files"),
                     }
@@ -41,7 +41,7 @@ impl Inner {
     }
 }
 
-/// Verifies the files of a node that serves nobody, at full speed.
+/// Verifies all table files without throttling, for a node that is not serving.
 ///
 /// # Errors
 /// If a file cannot be read. [`Corruption`] if it is corrupt.
@@ -49,24 +49,24 @@ pub(crate) async fn verify_all(
     log: Arc<dyn LogStorage>,
     state: Arc<dyn StateStorage>,
 ) -> io::Result<()> {
-    for list in &stores(log, state) {
-        scrub(list, 0).await?;
+    for list in &file_listers(log, state) {
+        scrub_store(list, 0).await?;
     }
     Ok(())
 }
 
-fn stores(log: Arc<dyn LogStorage>, state: Arc<dyn StateStorage>) -> [List; 2] {
+fn file_listers(log: Arc<dyn LogStorage>, state: Arc<dyn StateStorage>) -> [FileLister; 2] {
     [Arc::new(move || log.table_files()), Arc::new(move || state.table_files())]
 }
 
-async fn scrub(list: &List, pauses: u32) -> io::Result<()> {
+async fn scrub_store(list: &FileLister, pauses: u32) -> io::Result<()> {
     let listed = || {
         let list = list.clone();
         blocking(move || list())
     };
     let TableFiles { dir, files } = listed().await?;
     for file in files {
-        if let Err(error) = verify(dir.clone(), file.clone(), pauses).await {
+        if let Err(error) = verify_file(dir.clone(), file.clone(), pauses).await {
             // Otherwise a compaction or a snapshot has replaced the file.
             let now = listed().await?;
             if now.dir == dir && now.files.contains(&file) {
@@ -77,13 +77,14 @@ async fn scrub(list: &List, pauses: u32) -> io::Result<()> {
     Ok(())
 }
 
-async fn verify(dir: std::path::PathBuf, file: FileEntry, pauses: u32) -> io::Result<()> {
+async fn verify_file(dir: std::path::PathBuf, file: FileEntry, pauses: u32) -> io::Result<()> {
     let mut left = file.bytes;
-    let mut file = blocking(move || Verified::open(&dir, &file, &Damage::default())).await?;
+    let mut file =
+        blocking(move || VerifyingReader::open(&dir, &file, &CorruptionMonitor::default())).await?;
     while left > 0 {
         let read = move || {
             let began = Instant::now();
-            let bytes = file.piece(PIECE_BYTES)?.len() as u64;
+            let bytes = file.read_chunk(CHUNK_BYTES)?.len() as u64;
             Ok((file, bytes, began.elapsed()))
         };
         let (bytes, took);

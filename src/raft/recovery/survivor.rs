@@ -1,9 +1,9 @@
-//! Disaster recovery when a majority of the nodes is lost for good: one survivor continues as a new cluster, as etcd
-//! does with `--force-new-cluster`.
+//! Disaster recovery after the permanent loss of a majority of the nodes: one survivor continues as a new cluster, as
+//! etcd does with `--force-new-cluster`.
 //!
-//! Its log gets one more entry, a membership of this node alone, in a new term. At its next start the node elects
-//! itself and commits its whole log, whether or not a majority had it. Writes that the lost majority had acknowledged
-//! without this node are lost.
+//! One entry is appended to the survivor's log in a new term: a membership with only this node. At its next start, the
+//! node elects itself and commits its whole log, whether or not a majority had stored it. Writes that the lost majority
+//! had acknowledged without this node are lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,54 +30,54 @@ use crate::types::{Entry, LogId, NodeAddress, Vote};
 /// index, has everything that the others have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastEntry {
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
-    /// Its index.
+    /// The entry's index.
     pub index: u64,
 }
 
-/// The data of a stopped node.
+/// The stores of a stopped node that is to continue as a new cluster.
 pub struct Survivor {
-    /// Its log.
+    /// The node's Raft log.
     pub log: Arc<dyn LogStorage>,
-    /// Its state.
+    /// The node's state.
     pub state: Arc<dyn StateStorage>,
-    /// Its snapshots.
+    /// The node's snapshots.
     pub snapshots: Snapshots,
 }
 
 impl Survivor {
-    /// Compares its table files with their checksums.
+    /// Verifies the node's table files against their checksums.
     ///
     /// # Errors
-    /// If one cannot be read. With a finding if one is damaged.
+    /// If a file cannot be read. If a file is corrupt, the error describes the corruption.
     pub async fn verify(&self) -> io::Result<()> {
         scrub::verify_all(self.log.clone(), self.state.clone()).await
     }
 
-    /// Its last entry.
+    /// Returns the position of the node's last entry.
     ///
     /// # Errors
-    /// If it cannot be read, or is incomplete, or the node has lost data and not caught up yet.
+    /// If the data is unreadable or incomplete, or if the node has lost data and not caught up yet.
     pub async fn last_entry(&self) -> io::Result<LastEntry> {
-        let (last, _) = self.last().await?;
+        let (last, _) = self.load_checked().await?;
         Ok(LastEntry { term: last.leader_id.term, index: last.index })
     }
 
-    /// Makes it, as node `id` that listens at `node`, the only member of a new cluster. Nodes with data of the old cluster
-    /// are refused, because the new one has another incarnation.
+    /// Makes this node the only member of a new cluster, with the id `id` and the address `node`. Nodes with data of
+    /// the old cluster are rejected, because the new cluster has a different incarnation.
     ///
     /// # Errors
-    /// As [`Self::last_entry`], or if it cannot be written.
+    /// As [`Self::last_entry`], or if the stores cannot be written.
     pub async fn force_new_cluster(&self, id: u64, node: NodeAddress) -> io::Result<()> {
-        let (last, mut metadata) = self.last().await?;
+        let (last, mut metadata) = self.load_checked().await?;
         let mut raft_log = Log::new(self.log.clone());
         let (mut machine, _) =
             StateMachine::open(self.state.clone(), self.snapshots.clone(), VERSION_MAX)?;
         reconcile(&mut raft_log, &mut machine).await?;
         let vote = raft_log.read_vote().await?;
         let term = last.leader_id.term.max(vote.map_or(0, |vote| vote.leader_id.term)) + 1;
-        // First, so that old nodes are refused even if a later step fails.
+        // Written first, so that old nodes are rejected even if a later step fails.
         metadata.join.incarnation = Some(Incarnation::random());
         metadata.join.founders.clear();
         metadata.join.state = JoinState::Member;
@@ -94,7 +94,7 @@ impl Survivor {
         raft_log.blocking_append([alone]).await.map_err(io::Error::other)
     }
 
-    async fn last(&self) -> io::Result<(LogId, Metadata)> {
+    async fn load_checked(&self) -> io::Result<(LogId, Metadata)> {
         let no_data = || io::Error::other("this node has no data");
         let metadata = metadata::read(&*self.log)?.ok_or_else(no_data)?;
         if metadata.join.state == JoinState::Rejoining {
@@ -102,10 +102,10 @@ impl Survivor {
                 "this node lost its data earlier, and has not fully caught up",
             ));
         }
-        metadata.check_parts(&*self.log, &*self.state, &self.snapshots)?;
+        metadata.check_stores(&*self.log, &*self.state, &self.snapshots)?;
         let covered = snapshot::current(&self.snapshots)?.and_then(|it| it.meta.last_log_id);
         let applied = decode_applied(&*self.state)?.max(covered);
-        let last = Log::new(self.log.clone()).last_after(applied).await?;
+        let last = Log::new(self.log.clone()).last_valid_id(applied).await?;
         Ok((last.ok_or_else(no_data)?, metadata))
     }
 }

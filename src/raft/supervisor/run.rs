@@ -1,4 +1,4 @@
-//! The task that drives the supervisor. It gathers observations and executes actions, and decides nothing.
+//! The task that drives the supervisor. It gathers observations and executes actions, but makes no decisions.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
-use tallykeep_primitives::finding::Finding;
+use tallykeep_primitives::finding::IntegrityFault;
 
 use super::{Action, Observation, Supervisor, TICK, TRANSFER_TICKS};
 use crate::consensus::network::REPLY_TIMEOUT;
@@ -40,7 +40,7 @@ impl Inner {
         // Each borrow of a watch channel ends with its statement: a second one would deadlock behind a waiting writer.
         let appended = self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
         let applied = self.progress.borrow().applied.unwrap_or(0);
-        let is_new = self.gate.join().record.state == JoinState::New;
+        let is_new = self.gate.state().record.state == JoinState::New;
         let (id, has_joined, members) = (self.settings.id, self.gate.is_open(), self.members());
         Observation {
             id,
@@ -55,14 +55,14 @@ impl Inner {
             disk: self.disk(),
             has_lease: self.has_lease(),
             appended,
-            synced: self.synced.get().1,
+            synced: self.synced.term_and_index().1,
             applied,
-            is_membership_committed: self.membership().committed,
-            moved: self.moved(&members),
+            is_membership_committed: self.membership_position().committed,
+            moved: self.find_moved_member(&members),
             peers: self.peers.reachable(),
             lost: members.nodes.keys().copied().filter(|id| self.peers.is_lost(*id)).collect(),
             is_cut_off: self.peers.quorum_is_lost(),
-            callers: self.peers.reaching(id),
+            callers: self.peers.connected_to(id),
             differing: self.history.differing_peers(),
             members,
         }
@@ -74,14 +74,14 @@ impl Inner {
                 // If it fails, a later step tries again.
                 let _ = self.transfer_to(to, TRANSFER_TICKS * TICK).await;
             }
-            Action::FinishMembershipChange => self.change_if_idle(self.finish()).await,
+            Action::FinishMembershipChange => self.change_if_idle(self.finish_change()).await,
             Action::UpdateAddress(id, node) => {
                 self.change_if_idle(self.set_address(id, node)).await
             }
             Action::StoreMembers(nodes) => self.store_members(nodes).await,
-            Action::ReportDivergence(index) => self.damage.report(Finding::Diverged(format!(
-                "a majority of the nodes has a different history, up to entry {index}"
-            ))),
+            Action::ReportDivergence(index) => self.damage.report(IntegrityFault::Diverged(
+                format!("a majority of the nodes has a different history, up to entry {index}"),
+            )),
         }
     }
 }

@@ -30,7 +30,7 @@ impl Scenario {
             appended: 0,
             synced: 0,
             applied: 0,
-            members: Members::all(&nodes),
+            members: Members::all_voters(&nodes),
             is_membership_committed: true,
             moved: None,
             peers: [(2, peer(2)), (3, peer(3))].into(),

@@ -1,4 +1,4 @@
-//! The bounds of histograms.
+//! Bucket boundaries of the histograms.
 
 /// Durations of requests and their steps, in seconds. A single check takes half a millisecond, and the timeout is five
 /// seconds.
@@ -10,6 +10,6 @@ pub(super) const SECONDS: &[f64] = &[
 pub(super) const LONG_SECONDS: &[f64] =
     &[0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0];
 
-/// Requests in a group or a batch.
+/// Number of requests in a group or a batch.
 pub(super) const REQUESTS: &[f64] =
     &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0, 65536.0];

@@ -47,15 +47,15 @@ metrics! {
     /// Counters and histograms.
     Metrics {
         http_requests: IntCounterVec = counters("tallykeep_http_requests_total",
-            "Answered requests, by binding, class, endpoint and status.",
+            "Completed requests, by binding, class, endpoint and status.",
             &["binding", "class", "endpoint", "status"]);
         http_seconds: HistogramVec = timers("tallykeep_http_request_seconds",
-            "Seconds from the headers of a request to the headers of its answer.",
+            "Seconds from the headers of a request to the headers of its response.",
             &["binding", "class", "endpoint"]);
         http_refused_connections: IntCounter = counter("tallykeep_http_connections_refused_total",
-            "Client connections refused because the node had too many.");
+            "Client connections rejected because the node had too many.");
         http_address_refused_connections: IntCounter = counter("tallykeep_http_address_connections_refused_total",
-            "Client connections refused because their client address had too many.");
+            "Client connections rejected because their client address had too many.");
         audit_differences: IntCounter = counter("tallykeep_audit_differences_total",
             "Times that a node's audit log differed from the leader's, or from what the node had signed.");
         audit_verified: IntCounter = counter("tallykeep_audit_verified_entries_total",
@@ -65,15 +65,15 @@ metrics! {
         archive_failures: IntCounter = counter("tallykeep_audit_archive_failures_total",
             "Times that this node could not write, read back or edit the archive.");
         backups: IntCounter = counter("tallykeep_backups_total",
-            "Scheduled backups that this node has made and verified.");
+            "Scheduled backups that this node has created and verified.");
         backup_failures: IntCounter = counter("tallykeep_backup_failures_total",
-            "Times that this node could not list, make, verify or remove scheduled backups.");
+            "Times that this node could not list, create, verify or remove scheduled backups.");
         witness_requests: IntCounterVec = counters("tallykeep_witness_requests_total",
-            "Times that this node asked an outside witness to cosign the ledger, by outcome: cosigned, silent, refused \
+            "Times that this node asked an external witness to cosign the ledger, by outcome: cosigned, silent, refused \
              or conflict.",
             &["witness", "outcome"]);
         http_token_limited: IntCounter = counter("tallykeep_http_token_limited_total",
-            "Requests refused because their token exceeded its rate limit.");
+            "Requests rejected because their token exceeded its rate limit.");
         http_connections: IntGauge = gauge("tallykeep_http_connections",
             "Open client connections.");
         tail_clients: IntGauge = gauge("tallykeep_tail_clients",
@@ -85,7 +85,7 @@ metrics! {
              failed.",
             &["outcome"]);
         checks: IntCounterVec = counters("tallykeep_checks_total",
-            "Checks of this node's clients, by outcome: admitted, admitted_by_shadow although the limits refuse them, \
+            "Checks of this node's clients, by outcome: admitted, admitted_by_shadow although the limits deny them, \
              or refused.",
             &["outcome"]);
         queue_seconds: Histogram = timer("tallykeep_proposal_queue_seconds",
@@ -114,7 +114,7 @@ metrics! {
         alarm_windows: IntCounter = counter("tallykeep_alarm_windows_total",
             "Limiter windows that ticks ended.");
         alarm_reservations: IntCounter = counter("tallykeep_alarm_reservations_total",
-            "Reservations that expired because nobody settled them.");
+            "Reservations that expired because no client settled them.");
         alarm_entries: IntCounter = counter("tallykeep_alarm_entries_total",
             "Audit entries that ticks removed one by one.");
         alarm_shards: IntCounter = counter("tallykeep_alarm_shards_total",
@@ -163,13 +163,13 @@ metrics! {
         raft_purged: IntGauge = gauge("tallykeep_raft_purged_index",
             "Index of the last entry that was removed from the log.");
         raft_lag_entries: IntGaugeVec = gauge_vec("tallykeep_raft_lag_entries",
-            "On the leader: how many entries the log of each other node is behind.", &["node"]);
+            "On the leader: the number of entries by which each other node's log lags.", &["node"]);
         command_version: IntGauge = gauge("tallykeep_command_version",
             "Newest version of commands that the cluster uses.");
         disk_free_bytes: IntGauge = gauge("tallykeep_disk_free_bytes",
             "Free bytes on the disk with this node's data.");
         disk_reserve_bytes: IntGauge = gauge("tallykeep_disk_reserve_bytes",
-            "Setting storage.disk_reserve_bytes: with less free space on too many nodes, clients' writes are refused.");
+            "Setting storage.disk_reserve_bytes: with less free space on too many nodes, clients' writes are rejected.");
         objects: IntGaugeVec = gauge_vec("tallykeep_objects",
             "Number of objects.", &["binding"]);
         objects_bytes: IntGaugeVec = gauge_vec("tallykeep_objects_bytes",
@@ -187,7 +187,7 @@ metrics! {
         running_flushes: IntGaugeVec = gauge_vec("tallykeep_rocksdb_running_flushes",
             "Running flushes.", &["db"]);
         write_stopped: IntGaugeVec = gauge_vec("tallykeep_rocksdb_write_stopped",
-            "1 while RocksDB refuses writes.", &["db"]);
+            "1 while RocksDB has stopped writes.", &["db"]);
         limiter_cache_bytes: IntGauge = gauge("tallykeep_limiter_cache_bytes",
             "Size in bytes of the limiter counts in memory.");
         block_cache_bytes: IntGauge = gauge("tallykeep_rocksdb_block_cache_bytes",

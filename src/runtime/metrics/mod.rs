@@ -1,8 +1,8 @@
 //! The metrics that Prometheus reads at `/metrics`.
 //!
 //! There is one registry per process, because a process is one node. Counters and histograms ([`Metrics`]) are updated
-//! where something happens. Gauges ([`Gauges`]) are set when the metrics are read. Names have base units. Labels have
-//! few values, and none that clients choose, such as identifiers or names of objects.
+//! when an event happens. Gauges ([`Gauges`]) are set when the metrics are scraped. Names use base units. Labels have
+//! few values, and none that clients choose, such as identifiers or object names.
 
 mod buckets;
 mod handles;
@@ -32,17 +32,17 @@ static REGISTRY: LazyLock<Registry> = LazyLock::new(|| {
 static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics::new(&REGISTRY));
 static GAUGES: LazyLock<Gauges> = LazyLock::new(|| Gauges::new(&REGISTRY));
 
-/// Counters and histograms.
+/// Returns the process's counters and histograms.
 pub fn metrics() -> &'static Metrics {
     &METRICS
 }
 
-/// Gauges, which are set when the metrics are read.
+/// Returns the process's gauges, which are set when the metrics are scraped.
 pub fn gauges() -> &'static Gauges {
     &GAUGES
 }
 
-/// How much of its limit of file descriptors this process uses, in percent; 0 if the system does not tell.
+/// Returns the percentage of its file descriptor limit that this process uses, or 0 if that is unknown.
 pub fn descriptors_percent() -> u64 {
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
     getrlimit(Resource::Nofile).current.map_or(0, |limit| open * 100 / limit.max(1))
@@ -53,18 +53,18 @@ pub fn descriptors_percent() -> u64 {
 /// # Errors
 /// If the metrics cannot be encoded, which is a bug in this program.
 pub fn text() -> Result<Vec<u8>, Error> {
-    text_of(|_| true)
+    filtered_text(|_| true)
 }
 
-/// As [`text`], but only the metrics whose names are wanted.
+/// Encodes the metrics whose names pass `filter`, in Prometheus' text format.
 ///
 /// # Errors
-/// As [`text`].
-pub fn text_of(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<u8>, Error> {
+/// See [`text`].
+pub fn filtered_text(filter: impl Fn(&str) -> bool) -> Result<Vec<u8>, Error> {
     // Registers all metrics, so that unused ones appear with 0.
     let _ = (metrics(), gauges());
     let mut metrics = REGISTRY.gather();
-    metrics.retain(|metric| is_wanted(metric.name()));
+    metrics.retain(|metric| filter(metric.name()));
     let mut text = Vec::new();
     TextEncoder::new()
         .encode(&metrics, &mut text)

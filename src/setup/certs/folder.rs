@@ -1,4 +1,4 @@
-//! The folder of a CA: names of files, and how they are written.
+//! The directory of a CA: its file names, and how the files are written.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -9,38 +9,38 @@ use tallykeep_tls::{Authority, Certificate, Files};
 
 use super::Error;
 
-/// Readable by all: a certificate is shown to anybody who connects.
+/// File mode of a certificate. It is world-readable, because every client receives it anyway.
 const CERTIFICATE_MODE: u32 = 0o644;
 const KEY_MODE: u32 = 0o600;
-const FOLDER_MODE: u32 = 0o700;
+const DIR_MODE: u32 = 0o700;
 
-pub(super) struct Folder {
+pub(super) struct CaDirectory {
     path: PathBuf,
 }
 
-/// Two files, and what belongs into them.
-pub(super) struct Pair {
+/// The paths of a certificate and its key, and the contents to write to them.
+pub(super) struct PairFiles {
     certificate: PathBuf,
     key: PathBuf,
-    content: tallykeep_tls::Pair,
+    content: tallykeep_tls::PemPair,
 }
 
-impl Folder {
+impl CaDirectory {
     pub(super) fn new(path: &Path) -> Self {
         Self { path: path.to_owned() }
     }
 
-    fn pair(&self, stem: &str, content: tallykeep_tls::Pair) -> Pair {
+    fn pair_files(&self, stem: &str, content: tallykeep_tls::PemPair) -> PairFiles {
         let file = |extension: &str| self.path.join(format!("{stem}.{extension}"));
-        Pair { certificate: file("crt"), key: file("key"), content }
+        PairFiles { certificate: file("crt"), key: file("key"), content }
     }
 
-    pub(super) fn ca(&self, content: tallykeep_tls::Pair) -> Pair {
-        self.pair("ca", content)
+    pub(super) fn ca_files(&self, content: tallykeep_tls::PemPair) -> PairFiles {
+        self.pair_files("ca", content)
     }
 
-    pub(super) fn node(&self, id: u64, content: tallykeep_tls::Pair) -> Pair {
-        self.pair(&format!("node{id}"), content)
+    pub(super) fn node_files(&self, id: u64, content: tallykeep_tls::PemPair) -> PairFiles {
+        self.pair_files(&format!("node{id}"), content)
     }
 
     pub(super) fn load_ca(&self, now_ms: u64) -> Result<Authority, Error> {
@@ -48,7 +48,7 @@ impl Folder {
         Ok(Authority::load(&Files { ca: None, certificate, key, issuance: None }, now_ms)?)
     }
 
-    /// The ids of the nodes that have a certificate here.
+    /// Returns the sorted ids of the nodes that have a certificate in this directory.
     pub(super) fn node_ids(&self) -> Result<Vec<u64>, Error> {
         let mut ids = Vec::new();
         for entry in fs::read_dir(&self.path).map_err(failed(&self.path))? {
@@ -60,8 +60,8 @@ impl Folder {
         Ok(ids)
     }
 
-    /// The names in the certificate of a node, which has to be that of `own_name`.
-    pub(super) fn names_of(&self, id: u64, own_name: &str) -> Result<Vec<String>, Error> {
+    /// Returns the names in a node's certificate. Fails if the certificate is not issued to `own_name`.
+    pub(super) fn certificate_names(&self, id: u64, own_name: &str) -> Result<Vec<String>, Error> {
         let path = self.path.join(format!("node{id}.crt"));
         let names = Certificate::load(&path)?.remove(0).names;
         if names.iter().any(|name| name == own_name) {
@@ -71,17 +71,17 @@ impl Folder {
     }
 
     /// Creates the files and prints their paths. Writes nothing if any of them already exists.
-    pub(super) fn create(&self, pairs: &[Pair]) -> Result<(), Error> {
+    pub(super) fn create(&self, pairs: &[PairFiles]) -> Result<(), Error> {
         let mut files = pairs.iter().flat_map(|pair| [&pair.key, &pair.certificate]);
         if let Some(path) = files.find(|path| path.exists()) {
             return Err(Error::Exists(path.clone()));
         }
         DirBuilder::new()
             .recursive(true)
-            .mode(FOLDER_MODE)
+            .mode(DIR_MODE)
             .create(&self.path)
             .map_err(failed(&self.path))?;
-        for Pair { certificate, key, content } in pairs {
+        for PairFiles { certificate, key, content } in pairs {
             write(key, KEY_MODE, &content.key, true)?;
             write(certificate, CERTIFICATE_MODE, &content.certificate, true)?;
         }
@@ -90,8 +90,8 @@ impl Folder {
     }
 
     /// Replaces each file atomically, and prints the paths.
-    pub(super) fn replace(&self, pairs: &[Pair]) -> Result<(), Error> {
-        for Pair { certificate, key, content } in pairs {
+    pub(super) fn replace(&self, pairs: &[PairFiles]) -> Result<(), Error> {
+        for PairFiles { certificate, key, content } in pairs {
             let new = |path: &Path| path.with_added_extension("new");
             write(&new(key), KEY_MODE, &content.key, false)?;
             write(&new(certificate), CERTIFICATE_MODE, &content.certificate, false)?;
@@ -104,8 +104,8 @@ impl Folder {
     }
 }
 
-fn print_paths(pairs: &[Pair]) {
-    for Pair { certificate, key, .. } in pairs {
+fn print_paths(pairs: &[PairFiles]) {
+    for PairFiles { certificate, key, .. } in pairs {
         println!("{}\n{}", certificate.display(), key.display());
     }
 }

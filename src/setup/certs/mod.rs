@@ -1,8 +1,7 @@
-//! `tallykeep certs`: a private CA for one cluster, certificates of its nodes, and a look at them.
+//! `tallykeep certs`: creates a private CA for one cluster, and issues and shows the certificates of its nodes.
 //!
-//! A convenience, and no service: who has a CA of their own has it issue certificates with the names
-//! that [`node_name`] gives, and needs none of this. Nothing here talks to a
-//! node.
+//! These commands are optional, and never contact a node. Operators with their own CA can instead issue certificates
+//! for the names that [`node_name`] returns.
 
 mod folder;
 mod show;
@@ -16,9 +15,9 @@ use tallykeep_tls::bounds::CA_DAYS;
 use tallykeep_tls::{self, Authority, check_cluster_name, check_host, node_name};
 
 use crate::bounds::CERTIFICATE_DAYS_DEFAULT;
-use folder::Folder;
+use folder::CaDirectory;
 
-/// The commands.
+/// The subcommands of `tallykeep certs`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
     /// Create a CA, and a certificate for each node that is named.
@@ -26,70 +25,70 @@ pub enum Command {
     /// The command writes ca.crt and ca.key to FOLDER, and `node<ID>.crt` and `node<ID>.key` for each node. A node
     /// needs ca.crt and its own two files, or else ca.crt and ca.key in `[tls.ca]`. See docs/operations/tls.md.
     Init {
-        /// The folder for the files, which is created if it does not exist.
+        /// The directory for the files, which is created if it does not exist.
         ///
         /// Existing files are not overwritten.
         folder: PathBuf,
         /// The cluster's name, as in the nodes' configurations.
         #[arg(long, value_name = "NAME")]
         cluster: String,
-        /// For whom.
+        /// The nodes to issue certificates for.
         #[command(flatten)]
         nodes: Nodes,
     },
     /// Create certificates for more nodes, with the CA in FOLDER.
     #[command(mut_arg("nodes", |nodes| nodes.required(true)))]
     Issue {
-        /// The folder that `init` created.
+        /// The directory that `init` created.
         folder: PathBuf,
-        /// For whom.
+        /// The nodes to issue certificates for.
         #[command(flatten)]
         nodes: Nodes,
     },
     /// Renew certificates of nodes, with new keys and the same names.
     Renew {
-        /// The folder that `init` created.
+        /// The directory that `init` created.
         folder: PathBuf,
-        /// Id of a node whose certificate is renewed; by default all in the folder.
+        /// Id of a node whose certificate is renewed; by default all nodes in the directory.
         #[arg(long = "node", value_name = "ID")]
         nodes: Vec<u64>,
         /// How many days the new certificates are valid.
-        #[arg(long, value_name = "DAYS", default_value_t = CERTIFICATE_DAYS_DEFAULT, value_parser = days())]
+        #[arg(long, value_name = "DAYS", default_value_t = CERTIFICATE_DAYS_DEFAULT, value_parser = days_parser())]
         days: u32,
     },
     /// Show the subject, the names and the expiry date of certificates.
     Show {
-        /// A PEM file, or a folder with files that end in .crt.
+        /// A PEM file, or a directory with files that end in .crt.
         path: PathBuf,
     },
 }
 
-/// For whom.
+/// The nodes to issue certificates for, and the certificates' lifetime.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Nodes {
     /// A node's id, and the host names and IP addresses at which clients reach it.
     ///
     /// Repeat the option for each node.
-    #[arg(long = "node", value_name = "ID=HOST,…", value_parser = node)]
+    #[arg(long = "node", value_name = "ID=HOST,…", value_parser = parse_node)]
     nodes: Vec<Node>,
     /// How many days the certificates are valid.
-    #[arg(long, value_name = "DAYS", default_value_t = CERTIFICATE_DAYS_DEFAULT, value_parser = days())]
+    #[arg(long, value_name = "DAYS", default_value_t = CERTIFICATE_DAYS_DEFAULT, value_parser = days_parser())]
     days: u32,
 }
 
-/// One node, as a certificate names it.
+/// A node's id, and the host names for its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Node {
     id: u64,
     hosts: Vec<String>,
 }
 
-fn days() -> clap::builder::RangedI64ValueParser<u32> {
+fn days_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=i64::from(CA_DAYS))
 }
 
-/// Reads `1=one.example,10.0.0.1`.
-fn node(text: &str) -> Result<Node, String> {
+/// Parses a node argument such as `1=one.example,10.0.0.1`.
+fn parse_node(text: &str) -> Result<Node, String> {
     let example = "expected ID=HOSTS, such as 1=one.example,10.0.0.1";
     let (id, hosts) = text.split_once('=').ok_or(example)?;
     let id = id.parse().ok().filter(|id| *id > 0).ok_or(example)?;
@@ -100,10 +99,10 @@ fn node(text: &str) -> Result<Node, String> {
     Ok(Node { id, hosts })
 }
 
-/// Why nothing was done, or not all.
+/// The reason why a `tallykeep certs` command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The cluster's name, or the nodes.
+    /// The cluster name or the list of nodes is invalid.
     #[error("{0}")]
     Arguments(String),
     /// A file would be overwritten.
@@ -114,29 +113,29 @@ pub enum Error {
     File {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// A file holds no certificate.
+    /// A file contains no valid certificate.
     #[error("{0}")]
     Certificate(#[from] tallykeep_tls::Error),
     /// The CA cannot be used.
     #[error("{}: {why}", path.display())]
     Authority {
-        /// Its certificate.
+        /// The path of the certificate.
         path: PathBuf,
-        /// Why.
+        /// The reason why the certificate is unusable.
         why: String,
     },
-    /// A certificate cannot be made.
+    /// A certificate cannot be generated.
     #[error("{0}")]
-    Make(String),
+    Generate(String),
 }
 
-/// Carries a command out, and prints which files it has made, or what is in them.
+/// Runs a `tallykeep certs` command, and prints the created files or the requested certificates.
 ///
 /// # Errors
-/// If it cannot. Files that are there are never overwritten, but by `renew`.
+/// If the arguments are invalid, or a file cannot be read or written. Only `renew` overwrites existing files.
 pub fn run(command: Command) -> Result<(), Error> {
     let now_ms = SystemClock::new().wall_ms();
     match command {
@@ -144,7 +143,7 @@ pub fn run(command: Command) -> Result<(), Error> {
         Command::Issue { folder, nodes } => issue(&folder, &nodes, now_ms),
         Command::Renew { folder, nodes, days } => renew(&folder, nodes, days, now_ms),
         Command::Show { path } => {
-            print!("{}", show::show(&path, now_ms)?);
+            print!("{}", show::describe_all(&path, now_ms)?);
             Ok(())
         }
     }
@@ -152,27 +151,27 @@ pub fn run(command: Command) -> Result<(), Error> {
 
 fn init(path: &Path, cluster: &str, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
     check_cluster_name(cluster).map_err(Error::Arguments)?;
-    let (authority, pair) = Authority::create(cluster, now_ms).map_err(Error::Make)?;
-    let folder = Folder::new(path);
-    let mut files = vec![folder.ca(pair)];
-    files.extend(issued(&folder, &authority, nodes, now_ms)?);
+    let (authority, pair) = Authority::create(cluster, now_ms).map_err(Error::Generate)?;
+    let folder = CaDirectory::new(path);
+    let mut files = vec![folder.ca_files(pair)];
+    files.extend(issue_all(&folder, &authority, nodes, now_ms)?);
     folder.create(&files)
 }
 
 fn issue(path: &Path, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
-    let folder = Folder::new(path);
+    let folder = CaDirectory::new(path);
     let authority = folder.load_ca(now_ms)?;
-    let files = issued(&folder, &authority, nodes, now_ms)?;
+    let files = issue_all(&folder, &authority, nodes, now_ms)?;
     folder.create(&files)
 }
 
-/// A certificate for each of the nodes.
-fn issued(
-    folder: &Folder,
+/// Issues a certificate for each node.
+fn issue_all(
+    folder: &CaDirectory,
     authority: &Authority,
     Nodes { nodes, days }: &Nodes,
     now_ms: u64,
-) -> Result<Vec<folder::Pair>, Error> {
+) -> Result<Vec<folder::PairFiles>, Error> {
     let mut ids = BTreeSet::new();
     nodes
         .iter()
@@ -180,7 +179,7 @@ fn issued(
             if !ids.insert(*id) {
                 return Err(Error::Arguments(format!("node {id} appears twice")));
             }
-            Ok(folder.node(*id, issue_one(authority, *id, hosts, *days, now_ms)?))
+            Ok(folder.node_files(*id, issue_one(authority, *id, hosts, *days, now_ms)?))
         })
         .collect()
 }
@@ -191,13 +190,13 @@ fn issue_one(
     hosts: &[String],
     days: u32,
     now_ms: u64,
-) -> Result<tallykeep_tls::Pair, Error> {
+) -> Result<tallykeep_tls::PemPair, Error> {
     let not_after_ms = now_ms + u64::from(days) * DAY_MS;
-    authority.issue((authority.cluster(), id), hosts, not_after_ms).map_err(Error::Make)
+    authority.issue((authority.cluster(), id), hosts, not_after_ms).map_err(Error::Generate)
 }
 
 fn renew(path: &Path, ids: Vec<u64>, days: u32, now_ms: u64) -> Result<(), Error> {
-    let folder = Folder::new(path);
+    let folder = CaDirectory::new(path);
     let authority = folder.load_ca(now_ms)?;
     let ids = if ids.is_empty() { folder.node_ids()? } else { ids };
     if ids.is_empty() {
@@ -205,8 +204,8 @@ fn renew(path: &Path, ids: Vec<u64>, days: u32, now_ms: u64) -> Result<(), Error
     }
     let mut files = Vec::new();
     for id in ids {
-        let names = folder.names_of(id, &node_name(authority.cluster(), id))?;
-        files.push(folder.node(id, issue_one(&authority, id, &names, days, now_ms)?));
+        let names = folder.certificate_names(id, &node_name(authority.cluster(), id))?;
+        files.push(folder.node_files(id, issue_one(&authority, id, &names, days, now_ms)?));
     }
     folder.replace(&files)
 }
@@ -221,7 +220,7 @@ mod tests {
     use super::*;
 
     fn nodes(texts: &[&str]) -> Nodes {
-        Nodes { nodes: texts.iter().map(|text| node(text).unwrap()).collect(), days: 30 }
+        Nodes { nodes: texts.iter().map(|text| parse_node(text).unwrap()).collect(), days: 30 }
     }
 
     fn mode(path: &Path) -> u32 {
@@ -231,9 +230,9 @@ mod tests {
     #[test]
     fn nodes_are_read() {
         let one = Node { id: 1, hosts: vec!["one.example".into(), "::1".into()] };
-        assert_eq!(node("1=one.example, ::1"), Ok(one));
+        assert_eq!(parse_node("1=one.example, ::1"), Ok(one));
         for wrong in ["1", "=a", "0=a", "x=a", "1=", "1=a,,b", "1=a b", "1=10.0.0.1:7001"] {
-            assert!(node(wrong).unwrap_err().contains("1=one.example"), "{wrong}");
+            assert!(parse_node(wrong).unwrap_err().contains("1=one.example"), "{wrong}");
         }
     }
 
@@ -276,7 +275,7 @@ mod tests {
         renew(&folder, Vec::new(), 60, now_ms).unwrap();
         assert_ne!(load("node3.crt").serial, load("node2.crt").serial);
         assert_eq!(load("node2.crt").names, node.names);
-        let shown = show::show(&folder, now_ms).unwrap();
+        let shown = show::describe_all(&folder, now_ms).unwrap();
         assert!(shown.contains("node-3.local.tallykeep.internal, three.example"), "{shown}");
         assert!(shown.contains("60 days left"), "{shown}");
         let nobody = renew(&folder, vec![9], 60, now_ms);

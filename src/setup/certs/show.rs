@@ -1,4 +1,4 @@
-//! Certificates for people.
+//! Formats certificates as human-readable text.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use tallykeep_tls::Certificate;
 
 use super::{DAY_MS, Error};
 
-/// What stands in a file, or in all files of a folder that end in `.crt`.
-pub(super) fn show(path: &Path, now_ms: u64) -> Result<String, Error> {
+/// Describes the certificates in a file, or in all `.crt` files of a directory.
+pub(super) fn describe_all(path: &Path, now_ms: u64) -> Result<String, Error> {
     let mut text = String::new();
-    for file in files(path)? {
+    for file in certificate_files(path)? {
         for certificate in Certificate::load(&file)? {
             text += &describe(&file, &certificate, now_ms);
         }
@@ -20,7 +20,7 @@ pub(super) fn show(path: &Path, now_ms: u64) -> Result<String, Error> {
     Ok(text)
 }
 
-fn files(path: &Path) -> Result<Vec<PathBuf>, Error> {
+fn certificate_files(path: &Path) -> Result<Vec<PathBuf>, Error> {
     let failed = |source| Error::File { path: path.to_owned(), source };
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
@@ -49,12 +49,12 @@ fn describe(file: &Path, certificate: &Certificate, now_ms: u64) -> String {
     format!(
         "{}\n  subject  {subject}\n  issuer   {issuer}\n  names    {names}\n  valid    {} to {}, {left}\n  serial   {serial}\n",
         file.display(),
-        day(*not_before_ms),
-        day(*not_after_ms),
+        format_date(*not_before_ms),
+        format_date(*not_after_ms),
     )
 }
 
-fn day(ms: u64) -> String {
+fn format_date(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
     time.map_or_else(|| "?".to_owned(), |time| time.format("%Y-%m-%d").to_string())
 }

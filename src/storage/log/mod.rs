@@ -1,7 +1,7 @@
-//! The log's RocksDB instance: Raft's entries, its vote, and how far the log is committed and purged.
+//! The Raft log in RocksDB: the entries, the vote, and the committed and purged positions.
 //!
-//! A write is readable at once, and durable once the sync thread reports it. An entry's key is its index, big-endian.
-//! Every value ends with a CRC-32 over its key and its bytes.
+//! A write is readable immediately, and durable once the sync thread reports it. An entry's key is its index,
+//! big-endian. Every value ends with a CRC-32 of its key and its contents.
 
 pub(crate) mod sizes;
 pub(crate) mod sync;
@@ -19,15 +19,15 @@ use rocksdb::{
     Options, ReadOptions, WriteBatch,
 };
 
-use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::damage::CorruptionMonitor;
 use tallykeep_runtime::metrics::metrics;
 
-use self::sizes::Sizes;
-use self::sync::{Done, Syncer};
-use self::synced::Synced;
+use self::sizes::SizeIndex;
+use self::sync::{SyncCallback, Syncer};
+use self::synced::SyncMarker;
 use crate::background::Background;
 use crate::bounds::{LOG_CACHE_BYTES, LOG_WRITE_BUFFER_BYTES_MAX};
-use crate::files::{self, damaged};
+use crate::files::{self, corruption};
 use crate::format::table_options;
 use crate::observe;
 use crate::rocks;
@@ -39,29 +39,31 @@ const ENTRIES: &str = "entries";
 const META: &str = "meta";
 const CRC_BYTES: usize = 4;
 
-/// The values that are stored beside the entries.
+/// The key of a metadata value that is stored next to the log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Meta {
-    /// The vote. It must be durable before the node answers: [`LogStorage::put_meta_synced`].
+    /// The Raft vote. It must be durable before the node replies: use [`LogStorage::put_meta_synced`].
     Vote,
     /// The last known commit index. It may be lost, and needs no sync of its own.
     Committed,
     /// The last purged entry. Only [`LogStorage::purge_to`] writes it.
     Purged,
-    /// The node that the log belongs to, and how far it has joined. As old as the votes and entries beside it.
+    /// The node that owns the log, and its progress in joining the cluster. It is stored here so that it is always as
+    /// recent as the vote and the entries.
     Node,
-    /// What this node remembers of its peers' disks.
+    /// The information that this node has recorded about its peers' disks.
     Peers,
-    /// The secret keys with which this node signs. They are here because they must not be in snapshots and backups.
+    /// This node's private signing keys. They are stored in the log because they must not be included in snapshots and
+    /// backups.
     SigningKeys,
-    /// The last head that this node has signed of the audit log whose name has this SHA-256.
+    /// The last tree head that this node signed for an audit log, identified by the SHA-256 of the audit log's name.
     Signed([u8; 32]),
     /// Which redacted entries this node has erased from its files.
     Erased,
 }
 
 impl Meta {
-    /// The key of its row.
+    /// Returns the RocksDB key of this metadata value.
     pub fn key(self) -> Vec<u8> {
         let name = match self {
             Meta::Vote => "vote",
@@ -83,33 +85,34 @@ pub struct LogStore {
     log: Arc<Log>,
 }
 
-/// Fields are dropped in this order, so that the threads end before the instance closes.
+/// The shared state of a [`LogStore`]. Fields are dropped in declaration order, so the threads stop before RocksDB
+/// closes.
 struct Log {
     syncer: Syncer,
     background: Background,
-    bounds: Mutex<Bounds>,
+    bounds: Mutex<LogBounds>,
     flushed: Flushed,
-    damage: OnceLock<Damage>,
+    monitor: OnceLock<CorruptionMonitor>,
     path: PathBuf,
     db: Arc<DB>,
 }
 
-/// The range of existing entries. Its lock is held during every write of entries, and while a reader opens its
-/// iterator. The iterator sees the entries as of that moment, so readers do not mistake a purge or a truncation for a
-/// gap.
-struct Bounds {
+/// The index range of the stored entries. Its lock is held during every write of entries, and while a reader creates
+/// its iterator. The iterator sees the entries as of that moment, so readers do not mistake a purge or a truncation for
+/// a gap.
+struct LogBounds {
     /// The index of the first entry, if there is one. It follows the last purged entry.
     first: u64,
     /// The index of the next append. Equal to `first` if there are no entries.
     next: u64,
     /// Whether anything was ever purged. If not, an empty log may begin at any index.
     purged: bool,
-    sizes: Sizes,
+    sizes: SizeIndex,
 }
 
 impl LogStore {
-    /// Opens the log in `dir`, or creates an empty one. `flushed` limits how far it may be purged. `purge_bytes` is how
-    /// much is usually appended between two purges.
+    /// Opens the log in `dir`, or creates an empty one. `flushed` limits how far the log may be purged. `purge_bytes`
+    /// is the typical number of bytes appended between two purges.
     ///
     /// # Errors
     /// If the log cannot be read. `Corruption`, with the entry's index, if it is corrupt.
@@ -117,9 +120,9 @@ impl LogStore {
         Self::open_with(dir, flushed, purge_bytes, sync)
     }
 
-    /// Reports damage that is found from now on to `damage`.
-    pub fn report_to(&self, damage: &Damage) {
-        self.log.damage.get_or_init(|| damage.clone());
+    /// Sets the monitor to which the log reports any corruption that it detects from now on.
+    pub fn set_monitor(&self, monitor: &CorruptionMonitor) {
+        self.log.monitor.get_or_init(|| monitor.clone());
     }
 
     fn open_with(
@@ -132,15 +135,15 @@ impl LogStore {
         let most = LOG_WRITE_BUFFER_BYTES_MAX / 2;
         let purge_bytes = usize::try_from(purge_bytes).map_or(most, |bytes| bytes.min(most));
         rocks::check_current(dir)?;
-        refuse_lost_writes(dir)?;
+        check_lost_writes(dir)?;
         let (instance, families) = options(2 * purge_bytes);
         let db = DB::open_cf_with_opts(&instance, dir, families)
-            .map_err(|error| rocks::fault("open the log in", dir, &error))?;
-        let bounds = Bounds::read(&db, dir)?;
-        let synced = Synced::open(dir, db.latest_sequence_number())?;
-        // Somewhat more, for entries that arrive during a purge.
+            .map_err(|error| rocks::to_io_error("open the log in", dir, &error))?;
+        let bounds = LogBounds::read(&db, dir)?;
+        let synced = SyncMarker::open(dir, db.latest_sequence_number())?;
+        // An eighth more, for entries that arrive during a purge.
         let families = [ENTRIES, META].map(|name| rocks::family(&db, name));
-        wal::lengthen(&db, &families, purge_bytes + purge_bytes / 8)?;
+        wal::preallocate(&db, &families, purge_bytes + purge_bytes / 8)?;
         let db = Arc::new(db);
         let syncer = Syncer::start({
             let db = db.clone();
@@ -151,7 +154,7 @@ impl LogStore {
                 let timer = metrics().sync_seconds.start_timer();
                 sync(db)?;
                 timer.observe_duration();
-                synced.note(sequence)
+                synced.record(sequence)
             }
         })?;
         let log = Log {
@@ -159,7 +162,7 @@ impl LogStore {
             background: Background::start("log-space")?,
             bounds: Mutex::new(bounds),
             flushed,
-            damage: OnceLock::new(),
+            monitor: OnceLock::new(),
             path: dir.to_owned(),
             db,
         };
@@ -168,7 +171,7 @@ impl LogStore {
 }
 
 impl LogStorage for LogStore {
-    fn append(&self, entries: Vec<(u64, Vec<u8>)>, done: Done) -> io::Result<()> {
+    fn append(&self, entries: Vec<(u64, Vec<u8>)>, done: SyncCallback) -> io::Result<()> {
         let log = &*self.log;
         let mut batch = WriteBatch::default();
         let mut range = None;
@@ -176,7 +179,7 @@ impl LogStorage for LogStore {
         for (index, entry) in entries {
             let (_, next) = range.get_or_insert((index, index));
             if index != *next {
-                return Err(log.misplaced(index, *next));
+                return Err(log.index_error(index, *next));
             }
             *next += 1;
             let key = index.to_be_bytes();
@@ -189,10 +192,10 @@ impl LogStorage for LogStore {
         if let Some((first, next)) = range {
             if bounds.first == bounds.next && !bounds.purged {
                 // An empty log that was never purged may begin at any index.
-                *bounds = Bounds::new(first..first, false, 0);
+                *bounds = LogBounds::new(first..first, false, 0);
             }
             if first != bounds.next {
-                return Err(log.misplaced(first, bounds.next));
+                return Err(log.index_error(first, bounds.next));
             }
             log.write(batch)?;
             bounds.next = next;
@@ -203,7 +206,7 @@ impl LogStorage for LogStore {
 
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<(u64, Vec<u8>)>> {
         let log = &*self.log;
-        log.syncer.check()?;
+        log.syncer.check_open()?;
         let (wanted, mut rows) = {
             let bounds = log.bounds();
             let wanted = range.start.max(bounds.first)..range.end.min(bounds.next);
@@ -219,10 +222,10 @@ impl LogStorage for LogStore {
         for index in wanted {
             let Some((_, value)) = rows.item().filter(|(key, _)| *key == index.to_be_bytes())
             else {
-                rows.status().map_err(|error| log.fault("read the log in", &error))?;
-                return Err(log.damaged(format!("entry {index} is missing")));
+                rows.status().map_err(|error| log.db_error("read the log in", &error))?;
+                return Err(log.corruption(format!("entry {index} is missing")));
             };
-            let entry = log.entry(index, value.to_vec())?;
+            let entry = log.decode_entry(index, value.to_vec())?;
             bytes += entry.len();
             entries.push((index, entry));
             if bytes >= max_bytes {
@@ -243,10 +246,10 @@ impl LogStorage for LogStore {
 
     fn truncate_from(&self, index: u64) -> io::Result<()> {
         let log = &*self.log;
-        log.syncer.check()?;
+        log.syncer.check_open()?;
         let mut bounds = log.bounds();
         if bounds.purged && index < bounds.first {
-            return Err(log.misplaced(index, bounds.first));
+            return Err(log.index_error(index, bounds.first));
         }
         let index = index.max(bounds.first);
         if index < bounds.next {
@@ -261,8 +264,8 @@ impl LogStorage for LogStore {
 
     fn purge_to(&self, index: u64, mark: &[u8]) -> io::Result<()> {
         let log = &*self.log;
-        log.syncer.check()?;
-        log.flushed.allow_purge(index)?;
+        log.syncer.check_open()?;
+        log.flushed.check_purge(index)?;
         let mut bounds = log.bounds();
         let first = index + 1;
         if bounds.purged && first <= bounds.first {
@@ -279,12 +282,12 @@ impl LogStorage for LogStore {
         bounds.purged = true;
         bounds.sizes.purge(first);
         drop(bounds);
-        // Deleted files are gone at once, so this waits until the purge itself is on disk. Otherwise a crash could
-        // leave a log without its first entries.
+        // Deleting files takes effect immediately, so it must wait until the purge itself is on disk. Otherwise a crash
+        // could leave a log without its first entries.
         let (db, jobs) = (self.log.db.clone(), self.log.background.jobs());
         log.syncer.submit(Box::new(move |synced| {
             if synced.is_ok() {
-                jobs.offer(move || let_go_to(&db, index));
+                jobs.try_submit(move || reclaim_purged(&db, index));
             }
         }))
     }
@@ -297,16 +300,16 @@ impl LogStorage for LogStore {
             ));
         }
         let log = &*self.log;
-        log.syncer.check()?;
+        log.syncer.check_open()?;
         let mut batch = WriteBatch::default();
         batch.put_cf(log.meta(), meta.key(), seal(&meta.key(), bytes.to_vec()));
         log.write(batch)
     }
 
     fn get_meta(&self, meta: Meta) -> io::Result<Option<Vec<u8>>> {
-        self.log.syncer.check()?;
+        self.log.syncer.check_open()?;
         let value = get_meta(&self.log.db, &self.log.path, meta);
-        let value = value.map_err(|error| self.log.noted(error))?;
+        let value = value.map_err(|error| self.log.report_if_corrupt(error))?;
         Ok(match meta {
             Meta::Purged => value.map(|mut purged| purged.split_off(size_of::<u64>())),
             _ => value,
@@ -320,19 +323,19 @@ impl LogStorage for LogStore {
 
     fn erase_purged(&self) -> Result<(), EraseError> {
         let log = &*self.log;
-        log.syncer.check()?;
+        log.syncer.check_open()?;
         let families = [ENTRIES, META].map(|name| rocks::family(&log.db, name));
         wal::overwrite(&log.db, &families)?;
-        // All of it, because entries that were truncated may have had any index.
+        // Compacts the full key range, because truncated entries may have had any index.
         rocks::erase(&log.db, &[(families[0], &0u64.to_be_bytes(), &u64::MAX.to_be_bytes())])
     }
 
-    fn sync(&self, done: Done) -> io::Result<()> {
+    fn sync(&self, done: SyncCallback) -> io::Result<()> {
         self.log.syncer.submit(done)
     }
 
     fn bytes_since(&self, index: u64) -> u64 {
-        self.log.bounds().sizes.since(index)
+        self.log.bounds().sizes.bytes_since(index)
     }
 
     fn close(&self) -> io::Result<()> {
@@ -340,17 +343,17 @@ impl LogStorage for LogStore {
     }
 
     fn table_files(&self) -> io::Result<TableFiles> {
-        verify::tables_of(&self.log.db)
+        verify::live_tables(&self.log.db)
     }
 
-    fn observe(&self) -> io::Result<()> {
+    fn update_metrics(&self) -> io::Result<()> {
         let db = &*self.log.db;
-        observe::instance("log", db, &[ENTRIES, META].map(|name| rocks::family(db, name)))
+        observe::update_db_gauges("log", db, &[ENTRIES, META].map(|name| rocks::family(db, name)))
     }
 }
 
 impl Log {
-    fn bounds(&self) -> MutexGuard<'_, Bounds> {
+    fn bounds(&self) -> MutexGuard<'_, LogBounds> {
         self.bounds.lock().expect("the lock is not poisoned")
     }
 
@@ -364,35 +367,35 @@ impl Log {
 
     /// Writes to the memtable and to the write-ahead log's buffer. After a failure, every later call fails.
     fn write(&self, batch: WriteBatch) -> io::Result<()> {
-        self.syncer.check()?;
+        self.syncer.check_open()?;
         self.db.write(batch).map_err(|error| {
-            let error = self.fault("write to the log in", &error);
+            let error = self.db_error("write to the log in", &error);
             self.syncer.fail(&error);
             error
         })
     }
 
-    fn entry(&self, index: u64, value: Vec<u8>) -> io::Result<Vec<u8>> {
+    fn decode_entry(&self, index: u64, value: Vec<u8>) -> io::Result<Vec<u8>> {
         unseal(&index.to_be_bytes(), value)
-            .ok_or_else(|| self.damaged(format!("checksum mismatch in entry {index}")))
+            .ok_or_else(|| self.corruption(format!("checksum mismatch in entry {index}")))
     }
 
-    fn fault(&self, attempt: &str, error: &rocksdb::Error) -> io::Error {
-        self.noted(rocks::fault(attempt, &self.path, error))
+    fn db_error(&self, action: &str, error: &rocksdb::Error) -> io::Error {
+        self.report_if_corrupt(rocks::to_io_error(action, &self.path, error))
     }
 
-    fn damaged(&self, message: String) -> io::Error {
-        self.noted(damaged(&self.path, message))
+    fn corruption(&self, message: String) -> io::Error {
+        self.report_if_corrupt(corruption(&self.path, message))
     }
 
-    fn noted(&self, error: io::Error) -> io::Error {
-        match self.damage.get() {
-            Some(damage) => damage.note(error),
+    fn report_if_corrupt(&self, error: io::Error) -> io::Error {
+        match self.monitor.get() {
+            Some(damage) => damage.report_if_corrupt(error),
             None => error,
         }
     }
 
-    fn misplaced(&self, index: u64, expected: u64) -> io::Error {
+    fn index_error(&self, index: u64, expected: u64) -> io::Error {
         io::Error::new(
             io::ErrorKind::InvalidInput,
             format!("{}: expected entry {expected}, got entry {index}", self.path.display()),
@@ -400,13 +403,14 @@ impl Log {
     }
 }
 
-impl Bounds {
-    /// Finds the first and the last entry. The entries between them are checked when they are read.
+impl LogBounds {
+    /// Reads the indexes of the first and the last entry. The entries between them are verified later, when they are
+    /// read.
     fn read(db: &DB, path: &Path) -> io::Result<Self> {
-        let failed = |error| rocks::fault("read the log in", path, &error);
+        let failed = |error| rocks::to_io_error("read the log in", path, &error);
         let parse = |marker: Vec<u8>| {
             let index = marker.first_chunk().copied().map(u64::from_be_bytes);
-            index.ok_or_else(|| damaged(path, "the purge marker is truncated"))
+            index.ok_or_else(|| corruption(path, "the purge marker is truncated"))
         };
         let purged = get_meta(db, path, Meta::Purged)?.map(parse).transpose()?;
         let least = purged.map_or(0, |purged| purged + 1);
@@ -414,21 +418,22 @@ impl Bounds {
         let mut rows = db.raw_iterator_cf(family);
         let index = |item: Option<(&[u8], &[u8])>| -> io::Result<Option<u64>> {
             let Some((key, value)) = item else { return Ok(None) };
-            let number = <[u8; 8]>::try_from(key).map_err(|_| damaged(path, "invalid log key"))?;
+            let number =
+                <[u8; 8]>::try_from(key).map_err(|_| corruption(path, "invalid log key"))?;
             let number = u64::from_be_bytes(number);
             match unseal(key, value.to_vec()) {
                 Some(_) => Ok(Some(number)),
-                None => Err(damaged(path, format!("checksum mismatch in entry {number}"))),
+                None => Err(corruption(path, format!("checksum mismatch in entry {number}"))),
             }
         };
-        // The tombstones of older purges may be lost with deleted files. So rows before the first entry do not count,
-        // even if they exist.
+        // The tombstones of older purges may have been in deleted files. So any rows before the first entry are
+        // ignored.
         rows.seek(least.to_be_bytes());
         let first = index(rows.item())?;
         rows.status().map_err(failed)?;
         let Some(first) = first else { return Ok(Self::new(least..least, purged.is_some(), 0)) };
         if purged.is_some() && first != least {
-            return Err(damaged(path, format!("entry {least} is missing")));
+            return Err(corruption(path, format!("entry {least} is missing")));
         }
         rows.seek_to_last();
         let last = index(rows.item())?;
@@ -440,41 +445,43 @@ impl Bounds {
         Ok(Self::new(first..next, purged.is_some(), bytes))
     }
 
-    /// The bounds of the entries with these `indexes`, which take `bytes` together.
+    /// Creates the bounds for the entries at `indexes`, whose total size is `bytes`.
     fn new(indexes: Range<u64>, purged: bool, bytes: u64) -> Self {
         let Range { start: first, end: next } = indexes;
-        Self { first, next, purged, sizes: Sizes::new(first, next, bytes) }
+        Self { first, next, purged, sizes: SizeIndex::new(first, next, bytes) }
     }
 }
 
-/// Refuses a log that has lost synced writes, and leaves it as it is. To open it for writing would delete all records after
-/// the first damaged one, of which this may be the only copy.
-fn refuse_lost_writes(dir: &Path) -> io::Result<()> {
-    match Synced::read(dir)? {
+/// Fails if the log has lost synced writes, without modifying it. Opening it for writing would delete all records after
+/// the first corrupt one, and this log may be their only copy.
+fn check_lost_writes(dir: &Path) -> io::Result<()> {
+    match SyncMarker::read(dir)? {
         Some(_) => rocks::inspect(dir, |db| check_synced(&db, dir)),
         None => Ok(()),
     }
 }
 
-/// Checks that `db` has all writes that the log in `dir` has synced.
+/// Checks that `db` contains every write that the log in `dir` had synced.
 pub(super) fn check_synced(db: &DB, dir: &Path) -> io::Result<()> {
     if [ENTRIES, META].iter().any(|name| db.cf_handle(name).is_none()) {
-        return Err(damaged(dir, "the MANIFEST is truncated"));
+        return Err(corruption(dir, "the MANIFEST is truncated"));
     }
     let left = db.latest_sequence_number();
-    let Some(synced) = Synced::read(dir)?.filter(|synced| *synced > left) else { return Ok(()) };
-    let next = Bounds::read(db, dir)?.next;
+    let Some(synced) = SyncMarker::read(dir)?.filter(|synced| *synced > left) else {
+        return Ok(());
+    };
+    let next = LogBounds::read(db, dir)?.next;
     let lost = format!("{synced} writes were synced, but only {left} remain");
-    Err(damaged(dir, format!("the write-ahead log is damaged from entry {next} on: {lost}")))
+    Err(corruption(dir, format!("the write-ahead log is corrupt from entry {next} on: {lost}")))
 }
 
-/// Adds the readable entries of a log that may be damaged to `found`, by index.
+/// Adds the readable entries of a possibly corrupt log to `entries`, keyed by index.
 ///
 /// # Errors
-/// If its last entry cannot be read. Other damage leaves a gap.
-pub(super) fn remaining(db: &DB, found: &mut BTreeMap<u64, Vec<u8>>) -> io::Result<()> {
+/// If the last entry cannot be read. Corruption elsewhere only leaves a gap.
+pub(super) fn salvage_entries(db: &DB, entries: &mut BTreeMap<u64, Vec<u8>>) -> io::Result<()> {
     let Some(family) = db.cf_handle(ENTRIES) else { return Ok(()) };
-    // A damaged block ends an iteration, so the entries after it are read from the other side.
+    // A corrupt block stops an iterator, so the entries after it are read backwards from the end.
     for mode in [IteratorMode::Start, IteratorMode::End] {
         let mut is_whole = true;
         for row in db.iterator_cf(family, mode) {
@@ -483,16 +490,16 @@ pub(super) fn remaining(db: &DB, found: &mut BTreeMap<u64, Vec<u8>>) -> io::Resu
                 break;
             };
             let index = <[u8; 8]>::try_from(&*key).map(u64::from_be_bytes).ok();
-            found.extend(index.zip(unseal(&key, value.into())));
+            entries.extend(index.zip(unseal(&key, value.into())));
         }
         if is_whole {
             break;
         }
     }
     let last = db.iterator_cf(family, IteratorMode::End).next().transpose();
-    match last.map_err(|error| rocks::fault("read the log in", db.path(), &error))? {
+    match last.map_err(|error| rocks::to_io_error("read the log in", db.path(), &error))? {
         Some((key, value)) if unseal(&key, value.to_vec()).is_none() => {
-            Err(damaged(db.path(), "checksum mismatch in the last entry"))
+            Err(corruption(db.path(), "checksum mismatch in the last entry"))
         }
         _ => Ok(()),
     }
@@ -500,22 +507,22 @@ pub(super) fn remaining(db: &DB, found: &mut BTreeMap<u64, Vec<u8>>) -> io::Resu
 
 /// Makes all earlier writes durable.
 fn sync(db: &DB) -> io::Result<()> {
-    db.flush_wal(true).map_err(|error| rocks::fault("sync the log in", db.path(), &error))
+    db.flush_wal(true).map_err(|error| rocks::to_io_error("sync the log in", db.path(), &error))
 }
 
 fn get_meta(db: &DB, path: &Path, meta: Meta) -> io::Result<Option<Vec<u8>>> {
     let value = db
         .get_cf(rocks::family(db, META), meta.key())
-        .map_err(|error| rocks::fault("read the log in", path, &error))?;
+        .map_err(|error| rocks::to_io_error("read the log in", path, &error))?;
     let Some(value) = value else { return Ok(None) };
     unseal(&meta.key(), value)
         .map(Some)
-        .ok_or_else(|| damaged(path, format!("checksum mismatch in {meta:?}")))
+        .ok_or_else(|| corruption(path, format!("checksum mismatch in {meta:?}")))
 }
 
-/// Frees the space of the purged entries up to `index`. Deletes the files that hold no other entries. Then flushes the
-/// memtable, which writes the few remaining entries and releases the write-ahead log.
-fn let_go_to(db: &DB, index: u64) {
+/// Frees the disk space of the purged entries up to `index`. Deletes the files that contain only purged entries. Then
+/// flushes the memtable, which writes the few remaining entries and releases the write-ahead log.
+fn reclaim_purged(db: &DB, index: u64) {
     // Both ends are inclusive here.
     let (from, to) = (0u64.to_be_bytes(), index.to_be_bytes());
     let families = [ENTRIES, META].map(|name| rocks::family(db, name));
@@ -534,7 +541,7 @@ fn seal(key: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Removes the checksum from a `value` that was sealed under `key`. `None` if it does not match.
+/// Verifies and removes the checksum that [`seal`] appended to `value`. Returns `None` on a mismatch.
 pub(super) fn unseal(key: &[u8], mut value: Vec<u8>) -> Option<Vec<u8>> {
     let crc = value.split_off(value.len().checked_sub(CRC_BYTES)?);
     (crc == checksum(key, &value)).then_some(value)
@@ -547,19 +554,18 @@ fn checksum(key: &[u8], bytes: &[u8]) -> [u8; CRC_BYTES] {
     crc.finalize().to_le_bytes()
 }
 
-/// The options of the instance, and of its column families.
+/// Returns the RocksDB options of the log database and of its column families.
 fn options(write_buffer_bytes: usize) -> (Options, [(&'static str, Options); 2]) {
     let mut instance = rocks::options();
     instance.create_if_missing(true);
     // A write goes to a buffer; the sync thread writes the buffer to the file and syncs it.
     instance.set_manual_wal_flush(true);
-    // A write-ahead log that is written over an old one keeps its length and its blocks, so that a sync writes data and
-    // no metadata.
+    // A recycled write-ahead log keeps its length and its blocks, so that a sync writes data and no metadata.
     instance.set_recycle_log_file_num(wal::RECYCLED);
-    // Writes after the last sync may be torn. They were never acknowledged, so recovery ends before the first
-    // incomplete record. The absolute mode would refuse the log after every power cut, and the modes that skip records
-    // would leave gaps. Damage to a synced record of the newest write-ahead log also looks like a torn end, but
-    // `Synced` detects it.
+    // Writes after the last sync may be torn. They were never acknowledged, so recovery stops before the first
+    // incomplete record. The absolute mode would reject the log after every power failure, and the modes that skip
+    // records would leave gaps. Corruption of a synced record in the newest write-ahead log also looks like a torn
+    // write, but `SyncMarker` detects it.
     instance.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // A completed write-ahead log that is now missing or shorter is an error.
     instance.set_track_and_verify_wals_in_manifest(true);

@@ -1,4 +1,4 @@
-//! The thread that makes the log durable, with one sync for all waiting writes.
+//! Group commit: a thread that makes the log durable, with one sync for all pending writes.
 //!
 //! A caller writes first and submits afterwards, so a sync that begins after a submission covers its write. New
 //! submissions queue up while a sync runs. There is no timer.
@@ -7,11 +7,11 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 
-/// Called once, on the sync thread, when all earlier writes are on disk or have failed. It should be fast, because the
-/// next sync waits for it.
-pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+/// A callback that runs once, on the sync thread, when all earlier writes are on disk or have failed. It should be
+/// fast, because the next sync waits for it.
+pub type SyncCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// The sync thread, its queue, and the first failure.
+/// Owns the sync thread and its queue of callbacks, and records the first write failure.
 pub(crate) struct Syncer {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -22,12 +22,13 @@ struct Shared {
     changed: Condvar,
 }
 
-/// Not bounded here, because Raft bounds the appends in flight.
+/// The callbacks that wait for the next sync. The queue has no limit of its own, because Raft limits the appends in
+/// flight.
 #[derive(Default)]
 struct Queue {
-    waiting: Vec<Done>,
+    waiting: Vec<SyncCallback>,
     closed: bool,
-    /// The first failure. What is on disk since then is unknown, so nothing is accepted after it.
+    /// The first failure. The contents of the disk are unknown after it, so all later calls fail.
     failure: Option<(io::ErrorKind, String)>,
 }
 
@@ -40,11 +41,11 @@ impl Syncer {
         let thread = thread::Builder::new().name("log-sync".to_owned()).spawn({
             let shared = shared.clone();
             move || {
-                let ended = Ended(&shared);
-                while let Some(waiting) = ended.0.next() {
+                let ended = ExitGuard(&shared);
+                while let Some(waiting) = ended.0.next_batch() {
                     let result = ended.0.sync(&mut sync);
                     for done in waiting {
-                        done(copy(&result));
+                        done(clone_result(&result));
                     }
                 }
             }
@@ -52,15 +53,15 @@ impl Syncer {
         Ok(Self { shared, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Ok as long as nothing has failed and the log is open.
-    pub(crate) fn check(&self) -> io::Result<()> {
-        self.shared.lock().check()
+    /// Returns an error if a write has failed or the log is closed.
+    pub(crate) fn check_open(&self) -> io::Result<()> {
+        self.shared.lock().check_open()
     }
 
     /// Calls `done` after the next sync. If this returns an error, `done` is not called.
-    pub(crate) fn submit(&self, done: Done) -> io::Result<()> {
+    pub(crate) fn submit(&self, done: SyncCallback) -> io::Result<()> {
         let mut queue = self.shared.lock();
-        queue.check()?;
+        queue.check_open()?;
         queue.waiting.push(done);
         // Unlocked first. Otherwise the thread would wake up only to wait for the lock.
         drop(queue);
@@ -68,12 +69,12 @@ impl Syncer {
         Ok(())
     }
 
-    /// Records a failed write. Every later call fails, and so do the waiting submissions.
+    /// Records a failed write. All pending submissions and all later calls fail.
     pub(crate) fn fail(&self, error: &io::Error) {
         self.shared.lock().fail(error);
     }
 
-    /// Syncs all writes, calls the waiting callbacks, and ends the thread.
+    /// Syncs all writes, runs the pending callbacks, and stops the thread.
     pub(crate) fn stop(&self) -> io::Result<()> {
         {
             let mut queue = self.shared.lock();
@@ -85,14 +86,14 @@ impl Syncer {
             self.shared.changed.notify_one();
         }
         let thread = self.thread.lock().expect("the lock is not poisoned").take();
-        // A `Done` may drop the last handle on the sync thread itself, which cannot join itself and just ends.
+        // A callback may drop the last handle on the sync thread, which cannot join itself and simply exits.
         if let Some(thread) = thread
             && thread.thread().id() != thread::current().id()
             && thread.join().is_err()
         {
             return Err(io::Error::other("the log's sync thread panicked"));
         }
-        self.shared.lock().failed()
+        self.shared.lock().check_healthy()
     }
 }
 
@@ -109,8 +110,8 @@ impl Shared {
         self.queue.lock().expect("the lock is not poisoned")
     }
 
-    /// Waits for submissions for the next sync. `None` once the log is closed and nothing waits.
-    fn next(&self) -> Option<Vec<Done>> {
+    /// Waits for the callbacks of the next sync. Returns `None` once the log is closed and the queue is empty.
+    fn next_batch(&self) -> Option<Vec<SyncCallback>> {
         let queue = self.lock();
         let mut queue = self
             .changed
@@ -120,7 +121,7 @@ impl Shared {
     }
 
     fn sync(&self, sync: &mut impl FnMut() -> io::Result<()>) -> io::Result<()> {
-        self.lock().failed()?;
+        self.lock().check_healthy()?;
         let result = sync();
         if let Err(error) = &result {
             // Recorded before any callback is called, so that no caller can write after the failure.
@@ -131,12 +132,12 @@ impl Shared {
 }
 
 impl Queue {
-    fn check(&self) -> io::Result<()> {
-        self.failed()?;
+    fn check_open(&self) -> io::Result<()> {
+        self.check_healthy()?;
         if self.closed { Err(io::Error::other("the log is closed")) } else { Ok(()) }
     }
 
-    fn failed(&self) -> io::Result<()> {
+    fn check_healthy(&self) -> io::Result<()> {
         match &self.failure {
             None => Ok(()),
             Some((kind, message)) => {
@@ -150,22 +151,21 @@ impl Queue {
     }
 }
 
-/// Closes the queue when the thread ends, even by a panic in a [`Done`], so that no caller waits for a thread that has
-/// ended.
-struct Ended<'a>(&'a Shared);
+/// Closes the queue when the sync thread exits, even by a panic in a callback, so that no caller waits forever.
+struct ExitGuard<'a>(&'a Shared);
 
-impl Drop for Ended<'_> {
+impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
         let mut queue = self.0.lock();
         queue.closed = true;
         let waiting = std::mem::take(&mut queue.waiting);
-        // A `Done` may own the last handle to the log, whose drop takes the lock.
+        // A callback may own the last handle to the log, and dropping that handle takes the lock.
         drop(queue);
         drop(waiting);
     }
 }
 
-fn copy(result: &io::Result<()>) -> io::Result<()> {
+fn clone_result(result: &io::Result<()>) -> io::Result<()> {
     result.as_ref().copied().map_err(|error| io::Error::new(error.kind(), error.to_string()))
 }
 
@@ -175,8 +175,8 @@ mod tests {
 
     use super::*;
 
-    /// A `Done`, and the receiver of its result.
-    fn done() -> (Done, Receiver<io::Result<()>>) {
+    /// Returns a callback, and a receiver for the result that it is called with.
+    fn done() -> (SyncCallback, Receiver<io::Result<()>>) {
         let (result, results) = channel();
         (Box::new(move |synced| result.send(synced).expect("the test listens")), results)
     }
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_syncs_what_waits_and_refuses_the_rest() {
+    fn stopping_syncs_pending_writes_and_rejects_later_ones() {
         let syncer = Syncer::start(|| Ok(())).unwrap();
         let (last, result) = done();
         syncer.submit(last).unwrap();

@@ -1,16 +1,16 @@
-//! Tests of the log instance.
+//! Tests of the Raft log store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 
 use tempfile::TempDir;
 
-use super::super::files::killed;
+use super::super::files::crash_copy;
 use super::*;
 
 fn everything_flushed() -> Flushed {
     let flushed = Flushed::default();
-    flushed.raise(u64::MAX - 1);
+    flushed.advance(u64::MAX - 1);
     flushed
 }
 
@@ -26,7 +26,7 @@ fn entries(range: Range<u64>) -> Vec<(u64, Vec<u8>)> {
     range.map(entry).collect()
 }
 
-fn done() -> (Done, Receiver<io::Result<()>>) {
+fn done() -> (SyncCallback, Receiver<io::Result<()>>) {
     let (sender, receiver) = channel();
     // The test may have ended by the time that the log is closed.
     (Box::new(move |synced| drop(sender.send(synced))), receiver)
@@ -138,11 +138,11 @@ fn an_append_is_readable_at_once_and_done_only_when_it_survives_a_kill() {
     let (first, first_synced) = done();
     log.append(entries(1..3), first).unwrap();
     assert_eq!(all(&log), entries(1..3));
-    assert_eq!(all(&open(&killed(dir.path()))), [], "nothing is on disk yet");
+    assert_eq!(all(&open(&crash_copy(dir.path()))), [], "nothing is on disk yet");
     assert!(first_synced.try_recv().is_err());
     permit.send(()).unwrap();
     first_synced.recv().unwrap().unwrap();
-    assert_eq!(all(&open(&killed(dir.path()))), entries(1..3));
+    assert_eq!(all(&open(&crash_copy(dir.path()))), entries(1..3));
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn after_a_failed_sync_nothing_is_accepted() {
 }
 
 #[test]
-fn damage_and_holes_are_found_and_name_the_entry() {
+fn corruption_and_gaps_are_detected_and_name_the_entry() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     append(&log, entries(1..6)).unwrap();
@@ -199,10 +199,10 @@ fn damage_and_holes_are_found_and_name_the_entry() {
     assert!(error.to_string().contains("entry 4 is missing"), "{error}");
 }
 
-/// Changes the newest write-ahead log of `dir`. `change` gets its bytes, and a position inside an entry of which every
-/// byte is `byte`.
-fn change_newest(dir: &TempDir, byte: u8, change: impl FnOnce(&mut Vec<u8>, usize)) {
-    let names = files::names(dir.path()).unwrap();
+/// Modifies the newest write-ahead log in `dir`. `change` receives the file's bytes, and an offset inside an entry that
+/// is filled with `byte`.
+fn modify_newest_wal(dir: &TempDir, byte: u8, change: impl FnOnce(&mut Vec<u8>, usize)) {
+    let names = files::list_names(dir.path()).unwrap();
     let newest = names.into_iter().rfind(|name| name.ends_with(".log")).unwrap();
     let path = dir.path().join(newest);
     let mut bytes = std::fs::read(&path).unwrap();
@@ -228,13 +228,13 @@ fn a_torn_end_is_cut_and_what_was_synced_stays() {
     last.store(true, Ordering::SeqCst);
     // No earlier bytes in the file look like this entry.
     append(&log, vec![(4, vec![4; 5000])]).unwrap_err();
-    let torn = killed(dir.path());
-    change_newest(&torn, 4, |bytes, amidst| bytes.truncate(amidst));
+    let torn = crash_copy(dir.path());
+    modify_newest_wal(&torn, 4, |bytes, amidst| bytes.truncate(amidst));
     assert_eq!(all(&open(&torn)), entries(1..4));
 }
 
 #[test]
-fn damage_to_what_was_synced_is_not_taken_for_a_torn_end() {
+fn corrupt_synced_records_are_not_mistaken_for_a_torn_write() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     append(&log, entries(1..4)).unwrap();
@@ -243,15 +243,15 @@ fn damage_to_what_was_synced_is_not_taken_for_a_torn_end() {
     let changes: [fn(&mut Vec<u8>, usize); 2] =
         [|bytes, amidst| bytes[amidst] ^= 1, |bytes, amidst| bytes.truncate(amidst)];
     for change in changes {
-        let damaged = killed(dir.path());
-        change_newest(&damaged, 4, change);
+        let damaged = crash_copy(dir.path());
+        modify_newest_wal(&damaged, 4, change);
         let error = LogStore::open(damaged.path(), everything_flushed(), 1 << 20).err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         let message = error.to_string();
-        assert!(message.contains("damaged from entry 4 on"), "{message}");
+        assert!(message.contains("corrupt from entry 4 on"), "{message}");
         assert!(message.contains(&damaged.path().display().to_string()), "{message}");
     }
-    assert_eq!(open(&killed(dir.path())).last().unwrap(), Some(entry(6)));
+    assert_eq!(open(&crash_copy(dir.path())).last().unwrap(), Some(entry(6)));
 }
 
 #[test]
@@ -261,14 +261,14 @@ fn purging_waits_for_the_state() {
     let log = LogStore::open(dir.path(), flushed.clone(), 1 << 20).unwrap();
     append(&log, entries(1..10)).unwrap();
     assert_eq!(log.purge_to(5, b"five").unwrap_err().kind(), io::ErrorKind::InvalidInput);
-    flushed.raise(5);
+    flushed.advance(5);
     log.purge_to(5, b"five").unwrap();
     log.purge_to(6, b"six").unwrap_err();
     assert_eq!(all(&log), entries(6..10));
 }
 
 #[test]
-fn purging_gives_disk_space_back_and_restarts_know_the_size() {
+fn purging_frees_disk_space_and_the_size_survives_restarts() {
     let dir = TempDir::new().unwrap();
     // Small memtables, so that the log has been flushed, compacted and recycled many times.
     let open = || LogStore::open_with(dir.path(), everything_flushed(), 64 << 10, sync).unwrap();
@@ -291,22 +291,23 @@ fn purging_gives_disk_space_back_and_restarts_know_the_size() {
     let log = open();
     assert_eq!(all(&log), (990..=1000).map(long).collect::<Vec<_>>());
     drop(log);
-    let tables = files::names(dir.path()).unwrap().into_iter().filter(|name| name.ends_with("sst"));
+    let tables =
+        files::list_names(dir.path()).unwrap().into_iter().filter(|name| name.ends_with("sst"));
     let left: u64 = tables.map(|name| dir.path().join(name).metadata().unwrap().len()).sum();
     assert!(left < bytes / 4, "{left} of {bytes} bytes are left");
 }
 
 #[test]
 #[cfg(unix)]
-fn files_take_no_space_that_they_would_give_back() {
+fn files_have_no_unused_preallocated_blocks() {
     use std::os::unix::fs::MetadataExt;
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     append(&log, entries(1..10)).unwrap();
-    for name in files::names(dir.path()).unwrap() {
+    for name in files::list_names(dir.path()).unwrap() {
         let file = dir.path().join(&name).metadata().unwrap();
         let (taken, bytes) = (file.blocks() * 512, file.len());
-        // Some file systems also count the blocks that say where the others are.
+        // Some file systems also count indirect blocks.
         assert!(taken <= bytes + (64 << 10), "{name} has {bytes} bytes and takes {taken}");
     }
 }
@@ -346,7 +347,7 @@ fn a_log_is_written_over_blocks_that_were_written_before() {
     let bytes = 256 * 1024;
     let log = LogStore::open(dir.path(), everything_flushed(), bytes).unwrap();
     let lengths = || -> Vec<u64> {
-        let names = files::names(dir.path()).unwrap();
+        let names = files::list_names(dir.path()).unwrap();
         let logs = names.iter().filter(|name| name.ends_with(".log"));
         logs.map(|name| dir.path().join(name).metadata().unwrap().len()).collect()
     };
@@ -367,7 +368,8 @@ fn what_is_purged_in_time_is_written_once() {
     log.purge_to(250, b"mark").unwrap();
     // Closing waits until the space of the purged entries is freed.
     drop(log);
-    let tables = files::names(dir.path()).unwrap().into_iter().filter(|name| name.ends_with("sst"));
+    let tables =
+        files::list_names(dir.path()).unwrap().into_iter().filter(|name| name.ends_with("sst"));
     let written: u64 = tables.map(|name| dir.path().join(name).metadata().unwrap().len()).sum();
     assert!(written < bytes / 4, "{written} bytes of tables");
     assert_eq!(all(&open(&dir)), (251..257).map(long).collect::<Vec<_>>());

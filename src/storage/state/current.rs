@@ -1,18 +1,18 @@
 //! The current state: its RocksDB instance, and a write-back cache for the rows that change most often.
 //!
 //! RocksDB keeps every version of a row until a flush sorts them and discards all but the last. A cell gets a new
-//! version with every check that it admits, a reservation gets its last one soon after the first, and a few small tables
-//! get one with every log entry. So only the newest version of these rows is kept, in memory here, and RocksDB gets it
-//! when necessary (*write-back*).
+//! version with every check that it admits, a reservation gets its last version soon after its first, and a few small
+//! tables change with every log entry. So only the newest version of these rows is kept, in memory, and it is written
+//! to RocksDB when necessary (*write-back*). Until then the row is *dirty*.
 //!
-//! The state on disk must be the state after one log entry, so RocksDB must not flush while it lacks rows. It never
-//! reaches its own flush limits, and closing it does not flush. Before a flush, or a call that flushes, the caller
-//! makes the state *whole*. From then on every write goes to RocksDB with the marks of its entry, and the rows that
-//! were held back follow piece by piece. When none is left, RocksDB has the state after each entry, until the last
-//! caller that needs a whole state is done.
+//! The state on disk must be the state after some log entry, so RocksDB must not flush while rows are dirty. RocksDB
+//! never reaches its own flush limits, and closing it does not flush. Before a flush, or a call that flushes, the
+//! caller switches to *write-through* mode. In that mode every write goes to RocksDB with the position of its entry,
+//! and the dirty rows are written back in small steps. When none is left, RocksDB contains the complete state after
+//! each entry, until the last caller leaves write-through mode.
 //!
-//! RocksDB may still flush by itself, to recover from a disk error. In that case a row marks the state as *partial*. A
-//! partial state is refused when it is opened.
+//! RocksDB may still flush by itself, to recover from a disk error. For that case, a row marks the state as *partial*
+//! while rows are dirty. A partial state is rejected when it is opened.
 
 use std::io;
 use std::sync::Arc;
@@ -21,83 +21,84 @@ use rocksdb::ReadOptions;
 
 use tallykeep_machine::{Effects, Row, Table, Write};
 
-use super::db::{Batch, Direction, Due, Marks, StateDb};
-use super::resident::Resident;
-use super::write_back::Cells;
+use super::db::{Batch, Direction, FlushUrgency, StateDb, StatePosition};
+use super::resident::ResidentTable;
+use super::write_back::RowCache;
 use crate::bounds::{RESERVATION_CACHE_BYTES, WRITE_BACK_CELLS};
 
-/// See the top of the file.
-pub(crate) struct Current {
+/// The current state: a RocksDB database, plus the write-back caches in front of it.
+pub(crate) struct CurrentState {
     db: Arc<StateDb>,
-    /// Indexed by [`cached`].
-    cached: [Cells; CACHED.len()],
-    /// Indexed by [`resident`].
-    residents: [Resident; RESIDENTS.len()],
-    marks: Marks,
-    /// Whether RocksDB has `marks`, and no row that marks the state as partial.
+    /// Indexed by [`cache_index`].
+    cached: [RowCache; CACHED.len()],
+    /// Indexed by [`resident_index`].
+    residents: [ResidentTable; RESIDENTS.len()],
+    marks: StatePosition,
+    /// Whether RocksDB contains the current position, and no row that marks the state as partial.
     is_marked: bool,
     /// Whether RocksDB has a row that marks the state as partial.
     is_partial: bool,
-    /// The number of callers that need the state whole.
-    whole: usize,
+    /// Number of callers that currently require write-through mode.
+    write_through: usize,
     /// Bytes and commits since the last check whether a flush is due.
-    unlooked: (usize, u32),
-    /// Whether a write has failed. It is then unknown what RocksDB has, so it must not reach the disk.
+    unchecked: (usize, u32),
+    /// Whether a write has failed. RocksDB's contents are then unknown, so they must not be flushed.
     is_broken: bool,
 }
 
-/// The tables whose last written rows are in memory.
+/// The tables whose most recently written rows are cached.
 const CACHED: [Table; 2] = [Table::Cell, Table::Reservation];
 
 /// The index of a table in [`CACHED`].
-fn cached(table: Table) -> Option<usize> {
+fn cache_index(table: Table) -> Option<usize> {
     CACHED.iter().position(|cached| *cached == table)
 }
 
 /// The tables that are completely in memory.
-const RESIDENTS: [Table; 3] = [Table::Register, Table::Session, Table::Answer];
+const RESIDENTS: [Table; 3] = [Table::Register, Table::Session, Table::Outcome];
 
 /// The index of a table in [`RESIDENTS`].
-fn resident(table: Table) -> Option<usize> {
+fn resident_index(table: Table) -> Option<usize> {
     RESIDENTS.iter().position(|resident| *resident == table)
 }
 
-/// Whether RocksDB may lack rows of `table`.
+/// Returns true if writes to `table` are buffered in memory, so that RocksDB may be out of date.
 pub(crate) fn is_write_back(table: Table) -> bool {
-    cached(table).is_some() || resident(table).is_some()
+    cache_index(table).is_some() || resident_index(table).is_some()
 }
 
-/// What is known of a row without a read from RocksDB.
-pub(crate) enum Known {
-    /// Its value, or `None` if there is no such row.
-    Row(Option<Vec<u8>>),
-    /// The row is not in memory: read it from this instance.
-    Ask(Arc<StateDb>),
+/// The result of looking up a row in memory.
+pub(crate) enum CacheLookup {
+    /// The row's value, or `None` if the row is known not to exist.
+    Hit(Option<Vec<u8>>),
+    /// The row is not in memory, and must be read from this database.
+    Miss(Arc<StateDb>),
 }
 
-/// The memtables are checked after `LOOK_COMMITS` commits, or after one `LOOK_PART`th of their limit was written.
-const LOOK_COMMITS: u32 = 32;
-const LOOK_PART: usize = 16;
+/// The memtable size is checked after `CHECK_COMMITS` commits, or after 1/`CHECK_DIVISOR` of its limit was written.
+const CHECK_COMMITS: u32 = 32;
+const CHECK_DIVISOR: usize = 16;
 
-impl Current {
-    /// The state in `db`. At most `limiter_cache_bytes` of cells are in memory.
+impl CurrentState {
+    /// Loads the resident tables from `db`, and creates empty caches. At most `limiter_cache_bytes` of cells are
+    /// cached.
     pub(crate) fn new(db: StateDb, limiter_cache_bytes: usize) -> io::Result<Self> {
-        let marks = db.marks(ReadOptions::default())?;
-        let mut residents = RESIDENTS.map(|_| Resident::default());
+        let marks = db.position(ReadOptions::default())?;
+        let mut residents = RESIDENTS.map(|_| ResidentTable::default());
         for (table, resident) in RESIDENTS.into_iter().zip(&mut residents) {
-            *resident = Resident::new(db.next_rows(table, &[], usize::MAX)?);
+            *resident = ResidentTable::new(db.scan_uncached(table, &[], usize::MAX)?);
         }
         Ok(Self {
             db: Arc::new(db),
-            // In the order of `CACHED`. Most reservations are settled soon, and then hardly read again. Memory that has
-            // left the processor's caches costs more than a row in RocksDB.
-            cached: [limiter_cache_bytes, RESERVATION_CACHE_BYTES].map(Cells::new),
+            // In the order of `CACHED`. The reservation cache is small: most reservations are settled soon and rarely
+            // read again, and memory outside the CPU caches costs more than a row in RocksDB.
+            cached: [limiter_cache_bytes, RESERVATION_CACHE_BYTES].map(RowCache::new),
             residents,
             marks,
             is_marked: true,
             is_partial: false,
-            whole: 0,
-            unlooked: (0, 0),
+            write_through: 0,
+            unchecked: (0, 0),
             is_broken: false,
         })
     }
@@ -106,97 +107,98 @@ impl Current {
         &self.db
     }
 
-    pub(crate) fn marks(&self) -> &Marks {
+    pub(crate) fn position(&self) -> &StatePosition {
         &self.marks
     }
 
     /// Replaces the state by `other`, and returns the old one.
     pub(crate) fn replace(&mut self, other: Self) -> Self {
         let old = std::mem::replace(self, other);
-        // Callers that need the state whole still do. All of the new state is in RocksDB.
-        self.whole = old.whole;
+        // Write-through mode carries over. The new state has no dirty rows.
+        self.write_through = old.write_through;
         old
     }
 
-    pub(crate) fn get(&self, table: Table, key: &[u8]) -> Known {
-        if let Some(place) = resident(table) {
-            return Known::Row(self.residents[place].get(key));
+    pub(crate) fn get(&self, table: Table, key: &[u8]) -> CacheLookup {
+        if let Some(place) = resident_index(table) {
+            return CacheLookup::Hit(self.residents[place].get(key));
         }
-        match cached(table).and_then(|place| self.cached[place].get(key)) {
-            Some(row) => Known::Row(row),
-            None => Known::Ask(self.db.clone()),
+        match cache_index(table).and_then(|place| self.cached[place].get(key)) {
+            Some(row) => CacheLookup::Hit(row),
+            None => CacheLookup::Miss(self.db.clone()),
         }
     }
 
-    /// The cached row of a cell. `None` if it is not cached, and RocksDB has its newest version.
+    /// Returns the cached row of a cell, or `None` on a cache miss, in which case RocksDB contains the newest version.
     pub(crate) fn cell(&self, key: &[u8]) -> Option<Option<Vec<u8>>> {
         self.cached[0].get(key)
     }
 
     /// Whether a cell is cached.
     pub(crate) fn has_cell(&self, key: &[u8]) -> bool {
-        self.cached[0].has(key)
+        self.cached[0].contains(key)
     }
 
-    /// The memory that cells take.
+    /// Returns the size of the cell cache, in bytes.
     pub(crate) fn cells_bytes(&self) -> usize {
         self.cached[0].bytes()
     }
 
-    /// How many times cells were forgotten.
+    /// Returns the number of times that cells were evicted from the cache.
     pub(crate) fn cell_evictions(&self) -> u64 {
-        self.cached[0].forgotten()
+        self.cached[0].evictions()
     }
 
-    /// Caches cells that were read from RocksDB, except those of which there is a newer version. `forgotten` is
-    /// [`Self::cell_evictions`] before the read. Returns false once cells have been forgotten since, also by this call:
-    /// they may have been newer than the rest of `rows`, which is not cached.
+    /// Caches cells that were read from RocksDB, skipping those that are already cached. `evictions` is the value of
+    /// [`Self::cell_evictions`] before the read. Stops and returns false once an eviction has happened since then, even
+    /// in this call, because the evicted cells may have been newer than the remaining `rows`.
     pub(crate) fn add_cells(
         &mut self,
-        forgotten: u64,
+        evictions: u64,
         rows: impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)>,
     ) -> io::Result<bool> {
-        self.unbroken(|current| {
+        self.guarded_write(|current| {
             let mut batch = current.db.batch();
             let cells = &mut current.cached[0];
             for (key, row) in rows {
-                if cells.forgotten() != forgotten {
+                if cells.evictions() != evictions {
                     break;
                 }
-                if !cells.has(&key) {
-                    cells.put(key, row, false, &mut row_of(Table::Cell, &mut batch));
+                if !cells.contains(&key) {
+                    cells.put(key, row, false, &mut batch_sink(Table::Cell, &mut batch));
                 }
             }
-            current.unlooked.0 += batch.bytes();
+            current.unchecked.0 += batch.bytes();
             batch.write()?;
-            Ok(cells.forgotten() == forgotten)
+            Ok(cells.evictions() == evictions)
         })
     }
 
-    /// The rows of a range, if RocksDB may lack some of them.
+    /// Returns up to `limit` rows of a range, including dirty rows. Returns `None` if `table` is not a write-back
+    /// table.
     pub(crate) fn scan(
         &self,
         table: Table,
         (from, to): (&[u8], &[u8]),
         limit: usize,
     ) -> io::Result<Option<Vec<Row>>> {
-        if let Some(place) = resident(table) {
+        if let Some(place) = resident_index(table) {
             return Ok(Some(self.residents[place].scan(from, to, limit)));
         }
-        let Some(place) = cached(table) else { return Ok(None) };
+        let Some(place) = cache_index(table) else { return Ok(None) };
         let cells = &self.cached[place];
-        let held = cells.within(from, to).into_iter();
+        let held = cells.range(from, to).into_iter();
         let held = held.filter_map(|(key, value)| Some((key.to_vec(), value.clone()?)));
         let mut rows: Vec<_> = held.take(limit).collect();
         // RocksDB does not change meanwhile: only methods with `&mut self` write to it.
         let (mut stored, range) = (0, (from, Some(to)));
-        self.db.each(
+        self.db.for_each_row(
             table,
             range,
             Direction::Ascending,
             ReadOptions::default(),
             |key, value| {
-                if stored < limit && !cells.has(key) {
+                if stored < limit && !cells.contains(key) {
                     rows.push((key.to_vec(), value.to_vec()));
                     stored += 1;
                 }
@@ -208,11 +210,11 @@ impl Current {
         Ok(Some(rows))
     }
 
-    /// Applies `effects` to the state, whose position is then `marks`. After an error the state is broken.
-    pub(crate) fn commit(&mut self, effects: Effects, marks: Marks) -> io::Result<()> {
-        self.unbroken(|current| {
+    /// Applies `effects` and advances the state's position to `marks`. After an error, all later writes fail.
+    pub(crate) fn commit(&mut self, effects: Effects, marks: StatePosition) -> io::Result<()> {
+        self.guarded_write(|current| {
             current.marks = marks;
-            let is_dirty = current.whole == 0;
+            let is_dirty = current.write_through == 0;
             let mut batch = current.db.batch();
             for write in effects.writes {
                 let (table, key, value) = match write {
@@ -227,11 +229,16 @@ impl Current {
                         continue;
                     }
                 };
-                if let Some(place) = resident(table) {
+                if let Some(place) = resident_index(table) {
                     current.residents[place].put(key, value);
-                } else if let Some(place) = cached(table) {
+                } else if let Some(place) = cache_index(table) {
                     let through = (!is_dirty).then(|| (key.clone(), value.clone()));
-                    current.cached[place].put(key, value, is_dirty, &mut row_of(table, &mut batch));
+                    current.cached[place].put(
+                        key,
+                        value,
+                        is_dirty,
+                        &mut batch_sink(table, &mut batch),
+                    );
                     // Set after the write-back, which may have written the previous version of this row.
                     if let Some((key, value)) = through {
                         batch.set(table, &key, value.as_deref());
@@ -246,52 +253,62 @@ impl Current {
                     batch.mark_partial(true);
                 }
             } else if current.is_partial {
-                // The rows that are held back follow, and the marks with the last of them.
+                // The dirty rows are still being written back, and the position is written with the last of them.
                 current.is_marked = false;
             } else {
-                write_back(&mut current.residents, &mut batch);
-                batch.mark(&current.marks);
+                write_residents(&mut current.residents, &mut batch);
+                batch.set_position(&current.marks);
                 current.is_marked = true;
             }
-            current.unlooked.0 += batch.bytes();
-            current.unlooked.1 += 1;
+            current.unchecked.0 += batch.bytes();
+            current.unchecked.1 += 1;
             batch.write()
         })
     }
 
-    /// When a flush is due, if the memtables may take `write_buffer_bytes`. Checks them only from time to time.
-    pub(crate) fn due(&mut self, write_buffer_bytes: usize) -> io::Result<Due> {
-        let (bytes, commits) = self.unlooked;
-        if commits < LOOK_COMMITS && bytes < write_buffer_bytes / LOOK_PART {
-            return Ok(Due::Later);
+    /// Returns how urgently a flush is needed, given the memtable limit `write_buffer_bytes`. Queries RocksDB only
+    /// periodically.
+    pub(crate) fn flush_urgency(&mut self, write_buffer_bytes: usize) -> io::Result<FlushUrgency> {
+        let (bytes, commits) = self.unchecked;
+        if commits < CHECK_COMMITS && bytes < write_buffer_bytes / CHECK_DIVISOR {
+            return Ok(FlushUrgency::Later);
         }
-        self.unlooked = (0, 0);
-        self.db.due(write_buffer_bytes)
+        self.unchecked = (0, 0);
+        self.db.flush_urgency(write_buffer_bytes)
     }
 
-    /// From now on, every write goes to RocksDB. [`Self::write_back`] writes the rows that were held back.
+    /// Enters write-through mode, in which every write goes to RocksDB. Call [`Self::write_back`] to write the existing
+    /// dirty rows.
     pub(crate) fn begin_write_through(&mut self) {
-        self.whole += 1;
+        self.write_through += 1;
     }
 
-    /// The opposite of [`Self::begin_write_through`].
+    /// Undoes one call to [`Self::begin_write_through`].
     pub(crate) fn end_write_through(&mut self) {
-        self.whole -= 1;
+        self.write_through -= 1;
     }
 
-    /// Writes some of the rows that were held back. Returns `false` once the state is whole.
+    /// Writes one batch of dirty rows to RocksDB. Returns false once no dirty rows are left.
     pub(crate) fn write_back(&mut self) -> io::Result<bool> {
-        self.unbroken(|current| {
-            let Self { db, cached, residents, marks, is_marked, is_partial, unlooked, .. } =
-                current;
+        self.guarded_write(|current| {
+            let Self {
+                db,
+                cached,
+                residents,
+                marks,
+                is_marked,
+                is_partial,
+                unchecked: unlooked,
+                ..
+            } = current;
             let mut batch = db.batch();
             let mut more = false;
             for (table, rows) in CACHED.into_iter().zip(cached) {
-                more |= rows.write_back(WRITE_BACK_CELLS, &mut row_of(table, &mut batch));
+                more |= rows.write_back(WRITE_BACK_CELLS, &mut batch_sink(table, &mut batch));
             }
             if !more && !*is_marked {
-                write_back(residents, &mut batch);
-                batch.mark(marks);
+                write_residents(residents, &mut batch);
+                batch.set_position(marks);
                 if *is_partial {
                     batch.mark_partial(false);
                 }
@@ -306,7 +323,10 @@ impl Current {
     }
 
     /// Runs `write`, unless an earlier write has failed.
-    fn unbroken<T>(&mut self, write: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
+    fn guarded_write<T>(
+        &mut self,
+        write: impl FnOnce(&mut Self) -> io::Result<T>,
+    ) -> io::Result<T> {
         if self.is_broken {
             return Err(io::Error::other("an earlier write to the state failed"));
         }
@@ -318,13 +338,13 @@ impl Current {
     }
 }
 
-/// Adds rows that are written back to `batch`.
-fn row_of(table: Table, batch: &mut Batch<'_>) -> impl FnMut(&[u8], Option<&[u8]>) {
+/// Returns a sink that adds the written-back rows of `table` to `batch`.
+fn batch_sink(table: Table, batch: &mut Batch<'_>) -> impl FnMut(&[u8], Option<&[u8]>) {
     move |key, value| batch.set(table, key, value)
 }
 
-fn write_back(residents: &mut [Resident], batch: &mut Batch<'_>) {
+fn write_residents(residents: &mut [ResidentTable], batch: &mut Batch<'_>) {
     for (table, resident) in RESIDENTS.into_iter().zip(residents) {
-        resident.write_back(&mut row_of(table, batch));
+        resident.write_back(&mut batch_sink(table, batch));
     }
 }

@@ -1,4 +1,4 @@
-//! One RocksDB instance with the machine's tables, and reads from it, as of now or of a snapshot.
+//! The RocksDB database that stores the state machine's tables. It can be read at its latest version or at a snapshot.
 //!
 //! It never flushes by itself, for the reason in [`crate::state::current`].
 
@@ -14,7 +14,7 @@ use rocksdb::{
 };
 
 use tallykeep_machine::{Machine, Row, Table, View};
-use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::damage::CorruptionMonitor;
 use tallykeep_runtime::metrics::gauges;
 
 use super::StateOptions;
@@ -29,42 +29,42 @@ use crate::traits::{EraseError, KeyRange};
 const RAFT: &str = "raft";
 const APPLIED: &[u8] = b"applied";
 const MEMBERSHIP: &[u8] = b"membership";
-/// Exists while RocksDB lacks rows that its marks cover.
+/// The key of a marker row that exists while RocksDB is missing dirty rows.
 const PARTIAL: &[u8] = b"partial";
 
 /// The position of a state in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Marks {
+pub struct StatePosition {
     /// The index of the last applied entry.
     pub index: Option<u64>,
-    /// The caller's data about that entry.
+    /// The caller's opaque metadata about the last applied entry.
     pub applied: Option<Vec<u8>>,
-    /// The caller's data about the last membership.
+    /// The caller's encoding of the last cluster membership.
     pub membership: Option<Vec<u8>>,
 }
 
-/// The memory that all states of a node share, even while one replaces another.
-pub(crate) struct Memory {
+/// The block cache and the memtable budget. All states of a node share them, even while one state replaces another.
+pub(crate) struct MemoryBudget {
     cache: Cache,
     write_buffers: WriteBufferManager,
     write_buffer_bytes: usize,
 }
 
 /// The largest memtable size that RocksDB accepts, so that it never flushes one by itself.
-const NEVER: usize = 64 << 30;
+const MEMTABLE_BYTES_MAX: usize = 64 << 30;
 
-/// An open state. Fields are dropped in this order, so that the instance closes before its folder is removed.
+/// An open state database. Fields are dropped in declaration order, so RocksDB closes before its directory is removed.
 pub(crate) struct StateDb {
     db: DB,
-    /// Made once, because every check whose cell is not cached needs it.
+    /// Default read options. They are created once, because every check with an uncached cell needs them.
     latest: ReadOptions,
-    folder: Folder,
-    damage: Damage,
+    folder: StateDir,
+    damage: CorruptionMonitor,
 }
 
-/// When a flush is due.
+/// How urgently the memtables need a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Due {
+pub(crate) enum FlushUrgency {
     /// There is enough free space in the memtables.
     Later,
     /// The memtables are half full. The other half has space for writes during the flush.
@@ -80,8 +80,8 @@ pub(crate) struct Batch<'a> {
     batch: WriteBatch,
 }
 
-/// The folder of a state. If another state has replaced this one, the folder is removed when the state is closed.
-struct Folder {
+/// The directory of a state. If another state has replaced this one, the directory is removed when the state is closed.
+struct StateDir {
     path: PathBuf,
     superseded: AtomicBool,
 }
@@ -93,7 +93,7 @@ pub(crate) enum Direction {
     Descending,
 }
 
-impl Memory {
+impl MemoryBudget {
     pub(crate) fn new(options: &StateOptions) -> Self {
         let cache = Cache::new_lru_cache(options.block_cache_bytes);
         // Memtables are charged to the cache, so that one number limits both. The manager has no limit of its own (0),
@@ -103,8 +103,8 @@ impl Memory {
         Self { cache, write_buffers, write_buffer_bytes: options.write_buffer_bytes }
     }
 
-    /// Sets the metrics of the cache.
-    pub(crate) fn observe(&self) {
+    /// Updates the block cache gauge.
+    pub(crate) fn update_metrics(&self) {
         let bytes = i64::try_from(self.cache.get_usage()).unwrap_or(i64::MAX);
         gauges().block_cache_bytes.set(bytes);
     }
@@ -114,7 +114,7 @@ impl Memory {
         self.write_buffer_bytes
     }
 
-    fn families(&self) -> Vec<(&'static str, Options)> {
+    fn family_options(&self) -> Vec<(&'static str, Options)> {
         let tables = |block_bytes| {
             let mut tables = table_options();
             tables.set_block_cache(&self.cache);
@@ -135,7 +135,7 @@ impl Memory {
 
         let mut family = Options::default();
         family.set_block_based_table_factory(&tables(8 * 1024));
-        family.set_write_buffer_size(NEVER);
+        family.set_write_buffer_size(MEMTABLE_BYTES_MAX);
         // RocksDB counts allocated memory, and each table allocates blocks of this size. With the default size, a few
         // rows in each table would look like full memtables and be flushed.
         family.set_arena_block_size((self.write_buffer_bytes / 256).max(4096));
@@ -147,15 +147,15 @@ impl Memory {
         // A memtable's filter is allocated whole with the memtable. So only these tables have one, because their reads
         // may ask for missing keys.
         points.set_memtable_whole_key_filtering(true);
-        // The filter's size is a fraction of `NEVER`. This makes it 2 % of what the memtables really hold.
-        let part = 0.02 * self.write_buffer_bytes as f64 / NEVER as f64;
+        // The filter's size is a fraction of `MEMTABLE_BYTES_MAX`. This ratio makes it 2 % of the real memtable limit.
+        let part = 0.02 * self.write_buffer_bytes as f64 / MEMTABLE_BYTES_MAX as f64;
         points.set_memtable_prefix_bloom_ratio(part);
 
         let mut cells = points.clone();
-        // To merge new cells into the others takes longer than to look into a few files more.
+        // Merging new cells into the existing files takes longer than searching a few more files.
         cells.set_level_zero_file_num_compaction_trigger(8);
-        // Their indexes and filters are whole, and always in memory: two or three bytes for each cell. To find a block in
-        // the cache takes longer than to read from it, and each read would have to find four.
+        // The indexes and filters of cells are unpartitioned and pinned in memory: two or three bytes per cell. Finding
+        // a block in the cache takes longer than reading from it, and each read would have to find four.
         let mut table = tables(4 * 1024);
         table.set_index_type(BlockBasedIndexType::BinarySearch);
         table.set_partition_filters(false);
@@ -181,8 +181,8 @@ impl StateDb {
     pub(crate) fn open(
         path: &Path,
         create: bool,
-        memory: &Memory,
-        damage: Damage,
+        memory: &MemoryBudget,
+        damage: CorruptionMonitor,
     ) -> io::Result<Self> {
         rocks::check_current(path)?;
         let mut options = rocks::options();
@@ -190,23 +190,28 @@ impl StateDb {
         // There is only one writer.
         options.set_allow_concurrent_memtable_write(false);
         options.set_write_buffer_manager(&memory.write_buffers);
-        let db = DB::open_cf_with_opts(&options, path, memory.families())
-            .map_err(|error| rocks::fault("open the state in", path, &error))?;
-        let folder = Folder { path: path.to_owned(), superseded: AtomicBool::new(false) };
+        let db = DB::open_cf_with_opts(&options, path, memory.family_options())
+            .map_err(|error| rocks::to_io_error("open the state in", path, &error))?;
+        let folder = StateDir { path: path.to_owned(), superseded: AtomicBool::new(false) };
         Ok(Self { db, latest: ReadOptions::default(), folder, damage })
     }
 
-    /// The state in an instance that is open for reading.
+    /// Wraps a RocksDB database that was opened read-only.
     pub(crate) fn read_only(db: DB) -> io::Result<Self> {
         if db.cf_handle(RAFT).is_none() {
-            return Err(files::damaged(db.path(), "the Raft metadata is missing"));
+            return Err(files::corruption(db.path(), "the Raft metadata is missing"));
         }
-        let folder = Folder { path: db.path().to_owned(), superseded: AtomicBool::new(false) };
-        Ok(Self { db, latest: ReadOptions::default(), folder, damage: Damage::default() })
+        let folder = StateDir { path: db.path().to_owned(), superseded: AtomicBool::new(false) };
+        Ok(Self {
+            db,
+            latest: ReadOptions::default(),
+            folder,
+            damage: CorruptionMonitor::default(),
+        })
     }
 
-    /// Whether it has this table. One whose `MANIFEST` was damaged may not.
-    pub(crate) fn has(&self, table: Table) -> bool {
+    /// Returns true if the database contains `table`. A table may be missing if the `MANIFEST` was corrupt.
+    pub(crate) fn has_table(&self, table: Table) -> bool {
         self.db.cf_handle(table.name()).is_some()
     }
 
@@ -230,37 +235,39 @@ impl StateDb {
         options: &ReadOptions,
     ) -> io::Result<Option<Vec<u8>>> {
         let value = self.db.get_pinned_cf_opt(self.table(table), key, options);
-        Ok(value.map_err(|error| self.fault("read the state in", &error))?.map(|row| row.to_vec()))
+        Ok(value
+            .map_err(|error| self.db_error("read the state in", &error))?
+            .map(|row| row.to_vec()))
     }
 
-    /// Reads a row as it is now.
-    pub(crate) fn latest(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+    /// Reads the latest version of a row.
+    pub(crate) fn get_latest(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         self.get(table, key, &self.latest)
     }
 
-    /// Reads rows as they are now. The keys must be sorted.
-    pub(crate) fn latest_of(
+    /// Reads the latest versions of several rows. The keys must be sorted.
+    pub(crate) fn multi_get(
         &self,
         table: Table,
         keys: &[Vec<u8>],
     ) -> io::Result<Vec<Option<Vec<u8>>>> {
         let mut rows = Vec::with_capacity(keys.len());
-        self.each_of(table, keys, &self.latest, &mut |row| {
+        self.for_each_value(table, keys, &self.latest, &mut |row| {
             rows.push(row.map(<[u8]>::to_vec));
             true
         })?;
         Ok(rows)
     }
 
-    /// Calls `each` with the rows from `from` (inclusive) to `to` (exclusive), as of the snapshot in `options`, until
+    /// Calls `visit` for each row from `from` (inclusive) to `to` (exclusive), as of the snapshot in `options`, until
     /// it returns false. Without `to`, reads to the end of the table.
-    pub(crate) fn each(
+    pub(crate) fn for_each_row(
         &self,
         table: Table,
         (from, to): (&[u8], Option<&[u8]>),
         direction: Direction,
         mut options: ReadOptions,
-        mut each: impl FnMut(&[u8], &[u8]) -> bool,
+        mut visit: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> io::Result<()> {
         options.set_iterate_lower_bound(from);
         if let Some(to) = to {
@@ -275,7 +282,7 @@ impl StateDb {
             Direction::Descending => rows.seek_to_last(),
         }
         while let Some((key, value)) = rows.item() {
-            if !each(key, value) {
+            if !visit(key, value) {
                 return Ok(());
             }
             match direction {
@@ -283,10 +290,10 @@ impl StateDb {
                 Direction::Descending => rows.prev(),
             }
         }
-        rows.status().map_err(|error| self.fault("read the state in", &error))
+        rows.status().map_err(|error| self.db_error("read the state in", &error))
     }
 
-    /// Reads at most `limit` rows of a range, as [`Self::each`] does.
+    /// Returns at most `limit` rows of a range. See [`Self::for_each_row`] for the other parameters.
     pub(crate) fn scan(
         &self,
         table: Table,
@@ -297,7 +304,7 @@ impl StateDb {
     ) -> io::Result<Vec<Row>> {
         let mut rows = Vec::new();
         if limit > 0 {
-            self.each(table, range, direction, options, |key, value| {
+            self.for_each_row(table, range, direction, options, |key, value| {
                 rows.push((key.to_vec(), value.to_vec()));
                 rows.len() < limit
             })?;
@@ -305,8 +312,8 @@ impl StateDb {
         Ok(rows)
     }
 
-    /// The first rows of a table from `from` on, at most `limit`. Does not change what the block cache has.
-    pub(crate) fn next_rows(
+    /// Returns up to `limit` rows of a table, starting at `from`, without filling the block cache.
+    pub(crate) fn scan_uncached(
         &self,
         table: Table,
         from: &[u8],
@@ -317,20 +324,20 @@ impl StateDb {
         self.scan(table, (from, None), limit, Direction::Ascending, options)
     }
 
-    /// Calls `show` with the values of `keys`, which must ascend, as of the snapshot in `options`, until it returns
-    /// false. Reads many at once, so that RocksDB looks into each file and each block once.
-    pub(crate) fn each_of(
+    /// Calls `visit` with the value of each key, as of the snapshot in `options`, until it returns false. The keys must
+    /// be sorted. They are read in batches, so that RocksDB accesses each file and each block once.
+    pub(crate) fn for_each_value(
         &self,
         table: Table,
         keys: &[Vec<u8>],
         options: &ReadOptions,
-        show: &mut dyn FnMut(Option<&[u8]>) -> bool,
+        visit: &mut dyn FnMut(Option<&[u8]>) -> bool,
     ) -> io::Result<()> {
         for some in keys.chunks(READ_KEYS_MAX) {
             let rows = self.db.batched_multi_get_cf_opt(self.table(table), some, true, options);
             for row in rows {
-                let row = row.map_err(|error| self.fault("read the state in", &error))?;
-                if !show(row.as_deref()) {
+                let row = row.map_err(|error| self.db_error("read the state in", &error))?;
+                if !visit(row.as_deref()) {
                     return Ok(());
                 }
             }
@@ -339,8 +346,8 @@ impl StateDb {
     }
 
     /// The position of the state in the log, as of the snapshot in `options`.
-    pub(crate) fn marks(&self, options: ReadOptions) -> io::Result<Marks> {
-        let mut marks = Marks::default();
+    pub(crate) fn position(&self, options: ReadOptions) -> io::Result<StatePosition> {
+        let mut marks = StatePosition::default();
         // One iterator, so that all rows are as of one moment.
         let mut rows = self.db.raw_iterator_cf_opt(self.raft(), options);
         rows.seek_to_first();
@@ -348,45 +355,45 @@ impl StateDb {
             match key {
                 APPLIED => {
                     let (index, applied) = value.split_first_chunk().ok_or_else(|| {
-                        files::damaged(&self.folder.path, "the applied marker is truncated")
+                        files::corruption(&self.folder.path, "the applied marker is truncated")
                     })?;
                     marks.index = Some(u64::from_be_bytes(*index));
                     marks.applied = Some(applied.to_vec());
                 }
                 MEMBERSHIP => marks.membership = Some(value.to_vec()),
                 PARTIAL => {
-                    return Err(files::damaged(&self.folder.path, "the state is incomplete"));
+                    return Err(files::corruption(&self.folder.path, "the state is incomplete"));
                 }
-                _ => return Err(files::damaged(&self.folder.path, "unknown Raft metadata key")),
+                _ => return Err(files::corruption(&self.folder.path, "unknown Raft metadata key")),
             }
             rows.next();
         }
-        rows.status().map_err(|error| self.fault("read the state in", &error))?;
+        rows.status().map_err(|error| self.db_error("read the state in", &error))?;
         Ok(marks)
     }
 
-    /// Sets the metrics of the instance and of its tables.
-    pub(crate) fn observe(&self) -> io::Result<()> {
+    /// Updates the gauges of the database and of its tables.
+    pub(crate) fn update_metrics(&self) -> io::Result<()> {
         let tables = Table::ALL.map(|table| self.table(table));
-        observe::instance("state", &self.db, &[&tables[..], &[self.raft()]].concat())?;
+        observe::update_db_gauges("state", &self.db, &[&tables[..], &[self.raft()]].concat())?;
         for (table, family) in Table::ALL.into_iter().zip(tables) {
-            observe::table(table.name(), &self.db, family)?;
+            observe::update_table_gauges(table.name(), &self.db, family)?;
         }
         Ok(())
     }
 
-    /// Begins a write of several rows.
+    /// Creates an empty write batch.
     pub(crate) fn batch(&self) -> Batch<'_> {
         let families = Table::ALL.map(|table| self.table(table));
         Batch { state: self, families, batch: WriteBatch::default() }
     }
 
-    /// When a flush is due, if the memtables may take `write_buffer_bytes`.
-    pub(crate) fn due(&self, write_buffer_bytes: usize) -> io::Result<Due> {
+    /// Returns how urgently a flush is needed, given the memtable limit `write_buffer_bytes`.
+    pub(crate) fn flush_urgency(&self, write_buffer_bytes: usize) -> io::Result<FlushUrgency> {
         let bytes = |family| {
             let bytes =
                 self.db.property_int_value_cf(family, properties::CUR_SIZE_ACTIVE_MEM_TABLE);
-            bytes.map_err(|error| self.fault("read the state in", &error))
+            bytes.map_err(|error| self.db_error("read the state in", &error))
         };
         let bound = write_buffer_bytes as u64;
         let mut all = bytes(self.raft())?.unwrap_or(0);
@@ -394,30 +401,30 @@ impl StateDb {
             all += bytes(self.table(table))?.unwrap_or(0);
         }
         Ok(if all >= bound {
-            Due::Overdue
+            FlushUrgency::Overdue
         } else if all >= bound / 2 {
-            Due::Now
+            FlushUrgency::Now
         } else {
-            Due::Later
+            FlushUrgency::Later
         })
     }
 
-    /// Flushes all tables, as of one moment.
+    /// Flushes all tables atomically.
     pub(crate) fn flush(&self) -> io::Result<()> {
         let mut families: Vec<_> = Table::ALL.into_iter().map(|table| self.table(table)).collect();
         families.push(self.raft());
         let families: Vec<_> = families.iter().collect();
         self.db
             .flush_cfs_opt(&families, &FlushOptions::default())
-            .map_err(|error| self.fault("flush the state in", &error))
+            .map_err(|error| self.db_error("flush the state in", &error))
     }
 
-    /// Makes a checkpoint in `into`, which must not exist. Returns its position in the log, which is read from the
+    /// Creates a checkpoint in `dir`, which must not exist. Returns its position in the log, which is read from the
     /// checkpoint itself, because writes continue meanwhile.
-    pub(crate) fn checkpoint(&self, into: &Path) -> io::Result<Marks> {
-        let failed = |error| self.fault("make a checkpoint of the state in", &error);
-        Checkpoint::new(&self.db).and_then(|of| of.create_checkpoint(into)).map_err(failed)?;
-        inspect(into, |checkpoint| checkpoint.marks(ReadOptions::default()))
+    pub(crate) fn checkpoint(&self, dir: &Path) -> io::Result<StatePosition> {
+        let failed = |error| self.db_error("create a checkpoint of the state in", &error);
+        Checkpoint::new(&self.db).and_then(|of| of.create_checkpoint(dir)).map_err(failed)?;
+        inspect(dir, |checkpoint| checkpoint.position(ReadOptions::default()))
     }
 
     /// Frees the disk space of a deleted range.
@@ -430,30 +437,31 @@ impl StateDb {
         self.db.compact_range_cf_opt(self.table(table), Some(from), Some(to), &options);
     }
 
-    /// Removes from the files what was overwritten or deleted in these ranges. Everything must be flushed.
+    /// Physically removes overwritten and deleted rows in these ranges from the table files. The database must be
+    /// flushed first.
     pub(crate) fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
         let ranges =
             ranges.iter().map(|(table, from, to)| (self.table(*table), &from[..], &to[..]));
         rocks::erase(&self.db, &ranges.collect::<Vec<_>>())
     }
 
-    /// Ends compactions. Nothing may be written after this.
+    /// Cancels all compactions. Nothing may be written afterwards.
     pub(crate) fn stop(&self) {
         self.db.cancel_all_background_work(true);
     }
 
-    /// Has the folder removed when the last user closes the state.
+    /// Marks the state as replaced, so that its directory is removed when its last user closes it.
     pub(crate) fn supersede(&self) {
         self.folder.superseded.store(true, Ordering::Release);
     }
 
-    /// Reports that a row is damaged, although RocksDB's checksums fit it.
-    pub(crate) fn damaged(&self, what: impl std::fmt::Display) -> io::Error {
-        self.damage.note(files::damaged(&self.folder.path, what))
+    /// Reports a corrupt row that RocksDB's own checksums did not detect, and returns the error.
+    pub(crate) fn corruption(&self, message: impl std::fmt::Display) -> io::Error {
+        self.damage.report_if_corrupt(files::corruption(&self.folder.path, message))
     }
 
-    fn fault(&self, attempt: &str, error: &rocksdb::Error) -> io::Error {
-        self.damage.note(rocks::fault(attempt, &self.folder.path, error))
+    fn db_error(&self, action: &str, error: &rocksdb::Error) -> io::Error {
+        self.damage.report_if_corrupt(rocks::to_io_error(action, &self.folder.path, error))
     }
 }
 
@@ -477,7 +485,7 @@ impl Batch<'_> {
         self.batch.size_in_bytes()
     }
 
-    /// Records whether RocksDB lacks rows.
+    /// Sets or clears the marker that RocksDB is missing dirty rows.
     pub(crate) fn mark_partial(&mut self, is_partial: bool) {
         match is_partial {
             true => self.batch.put_cf(self.state.raft(), PARTIAL, []),
@@ -486,7 +494,7 @@ impl Batch<'_> {
     }
 
     /// Sets the position of the state in the log.
-    pub(crate) fn mark(&mut self, marks: &Marks) {
+    pub(crate) fn set_position(&mut self, marks: &StatePosition) {
         if let (Some(index), Some(applied)) = (marks.index, &marks.applied) {
             let applied = [&index.to_be_bytes()[..], applied].concat();
             self.batch.put_cf(self.state.raft(), APPLIED, applied);
@@ -502,39 +510,39 @@ impl Batch<'_> {
             return Ok(());
         }
         let written = self.state.db.write_without_wal(self.batch);
-        written.map_err(|error| self.state.fault("write to the state in", &error))
+        written.map_err(|error| self.state.db_error("write to the state in", &error))
     }
 }
 
 impl View for StateDb {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        if self.has(table) { self.latest(table, key) } else { Ok(None) }
+        if self.has_table(table) { self.get_latest(table, key) } else { Ok(None) }
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-        if !self.has(table) {
+        if !self.has_table(table) {
             return Ok(Vec::new());
         }
         self.scan(table, (from, Some(to)), limit, Direction::Ascending, ReadOptions::default())
     }
 }
 
-/// Loads the machine from a checkpoint.
-pub(crate) fn machine_at(checkpoint: &Path) -> io::Result<Machine> {
+/// Loads the state machine from a checkpoint.
+pub(crate) fn load_machine(checkpoint: &Path) -> io::Result<Machine> {
     inspect(checkpoint, |checkpoint| Machine::load(checkpoint))
 }
 
 /// Reads from a checkpoint without changing it.
-fn inspect<T>(checkpoint: &Path, look: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
-    rocks::inspect(checkpoint, |db| look(&StateDb::read_only(db)?))
+fn inspect<T>(checkpoint: &Path, read: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
+    rocks::inspect(checkpoint, |db| read(&StateDb::read_only(db)?))
 }
 
-impl Drop for Folder {
+impl Drop for StateDir {
     fn drop(&mut self) {
         if *self.superseded.get_mut()
             && let Err(error) = files::remove_dir(&self.path)
         {
-            tracing::warn!(%error, "cannot remove the folder of a replaced state: it stays until the next start");
+            tracing::warn!(%error, "cannot remove the directory of a replaced state: it stays until the next start");
         }
     }
 }

@@ -4,10 +4,11 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Up to which log entry all effects are on disk. The state raises it, and the log checks it. Clones share it.
+/// A shared marker of the last log entry whose effects are flushed to disk. The state advances it, and the log checks
+/// it before a purge.
 ///
-/// The state has no write-ahead log. After a crash, the entries since its last flush are applied again from the log. So
-/// `allow_purge` below enforces one rule: **an entry leaves the log only after its effects are on disk.**
+/// The state has no write-ahead log. After a crash, the entries since its last flush are replayed from the log. So
+/// `check_purge` enforces one rule: **an entry leaves the log only after its effects are on disk.**
 #[derive(Clone, Debug, Default)]
 pub struct Flushed {
     /// The first index whose effects are not on disk; 0 if nothing is on disk.
@@ -22,12 +23,12 @@ impl Flushed {
 
     /// Records that the effects of all entries up to and including `index` are on disk. An index below the recorded one
     /// changes nothing.
-    pub fn raise(&self, index: u64) {
+    pub fn advance(&self, index: u64) {
         self.next.fetch_max(index.saturating_add(1), Ordering::AcqRel);
     }
 
-    /// The first index that is not on disk.
-    pub(crate) fn next(&self) -> u64 {
+    /// Returns the index of the first entry whose effects are not on disk.
+    pub(crate) fn next_index(&self) -> u64 {
         self.next.load(Ordering::Acquire)
     }
 
@@ -35,11 +36,11 @@ impl Flushed {
     ///
     /// # Errors
     /// `InvalidInput` if the state on disk lacks the effects of one of them: flush the state first.
-    pub(crate) fn allow_purge(&self, index: u64) -> io::Result<()> {
+    pub(crate) fn check_purge(&self, index: u64) -> io::Result<()> {
         if self.covers(index) {
             return Ok(());
         }
-        let next = self.next();
+        let next = self.next_index();
         Err(io::Error::new(
             io::ErrorKind::InvalidInput,
             format!(
@@ -56,12 +57,12 @@ mod tests {
     #[test]
     fn the_log_keeps_what_the_state_on_disk_lacks() {
         let flushed = Flushed::default();
-        assert!(flushed.allow_purge(0).is_err());
-        flushed.clone().raise(7);
-        flushed.raise(3);
-        assert!(flushed.allow_purge(0).is_ok());
-        assert!(flushed.allow_purge(7).is_ok());
-        let refusal = flushed.allow_purge(8).unwrap_err();
+        assert!(flushed.check_purge(0).is_err());
+        flushed.clone().advance(7);
+        flushed.advance(3);
+        assert!(flushed.check_purge(0).is_ok());
+        assert!(flushed.check_purge(7).is_ok());
+        let refusal = flushed.check_purge(8).unwrap_err();
         assert_eq!(refusal.kind(), io::ErrorKind::InvalidInput);
         assert!(refusal.to_string().contains("entry 8 is not flushed"), "{refusal}");
     }

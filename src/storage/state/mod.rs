@@ -1,7 +1,7 @@
-//! The state's RocksDB instance: the machine's tables, and their position in the log.
+//! The state's RocksDB instance: the state machine's tables, and their position in the log.
 //!
-//! It has no write-ahead log, because the Raft log is one. After a crash, the state is as of some flush, with the mark
-//! of its last entry. Later entries are applied again from the log.
+//! It has no write-ahead log, because the Raft log serves as one. After a crash, the state is that of the last flush,
+//! including the position of its last entry. Later entries are replayed from the log.
 
 pub(crate) mod current;
 pub(crate) mod db;
@@ -20,13 +20,13 @@ use std::time::Instant;
 use rocksdb::ReadOptions;
 
 use tallykeep_machine::{
-    CellSnapshot, Effects, Machine, Row, Snapshot, Source, Table, View, Write,
+    CellSnapshot, Effects, Machine, Row, Snapshot, SnapshotSource, Table, View, Write,
 };
-use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::damage::CorruptionMonitor;
 use tallykeep_runtime::metrics::gauges;
 
-use self::current::{Current, Known};
-use self::db::{Direction, Due, Marks, Memory, StateDb};
+use self::current::{CacheLookup, CurrentState};
+use self::db::{Direction, FlushUrgency, MemoryBudget, StateDb, StatePosition};
 use self::flushed::Flushed;
 use self::snapshot::StateSnapshot;
 use crate::background::Background;
@@ -41,17 +41,18 @@ use crate::verify::{self, TableFiles};
 /// The file that names the current state.
 const CURRENT: &str = "CURRENT_STATE";
 const FIRST: u64 = 1;
-/// Long work on the state is done in pieces. It takes one part of the time, and leaves this many to requests.
-const PAUSES: u32 = 4;
+/// Long operations on the state run in steps. After each step they sleep this many times as long as the step took, to
+/// leave time for requests.
+const PAUSE_FACTOR: u32 = 4;
 
 /// The memory limits of the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateOptions {
     /// The cache for blocks, indexes and filters. Memtables are charged to it.
     pub block_cache_bytes: usize,
-    /// The memtables of all tables together. During a flush there may be half as much again.
+    /// Limit for the memtables of all tables together. During a flush they may use 50% more.
     pub write_buffer_bytes: usize,
-    /// The limiter cells in memory.
+    /// Size of the cache for limiter cells.
     pub limiter_cache_bytes: usize,
 }
 
@@ -62,7 +63,7 @@ pub struct StateStore {
     state: Arc<State>,
 }
 
-/// The threads are dropped first, so that they end before the instance closes.
+/// The shared state and the background threads. The threads are dropped first, so that they stop before RocksDB closes.
 struct State {
     flusher: Background,
     compactor: Background,
@@ -70,54 +71,54 @@ struct State {
     shared: Arc<Shared>,
 }
 
-/// What the threads share with the handles.
+/// The data that the background threads share with the [`StateStore`] handles.
 struct Shared {
-    current: RwLock<Current>,
+    current: RwLock<CurrentState>,
     /// The number of the current state. Locked while another state is installed.
     number: Mutex<u64>,
     flushed: Flushed,
-    damage: Damage,
+    damage: CorruptionMonitor,
     /// Whether a flush is queued or running.
     is_flushing: AtomicBool,
     /// Whether the last flush has failed. Locked during a flush.
     flush: Mutex<bool>,
     /// Whether the state is closing, so that queued flushes are skipped, and no more cells are loaded.
     is_closing: AtomicBool,
-    memory: Memory,
+    memory: MemoryBudget,
     limiter_cache_bytes: usize,
     dir: PathBuf,
-    /// The folder, locked.
+    /// The exclusive lock on the state directory.
     _lock: File,
 }
 
-/// Keeps the state in `shared` whole, see `current.rs`, until it is dropped.
+/// Keeps the state in write-through mode (see `current.rs`) until it is dropped.
 struct WriteThroughGuard<'a> {
     shared: &'a Shared,
     db: Arc<StateDb>,
-    /// The state's position in the log when it had become whole.
-    marks: Marks,
+    /// The state's position in the log when its last dirty row was written back.
+    marks: StatePosition,
 }
 
 impl StateStore {
     /// Opens the current state in `dir`, or creates an empty one.
     ///
     /// # Errors
-    /// If it cannot be opened. `WouldBlock` if another process has it open. `Corruption` if it is corrupt, or if there
-    /// are states but no file that names the current one.
+    /// If the state cannot be opened. `WouldBlock` if another process has it open. `Corruption` if it is corrupt, or if
+    /// state directories exist but `CURRENT_STATE` does not.
     pub fn open(dir: &Path, options: StateOptions) -> io::Result<Self> {
         files::create_dirs(dir)?;
         // Locked first: another process may be installing one of the states that are removed below.
         let lock = files::lock_dir(dir)?;
-        let there = files::numbers(dir)?;
-        let number = match files::read_if_there(&dir.join(CURRENT))? {
+        let there = files::list_numbers(dir)?;
+        let number = match files::read_if_exists(&dir.join(CURRENT))? {
             Some(bytes) => std::str::from_utf8(&bytes)
                 .ok()
                 .and_then(|text| text.trim_end().parse().ok())
-                .ok_or_else(|| files::damaged(&dir.join(CURRENT), "invalid state number"))?,
+                .ok_or_else(|| files::corruption(&dir.join(CURRENT), "invalid state number"))?,
             None => {
                 if !there.is_empty() {
-                    let message = format!("state folders exist, but {CURRENT} is missing");
-                    return Err(files::damaged(dir, message));
+                    let message = format!("state directories exist, but {CURRENT} is missing");
+                    return Err(files::corruption(dir, message));
                 }
                 // Written before the state is created, so that a state that is not named is always a leftover.
                 set_current(dir, FIRST)?;
@@ -127,23 +128,23 @@ impl StateStore {
         // Checked before anything is removed. Otherwise a wrong number in the file would delete the current state.
         if (number != FIRST || !there.is_empty()) && !there.contains(&number) {
             let message = format!("refers to state {number}, which does not exist");
-            return Err(files::damaged(&dir.join(CURRENT), message));
+            return Err(files::corruption(&dir.join(CURRENT), message));
         }
         for other in there.into_iter().filter(|other| *other != number) {
-            files::remove_dir(&folder(dir, other))?;
+            files::remove_dir(&state_dir(dir, other))?;
         }
-        let memory = Memory::new(&options);
-        let damage = Damage::default();
-        let db = StateDb::open(&folder(dir, number), number == FIRST, &memory, damage.clone())?;
-        let current = Current::new(db, options.limiter_cache_bytes)?;
+        let memory = MemoryBudget::new(&options);
+        let damage = CorruptionMonitor::default();
+        let db = StateDb::open(&state_dir(dir, number), number == FIRST, &memory, damage.clone())?;
+        let current = CurrentState::new(db, options.limiter_cache_bytes)?;
         if let Err(error) = rocks::lower_priority() {
             tracing::warn!(%error, "cannot lower the priority of flushes and compactions");
         }
         files::sync_dir(dir)?;
         let flushed = Flushed::default();
         // Everything that was just read is on disk.
-        if let Some(index) = current.marks().index {
-            flushed.raise(index);
+        if let Some(index) = current.position().index {
+            flushed.advance(index);
         }
         let shared = Shared {
             current: RwLock::new(current),
@@ -164,11 +165,11 @@ impl StateStore {
             loader: Background::start("state-load")?,
             shared: Arc::new(shared),
         };
-        state.load_soon();
+        state.schedule_preload();
         Ok(Self { state: Arc::new(state) })
     }
 
-    /// How far the state is flushed. The log checks this before a purge.
+    /// Returns a handle that tracks how far the state is flushed. The log checks it before a purge.
     pub fn flushed(&self) -> Flushed {
         self.shared().flushed.clone()
     }
@@ -177,9 +178,9 @@ impl StateStore {
         &self.state.shared
     }
 
-    /// A snapshot of the whole state as it is now. Writes the rows that are held back in memory to RocksDB first.
+    /// Writes all dirty rows to RocksDB, and takes a snapshot of the entire state.
     fn snapshot(&self) -> io::Result<StateSnapshot> {
-        let whole = self.shared().whole()?;
+        let whole = self.shared().write_through()?;
         Ok(StateSnapshot::new(whole.db.clone(), None))
     }
 }
@@ -201,25 +202,25 @@ impl StateStorage for StateStore {
         let reclaimed: Vec<_> = effects.writes.iter().filter_map(is_reclaimed).collect();
         let due = {
             let mut current = shared.write();
-            let membership = membership.or_else(|| current.marks().membership.clone());
-            let marks = Marks { index: Some(index), applied: Some(applied), membership };
+            let membership = membership.or_else(|| current.position().membership.clone());
+            let marks = StatePosition { index: Some(index), applied: Some(applied), membership };
             current.commit(effects, marks)?;
-            current.due(shared.memory.write_buffer_bytes())?
+            current.flush_urgency(shared.memory.write_buffer_bytes())?
         };
         match due {
-            Due::Later => {}
-            Due::Now => self.state.flush_soon(),
+            FlushUrgency::Later => {}
+            FlushUrgency::Now => self.state.schedule_flush(),
             // The disk does not keep up, so this commit has to wait.
-            Due::Overdue => shared.flush()?,
+            FlushUrgency::Overdue => shared.flush()?,
         }
         for (table, from, to) in reclaimed {
-            self.state.reclaim(table, from, to);
+            self.state.schedule_compaction(table, from, to);
         }
         Ok(())
     }
 
     fn load_cells(&self, mut cells: Vec<Vec<u8>>) -> io::Result<usize> {
-        let (db, forgotten) = {
+        let (db, evictions) = {
             let current = self.shared().read();
             cells.retain(|key| !current.has_cell(key));
             if cells.len() < 2 {
@@ -227,112 +228,112 @@ impl StateStorage for StateStore {
             }
             (current.db().clone(), current.cell_evictions())
         };
-        let rows = db.latest_of(Table::Cell, &cells)?;
+        let rows = db.multi_get(Table::Cell, &cells)?;
         let missed = cells.len();
-        self.shared().add_cells(&db, forgotten, cells.into_iter().zip(rows))?;
+        self.shared().add_cells(&db, evictions, cells.into_iter().zip(rows))?;
         Ok(missed)
     }
 
-    fn damage(&self) -> &Damage {
+    fn corruption_monitor(&self) -> &CorruptionMonitor {
         &self.shared().damage
     }
 
     fn table_files(&self) -> io::Result<TableFiles> {
         let db = self.shared().read().db().clone();
-        verify::tables_of(db.db())
+        verify::live_tables(db.db())
     }
 
-    fn marks(&self) -> Marks {
-        self.shared().read().marks().clone()
+    fn position(&self) -> StatePosition {
+        self.shared().read().position().clone()
     }
 
-    fn folder_id(&self) -> io::Result<Option<u128>> {
+    fn data_dir_id(&self) -> io::Result<Option<u128>> {
         folder_id::read(&self.shared().dir)
     }
 
-    fn set_folder_id(&self, id: u128) -> io::Result<()> {
+    fn set_data_dir_id(&self, id: u128) -> io::Result<()> {
         folder_id::write(&self.shared().dir, id)
     }
 
-    fn content_hash(&self, is_wanted: &dyn Fn() -> bool) -> io::Result<(Marks, [u8; 32])> {
+    fn content_hash(&self, keep_going: &dyn Fn() -> bool) -> io::Result<(StatePosition, [u8; 32])> {
         let snapshot = self.snapshot()?;
-        Ok((snapshot.marks()?, snapshot.content_hash(is_wanted)?))
+        Ok((snapshot.position()?, snapshot.content_hash(keep_going)?))
     }
 
     fn flush(&self) -> io::Result<()> {
         self.shared().flush()
     }
 
-    fn checkpoint(&self, into: &Path) -> io::Result<Marks> {
-        let whole = self.shared().whole()?;
-        let marks = whole.flushing(|db| db.checkpoint(into))?;
+    fn checkpoint(&self, dir: &Path) -> io::Result<StatePosition> {
+        let whole = self.shared().write_through()?;
+        let marks = whole.run_flush(|db| db.checkpoint(dir))?;
         if marks.index < whole.marks.index {
-            return Err(files::damaged(into, "the state's MANIFEST is truncated"));
+            return Err(files::corruption(dir, "the state's MANIFEST is truncated"));
         }
         if let Some(index) = marks.index {
-            self.shared().flushed.raise(index);
+            self.shared().flushed.advance(index);
         }
         Ok(marks)
     }
 
-    fn machine_at(&self, checkpoint: &Path) -> io::Result<Machine> {
-        db::machine_at(checkpoint)
+    fn load_machine(&self, checkpoint: &Path) -> io::Result<Machine> {
+        db::load_machine(checkpoint)
     }
 
     fn install(&self, verified: &Path) -> io::Result<()> {
         let shared = self.shared();
         let mut number = shared.number.lock().expect("the lock is not poisoned");
-        let path = folder(&shared.dir, *number + 1);
+        let path = state_dir(&shared.dir, *number + 1);
         files::remove_dir(&path)?;
-        let installed = shared.prepare(verified, &path).inspect_err(|_| {
+        let installed = shared.import_checkpoint(verified, &path).inspect_err(|_| {
             // The next attempt or start removes what is left. Only the first error is returned.
             let _ = files::remove_dir(&path);
         })?;
-        // If this fails, either state may be the current one on disk. So from here on the folder stays, and its number
-        // is used up.
+        // If this fails, either state may be the current one on disk. So from here on the directory is kept, and its
+        // number is never reused.
         *number += 1;
         set_current(&shared.dir, *number)?;
-        let index = installed.marks().index;
+        let index = installed.position().index;
         // Dropped after the lock is released: it may be the last handle, and closing takes time.
         let old = shared.write().replace(installed);
         old.db().supersede();
-        self.state.load_soon();
+        self.state.schedule_preload();
         if let Some(index) = index {
-            shared.flushed.raise(index);
+            shared.flushed.advance(index);
         }
         Ok(())
     }
 
-    fn number(&self) -> u64 {
+    fn generation(&self) -> u64 {
         *self.shared().number.lock().expect("the lock is not poisoned")
     }
 
     fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
-        let whole = self.shared().whole()?;
-        whole.flushing(StateDb::flush)?;
+        let whole = self.shared().write_through()?;
+        whole.run_flush(StateDb::flush)?;
         whole.db.erase(ranges)
     }
 
-    fn observe(&self) -> io::Result<()> {
+    fn update_metrics(&self) -> io::Result<()> {
         let db = {
             let current = self.shared().read();
             let bytes = i64::try_from(current.cells_bytes()).unwrap_or(i64::MAX);
             gauges().limiter_cache_bytes.set(bytes);
             current.db().clone()
         };
-        self.shared().memory.observe();
-        db.observe()
+        self.shared().memory.update_metrics();
+        db.update_metrics()
     }
 }
 
 impl State {
     /// Queues a flush for the flush thread, unless one is queued or running.
-    fn flush_soon(&self) {
+    fn schedule_flush(&self) {
         if self.shared.is_flushing.swap(true, Ordering::AcqRel) {
             return;
         }
         let shared = self.shared.clone();
-        let is_accepted = self.flusher.jobs().offer(move || {
+        let is_accepted = self.flusher.jobs().try_submit(move || {
             if !shared.is_closing.load(Ordering::Acquire)
                 && let Err(error) = shared.flush()
             {
@@ -346,19 +347,19 @@ impl State {
         }
     }
 
-    /// Queues a load of all cells that have room in memory.
-    fn load_soon(&self) {
+    /// Queues a background job that preloads as many cells as fit in the cache.
+    fn schedule_preload(&self) {
         let shared = self.shared.clone();
-        self.loader.jobs().offer(move || {
+        self.loader.jobs().try_submit(move || {
             if let Err(error) = shared.load_all_cells() {
                 tracing::warn!(%error, "cannot preload limiter counts: they are read from disk on demand");
             }
         });
     }
 
-    fn reclaim(&self, table: Table, from: Vec<u8>, to: Vec<u8>) {
+    fn schedule_compaction(&self, table: Table, from: Vec<u8>, to: Vec<u8>) {
         let shared = self.shared.clone();
-        self.compactor.jobs().offer(move || match shared.whole() {
+        self.compactor.jobs().try_submit(move || match shared.write_through() {
             // The compaction also flushes the range's rows in memory.
             Ok(whole) => whole.db.compact(table, &from, &to),
             Err(error) => {
@@ -369,114 +370,115 @@ impl State {
 }
 
 impl Shared {
-    fn read(&self) -> RwLockReadGuard<'_, Current> {
+    fn read(&self) -> RwLockReadGuard<'_, CurrentState> {
         self.current.read().expect("the lock is not poisoned")
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Current> {
+    fn write(&self) -> RwLockWriteGuard<'_, CurrentState> {
         self.current.write().expect("the lock is not poisoned")
     }
 
-    /// Makes the state whole, piece by piece. Commits continue between the pieces.
-    fn whole(&self) -> io::Result<WriteThroughGuard<'_>> {
+    /// Enters write-through mode and writes back all dirty rows, in small steps. Commits continue between the steps.
+    fn write_through(&self) -> io::Result<WriteThroughGuard<'_>> {
         self.write().begin_write_through();
         // Dropping it calls `end_write_through`, also after an error.
         let db = self.read().db().clone();
-        let mut whole = WriteThroughGuard { shared: self, db, marks: Marks::default() };
+        let mut whole = WriteThroughGuard { shared: self, db, marks: StatePosition::default() };
         loop {
             let mut current = self.write();
             let began = Instant::now();
             if !current.write_back()? {
                 whole.db = current.db().clone();
-                whole.marks = current.marks().clone();
+                whole.marks = current.position().clone();
                 return Ok(whole);
             }
             drop(current);
             // Commits and reads need the lock too, and other threads the processor.
-            std::thread::sleep(began.elapsed() * PAUSES);
+            std::thread::sleep(began.elapsed() * PAUSE_FACTOR);
         }
     }
 
-    /// Caches cells that were read from `db`, as [`Current::add_cells`] does. Returns false if some of them may be outdated.
+    /// Caches cells that were read from `db`, see [`CurrentState::add_cells`]. Returns false if it stopped because they
+    /// may be outdated.
     fn add_cells(
         &self,
         db: &Arc<StateDb>,
-        forgotten: u64,
+        evictions: u64,
         rows: impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)>,
     ) -> io::Result<bool> {
         let mut current = self.write();
-        // Entries that were applied meanwhile may have changed some of the cells. Their new versions are in memory, unless
-        // they were forgotten again.
-        Ok(Arc::ptr_eq(current.db(), db) && current.add_cells(forgotten, rows)?)
+        // Entries that were applied meanwhile may have changed some of the cells. Their new versions are cached, unless
+        // they were evicted again.
+        Ok(Arc::ptr_eq(current.db(), db) && current.add_cells(evictions, rows)?)
     }
 
-    /// Reads cells into memory until all are there or the memory is full.
+    /// Reads cells into the cache until all are loaded or the cache is full.
     fn load_all_cells(&self) -> io::Result<()> {
         let start = Instant::now();
-        let (db, forgotten) = {
+        let (db, evictions) = {
             let current = self.read();
             (current.db().clone(), current.cell_evictions())
         };
         let mut from = Vec::new();
         loop {
             let began = Instant::now();
-            let rows = db.next_rows(Table::Cell, &from, LOAD_CELLS)?;
+            let rows = db.scan_uncached(Table::Cell, &from, LOAD_CELLS)?;
             let Some((last, _)) = rows.last() else {
                 let elapsed_ms = start.elapsed().as_millis() as u64;
                 tracing::info!(elapsed_ms, "all limiter counts are in memory");
                 return Ok(());
             };
             from = [&last[..], &[0]].concat();
-            std::thread::sleep(began.elapsed() * PAUSES);
+            std::thread::sleep(began.elapsed() * PAUSE_FACTOR);
             let mut rows = rows.into_iter().map(|(key, value)| (key, Some(value))).peekable();
             while rows.peek().is_some() {
                 let began = Instant::now();
                 let some = rows.by_ref().take(WRITE_BACK_CELLS);
                 if self.is_closing.load(Ordering::Acquire)
-                    || !self.add_cells(&db, forgotten, some)?
+                    || !self.add_cells(&db, evictions, some)?
                 {
                     return Ok(());
                 }
-                std::thread::sleep(began.elapsed() * PAUSES);
+                std::thread::sleep(began.elapsed() * PAUSE_FACTOR);
             }
         }
     }
 
     fn flush(&self) -> io::Result<()> {
-        let whole = self.whole()?;
-        whole.flushing(StateDb::flush)?;
+        let whole = self.write_through()?;
+        whole.run_flush(StateDb::flush)?;
         if let Some(index) = whole.marks.index {
-            self.flushed.raise(index);
+            self.flushed.advance(index);
         }
         Ok(())
     }
 
-    /// Builds the state in `path` from a checkpoint, opens it and makes it durable.
-    fn prepare(&self, verified: &Path, path: &Path) -> io::Result<Current> {
+    /// Creates a state in `path` from the verified checkpoint in `source`, opens it and syncs it.
+    fn import_checkpoint(&self, source: &Path, path: &Path) -> io::Result<CurrentState> {
         files::create_dirs(path)?;
-        for file in &checkpoint::read_manifest(verified)?.files {
-            let (from, to) = (verified.join(&file.name), path.join(&file.name));
+        for file in &checkpoint::read_manifest(source)?.files {
+            let (from, to) = (source.join(&file.name), path.join(&file.name));
             // RocksDB never changes table files, so they can be shared. The other files are small, and the instance
             // needs its own copies, because it appends to them.
             let shared = file.name.ends_with(".sst") && fs::hard_link(&from, &to).is_ok();
             if !shared {
-                fs::copy(&from, &to).map_err(|error| files::fault("copy to", &to, error))?;
+                fs::copy(&from, &to).map_err(|error| files::with_context("copy to", &to, error))?;
                 files::sync_file(&to)?;
             }
         }
         files::sync_dir(path)?;
         let db = StateDb::open(path, false, &self.memory, self.damage.clone())?;
-        let state = Current::new(db, self.limiter_cache_bytes)?;
+        let state = CurrentState::new(db, self.limiter_cache_bytes)?;
         files::sync_dir(path)?;
         files::sync_dir(&self.dir)?;
-        let next = state.marks().index.map_or(0, |index| index + 1);
-        if next < self.flushed.next() {
+        let next = state.position().index.map_or(0, |index| index + 1);
+        if next < self.flushed.next_index() {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!(
                     "{}: the checkpoint ends before entry {next}, but the state is already flushed up to {}",
-                    verified.display(),
-                    self.flushed.next()
+                    source.display(),
+                    self.flushed.next_index()
                 ),
             ));
         }
@@ -485,9 +487,9 @@ impl Shared {
 }
 
 impl WriteThroughGuard<'_> {
-    /// Runs `flush`. If it fails, RocksDB may retry by itself at any time, so the state then stays whole until a flush
-    /// succeeds.
-    fn flushing<T>(&self, flush: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
+    /// Runs `flush`. If it fails, RocksDB may retry by itself at any time, so the state stays in write-through mode
+    /// until a flush succeeds.
+    fn run_flush<T>(&self, flush: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
         let mut has_failed = self.shared.flush.lock().unwrap_or_else(PoisonError::into_inner);
         let done = flush(&self.db);
         match (std::mem::replace(&mut *has_failed, done.is_err()), &done) {
@@ -512,8 +514,8 @@ impl Drop for State {
             // A panic may have left an incomplete write, which must not reach the disk.
             return;
         }
-        let flushed = self.shared.whole().and_then(|whole| {
-            whole.flushing(StateDb::flush)?;
+        let flushed = self.shared.write_through().and_then(|whole| {
+            whole.run_flush(StateDb::flush)?;
             // Otherwise the compactor would have to finish a compaction first.
             whole.db.stop();
             Ok(())
@@ -528,8 +530,8 @@ impl View for StateStore {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let known = self.shared().read().get(table, key);
         match known {
-            Known::Row(row) => Ok(row),
-            Known::Ask(db) => db.latest(table, key),
+            CacheLookup::Hit(row) => Ok(row),
+            CacheLookup::Miss(db) => db.get_latest(table, key),
         }
     }
 
@@ -545,7 +547,7 @@ impl View for StateStore {
     }
 }
 
-impl Source for StateStore {
+impl SnapshotSource for StateStore {
     fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
         let current = self.shared().read();
         let held = keys.into_iter().map(|key| {
@@ -553,16 +555,16 @@ impl Source for StateStore {
             (key, held)
         });
         let held = held.collect();
-        // Made under the same lock, so that nothing is committed in between.
+        // Taken under the same lock, so that nothing is committed in between.
         CellSnapshot(Box::new(StateSnapshot::new(current.db().clone(), Some(held))))
     }
 
-    fn whole(&self) -> io::Result<Box<dyn Snapshot>> {
+    fn full_snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
         Ok(Box::new(self.snapshot()?))
     }
 }
 
-fn folder(dir: &Path, number: u64) -> PathBuf {
+fn state_dir(dir: &Path, number: u64) -> PathBuf {
     dir.join(number.to_string())
 }
 

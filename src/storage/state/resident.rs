@@ -1,4 +1,4 @@
-//! Tables that are completely in memory. RocksDB has them as of their last write-back.
+//! Tables that are kept entirely in memory. RocksDB contains them as of their last write-back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -7,11 +7,11 @@ use tallykeep_machine::Row;
 
 use super::write_back::Sink;
 
-/// All rows of one table.
+/// An in-memory copy of all rows of one table, which tracks the dirty rows.
 #[derive(Default)]
-pub(crate) struct Resident {
+pub(crate) struct ResidentTable {
     rows: BTreeMap<Vec<u8>, Slot>,
-    /// The keys of the rows whose version RocksDB lacks, so that a write-back need not look at the others.
+    /// The keys of the rows that changed since the last write-back.
     dirty: BTreeSet<Vec<u8>>,
 }
 
@@ -22,8 +22,8 @@ struct Slot {
     is_stored: bool,
 }
 
-impl Resident {
-    /// A table with the rows that RocksDB has.
+impl ResidentTable {
+    /// Creates the table from the rows that are stored in RocksDB.
     pub(crate) fn new(rows: Vec<Row>) -> Self {
         let stored = |value| Slot { value: Some(value), is_stored: true };
         let rows = rows.into_iter().map(|(key, value)| (key, stored(value))).collect();
@@ -60,7 +60,7 @@ impl Resident {
         self.rows.insert(key, Slot { value, is_stored });
     }
 
-    /// Writes to `sink` what RocksDB lacks.
+    /// Writes all dirty rows and deletions to `sink`.
     pub(crate) fn write_back(&mut self, sink: &mut impl Sink) {
         for key in std::mem::take(&mut self.dirty) {
             let slot = self.rows.get_mut(&key).expect("a dirty row is in the table");
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn a_row_that_came_and_went_is_never_written() {
         let row = |key: &[u8]| (key.to_vec(), b"old".to_vec());
-        let mut table = Resident::new(vec![row(b"a"), row(b"b"), row(b"c")]);
+        let mut table = ResidentTable::new(vec![row(b"a"), row(b"b"), row(b"c")]);
         for (key, value) in [(b"b", None), (b"c", Some("new")), (b"d", Some("d")), (b"e", Some(""))]
         {
             table.put(key.to_vec(), value.map(|value: &str| value.into()));

@@ -42,8 +42,8 @@ fn commit(state: &StateStore, index: u64) {
     state.commit(effects(writes), index, mark.into_bytes(), None).unwrap();
 }
 
-/// Checks that the state is the one after some entry, and returns the index of that entry.
-fn consistent(state: &impl View, marks: &Marks) -> Option<u64> {
+/// Asserts that the state is exactly the state after some entry, and returns the index of that entry.
+fn assert_consistent(state: &impl View, marks: &StatePosition) -> Option<u64> {
     let count = state.get(Table::Cell, b"count").unwrap();
     let entries = state.scan(Table::Entry, b"", b"9999", usize::MAX).unwrap();
     let index = marks.index;
@@ -61,20 +61,21 @@ fn keys(rows: Vec<Row>) -> Vec<String> {
     rows.into_iter().map(|(key, _)| String::from_utf8(key).unwrap()).collect()
 }
 
-/// The files that a node finds after a kill. Waits until RocksDB is idle, so that no file changes meanwhile.
-fn killed(state: &StateStore, dir: &Path) -> TempDir {
+/// Copies the files that a node would find after a crash. Waits until RocksDB is idle, so that no file changes
+/// meanwhile.
+fn copy_after_crash(state: &StateStore, dir: &Path) -> TempDir {
     while state.shared().is_flushing.load(Ordering::Acquire) {
         std::thread::yield_now();
     }
     let idle = rocksdb::WaitForCompactOptions::default();
     state.shared().read().db().db().wait_for_compact(&idle).unwrap();
-    files::killed(dir)
+    files::crash_copy(dir)
 }
 
 /// The table is in no earlier snapshot, so no checksum was computed for a copy while it was intact.
 #[test]
-fn a_table_that_was_damaged_before_its_snapshot_is_neither_sent_nor_accepted() {
-    use crate::Verified;
+fn a_table_corrupted_before_its_snapshot_is_neither_sent_nor_accepted() {
+    use crate::VerifyingReader;
 
     let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let state = open(&there.path().join("state"));
@@ -84,8 +85,12 @@ fn a_table_that_was_damaged_before_its_snapshot_is_neither_sent_nor_accepted() {
     state.flush().unwrap();
     let TableFiles { dir, files } = state.table_files().unwrap();
     let table = files.iter().max_by_key(|table| table.bytes).unwrap();
-    let read =
-        |dir: &Path| io::copy(&mut Verified::open(dir, table, state.damage())?, &mut io::sink());
+    let read = |dir: &Path| {
+        io::copy(
+            &mut VerifyingReader::open(dir, table, state.corruption_monitor())?,
+            &mut io::sink(),
+        )
+    };
     assert_eq!(read(&dir).unwrap(), table.bytes);
     let mut bytes = fs::read(dir.join(&table.name)).unwrap();
     bytes[1000] ^= 1;
@@ -94,11 +99,11 @@ fn a_table_that_was_damaged_before_its_snapshot_is_neither_sent_nor_accepted() {
     let snapshots = Snapshots::open(there.path()).unwrap();
     let sent = snapshots.build(|path| state.checkpoint(path).map(|_| Vec::new())).unwrap();
     assert_eq!(sent.manifest().file(&table.name), Some(table));
-    assert_eq!(state.damage().finding(), None);
+    assert_eq!(state.corruption_monitor().finding(), None);
     read(sent.path()).unwrap_err();
-    assert!(state.damage().finding().unwrap().what().contains("checksum mismatch"));
+    assert!(state.corruption_monitor().finding().unwrap().detail().contains("checksum mismatch"));
 
-    // Also if the manifest has a checksum of the damaged bytes, as that of a backup would.
+    // Rejected even if the manifest contains the checksum of the corrupt bytes, as a backup's manifest would.
     for crc32c in [table.crc32c, files::checksum(&dir.join(&table.name)).unwrap().1] {
         let snapshots = Snapshots::open(here.path()).unwrap();
         let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
@@ -120,7 +125,7 @@ fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
     let state = open(dir.path());
     commit(&state, 1);
     drop(state);
-    let instance = folder(dir.path(), 1);
+    let instance = state_dir(dir.path(), 1);
     let name = fs::read_to_string(instance.join("CURRENT")).unwrap();
     let path = instance.join(name.trim_end());
     let intact = fs::read(&path).unwrap();
@@ -133,7 +138,7 @@ fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
         let looked = crate::rocks::inspect(&instance, |_| Ok(()));
         for opened in [looked, StateStore::open(dir.path(), OPTIONS).map(drop)] {
             let error = opened.unwrap_err();
-            assert!(Corruption::of(&error).is_some(), "bit {bit}: {error}");
+            assert!(Corruption::from_io(&error).is_some(), "bit {bit}: {error}");
         }
     }
 }
@@ -142,29 +147,35 @@ fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
 fn a_kill_leaves_the_state_of_the_last_flush_and_a_close_flushes() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
-    assert_eq!(state.marks(), Marks::default());
-    assert_eq!(consistent(&open(killed(&state, dir.path()).path()), &Marks::default()), None);
+    assert_eq!(state.position(), StatePosition::default());
+    assert_eq!(
+        assert_consistent(
+            &open(copy_after_crash(&state, dir.path()).path()),
+            &StatePosition::default()
+        ),
+        None
+    );
     (1..=5).for_each(|index| commit(&state, index));
     state.commit(effects([]), 5, b"entry 5".to_vec(), Some(b"three nodes".to_vec())).unwrap();
     assert!(!state.flushed().covers(1));
     state.flush().unwrap();
     assert!(state.flushed().covers(5) && !state.flushed().covers(6));
     (6..=9).for_each(|index| commit(&state, index));
-    assert_eq!(consistent(&state, &state.marks()), Some(9));
+    assert_eq!(assert_consistent(&state, &state.position()), Some(9));
 
-    let copy = killed(&state, dir.path());
+    let copy = copy_after_crash(&state, dir.path());
     let after = open(copy.path());
-    assert_eq!(consistent(&after, &after.marks()), Some(5));
-    assert_eq!(after.marks().membership, Some(b"three nodes".to_vec()));
+    assert_eq!(assert_consistent(&after, &after.position()), Some(5));
+    assert_eq!(after.position().membership, Some(b"three nodes".to_vec()));
     assert!(after.flushed().covers(5) && !after.flushed().covers(6));
 
     drop(state);
     let state = open(dir.path());
-    assert_eq!(consistent(&state, &state.marks()), Some(9));
+    assert_eq!(assert_consistent(&state, &state.position()), Some(9));
 }
 
 #[test]
-fn a_damaged_name_of_the_state_in_force_removes_nothing() {
+fn a_corrupt_current_state_file_removes_nothing() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     commit(&state, 1);
@@ -174,17 +185,17 @@ fn a_damaged_name_of_the_state_in_force_removes_nothing() {
         fs::write(&name, damaged).unwrap();
         match StateStore::open(dir.path(), OPTIONS) {
             // A missing line end does no harm.
-            Ok(state) => assert_eq!((damaged, state.marks().index), ("1", Some(1))),
+            Ok(state) => assert_eq!((damaged, state.position().index), ("1", Some(1))),
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}"),
         }
     }
     // If the file names a missing state beside an existing one, no empty state is created.
-    fs::rename(folder(dir.path(), 1), folder(dir.path(), 3)).unwrap();
+    fs::rename(state_dir(dir.path(), 1), state_dir(dir.path(), 3)).unwrap();
     fs::write(&name, "1\n").unwrap();
     assert!(StateStore::open(dir.path(), OPTIONS).is_err());
     fs::write(&name, "3\n").unwrap();
     let state = open(dir.path());
-    assert_eq!(consistent(&state, &state.marks()), Some(1));
+    assert_eq!(assert_consistent(&state, &state.position()), Some(1));
 }
 
 #[test]
@@ -200,16 +211,15 @@ fn tables_that_fill_up_by_themselves_reach_the_disk_together() {
         let mark = format!("entry {index}");
         state.commit(effects(writes), index, mark.into_bytes(), None).unwrap();
     }
-    let copy = killed(&state, dir.path());
+    let copy = copy_after_crash(&state, dir.path());
     let after = open(copy.path());
-    let index = consistent(&after, &after.marks());
+    let index = assert_consistent(&after, &after.position());
     assert!(index.is_some(), "nothing was flushed");
 }
 
 #[test]
 fn memtables_that_are_far_too_full_are_flushed_whole() {
-    // The smallest memory limit, and the heaviest load: cells with long names, which are held back, and entries as fast
-    // as possible.
+    // The smallest memory limit and the heaviest load: dirty cells with long names, and entries as fast as possible.
     let dir = TempDir::new().unwrap();
     let options = StateOptions { write_buffer_bytes: 1 << 20, ..OPTIONS };
     let state = StateStore::open(dir.path(), options).unwrap();
@@ -225,8 +235,8 @@ fn memtables_that_are_far_too_full_are_flushed_whole() {
         if index % 10 > 0 {
             continue;
         }
-        let after = StateStore::open(killed(&state, dir.path()).path(), options).unwrap();
-        let last = after.marks().index.unwrap_or(0);
+        let after = StateStore::open(copy_after_crash(&state, dir.path()).path(), options).unwrap();
+        let last = after.position().index.unwrap_or(0);
         let newest = (last > 0).then(|| last.to_string().into_bytes());
         assert_eq!(after.get(Table::Register, b"newest").unwrap(), newest);
         assert_eq!(after.scan(Table::Entry, b"", b"9", 999).unwrap().len() as u64, last);
@@ -245,7 +255,7 @@ fn memtables_that_are_far_too_full_are_flushed_whole() {
 }
 
 #[test]
-fn a_state_that_lacks_rows_is_refused() {
+fn a_state_that_lacks_rows_is_rejected() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     commit(&state, 1);
@@ -253,14 +263,14 @@ fn a_state_that_lacks_rows_is_refused() {
     commit(&state, 2);
     // As RocksDB might do by itself.
     state.shared().read().db().flush().unwrap();
-    let copy = killed(&state, dir.path());
+    let copy = copy_after_crash(&state, dir.path());
     let error = StateStore::open(copy.path(), OPTIONS).err().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     assert!(error.to_string().contains("the state is incomplete"), "{error}");
     // Once the state is whole again, it is accepted.
     state.flush().unwrap();
-    let after = open(killed(&state, dir.path()).path());
-    assert_eq!(consistent(&after, &after.marks()), Some(2));
+    let after = open(copy_after_crash(&state, dir.path()).path());
+    assert_eq!(assert_consistent(&after, &after.position()), Some(2));
 }
 
 #[test]
@@ -272,8 +282,8 @@ fn some_rows_in_every_table_do_not_count_as_full_memtables() {
         let rows = Table::ALL.map(|table| put(table, &index.to_string(), &kilobyte));
         state.commit(effects(rows), index, b"".to_vec(), None).unwrap();
     }
-    let after = open(killed(&state, dir.path()).path());
-    assert_eq!(after.marks().index, None, "flushed after 180 of 8192 kilobytes");
+    let after = open(copy_after_crash(&state, dir.path()).path());
+    assert_eq!(after.position().index, None, "flushed after 180 of 8192 kilobytes");
 }
 
 #[test]
@@ -327,8 +337,8 @@ fn a_snapshot_stays_as_it_is() {
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| {
             for _ in 0..50 {
-                let marks = snapshot.marks().unwrap();
-                assert_eq!(consistent(&snapshot, &marks), Some(3));
+                let marks = snapshot.position().unwrap();
+                assert_eq!(assert_consistent(&snapshot, &marks), Some(3));
             }
         });
         (4..=50).for_each(|index| commit(&state, index));
@@ -339,7 +349,7 @@ fn a_snapshot_stays_as_it_is() {
     state.commit(effects([all]), 51, b"".to_vec(), None).unwrap();
     state.shared().read().db().compact(Table::Entry, b"0", b"9");
     assert_eq!(state.scan(Table::Entry, b"", b"9", 9).unwrap(), []);
-    assert_eq!(consistent(&snapshot, &snapshot.marks().unwrap()), Some(3));
+    assert_eq!(assert_consistent(&snapshot, &snapshot.position().unwrap()), Some(3));
     assert_eq!(snapshot.content_hash(&|| true).unwrap(), hash);
     assert_ne!(content_hash(&state), hash);
     drop(state);
@@ -347,7 +357,7 @@ fn a_snapshot_stays_as_it_is() {
 }
 
 #[test]
-fn deleted_shards_give_their_disk_space_back() {
+fn deleted_shards_free_their_disk_space() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let mut random = 1u64;
@@ -374,7 +384,7 @@ fn deleted_shards_give_their_disk_space_back() {
     state.commit(effects([most]), 2, b"".to_vec(), None).unwrap();
     // The background thread runs its jobs in order.
     let (done, waiting) = std::sync::mpsc::channel();
-    state.state.compactor.jobs().offer(move || done.send(()).expect("the test listens"));
+    state.state.compactor.jobs().try_submit(move || done.send(()).expect("the test listens"));
     waiting.recv().unwrap();
     let after = on_disk();
     assert!(after < before / 10, "{after} of {before} bytes are left");
@@ -382,7 +392,7 @@ fn deleted_shards_give_their_disk_space_back() {
 }
 
 #[test]
-fn the_hash_tells_states_apart_and_nothing_else() {
+fn the_hash_depends_only_on_the_rows() {
     let (one, two) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let (one, two) = (open(one.path()), open(two.path()));
     let empty = content_hash(&one);
@@ -413,14 +423,14 @@ fn a_checkpoint_installed_elsewhere_is_the_same_state() {
     let source = open(&there.path().join("state"));
     (1..=20).for_each(|index| commit(&source, index));
     let snapshots = Snapshots::open(there.path()).unwrap();
-    let mut marks = Marks::default();
+    let mut marks = StatePosition::default();
     let built = snapshots
         .build(|into| {
             marks = source.checkpoint(into)?;
             Ok(b"the snapshot".to_vec())
         })
         .unwrap();
-    assert_eq!((marks.index, &marks), (Some(20), &source.marks()));
+    assert_eq!((marks.index, &marks), (Some(20), &source.position()));
     assert!(source.flushed().covers(20));
     verify(built.path(), built.manifest()).unwrap();
     let hash = content_hash(&source);
@@ -429,25 +439,25 @@ fn a_checkpoint_installed_elsewhere_is_the_same_state() {
     (1..=3).for_each(|index| commit(&target, index));
     let before = target.snapshot().unwrap();
     target.install(built.path()).unwrap();
-    assert_eq!(consistent(&target, &target.marks()), Some(20));
+    assert_eq!(assert_consistent(&target, &target.position()), Some(20));
     assert_eq!(content_hash(&target), hash);
     assert!(target.flushed().covers(20));
     // An open snapshot still reads the old state, which is removed with its last reader.
-    assert_eq!(consistent(&before, &before.marks().unwrap()), Some(3));
-    assert_eq!(files::numbers(here.path()).unwrap().len(), 2);
+    assert_eq!(assert_consistent(&before, &before.position().unwrap()), Some(3));
+    assert_eq!(files::list_numbers(here.path()).unwrap().len(), 2);
     drop(before);
-    assert_eq!(Vec::from_iter(files::numbers(here.path()).unwrap()), [2]);
+    assert_eq!(Vec::from_iter(files::list_numbers(here.path()).unwrap()), [2]);
 
     // Later commits change the state, but not the checkpoint.
     (21..=30).for_each(|index| commit(&target, index));
     target.flush().unwrap();
     verify(built.path(), built.manifest()).unwrap();
     assert!(target.install(built.path()).unwrap_err().to_string().contains("entry 21"));
-    assert_eq!(consistent(&target, &target.marks()), Some(30));
+    assert_eq!(assert_consistent(&target, &target.position()), Some(30));
     drop(target);
     let target = open(here.path());
-    assert_eq!(consistent(&target, &target.marks()), Some(30));
-    assert_eq!(Vec::from_iter(files::numbers(here.path()).unwrap()), [2]);
+    assert_eq!(assert_consistent(&target, &target.position()), Some(30));
+    assert_eq!(Vec::from_iter(files::list_numbers(here.path()).unwrap()), [2]);
 }
 
 #[test]
@@ -463,20 +473,21 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
     target.flush().unwrap();
 
     // Before `CURRENT_STATE` is replaced: the new state is complete, but not the current one.
-    let prepared = target.shared().prepare(&checkpoint, &folder(here.path(), 2)).unwrap();
-    let copy = killed(&target, here.path());
+    let prepared =
+        target.shared().import_checkpoint(&checkpoint, &state_dir(here.path(), 2)).unwrap();
+    let copy = copy_after_crash(&target, here.path());
     let after = open(copy.path());
-    assert_eq!(consistent(&after, &after.marks()), Some(3));
-    assert_eq!(Vec::from_iter(files::numbers(copy.path()).unwrap()), [1]);
+    assert_eq!(assert_consistent(&after, &after.position()), Some(3));
+    assert_eq!(Vec::from_iter(files::list_numbers(copy.path()).unwrap()), [1]);
     drop((after, prepared));
 
     // After that: the old state still exists too.
     let reading = target.snapshot().unwrap();
     target.install(&checkpoint).unwrap();
-    let copy = killed(&target, here.path());
+    let copy = copy_after_crash(&target, here.path());
     let after = open(copy.path());
-    assert_eq!(consistent(&after, &after.marks()), Some(20));
-    assert_eq!(Vec::from_iter(files::numbers(copy.path()).unwrap()), [2]);
+    assert_eq!(assert_consistent(&after, &after.position()), Some(20));
+    assert_eq!(Vec::from_iter(files::list_numbers(copy.path()).unwrap()), [2]);
     drop((reading, after));
 
     fs::remove_file(copy.path().join(CURRENT)).unwrap();
@@ -485,7 +496,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
 }
 
 #[test]
-fn what_was_held_back_is_in_a_checkpoint_as_of_its_entry() {
+fn a_checkpoint_includes_dirty_rows_as_of_its_entry() {
     const CELLS: u64 = 3 * WRITE_BACK_CELLS as u64;
     let dir = TempDir::new().unwrap();
     let state = open(&dir.path().join("state"));
@@ -513,7 +524,7 @@ fn what_was_held_back_is_in_a_checkpoint_as_of_its_entry() {
             let other = open(&dir.path().join(format!("other {number}")));
             other.install(&into).unwrap();
             let last = marks.index.unwrap();
-            assert_eq!(other.marks(), marks);
+            assert_eq!(other.position(), marks);
             let newest = other.get(Table::Register, b"newest").unwrap();
             assert_eq!(newest, Some(last.to_string().into_bytes()));
             for index in last - CELLS + 1..=last {
@@ -526,10 +537,10 @@ fn what_was_held_back_is_in_a_checkpoint_as_of_its_entry() {
         writer.join().unwrap();
     });
     // A killed node has what the last checkpoint flushed, and nothing later.
-    let index = state.marks().index.unwrap() + 1;
+    let index = state.position().index.unwrap() + 1;
     commit(index);
-    let after = open(killed(&state, &dir.path().join("state")).path());
-    assert!(after.marks().index < Some(index));
+    let after = open(copy_after_crash(&state, &dir.path().join("state")).path());
+    assert!(after.position().index < Some(index));
     assert!(state.without_cells().get(Table::Cell, b"00001").is_err());
     assert!(state.with_cells(vec![b"0".to_vec()]).get(Table::Cell, b"00001").is_err());
 }
@@ -618,7 +629,7 @@ fn overwritten_and_deleted_rows_can_be_erased() {
     assert!(files::contain(dir.path(), b"a secret"));
     let range = [(Table::Entry, b"a".to_vec(), b"a\0".to_vec())];
     // A reader of the state before would miss the row.
-    let reader = state.whole().unwrap();
+    let reader = state.full_snapshot().unwrap();
     write(3, "a third text");
     assert!(matches!(state.erase(&range), Err(EraseError::Busy(_))));
     drop(reader);
@@ -656,7 +667,7 @@ fn cells_that_are_loaded_together_are_those_that_are_stored() {
 }
 
 #[test]
-fn after_a_start_cells_are_read_into_memory_while_they_have_room() {
+fn opening_preloads_cells_until_the_cache_is_full() {
     let dir = TempDir::new().unwrap();
     let key = |number: u64| number.to_be_bytes().to_vec();
     let state = open(dir.path());
@@ -690,7 +701,7 @@ fn after_a_start_cells_are_read_into_memory_while_they_have_room() {
 }
 
 #[test]
-fn loading_more_cells_than_have_room_never_brings_back_an_older_version() {
+fn overfilling_the_cache_never_restores_an_older_version() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let key = |number: u64| number.to_be_bytes().to_vec();
@@ -700,7 +711,7 @@ fn loading_more_cells_than_have_room_never_brings_back_an_older_version() {
     };
     let put = Write::Put { table: Table::Cell, key: key(0), value: b"new".to_vec() };
     state.commit(effects([put]), 1, Vec::new(), None).unwrap();
-    // As they were read before the commit. The first ones fill the memory, so that the new version is forgotten.
+    // The rows as they were read before the commit. The first ones fill the cache, so that the new version is evicted.
     let rows = (1..20_000).map(|number| (key(number), None));
     let rows = rows.chain([(key(0), Some(b"old".to_vec()))]);
     assert!(!state.shared().add_cells(&db, forgotten, rows).unwrap());
@@ -709,7 +720,7 @@ fn loading_more_cells_than_have_room_never_brings_back_an_older_version() {
 
 #[test]
 fn loading_cells_never_brings_back_an_older_version() {
-    // More than have room in the memory of `OPTIONS`, so that cells are forgotten meanwhile.
+    // More cells than fit in the cache of `OPTIONS`, so that cells are evicted meanwhile.
     const CELLS: u64 = 20_000;
     const ROUNDS: u64 = 3;
     let dir = TempDir::new().unwrap();

@@ -1,13 +1,14 @@
-//! A write-back cache of the rows of a table that were written last, such as limiter cells, in a bounded number of bytes.
+//! A size-limited write-back cache for the most recently written rows of a table, such as limiter cells.
 //!
-//! The cache has many parts, and the hash of a key says to which part it belongs. So a part is small, and whatever
-//! happens to it at once takes less than a millisecond, however large the cache is.
+//! The cache is divided into partitions by the hash of the key. Each partition is small, so any operation on it takes
+//! less than a millisecond, however large the cache is.
 //!
-//! Each part has two generations. Writes go to the young one. When it is full, it becomes the old one, and the cells of
-//! the generation before are forgotten. So a cell that is written often stays, and no list has to be kept in order.
+//! Each partition has two generations. Writes go to the young generation. When that is full, it becomes the old
+//! generation, and the previous old generation is evicted. So frequently written cells stay cached, and no LRU list is
+//! needed.
 //!
 //! A cell is *dirty* while RocksDB lacks its newest version. Dirty cells are written back in the order in which they
-//! became dirty: a few with each write if there are many, and all before they are forgotten.
+//! became dirty: a few with each write if there are many, and all of them before they are evicted.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -25,29 +26,29 @@ pub(crate) trait Sink: FnMut(&[u8], Option<&[u8]>) {}
 
 impl<F: FnMut(&[u8], Option<&[u8]>)> Sink for F {}
 
-/// The cached cells by their keys.
-pub(crate) struct Cells {
-    parts: Vec<Part>,
+/// A write-back cache of the rows of one table.
+pub(crate) struct RowCache {
+    parts: Vec<Partition>,
     hasher: RandomState,
-    bounds: Bounds,
-    /// How many cells wait to be written back, in all parts.
+    bounds: PartitionLimits,
+    /// Number of cells that are queued for write-back, in all partitions.
     waiting: usize,
-    /// The part from which the next ones are written back.
+    /// The partition from which cells are written back next.
     next: usize,
-    /// How many times cells were forgotten.
-    forgotten: u64,
+    /// Number of times that a generation was evicted.
+    evictions: u64,
 }
 
-/// The size of a part.
+/// The size limits of one partition.
 #[derive(Clone, Copy)]
-struct Bounds {
+struct PartitionLimits {
     generation_bytes: usize,
-    /// With more dirty cells in the young generation, some are written back with each write.
+    /// If the young generation has more dirty cells than this, each write also writes some of them back.
     dirty_max: usize,
 }
 
 #[derive(Default)]
-struct Part {
+struct Partition {
     young: Generation,
     old: Generation,
 }
@@ -57,7 +58,7 @@ struct Generation {
     /// In insertion order.
     cells: IndexMap<Vec<u8>, Cell, RandomState>,
     bytes: usize,
-    /// The places of the dirty cells. A cell may have become clean since.
+    /// The positions of the dirty cells in `cells`. A listed cell may have become clean since.
     dirty: VecDeque<usize>,
 }
 
@@ -67,26 +68,28 @@ struct Cell {
     is_dirty: bool,
 }
 
-/// The size of a part, in bytes: a few thousand cells.
+/// Size of a partition, in bytes: a few thousand cells.
 const PART_BYTES: usize = 2 * 1024 * 1024;
-/// Enough for 128 GiB. In a larger cache, parts are larger: each takes some memory even while it is empty.
+/// Maximum number of partitions, enough for 128 GiB. A larger cache uses larger partitions, because even an empty
+/// partition takes memory.
 const PARTS_MAX: usize = 64 * 1024;
-/// What a cell takes beside its key and its value: its place in the table, and what the allocator adds.
+/// Memory overhead of a cell beyond its key and value: its hash table slot, and the allocator's overhead.
 const CELL_BYTES: usize = 120;
-/// How many dirty cells are written back with each write, if any. More than one, so that they become fewer.
-const WRITTEN_FOR_ONE: usize = 2;
+/// Number of dirty cells that each write also writes back when there is a backlog. It is more than 1, so that the
+/// backlog shrinks.
+const WRITE_BACKS_PER_PUT: usize = 2;
 
-impl Cells {
-    /// A cache of at most `max_bytes`. When a part is full, it forgets the older half of its cells.
+impl RowCache {
+    /// Creates a cache of at most `max_bytes`. A full partition evicts the older half of its cells.
     pub(crate) fn new(max_bytes: usize) -> Self {
         let parts = max_bytes.div_ceil(PART_BYTES).clamp(1, PARTS_MAX);
-        let bounds = Bounds {
+        let bounds = PartitionLimits {
             generation_bytes: max_bytes / parts / 2,
             dirty_max: CELLS_DIRTY_MAX.div_ceil(parts),
         };
-        let parts = (0..parts).map(|_| Part::default()).collect();
+        let parts = (0..parts).map(|_| Partition::default()).collect();
         let hasher = RandomState::default();
-        Self { parts, hasher, bounds, waiting: 0, next: 0, forgotten: 0 }
+        Self { parts, hasher, bounds, waiting: 0, next: 0, evictions: 0 }
     }
 
     /// The size of all cached cells, in bytes.
@@ -94,27 +97,27 @@ impl Cells {
         self.parts.iter().map(|part| part.young.bytes + part.old.bytes).sum()
     }
 
-    /// How many times cells were forgotten.
-    pub(crate) fn forgotten(&self) -> u64 {
-        self.forgotten
+    /// Returns the number of times that a generation of cells was evicted.
+    pub(crate) fn evictions(&self) -> u64 {
+        self.evictions
     }
 
-    /// The last write under `key`; `None` if it is not cached.
+    /// Returns the row that was last written under `key`, or `None` on a cache miss.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Row> {
-        let part = &self.parts[self.part_of(key)];
+        let part = &self.parts[self.partition_index(key)];
         let cell = part.young.cells.get(key).or_else(|| part.old.cells.get(key));
         cell.map(|cell| cell.row.clone())
     }
 
     /// Whether a row, or its absence, is cached under `key`.
-    pub(crate) fn has(&self, key: &[u8]) -> bool {
-        let part = &self.parts[self.part_of(key)];
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        let part = &self.parts[self.partition_index(key)];
         part.young.cells.contains_key(key) || part.old.cells.contains_key(key)
     }
 
-    /// The cached rows from `from` (inclusive) to `to` (exclusive), in key order. Looks at all that are cached.
-    pub(crate) fn within(&self, from: &[u8], to: &[u8]) -> Vec<(&[u8], &Row)> {
-        let cells = self.parts.iter().flat_map(|Part { young, old }| {
+    /// Returns the cached rows from `from` (inclusive) to `to` (exclusive), in key order. Scans the entire cache.
+    pub(crate) fn range(&self, from: &[u8], to: &[u8]) -> Vec<(&[u8], &Row)> {
+        let cells = self.parts.iter().flat_map(|Partition { young, old }| {
             let old = old.cells.iter().filter(|(key, _)| !young.cells.contains_key(*key));
             old.chain(&young.cells)
         });
@@ -124,81 +127,88 @@ impl Cells {
         found
     }
 
-    /// Caches a write under `key`. If it `is_dirty`, RocksDB gets it later.
+    /// Caches `row` under `key`. If `is_dirty` is set, the row is written back later. Any rows that this call writes
+    /// back go to `sink`.
     pub(crate) fn put(&mut self, key: Vec<u8>, row: Row, is_dirty: bool, sink: &mut impl Sink) {
-        let part = self.part_of(&key);
-        let has_forgotten = self.change(part, |part, bounds| {
+        let part = self.partition_index(&key);
+        let has_forgotten = self.update_partition(part, |part, bounds| {
             part.young.put(key, row, is_dirty);
-            part.make_room(bounds, sink)
+            part.evict_if_full(bounds, sink)
         });
-        self.forgotten += u64::from(has_forgotten);
+        self.evictions += u64::from(has_forgotten);
     }
 
-    /// Takes up to `most` of the waiting cells, and writes back those that are still dirty. Returns whether more wait.
-    pub(crate) fn write_back(&mut self, most: usize, sink: &mut impl Sink) -> bool {
-        let enough = self.waiting.saturating_sub(most);
+    /// Dequeues up to `limit` cells, and writes those that are still dirty to `sink`. Returns true if more cells are
+    /// queued.
+    pub(crate) fn write_back(&mut self, limit: usize, sink: &mut impl Sink) -> bool {
+        let enough = self.waiting.saturating_sub(limit);
         while self.waiting > enough {
-            let most = self.waiting - enough;
-            self.change(self.next, |part, _| part.write_back(most, sink));
-            if self.parts[self.next].waiting() == 0 {
+            let limit = self.waiting - enough;
+            self.update_partition(self.next, |part, _| part.write_back(limit, sink));
+            if self.parts[self.next].dirty_len() == 0 {
                 self.next = (self.next + 1) % self.parts.len();
             }
         }
         self.waiting > 0
     }
 
-    fn part_of(&self, key: &[u8]) -> usize {
+    fn partition_index(&self, key: &[u8]) -> usize {
         match self.parts.len() {
             1 => 0,
             parts => self.hasher.hash_one(key) as usize % parts,
         }
     }
 
-    /// Calls `change` with a part, and updates `waiting`.
-    fn change<T>(&mut self, part: usize, change: impl FnOnce(&mut Part, Bounds) -> T) -> T {
+    /// Calls `change` on a partition, and keeps `waiting` up to date.
+    fn update_partition<T>(
+        &mut self,
+        part: usize,
+        change: impl FnOnce(&mut Partition, PartitionLimits) -> T,
+    ) -> T {
         let part = &mut self.parts[part];
-        self.waiting -= part.waiting();
+        self.waiting -= part.dirty_len();
         let done = change(part, self.bounds);
-        self.waiting += part.waiting();
+        self.waiting += part.dirty_len();
         done
     }
 }
 
-impl Part {
-    /// How many cells wait to be written back.
-    fn waiting(&self) -> usize {
+impl Partition {
+    /// Returns the number of cells that are queued for write-back.
+    fn dirty_len(&self) -> usize {
         self.young.dirty.len() + self.old.dirty.len()
     }
 
-    /// Forgets the old generation if the young one is full. Returns whether it has.
-    fn make_room(&mut self, bounds: Bounds, sink: &mut impl Sink) -> bool {
+    /// Evicts the old generation if the young one is full, and writes back a few dirty cells if needed. Returns true if
+    /// it evicted.
+    fn evict_if_full(&mut self, bounds: PartitionLimits, sink: &mut impl Sink) -> bool {
         let is_full = self.young.bytes >= bounds.generation_bytes;
         if is_full {
             self.write_back_old(usize::MAX, sink);
             std::mem::swap(&mut self.old, &mut self.young);
-            // Keeps the memory of its table, which is filled again.
+            // Keeps the table's allocation for reuse.
             self.young.cells.clear();
             self.young.bytes = 0;
         }
-        // Not earlier, because a cell that is written often is usually written again before its turn.
+        // Write-back is delayed until now, because a frequently written cell is usually overwritten before its turn.
         if self.young.bytes > bounds.generation_bytes / 2 {
-            self.write_back_old(WRITTEN_FOR_ONE, sink);
+            self.write_back_old(WRITE_BACKS_PER_PUT, sink);
         }
         if self.young.dirty.len() > bounds.dirty_max {
-            self.young.write_back(WRITTEN_FOR_ONE, |_| false, sink);
+            self.young.write_back(WRITE_BACKS_PER_PUT, |_| false, sink);
         }
         is_full
     }
 
-    fn write_back(&mut self, most: usize, sink: &mut impl Sink) {
-        let left = most.saturating_sub(self.old.dirty.len());
-        self.write_back_old(most, sink);
+    fn write_back(&mut self, limit: usize, sink: &mut impl Sink) {
+        let left = limit.saturating_sub(self.old.dirty.len());
+        self.write_back_old(limit, sink);
         self.young.write_back(left, |_| false, sink);
     }
 
-    fn write_back_old(&mut self, most: usize, sink: &mut impl Sink) {
+    fn write_back_old(&mut self, limit: usize, sink: &mut impl Sink) {
         let Self { young, old } = self;
-        old.write_back(most, |key| young.cells.contains_key(key), sink);
+        old.write_back(limit, |key| young.cells.contains_key(key), sink);
     }
 }
 
@@ -217,14 +227,14 @@ impl Generation {
         }
     }
 
-    /// Takes the first `most` places in `dirty`, and writes the cells that are still dirty to `sink`.
+    /// Dequeues up to `limit` cells from `dirty`, and writes those that are still dirty and not superseded to `sink`.
     fn write_back(
         &mut self,
-        most: usize,
+        limit: usize,
         is_superseded: impl Fn(&[u8]) -> bool,
         sink: &mut impl Sink,
     ) {
-        for place in self.dirty.drain(..most.min(self.dirty.len())) {
+        for place in self.dirty.drain(..limit.min(self.dirty.len())) {
             if let Some((key, cell)) = self.cells.get_index_mut(place)
                 && std::mem::take(&mut cell.is_dirty)
                 && !is_superseded(key)
@@ -251,7 +261,7 @@ mod tests {
 
     #[test]
     fn what_is_written_again_stays_and_memory_is_bounded() {
-        let mut cells = Cells::new(BYTES);
+        let mut cells = RowCache::new(BYTES);
         let mut stored = BTreeMap::new();
         let mut sink = |key: &[u8], row: Option<&[u8]>| {
             assert_ne!(key, [0; 8], "a cell that is written again and again was written back");
@@ -265,7 +275,7 @@ mod tests {
             assert_eq!(cells.get(&key(round + 1)), Some(None), "that there is none is known too");
         }
         assert_eq!(cells.get(&key(1)), None);
-        let [Part { young, old }] = &cells.parts[..] else { panic!("one part") };
+        let [Partition { young, old }] = &cells.parts[..] else { panic!("one part") };
         assert!((BYTES / 2..=BYTES).contains(&(young.bytes + old.bytes)));
         while cells.write_back(1000, &mut |key: &[u8], row: Option<&[u8]>| {
             assert!(stored.insert(key.to_vec(), row.map(<[u8]>::to_vec)).is_none());
@@ -278,7 +288,7 @@ mod tests {
 
     #[test]
     fn a_write_back_ends_while_clean_cells_come() {
-        let mut cells = Cells::new(BYTES);
+        let mut cells = RowCache::new(BYTES);
         let mut written = 0;
         let mut count = |_: &[u8], _: Option<&[u8]>| {
             written += 1;
@@ -296,7 +306,7 @@ mod tests {
 
     #[test]
     fn a_cache_without_cells_takes_little_memory_whatever_its_size() {
-        let mut cells = Cells::new(usize::MAX);
+        let mut cells = RowCache::new(usize::MAX);
         cells.put(key(1), None, true, &mut |_: &[u8], _: Option<&[u8]>| ());
         assert_eq!(cells.get(&key(1)), Some(None));
     }
@@ -304,7 +314,7 @@ mod tests {
     #[test]
     fn a_large_cache_has_few_dirty_cells() {
         const CELLS: usize = 2 * CELLS_DIRTY_MAX;
-        let mut cells = Cells::new(4 * CELLS * CELL_BYTES);
+        let mut cells = RowCache::new(4 * CELLS * CELL_BYTES);
         let mut stored = BTreeMap::new();
         let mut sink = |key: &[u8], row: Option<&[u8]>| {
             stored.insert(key.to_vec(), row.map(<[u8]>::to_vec));
@@ -315,7 +325,7 @@ mod tests {
                 assert!(cells.waiting <= CELLS_DIRTY_MAX + cells.parts.len());
             }
         }
-        assert_eq!(cells.forgotten(), 0);
+        assert_eq!(cells.evictions(), 0);
         while cells.write_back(1_000, &mut sink) {}
         assert_eq!(stored.len(), CELLS);
         assert!(stored.values().all(|value| *value == Some(key(1))));

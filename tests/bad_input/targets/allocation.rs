@@ -8,7 +8,7 @@ use std::cell::Cell;
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// The system's allocator, which also counts how much memory this thread holds.
+/// The system allocator, wrapped to count the memory that this thread has allocated.
 struct Counting;
 
 thread_local! {
@@ -24,17 +24,17 @@ pub struct Allowance {
     per_byte: usize,
 }
 
-/// For JSON bodies and other text: a short JSON member takes space in several lists.
+/// For JSON bodies and other text: a short JSON field takes space in several lists.
 pub const TEXT: Allowance = Allowance { fixed: 64 * 1024, per_byte: 96 };
 /// For values in tallykeep's own encoding. serde preallocates up to a megabyte for a list that
 /// claims to be long, and values have nested lists.
 pub const VALUE: Allowance = Allowance { fixed: 5 * 1024 * 1024, per_byte: 300 };
 
-/// Runs `work` on an input.
+/// Runs `work`, and measures its peak memory use.
 ///
 /// # Panics
-/// If `work` holds more memory at once than `allowance` permits for the input.
-pub fn bounded<T>(input: &[u8], allowance: Allowance, work: impl FnOnce() -> T) -> T {
+/// If `work` allocates more memory at once than `allowance` permits for `input`.
+pub fn with_memory_limit<T>(input: &[u8], allowance: Allowance, work: impl FnOnce() -> T) -> T {
     let before = LIVE_BYTES.get();
     PEAK_BYTES.set(before);
     let done = work();
@@ -44,7 +44,7 @@ pub fn bounded<T>(input: &[u8], allowance: Allowance, work: impl FnOnce() -> T) 
     done
 }
 
-fn note(bytes: isize) {
+fn track_allocation(bytes: isize) {
     // At the end of a thread, the counters may already be gone.
     let _ = LIVE_BYTES.try_with(|live| {
         live.set(live.get() + bytes);
@@ -59,25 +59,25 @@ fn size(bytes: usize) -> isize {
 // SAFETY: every call goes to the system's allocator as it came.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        note(size(layout.size()));
+        track_allocation(size(layout.size()));
         // SAFETY: the caller's promises are those that the system's allocator asks for.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        note(size(layout.size()));
+        track_allocation(size(layout.size()));
         // SAFETY: as above.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        note(-size(layout.size()));
+        track_allocation(-size(layout.size()));
         // SAFETY: as above.
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-        note(size(bytes) - size(layout.size()));
+        track_allocation(size(bytes) - size(layout.size()));
         // SAFETY: as above.
         unsafe { System.realloc(pointer, layout, bytes) }
     }

@@ -1,18 +1,18 @@
-//! A backup's file, which may come from anywhere.
+//! A backup file, which may come from an untrusted source.
 
 use std::io;
 
 use tallykeep_api_types::cluster::backup::{File, Reader, write};
 
-use super::allocation::{VALUE, bounded};
+use super::allocation::{VALUE, with_memory_limit};
 use super::{Verdict, is_invalid_data};
 
-/// The whole archive: writing an accepted archive again returns the same bytes.
+/// Reads a whole backup file. Writing an accepted file again must produce the same bytes.
 pub fn archive(input: &[u8]) -> Verdict {
     let mut bodies: Vec<Vec<u8>> = Vec::new();
-    let read = bounded(input, VALUE, || {
+    let read = with_memory_limit(input, VALUE, || {
         let reader = Reader::open(input)?;
-        let contents = reader.contents().clone();
+        let contents = reader.manifest().clone();
         reader.read_all(|_, offset, piece| {
             if offset == 0 {
                 bodies.push(Vec::new());
@@ -27,7 +27,7 @@ pub fn archive(input: &[u8]) -> Verdict {
         Err(error) => {
             let is_other_format = error.kind() == io::ErrorKind::Unsupported;
             assert!(is_other_format || is_invalid_data(&error), "{error:?}");
-            return Verdict::Refused;
+            return Verdict::Rejected;
         }
     };
     let mut again = Vec::new();
@@ -39,6 +39,6 @@ pub fn archive(input: &[u8]) -> Verdict {
     };
     write(&contents, open, &mut again).expect("it was read");
     assert_eq!(again, input);
-    assert_eq!(contents.archive_bytes(), input.len() as u64);
-    Verdict::Taken
+    assert_eq!(contents.tar_bytes(), input.len() as u64);
+    Verdict::Accepted
 }

@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use tallykeep::fuzzing::{self, LogEntry, PastEntry, QueryBody};
+use tallykeep::fuzzing::{self, LogEntry, ParsedImport, QueryBody};
 use tallykeep_api_types::{
-    self as api, Change, Check, CheckBatch, NewPolicy, Refund, Reset, read_exactly,
+    self as api, Change, Check, CheckBatch, NewPolicy, Refund, Reset, parse_strict,
 };
-use tallykeep_machine::audit::term;
+use tallykeep_machine::audit::term_hash;
 use tallykeep_primitives::bounds::{
     ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, NAME_BYTES_MAX, QUERY_LIMIT_MAX, REQUESTS_MAX, TIME_MS_MAX,
     WINDOW_MS_MAX, WINDOW_MS_MIN,
@@ -15,23 +15,24 @@ use tallykeep_primitives::limit::Limit;
 use tallykeep_query::{Filter, Order, Scalar};
 use tallykeep_raft as raft;
 
-use super::allocation::{TEXT, bounded};
-use super::{Verdict, cursors, refused};
+use super::allocation::{TEXT, with_memory_limit};
+use super::{Verdict, assert_client_error, cursors};
 
 /// The body of `/check`, which is also valid for `/reset`, or the body of a refund or a policy.
 pub fn check(body: &[u8]) -> Verdict {
-    if let Ok(refund) = bounded(body, TEXT, || api::read::<Refund>(body)) {
-        assert_eq!(api::read(json!(refund).to_string().as_bytes()), Ok(refund));
+    if let Ok(refund) = with_memory_limit(body, TEXT, || api::parse_object::<Refund>(body)) {
+        assert_eq!(api::parse_object(json!(refund).to_string().as_bytes()), Ok(refund));
     }
-    if let Ok(policy) = bounded(body, TEXT, || read_exactly::<NewPolicy>(body)) {
+    if let Ok(policy) = with_memory_limit(body, TEXT, || parse_strict::<NewPolicy>(body)) {
         policy.limits.iter().for_each(assert_limit);
-        assert_eq!(read_exactly(json!(policy).to_string().as_bytes()), Ok(policy));
+        assert_eq!(parse_strict(json!(policy).to_string().as_bytes()), Ok(policy));
     }
-    let (read, reset) =
-        bounded(body, TEXT, || (api::read::<Check>(body), api::read::<Reset>(body)));
+    let (read, reset) = with_memory_limit(body, TEXT, || {
+        (api::parse_object::<Check>(body), api::parse_object::<Reset>(body))
+    });
     let check = match read {
         Ok(check) => check,
-        Err(error) => return refused(&error, body),
+        Err(error) => return assert_client_error(&error, body),
     };
     assert_json(body);
     let Check { identifier, r#type, config, cost } = &check;
@@ -45,8 +46,8 @@ pub fn check(body: &[u8]) -> Verdict {
     assert!(costs.into_iter().all(|cost| *cost <= REQUESTS_MAX));
     config.iter().flat_map(|limits| limits.iter()).for_each(assert_limit);
     let written = json!({"identifier": identifier, "type": r#type, "config": config, "cost": cost});
-    assert_eq!(api::read(written.to_string().as_bytes()), Ok(check));
-    Verdict::Taken
+    assert_eq!(api::parse_object(written.to_string().as_bytes()), Ok(check));
+    Verdict::Accepted
 }
 
 fn assert_limit(limit: &Limit) {
@@ -57,20 +58,20 @@ fn assert_limit(limit: &Limit) {
 
 /// The body of `/log`. The body, and the entry made from it, are also read as entries of `/admin/import`.
 pub fn log(body: &[u8]) -> Verdict {
-    if let Ok(past) = bounded(body, TEXT, || fuzzing::imported(body)) {
+    if let Ok(past) = with_memory_limit(body, TEXT, || fuzzing::imported(body)) {
         assert_json(&past.body);
         assert!(past.at_ms <= TIME_MS_MAX);
         assert_eq!(fuzzing::imported(&past.body).as_ref(), Ok(&past));
     }
-    let entry = match bounded(body, TEXT, || fuzzing::entry(body)) {
+    let entry = match with_memory_limit(body, TEXT, || fuzzing::entry(body)) {
         Ok(entry) => entry,
         Err(error) => {
-            // Only a bad type or action is refused, so outsiders cannot keep an entry out of the log.
+            // Only an invalid type or action is rejected, so an attacker cannot keep an entry out of the log.
             if let Ok(Value::Object(object)) = serde_json::from_slice(body) {
                 let is_good = |name: &str| object.get(name).and_then(Value::as_str) > Some("");
                 assert!(!is_good("type") || !is_good("action"), "{error}");
             }
-            return refused(&error, body);
+            return assert_client_error(&error, body);
         }
     };
     let LogEntry { members, terms } = &entry;
@@ -81,42 +82,42 @@ pub fn log(body: &[u8]) -> Verdict {
     // The exported entry can be imported, and stays the same, byte for byte.
     let body = [br#"{"id":"a-1","timestamp":7,"#, &members[..], b"}"].concat();
     assert_json(&body);
-    let past = PastEntry { at_ms: 7, terms: *terms, body: body.clone().into() };
+    let past = ParsedImport { at_ms: 7, terms: *terms, body: body.clone().into() };
     assert_eq!(fuzzing::imported(&body), Ok(past));
 
     // serde_json rejects a number that a double cannot hold; the log accepts every number.
     if let Ok(value) = serde_json::from_slice::<Value>(&body) {
         for (name, found) in ["type", "action", "userId", "ip"].iter().zip(terms) {
             let text = value.get(name).and_then(Value::as_str);
-            assert_eq!(text.map(term), *found, "{name}");
+            assert_eq!(text.map(term_hash), *found, "{name}");
             assert!(text.is_none_or(|text| text.len() <= NAME_BYTES_MAX));
             assert!(text.is_none_or(|text| !text.chars().any(char::is_control)));
         }
         assert!(value["details"].is_object());
     }
-    Verdict::Taken
+    Verdict::Accepted
 }
 
 /// The body of `/query`. The query also runs, over all pages.
 pub fn query(body: &[u8]) -> Verdict {
     // `/count` and `/feed` have the same filters, so they share the corpus.
-    match bounded(body, TEXT, || fuzzing::count(body)) {
+    match with_memory_limit(body, TEXT, || fuzzing::count(body)) {
         Ok((filter, grouping, cursor)) => {
             super::assert_within_bounds(&filter);
             cursors::assert_count(&filter, &grouping, &cursor.unwrap_or_default());
         }
-        Err(error) => _ = refused(&error, body),
+        Err(error) => _ = assert_client_error(&error, body),
     }
-    match bounded(body, TEXT, || fuzzing::feed(body)) {
+    match with_memory_limit(body, TEXT, || fuzzing::feed(body)) {
         Ok((filter, limit)) => {
             super::assert_within_bounds(&filter);
             assert!(filter.order == Order::Asc && (1..=QUERY_LIMIT_MAX).contains(&limit));
         }
-        Err(error) => _ = refused(&error, body),
+        Err(error) => _ = assert_client_error(&error, body),
     }
-    let read = bounded(body, TEXT, || fuzzing::query(body));
+    let read = with_memory_limit(body, TEXT, || fuzzing::query(body));
     let Ok(QueryBody { filter, limit, cursor }) = &read else {
-        return refused(&read.expect_err("it is no body"), body);
+        return assert_client_error(&read.expect_err("it is no body"), body);
     };
     super::assert_within_bounds(filter);
     assert!(*limit <= QUERY_LIMIT_MAX);
@@ -140,7 +141,7 @@ pub fn query(body: &[u8]) -> Verdict {
     }
     assert_eq!(fuzzing::query(written.as_bytes()), read);
     cursors::assert_pages(filter, *limit, cursor.as_deref());
-    Verdict::Taken
+    Verdict::Accepted
 }
 
 /// The filter `details`, if it is set. A `Value` would round its numbers.
@@ -154,33 +155,33 @@ pub(super) fn details_json(filter: &Filter) -> Option<String> {
 
 /// The body of `/check/batch`. The body of `/log/batch` has another field instead of `checks`.
 pub fn batch(body: &[u8]) -> Verdict {
-    let batch = match bounded(body, TEXT, || read_exactly::<CheckBatch<'_>>(body)) {
+    let batch = match with_memory_limit(body, TEXT, || parse_strict::<CheckBatch<'_>>(body)) {
         Ok(batch) => batch,
-        Err(error) => return refused(&error, body),
+        Err(error) => return assert_client_error(&error, body),
     };
     let items: Vec<&[u8]> = batch.checks.0.iter().map(|item| item.get().as_bytes()).collect();
     assert!((1..=BATCH_ITEMS_MAX).contains(&items.len()));
     // Each item is JSON by itself, and together they form the same batch again.
     items.iter().for_each(|item| assert_json(item));
     let again = [&br#"{"checks":["#[..], &items.join(&b','), b"]}"].concat();
-    let again: CheckBatch<'_> = read_exactly(&again).expect("the same batch");
+    let again: CheckBatch<'_> = parse_strict(&again).expect("the same batch");
     assert_eq!(again.checks.0.iter().map(|item| item.get().as_bytes()).collect::<Vec<_>>(), items);
-    Verdict::Taken
+    Verdict::Accepted
 }
 
 /// The body of `/admin/members`.
 pub fn members(body: &[u8]) -> Verdict {
-    let change = match bounded(body, TEXT, || read_exactly::<Change>(body)) {
+    let change = match with_memory_limit(body, TEXT, || parse_strict::<Change>(body)) {
         Ok(change) => change,
-        Err(error) => return refused(&error, body),
+        Err(error) => return assert_client_error(&error, body),
     };
     assert_json(body);
-    assert_eq!(read_exactly(json!(change).to_string().as_bytes()).as_ref(), Ok(&change));
+    assert_eq!(parse_strict(json!(change).to_string().as_bytes()).as_ref(), Ok(&change));
     match raft::check_change(&change) {
-        Ok(()) => Verdict::Taken,
-        Err(why) => {
-            assert!(!why.is_empty());
-            Verdict::Refused
+        Ok(()) => Verdict::Accepted,
+        Err(reason) => {
+            assert!(!reason.is_empty());
+            Verdict::Rejected
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Cursors that a client makes up, some of them with a correct checksum.
+//! Cursors that a client forges, some of them with a correct checksum.
 
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 
 use tallykeep_machine::audit::ledger;
-use tallykeep_machine::audit::{EntryRecord, term};
+use tallykeep_machine::audit::{EntryRecord, term_hash};
 use tallykeep_machine::{
     Batch, Command, Field, Group, Machine, Namespace, NewEntry, ObjectRef, Operation, RANDOM_BYTES,
     ShardRef, Table,
@@ -17,8 +17,8 @@ use tallykeep_query::limits::usage;
 use tallykeep_query::page;
 use tallykeep_query::{Cursor, Filter, Grouping, Order, Scope};
 
-use super::allocation::{TEXT, VALUE, bounded};
-use super::{Verdict, refused};
+use super::allocation::{TEXT, VALUE, with_memory_limit};
+use super::{Verdict, assert_client_error};
 
 /// A query over this log must end within this number of pages.
 const PAGES_MAX: usize = 200;
@@ -41,10 +41,10 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
     let mut machine = Machine::load(&store).expect("an empty store");
     let mut apply = |at_ms, session, sequence, command| {
         let commands = Arc::new(vec![command]);
-        let group = Group { session, sequence, answered_below: 0, commands };
+        let group = Group { session, sequence, acked_below: 0, commands };
         let batch = Batch { at_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
         let (_, effects) = machine.apply(&store, &batch).expect("a sound store");
-        store.make(&effects);
+        store.apply(&effects);
     };
     apply(1, 0, 0, Command::OpenSession { node: 1 });
     let mut written = Vec::new();
@@ -54,10 +54,10 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
         written.push((day, kind));
         let log = Command::One(Operation::Log(NewEntry {
             shard: ShardRef::Object { object: shard(&namespace, day), key: *namespace.key() },
-            terms: [Some(term(kind)), Some(term("act")), None, None, None],
-            members: Bytes::from(format!(r#""type":"{kind}","action":"act","details":{{}}"#)),
+            terms: [Some(term_hash(kind)), Some(term_hash("act")), None, None, None],
+            fields: Bytes::from(format!(r#""type":"{kind}","action":"act","details":{{}}"#)),
         }));
-        // Two entries share each millisecond. The session keeps up to 64 unconfirmed answers, enough for all.
+        // Two entries share each millisecond. The session keeps up to 64 unconfirmed outcomes, enough for all.
         let at_ms = u64::from(day) * DAY_MS + 1 + number / 2;
         apply(at_ms, 1, number + 1, log);
     }
@@ -77,7 +77,7 @@ fn shard(namespace: &Namespace, day: u32) -> ObjectRef {
 
 impl Log {
     /// The expected result of a query: the entries of the scope and type, in the filter's order.
-    fn naive(&self, day: Option<u32>, filter: &Filter) -> Vec<Bytes> {
+    fn expected_entries(&self, day: Option<u32>, filter: &Filter) -> Vec<Bytes> {
         let wanted = self.entries.iter().filter(|(of, kind, _)| {
             day.is_none_or(|day| day == *of)
                 && filter.texts.get(&Field::Type).is_none_or(|wanted| wanted.contains(*kind))
@@ -110,7 +110,7 @@ impl Log {
     }
 }
 
-/// Asserts that a valid query can be answered, or that its cursor is refused.
+/// Asserts that a valid query succeeds, or that its cursor is rejected.
 pub fn assert_pages(filter: &Filter, limit: usize, cursor: Option<&str>) {
     let scope = Scope::Namespace(LOG.namespace.id());
     let cursor = match cursor.map(|text| Cursor::parse(text, &scope, filter)).transpose() {
@@ -123,22 +123,22 @@ pub fn assert_pages(filter: &Filter, limit: usize, cursor: Option<&str>) {
     }
 }
 
-/// Asserts that the cursor of a count is read, or refused as such.
+/// Asserts that the cursor of a count is parsed, or rejected with `bad_cursor`.
 pub fn assert_count(filter: &Filter, grouping: &Grouping, text: &str) {
     let scope = Scope::Namespace(LOG.namespace.id());
     let parse = || Cursor::parse_count(text, &scope, filter, grouping);
-    if let Err(error) = bounded(text.as_bytes(), TEXT, parse) {
+    if let Err(error) = with_memory_limit(text.as_bytes(), TEXT, parse) {
         assert_eq!(error.code.as_str(), "bad_cursor");
     }
 }
 
-/// Asserts that a text is refused as a cursor of a feed and of usage, or reads the same after it is written again.
-fn assert_others(text: &str) {
-    match bounded(text.as_bytes(), TEXT, || feed::Cursor::parse(text)) {
+/// Asserts that `text`, as a feed cursor and as a usage cursor, is either rejected or survives a round trip.
+fn assert_other_cursors(text: &str) {
+    match with_memory_limit(text.as_bytes(), TEXT, || feed::Cursor::parse(text)) {
         Ok(cursor) => assert_eq!(feed::Cursor::parse(&cursor.to_text()), Ok(cursor)),
         Err(error) => assert_eq!(error.code.as_str(), "bad_cursor"),
     }
-    if let Some(cursor) = bounded(text.as_bytes(), VALUE, || usage::Cursor::parse(text)) {
+    if let Some(cursor) = with_memory_limit(text.as_bytes(), VALUE, || usage::Cursor::parse(text)) {
         let written = cursor.to_text();
         assert_eq!(usage::Cursor::parse(&written).map(|read| read.to_text()), Some(written));
     }
@@ -148,44 +148,44 @@ fn assert_others(text: &str) {
 /// modes it is a position, `has day (1) ‖ day (4) ‖ shard (8) ‖ boundary (8)`, and the target makes a cursor for it
 /// with a correct checksum for this query. In each mode, the rest is also tried as the value of the other kinds of cursors.
 pub fn cursor(input: &[u8]) -> Verdict {
-    let [what, entries, mode, rest @ ..] = input else { return Verdict::Refused };
-    assert_others(&with_checksum(rest));
-    let day = (what & 1 == 1).then(|| u32::from(what >> 4) % DAYS);
+    let [selector, entries, mode, rest @ ..] = input else { return Verdict::Rejected };
+    assert_other_cursors(&with_checksum(rest));
+    let day = (selector & 1 == 1).then(|| u32::from(selector >> 4) % DAYS);
     let scope = match day {
         Some(day) => Scope::Object(shard(&LOG.namespace, day)),
         None => Scope::Namespace(LOG.namespace.id()),
     };
-    let kind = TYPES.get(usize::from(what >> 2) % 4);
+    let kind = TYPES.get(usize::from(selector >> 2) % 4);
     let filter = Filter {
-        order: if what & 2 == 2 { Order::Asc } else { Order::Desc },
+        order: if selector & 2 == 2 { Order::Asc } else { Order::Desc },
         texts: kind.map(|kind| (Field::Type, [(*kind).to_owned()].into())).into_iter().collect(),
         ..Filter::default()
     };
     let limit = usize::from(entries % 8) + 1;
     let text = match mode {
         0 => String::from_utf8_lossy(rest).into_owned(),
-        _ => forged(&scope, &filter, rest),
+        _ => forge_cursor(&scope, &filter, rest),
     };
-    let parsed = bounded(text.as_bytes(), TEXT, || Cursor::parse(&text, &scope, &filter));
+    let parsed = with_memory_limit(text.as_bytes(), TEXT, || Cursor::parse(&text, &scope, &filter));
     let cursor = match parsed {
         Ok(cursor) => cursor,
         Err(error) => {
             assert_eq!(error.code.as_str(), "bad_cursor");
-            return refused(&error, text.as_bytes());
+            return assert_client_error(&error, text.as_bytes());
         }
     };
     // The pages have only entries of the query's result, in its order and each at most once.
     let read = LOG.read(&scope, &filter, limit, Some(cursor));
-    let mut all = LOG.naive(day, &filter).into_iter();
+    let mut all = LOG.expected_entries(day, &filter).into_iter();
     assert!(read.iter().all(|entry| all.any(|other| other == entry)), "{read:?}");
-    Verdict::Taken
+    Verdict::Accepted
 }
 
 /// The parts of a cursor, as encoded in its text.
 type Parts = ([u8; 8], (Option<u32>, u64, u64));
 
 /// A cursor with a correct checksum, which continues the query at `position`.
-fn forged(scope: &Scope, filter: &Filter, position: &[u8]) -> String {
+fn forge_cursor(scope: &Scope, filter: &Filter, position: &[u8]) -> String {
     let genuine =
         page(&LOG.store, scope, filter, 1, None, &mut |_| true).expect("the log can be read");
     let genuine = hex::decode(genuine.cursor.expect("there is more")).expect("digits");

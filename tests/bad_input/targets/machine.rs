@@ -10,19 +10,19 @@ use tallykeep_machine::{Batch, GroupOutcome, Machine, Table, View, keys, next_al
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
 
-use super::allocation::{VALUE, bounded};
+use super::allocation::{VALUE, with_memory_limit};
 use super::{Verdict, is_invalid_data};
 
 /// A list of batches, in the encoding of the log.
 pub fn batches(input: &[u8]) -> Verdict {
-    match bounded(input, VALUE, || codec::decode_as::<Vec<Batch>>(1, input)) {
+    match with_memory_limit(input, VALUE, || codec::decode_as::<Vec<Batch>>(1, input)) {
         Ok(batches) => {
-            same_everywhere(&batches);
-            Verdict::Taken
+            assert_deterministic(&batches);
+            Verdict::Accepted
         }
         Err(error) => {
             assert!(is_invalid_data(&error), "{error:?}");
-            Verdict::Refused
+            Verdict::Rejected
         }
     }
 }
@@ -32,14 +32,14 @@ pub fn batches(input: &[u8]) -> Verdict {
 ///
 /// # Panics
 /// If one of them fails, or if their results differ.
-pub fn same_everywhere(batches: &[Batch]) -> (Machine, Memory) {
+pub fn assert_deterministic(batches: &[Batch]) -> (Machine, Memory) {
     let mut straight = Replica::new();
     let mut restarting = Replica::new();
     let mut piecewise = Replica::new();
     for batch in batches {
         let outcomes = straight.apply(batch);
         restarting.machine = Machine::load(&restarting.store).expect("what it wrote itself");
-        assert_eq!(restarting.apply(batch), outcomes, "a restart changes an answer");
+        assert_eq!(restarting.apply(batch), outcomes, "a restart changes an outcome");
         assert_eq!(restarting.store, straight.store, "a restart changes the state");
         assert_eq!(restarting.machine, straight.machine);
 
@@ -48,7 +48,7 @@ pub fn same_everywhere(batches: &[Batch]) -> (Machine, Memory) {
         let pieces = pieces.chain(batch.groups.is_empty().then(Vec::new));
         let outcomes_of_pieces: Vec<GroupOutcome> =
             pieces.flat_map(|groups| piecewise.apply(&Batch { groups, ..*batch })).collect();
-        assert_eq!(outcomes_of_pieces, outcomes, "how groups are batched changes an answer");
+        assert_eq!(outcomes_of_pieces, outcomes, "how groups are batched changes an outcome");
         assert_eq!(piecewise.registers(), straight.registers());
         let keys = |replica: &Replica| replica.store.get(Table::Register, keys::KEYS).ok();
         assert_eq!(keys(&piecewise), keys(&straight));
@@ -56,7 +56,7 @@ pub fn same_everywhere(batches: &[Batch]) -> (Machine, Memory) {
         assert_eq!(policies(&piecewise), policies(&straight));
         let tokens = |replica: &Replica| token::list(&replica.store).expect("the tokens");
         assert_eq!(tokens(&piecewise), tokens(&straight));
-        let usage = |replica: &Replica| quota::usage(&replica.store).expect("the sums");
+        let usage = |replica: &Replica| quota::load_sizes(&replica.store).expect("the sums");
         assert_eq!(usage(&piecewise), usage(&straight));
         for table in Table::ALL.into_iter().filter(|table| *table != Table::Register) {
             let [ours, theirs] = [&piecewise, &straight]
@@ -83,7 +83,7 @@ impl Replica {
         next_alarm(&self.store, u64::MAX).expect("the alarms can be read");
         let applied = self.machine.apply(&self.store, batch);
         let (outcomes, effects) = applied.expect("no batch is a fault of the store");
-        self.store.make(&effects);
+        self.store.apply(&effects);
         assert_eq!(outcomes.len(), batch.groups.len(), "an outcome a group");
         for (group, outcome) in batch.groups.iter().zip(&outcomes) {
             if let GroupOutcome::Done(outcomes) = outcome

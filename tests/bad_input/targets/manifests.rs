@@ -6,12 +6,12 @@ use tallykeep_primitives::bounds::SNAPSHOT_FILES_MAX;
 use tallykeep_primitives::codec;
 use tallykeep_storage::Manifest;
 
-use super::allocation::{VALUE, bounded};
+use super::allocation::{VALUE, with_memory_limit};
 use super::{Verdict, is_invalid_data};
 
 /// A manifest as nodes send it. On disk it has the same encoding, with a checksum.
 pub fn manifest(input: &[u8]) -> Verdict {
-    let read = bounded(input, VALUE, || {
+    let read = with_memory_limit(input, VALUE, || {
         let manifest = codec::decode::<Manifest>(input)?;
         manifest.check().map(|()| manifest)
     });
@@ -19,12 +19,12 @@ pub fn manifest(input: &[u8]) -> Verdict {
         Ok(manifest) => manifest,
         Err(error) => {
             assert!(is_invalid_data(&error), "{error:?}");
-            return Verdict::Refused;
+            return Verdict::Rejected;
         }
     };
     assert!(manifest.files.len() <= SNAPSHOT_FILES_MAX);
     for file in &manifest.files {
-        // Any other name could be written outside of the snapshot's folder.
+        // Any other name could be written outside the snapshot's directory.
         let path = Path::new(&file.name);
         let parts: Vec<_> = path.components().collect();
         assert!(matches!(parts[..], [Component::Normal(_)]), "{path:?}");
@@ -33,5 +33,5 @@ pub fn manifest(input: &[u8]) -> Verdict {
     }
     let again: Manifest = codec::decode(&codec::encode(&manifest)).expect("it was written here");
     assert_eq!(again, manifest);
-    Verdict::Taken
+    Verdict::Accepted
 }

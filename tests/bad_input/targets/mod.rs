@@ -1,8 +1,8 @@
 //! The fuzz targets: a function for each decoder, which gets any bytes and panics if an assertion fails.
 //!
-//! `fuzz/` runs them under libFuzzer, `tests/bad_input` over the corpus and mutations of it. A target checks more than
-//! the absence of panics. Accepted input is within its bounds, and reads the same after it is written again. Refused
-//! input returns an error that blames the client. Neither needs memory out of proportion to the input.
+//! `fuzz/` runs them under libFuzzer, and `tests/bad_input` runs them over the corpus and its mutations. A target
+//! checks more than the absence of panics. Accepted input is within its bounds and survives a round trip. Rejected
+//! input returns a client error. Neither needs memory out of proportion to the input.
 
 mod allocation;
 mod archives;
@@ -19,16 +19,16 @@ use tallykeep_primitives::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
 use tallykeep_primitives::error::Error;
 use tallykeep_query::Filter;
 
-pub use machine::same_everywhere;
+pub use machine::assert_deterministic;
 
 /// Whether a decoder accepted an input. A corpus needs inputs of both kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    Taken,
-    Refused,
+    Accepted,
+    Rejected,
 }
 
-/// A target: its name, which its corpus has too, and its function.
+/// A target's name, which is also the name of its corpus, and its function.
 pub type Target = (&'static str, fn(&[u8]) -> Verdict);
 
 /// Every target.
@@ -69,31 +69,31 @@ fn assert_within_bounds(filter: &Filter) {
 /// The longest error message, without the parts that quote the input.
 const SENTENCE_CHARS_MAX: usize = 2048;
 
-/// Asserts that an error tells the client what is wrong with this input.
-fn refused(error: &Error, input: &[u8]) -> Verdict {
+/// Asserts that `error` is a client error with a message of bounded length, and returns [`Verdict::Rejected`].
+fn assert_client_error(error: &Error, input: &[u8]) -> Verdict {
     assert!(matches!(error.code.status(), 400 | 404 | 413), "not the client's fault: {error:?}");
     assert!(!error.message.is_empty());
     // An escaped byte has at most six characters.
     assert!(error.message.len() <= SENTENCE_CHARS_MAX + 6 * input.len(), "{error:?}");
-    Verdict::Refused
+    Verdict::Rejected
 }
 
-/// Asserts that `again`, which reads and writes a value, does not change what it has written: nodes that forward a
-/// value to each other forward the same bytes.
-fn stable(
+/// Asserts that `recode`, which decodes and encodes a value, leaves its own output unchanged. Nodes that forward a
+/// value to each other then forward the same bytes.
+fn assert_stable_encoding(
     input: &[u8],
-    again: impl Fn(&[u8]) -> std::io::Result<Vec<u8>>,
+    recode: impl Fn(&[u8]) -> std::io::Result<Vec<u8>>,
     codec_error: impl Fn(&std::io::Error) -> bool,
 ) -> Verdict {
-    match allocation::bounded(input, allocation::VALUE, || again(input)) {
+    match allocation::with_memory_limit(input, allocation::VALUE, || recode(input)) {
         Ok(written) => {
-            let read = again(&written).expect("what was written can be read");
+            let read = recode(&written).expect("what was written can be read");
             assert_eq!(read, written, "reading and writing changes a value");
-            Verdict::Taken
+            Verdict::Accepted
         }
         Err(error) => {
             assert!(codec_error(&error), "{error:?}");
-            Verdict::Refused
+            Verdict::Rejected
         }
     }
 }

@@ -8,20 +8,21 @@ use tallykeep_http::bindings::{Bindings, Class};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_query::Order;
 
-use super::allocation::{TEXT, bounded};
-use super::{Verdict, refused};
+use super::allocation::{TEXT, with_memory_limit};
+use super::{Verdict, assert_client_error};
 
 static BINDINGS: LazyLock<Bindings> = LazyLock::new(|| Bindings::default_for("script"));
 
 /// A path, `/do/{binding}/name/{name}/check`. A path always arrives as text.
 pub fn object(path: &[u8]) -> Verdict {
-    let Ok(text) = std::str::from_utf8(path) else { return Verdict::Refused };
-    // The table of routes is made once.
+    let Ok(text) = std::str::from_utf8(path) else { return Verdict::Rejected };
+    // Build the route table, which happens only once, outside the allocation measurement.
     let _ = fuzzing::object("/", &BINDINGS, Class::RateLimiter);
-    let found = bounded(path, TEXT, || fuzzing::object(text, &BINDINGS, Class::RateLimiter));
+    let found =
+        with_memory_limit(path, TEXT, || fuzzing::object(text, &BINDINGS, Class::RateLimiter));
     let object = match found {
         Ok(object) => object,
-        Err(error) => return refused(&error, path),
+        Err(error) => return assert_client_error(&error, path),
     };
     let binding = BINDINGS.limiter().expect("the default has one");
     assert_eq!(object.namespace, binding.namespace.id());
@@ -37,7 +38,7 @@ pub fn object(path: &[u8]) -> Verdict {
     let by_id =
         object_at(&format!("/do/RATE_LIMITER/id/{}/check", binding.namespace.hex(object.id)));
     assert_eq!(by_id.map(|by_id| (by_id.id, by_id.name)), Some((object.id, None)));
-    Verdict::Taken
+    Verdict::Accepted
 }
 
 fn object_at(path: &str) -> Option<tallykeep_machine::ObjectRef> {
@@ -46,10 +47,10 @@ fn object_at(path: &str) -> Option<tallykeep_machine::ObjectRef> {
 
 /// The query string of `/export`.
 pub fn parameters(text: &[u8]) -> Verdict {
-    let Ok(string) = std::str::from_utf8(text) else { return Verdict::Refused };
-    let (format, filter) = match bounded(text, TEXT, || fuzzing::parameters(string)) {
+    let Ok(string) = std::str::from_utf8(text) else { return Verdict::Rejected };
+    let (format, filter) = match with_memory_limit(text, TEXT, || fuzzing::parameters(string)) {
         Ok(read) => read,
-        Err(error) => return refused(&error, text),
+        Err(error) => return assert_client_error(&error, text),
     };
     super::assert_within_bounds(&filter);
 
@@ -82,7 +83,7 @@ pub fn parameters(text: &[u8]) -> Verdict {
         Order::Desc => "&order=desc",
     };
     assert_eq!(fuzzing::parameters(&again), Ok((format, filter)));
-    Verdict::Taken
+    Verdict::Accepted
 }
 
 /// Every byte as `%XX`.

@@ -3,15 +3,15 @@
 use tallykeep_peer::{Hello, WELCOME};
 use tallykeep_primitives::codec::Record;
 
-use super::{Verdict, is_invalid_data, stable};
+use super::{Verdict, assert_stable_encoding, is_invalid_data};
 
 /// Marks a reply.
 const REPLY: u8 = 0x80;
 
-/// `kind (1) ‖ payload`, as in a frame. With [`REPLY`] it is the reply to that kind. Kind 0 is the greeting and, with
-/// [`REPLY`], its answer.
+/// Decodes a peer message. The input is `kind (1) ‖ payload`, as in a frame. If the kind includes [`REPLY`], the
+/// payload is the reply to that kind. Kind 0 is the greeting.
 pub fn message(input: &[u8]) -> Verdict {
-    let Some((kind, payload)) = input.split_first() else { return Verdict::Refused };
+    let Some((kind, payload)) = input.split_first() else { return Verdict::Rejected };
     let (kind, is_reply) = (kind & !REPLY, kind & REPLY != 0);
     let services = [
         tallykeep_raft::calls::DECODERS,
@@ -24,7 +24,7 @@ pub fn message(input: &[u8]) -> Verdict {
             (Some(call), true) => call.reply,
             (None, false) if kind == 0 => |bytes| Hello::FORMAT.recode(bytes),
             (None, true) if kind == 0 => |bytes| WELCOME.recode(bytes),
-            (None, _) => return Verdict::Refused,
+            (None, _) => return Verdict::Rejected,
         };
-    stable(payload, decoder, is_invalid_data)
+    assert_stable_encoding(payload, decoder, is_invalid_data)
 }

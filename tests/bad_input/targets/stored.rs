@@ -16,46 +16,46 @@ use tallykeep_machine::{Machine, ObjectRecord, SettingsRecord, Table, keys, reco
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec::{Format, Record};
 
-use super::{Verdict, is_invalid_data, stable};
+use super::{Verdict, assert_stable_encoding, is_invalid_data};
 
-/// `sort (1) ‖ value`.
+/// Decodes a stored value. The input is `kind (1) ‖ value`.
 pub fn value(input: &[u8]) -> Verdict {
-    let Some((sort, value)) = input.split_first() else { return Verdict::Refused };
-    match sort {
-        0 => again(Cell::FORMAT, value),
-        1 => again(ObjectRecord::FORMAT, value),
-        2 => again(SessionRecord::FORMAT, value),
-        3 => again(records::ANSWER, value),
+    let Some((kind, value)) = input.split_first() else { return Verdict::Rejected };
+    match kind {
+        0 => round_trip(Cell::FORMAT, value),
+        1 => round_trip(ObjectRecord::FORMAT, value),
+        2 => round_trip(SessionRecord::FORMAT, value),
+        3 => round_trip(records::OUTCOMES, value),
         4 => entry(value),
         5 => registers(value),
-        6 => stored(Stored::Entry, value),
-        7 => stored(Stored::Vote, value),
-        8 => stored(Stored::LogId, value),
-        9 => stored(Stored::Membership, value),
-        10 => stored(Stored::SnapshotMeta, value),
-        11 => again(KeyRecord::FORMAT, value),
-        12 => again(KeysRecord::FORMAT, value),
-        13 => again(PolicyRecord::FORMAT, value),
-        14 => again(PoliciesRecord::FORMAT, value),
-        15 => again(TokenRecord::FORMAT, value),
-        16 => again(TokensRecord::FORMAT, value),
-        17 => again(records::USAGE, value),
-        18 => again(SettingsRecord::FORMAT, value),
-        19 => again(Meters::FORMAT, value),
-        20 => again(MetersRecord::FORMAT, value),
-        21 => again(SweepRecord::FORMAT, value),
-        22 => again(Extent::FORMAT, value),
-        23 => again(Expiries::FORMAT, value),
-        _ => Verdict::Refused,
+        6 => round_trip_raft(Stored::Entry, value),
+        7 => round_trip_raft(Stored::Vote, value),
+        8 => round_trip_raft(Stored::LogId, value),
+        9 => round_trip_raft(Stored::Membership, value),
+        10 => round_trip_raft(Stored::SnapshotMeta, value),
+        11 => round_trip(KeyRecord::FORMAT, value),
+        12 => round_trip(KeysRecord::FORMAT, value),
+        13 => round_trip(PolicyRecord::FORMAT, value),
+        14 => round_trip(PoliciesRecord::FORMAT, value),
+        15 => round_trip(TokenRecord::FORMAT, value),
+        16 => round_trip(TokensRecord::FORMAT, value),
+        17 => round_trip(records::USAGE, value),
+        18 => round_trip(SettingsRecord::FORMAT, value),
+        19 => round_trip(Meters::FORMAT, value),
+        20 => round_trip(MetersRecord::FORMAT, value),
+        21 => round_trip(SweepRecord::FORMAT, value),
+        22 => round_trip(Extent::FORMAT, value),
+        23 => round_trip(Expiries::FORMAT, value),
+        _ => Verdict::Rejected,
     }
 }
 
-fn again<T: Serialize + DeserializeOwned>(format: Format<T>, value: &[u8]) -> Verdict {
-    stable(value, |bytes| format.recode(bytes), is_invalid_data)
+fn round_trip<T: Serialize + DeserializeOwned>(format: Format<T>, value: &[u8]) -> Verdict {
+    assert_stable_encoding(value, |bytes| format.recode(bytes), is_invalid_data)
 }
 
-fn stored(what: Stored, value: &[u8]) -> Verdict {
-    stable(value, |bytes| fuzzing::stored(what, bytes), is_invalid_data)
+fn round_trip_raft(kind: Stored, value: &[u8]) -> Verdict {
+    assert_stable_encoding(value, |bytes| fuzzing::stored(kind, bytes), is_invalid_data)
 }
 
 /// A log entry's row has its own encoding, and its body may be any bytes.
@@ -63,11 +63,11 @@ fn entry(value: &[u8]) -> Verdict {
     match EntryRecord::decode(value) {
         Ok(record) => {
             assert_eq!(EntryRecord::decode(&record.encode()).ok(), Some(record));
-            Verdict::Taken
+            Verdict::Accepted
         }
         Err(error) => {
             assert!(is_invalid_data(&error), "{error:?}");
-            Verdict::Refused
+            Verdict::Rejected
         }
     }
 }
@@ -79,11 +79,11 @@ fn registers(value: &[u8]) -> Verdict {
     match Machine::load(&store) {
         Ok(machine) => {
             assert_eq!(Machine::load(&store).ok(), Some(machine));
-            Verdict::Taken
+            Verdict::Accepted
         }
         Err(error) => {
             assert!(is_invalid_data(&error), "{error:?}");
-            Verdict::Refused
+            Verdict::Rejected
         }
     }
 }

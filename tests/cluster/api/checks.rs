@@ -6,29 +6,29 @@ use reqwest::Method;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::support::{Answer, Api, TestCluster, check_body};
+use crate::support::{Api, Response, TestCluster, check_body};
 
 const MINUTE_MS: u64 = 60_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_are_kept_and_answered_as_documented() {
+async fn limits_are_enforced_and_reported_as_documented() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     a_window_is_counted_down_on_all_nodes(&api).await;
     a_reset_forgets(&api).await;
     any_content_type_is_taken(&api).await;
     exactly_the_limit_is_admitted_at_once(&api).await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 async fn a_window_is_counted_down_on_all_nodes(api: &Api) {
-    let first = api.check(1, "user-123", 4, MINUTE_MS).await.admitted(4, 3);
+    let first = api.check(1, "user-123", 4, MINUTE_MS).await.assert_allowed(4, 3);
     for (node, remaining) in [(2, 2), (3, 1), (1, 0)] {
-        let reset_ms = api.check(node, "user-123", 4, MINUTE_MS).await.admitted(4, remaining);
+        let reset_ms = api.check(node, "user-123", 4, MINUTE_MS).await.assert_allowed(4, remaining);
         assert_eq!(reset_ms, first, "the window does not move");
     }
     for node in api.ids() {
-        let (reset_ms, seconds) = api.check(node, "user-123", 4, MINUTE_MS).await.refused(4);
+        let (reset_ms, seconds) = api.check(node, "user-123", 4, MINUTE_MS).await.assert_denied(4);
         assert_eq!(reset_ms, first, "a refused request does not move the window");
         assert!((1..=60).contains(&seconds), "{seconds}");
     }
@@ -38,18 +38,18 @@ async fn a_reset_forgets(api: &Api) {
     let reset = |node, body: &str| {
         let body = body.to_owned();
         async move {
-            let answer = api.post(node, "/reset", body).await;
-            assert_eq!(answer.text(), r#"{"success":true}"#);
-            assert_eq!(answer.status, 200);
-            assert_eq!(answer.header("content-type"), "application/json");
+            let response = api.post(node, "/reset", body).await;
+            assert_eq!(response.text(), r#"{"success":true}"#);
+            assert_eq!(response.status, 200);
+            assert_eq!(response.header("content-type"), "application/json");
         }
     };
-    api.check(1, "resetting", 1, MINUTE_MS).await.admitted(1, 0);
-    api.check(1, "resetting", 1, MINUTE_MS).await.refused(1);
+    api.check(1, "resetting", 1, MINUTE_MS).await.assert_allowed(1, 0);
+    api.check(1, "resetting", 1, MINUTE_MS).await.assert_denied(1);
     reset(2, r#"{"identifier":"resetting","type":"wix"}"#).await;
-    api.check(3, "resetting", 1, MINUTE_MS).await.refused(1);
+    api.check(3, "resetting", 1, MINUTE_MS).await.assert_denied(1);
     reset(2, r#"{"identifier":"resetting"}"#).await;
-    api.check(3, "resetting", 1, MINUTE_MS).await.admitted(1, 0);
+    api.check(3, "resetting", 1, MINUTE_MS).await.assert_allowed(1, 0);
     // A reset also succeeds if there is nothing to reset.
     for node in api.ids() {
         reset(node, r#"{"identifier":"never seen","config":{},"more":[1]}"#).await;
@@ -62,10 +62,10 @@ async fn any_content_type_is_taken(api: &Api) {
     let types = ["application/json", "text/plain;charset=UTF-8", "application/xml", "", "nonsense"];
     for (kind, remaining) in types.into_iter().zip((4..9).rev()) {
         let request = api.request(Method::POST, 2, "/check").header("content-type", kind);
-        Answer::of(request.body(body)).await.expect("an answer").admitted(9, remaining);
+        Response::fetch(request.body(body)).await.expect("a response").assert_allowed(9, remaining);
     }
     // Without a content type.
-    api.post(2, "/check", body).await.admitted(9, 3);
+    api.post(2, "/check", body).await.assert_allowed(9, 3);
 }
 
 async fn exactly_the_limit_is_admitted_at_once(api: &Api) {
@@ -77,14 +77,14 @@ async fn exactly_the_limit_is_admitted_at_once(api: &Api) {
     }
     let mut remaining = BTreeSet::new();
     let mut refused = 0;
-    for answer in checks.join_all().await {
-        if answer.status == 429 {
-            answer.refused(50);
+    for response in checks.join_all().await {
+        if response.status == 429 {
+            response.assert_denied(50);
             refused += 1;
             continue;
         }
-        let left = answer.json()["remaining"].as_u64().expect("a remaining");
-        answer.admitted(50, left);
+        let left = response.json()["remaining"].as_u64().expect("a remaining");
+        response.assert_allowed(50, left);
         assert!(remaining.insert(left), "two checks were told {left}");
     }
     assert_eq!(remaining, (0..50).collect());
@@ -97,14 +97,14 @@ async fn a_denial_is_never_stale() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let reset = json!({"identifier": "full"}).to_string();
-    api.check(1, "full", 1, 60 * MINUTE_MS).await.admitted(1, 0);
+    api.check(1, "full", 1, 60 * MINUTE_MS).await.assert_allowed(1, 0);
     for (resets, checks) in (0..9).map(|round| (1 + round % 3, 1 + round / 3)) {
         assert_eq!(api.post(resets, "/reset", reset.clone()).await.status, 200);
-        api.check(checks, "full", 1, 60 * MINUTE_MS).await.admitted(1, 0);
-        // A higher limit admits one more request, also after refusals under the lower limit.
+        api.check(checks, "full", 1, 60 * MINUTE_MS).await.assert_allowed(1, 0);
+        // A higher limit allows one more request, even after denials under the lower limit.
         let other = 1 + resets % 3;
-        api.check(other, "full", 1, 60 * MINUTE_MS).await.refused(1);
-        api.check(resets, "full", 2, 60 * MINUTE_MS).await.admitted(2, 0);
-        api.check(other, "full", 2, 60 * MINUTE_MS).await.refused(2);
+        api.check(other, "full", 1, 60 * MINUTE_MS).await.assert_denied(1);
+        api.check(resets, "full", 2, 60 * MINUTE_MS).await.assert_allowed(2, 0);
+        api.check(other, "full", 2, 60 * MINUTE_MS).await.assert_denied(2);
     }
 }

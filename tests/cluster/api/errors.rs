@@ -1,4 +1,4 @@
-//! Refused requests: every bound, just inside and just outside, on every node. They change nothing.
+//! Rejected requests: every bound, just inside and just outside, on every node. They change nothing.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::support::{Answer, Api, TestCluster};
+use crate::support::{Api, Response, TestCluster};
 
 /// SPEC section 2: identifiers and names.
 const NAME_BYTES_MAX: usize = 512;
@@ -18,12 +18,12 @@ const BODY_BYTES_MAX: usize = 1024 * 1024;
 const DETAILS_BYTES_MAX: usize = 256 * 1024;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_refused_is_told_why_and_changes_nothing() {
+async fn rejected_requests_get_a_reason_and_change_nothing() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     // One entry and one limiter, which must be unchanged at the end.
     let id = api.log(1, r#"{"type":"only","action":"one"}"#).await;
-    api.check(1, "u", 2, 600_000).await.admitted(2, 1);
+    api.check(1, "u", 2, 600_000).await.assert_allowed(2, 1);
 
     for node in api.ids() {
         no_such_route(api, node).await;
@@ -42,16 +42,16 @@ async fn what_is_refused_is_told_why_and_changes_nothing() {
     assert_eq!((&log["count"], &log["entries"][0]["id"]), (&json!(1), &json!(id)));
     let log = api.query(3, &json!({"type": "t"})).await;
     assert_eq!(log["count"], 0, "a refused entry is not there: {log}");
-    api.check(3, "u", 2, 600_000).await.admitted(2, 0);
-    cluster.equal_state().await;
+    api.check(3, "u", 2, 600_000).await.assert_allowed(2, 0);
+    cluster.assert_equal_state().await;
 }
 
 /// Asserts that `POST path` with `body` is a problem of `status` and `code` whose detail has `part`.
-async fn refuses(api: &Api, node: u64, path: &str, body: &str, code: &str, part: &str) {
-    let answer = api.post(node, path, body.to_owned()).await;
+async fn assert_rejected(api: &Api, node: u64, path: &str, body: &str, code: &str, part: &str) {
+    let response = api.post(node, path, body.to_owned()).await;
     let shown: String = body.chars().take(200).collect();
-    assert_eq!(answer.status, 400, "{path} {shown}: {}", answer.text());
-    let detail = answer.problem(400, code);
+    assert_eq!(response.status, 400, "{path} {shown}: {}", response.text());
+    let detail = response.problem(400, code);
     assert!(detail.contains(part), "{path} {shown}: {detail}");
 }
 
@@ -81,10 +81,10 @@ async fn no_such_method(api: &Api, node: u64) {
     ];
     for (path, taken) in routes {
         for method in methods.iter().filter(|method| method.as_str() != taken) {
-            let answer = Answer::of(api.request(method.clone(), node, path)).await;
-            let answer = answer.expect("an answer");
-            answer.problem(405, "method_not_allowed");
-            let allow: Vec<_> = answer.header("allow").split(',').map(str::trim).collect();
+            let response = Response::fetch(api.request(method.clone(), node, path)).await;
+            let response = response.expect("a response");
+            response.problem(405, "method_not_allowed");
+            let allow: Vec<_> = response.header("allow").split(',').map(str::trim).collect();
             assert!(allow.contains(&taken), "{method} {path}: {allow:?}");
             assert!(!allow.contains(&method.as_str()), "{method} {path}: {allow:?}");
         }
@@ -96,11 +96,11 @@ async fn no_json(api: &Api, node: u64) {
         ["", " ", "{", "null", "[]", "7", "\"x\"", "{}}", "{\"a\":}", "{'a':1}", "\u{feff}{}"];
     for path in ["/check", "/reset", "/log", "/query", "/do/AUDIT_LOGGER/name/a/log"] {
         for body in bodies {
-            refuses(api, node, path, body, "malformed_json", "").await;
+            assert_rejected(api, node, path, body, "malformed_json", "").await;
         }
     }
-    let answer = api.post(node, "/check", b"{\"identifier\":\"\xff\"}".to_vec()).await;
-    answer.problem(400, "malformed_json");
+    let response = api.post(node, "/check", b"{\"identifier\":\"\xff\"}".to_vec()).await;
+    response.problem(400, "malformed_json");
 }
 
 async fn no_check(api: &Api, node: u64) {
@@ -118,12 +118,13 @@ async fn no_check(api: &Api, node: u64) {
         &format!("\"{wide}\""),
     ] {
         let body = format!(r#"{{"identifier":{identifier},{config}}}"#);
-        refuses(api, node, "/check", &body, "invalid_field", "identifier").await;
+        assert_rejected(api, node, "/check", &body, "invalid_field", "identifier").await;
     }
-    refuses(api, node, "/check", &format!("{{{config}}}"), "invalid_field", "identifier").await;
+    assert_rejected(api, node, "/check", &format!("{{{config}}}"), "invalid_field", "identifier")
+        .await;
     for kind in ["7", "\"\"", "{}", &format!("\"{long}\"")] {
         let body = format!(r#"{{"identifier":"u","type":{kind},{config}}}"#);
-        refuses(api, node, "/check", &body, "invalid_field", "type").await;
+        assert_rejected(api, node, "/check", &body, "invalid_field", "type").await;
     }
     for (body, code, part) in [
         (r#"{"identifier":"u"}"#, "config_required", "config"),
@@ -150,7 +151,7 @@ async fn no_check(api: &Api, node: u64) {
             "windowMs",
         ),
     ] {
-        refuses(api, node, "/check", body, code, part).await;
+        assert_rejected(api, node, "/check", body, code, part).await;
     }
     for wrong in ["-1", "1.5", "1.0", "1e2", "\"2\"", "true", "null", "9007199254740992", "1e400"] {
         let body =
@@ -158,15 +159,16 @@ async fn no_check(api: &Api, node: u64) {
         // A JSON parser cannot hold 1e400.
         let code = if wrong == "1e400" { "malformed_json" } else { "invalid_field" };
         let part = if wrong == "1e400" { "" } else { "from 0 to 9007199254740991" };
-        refuses(api, node, "/check", &body, code, part).await;
+        assert_rejected(api, node, "/check", &body, code, part).await;
     }
     let missing = r#"{"identifier":"u","config":{"requests":1,"windowMs":null}}"#;
-    refuses(api, node, "/check", missing, "invalid_field", "missing field `windowMs`").await;
+    assert_rejected(api, node, "/check", missing, "invalid_field", "missing field `windowMs`")
+        .await;
     for wrong in ["0", "-1", "1.5", "\"1000\"", "34560000001", "18446744073709551616"] {
         let body = format!(r#"{{"identifier":"u","config":{{"requests":1,"windowMs":{wrong}}}}}"#);
         let part = "config.windowMs";
-        refuses(api, node, "/check", &body, "invalid_field", part).await;
-        refuses(api, node, "/check", &body, "invalid_field", "from 1 to 34560000000").await;
+        assert_rejected(api, node, "/check", &body, "invalid_field", part).await;
+        assert_rejected(api, node, "/check", &body, "invalid_field", "from 1 to 34560000000").await;
     }
 }
 
@@ -179,11 +181,11 @@ async fn no_reset(api: &Api, node: u64) {
         (r#"{"identifier":"u","type":""}"#, "invalid_field", "type"),
         (r#"{"identifier":"u","identifier":"v"}"#, "duplicate_key", "identifier"),
     ] {
-        refuses(api, node, "/reset", body, code, part).await;
+        assert_rejected(api, node, "/reset", body, code, part).await;
     }
 }
 
-/// Values that outsiders may have chosen are not refused: see `outsiders.rs`.
+/// Values that outsiders may have chosen are not rejected: see `outsiders.rs`.
 async fn no_entry(api: &Api, node: u64) {
     let with = |rest: &str| format!(r#"{{"type":"t","action":"a",{rest}}}"#);
     for (body, code, part) in [
@@ -197,7 +199,7 @@ async fn no_entry(api: &Api, node: u64) {
         (with(r#""details":{"a":01}"#), "malformed_json", ""),
         (with("\"details\":{\"a\":\"\n\"}"), "malformed_json", ""),
     ] {
-        refuses(api, node, "/log", &body, code, part).await;
+        assert_rejected(api, node, "/log", &body, code, part).await;
     }
 }
 
@@ -222,8 +224,9 @@ async fn no_query(api: &Api, node: u64) {
         (r#"{"cursor":"nonsense"}"#, "bad_cursor", "cursor"),
         (r#"{"cursor":7}"#, "invalid_field", "cursor"),
     ] {
-        refuses(api, node, "/query", body, code, part).await;
-        refuses(api, node, "/do/AUDIT_LOGGER/name/2024-01-15/query", body, code, part).await;
+        assert_rejected(api, node, "/query", body, code, part).await;
+        assert_rejected(api, node, "/do/AUDIT_LOGGER/name/2024-01-15/query", body, code, part)
+            .await;
     }
 }
 
@@ -244,10 +247,10 @@ async fn no_export(api: &Api, node: u64) {
         ("type=%zz", "type"),
     ] {
         for path in ["/export", "/do/AUDIT_LOGGER/name/2024-01-15/export"] {
-            let answer = api.get(node, &format!("{path}?{query}")).await;
-            assert_eq!(answer.status, 400, "{query}");
-            let code = answer.json()["code"].as_str().expect("a code").to_owned();
-            let detail = answer.problem(400, &code);
+            let response = api.get(node, &format!("{path}?{query}")).await;
+            assert_eq!(response.status, 400, "{query}");
+            let code = response.json()["code"].as_str().expect("a code").to_owned();
+            let detail = response.problem(400, &code);
             assert!(detail.contains(part), "{query}: {detail}");
         }
     }
@@ -256,20 +259,20 @@ async fn no_export(api: &Api, node: u64) {
 async fn too_large(api: &Api, node: u64) {
     let padded = |body: &str| body.to_owned() + &" ".repeat(BODY_BYTES_MAX + 1 - body.len());
     for path in ["/check", "/reset", "/log", "/query", "/do/RATE_LIMITER/name/a/check"] {
-        let answer = api.post(node, path, padded(r#"{"type":"t","action":"a"}"#)).await;
-        let detail = answer.problem(413, "body_too_large");
+        let response = api.post(node, path, padded(r#"{"type":"t","action":"a"}"#)).await;
+        let detail = response.problem(413, "body_too_large");
         assert!(detail.contains("1048576"), "{detail}");
     }
-    // In chunks, without a `Content-Length`. The answer comes after the whole body was read.
+    // In chunks, without a `Content-Length`. The response comes after the whole body was read.
     let chunks = (0..40).map(|_| Ok::<_, std::io::Error>(vec![b' '; 64 * 1024]));
     let chunked = Body::wrap_stream(futures_util::stream::iter(chunks));
     let request = api.request(Method::POST, node, "/log").body(chunked);
-    Answer::of(request).await.expect("an answer").problem(413, "body_too_large");
+    Response::fetch(request).await.expect("a response").problem(413, "body_too_large");
     no_leave_to_send(api, node).await;
 }
 
-/// A client that asks with `Expect: 100-continue` to send a body that is too large gets a 413. It may already have
-/// begun to send, so the connection cannot be reused: the answer says so, and the connection ends.
+/// A client that announces an oversized body with `Expect: 100-continue` gets a 413. It may already have started to
+/// send, so the connection cannot be reused: the response indicates this, and the connection is closed.
 async fn no_leave_to_send(api: &Api, node: u64) {
     let address = api.url(node).trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).await.expect("a connection");
@@ -292,11 +295,11 @@ async fn just_inside(api: &Api) {
     for (node, remaining) in api.ids().zip((0..3).rev()) {
         let config = json!({"requests": 3, "windowMs": 600_000});
         let body = json!({"identifier": name, "type": name, "config": config});
-        api.post(node, "/check", body.to_string()).await.admitted(3, remaining);
+        api.post(node, "/check", body.to_string()).await.assert_allowed(3, remaining);
     }
     let body = r#"{"identifier":"padded","config":{"requests":1,"windowMs":1000}}"#;
     let body = body.to_owned() + &" ".repeat(BODY_BYTES_MAX - body.len());
-    api.post(2, "/check", body).await.admitted(1, 0);
+    api.post(2, "/check", body).await.assert_allowed(1, 0);
 
     let text = "x".repeat(DETAILS_BYTES_MAX - r#"{"a":""}"#.len());
     let deep = format!("{}{}", "[".repeat(62), "]".repeat(62));
@@ -308,13 +311,13 @@ async fn just_inside(api: &Api) {
         );
         let id = api.log(node, body).await;
         let query = json!({"type": name, "userId": name, "limit": 1}).to_string();
-        let answer = api.post(node % 3 + 1, "/query", query).await.text();
-        assert!(answer.contains(&id) && answer.contains(&details), "{node}");
+        let response = api.post(node % 3 + 1, "/query", query).await.text();
+        assert!(response.contains(&id) && response.contains(&details), "{node}");
     }
     // An entry with much data outside of `details`.
     let start = r#"{"type":"large","action":"a","more":""#;
     let more = "x".repeat(BODY_BYTES_MAX - 20 * 1024);
     let id = api.log(1, format!("{start}{more}\"}}")).await;
-    let answer = api.post(3, "/query", r#"{"type":"large"}"#).await.text();
-    assert!(answer.contains(&id) && answer.contains(&more));
+    let response = api.post(3, "/query", r#"{"type":"large"}"#).await.text();
+    assert!(response.contains(&id) && response.contains(&more));
 }

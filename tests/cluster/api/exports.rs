@@ -6,7 +6,7 @@ use flate2::read::GzDecoder;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, TestCluster, iso};
+use crate::support::{Response, TestCluster, iso};
 
 const COUNT: usize = 2_000;
 
@@ -52,10 +52,10 @@ async fn exports_hold_every_entry_in_every_format() {
 
     let request =
         api.request(Method::GET, 1, "/export?type=many").header("accept-encoding", "gzip");
-    let answer = Answer::of(request).await.expect("an answer");
-    assert_eq!(answer.header("content-encoding"), "gzip");
-    assert_eq!(answer.header("content-type"), "application/json");
-    assert!(answer.body.len() * 3 < text.len(), "{} bytes", answer.body.len());
-    assert_eq!(read_to_string(GzDecoder::new(&answer.body[..])).expect("gzip"), text);
+    let response = Response::fetch(request).await.expect("a response");
+    assert_eq!(response.header("content-encoding"), "gzip");
+    assert_eq!(response.header("content-type"), "application/json");
+    assert!(response.body.len() * 3 < text.len(), "{} bytes", response.body.len());
+    assert_eq!(read_to_string(GzDecoder::new(&response.body[..])).expect("gzip"), text);
     assert_eq!(api.get(1, "/export?type=none").await.header("content-encoding"), "");
 }

@@ -8,36 +8,36 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::support::{Answer, Api, TestCluster, now_ms};
+use crate::support::{Api, Response, TestCluster, now_ms};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_are_kept_whole_and_unaltered() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
-    an_entry_is_answered_and_found_as_documented(api).await;
-    what_log_shippers_send_is_logged_whole_or_refused(api).await;
+    an_entry_is_acknowledged_and_found_as_documented(api).await;
+    what_log_shippers_send_is_logged_whole_or_rejected(api).await;
 }
 
-/// The answer of `/query` for the entries of a type, as text.
+/// The response of `/query` for the entries of a type, as text.
 async fn found(api: &Api, node: u64, kind: &str) -> String {
-    let answer = api.post(node, "/query", json!({"type": kind}).to_string()).await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.header("content-type"), "application/json");
-    answer.text()
+    let response = api.post(node, "/query", json!({"type": kind}).to_string()).await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.header("content-type"), "application/json");
+    response.text()
 }
 
-async fn an_entry_is_answered_and_found_as_documented(api: &Api) {
+async fn an_entry_is_acknowledged_and_found_as_documented(api: &Api) {
     let body = r#"{
         "type": "wix_request", "action": "api_call", "userId": "user-123", "ip": "1.2.3.4",
         "details": {"path": "/api/wix/content", "method": "POST", "status": 200}
     }"#;
     let before_ms = now_ms();
-    let answer = api.post(1, "/log", body).await;
+    let response = api.post(1, "/log", body).await;
     let after_ms = now_ms();
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.header("content-type"), "application/json");
-    let id = answer.json()["id"].as_str().expect("an id").to_owned();
-    assert_eq!(answer.text(), format!(r#"{{"success":true,"id":"{id}"}}"#));
+    assert_eq!(response.status, 200);
+    assert_eq!(response.header("content-type"), "application/json");
+    let id = response.json()["id"].as_str().expect("an id").to_owned();
+    assert_eq!(response.text(), format!(r#"{{"success":true,"id":"{id}"}}"#));
     let uuid: Uuid = id.parse().expect("a UUID");
     assert_eq!(uuid.get_version_num(), 7);
     assert_eq!(uuid.get_variant(), uuid::Variant::RFC4122);
@@ -56,8 +56,9 @@ async fn an_entry_is_answered_and_found_as_documented(api: &Api) {
     assert_eq!(text, format!(r#"{{"entries":[{entry}],"count":1}}"#));
 }
 
-/// An array, an entry on each line, and gzip. Shippers only look at the status, so an invalid entry refuses all.
-async fn what_log_shippers_send_is_logged_whole_or_refused(api: &Api) {
+/// An array, one entry per line, and gzip. Shippers only check the status, so one invalid entry rejects the whole
+/// request.
+async fn what_log_shippers_send_is_logged_whole_or_rejected(api: &Api) {
     let gzip = |body: &str| {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         encoder.write_all(body.as_bytes()).unwrap();
@@ -65,14 +66,14 @@ async fn what_log_shippers_send_is_logged_whole_or_refused(api: &Api) {
     };
     let send = async |encoding: &str, path: &str, body: Vec<u8>| {
         let request = api.request(Method::POST, 1, path).header("content-encoding", encoding);
-        Answer::of(request.body(body)).await.unwrap()
+        Response::fetch(request.body(body)).await.unwrap()
     };
     let path = "/log/batch?type=shipped&action=none";
     for body in [r#"[{"n":1},{"n":2,"action":"own"}]"#, "{\"n\":3}\n{\"n\":4,\"action\":7}\n"] {
         assert_eq!(api.post(1, path, body).await.status, 200);
     }
-    let answer = send("gzip", path, gzip(r#"{"entries":[{"n":5,"type":"shipped"},{}]}"#)).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
+    let response = send("gzip", path, gzip(r#"{"entries":[{"n":5,"type":"shipped"},{}]}"#)).await;
+    assert_eq!(response.status, 200, "{}", response.text());
     assert_eq!(send("gzip", "/log?type=shipped&action=one", gzip("{}")).await.status, 200);
 
     let records = r#"{"Records":[{"eventName":"one"}]}"#;
@@ -94,10 +95,10 @@ async fn what_log_shippers_send_is_logged_whole_or_refused(api: &Api) {
     send("gzip", path, gzip(&" ".repeat(9 << 20))).await.problem(413, "body_too_large");
     send("br", path, whole).await.problem(415, "unknown_encoding");
 
-    // Fluent Bit cuts its batches at 2 MB of a shorter format, and accepts answers of at most 4 KiB.
+    // Fluent Bit cuts its batches at 2 MB of a shorter format, and accepts responses of at most 4 KiB.
     let many = format!("{{\"text\":\"{}\"}}\n", "x".repeat(1100)).repeat(2500);
-    let answer = api.post(1, "/log/batch?type=many&action=a", many.clone()).await;
-    assert_eq!((answer.status, answer.text().as_str()), (200, r#"{"success":true}"#));
+    let response = api.post(1, "/log/batch?type=many&action=a", many.clone()).await;
+    assert_eq!((response.status, response.text().as_str()), (200, r#"{"success":true}"#));
     let all = api.get(1, "/export?format=ndjson&type=many").await.text();
     assert_eq!(all.lines().count(), 2500);
     let batch =

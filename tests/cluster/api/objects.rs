@@ -57,10 +57,10 @@ async fn check(api: &Api, node: u64, path: &str, identifier: &str) -> u64 {
     } else {
         body
     };
-    let answer = api.post(node, path, body.to_string()).await;
-    assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-    let remaining = answer.json()["remaining"].as_u64().expect("a remaining");
-    answer.admitted(100, remaining);
+    let response = api.post(node, path, body.to_string()).await;
+    assert_eq!(response.status, 200, "{path}: {}", response.text());
+    let remaining = response.json()["remaining"].as_u64().expect("a remaining");
+    response.assert_allowed(100, remaining);
     100 - remaining
 }
 
@@ -81,8 +81,8 @@ async fn all_ways_lead_to_one_limiter(api: &Api, limiters: &Namespace) {
     assert_eq!(check(api, 1, "/check", "wix:10.0.0.2").await, 1, "another object");
 
     for path in [format!("{by_name}/reset"), format!("{by_id}/reset")] {
-        let answer = api.post(1, &path, r#"{"identifier":"10.0.0.1"}"#).await;
-        assert_eq!(answer.text(), r#"{"success":true}"#);
+        let response = api.post(1, &path, r#"{"identifier":"10.0.0.1"}"#).await;
+        assert_eq!(response.text(), r#"{"success":true}"#);
         assert_eq!(check(api, 1, "/check", "wix:10.0.0.1").await, 1);
     }
     assert_eq!(check(api, 1, &format!("{by_id}/check"), "10.0.0.2").await, 3, "not reset");
@@ -220,7 +220,7 @@ async fn a_days_shard_is_the_same_by_root_name_and_id() {
         }
         break;
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 fn ids(log: &serde_json::Value) -> Vec<&str> {

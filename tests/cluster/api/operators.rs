@@ -10,16 +10,16 @@ async fn every_node_says_how_it_and_the_cluster_are() {
     let api = cluster.api().clone();
     let leader = cluster.leader().await;
     api.log(1, r#"{"type":"t","action":"a"}"#).await;
-    api.check(2, "u", 5, 600_000).await.admitted(5, 4);
-    cluster.equal_state().await;
+    api.check(2, "u", 5, 600_000).await.assert_allowed(5, 4);
+    cluster.assert_equal_state().await;
 
     let mut hashes = Vec::new();
     for node in api.ids() {
         for path in ["/healthz", "/readyz", "/admin/cluster", "/admin/hash"] {
-            let answer = api.get(node, path).await;
-            assert_eq!(answer.status, 200, "{path}");
-            assert_eq!(answer.header("content-type"), "application/json", "{path}");
-            assert!(answer.json().is_object(), "{path}");
+            let response = api.get(node, path).await;
+            assert_eq!(response.status, 200, "{path}");
+            assert_eq!(response.header("content-type"), "application/json", "{path}");
+            assert!(response.json().is_object(), "{path}");
         }
         let text = api.get(node, "/admin/cluster").await.text();
         let report: Value = serde_json::from_str(&text).expect("JSON");
@@ -44,8 +44,8 @@ async fn every_node_says_how_it_and_the_cluster_are() {
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
     // A change of the state changes both hashes.
     let content = api.get(1, "/admin/hash").await.json();
-    api.check(3, "u", 5, 600_000).await.admitted(5, 3);
-    cluster.equal_state().await;
+    api.check(3, "u", 5, 600_000).await.assert_allowed(5, 3);
+    cluster.assert_equal_state().await;
     let changed = cluster.report(1).await.expect("a report")["stateHash"].clone();
     assert_ne!(changed["hash"], hashes[0]["hash"]);
     assert_ne!(api.get(2, "/admin/hash").await.json()["hash"], content["hash"]);

@@ -21,7 +21,7 @@ async fn the_log_stores_what_the_vectors_say() {
     }
     for case in vectors::cases("names") {
         let name = vectors::value(&case["identifier"]).expect("a text");
-        api.check(1, name.as_str().expect("a text"), 1, 1).await.admitted(1, 0);
+        api.check(1, name.as_str().expect("a text"), 1, 1).await.assert_allowed(1, 0);
         if case["text"] != "" {
             let entry = json!({"type": "t", "action": "a", "userId": case["text"]});
             assert_eq!(stored(&entry).await["userId"], name, "{case}");

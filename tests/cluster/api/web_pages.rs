@@ -4,7 +4,7 @@ use reqwest::Method;
 use reqwest::header::HeaderMap;
 use serde_json::json;
 
-use crate::support::{Answer, Api, TestCluster, check_body};
+use crate::support::{Api, Response, TestCluster, check_body};
 
 /// Sends a request with these headers instead of the client's own.
 async fn send(
@@ -13,13 +13,13 @@ async fn send(
     path: &str,
     headers: &[(&str, &str)],
     body: &str,
-) -> Answer {
+) -> Response {
     let headers: HeaderMap = headers
         .iter()
         .map(|(name, value)| (name.parse().expect("a name"), value.parse().expect("a value")))
         .collect();
     let request = api.request(method, 1, path).headers(headers).body(body.to_owned());
-    Answer::of(request).await.expect("an answer")
+    Response::fetch(request).await.expect("a response")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,8 +46,8 @@ async fn only_a_node_s_own_page_may_use_it() {
         (Method::GET, "/metrics", ""),
         (Method::GET, "/openapi.json", ""),
     ] {
-        let answer = send(api, method.clone(), path, &foreign, body).await;
-        let detail = answer.problem(403, "cross_origin");
+        let response = send(api, method.clone(), path, &foreign, body).await;
+        let detail = response.problem(403, "cross_origin");
         assert!(detail.contains("https://evil.example") && detail.contains("[auth]"), "{detail}");
         let detail = send(api, method, path, &rebound, body).await.problem(403, "host_not_allowed");
         assert!(detail.contains("evil.example") && detail.contains("allowed_hosts"), "{detail}");
@@ -62,7 +62,7 @@ async fn only_a_node_s_own_page_may_use_it() {
     assert_eq!(api.query(2, &json!({})).await["count"], 0);
 
     let page = [("origin", own), ("sec-fetch-site", "same-origin")];
-    send(api, Method::POST, "/check", &page, &check).await.admitted(5, 4);
+    send(api, Method::POST, "/check", &page, &check).await.assert_allowed(5, 4);
     assert_eq!(send(api, Method::GET, "/admin/cluster", &page[1..], "").await.status, 200);
     // Links from other sites to the page work, and probes under any host name.
     for (path, headers) in
@@ -82,8 +82,8 @@ async fn a_proxy_s_name_can_be_allowed() {
     let api = cluster.api();
     let body = check_body("u", 5, 600_000);
     let passed_on = [("host", "tally.example"), ("origin", "https://tally.example")];
-    send(api, Method::POST, "/check", &passed_on, &body).await.admitted(5, 4);
-    send(api, Method::POST, "/check", &passed_on[1..], &body).await.admitted(5, 3);
+    send(api, Method::POST, "/check", &passed_on, &body).await.assert_allowed(5, 4);
+    send(api, Method::POST, "/check", &passed_on[1..], &body).await.assert_allowed(5, 3);
     let other = [("host", "other.example")];
     send(api, Method::POST, "/check", &other, &body).await.problem(403, "host_not_allowed");
 }

@@ -1,4 +1,4 @@
-//! Whoever can write to one node's disk cannot alter the audit log unnoticed.
+//! An attacker who can write to one node's disk cannot alter the audit log undetected.
 
 use std::path::Path;
 
@@ -8,12 +8,14 @@ use sha2::{Digest, Sha256};
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::keys::{self, Alarm};
 use tallykeep_machine::{
-    Effects, Namespace, ObjectId, ObjectRecord, ObjectRef, ObjectState, Row, Shard, Source, Table,
-    View, Write, id_in,
+    Effects, Namespace, ObjectId, ObjectRecord, ObjectRef, ObjectState, Row, Shard, SnapshotSource,
+    Table, View, Write, entry_id,
 };
 use tallykeep_primitives::codec;
 use tallykeep_storage::{LogStorage, LogStore, Meta, StateOptions, StateStorage, StateStore};
-use tallykeep_tlog::{Frontier, NO_SALT, Origin, SignedCheckpoint, leaf_hash, payload, redacted};
+use tallykeep_tlog::{
+    Frontier, NO_SALT, Origin, SignedCheckpoint, leaf_hash, payload_hash, redacted_text,
+};
 
 use crate::resilience::corruption::is_rebuilt;
 use crate::support::{Api, CLUSTER, Load, Setup, TestCluster, wait_until};
@@ -79,7 +81,7 @@ const ALTERATIONS: &[Alteration] = &[
         name: "an-entry-hidden-from-queries",
         alter: |log| {
             let terms = EntryRecord::decode(&log.entries[17].1).unwrap().terms;
-            keys::index_of(log.shard().number, 17, terms)
+            keys::index_keys(log.shard().number, 17, terms)
                 .map(|key| delete(Table::Index, &key))
                 .collect()
         },
@@ -90,8 +92,8 @@ const ALTERATIONS: &[Alteration] = &[
         alter: |log| {
             let (key, value) = &log.entries[17];
             let entry = EntryRecord::decode(value).unwrap();
-            let (id, at_ms) = (String::from_utf8_lossy(id_in(entry.body)), entry.at_ms);
-            let body = redacted(&id, at_ms, 0, &payload(&entry.salt, entry.body));
+            let (id, at_ms) = (String::from_utf8_lossy(entry_id(entry.body)), entry.at_ms);
+            let body = redacted_text(&id, at_ms, 0, &payload_hash(&entry.salt, entry.body));
             let redacted = EntryRecord::new(at_ms, entry.terms, NO_SALT, body.as_bytes());
             vec![put(Table::Entry, key.clone(), redacted.encode())]
         },
@@ -106,7 +108,7 @@ const ALTERATIONS: &[Alteration] = &[
                 let entry = EntryRecord::decode(value).unwrap();
                 writes.push(put(Table::Tree, keys::tree(number, 0, sequence), entry.leaf()));
                 writes.push(delete(Table::Entry, key));
-                let index = keys::index_of(number, sequence, entry.terms);
+                let index = keys::index_keys(number, sequence, entry.terms);
                 writes.extend(index.map(|key| delete(Table::Index, &key)));
             }
             log.shard_mut().first_sequence = HIDDEN;
@@ -248,7 +250,8 @@ impl Log {
         let record: ObjectRecord = codec::decode(&record).unwrap();
         let mut log = Self { object, record, entries: Vec::new(), is_signed: false };
         let (from, to) = keys::entries(log.shard().number);
-        log.entries = state.whole().unwrap().scan(Table::Entry, &from, &to, usize::MAX).unwrap();
+        log.entries =
+            state.full_snapshot().unwrap().scan(Table::Entry, &from, &to, usize::MAX).unwrap();
         log
     }
 
@@ -306,7 +309,7 @@ impl Log {
             tree.push(index, leaf_hash(&entry.leaf()), |level, index, root| {
                 writes.push(put(Table::Tree, keys::tree(number, level, index), root.to_vec()));
             });
-            let rows = keys::index_of(number, index, entry.terms);
+            let rows = keys::index_keys(number, index, entry.terms);
             writes.extend(rows.map(|key| put(Table::Index, key, Vec::new())));
         }
         let size = self.entries.len() as u64;
@@ -338,7 +341,7 @@ fn open_stores(data: &Path) -> (StateStore, LogStore) {
 
 /// Where a node records the last tree of `shard` that it has signed.
 fn signed_meta(incarnation: &str, name: &str, shard: &Shard) -> Meta {
-    let title = Origin::title(name);
+    let title = Origin::encode_title(name);
     let origin = Origin { cluster: CLUSTER, incarnation, title: &title, shard: shard.number };
     Meta::Signed(Sha256::digest(origin.to_string()).into())
 }
@@ -358,7 +361,7 @@ fn alter_disk(data: &Path, incarnation: &str, alterations: &[&Alteration]) {
             log_store.put_meta(meta, &codec::encode_as(1, &signed)).unwrap();
         }
     }
-    let marks = state.marks();
+    let marks = state.position();
     let (index, applied) = marks.index.zip(marks.applied).expect("a state with entries");
     state.commit(Effects { writes, events: Vec::new() }, index, applied, None).unwrap();
     log_store.close().unwrap();
@@ -368,7 +371,7 @@ fn alter_disk(data: &Path, incarnation: &str, alterations: &[&Alteration]) {
 async fn each_alteration_of_a_nodes_disk_is_found() {
     let mut cluster = TestCluster::start().await;
     cluster.expect("an audit log on this node's disk was altered");
-    cluster.expect("this node's data is damaged");
+    cluster.expect("this node's data is corrupt");
     cluster.expect("a node's audit log differs from that of the others");
     cluster.expect("a different history");
     let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
@@ -435,21 +438,21 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
         })
         .await;
         cluster.wait_ready().await;
-        std::fs::remove_dir_all(copy).expect("a folder of ours");
+        std::fs::remove_dir_all(copy).expect("a directory of ours");
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
-/// Its entries agree with its hashes, and nobody has asked for a signature. The nodes compare their logs by themselves. The
-/// altered node does not blame the others, and rebuilds itself.
+/// The altered node's entries match its hashes, and no client has requested a signature. The nodes compare their logs
+/// automatically. The altered node does not blame the others, and rebuilds itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
+async fn an_alteration_of_an_unverified_log_is_detected() {
     let alterations: Vec<_> =
         ALTERATIONS.iter().filter(|one| one.name == "an-entry-and-all-hashes").collect();
     let name = alterations[0].name;
     let mut cluster = TestCluster::start().await;
     cluster.expect("an audit log on this node's disk was altered");
-    cluster.expect("this node's data is damaged");
+    cluster.expect("this node's data is corrupt");
     // Another node may compare the logs first.
     cluster.expect("a node's audit log differs");
     let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
@@ -470,7 +473,7 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
     .await;
 
     is_rebuilt(&mut cluster, altered).await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     for node in cluster.ids() {
         let log = cluster.log(node);
         let mut blames = log.lines().filter(|line| line.contains("a node's audit log differs"));
@@ -534,7 +537,7 @@ async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
     let alterations = [&Alteration { name, alter, by: SIGNED }];
     let mut cluster = TestCluster::start_as(Setup::with("snapshot_log_bytes = 65536")).await;
     cluster.expect("an audit log on this node's disk was altered");
-    cluster.expect("this node's data is damaged");
+    cluster.expect("this node's data is corrupt");
     cluster.expect("a node's audit log differs");
     let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
     // A node verifies and signs all logs when it has started. That must be over, so it needs the ledger to count.
@@ -548,7 +551,7 @@ async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
     let body = json!({"entries": vec![entry; 300]}).to_string();
     let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch");
     assert_eq!(api.post(1, &path, body).await.status, 200);
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 
     // Node 3 has the entries, and has never signed them.
     for id in [3, 2, 1] {

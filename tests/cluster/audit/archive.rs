@@ -1,4 +1,4 @@
-//! With an archive, no entry expires that it does not have, and it keeps no text that was redacted.
+//! With an archive, no entry expires before it is archived, and the archive keeps no redacted text.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ use crate::support::{Api, Setup, Shim, TestCluster, iso, now_ms, run, wait_until
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The text of each finished file below a folder. It is empty if the file cannot be decompressed.
+/// The text of each finished file below a directory. It is empty if the file cannot be decompressed.
 fn files(folder: &Path) -> BTreeMap<PathBuf, String> {
     let mut all = BTreeMap::new();
     for path in fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()) {
@@ -34,7 +34,7 @@ fn files(folder: &Path) -> BTreeMap<PathBuf, String> {
     all
 }
 
-/// The files below a folder that contain a text.
+/// The files below a directory that contain a text.
 pub fn having(folder: &Path, text: &str) -> Vec<PathBuf> {
     files(folder).into_iter().filter(|(_, all)| all.contains(text)).map(|(path, _)| path).collect()
 }
@@ -77,7 +77,7 @@ async fn redact(api: &Api, id: &str, at_ms: u64) {
     command(api, &line).await;
 }
 
-/// Waits until a query of all time finds no entry of this type, and returns the answer.
+/// Waits until a query of all time finds no entry of this type, and returns the response.
 async fn wait_expired(api: &Api, log: &str, type_: &str) -> Value {
     wait_until(&format!("the entries of {log:?} have expired"), async || {
         let query = json!({"type": type_, "startTime": 0});
@@ -87,7 +87,7 @@ async fn wait_expired(api: &Api, log: &str, type_: &str) -> Value {
     .await
 }
 
-/// A folder, and the clusters that archive there.
+/// A directory, and the clusters that archive there.
 struct Archive(TempDir);
 
 impl Archive {
@@ -106,7 +106,7 @@ impl Archive {
         Setup { nodes, ..Setup::with(&settings) }
     }
 
-    /// Waits until the folder alone verifies, with the keys of this cluster. It may not while the leader writes.
+    /// Waits until the directory alone verifies, with the keys of this cluster. It may not while the leader writes.
     async fn verify(&self, api: &Api) {
         let (policy, folder) = (self.0.path().join("policy"), self.folder());
         fs::write(&policy, api.get(1, "/ledger/tlog/policy").await.text()).unwrap();
@@ -126,7 +126,7 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
     let api = cluster.api();
     assert_eq!(api.query(2, &json!({"startTime": 0})).await, json!({"entries": [], "count": 0}));
     let named = |name: &str| format!("/do/AUDIT_LOGGER/name/{name}");
-    // The last name is too long for a folder once it is escaped.
+    // The last name is too long for a directory once it is escaped.
     let logs = [String::new(), named("acme"), named("ledger"), named(&"a%2F".repeat(100))];
     let mut ids = Vec::new();
     for log in &logs {
@@ -159,14 +159,14 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
     })
     .await;
     archive.verify(api).await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_and_damaged_files_are_written_again_before_entries_expire() {
+async fn missing_and_corrupt_files_are_written_again_before_entries_expire() {
     let archive = Archive::new();
     let mut cluster = TestCluster::start_as(archive.setup(1, "")).await;
-    cluster.expect("a file of the archive is damaged");
+    cluster.expect("a file of the archive is corrupt");
     let (api, folder, first_ms) = (cluster.api().clone(), archive.folder(), midnight_ms(9));
     let ids = ["lost", "cut", "changed"];
     for (day, id) in (0..).zip(ids) {

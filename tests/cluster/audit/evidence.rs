@@ -7,8 +7,8 @@ use std::{fs, io};
 use serde_json::json;
 
 use tallykeep_tlog::{
-    Checkpoint, Extra, Frontier, Hash, Hashes, Proof, SALT_BYTES, SignedCheckpoint, TILE_WIDTH,
-    Tile, Tree, TrustPolicy, is_prefix, leaf_hash, to_base64,
+    Checkpoint, Extra, Frontier, Hash, HashReader, Proof, SALT_BYTES, SignedCheckpoint, TILE_WIDTH,
+    Tile, Tree, TrustPolicy, leaf_hash, to_base64, verify_consistency,
 };
 
 use crate::support::{Api, Setup, TestCluster, now_ms, run, wait_until};
@@ -17,9 +17,9 @@ const TENANT: &str = "/do/AUDIT_LOGGER/name/tenant";
 
 /// The proof of an entry by a node, right after it was logged.
 async fn prove(api: &Api, node: u64, log: &str, id: &str) -> Proof {
-    let answer = api.get(node, &format!("{log}/proof?id={id}")).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    Proof::parse(&answer.text()).expect("a proof")
+    let response = api.get(node, &format!("{log}/proof?id={id}")).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    Proof::parse(&response.text()).expect("a proof")
 }
 
 /// Checks a proof as a stranger would, and returns the entry.
@@ -27,15 +27,15 @@ fn check(policy: &TrustPolicy, proof: &Proof) -> serde_json::Value {
     let cosigned = policy.check(&proof.signed).expect("signatures of a majority");
     assert!(cosigned.len() >= 2);
     let entry = Extra::parse(&proof.extra).expect("an entry").entry;
-    assert!(proof.has(entry.leaf().unwrap().to_text().as_bytes()));
+    assert!(proof.proves_inclusion(entry.leaf().unwrap().to_text().as_bytes()));
     serde_json::from_slice(&entry.text).unwrap()
 }
 
 async fn file(api: &Api, node: u64, shard: &str, path: &str) -> Vec<u8> {
     let path = format!("/do/AUDIT_LOGGER/name/{shard}/tlog/{path}");
-    let answer = api.get(node, &path).await;
-    assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-    answer.body
+    let response = api.get(node, &path).await;
+    assert_eq!(response.status, 200, "{path}: {}", response.text());
+    response.body
 }
 
 async fn policy(api: &Api, node: u64, shard: &str) -> TrustPolicy {
@@ -79,9 +79,9 @@ async fn every_node_proves_every_entry_also_after_the_leader_has_died() {
     check(&policy_before, &later);
     let (old, new) = (&before.checkpoint, &later.signed.checkpoint);
     let tiles = fetch_tiles(&api, node, "tenant", &[&format!("0/000.p/{}", new.size)]).await;
-    let consistency = Tree::new(tiles, new.size).consistency(old.size).unwrap();
-    assert!(is_prefix((old.size, &old.root), (new.size, &new.root), &consistency));
-    cluster.equal_state().await;
+    let consistency = Tree::new(tiles, new.size).consistency_proof(old.size).unwrap();
+    assert!(verify_consistency((old.size, &old.root), (new.size, &new.root), &consistency));
+    cluster.assert_equal_state().await;
 }
 
 fn check_time(proof: &Proof) -> i64 {
@@ -92,7 +92,7 @@ fn check_time(proof: &Proof) -> i64 {
 /// The tiles of a log, as another program has fetched them, by level and index.
 struct Tiles(BTreeMap<(u8, u64), Vec<Hash>>);
 
-impl Hashes for Tiles {
+impl HashReader for Tiles {
     fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
         Ok(self.0[&(level, first / TILE_WIDTH)][..count].to_vec())
     }
@@ -115,10 +115,10 @@ async fn a_log_can_be_verified_from_its_files_alone() {
     let api = cluster.api();
     let entries: Vec<_> =
         (0..300).map(|number| json!({"type": "t", "action": number.to_string()})).collect();
-    let answer = api
+    let response = api
         .post(1, "/do/AUDIT_LOGGER/name/big/log/batch", json!({"entries": entries}).to_string())
         .await;
-    assert_eq!(answer.status, 200);
+    assert_eq!(response.status, 200);
     let text = String::from_utf8(file(api, 2, "big", "checkpoint").await).unwrap();
     let signed = SignedCheckpoint::parse(&text).unwrap();
     policy(api, 3, "big").await.check(&signed).unwrap();
@@ -220,9 +220,9 @@ async fn a_legal_hold_is_put_into_force_and_ended() {
     assert!(actions.contains(&json!("held")) && actions.contains(&json!("released")));
 }
 
-/// Whether a file in this folder or below it contains this text.
+/// Whether a file in this directory or below it contains this text.
 pub fn contains(folder: &Path, text: &str) -> bool {
-    // A snapshot's folder may be renamed or removed meanwhile.
+    // A snapshot's directory may be renamed or removed meanwhile.
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).any(|path| match path.is_dir() {
         true => contains(&path, text),
@@ -255,9 +255,9 @@ async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
     };
     let pending = async |expected: &[u64]| {
         wait_until(&format!("{expected:?} still have the text"), async || {
-            let answer = redact(&id).await;
-            assert_eq!(answer.status, 200, "{}", answer.text());
-            let pending = answer.json()["pendingNodes"].clone();
+            let response = redact(&id).await;
+            assert_eq!(response.status, 200, "{}", response.text());
+            let pending = response.json()["pendingNodes"].clone();
             if pending == json!(expected) { Ok(()) } else { Err(pending.to_string()) }
         })
         .await;
@@ -286,7 +286,7 @@ async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
     assert!(code != Some(0) && said.contains("would release"), "{said}");
     let other = api.log_at(2, path, r#"{"type":"login","action":"failed"}"#).await;
     assert_eq!(redact(&other).await.json()["code"], "held");
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -342,8 +342,8 @@ async fn a_key_that_is_not_announced_yet_is_not_a_wrong_key() {
     api.log_at(1, "/do/AUDIT_LOGGER/name/a/log", r#"{"type":"t","action":"a"}"#).await;
     api.log_at(1, "/do/AUDIT_LOGGER/name/b/log", r#"{"type":"t","action":"a"}"#).await;
     let signed = async |log: &str| {
-        let answer = api.get(1, &format!("/do/AUDIT_LOGGER/name/{log}/tlog/checkpoint")).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
+        let response = api.get(1, &format!("/do/AUDIT_LOGGER/name/{log}/tlog/checkpoint")).await;
+        assert_eq!(response.status, 200, "{}", response.text());
     };
     cluster.reconfigure(4, ample, full);
     for id in cluster.ids() {

@@ -14,7 +14,7 @@ use tallykeep_primitives::bounds::FEED_WAIT_MS_MAX;
 
 use crate::operations::backup::{backup, restored};
 use crate::resilience::folders::copy;
-use crate::support::{Answer, Api, Exit, Setup, TestCluster, iso, now_ms, run, wait_until};
+use crate::support::{Api, Process, Response, Setup, TestCluster, iso, now_ms, run, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const ADMIN_LOG: &str = "tallykeep.system";
@@ -34,16 +34,16 @@ async fn import(api: &Api, entries: impl IntoIterator<Item = (String, u64)>) {
 }
 
 async fn admin(api: &Api, method: Method, path: &str, body: Value) -> Value {
-    let answer = api.send(method, 1, &format!("/admin/{path}"), body.to_string()).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    answer.json()
+    let response = api.send(method, 1, &format!("/admin/{path}"), body.to_string()).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    response.json()
 }
 
 /// A page from node 1.
 async fn page(api: &Api, body: &Value) -> Value {
-    let answer = api.post(1, "/feed", body.to_string()).await;
-    assert_eq!(answer.status, 200, "{body}: {}", answer.text());
-    answer.json()
+    let response = api.post(1, "/feed", body.to_string()).await;
+    assert_eq!(response.status, 200, "{body}: {}", response.text());
+    response.json()
 }
 
 /// `log/action` of each entry up to the end of the feed, and the cursor there.
@@ -65,7 +65,7 @@ fn shown(page: &Value) -> Vec<String> {
 }
 
 /// Sends a request that waits for as long as it may.
-fn long_poll(api: &Api, cursor: &Value) -> JoinHandle<Answer> {
+fn long_poll(api: &Api, cursor: &Value) -> JoinHandle<Response> {
     let body = json!({"type": "t", "cursor": cursor, "waitMs": FEED_WAIT_MS_MAX}).to_string();
     let api = api.clone();
     tokio::spawn(async move { api.post(1, "/feed", body).await })
@@ -147,7 +147,7 @@ async fn a_cursor_never_passes_entries_that_have_expired_unread() {
     let revision = api.get(1, "/admin/settings").await.header("etag").to_owned();
     let change = json!({"retentionMs": 5 * DAY_MS, "confirm": true}).to_string();
     let request = api.request(Method::POST, 1, "/admin/settings").header("if-match", revision);
-    assert_eq!(Answer::of(request.body(change)).await.unwrap().status, 200);
+    assert_eq!(Response::fetch(request.body(change)).await.unwrap().status, 200);
     wait_until("of the days, only the held one is left", async || {
         let left = api.query(1, &json!({"type": "t"})).await;
         if left["count"] == 2 { Ok(()) } else { Err(left["count"].to_string()) }
@@ -169,7 +169,7 @@ async fn a_cursor_never_passes_entries_that_have_expired_unread() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cursor_from_before_a_restore_is_refused() {
+async fn a_cursor_from_before_a_restore_is_rejected() {
     let old = TestCluster::start_as(Setup::single("")).await;
     let (_, cursor) = read(old.api(), json!({})).await;
     log(old.api(), "a", "kept").await;
@@ -184,7 +184,7 @@ async fn a_cursor_from_before_a_restore_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cursor_after_entries_that_a_disk_snapshot_lacks_is_refused() {
+async fn a_cursor_after_entries_that_a_disk_snapshot_lacks_is_rejected() {
     let mut cluster = TestCluster::start_as(Setup::single("")).await;
     log(cluster.api(), "a", "kept").await;
     let (_, before) = read(cluster.api(), json!({})).await;
@@ -261,9 +261,9 @@ async fn write(
 ) -> Vec<String> {
     let mut ids = Vec::new();
     for node in api.ids().cycle().take_while(|_| !stop.load(Ordering::Relaxed)) {
-        let answer = api.try_post(node, &path, r#"{"type":"t","action":"a"}"#).await;
-        if let Some(answer) = answer.ok().filter(|answer| answer.status == 200) {
-            ids.push(answer.json()["id"].as_str().unwrap().to_owned());
+        let response = api.try_post(node, &path, r#"{"type":"t","action":"a"}"#).await;
+        if let Some(response) = response.ok().filter(|response| response.status == 200) {
+            ids.push(response.json()["id"].as_str().unwrap().to_owned());
             done.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -292,7 +292,7 @@ async fn the_command_ends_a_torn_line_and_warns_of_since() {
 }
 
 /// Waits until the command has printed `text`.
-async fn until_printed(command: &Exit, text: &str) {
+async fn until_printed(command: &Process, text: &str) {
     wait_until(&format!("the command has printed {text}"), async || {
         if command.stdout().contains(text) { Ok(()) } else { Err(command.stderr()) }
     })
@@ -351,7 +351,7 @@ async fn the_command_prints_every_entry_once_through_failovers_and_restarts() {
     assert!(ids.is_sorted_by(|one, next| one < next), "an entry is repeated or out of order");
     let ids = BTreeSet::from_iter(ids);
     assert_eq!(acknowledged.iter().find(|id| !ids.contains(*id)), None);
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 
     fs::write(&position, "damaged").unwrap();
     let (code, output, complaint) = follow(1).output().await;

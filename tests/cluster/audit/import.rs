@@ -24,7 +24,7 @@ async fn import(
     (code, serde_json::from_str(&told).unwrap_or_default(), complaints)
 }
 
-fn start(cluster: &TestCluster, file: &Path, flags: &[&str]) -> crate::support::Exit {
+fn start(cluster: &TestCluster, file: &Path, flags: &[&str]) -> crate::support::Process {
     let file = file.to_str().expect("a path of text");
     let mut arguments = vec!["import", file, "--json"];
     arguments.extend(flags);
@@ -43,9 +43,9 @@ fn assert_counts(summary: &Value, counts: &[(&str, u64)]) {
 }
 
 async fn export(api: &Api, node: u64, format: &str) -> Vec<u8> {
-    let answer = api.get(node, &format!("/export?format={format}")).await;
-    assert_eq!(answer.status, 200);
-    answer.body
+    let response = api.get(node, &format!("/export?format={format}")).await;
+    assert_eq!(response.status, 200);
+    response.body
 }
 
 fn parsed(json: &[u8]) -> Value {
@@ -54,7 +54,7 @@ fn parsed(json: &[u8]) -> Value {
 
 fn write(dir: &TempDir, name: &str, text: impl AsRef<[u8]>) -> PathBuf {
     let path = dir.path().join(name);
-    fs::write(&path, text).expect("a file in a temporary folder");
+    fs::write(&path, text).expect("a file in a temporary directory");
     path
 }
 
@@ -99,7 +99,7 @@ fn history(count: u64) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn several_files_are_one_import() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let cluster = TestCluster::start_single().await;
     let at_ms = ago(2) / DAY_MS * DAY_MS;
     let later = write(&dir, "later", line("b", at_ms + 2, "") + &line("c", at_ms + 3, ""));
@@ -121,7 +121,7 @@ async fn several_files_are_one_import() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_export_comes_back_byte_for_byte() {
     const COUNT: u64 = 700;
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let first = TestCluster::start().await;
     let history = history(COUNT);
     let file = write(&dir, "history.ndjson", &history);
@@ -133,7 +133,7 @@ async fn an_export_comes_back_byte_for_byte() {
         let entry = json!({"type": "live", "action": "a,b", "details": {"number": number}});
         first.api().log(1 + number % 3, entry.to_string()).await;
     }
-    first.equal_state().await;
+    first.assert_equal_state().await;
     in_order_and_as_they_were(first.api(), &history).await;
 
     for format in FORMATS {
@@ -184,17 +184,17 @@ async fn in_order_and_as_they_were(api: &Api, history: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_taken_is_told() {
+async fn invalid_input_is_reported() {
     let cluster = TestCluster::start().await;
-    let dir = tempfile::tempdir().expect("a folder");
-    bad_rows_are_told_by_their_lines(&cluster, &dir).await;
-    an_entry_without_a_place_is_refused(&cluster, &dir).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    bad_rows_are_reported_with_line_numbers(&cluster, &dir).await;
+    an_entry_without_a_place_is_rejected(&cluster, &dir).await;
     an_expired_entry_is_left_out_or_kept(&cluster, &dir).await;
     the_endpoint_names_what_is_wrong(cluster.api()).await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
-async fn bad_rows_are_told_by_their_lines(cluster: &TestCluster, dir: &TempDir) {
+async fn bad_rows_are_reported_with_line_numbers(cluster: &TestCluster, dir: &TempDir) {
     let at_ms = ago(3);
     let good = |id| line(id, at_ms, "");
     let text = format!(
@@ -237,7 +237,7 @@ async fn bad_rows_are_told_by_their_lines(cluster: &TestCluster, dir: &TempDir) 
     }
 }
 
-async fn an_entry_without_a_place_is_refused(cluster: &TestCluster, dir: &TempDir) {
+async fn an_entry_without_a_place_is_rejected(cluster: &TestCluster, dir: &TempDir) {
     let at_ms = ago(4);
     let there =
         [line("order-2", at_ms, ""), line("order-1", at_ms, ""), line("order-4", at_ms, "")];
@@ -302,12 +302,12 @@ async fn the_endpoint_names_what_is_wrong(api: &Api) {
     ] {
         api.post(1, path, body.to_owned()).await.problem(400, code);
     }
-    let answer = api.post(2, "/admin/import?dryRun=true", body.clone()).await;
-    assert_eq!(answer.json()["results"], json!([{"status": 200, "imported": true}]));
+    let response = api.post(2, "/admin/import?dryRun=true", body.clone()).await;
+    assert_eq!(response.json()["results"], json!([{"status": 200, "imported": true}]));
     for (node, imported) in [(1, true), (2, false), (3, false)] {
-        let answer = api.post(node, "/admin/import", body.clone()).await;
+        let response = api.post(node, "/admin/import", body.clone()).await;
         assert_eq!(
-            answer.text(),
+            response.text(),
             format!(r#"{{"results":[{{"status":200,"imported":{imported}}}]}}"#)
         );
     }
@@ -317,7 +317,7 @@ async fn the_endpoint_names_what_is_wrong(api: &Api) {
 async fn an_import_is_whole_though_the_leader_is_killed() {
     const COUNT: u64 = 20_000;
     let mut cluster = TestCluster::start().await;
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let file = write(&dir, "history", history(COUNT));
     let leader = cluster.leader().await;
     let follower = cluster.a_follower().await;
@@ -327,7 +327,7 @@ async fn an_import_is_whole_though_the_leader_is_killed() {
         if found["count"] == 1 { Ok(()) } else { Err("none".into()) }
     })
     .await;
-    assert!(running.ended().is_none(), "it is killed in the middle");
+    assert!(running.exit_status().is_none(), "it is killed in the middle");
     cluster.kill(leader);
     let told = running.succeeds().await;
     let summary: Value = serde_json::from_str(&told).expect("a summary");
@@ -335,7 +335,7 @@ async fn an_import_is_whole_though_the_leader_is_killed() {
     let loaded = ["imported", "alreadyThere"].map(|name| summary[name].as_u64().expect("a number"));
     assert_eq!(loaded.iter().sum::<u64>(), COUNT, "{summary}");
     cluster.start_node(leader).await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     let exported = String::from_utf8(export(cluster.api(), leader, "ndjson").await).expect("UTF-8");
     let ids: BTreeSet<&str> = exported.lines().map(|line| &line[..50]).collect();
     assert_eq!((exported.lines().count() as u64, ids.len() as u64), (COUNT, COUNT));

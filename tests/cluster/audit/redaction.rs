@@ -111,7 +111,7 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
         assert!(!contains(&cluster.data(node), USER), "the files of node {node}");
         assert!(!cluster.log(node).contains(USER), "the log of node {node}");
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

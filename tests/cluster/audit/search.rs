@@ -22,8 +22,8 @@ async fn filled() -> (TestCluster, u64) {
         format!(r#"{{"id":"{id}","timestamp":{at_ms},"type":"{kind}","action":"a",{rest}}}"#)
     });
     let body = format!(r#"{{"entries":[{}]}}"#, entries.join(","));
-    let answer = cluster.api().post(1, "/admin/import", body).await;
-    assert_eq!(answer.json()["results"][4]["imported"], true, "{}", answer.text());
+    let response = cluster.api().post(1, "/admin/import", body).await;
+    assert_eq!(response.json()["results"][4]["imported"], true, "{}", response.text());
     (cluster, day_ms)
 }
 
@@ -131,7 +131,7 @@ async fn entries_are_counted_by_time_and_by_field() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_invalid_filter_is_refused() {
+async fn an_invalid_filter_is_rejected() {
     let (cluster, _) = filled().await;
     let api = cluster.api();
     let texts = Vec::from_iter((0..101).map(|number| number.to_string()));

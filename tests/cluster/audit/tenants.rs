@@ -37,11 +37,11 @@ async fn actions(api: &Api, query: Value) -> Vec<String> {
     entries.map(|entry| entry["action"].as_str().unwrap().to_owned()).collect()
 }
 
-/// The status and the body of an answer, without what differs from one request to the next.
-async fn told(api: &Api, method: &Method, path: &str, body: &Value) -> (u16, String) {
-    let answer = api.send(method.clone(), 1, path, body.to_string()).await;
+/// Sends a request. Returns the status and the body, without the fields that differ between requests.
+async fn stable_response(api: &Api, method: &Method, path: &str, body: &Value) -> (u16, String) {
+    let response = api.send(method.clone(), 1, path, body.to_string()).await;
     let volatile = regex_lite::Regex::new(r#""(requestId|cursor)":"[^"]*""#).unwrap();
-    (answer.status, volatile.replace_all(&answer.text(), "").into_owned())
+    (response.status, volatile.replace_all(&response.text(), "").into_owned())
 }
 
 /// The query strings and bodies of requests that show or change the entries of `acme` if `acme` sends them. Its first entry
@@ -64,7 +64,7 @@ fn attempts(path: &str, at_ms: u64) -> Vec<(String, Value)> {
     }
 }
 
-/// A route is closed to the rival, or answers it the same whether or not `acme` has entries.
+/// A route either rejects the rival, or gives it the same response whether or not `acme` has entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_route_lets_a_tenant_reach_another() {
     let cluster = start().await;
@@ -79,7 +79,7 @@ async fn no_route_lets_a_tenant_reach_another() {
             let path =
                 path.replace("{binding}", "AUDIT_LOGGER").replace("{name}", &iso(at_ms)[..10]);
             let path = placeholder.replace_all(&path, "0");
-            let (status, body) = told(&rival, &method, &path, &json!({})).await;
+            let (status, body) = stable_response(&rival, &method, &path, &json!({})).await;
             assert!(
                 status == 403 && body.contains("tenant_not_allowed"),
                 "{method} {path}: {body}"
@@ -88,7 +88,7 @@ async fn no_route_lets_a_tenant_reach_another() {
         }
         for (query, body) in attempts(&path, at_ms) {
             let path = format!("{path}{query}");
-            let before = told(&rival, &method, &path, &body).await;
+            let before = stable_response(&rival, &method, &path, &body).await;
             tried.push((method.clone(), path, body, before));
         }
     }
@@ -96,13 +96,13 @@ async fn no_route_lets_a_tenant_reach_another() {
 
     let mut of_acme = Vec::new();
     for (method, path, body, _) in &tried {
-        of_acme.push(told(&acme, method, path, body).await);
+        of_acme.push(stable_response(&acme, method, path, body).await);
     }
     import(cluster.api(), "secret", at_ms, entry("secret", "acme")).await;
     cluster.api().log(1, entry("secret", Value::Null).to_string()).await;
     for ((method, path, body, before), of_acme) in tried.into_iter().zip(of_acme) {
-        assert_eq!(told(&rival, &method, &path, &body).await, before, "{path} {body}");
-        let shown = told(&acme, &method, &path, &body).await;
+        assert_eq!(stable_response(&rival, &method, &path, &body).await, before, "{path} {body}");
+        let shown = stable_response(&acme, &method, &path, &body).await;
         assert!(shown.0 == 200 && shown != of_acme, "{path} {body} tests nothing: {shown:?}");
     }
 }
@@ -117,8 +117,8 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     operator.log_at(1, "/log?tenant=/org", r#"{"type":"t","action":"mapped","org":"acme"}"#).await;
     // The same key and the same body are two requests.
     for api in [&acme, &upper] {
-        let answer = api.post_with_key(1, "/log", "k", r#"{"type":"t","action":"filled"}"#).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
+        let response = api.post_with_key(1, "/log", "k", r#"{"type":"t","action":"filled"}"#).await;
+        assert_eq!(response.status, 200, "{}", response.text());
     }
     let batch = json!({"entries": [entry("batch", Value::Null), entry("forged", "Acme")]});
     let results = acme.post(1, "/log/batch", batch.to_string()).await.json();

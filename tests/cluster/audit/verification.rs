@@ -1,4 +1,4 @@
-//! What `tallykeep verify` says about the files of real nodes. Its own tests have the forgeries.
+//! What `tallykeep verify` reports for the files of real nodes. The verifier's own tests cover forgeries.
 
 use std::fs;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use crate::support::{Api, Setup, TestCluster, now_ms, run, wait_until};
 
 const ENTRY: &str = r#"{"type":"t","action":"a"}"#;
 
-/// Verifies the answers to these requests, which are sent in this order. Returns what is proven, or why not.
+/// Verifies the responses to these requests, which are sent in this order. Returns what is proven, or why not.
 async fn verify(api: &Api, paths: &[&str]) -> Result<String, String> {
     let folder = tempfile::tempdir().unwrap();
     let mut arguments = vec!["verify".to_owned(), "--policy".to_owned()];
     for (number, path) in (0..).zip(["/ledger/tlog/policy"].iter().chain(paths)) {
-        let answer = api.get(api.ids().cycle().nth(number).expect("a node"), path).await;
-        if answer.status != 200 {
-            return Err(format!("{path}: {}", answer.text()));
+        let response = api.get(api.ids().cycle().nth(number).expect("a node"), path).await;
+        if response.status != 200 {
+            return Err(format!("{path}: {}", response.text()));
         }
         let file = folder.path().join(number.to_string());
-        fs::write(&file, answer.body).unwrap();
+        fs::write(&file, response.body).unwrap();
         arguments.push(file.to_str().unwrap().to_owned());
     }
     match run(&arguments.iter().map(String::as_str).collect::<Vec<_>>()).output().await {
@@ -50,7 +50,7 @@ async fn recorded(api: &Api, action: &str, size: u64) -> Value {
 async fn the_ledger_gets_each_head_and_vouches_for_receipts_and_bundles() {
     let cluster = TestCluster::start_as(Setup::with("[ledger]\ninterval = \"1s\"")).await;
     let (api, ledger) = (cluster.api(), "/ledger/tlog/bundle");
-    // Whoever may log can call a log like the ledger.
+    // Any client that may write entries can give a log the ledger's name.
     let log = "/do/AUDIT_LOGGER/name/ledger";
     let id = api.log_at(1, &format!("{log}/log"), ENTRY).await;
     let event = recorded(api, "head", 1).await;
@@ -59,14 +59,14 @@ async fn the_ledger_gets_each_head_and_vouches_for_receipts_and_bundles() {
     api.log_at(2, &format!("{log}/log"), r#"{"type":"t","action":"a","\ud800":[1e999],"id":7}"#)
         .await;
     assert_proven(api, &[&bundle], "/%6Cedger/").await;
-    assert_proven(api, &[&receipt, ledger], "as number 1 of 1. Its text, its id and its time are as they were logged. The ledger got it at").await;
+    assert_proven(api, &[&receipt, ledger], "as number 1 of 1. Its text, its id and its time are as they were logged. The ledger recorded it at").await;
     assert_proven(api, &[&bundle, ledger], "The ledger vouches for it").await;
     let of_event = format!("/ledger/proof?id={}", event["id"].as_str().unwrap());
     assert_proven(api, &[&of_event], r#""action":"head""#).await;
 
     let redaction = json!({"id": id, "reason": "r"}).to_string();
-    let answer = api.post(3, "/admin/redactions/AUDIT_LOGGER/name/ledger", redaction).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
+    let response = api.post(3, "/admin/redactions/AUDIT_LOGGER/name/ledger", redaction).await;
+    assert_eq!(response.status, 200, "{}", response.text());
     assert_proven(api, &[&receipt], "of the ledger has redacted its text").await;
     assert_proven(api, &[&bundle], "The texts of 1 were redacted").await;
     assert_proven(api, &[&receipt, &bundle, ledger], "The texts of 1 were redacted").await;

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tallykeep_tlog::bundle::Header;
 use tallykeep_tlog::{
     Checkpoint, Hash, KeyKind, Proof, SecretKey, SignedCheckpoint, TrustPolicy, from_base64,
-    is_prefix,
+    verify_consistency,
 };
 
 use crate::support::{Api, Setup, TestCluster, wait_until};
@@ -25,9 +25,9 @@ const ENTRY: &str = r#"{"type":"t","action":"a"}"#;
 pub enum Mode {
     #[default]
     Honest,
-    /// Never answers.
+    /// Never responds.
     Silent,
-    /// Answers with this status.
+    /// Responds with this status.
     Refusing(StatusCode),
 }
 
@@ -105,7 +105,7 @@ async fn add_checkpoint(
     if old != memory.last.0 {
         return (StatusCode::CONFLICT, format!("{}\n", memory.last.0));
     }
-    if old > 0 && !is_prefix((old, &memory.last.1), (size, &root), &proof) {
+    if old > 0 && !verify_consistency((old, &memory.last.1), (size, &root), &proof) {
         return (StatusCode::UNPROCESSABLE_ENTITY, String::new());
     }
     memory.last = (size, root);
@@ -189,7 +189,7 @@ async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     let policy = ledger_policy(&api, 1).await;
     wait_witnessed(&api, 1, &policy).await;
 
-    // It answers nothing from here on, so a request that waited for it would fail.
+    // The witness stops responding here, so a request that waited for it would fail.
     witness.set(Mode::Silent);
     open_log(&api, 1, "a").await;
     witness.wait_outcome(&api, 1, "silent").await;
@@ -216,7 +216,7 @@ async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     .await;
 }
 
-/// The time of a cosignature tells an auditor until when the ledger is complete.
+/// The timestamp of a cosignature shows an auditor up to which time the ledger is complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_witness_cosigns_after_an_outage_has_the_entries_from_before() {
     let witness = TestWitness::start(1).await;

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{asking, stubs, tallykeep, told};
+use super::{asking, run_ok, stubs, tallykeep};
 use crate::support::{TestCluster, now_ms, run_from};
 
 /// Lines of the logged file: more than two pages and two requests.
@@ -28,8 +28,8 @@ pub async fn an_entry_is_kept_as_it_was_written(cluster: &TestCluster) {
         "--details",
         details,
     ];
-    let id = told(cluster, &log).await;
-    let found = told(cluster, &["query", "--type", "one", "--json"]).await;
+    let id = run_ok(cluster, &log).await;
+    let found = run_ok(cluster, &["query", "--type", "one", "--json"]).await;
     let entry: Value = serde_json::from_str(&found).expect("an entry");
     let at_ms = entry["timestamp"].as_u64().expect("a time");
     assert_eq!(
@@ -49,34 +49,34 @@ pub async fn an_entry_is_kept_as_it_was_written(cluster: &TestCluster) {
         (&["--since", &(at_ms + 1).to_string()], 0),
     ] {
         let query = [&["query", "--type", "one", "--json"], filters].concat();
-        assert_eq!(told(cluster, &query).await.lines().count(), count, "{filters:?}");
+        assert_eq!(run_ok(cluster, &query).await.lines().count(), count, "{filters:?}");
     }
 
     let shard = ["--binding", "AUDIT_LOGGER", "--object", "2001-02-03"];
     let log = [&["log", "--type", "two", "--action", "a", "--json"], &shard[..]].concat();
-    let answer: Value = serde_json::from_str(&told(cluster, &log).await).expect("an answer");
-    assert_eq!(answer["success"], true);
+    let response: Value = serde_json::from_str(&run_ok(cluster, &log).await).expect("a response");
+    assert_eq!(response["success"], true);
     let query = [&["query", "--json"], &shard[..]].concat();
-    let entries = told(cluster, &query).await;
-    assert!(entries.contains(answer["id"].as_str().expect("an id")), "{entries}");
+    let entries = run_ok(cluster, &query).await;
+    assert!(entries.contains(response["id"].as_str().expect("an id")), "{entries}");
     assert_eq!(entries.lines().count(), 1);
     let key = ["log", "--type", "once", "--action", "a", "--idempotency-key", "k"];
-    assert_eq!(told(cluster, &key).await, told(cluster, &key).await);
-    assert_eq!(told(cluster, &["query", "--type", "once", "--json"]).await.lines().count(), 1);
+    assert_eq!(run_ok(cluster, &key).await, run_ok(cluster, &key).await);
+    assert_eq!(run_ok(cluster, &["query", "--type", "once", "--json"]).await.lines().count(), 1);
 }
 
 pub async fn a_hostile_entry_does_not_steer_the_terminal(cluster: &TestCluster) {
     let hostile = "root\u{202e}\u{200b}".to_owned();
     let details = "{\"t\":\"\\u001b[2J\",\"raw\":\"\u{202e}\"}";
     let log = ["log", "--type", "hostile", "--action", &hostile, "--details", details];
-    told(cluster, &log).await;
-    let table = told(cluster, &["query", "--type", "hostile", "--wide"]).await;
+    run_ok(cluster, &log).await;
+    let table = run_ok(cluster, &["query", "--type", "hostile", "--wide"]).await;
     assert!(table.starts_with("TIME  "), "{table}");
     assert!(table.contains(r"root\u{202e}\u{200b}"), "{table}");
     assert!(table.contains(r#"{"t":"\u001b[2J","raw":"\u{202e}"}"#), "{table}");
     let steers = |c: char| c.is_control() && c != '\n' || ('\u{200b}'..='\u{202e}').contains(&c);
     assert!(!table.contains(steers), "{table:?}");
-    let json = told(cluster, &["query", "--type", "hostile", "--json"]).await;
+    let json = run_ok(cluster, &["query", "--type", "hostile", "--json"]).await;
     assert!(json.contains(&hostile) && json.contains(details), "{json}");
 }
 
@@ -95,9 +95,9 @@ pub async fn lines_are_logged_in_their_order(cluster: &TestCluster, dir: &TempDi
     let input = || Stdio::from(File::open(&file).expect("the file"));
     let (code, told, complaint) = run_from(&log, input()).output().await;
     assert_eq!(code, Some(0), "{complaint}");
-    assert!(complaint.ends_with("2500 entries logged, 0 lines refused\n"), "{complaint}");
+    assert!(complaint.ends_with("2500 entries logged, 0 lines rejected\n"), "{complaint}");
     let query = ["query", "--all", "--type", "batch", "--order", "asc", "--json"];
-    let entries = super::told(cluster, &query).await;
+    let entries = super::run_ok(cluster, &query).await;
     assert_eq!(entries.lines().count(), LINES);
     for ((number, entry), id) in entries.lines().enumerate().zip(told.lines()) {
         let entry: Value = serde_json::from_str(entry).expect("an entry");
@@ -118,7 +118,7 @@ pub async fn lines_are_logged_in_their_order(cluster: &TestCluster, dir: &TempDi
     assert_eq!(told, [(&json!(1), ok), (&json!(2), bad), (&json!(4), bad), (&json!(5), ok)]);
     assert!(outcomes[0]["id"].is_string() && outcomes[1]["code"] == "invalid_field");
     for line in
-        ["line 2: action must be a non-empty string", "line 4: it is not JSON", "2 lines refused"]
+        ["line 2: action must be a non-empty string", "line 4: it is not JSON", "2 lines rejected"]
     {
         assert!(complaint.contains(line), "{complaint}");
     }
@@ -133,8 +133,8 @@ pub async fn lines_are_logged_in_their_order(cluster: &TestCluster, dir: &TempDi
 pub async fn nobody_stays_out_by_his_name(cluster: &TestCluster) {
     for name in ["-x", "--json", "mallory\n", "", "M\u{fc}ller"] {
         let log = ["log", "--type", "named", "--action", "a", "--user", name];
-        let id = told(cluster, &log).await;
-        let found = told(cluster, &["query", "--json", "--type", "named", "--user", name]).await;
+        let id = run_ok(cluster, &log).await;
+        let found = run_ok(cluster, &["query", "--json", "--type", "named", "--user", name]).await;
         assert!(found.contains(id.trim_end()), "{name:?}: {found}");
     }
 }
@@ -151,19 +151,19 @@ pub async fn a_file_under_a_key_is_logged_once(cluster: &TestCluster, dir: &Temp
         "--json",
     ];
     fs::write(&file, lines(1500)).expect("a file");
-    // A run that gets no answer does not know whether its lines were logged.
+    // A run that gets no response does not know whether its lines were logged.
     let lossy = stubs::lossy(cluster.api().url(1)).await;
     let (code, _, complaint) =
         asking(&[lossy.url()], &[&log[..], &["--timeout", "1s"]].concat()).await;
     assert_eq!(code, Some(3), "{complaint}");
-    assert!(complaint.contains("lines 1 to 1000: no node answered in time"), "{complaint}");
+    assert!(complaint.contains("lines 1 to 1000: no node responded in time"), "{complaint}");
     assert!(complaint.contains("run the same command again to continue"), "{complaint}");
     assert!(lossy.lost() > 0);
-    let first = told(cluster, &log).await;
-    assert_eq!(told(cluster, &log).await, first);
+    let first = run_ok(cluster, &log).await;
+    assert_eq!(run_ok(cluster, &log).await, first);
     let found = cluster.api().query(1, &json!({"type": "keyed", "limit": 10_000})).await;
     assert_eq!(found["count"], 1500);
-    // The same key is refused for another file.
+    // The same key is rejected for another file.
     fs::write(&file, lines(10)).expect("a file");
     let (code, _, complaint) = tallykeep(cluster, &[1], &log).await;
     assert_eq!(code, Some(4), "{complaint}");
@@ -178,15 +178,15 @@ pub async fn pages_are_followed(cluster: &TestCluster) {
     let more = [&query[..], &["--cursor", cursor, "--limit", "2000"]].concat();
     let (code, second, complaint) = tallykeep(cluster, &[3], &more).await;
     assert_eq!((code, second.lines().count()), (Some(0), 2000), "{complaint}");
-    let all = told(cluster, &[&query[..], &["--all"]].concat()).await;
+    let all = run_ok(cluster, &[&query[..], &["--all"]].concat()).await;
     assert!(all.starts_with(&(first + &second)), "the pages are one after the other");
-    let table = told(cluster, &["query", "--type", "batch", "--all"]).await;
+    let table = run_ok(cluster, &["query", "--type", "batch", "--all"]).await;
     assert_eq!(table.lines().count(), LINES + 1);
     let column = table.find("DETAILS").expect("a heading");
     assert!(table.lines().skip(1).all(|line| line[column..].starts_with("{\"n\":")), "in columns");
 }
 
-pub async fn nobody_has_to_read_to_the_end(cluster: &TestCluster) {
+pub async fn output_need_not_be_read_to_the_end(cluster: &TestCluster) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tallykeep"));
     command.args(["query", "--all", "--json", "--endpoint", cluster.api().url(1)]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -200,9 +200,9 @@ pub async fn nobody_has_to_read_to_the_end(cluster: &TestCluster) {
     );
 }
 
-/// The names in a folder.
+/// The names in a directory.
 fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).expect("the folder");
+    let entries = fs::read_dir(folder).expect("the directory");
     let name = |entry: std::io::Result<fs::DirEntry>| entry.expect("an entry").file_name();
     let mut names: Vec<_> =
         entries.map(|entry| name(entry).into_string().expect("a name")).collect();
@@ -212,7 +212,7 @@ fn names(folder: &Path) -> Vec<String> {
 
 pub async fn an_export_is_what_a_node_sends(cluster: &TestCluster, dir: &TempDir) {
     let folder = dir.path().join("exports");
-    fs::create_dir(&folder).expect("a folder");
+    fs::create_dir(&folder).expect("a directory");
     let until = (now_ms() - 1).to_string();
     for format in ["json", "csv", "ndjson"] {
         let sent = cluster.api().get(1, &format!("/export?format={format}&endTime={until}")).await;
@@ -220,19 +220,19 @@ pub async fn an_export_is_what_a_node_sends(cluster: &TestCluster, dir: &TempDir
         let file = folder.join(format!("log.{format}"));
         let file = file.to_str().expect("a path");
         let export = ["export", file, "--until", &until];
-        assert_eq!(told(cluster, &export).await, "");
+        assert_eq!(run_ok(cluster, &export).await, "");
         assert!(fs::read(file).expect("the export") == sent.body, "{format}");
-        let printed = told(cluster, &["export", "--format", format, "--until", &until]).await;
+        let printed = run_ok(cluster, &["export", "--format", format, "--until", &until]).await;
         assert!(printed.as_bytes() == sent.body, "{format}");
         let (code, _, complaint) = tallykeep(cluster, &[1], &export).await;
         assert_eq!(code, Some(1));
         assert!(complaint.contains("--force"), "{complaint}");
-        told(cluster, &[&export[..], &["--force", "--type", "nobody's"]].concat()).await;
+        run_ok(cluster, &[&export[..], &["--force", "--type", "nobody's"]].concat()).await;
         assert!(fs::read(file).expect("the export").len() < 100, "it has no entries");
     }
     assert_eq!(names(&folder), ["log.csv", "log.json", "log.ndjson"]);
     let plain = ["export", "--format", "csv", "--csv-unescaped", "--type", "one", "--user", "u-1"];
-    let plain = told(cluster, &[&plain[..], &["--action", "made", "--ip", "::1"]].concat()).await;
+    let plain = run_ok(cluster, &[&plain[..], &["--action", "made", "--ip", "::1"]].concat()).await;
     assert_eq!(plain.lines().count(), 2);
     assert!(plain.contains(",one,made,u-1,::1,"), "{plain}");
 }
@@ -242,7 +242,7 @@ pub async fn an_export_that_breaks_off_is_begun_again_or_leaves_nothing(
     dir: &TempDir,
 ) {
     let folder = dir.path().join("broken");
-    fs::create_dir(&folder).expect("a folder");
+    fs::create_dir(&folder).expect("a directory");
     let file = folder.join("log.ndjson");
     let export = ["export", file.to_str().expect("a path"), "--type", "one"];
     for (stub, why) in [

@@ -19,7 +19,7 @@ impl Stub {
         &self.url
     }
 
-    /// How many answers were not forwarded.
+    /// Number of responses that were not forwarded.
     pub fn lost(&self) -> usize {
         self.lost.load(Ordering::SeqCst)
     }
@@ -66,7 +66,7 @@ async fn request(client: &mut TcpStream) -> Vec<u8> {
     }
 }
 
-/// Forwards requests to a node, but no answers to the client.
+/// Forwards requests to a node, but no responses to the client.
 pub async fn lossy(node: &str) -> Stub {
     let node = node.strip_prefix("http://").expect("a URL").to_owned();
     Stub::serve(move |mut client, lost| {
@@ -75,7 +75,7 @@ pub async fn lossy(node: &str) -> Stub {
             let request = request(&mut client).await;
             let mut server = TcpStream::connect(node).await.expect("the node listens");
             server.write_all(&request).await.expect("the node reads");
-            let answered = server.read(&mut [0; 16]).await.expect("an answer");
+            let answered = server.read(&mut [0; 16]).await.expect("a response");
             assert!(answered > 0, "the node carried it out");
             lost.fetch_add(1, Ordering::SeqCst);
         }
@@ -83,8 +83,8 @@ pub async fn lossy(node: &str) -> Stub {
     .await
 }
 
-/// Answers every request with these bytes and closes the connection.
-async fn answers(bytes: &'static str) -> Stub {
+/// Responds to every request with these bytes and closes the connection.
+async fn fixed_response(bytes: &'static str) -> Stub {
     Stub::serve(move |mut client, _| async move {
         request(&mut client).await;
         // The client may not read the rest.
@@ -97,15 +97,16 @@ async fn answers(bytes: &'static str) -> Stub {
 
 /// Aborts an export in its midst, like a node that cannot finish it.
 pub async fn breaks_off() -> Stub {
-    answers("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n9\r\n\"broken\"\n\r\n").await
+    fixed_response("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n9\r\n\"broken\"\n\r\n")
+        .await
 }
 
 /// Sends an export without a length, so a client cannot know whether it is complete.
 pub async fn without_length() -> Stub {
-    answers("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n\"broken\"\n").await
+    fixed_response("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n\"broken\"\n").await
 }
 
 /// Sends an export without its end, but with a `Content-Length` that matches.
 pub async fn without_end() -> Stub {
-    answers("HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n\"broken\"\n{").await
+    fixed_response("HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n\"broken\"\n{").await
 }

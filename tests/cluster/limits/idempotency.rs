@@ -3,12 +3,12 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
+use crate::support::{Api, Response, Setup, TestCluster, check_body, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Asserts that `again` repeats the answer `first` and is marked as a replay.
-fn assert_replayed(first: &Answer, again: &Answer) {
+/// Asserts that `again` repeats the response `first` and is marked as a replay.
+fn assert_replayed(first: &Response, again: &Response) {
     assert_eq!((again.status, again.text()), (first.status, first.text()));
     for name in ["content-type", "x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset"]
     {
@@ -32,13 +32,13 @@ async fn entries(api: &Api, node: u64, action: &str) -> u64 {
 async fn a_request_with_a_key_is_carried_out_once() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
-    an_answer_is_given_again_on_every_node(api).await;
-    another_request_under_a_key_is_refused(api).await;
-    a_bad_key_is_refused(api).await;
-    cluster.equal_state().await;
+    a_response_is_replayed_on_every_node(api).await;
+    another_request_under_a_key_is_rejected(api).await;
+    a_bad_key_is_rejected(api).await;
+    cluster.assert_equal_state().await;
 }
 
-async fn an_answer_is_given_again_on_every_node(api: &Api) {
+async fn a_response_is_replayed_on_every_node(api: &Api) {
     let check = check_body("again", 9, HOUR_MS);
     let name = "/do/AUDIT_LOGGER/name/2024-01-15/log";
     for (path, body) in [
@@ -55,33 +55,35 @@ async fn an_answer_is_given_again_on_every_node(api: &Api) {
             assert_replayed(&first, &again);
         }
     }
-    api.check(2, "again", 9, HOUR_MS).await.admitted(9, 6);
+    api.check(2, "again", 9, HOUR_MS).await.assert_allowed(9, 6);
     // One entry was sent to that shard and one to the root, where a query finds both.
     assert_eq!(entries(api, 3, "again").await, 2);
 
     let reset = r#"{"identifier":"again"}"#;
     let first = api.post_with_key(2, "/reset", "again", reset).await;
     assert_eq!(first.text(), r#"{"success":true}"#);
-    api.check(3, "again", 9, HOUR_MS).await.admitted(9, 8);
+    api.check(3, "again", 9, HOUR_MS).await.assert_allowed(9, 8);
     assert_replayed(&first, &api.post_with_key(1, "/reset", "again", reset).await);
-    api.check(3, "again", 9, HOUR_MS).await.admitted(9, 7);
+    api.check(3, "again", 9, HOUR_MS).await.assert_allowed(9, 7);
 }
 
-async fn another_request_under_a_key_is_refused(api: &Api) {
+async fn another_request_under_a_key_is_rejected(api: &Api) {
     let body = check_body("reused", 5, HOUR_MS);
-    api.post_with_key(1, "/check", "reused", body.clone()).await.admitted(5, 4);
+    api.post_with_key(1, "/check", "reused", body.clone()).await.assert_allowed(5, 4);
     let spaced = api.post_with_key(2, "/check", "reused", format!("{body} ")).await;
     spaced.problem(422, "idempotency_key_reused");
     let queried = api.post_with_key(3, "/check?x", "reused", body.clone()).await;
     queried.problem(422, "idempotency_key_reused");
     let object = "/do/RATE_LIMITER/name/reused";
-    api.post_with_key(2, &format!("{object}/check"), "reused", body.clone()).await.admitted(5, 3);
+    api.post_with_key(2, &format!("{object}/check"), "reused", body.clone())
+        .await
+        .assert_allowed(5, 3);
     let reset = api.post_with_key(3, &format!("{object}/reset"), "reused", body).await;
     reset.problem(422, "idempotency_key_reused");
-    api.check(1, "reused", 5, HOUR_MS).await.admitted(5, 2);
+    api.check(1, "reused", 5, HOUR_MS).await.assert_allowed(5, 2);
 }
 
-async fn a_bad_key_is_refused(api: &Api) {
+async fn a_bad_key_is_rejected(api: &Api) {
     let check = check_body("bad", 5, HOUR_MS);
     for path in ["/check", "/reset", "/log", "/check/batch", "/log/batch"] {
         api.post_with_key(1, path, "a b", check.clone())
@@ -90,7 +92,7 @@ async fn a_bad_key_is_refused(api: &Api) {
     }
     let request = api.request(Method::POST, 2, "/check").body(check);
     let twice = request.header("Idempotency-Key", "a").header("Idempotency-Key", "a");
-    Answer::of(twice).await.expect("a response").problem(400, "invalid_idempotency_key");
+    Response::fetch(twice).await.expect("a response").problem(400, "invalid_idempotency_key");
 }
 
 fn checks(items: &[(&str, u64)]) -> String {
@@ -98,9 +100,9 @@ fn checks(items: &[(&str, u64)]) -> String {
     json!({"checks": items.iter().map(item).collect::<Vec<_>>()}).to_string()
 }
 
-fn results(answer: &Answer) -> Vec<Value> {
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    answer.json()["results"].as_array().expect("results").clone()
+fn results(response: &Response) -> Vec<Value> {
+    assert_eq!(response.status, 200, "{}", response.text());
+    response.json()["results"].as_array().expect("results").clone()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,9 +116,9 @@ async fn a_batch_is_carried_out_in_order_and_each_item_once_for_a_key() {
 
 async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
     let items: Vec<(&str, u64)> = (0..300).map(|_| ("ordered", 200)).collect();
-    let answer = api.post(1, "/check/batch", checks(&items)).await;
-    assert_eq!(answer.header("content-type"), "application/json");
-    for (place, result) in (0..).zip(results(&answer)) {
+    let response = api.post(1, "/check/batch", checks(&items)).await;
+    assert_eq!(response.header("content-type"), "application/json");
+    for (place, result) in (0..).zip(results(&response)) {
         let reset_ms = result["resetTime"].as_u64().expect("a resetTime");
         let expected = if place < 200 {
             json!({"status": 200, "limit": 200, "allowed": true, "remaining": 199 - place,
@@ -128,12 +130,12 @@ async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
         assert_eq!(result, expected, "{place}");
     }
     // Single checks use the same limiters, with a type and without.
-    api.check(1, "ordered", 201, HOUR_MS).await.admitted(201, 0);
+    api.check(1, "ordered", 201, HOUR_MS).await.assert_allowed(201, 0);
     let typed = json!({"checks": [{"identifier": "i", "type": "wix",
         "config": {"requests": 2, "windowMs": HOUR_MS}}]});
     assert_eq!(results(&api.post(1, "/check/batch", typed.to_string()).await)[0]["status"], 200);
     let path = "/do/RATE_LIMITER/name/wix%3Ai/check";
-    api.post(1, path, check_body("i", 2, HOUR_MS)).await.admitted(2, 0);
+    api.post(1, path, check_body("i", 2, HOUR_MS)).await.assert_allowed(2, 0);
 }
 
 async fn entries_of_a_batch_are_logged_in_order(api: &Api) {
@@ -141,8 +143,8 @@ async fn entries_of_a_batch_are_logged_in_order(api: &Api) {
     for (path, action) in [("/log/batch", "root"), (&format!("{shard}/log/batch"), "object")] {
         let items: Vec<_> =
             (0..100).map(|n| json!({"type": "keyed", "action": action, "n": n})).collect();
-        let answer = api.post(1, path, json!({ "entries": items }).to_string()).await;
-        let results = results(&answer);
+        let response = api.post(1, path, json!({ "entries": items }).to_string()).await;
+        let results = results(&response);
         let query = json!({"type": "keyed", "action": action, "order": "asc"});
         let found = api.query(1, &query).await;
         for (n, (result, logged)) in
@@ -171,7 +173,7 @@ async fn the_retry_of_a_batch_completes_it(api: &Api) {
     let other = checks(&[("partly-b", 5), ("partly-c", 5)]);
     let refused = api.post_with_key(1, "/check/batch", "partly", other).await;
     refused.problem(422, "idempotency_key_reused");
-    api.check(1, "partly-c", 5, HOUR_MS).await.admitted(5, 4);
+    api.check(1, "partly-c", 5, HOUR_MS).await.assert_allowed(5, 4);
 
     let body = json!({"entries": [
         {"type": "keyed", "action": "batch"}, {"type": 7}, {"type": "keyed", "action": "batch"},
@@ -186,7 +188,7 @@ async fn the_retry_of_a_batch_completes_it(api: &Api) {
 
 /// The retention and the capacity of `[idempotency]` reach the state machine.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_is_kept_for_its_time_and_refused_where_there_is_no_room() {
+async fn a_key_is_kept_until_it_expires_and_rejected_at_capacity() {
     let setup = Setup::with("idempotency = { retention = \"1s\", answers_max = 3 }");
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..setup }).await;
     let api = cluster.api();

@@ -3,7 +3,7 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Api, Setup, TestCluster, wait_until};
+use crate::support::{Api, Response, Setup, TestCluster, wait_until};
 
 const PATH: &str = "/admin/policies";
 
@@ -14,12 +14,12 @@ fn by_policy(identifier: &str, type_: &str) -> String {
 
 async fn put(api: &Api, id: u64, type_: &str, requests: u64, window_ms: u64) {
     let body = json!({"limits": {"requests": requests, "windowMs": window_ms}}).to_string();
-    let answer = api.send(Method::PUT, id, &format!("{PATH}/{type_}"), body).await;
-    assert_eq!((answer.status, answer.text().as_str()), (200, r#"{"success":true}"#));
+    let response = api.send(Method::PUT, id, &format!("{PATH}/{type_}"), body).await;
+    assert_eq!((response.status, response.text().as_str()), (200, r#"{"success":true}"#));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_for_clients_list_the_limits_that_applied() {
+async fn responses_for_clients_list_the_limits_that_applied() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     put(api, 1, "login", 5, 60_000).await;
@@ -33,17 +33,17 @@ async fn answers_for_clients_list_the_limits_that_applied() {
     ] {
         api.put(1, &format!("{PATH}/{path}"), &body).await;
     }
-    let listed = |answer: Answer| -> Vec<Value> {
+    let listed = |response: Response| -> Vec<Value> {
         let requests = |one: &Value| one["limits"][0]["requests"].clone();
         let row = |one: &Value| {
             json!([one["type"], one["identifier"], requests(one), one["expiresTime"]])
         };
-        answer.json()["policies"].as_array().unwrap().iter().map(row).collect()
+        response.json()["policies"].as_array().unwrap().iter().map(row).collect()
     };
     let mut checks =
         ["plain", "bad", "paid", "paid", "free", "bad"].map(|one| by_policy(one, "login")).to_vec();
     checks.extend([by_policy("plain", "trial"), by_policy("plain", "unknown")]);
-    let answer =
+    let response =
         api.post(1, "/check/batch", format!(r#"{{"checks":[{}]}}"#, checks.join(","))).await;
     let expected = [
         json!(["login", null, 5, null]),
@@ -53,11 +53,11 @@ async fn answers_for_clients_list_the_limits_that_applied() {
         json!(["login", "paid", 50, null]),
         json!(["trial", null, null, null]),
     ];
-    assert_eq!(listed(answer), expected);
+    assert_eq!(listed(response), expected);
     assert_eq!(listed(api.post(1, "/reserve", by_policy("bad", "login")).await), expected[..3]);
 }
 
-/// A client that was never told of a policy has nothing to count by in an outage.
+/// A client that has never received a policy has no limit to enforce during an outage.
 #[tokio::test]
 async fn a_follower_lists_a_policy_that_was_stored_a_moment_ago() {
     let cluster = TestCluster::start().await;
@@ -71,8 +71,8 @@ async fn a_follower_lists_a_policy_that_was_stored_a_moment_ago() {
             _ => ("/reserve", check),
         };
         put(api, leader, &type_, 5, 60_000).await;
-        let answer = api.post(follower, path, body).await;
-        assert_eq!(answer.json()["policies"][0]["type"], type_, "{}", answer.text());
+        let response = api.post(follower, path, body).await;
+        assert_eq!(response.json()["policies"][0]["type"], type_, "{}", response.text());
     }
 }
 
@@ -85,21 +85,24 @@ async fn a_policy_is_in_force_everywhere_at_once() {
     assert!(detail.contains("\"wix\""), "{detail}");
 
     put(api, 1, "wix", 2, 600_000).await;
-    let reset_ms = api.post(2, "/check", by_policy("u", "wix")).await.admitted(2, 1);
-    assert_eq!(api.post(3, "/check", by_policy("u", "wix")).await.admitted(2, 0), reset_ms);
+    let reset_ms = api.post(2, "/check", by_policy("u", "wix")).await.assert_allowed(2, 1);
+    assert_eq!(api.post(3, "/check", by_policy("u", "wix")).await.assert_allowed(2, 0), reset_ms);
     for id in api.ids() {
-        assert_eq!(api.post(id, "/check", by_policy("u", "wix")).await.refused(2).0, reset_ms);
+        assert_eq!(
+            api.post(id, "/check", by_policy("u", "wix")).await.assert_denied(2).0,
+            reset_ms
+        );
     }
     // The request's own limit takes precedence.
     let own = json!({"identifier": "u", "type": "wix",
         "config": {"requests": 9, "windowMs": 600_000}});
-    api.post(1, "/check", own.to_string()).await.admitted(9, 6);
+    api.post(1, "/check", own.to_string()).await.assert_allowed(9, 6);
 
     for (requests, id) in [(5, 2), (3, 3), (6, 1)] {
         put(api, id, "wix", requests, 600_000).await;
         for other in api.ids() {
-            let answer = api.post(other, "/check", by_policy("u", "wix")).await;
-            assert_eq!(answer.header("x-ratelimit-limit"), requests.to_string());
+            let response = api.post(other, "/check", by_policy("u", "wix")).await;
+            assert_eq!(response.header("x-ratelimit-limit"), requests.to_string());
         }
     }
 
@@ -132,7 +135,7 @@ async fn a_policy_is_in_force_everywhere_at_once() {
 
     // The path selects the object, and the body's type only the policy.
     let path = "/do/RATE_LIMITER/name/anything/check";
-    api.post(3, path, by_policy("o", "wix")).await.admitted(6, 5);
+    api.post(3, path, by_policy("o", "wix")).await.assert_allowed(6, 5);
     api.post(3, path, by_policy("o", "gamma")).await.problem(400, "no_policy");
 
     let removed = api.delete(3, &format!("{PATH}/wix")).await;
@@ -140,7 +143,7 @@ async fn a_policy_is_in_force_everywhere_at_once() {
     for id in api.ids() {
         api.post(id, "/check", by_policy("u", "wix")).await.problem(400, "no_policy");
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 /// Operators change and read policies over HTTP and with the command.
@@ -201,7 +204,8 @@ async fn operators_keep_policies_by_http_and_by_the_command() {
     assert!(err.contains("no policy is stored"), "{err}");
 }
 
-/// A policy can watch without refusing, has exceptions for identifiers, and is changed from the revision that was read.
+/// A policy can observe without denying, supports exceptions for identifiers, and is updated conditionally on the
+/// revision that was read.
 #[tokio::test]
 async fn a_policy_has_exceptions_and_a_revision() {
     let cluster = TestCluster::start().await;
@@ -212,16 +216,16 @@ async fn a_policy_has_exceptions_and_a_revision() {
         let request =
             api.request(Method::PUT, 1, &path).header("if-match", format!("\"{revision}\""));
         let body = json!({"limits": limits, "shadow": shadow}).to_string();
-        Answer::of(request.body(body)).await.expect("an answer")
+        Response::fetch(request.body(body)).await.expect("a response")
     };
     change(1, true).await.problem(412, "revision_changed");
     assert_eq!(change(0, true).await.status, 200);
     assert_eq!(api.get(2, &path).await.header("etag"), "\"1\"");
-    api.post(2, "/check", by_policy("u", "wix")).await.admitted(1, 0);
+    api.post(2, "/check", by_policy("u", "wix")).await.assert_allowed(1, 0);
     let watched = api.post(3, "/check", by_policy("u", "wix")).await;
     assert_eq!((watched.status, &watched.json()["wouldRefuse"]), (200, &json!(true)));
     assert_eq!(change(1, false).await.status, 200);
-    api.post(3, "/check", by_policy("u", "wix")).await.refused(1);
+    api.post(3, "/check", by_policy("u", "wix")).await.assert_denied(1);
 
     let exception = async |identifier: &str, body: Value| {
         let path = format!("{path}/identifiers/{identifier}");
@@ -240,7 +244,7 @@ async fn a_policy_has_exceptions_and_a_revision() {
     let remove = async |revision: u64| {
         let request =
             api.request(Method::DELETE, 1, &free).header("if-match", format!("\"{revision}\""));
-        Answer::of(request).await.expect("an answer")
+        Response::fetch(request).await.expect("a response")
     };
     remove(revision + 1).await.problem(412, "revision_changed");
     let past = json!({"blocked": true, "until": 1});
@@ -250,11 +254,11 @@ async fn a_policy_has_exceptions_and_a_revision() {
         exception("u", body).await.problem(400, "invalid_field");
     }
     for id in api.ids() {
-        api.post(id, "/check", by_policy("a/b", "wix")).await.admitted(3, 3 - id);
+        api.post(id, "/check", by_policy("a/b", "wix")).await.assert_allowed(3, 3 - id);
         api.post(id, "/check", by_policy("free", "wix"))
             .await
-            .admitted((1 << 53) - 1, (1 << 53) - 1);
-        assert_eq!(api.post(id, "/check", by_policy("bad", "wix")).await.refused(0).0, until);
+            .assert_allowed((1 << 53) - 1, (1 << 53) - 1);
+        assert_eq!(api.post(id, "/check", by_policy("bad", "wix")).await.assert_denied(0).0, until);
         let explained = api.get(id, &format!("{path}/identifiers/bad")).await.json();
         assert_eq!(
             (&explained["source"], &explained["blocked"]),
@@ -270,7 +274,7 @@ async fn a_policy_has_exceptions_and_a_revision() {
     }
     let deleted = api.delete(1, &format!("{path}/identifiers/bad")).await;
     assert_eq!(deleted.text(), r#"{"success":true,"existed":true}"#);
-    api.post(3, "/check", by_policy("bad", "wix")).await.admitted(1, 0);
+    api.post(3, "/check", by_policy("bad", "wix")).await.assert_allowed(1, 0);
     let table =
         "IDENTIFIER  LIMITS     UNTIL\na/b         3/10m      -\nfree        unlimited  -\n";
     assert_eq!(cluster.command_ok("policy exceptions wix").await, table);
@@ -280,7 +284,7 @@ async fn a_policy_has_exceptions_and_a_revision() {
     );
     let out = cluster.command_ok("policy except wix u --unlimited --for 1h").await;
     assert!(out.ends_with("it has no limit\n"), "{out}");
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 /// A new cluster starts with the policies of its configuration.
@@ -295,9 +299,13 @@ async fn a_new_cluster_begins_with_the_policies_of_its_configuration() {
     // No longer wait is needed: a request waits for policies that are not applied yet.
     cluster.wait_ready().await;
     for id in cluster.api().ids() {
-        cluster.api().post(id, "/check", by_policy(&format!("u{id}"), "wix")).await.admitted(2, 1);
+        cluster
+            .api()
+            .post(id, "/check", by_policy(&format!("u{id}"), "wix"))
+            .await
+            .assert_allowed(2, 1);
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 async fn remaining(api: &Api, identifier: &str, cost: u64) -> Value {
@@ -326,7 +334,7 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
     );
 
     let printed = succeeds("policy except api paid --blocked --for 1h").await;
-    assert!(printed.contains("beneath it lies another exception: plan=50000"), "{printed}");
+    assert!(printed.contains("it overrides another exception: plan=50000"), "{printed}");
     assert_eq!(remaining(api, "paid", 1).await, 0);
     succeeds("policy except api paid --delete").await;
     assert_eq!(remaining(api, "paid", 0).await, 46_000);

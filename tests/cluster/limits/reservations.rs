@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Api, TestCluster, wait_until};
+use crate::support::{Api, Response, TestCluster, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -12,21 +12,21 @@ fn costing(identifier: &str, cost: u64) -> Value {
 }
 
 async fn reserve(api: &Api, node: u64, body: &Value) -> String {
-    let answer = api.post(node, "/reserve", body.to_string()).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    let shown = answer.json();
+    let response = api.post(node, "/reserve", body.to_string()).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    let shown = response.json();
     assert_eq!(shown["state"], "held");
     shown["reservation"].as_str().expect("an id").to_owned()
 }
 
-async fn settle(api: &Api, node: u64, id: &str, what: &str, body: Value) -> Answer {
+async fn settle(api: &Api, node: u64, id: &str, what: &str, body: Value) -> Response {
     api.post(node, &format!("/reservations/{id}/{what}"), body.to_string()).await
 }
 
 /// How many requests an identifier has left.
 async fn remaining(api: &Api, node: u64, identifier: &str) -> u64 {
-    let answer = api.post(node, "/check", costing(identifier, 0).to_string()).await;
-    answer.json()["remaining"].as_u64().expect("a number")
+    let response = api.post(node, "/check", costing(identifier, 0).to_string()).await;
+    response.json()["remaining"].as_u64().expect("a number")
 }
 
 #[tokio::test]
@@ -71,9 +71,9 @@ async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
         ),
         (json!({}), "missing field `identifier`"),
     ] {
-        let answer = api.post(1, "/reserve", body.to_string()).await;
-        assert!(answer.text().contains(part), "{body}: {}", answer.text());
-        assert_eq!(answer.status, 400);
+        let response = api.post(1, "/reserve", body.to_string()).await;
+        assert!(response.text().contains(part), "{body}: {}", response.text());
+        assert_eq!(response.status, 400);
     }
 
     let out = cluster.command_ok("reserve cli --limit 10/1h --cost 4 --ttl 30s").await;
@@ -92,11 +92,11 @@ async fn checks_are_counted_together_or_not_at_all() {
     let both =
         |cost| json!({"atomic": true, "checks": [costing("user", 1), costing("team", cost)]});
     let batch = async |cost| api.post(1, "/check/batch", both(cost).to_string()).await;
-    let told = |answer: &Answer| {
-        let shown = answer.json();
+    let told = |response: &Response| {
+        let shown = response.json();
         let results = shown["results"].as_array().expect("results").iter();
         let results = results.map(|one| (one["status"].clone(), one["remaining"].clone()));
-        (answer.status, shown["allowed"].clone(), results.collect::<Vec<_>>())
+        (response.status, shown["allowed"].clone(), results.collect::<Vec<_>>())
     };
     let admitted = vec![(json!(200), json!(9)), (json!(200), json!(3))];
     assert_eq!(told(&batch(7).await), (200, json!(true), admitted));
@@ -105,8 +105,8 @@ async fn checks_are_counted_together_or_not_at_all() {
     assert_eq!(told(&refused), (429, json!(false), results));
     assert_eq!(refused.header("retry-after"), refused.json()["retryAfter"].to_string());
     let bad = json!({"atomic": true, "checks": [costing("user", 1), {"identifier": 7}]});
-    let answer = api.post(1, "/check/batch", bad.to_string()).await;
-    assert!(answer.problem(400, "invalid_field").starts_with("checks[1]: identifier"));
+    let response = api.post(1, "/check/batch", bad.to_string()).await;
+    assert!(response.problem(400, "invalid_field").starts_with("checks[1]: identifier"));
     assert_eq!(remaining(api, 1, "user").await, 9);
 }
 
@@ -118,13 +118,13 @@ async fn a_repeated_reservation_is_confirmed_only_while_it_is_held() {
         |key: &'static str| api.post_with_key(1, "/reserve", key, costing("u", 1).to_string());
     let (released, expired) = (send("released").await.json(), send("expired").await.json());
     assert_eq!(send("released").await.json(), released);
-    let id = |answer: &Value| answer["reservation"].as_str().expect("an id").to_owned();
+    let id = |response: &Value| response["reservation"].as_str().expect("an id").to_owned();
     settle(api, 1, &id(&released), "release", json!({})).await;
     send("released").await.problem(409, "reservation_settled");
     settle(api, 1, &id(&expired), "extend", json!({"ttlMs": 1})).await;
     wait_until("it has expired", async || match send("expired").await {
-        answer if answer.json()["code"] == "reservation_expired" => Ok(()),
-        answer => Err(answer.text()),
+        response if response.json()["code"] == "reservation_expired" => Ok(()),
+        response => Err(response.text()),
     })
     .await;
 }

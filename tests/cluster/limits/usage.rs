@@ -1,4 +1,4 @@
-//! Usage statements, from requests and answers alone.
+//! Usage statements, from requests and responses alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Api, Setup, TestCluster, run, wait_until};
+use crate::support::{Api, Response, Setup, TestCluster, run, wait_until};
 
 const LOG: &str = "binding=tallykeep.usage";
 
@@ -29,9 +29,9 @@ async fn charge(api: &Api, identifier: &str, cost: u64) {
 async fn periods(api: &Api, node: u64, query: &str) -> Vec<Value> {
     let (mut all, mut cursor) = (Vec::new(), String::new());
     loop {
-        let answer = api.get(node, &format!("/usage?limit=2&{query}{cursor}")).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        let page = answer.json();
+        let response = api.get(node, &format!("/usage?limit=2&{query}{cursor}")).await;
+        assert_eq!(response.status, 200, "{}", response.text());
+        let page = response.json();
         all.extend(page["periods"].as_array().unwrap().iter().cloned());
         let Some(next) = page["cursor"].as_str() else { return all };
         cursor = format!("&cursor={next}");
@@ -50,14 +50,14 @@ async fn all_closed(api: &Api, node: u64) -> Vec<Value> {
 }
 
 /// Repeats a request with its key, on one node after another, until it is decided.
-async fn decided(api: &Api, path: &str, key: &str, body: Value) -> Answer {
+async fn decided(api: &Api, path: &str, key: &str, body: Value) -> Response {
     let mut nodes = api.ids().cycle();
     wait_until(path, async || {
         let request =
             api.request(Method::POST, nodes.next().unwrap(), path).header("Idempotency-Key", key);
-        match Answer::of(request.body(body.to_string())).await {
-            Ok(answer) if answer.status < 500 => Ok(answer),
-            Ok(answer) => Err(answer.text()),
+        match Response::fetch(request.body(body.to_string())).await {
+            Ok(response) if response.status < 500 => Ok(response),
+            Ok(response) => Err(response.text()),
             Err(error) => Err(error.to_string()),
         }
     })
@@ -76,13 +76,13 @@ async fn statements_equal_what_was_granted_while_leaders_die() {
             let (key, cost) = (format!("{number}-{round}"), 1 + round % 7);
             let body = json!({"type": "api", "identifier": identifier, "cost": cost});
             let path = ["/check", "/check", "/reserve", "/charge"][round as usize % 4];
-            let answer = decided(&api, path, &key, body).await;
-            assert!([200, 429].contains(&answer.status), "{}", answer.text());
-            if let Some(id) = answer.json()["reservation"].as_str() {
+            let response = decided(&api, path, &key, body).await;
+            assert!([200, 429].contains(&response.status), "{}", response.text());
+            if let Some(id) = response.json()["reservation"].as_str() {
                 let commit = format!("/reservations/{id}/commit");
                 assert_eq!(decided(&api, &commit, &key, json!({"cost": 3})).await.status, 200);
                 granted += 3;
-            } else if answer.status == 200 {
+            } else if response.status == 200 {
                 granted += cost;
             }
         }
@@ -120,7 +120,7 @@ async fn statements_equal_what_was_granted_while_leaders_die() {
         }
         assert_eq!(stated, granted);
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,7 +172,7 @@ async fn open_periods_are_found_by_identifier_and_by_share() {
     }
 }
 
-/// A node answers from its own state once a limit is used up.
+/// A node responds from its local state once a limit is exhausted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_admitted_beyond_a_used_up_limit_is_metered() {
     let cluster = TestCluster::start_single().await;
@@ -262,5 +262,5 @@ async fn statements_have_their_own_retention_and_the_ledger_knows_it() {
     assert!(code != Some(0) && printed.contains("locked"), "{printed}");
     let (code, printed) =
         command("settings set --binding tallykeep.usage --objects-max 1 --yes").await;
-    assert!(code != Some(0) && printed.contains("no statement may be refused"), "{printed}");
+    assert!(code != Some(0) && printed.contains("no statement may be rejected"), "{printed}");
 }

@@ -54,7 +54,7 @@ pub async fn restored(cluster: &mut TestCluster, nodes: &[u64], file: &Path) -> 
 }
 
 /// Runs [`restore`], which must fail with the error `why`.
-async fn refused(cluster: &mut TestCluster, node: u64, file: &Path, why: &str) {
+async fn assert_restore_rejected(cluster: &mut TestCluster, node: u64, file: &Path, why: &str) {
     let before = names(&cluster.data(node));
     let (code, told, complaint) = restore(cluster, node, file, &[]).await;
     assert_eq!((code, told.as_str()), (Some(1), ""), "{complaint}");
@@ -62,7 +62,7 @@ async fn refused(cluster: &mut TestCluster, node: u64, file: &Path, why: &str) {
     assert_eq!(names(&cluster.data(node)), before, "nothing may have changed");
 }
 
-/// The paths in a folder, if it exists.
+/// The paths in a directory, if it exists.
 fn names(folder: &Path) -> Option<Vec<PathBuf>> {
     let mut names: Vec<PathBuf> =
         fs::read_dir(folder).ok()?.map(|entry| entry.expect("an entry").path()).collect();
@@ -84,13 +84,13 @@ async fn nothing_left(cluster: &TestCluster, node: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_begins_as_the_old_one_was() {
-    let files = TempDir::new().expect("a folder");
+    let files = TempDir::new().expect("a directory");
     let mut old = TestCluster::start().await;
     let api = old.api().clone();
-    api.check(1, "counted", 10, HOUR_MS).await.admitted(10, 9);
-    let reset_ms = api.check(2, "counted", 10, HOUR_MS).await.admitted(10, 8);
+    api.check(1, "counted", 10, HOUR_MS).await.assert_allowed(10, 9);
+    let reset_ms = api.check(2, "counted", 10, HOUR_MS).await.assert_allowed(10, 8);
     let id = api.log(3, json!({"type": "kept", "action": "a"}).to_string()).await;
-    old.equal_state().await;
+    old.assert_equal_state().await;
     let report = old.report(1).await.expect("a report");
 
     let mut state_hash = Value::Null;
@@ -119,7 +119,7 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
     let mut new = TestCluster::prepare(Setup::default());
     let told = restored(&mut new, &[1, 2, 3], &file).await;
     new.start_all().await;
-    new.equal_state().await;
+    new.assert_equal_state().await;
     assert!(told.contains(state_hash.as_str().expect("a hash")), "{told} {state_hash}");
     let again = new.report(1).await.expect("a report");
     assert!(again["term"].as_u64() > report["term"].as_u64(), "{again}");
@@ -132,7 +132,7 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
     .await;
 
     let api = new.api().clone();
-    let same = api.check(3, "counted", 10, HOUR_MS).await.admitted(10, 7);
+    let same = api.check(3, "counted", 10, HOUR_MS).await.assert_allowed(10, 7);
     assert_eq!(same, reset_ms);
     let found = api.query(2, &json!({"type": "kept"})).await;
     assert_eq!(found["entries"][0]["id"], id, "{found}");
@@ -142,14 +142,14 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
     new.kill_all();
     new.wipe(2);
     new.start_all().await;
-    new.equal_state().await;
-    refused(&mut new, 1, &file, "is not empty").await;
-    new.api().check(2, "counted", 10, HOUR_MS).await.admitted(10, 6);
+    new.assert_equal_state().await;
+    assert_restore_rejected(&mut new, 1, &file, "is not empty").await;
+    new.api().check(2, "counted", 10, HOUR_MS).await.assert_allowed(10, 6);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_under_load_has_all_that_was_acknowledged_before() {
-    let files = TempDir::new().expect("a folder");
+    let files = TempDir::new().expect("a directory");
     let mut old = TestCluster::start_as(Setup::with("snapshot_log_bytes = 65536")).await;
     let load = Load::start(old.api(), &old.ids(), WORKERS);
     load.progress(SOME).await;
@@ -164,7 +164,7 @@ async fn a_backup_under_load_has_all_that_was_acknowledged_before() {
     }
     let mut record = load.stop().await;
     assert_eq!(record.failures, [], "no request may fail");
-    old.equal_state().await;
+    old.assert_equal_state().await;
     record.verify(old.api(), follower, false).await;
     old.kill_all();
 
@@ -179,8 +179,8 @@ async fn a_backup_under_load_has_all_that_was_acknowledged_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing() {
-    let files = TempDir::new().expect("a folder");
+async fn restore_rejects_incomplete_backups_and_used_nodes_and_changes_nothing() {
+    let files = TempDir::new().expect("a directory");
     let old = TestCluster::start_single().await;
     old.api().log(1, json!({"type": "kept", "action": "a"}).to_string()).await;
     let good = files.path().join("good.tar");
@@ -198,7 +198,7 @@ async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing()
             bytes[flipped] ^= 1;
         }
         fs::write(&bad, bytes).expect("a file");
-        refused(&mut new, 1, &bad, why).await;
+        assert_restore_rejected(&mut new, 1, &bad, why).await;
         assert_eq!(names(&new.data(1)), None);
         run(&["restore".as_ref(), bad.as_path(), "--check".as_ref()]).fails(1, why).await;
     }
@@ -214,17 +214,17 @@ async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing()
 
     // A backup of another cluster.
     new.reconfigure(1, &format!("\"{}\"", crate::support::CLUSTER), "\"another\"");
-    refused(&mut new, 1, &good, "--any-cluster").await;
+    assert_restore_rejected(&mut new, 1, &good, "--any-cluster").await;
     let (code, _, complaint) = restore(&mut new, 1, &good, &["--any-cluster"]).await;
     assert_eq!(code, Some(0), "{complaint}");
     new.reconfigure(1, "\"another\"", &format!("\"{}\"", crate::support::CLUSTER));
-    refused(&mut new, 1, &good, "is not empty").await;
+    assert_restore_rejected(&mut new, 1, &good, "is not empty").await;
     new.wipe(1);
 
-    // Files that the node's user could not read. Only root can give a folder away.
-    fs::create_dir_all(new.data(1)).expect("a folder");
+    // Files that the node's user could not read. Only root can change the owner of a directory.
+    fs::create_dir_all(new.data(1)).expect("a directory");
     if chown(new.data(1), Some(12_345), None).is_ok() {
-        refused(&mut new, 1, &good, "is owned by user 12345").await;
+        assert_restore_rejected(&mut new, 1, &good, "is owned by user 12345").await;
     }
     new.wipe(1);
 
@@ -240,12 +240,12 @@ async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_of_two_backups_or_of_none_do_not_mix() {
-    let files = TempDir::new().expect("a folder");
+    let files = TempDir::new().expect("a directory");
     let mut old = TestCluster::start().await;
     let (one, two) = (files.path().join("one.tar"), files.path().join("two.tar"));
-    old.api().check(1, "counted", 10, HOUR_MS).await.admitted(10, 9);
+    old.api().check(1, "counted", 10, HOUR_MS).await.assert_allowed(10, 9);
     backup(&old, 1, &one).await;
-    old.api().check(1, "counted", 10, HOUR_MS).await.admitted(10, 8);
+    old.api().check(1, "counted", 10, HOUR_MS).await.assert_allowed(10, 8);
     backup(&old, 1, &two).await;
 
     // A node of a running cluster cannot return with a backup, because it would have forgotten what it did since. It
@@ -256,7 +256,7 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     old.assert_start_fails(3, "has data that is not from that backup").await;
     old.wipe(3);
     old.start_node(3).await;
-    old.equal_state().await;
+    old.assert_equal_state().await;
     old.kill_all();
 
     let mut new = TestCluster::prepare(Setup::default());
@@ -268,8 +268,8 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     new.wait_logged(1, "another node was restored from a backup, but this one was not").await;
     new.wait_logged(2, "was restored from a different backup").await;
     new.wait_logged(3, "was restored from a different backup").await;
-    let answer = new.api().get(2, "/readyz").await;
-    assert!(answer.problem(503, "no_leader").contains("waits for all others"));
+    let response = new.api().get(2, "/readyz").await;
+    assert!(response.problem(503, "no_leader").contains("waits for all others"));
     for node in [1, 3] {
         new.kill(node);
         new.wipe(node);
@@ -277,8 +277,8 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
         new.restart(node);
     }
     new.wait_ready().await;
-    new.equal_state().await;
-    new.api().check(3, "counted", 10, HOUR_MS).await.admitted(10, 7);
+    new.assert_equal_state().await;
+    new.api().check(3, "counted", 10, HOUR_MS).await.assert_allowed(10, 7);
 
     // A node that is restored again has forgotten what it did since, so it catches up before it votes.
     new.kill(1);
@@ -286,13 +286,13 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     restored(&mut new, &[1], &two).await;
     new.start_node(1).await;
     new.wait_logged(1, "has caught up and votes again").await;
-    new.api().check(1, "counted", 10, HOUR_MS).await.admitted(10, 6);
-    new.equal_state().await;
+    new.api().check(1, "counted", 10, HOUR_MS).await.assert_allowed(10, 6);
+    new.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_goes_away_leaves_nothing_behind() {
-    let files = TempDir::new().expect("a folder");
+    let files = TempDir::new().expect("a directory");
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     for number in 0..LARGE_ENTRIES {

@@ -1,4 +1,4 @@
-//! The data folder and the backup of 0.1.0 are rejected untouched, and its receipts still verify. See
+//! The data directory and the backup of 0.1.0 are rejected untouched, and its receipts still verify. See
 //! `tests/formats/README.md`.
 
 use std::collections::BTreeMap;
@@ -11,8 +11,8 @@ use crate::support::{Ports, Setup, TestCluster, run};
 
 const SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/0.1.0");
 
-/// Returns the modification time and the contents of `path` and of everything below it. The time of a folder also reveals
-/// a file that was created and removed again.
+/// Returns the modification time and the contents of `path` and of everything below it. The time of a directory also
+/// reveals a file that was created and removed again.
 fn read_tree(path: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
     let modified = path.metadata().unwrap().modified().unwrap();
     let bytes = if path.is_dir() { Vec::new() } else { fs::read(path).unwrap() };
@@ -32,7 +32,7 @@ async fn assert_rejected(dir: &Path, arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_data_folder_of_0_1_0_is_rejected_untouched() {
+async fn a_data_directory_of_0_1_0_is_rejected_untouched() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
     let archive = format!("{SAMPLES}/data.tar.gz");
     let mut tar = Command::new("tar");
@@ -44,7 +44,7 @@ async fn a_data_folder_of_0_1_0_is_rejected_untouched() {
     assert_rejected(&data, &["recover", "--config", &config, "--unsafe-forget-others"]).await;
     let url = cluster.api().url(1);
     assert_rejected(&data, &["salvage", data.to_str().unwrap(), "out", "--endpoint", url]).await;
-    // A folder that 0.1.0 has marked as corrupt is not quarantined either.
+    // A directory that 0.1.0 has marked as corrupt is not quarantined either.
     fs::write(data.join("DAMAGED"), "").unwrap();
     assert_rejected(&data, &serve).await;
 }
@@ -54,7 +54,7 @@ async fn a_backup_of_0_1_0_is_rejected_untouched() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
     let (dir, config) = (cluster.dir().to_owned(), cluster.config(1).display().to_string());
     let path = |name: &str| dir.join(name).display().to_string();
-    // A backup is named directly, or found in a folder of scheduled backups.
+    // A backup is named directly, or found in a directory of scheduled backups.
     let folder = path("backups");
     let file = format!("{folder}/black-box_20261226T193730.267Z_{:032x}_56_node1.tar", 1);
     fs::create_dir(&folder).unwrap();

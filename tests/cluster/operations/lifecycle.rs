@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use crate::support::{
-    Api, Failure, Load, Ports, Record, Setup, Shim, TestCluster, Why, is_free, run, wait_until,
+    Api, Cause, Failure, Load, Ports, Record, Setup, Shim, TestCluster, is_free, run, wait_until,
 };
 
 /// Workers of a load.
@@ -37,9 +37,9 @@ async fn nodes_that_start_in_any_order_form_one_cluster() {
     cluster.start_node(2).await;
     cluster.leader().await;
     for node in api.ids() {
-        api.check(node, "formed", 3, 600_000).await.admitted(3, 3 - node);
+        api.check(node, "formed", 3, 600_000).await.assert_allowed(3, 3 - node);
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     let incarnations = cluster.ids().into_iter().flat_map(|id| {
         let log = cluster.log(id);
         let started = log.lines().filter(|line| line.contains("started a new cluster"));
@@ -63,10 +63,10 @@ async fn a_rolling_restart_fails_no_request() {
     }
     load.progress(SOME).await;
     let record = load.stop().await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     no_request_failed(&record, &cluster.ids());
     record.verify(cluster.api(), cluster.a_follower().await, true).await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 /// The whole cluster is stopped and started again: it still has all data, and continues.
@@ -85,7 +85,7 @@ async fn a_cluster_that_was_stopped_keeps_its_data() {
         cluster.restart(id);
     }
     cluster.wait_ready().await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     record.verify(cluster.api(), 1, true).await;
     for id in cluster.ids() {
         let log = cluster.log(id);
@@ -105,11 +105,12 @@ async fn stops_in_time(cluster: &mut TestCluster, id: u64) {
 /// node.
 fn no_request_failed(record: &Record, stopped: &[u64]) {
     let fine = |failure: &Failure| {
-        stopped.contains(&failure.node) && matches!(failure.why, Why::NotConnected | Why::Closed)
+        stopped.contains(&failure.node)
+            && matches!(failure.why, Cause::NotConnected | Cause::Closed)
     };
     let bad: Vec<_> = record.failures.iter().filter(|failure| !fine(failure)).collect();
     assert!(bad.is_empty(), "{bad:?}");
-    let closed = record.failures.iter().filter(|failure| failure.why == Why::Closed).count();
+    let closed = record.failures.iter().filter(|failure| failure.why == Cause::Closed).count();
     assert!(closed <= WORKERS * stopped.len(), "{closed} connections were closed");
 }
 
@@ -132,7 +133,7 @@ async fn a_node_that_may_not_set_priorities_serves() {
     cluster.restart_with(1, &[("LD_PRELOAD", shim.path().as_os_str())]);
     cluster.wait_ready().await;
     assert!(cluster.log(1).contains("cannot lower the priority"));
-    cluster.api().check(1, "u", 3, 600_000).await.admitted(3, 2);
+    cluster.api().check(1, "u", 3, 600_000).await.assert_allowed(3, 2);
 }
 
 /// `systemctl reload` sends SIGHUP, whether or not there are certificates to be loaded.
@@ -155,7 +156,7 @@ async fn a_developers_node_serves_alone_or_says_why_not() {
     }
     let api = Api::new(vec!["http://127.0.0.1:7001".to_owned()]);
     api.wait_status(1, "/readyz", 200).await;
-    api.check(1, "u", 3, 600_000).await.admitted(3, 2);
+    api.check(1, "u", 3, 600_000).await.assert_allowed(3, 2);
     api.log(1, r#"{"type":"t","action":"a"}"#).await;
     assert!(dev.dir().join(".tallykeep").is_dir(), "its data is where it was started");
 }
@@ -191,13 +192,13 @@ async fn what_cannot_start_says_why_and_exits_1() {
     }
 
     // Wrong configurations.
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let wrong = dir.path().join("wrong.toml");
     let path = wrong.to_str().expect("a path of UTF-8").to_owned();
     refused(&["serve", "--config", &path], &["wrong.toml"]).await;
     std::fs::write(&wrong, format!("retenion = \"30d\"\n{text}")).expect("a temporary file");
     refused(&["serve", "--config", &path], &["retenion", "wrong.toml"]).await;
-    // An impossible data folder: a file has its path.
+    // An impossible data directory: a file has its path.
     let data = dir.path().join("file");
     std::fs::write(&data, "no folder").expect("a temporary file");
     let data = data.to_str().expect("a path of UTF-8").to_owned();
@@ -210,7 +211,7 @@ async fn what_cannot_start_says_why_and_exits_1() {
     let api = cluster.api();
     api.wait_status(1, "/readyz", 200).await;
     assert!(moved.is_dir());
-    // Two processes would damage a shared folder, so the second one is refused.
+    // Two processes would corrupt a shared data directory, so the second process is rejected.
     let other = Ports::reserve(2);
     let mut elsewhere = text;
     for (port, address) in other.numbers().iter().zip([clients, peers]) {
@@ -222,9 +223,9 @@ async fn what_cannot_start_says_why_and_exits_1() {
     assert_eq!(api.get(1, "/readyz").await.status, 200);
 }
 
-/// A node with the name of another cluster, at a member's address, is refused and disturbs nobody.
+/// A node with another cluster's name, at a member's address, is rejected and does not disturb the members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_another_cluster_is_refused() {
+async fn a_node_of_another_cluster_is_rejected() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let stranger = cluster.a_follower().await;
@@ -235,10 +236,10 @@ async fn a_node_of_another_cluster_is_refused() {
     cluster.restart(stranger);
     for id in &others {
         wait_until(&format!("node {id} refuses the stranger"), async || {
-            let answer = api.try_get(stranger, "/healthz").await;
-            answer.map_err(|error| error.to_string())?;
+            let response = api.try_get(stranger, "/healthz").await;
+            response.map_err(|error| error.to_string())?;
             let log = cluster.log(*id);
-            let has_refused = log.contains("refused a peer") && log.contains("not \\\"other\\\"");
+            let has_refused = log.contains("rejected a peer") && log.contains("not \\\"other\\\"");
             if has_refused { Ok(()) } else { Err(log) }
         })
         .await;
@@ -249,14 +250,14 @@ async fn a_node_of_another_cluster_is_refused() {
     api.get(stranger, "/readyz").await.problem(503, "no_leader");
     api.check(stranger, "stranger", 1, 1000).await.problem(503, "no_leader");
     for (id, remaining) in others.iter().zip([1, 0]) {
-        api.check(*id, "still here", 2, 600_000).await.admitted(2, remaining);
+        api.check(*id, "still here", 2, 600_000).await.assert_allowed(2, remaining);
     }
     // With the right name, it is accepted again.
     cluster.kill(stranger);
     cluster.wipe(stranger);
     cluster.reconfigure(stranger, "cluster = \"other\"", "cluster = \"black-box\"");
     cluster.start_node(stranger).await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -265,9 +266,9 @@ async fn only_the_leader_says_that_it_leads() {
     wait_until("the leader has the header, and no other node", async || {
         let leader = cluster.leader().await;
         for id in cluster.api().ids() {
-            let answer = cluster.api().check(id, "u", 1, 1000).await;
-            if answer.headers.contains_key("tallykeep-leader") != (id == leader) {
-                return Err(format!("node {id}: {:?}", answer.headers));
+            let response = cluster.api().check(id, "u", 1, 1000).await;
+            if response.headers.contains_key("tallykeep-leader") != (id == leader) {
+                return Err(format!("node {id}: {:?}", response.headers));
             }
         }
         Ok(())

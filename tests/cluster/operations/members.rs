@@ -1,4 +1,4 @@
-//! Nodes that are added and removed while clients continue, and changes that are refused because they would stop the
+//! Nodes that are added and removed while clients continue, and changes that are rejected because they would stop the
 //! cluster.
 
 use serde_json::{Value, json};
@@ -38,8 +38,8 @@ async fn change(cluster: &TestCluster, nodes: &[u64], arguments: &[&str]) -> Vec
     told.lines().skip(1).map(str::to_owned).collect()
 }
 
-/// Runs [`members`], which must be refused with the code `why`.
-async fn refused(cluster: &TestCluster, nodes: &[u64], arguments: &[&str], why: &str) {
+/// Runs [`members`], which must be rejected with the code `why`.
+async fn assert_rejected(cluster: &TestCluster, nodes: &[u64], arguments: &[&str], why: &str) {
     let (code, told, complaint) = members(cluster, nodes, arguments).await;
     assert_eq!((code, told.as_str()), (Some(4), ""), "{arguments:?}: {complaint}");
     assert!(complaint.contains(why), "{arguments:?}: {complaint}");
@@ -89,12 +89,12 @@ async fn a_cluster_grows_to_five_nodes_and_shrinks_to_three_under_load() {
     assert_eq!(votes(&table), [(2, true), (3, true), (5, true)]);
     load.progress(SOME).await;
 
-    // A removed node knows it, serves no clients, and disturbs nobody.
+    // A removed node detects its removal, serves no clients, and does not disturb the members.
     let api = cluster.api().clone();
     for gone in [1, 4] {
         wait_until(&format!("node {gone} knows that it was removed"), async || {
-            let answer = api.try_get(gone, "/readyz").await.map_err(|error| error.to_string())?;
-            let text = answer.text();
+            let response = api.try_get(gone, "/readyz").await.map_err(|error| error.to_string())?;
+            let text = response.text();
             if text.contains("no longer a member") { Ok(()) } else { Err(text) }
         })
         .await;
@@ -102,7 +102,7 @@ async fn a_cluster_grows_to_five_nodes_and_shrinks_to_three_under_load() {
     }
     load.progress(SOME).await;
     let record = load.stop().await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     record.verify(&api, 5, false).await;
     assert_eq!(record.failures, [], "no request may fail");
     let report = cluster.report(5).await.expect("a report");
@@ -143,12 +143,12 @@ async fn a_dead_machine_is_replaced_under_load() {
     load.progress(SOME).await;
     cluster.start_node(1).await;
     let record = load.stop().await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     record.verify(cluster.api(), 4, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_does_not_fit_the_cluster_is_refused_and_changes_nothing() {
+async fn what_does_not_fit_the_cluster_is_rejected_and_changes_nothing() {
     let mut cluster = TestCluster::start_as(with_spares(2)).await;
     let new = |id: u64, at: u64| {
         let mut arguments = vec!["add".to_owned()];
@@ -166,7 +166,7 @@ async fn what_does_not_fit_the_cluster_is_refused_and_changes_nothing() {
     ];
     for (arguments, why) in &cases {
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        refused(&cluster, &all, &arguments, why).await;
+        assert_rejected(&cluster, &all, &arguments, why).await;
     }
     let api = cluster.api().clone();
     for (body, code) in [
@@ -179,8 +179,8 @@ async fn what_does_not_fit_the_cluster_is_refused_and_changes_nothing() {
         (json!(["lead"]), "malformed_json"),
         (Value::Null, "malformed_json"),
     ] {
-        let answer = api.post(2, "/admin/members", body.to_string()).await;
-        answer.problem(400, code);
+        let response = api.post(2, "/admin/members", body.to_string()).await;
+        response.problem(400, code);
     }
     // `tallykeep members` would wait for a node that was just started.
     let [_, _, _, http, _, peer] = cluster.new_node(4);
@@ -205,11 +205,11 @@ async fn what_does_not_fit_the_cluster_is_refused_and_changes_nothing() {
         if node["role"] == "unreachable" { Ok(()) } else { Err(report.to_string()) }
     })
     .await;
-    refused(&cluster, &left, &["remove", &other], "would_lose_quorum").await;
+    assert_rejected(&cluster, &left, &["remove", &other], "would_lose_quorum").await;
     // The dead one can.
     let table = change(&cluster, &left, &["remove", &down.to_string()]).await;
     assert_eq!(votes(&table).len(), 2);
-    api.check(left[0], "still", 5, 600_000).await.admitted(5, 4);
+    api.check(left[0], "still", 5, 600_000).await.assert_allowed(5, 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -218,7 +218,7 @@ async fn one_node_goes_on_when_the_others_are_gone_for_good() {
     let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
     load.progress(SOME).await;
     let record = load.stop().await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     cluster.kill_all();
     cluster.wipe(1);
     cluster.wipe(2);
@@ -241,7 +241,7 @@ async fn one_node_goes_on_when_the_others_are_gone_for_good() {
     cluster.wait_ready_one(3).await;
     let api = cluster.api().clone();
     record.verify(&api, 3, false).await;
-    // `recover` is refused while the node runs.
+    // `recover` is rejected while the node runs.
     let (code, _, complaint) = run(&force).output().await;
     assert_eq!(code, Some(1), "{complaint}");
     let load = Load::start(&api, &[3], WORKERS);
@@ -252,7 +252,7 @@ async fn one_node_goes_on_when_the_others_are_gone_for_good() {
     load.progress(SOME).await;
     let second = load.stop().await;
     assert_eq!(second.failures, []);
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     second.verify(&api, 4, false).await;
 }
 
@@ -262,7 +262,7 @@ async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
     let mut cluster =
         TestCluster::start_as(Setup { nodes: 1, spares: 2, ..Setup::default() }).await;
     let api = cluster.api().clone();
-    api.check(1, "u", 9, 600_000).await.admitted(9, 8);
+    api.check(1, "u", 9, 600_000).await.assert_allowed(9, 8);
     cluster.terminate(1).await;
     let (data, old) = (cluster.data(1), cluster.dir().join("old"));
     copy(&data, &old);
@@ -281,21 +281,21 @@ async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
             cluster.reconfigure(1, first, &format!("{listed}{first}"));
         }
         let leader = cluster.leader().await;
-        api.check(leader, "u", 9, 600_000).await.admitted(9, 8 - count);
-        let term = cluster.report(leader).await.expect("it answers")["term"].clone();
+        api.check(leader, "u", 9, 600_000).await.assert_allowed(9, 8 - count);
+        let term = cluster.report(leader).await.expect("it responses")["term"].clone();
         cluster.wipe(1);
         if has_old_disk {
             copy(&old, &data);
         }
         cluster.restart(1);
         cluster.wait_ready_one(1).await;
-        cluster.equal_state().await;
-        let report = cluster.report(1).await.expect("it answers");
+        cluster.assert_equal_state().await;
+        let report = cluster.report(1).await.expect("it responses");
         // On a slow machine, one of the others may have been elected meanwhile.
         assert!(report["term"] == term || report["leader"] != 1, "it stood alone: {report}");
     }
 
-    // Nobody runs whom it could ask.
+    // No node is running that it could query.
     for id in 1..=3 {
         cluster.kill(id);
     }
@@ -306,8 +306,8 @@ async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
     api.check(1, "u", 9, 600_000).await.problem(503, "no_leader");
     cluster.restart(2);
     cluster.start_node(3).await;
-    api.check(1, "u", 9, 600_000).await.admitted(9, 5);
-    cluster.equal_state().await;
+    api.check(1, "u", 9, 600_000).await.assert_allowed(9, 5);
+    cluster.assert_equal_state().await;
 }
 
 /// A node that was removed while it was down may not know it yet. Its list is not trusted.

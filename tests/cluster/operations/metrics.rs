@@ -8,10 +8,10 @@ use crate::support::{Api, TestCluster, wait_until};
 
 /// The samples of a node, by name and labels as they are written.
 async fn samples(api: &Api, id: u64) -> BTreeMap<String, f64> {
-    let answer = api.get(id, "/metrics").await;
-    assert_eq!(answer.status, 200);
-    assert!(answer.header("content-type").starts_with("text/plain; version=0.0.4"));
-    let text = answer.text();
+    let response = api.get(id, "/metrics").await;
+    assert_eq!(response.status, 200);
+    assert!(response.header("content-type").starts_with("text/plain; version=0.0.4"));
+    let text = response.text();
     let samples = text.lines().filter(|line| !line.starts_with('#')).map(|line| {
         let (name, value) = line.rsplit_once(' ').expect("a name and a value");
         (name.to_owned(), value.parse::<f64>().expect("a number"))
@@ -37,16 +37,16 @@ async fn what_is_done_is_counted_where_it_is_done() {
     let node = cluster.a_follower().await;
     let before = samples(api, node).await;
     let identifier = "somebody-secret";
-    api.check(node, identifier, 2, 600_000).await.admitted(2, 1);
-    api.check(node, identifier, 2, 600_000).await.admitted(2, 0);
+    api.check(node, identifier, 2, 600_000).await.assert_allowed(2, 1);
+    api.check(node, identifier, 2, 600_000).await.assert_allowed(2, 0);
     for _ in 0..3 {
-        api.check(node, identifier, 2, 600_000).await.refused(2);
+        api.check(node, identifier, 2, 600_000).await.assert_denied(2);
     }
     let object = format!("/do/AUDIT_LOGGER/name/{identifier}/log");
     api.log_at(node, &object, r#"{"type":"secret","action":"a"}"#).await;
     assert_eq!(api.get(node, "/secret").await.status, 404);
     assert_eq!(api.post(node, "/check", "{").await.status, 400);
-    // A node may apply what the leader has answered a moment later, but not after a read.
+    // A node may apply an acknowledged write slightly later than the leader, but always before it serves a read.
     api.query(node, &json!({"limit": 1})).await;
 
     let after = samples(api, node).await;

@@ -25,7 +25,7 @@ fn both() -> String {
 }
 
 /// How often a text occurs in a node's log.
-fn told(cluster: &TestCluster, id: u64, what: &str) -> usize {
+fn count_in_log(cluster: &TestCluster, id: u64, what: &str) -> usize {
     cluster.log(id).matches(what).count()
 }
 
@@ -43,8 +43,8 @@ fn statuses_and_codes(response: &Value) -> Vec<(Option<u64>, Option<&str>)> {
 /// Changes a binding's quota.
 async fn set_quota(api: &Api, binding: &str, quota: Value) {
     let change = json!({"quotas": {binding: quota}}).to_string();
-    let answer = api.post(1, "/admin/settings", change).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
+    let response = api.post(1, "/admin/settings", change).await;
+    assert_eq!(response.status, 200, "{}", response.text());
 }
 
 /// A full limiter rejects a new identifier, and the API, the metrics, the log and the commands report it.
@@ -57,7 +57,7 @@ async fn a_limiter_that_has_reached_its_quota_is_reported() {
     let check =
         async |number: u64| api.post(1, &path, check_body(&identifier(number), 2, LONG_MS)).await;
     for number in 0..room {
-        check(number).await.admitted(2, 1);
+        check(number).await.assert_allowed(2, 1);
     }
     let detail = check(room).await.problem(507, "object_full");
     assert!(detail.contains("object_bytes_max"), "{detail}");
@@ -78,8 +78,8 @@ async fn a_limiter_that_has_reached_its_quota_is_reported() {
     .await;
     let objects = r#"tallykeep_objects{binding="RATE_LIMITER"}"#;
     assert_eq!(api.metric(1, objects).await, Some(1.0));
-    assert_eq!(told(&cluster, 1, "an object has nearly reached its quota"), 1);
-    assert_eq!(told(&cluster, 1, "an object has reached its quota"), 1);
+    assert_eq!(count_in_log(&cluster, 1, "an object has nearly reached its quota"), 1);
+    assert_eq!(count_in_log(&cluster, 1, "an object has reached its quota"), 1);
 
     let out = cluster.command_ok("objects bindings").await;
     let line = out.lines().find(|line| line.starts_with("RATE_LIMITER")).expect("a line");
@@ -97,7 +97,7 @@ async fn a_binding_has_its_objects_and_no_more() {
     let api = cluster.api();
     let check = async |node: u64, name: &str| api.check(node, name, 9, LONG_MS).await;
     for number in 0..20 {
-        check(number % 3 + 1, &format!("u{number}")).await.admitted(9, 8);
+        check(number % 3 + 1, &format!("u{number}")).await.assert_allowed(9, 8);
     }
     for node in api.ids() {
         let detail = check(node, "one more").await.problem(507, "objects_full");
@@ -112,9 +112,9 @@ async fn a_binding_has_its_objects_and_no_more() {
 
     set_quota(api, "RATE_LIMITER", json!({"objectsMax": 99})).await;
     for node in api.ids() {
-        check(node, &format!("new{node}")).await.admitted(9, 8);
+        check(node, &format!("new{node}")).await.assert_allowed(9, 8);
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 #[tokio::test]
@@ -172,7 +172,7 @@ async fn what_is_done_is_recorded_where_the_audit_log_is_full() {
 async fn an_import_stops_at_the_quota_and_goes_on() {
     let cluster = TestCluster::start_as(Setup::single(&both())).await;
     let api = cluster.api().clone();
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("day.ndjson");
     let yesterday_ms = crate::support::now_ms() - 24 * LONG_MS;
     let entries = (0..60_u64).map(|number| {
@@ -209,7 +209,7 @@ async fn an_import_stops_at_the_quota_and_goes_on() {
 #[tokio::test]
 async fn an_import_of_a_large_file_says_why_it_stopped() {
     let cluster = TestCluster::start_as(Setup::single(&both())).await;
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("day.ndjson");
     let yesterday_ms = crate::support::now_ms() - 24 * LONG_MS;
     let entries = (0..2_000_u64).map(|number| {

@@ -1,4 +1,4 @@
-//! Backups that the nodes make by themselves, in a folder. `tests/evidence/test_backups.py` has those in a bucket.
+//! Backups that the nodes make by themselves, in a directory. `tests/evidence/test_backups.py` has those in a bucket.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -32,7 +32,7 @@ struct Backup {
     path: PathBuf,
 }
 
-/// The backups in a folder, the newest last.
+/// The backups in a directory, the newest last.
 fn backups(folder: &Path) -> Vec<Backup> {
     let paths = fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
     let backups = paths.filter_map(|path| {
@@ -69,7 +69,7 @@ async fn applied(cluster: &TestCluster, node: u64) -> u64 {
 }
 
 #[tokio::test]
-async fn the_newest_backup_in_a_shared_folder_outlives_all_three_machines() {
+async fn the_newest_backup_in_a_shared_directory_outlives_all_three_machines() {
     let files = TempDir::new().unwrap();
     let folder = files.path().join("shared");
     let mut shared = setup(3, &folder, 0);
@@ -117,7 +117,7 @@ async fn the_newest_backup_in_a_shared_folder_outlives_all_three_machines() {
 }
 
 #[tokio::test]
-async fn each_own_folder_gets_backups_but_none_of_a_node_that_is_cut_off() {
+async fn each_own_directory_gets_backups_but_none_of_a_node_that_is_cut_off() {
     let files = TempDir::new().unwrap();
     let folder = |node: u64| files.path().join(node.to_string());
     let mut cluster = TestCluster::prepare(setup(3, Path::new("/own-folder"), 0));
@@ -183,9 +183,9 @@ async fn backups_that_fail_are_reported_and_cost_neither_the_node_nor_older_back
     let folder = files.path().join("backups");
     fs::write(&folder, "not a folder").unwrap();
     let mut cluster = TestCluster::start_as(setup(1, &folder, 0)).await;
-    let status = wait_error(&cluster, 1, "cannot create the folder").await;
+    let status = wait_error(&cluster, 1, "cannot create the directory").await;
     assert_eq!((&status["newestTime"], &status["intervalMs"]), (&Value::Null, &json!(1000)));
-    cluster.api().check(1, "a", 1, 60_000).await.admitted(1, 0);
+    cluster.api().check(1, "a", 1, 60_000).await.assert_allowed(1, 0);
 
     fs::remove_file(&folder).unwrap();
     wait_for(&folder, "backups begin", |all| all.len() == KEEP).await;

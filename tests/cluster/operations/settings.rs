@@ -8,16 +8,16 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::audit::archive::{having, wait_having};
-use crate::support::{Answer, Api, Setup, TestCluster, now_ms, run, wait_until};
+use crate::support::{Api, Response, Setup, TestCluster, now_ms, run, wait_until};
 
 const PATH: &str = "/admin/settings";
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const SEVEN_YEARS: &str = "retention = \"7years\"";
 
-async fn change(api: &Api, id: u64, revision: &Value, body: Value) -> Answer {
+async fn change(api: &Api, id: u64, revision: &Value, body: Value) -> Response {
     let request = api.request(Method::POST, id, PATH).header("if-match", format!("\"{revision}\""));
     let request = request.header("content-type", "application/json").body(body.to_string());
-    Answer::of(request).await.expect("an answer")
+    Response::fetch(request).await.expect("a response")
 }
 
 /// Imports `count` entries that are `days` old.
@@ -41,7 +41,7 @@ async fn wait_entries(api: &Api, count: u64) {
 
 /// Waits for a tick, which would remove whatever has expired: it removes a limiter whose window has ended.
 async fn wait_tick(api: &Api) {
-    api.check(1, "brief", 1, 100).await.admitted(1, 0);
+    api.check(1, "brief", 1, 100).await.assert_allowed(1, 0);
     wait_until("a tick", async || {
         let bindings = api.get(1, "/admin/bindings").await.json();
         if bindings["bindings"][0]["objects"] == 0 { Ok(()) } else { Err(bindings.to_string()) }
@@ -71,7 +71,7 @@ async fn no_leader_deletes_by_its_own_file() {
     cluster.reconfigure(2, "# retention", SEVEN_YEARS);
     cluster.start_all().await;
     let api = cluster.api().clone();
-    // A node answers when the cluster has its file.
+    // A node responds once the cluster has recorded its configuration file.
     assert_eq!(api.get(2, PATH).await.json()["retentionMs"], 220_903_200_000_u64);
     import(&api, 100, 20).await;
 
@@ -110,7 +110,7 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
     assert_eq!(cluster.command("hold put case --reason subpoena --until 150d").await.0, Some(0));
     let revision = api.get(1, PATH).await.json()["revision"].clone();
 
-    // `confirm` alone could confirm what nobody has seen.
+    // `confirm` alone could confirm a change that no operator has seen.
     let shorter = json!({"retentionMs": 30 * DAY_MS, "confirm": true});
     let said = api.post(2, PATH, shorter.to_string()).await.problem(409, "confirmation_required");
     let until = &crate::support::iso(now_ms() - 30 * DAY_MS)[..4];
@@ -170,22 +170,22 @@ async fn an_operator_can_act_while_the_disk_is_low() {
     let mut cluster = TestCluster::prepare(Setup { tokens: true, ..Setup::single(&low) });
     cluster.start_node(1).await;
     wait_until("writes are refused", async || {
-        let answer = cluster.api().check(1, "u", 1000, 1000).await;
-        if answer.status == 507 { Ok(()) } else { Err(answer.text()) }
+        let response = cluster.api().check(1, "u", 1000, 1000).await;
+        if response.status == 507 { Ok(()) } else { Err(response.text()) }
     })
     .await;
     let api = cluster.api();
     // Entries still expire, so a legal hold cannot wait. One that has filled the disk must be ended.
     api.put(1, "/admin/holds/case", &json!({"reason": "a subpoena"})).await;
     let end = api.request(Method::DELETE, 1, "/admin/holds/case");
-    assert_eq!(Answer::of(end).await.unwrap().json()["existed"], true);
+    assert_eq!(Response::fetch(end).await.unwrap().json()["existed"], true);
     cluster.command_ok("tokens create reader --scope=read").await;
     cluster.command_ok("tokens revoke reader").await;
     cluster.command_ok("settings set --retention 1d --yes").await;
     api.check(1, "u", 1000, 1000).await.problem(507, "insufficient_storage");
 }
 
-/// The node's file names another folder than the cluster, whose folder is missing at first.
+/// The node's file specifies a different directory than the cluster, whose directory is missing at first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_writes_to_the_archive_of_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
@@ -193,7 +193,7 @@ async fn a_leader_writes_to_the_archive_of_the_cluster() {
     let line = |folder: &Path| format!("archive.url = \"file://{}\"", folder.display());
     let mut cluster = TestCluster::start_as(Setup::single(&line(&first))).await;
     let api = cluster.api().clone();
-    // A node answers when the cluster has its file.
+    // A node responds once the cluster has recorded its configuration file.
     assert_eq!(api.get(1, PATH).await.status, 200);
     restart_with_file(&mut cluster, 1, &line(&first), &line(&other)).await;
     if first.exists() {

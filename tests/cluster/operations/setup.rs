@@ -1,4 +1,5 @@
-//! `tallykeep init` and `join`, with a folder and two ports for each machine. `tests/install` has real hosts, and load.
+//! `tallykeep init` and `join`, with a directory and two ports for each machine. `tests/install` has real hosts, and
+//! load.
 
 use std::fs;
 use std::net::TcpStream;
@@ -11,7 +12,7 @@ use tempfile::TempDir;
 
 use tallykeep_tls::Trust;
 
-use crate::support::{Api, Exit, Ports, is_free, run, wait_until};
+use crate::support::{Api, Ports, Process, is_free, run, wait_until};
 
 /// A machine. Dropping it kills its node.
 struct Host {
@@ -41,7 +42,7 @@ impl Host {
     }
 
     /// Starts `init …` or `join …`.
-    fn start(&self, command: &str) -> Exit {
+    fn start(&self, command: &str) -> Process {
         let (root, ports) = (self.root.path().display(), self.ports.numbers());
         let line = format!(
             "{command} --address 127.0.0.1 --http-port {} --peer-port {} --config {root}/etc/node.toml --data {root}/lib/data",
@@ -51,7 +52,7 @@ impl Host {
     }
 
     /// Starts a command as the operator on this machine.
-    fn operate(&self, command: &str) -> Exit {
+    fn operate(&self, command: &str) -> Process {
         let (root, http) = (self.root.path().display(), self.http());
         let line = format!(
             "{command} --endpoint https://{http} --ca {root}/etc/ca.crt --token-file {root}/etc/operator.token"
@@ -66,7 +67,7 @@ impl Host {
 
     /// The operator's client of this node, which it calls node 1.
     fn api(&self) -> Api {
-        let trust = Trust::file(&self.path("etc/ca.crt")).unwrap();
+        let trust = Trust::from_file(&self.path("etc/ca.crt")).unwrap();
         let token = fs::read_to_string(self.path("etc/operator.token")).unwrap();
         Api::trusting(&trust, vec![format!("https://{}", self.http())])
             .with_token(Some(token.trim()))
@@ -102,7 +103,7 @@ impl Host {
         .await;
     }
 
-    fn serve(&self) -> Exit {
+    fn serve(&self) -> Process {
         run(&["serve".as_ref(), "--config".as_ref(), self.path("etc/node.toml").as_os_str()])
     }
 
@@ -122,7 +123,7 @@ impl Drop for Host {
     }
 }
 
-async fn fails(mut command: Exit, why: &str) {
+async fn fails(mut command: Process, why: &str) {
     let (code, _, errors) = command.output().await;
     assert!(code != Some(0) && errors.contains(why), "expected {why:?}, got {code:?}: {errors}");
 }
@@ -143,12 +144,12 @@ async fn three() -> [Host; 3] {
 
 async fn has_the_entry(host: &Host) {
     wait_until("the node has the entry", async || {
-        let answer = host.api().try_post(1, "/query", r#"{"action":"kept"}"#).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        if answer.status != 200 {
-            return Err(answer.text());
+        let response = host.api().try_post(1, "/query", r#"{"action":"kept"}"#).await;
+        let response = response.map_err(|error| error.to_string())?;
+        if response.status != 200 {
+            return Err(response.text());
         }
-        assert_eq!(answer.json()["count"], 1, "it serves another cluster");
+        assert_eq!(response.json()["count"], 1, "it serves another cluster");
         Ok(())
     })
     .await;
@@ -193,7 +194,7 @@ async fn the_first_node_starts_no_new_cluster_after_it_has_lost_its_disk() {
 }
 
 #[tokio::test]
-async fn nobody_joins_without_a_valid_token() {
+async fn joining_requires_a_valid_token() {
     let ((first, commands), (_other, foreign)) = (Host::first().await, Host::first().await);
     let (second, stranger, api) = (Host::new(), Host::new(), first.api());
     let token = |command: &str| command.rsplit_once(' ').unwrap().1.to_owned();
@@ -228,8 +229,8 @@ async fn nobody_joins_without_a_valid_token() {
     let peer = format!("127.0.0.1:{}", second.ports.numbers()[1]);
     let impostor = json!({"secret": "x".repeat(32), "http": second.http(), "peer": peer});
     for path in ["/admin/join", "/admin/join/promote"] {
-        let answer = api.with_token(Some(secret)).post(1, path, impostor.to_string()).await;
-        answer.problem(409, "token_used");
+        let response = api.with_token(Some(secret)).post(1, path, impostor.to_string()).await;
+        response.problem(409, "token_used");
     }
     first.has_voters(&[1, 2]).await;
 }
@@ -286,7 +287,7 @@ async fn init_restores_a_backup_without_its_join_tokens() {
     fs::create_dir_all(&obstacle).unwrap();
     fails(new.start(&format!("init --restore {backup}")), "tallykeep.log").await;
     fs::remove_dir(obstacle).unwrap();
-    fails(new.start("init"), "has begun with the backup").await;
+    fails(new.start("init"), "was started with the backup").await;
     new.start(&format!("init --restore {backup}")).succeeds().await;
     has_the_entry(&new).await;
     // It has got past the CA.
@@ -307,7 +308,7 @@ async fn a_node_gets_a_certificate_for_its_new_address_and_renews_it() {
     let _node = host.serve();
     let token = fs::read_to_string(host.path("etc/operator.token")).unwrap();
     let url = format!("https://127.0.0.9:{}", host.ports.numbers()[0]);
-    let trust = Trust::file(&host.path("etc/ca.crt")).unwrap();
+    let trust = Trust::from_file(&host.path("etc/ca.crt")).unwrap();
     let expiry_ms = async || {
         let api = Api::trusting(&trust, vec![url.clone()]).with_token(Some(token.trim()));
         let cluster =

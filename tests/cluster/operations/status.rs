@@ -1,4 +1,4 @@
-//! `tallykeep status` finds real faults. The rules have unit tests, and `clock.rs` tests wrong clocks.
+//! `tallykeep status` finds real faults. The rules have unit tests, and `resilience/clock.rs` tests wrong clocks.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -97,7 +97,7 @@ async fn a_follower_whose_disk_hangs_is_no_redundancy() {
     let endpoint = ["--endpoint", cluster.api().url(leader)];
 
     fs::write(&switch, "").unwrap();
-    cluster.api().check(leader, "u", 5, 60_000).await.admitted(5, 4);
+    cluster.api().check(leader, "u", 5, 60_000).await.assert_allowed(5, 4);
     let line = format!("problem: node {hanging}: the disk hangs");
     says(&endpoint, 1, &[&line, "cannot lose a node now"]).await;
     fs::remove_file(&switch).unwrap();
@@ -161,13 +161,13 @@ async fn a_certificate_that_expires_soon_and_then_has_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_witness_that_refuses_until_it_cosigns() {
+async fn a_witness_that_rejects_until_it_cosigns() {
     let witness = TestWitness::start(1).await;
     witness.set(Mode::Refusing(StatusCode::NOT_FOUND));
     let settings = format!("{NO_RESERVE}\n{}", witness.settings);
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
     let arguments = ["--endpoint", cluster.api().url(1)];
-    says(&arguments, 0, &["warning: the witness outside.example/w1 refuses to cosign"]).await;
+    says(&arguments, 0, &["warning: the witness outside.example/w1 declines to cosign"]).await;
     witness.set(Mode::Honest);
     wait_until("the warning is gone", async || {
         let output = says(&arguments, 0, &[]).await;
@@ -182,7 +182,7 @@ async fn backups_that_cannot_be_written() {
     let url = format!("file://{}", file.path().display());
     let settings = format!("{NO_RESERVE}\nbackups = {{ url = \"{url}\", interval = \"1s\" }}");
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
-    let line = "node 1: the last backup has failed (cannot create the folder";
+    let line = "node 1: the last backup has failed (cannot create the directory";
     says(&["--endpoint", cluster.api().url(1)], 1, &["problem: node 1: there is no backup", line])
         .await;
 }
@@ -190,7 +190,7 @@ async fn backups_that_cannot_be_written() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_archive_that_cannot_be_written_is_a_problem_until_it_can() {
     let dir = tempfile::tempdir().unwrap();
-    // A file is where the parent of the archive's folder should be.
+    // A file is where the parent of the archive's directory should be.
     let mount = dir.path().join("mount");
     fs::write(&mount, "").unwrap();
     let url = format!("file://{}/archive", mount.display());

@@ -1,4 +1,4 @@
-//! `/admin/tail`: streams of the requests that nodes answer.
+//! `/admin/tail`: streams of the requests that nodes handle.
 
 use std::time::Duration;
 
@@ -26,10 +26,10 @@ struct Tail {
 }
 
 impl Tail {
-    /// Follows a node. The stream has every request that the node answers from now on.
+    /// Tails a node. The stream contains every request that the node handles from now on.
     async fn of(api: &Api, id: u64, query: &str) -> Self {
         let request = api.request(Method::GET, id, &format!("/admin/tail?{query}")).timeout(LONG);
-        let mut response = request.send().await.expect("an answer");
+        let mut response = request.send().await.expect("a response");
         assert_eq!(response.status(), 200);
         assert_eq!(response.headers()["content-type"], "text/event-stream");
         let first = response.chunk().await.expect("a piece").expect("not the end");
@@ -62,9 +62,9 @@ impl Tail {
     }
 }
 
-/// Only the node that answers a request reports it, once for each client whose filter matches.
+/// Only the node that handles a request reports it, once for each client whose filter matches.
 #[tokio::test]
-async fn requests_are_told_of_by_the_node_that_answers_them() {
+async fn requests_are_reported_by_the_node_that_handles_them() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     for node in api.ids() {
@@ -75,11 +75,11 @@ async fn requests_are_told_of_by_the_node_that_answers_them() {
         let other = node % 3 + 1;
         api.post(other, "/check", a_check("elsewhere", "wix", 0)).await;
         let identifier = format!("u{node}");
-        api.post(node, "/check", a_check(&identifier, "wix", 1)).await.admitted(1, 0);
+        api.post(node, "/check", a_check(&identifier, "wix", 1)).await.assert_allowed(1, 0);
         api.post(node, "/check", a_check(&identifier, "gamma", 0)).await;
-        api.post(node, "/check", a_check(&identifier, "wix", 1)).await.refused(1);
+        api.post(node, "/check", a_check(&identifier, "wix", 1)).await.assert_denied(1);
         let path = format!("/do/RATE_LIMITER/name/a%2F%C3%A9{node}/check");
-        api.post(node, &path, check_body("inner", 5, WINDOW_MS)).await.admitted(5, 4);
+        api.post(node, &path, check_body("inner", 5, WINDOW_MS)).await.assert_allowed(5, 4);
         api.log(node, r#"{"type":"t","action":"a"}"#).await;
         api.post(node, "/check", "{").await.problem(400, "malformed_json");
 
@@ -145,9 +145,9 @@ async fn watchers_are_few_and_end_with_the_node() {
     while last.chunk().await.expect("a clean end").is_some() {}
 }
 
-/// A client that does not read its stream delays no answer, and learns how many events it has missed.
+/// A client that does not read its stream delays no response, and learns how many events it has missed.
 #[tokio::test]
-async fn a_slow_watcher_is_told_what_it_has_missed() {
+async fn a_slow_watcher_is_notified_of_missed_events() {
     const WORKERS: u64 = 32;
     const CHECKS: u64 = 500;
     let cluster = TestCluster::start_single().await;
@@ -245,7 +245,7 @@ async fn the_command_follows_all_nodes() {
     cluster.terminate(3).await;
     cluster.start_node(3).await;
     // The remaining requests go to the restarted node. The command reconnects to it some time after its start.
-    while command.ended().is_none() {
+    while command.exit_status().is_none() {
         api.post(3, "/check", a_check("late", "followed", 0)).await;
     }
     let (code, out, err) = command.output().await;

@@ -1,4 +1,4 @@
-//! A cluster whose nodes and clients speak TLS: it works like any other, and refuses strangers.
+//! A cluster whose nodes and clients speak TLS: it works like any other, and rejects strangers.
 
 use std::fs;
 use std::io;
@@ -22,7 +22,7 @@ use tokio_rustls::TlsConnector;
 use tallykeep_peer::{Call, CallError, Connection, Dial, Identity, Link, Tcp};
 use tallykeep_raft::NodeAddress;
 use tallykeep_raft::calls::{APPEND, READ_INDEX, SNAPSHOT_BEGIN, STATUS, VOTE};
-use tallykeep_runtime::essential::Essential;
+use tallykeep_runtime::essential::TaskMonitor;
 use tallykeep_tls::{Certificate, node_name};
 
 use crate::support::wait_until;
@@ -61,16 +61,16 @@ async fn a_wiped_node_gets_a_snapshot_once_it_has_its_certificate() {
     let strangers = cluster.dir().join("strangers");
     make_certificates(&strangers, 3);
     let certs = cluster.dir().join("certs");
-    // A separate folder of certificates, so that the other nodes' stay unchanged.
+    // A separate directory of certificates, so that the other nodes' stay unchanged.
     let own = cluster.dir().join("own");
-    fs::create_dir(&own).expect("a folder");
+    fs::create_dir(&own).expect("a directory");
     let put = |from: &Path| {
         for name in ["ca.crt".to_owned(), format!("node{wiped}.crt"), format!("node{wiped}.key")] {
             fs::copy(from.join(&name), own.join(&name)).expect("a copy");
         }
     };
     put(&strangers);
-    // It trusts both CAs: its peers must refuse it, but its clients must reach it.
+    // It trusts both CAs: its peers must reject it, but its clients must reach it.
     let bundle = ["certs", "strangers"]
         .map(|folder| fs::read_to_string(cluster.dir().join(folder).join("ca.crt")).expect("a CA"));
     fs::write(own.join("ca.crt"), bundle.concat()).expect("a bundle");
@@ -85,7 +85,7 @@ async fn a_wiped_node_gets_a_snapshot_once_it_has_its_certificate() {
         let is_told = others.iter().any(|id| {
             let log = cluster.log(*id);
             log.lines()
-                .any(|line| line.contains("refused a peer") && line.contains("UnknownIssuer"))
+                .any(|line| line.contains("rejected a peer") && line.contains("UnknownIssuer"))
         });
         let knows = cluster.log(wiped).contains("no connection to a peer");
         if is_told && knows { Ok(()) } else { Err(format!("told {is_told}, known {knows}")) }
@@ -102,7 +102,7 @@ async fn a_wiped_node_gets_a_snapshot_once_it_has_its_certificate() {
     cluster.wait_ready_one(wiped).await;
     assert!(cluster.log(wiped).contains("installed a snapshot"));
     let record = load.stop().await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     record.verify(cluster.api(), wiped, false).await;
     assert!(record.failures.is_empty(), "the others' clients: {:?}", record.failures);
 }
@@ -138,7 +138,7 @@ async fn certificates_are_renewed_under_load_without_a_failed_request() {
         cluster.wait_ready().await;
     }
     record.verify(cluster.api(), 1, false).await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 /// Connects to peers with or without a certificate, and accepts any certificate of theirs.
@@ -238,36 +238,36 @@ fn issue(
     (certificate.der().clone(), key)
 }
 
-/// Sends the requests of a peer to node 2, as node 1, and returns the answers.
+/// Sends the requests of a peer to node 2, as node 1, and returns the responses.
 async fn ask_all(dial: Arc<dyn Dial>, address: &str) -> Vec<Result<String, CallError>> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for kind in
         [STATUS.kind(), VOTE.kind(), APPEND.kind(), READ_INDEX.kind(), SNAPSHOT_BEGIN.kind()]
     {
         let (identity, address) = (Identity::new(CLUSTER, 1, None), address.to_owned());
         let there = Arc::new(move || vec![address.clone()]);
-        let (silence, essential) = (Duration::from_secs(2), Essential::default());
+        let (silence, essential) = (Duration::from_secs(2), TaskMonitor::default());
         let link = Link::new(dial.clone(), identity, 2, there, silence, &essential);
         // An empty address: node 1 keeps its known one.
-        answers.push(link.call(Call::new("ANY", kind), &NodeAddress::default()).await);
+        responses.push(link.call(Call::new("ANY", kind), &NodeAddress::default()).await);
     }
-    answers
+    responses
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_but_a_node_is_taken_for_a_peer() {
+async fn only_nodes_are_accepted_as_peers() {
     let cluster = TestCluster::start_as(SECURE).await;
-    cluster.api().check(1, "u", 3, 600_000).await.admitted(3, 2);
+    cluster.api().check(1, "u", 3, 600_000).await.assert_allowed(3, 2);
     let address = cluster.peer_address(2).to_owned();
     let (certs, strangers) = (cluster.dir().join("certs"), cluster.dir().join("strangers"));
     make_certificates(&strangers, 3);
     let own = [node_name(CLUSTER, 1)];
     let as_it_is = |_: &mut CertificateParams| {};
 
-    // The requests are correct: a node gets an answer.
+    // The requests are correct: a node gets a response.
     let good = issue(&certs, &own, as_it_is);
-    let answers = ask_all(Stranger::with(Some(good)), &address).await;
-    assert!(answers[0].is_ok(), "{answers:?}");
+    let responses = ask_all(Stranger::with(Some(good)), &address).await;
+    assert!(responses[0].is_ok(), "{responses:?}");
 
     let before = cluster.report(2).await.expect("a report");
     let expired = issue(&certs, &own, |params| params.not_after = date_time_ymd(2020, 1, 1));
@@ -292,18 +292,18 @@ async fn nobody_but_a_node_is_taken_for_a_peer() {
         ("a node that is not valid yet", Stranger::with(Some(early))),
         ("a certificate for servers alone", Stranger::with(Some(servers_only))),
     ] {
-        for answer in ask_all(dial, &address).await {
-            let error = answer.expect_err(whom);
+        for response in ask_all(dial, &address).await {
+            let error = response.expect_err(whom);
             // This error shows that the request was not accepted.
             assert!(matches!(error, CallError::Unreachable(_)), "{whom}: {error}");
         }
     }
-    assert!(cluster.log(2).contains("refused a peer"));
+    assert!(cluster.log(2).contains("rejected a peer"));
     let after = cluster.report(2).await.expect("a report");
     for unchanged in ["/term", "/leader", "/stateHash/hash"] {
         assert_eq!(before.pointer(unchanged), after.pointer(unchanged), "{unchanged}: {after}");
     }
-    cluster.api().check(2, "u", 3, 600_000).await.admitted(3, 1);
+    cluster.api().check(2, "u", 3, 600_000).await.assert_allowed(3, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -327,17 +327,17 @@ async fn a_certificate_that_ends_soon_is_warned_of() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_is_not_open_to_other_machines_unless_it_is_told_to() {
+async fn a_node_is_not_open_to_other_machines_unless_configured() {
     let ports = Ports::reserve(2);
     let [http, peer] = ports.numbers() else { panic!("two ports") };
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("node.toml");
     let config = |top: &str, end: &str| {
         let text = format!(
             "cluster = \"{CLUSTER}\"\nid = 1\ndata = \"data\"\n{top}\n[[nodes]]\nid = 1\n\
              http = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n{end}"
         );
-        fs::write(&file, text).expect("a file in a temporary folder");
+        fs::write(&file, text).expect("a file in a temporary directory");
     };
     let path = file.to_str().expect("UTF-8");
     for (top, whom) in [
@@ -370,7 +370,7 @@ async fn a_node_is_not_open_to_other_machines_unless_it_is_told_to() {
     let peers = "[tls.peers]\nca = \"ca.crt\"\ncertificate = \"a.crt\"\nkey = \"a.key\"\n";
     config("", peers);
     run(&["serve", "--config", path]).fails(1, "ca.crt: No such file").await;
-    // Another node's certificate is refused too.
+    // Another node's certificate is rejected too.
     let certs = dir.path().join("certs");
     make_certificates(&certs, 2);
     let folder = "certs/";

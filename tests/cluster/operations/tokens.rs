@@ -1,4 +1,4 @@
-//! API tokens: which requests they allow, which are refused, and what is recorded of both.
+//! API tokens: which requests they allow, which are rejected, and what is recorded of both.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -14,8 +14,8 @@ use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 
 use crate::audit::evidence::contains;
 use crate::support::{
-    Answer, Api, CLUSTER, Ports, Setup, TestCluster, check_body, make_certificates, run, run_with,
-    wait_until,
+    Api, CLUSTER, Ports, Response, Setup, TestCluster, check_body, make_certificates, run,
+    run_with, wait_until,
 };
 
 const PATH: &str = "/admin/tokens";
@@ -27,25 +27,25 @@ pub fn with_tokens() -> Setup {
     Setup { tokens: true, ..Setup::default() }
 }
 
-async fn send(api: &Api, method: Method, id: u64, path: &str, body: &Value) -> Answer {
-    Answer::of(api.request(method, id, path).body(body.to_string())).await.expect("an answer")
+async fn send(api: &Api, method: Method, id: u64, path: &str, body: &Value) -> Response {
+    Response::fetch(api.request(method, id, path).body(body.to_string())).await.expect("a response")
 }
 
 /// Creates a token at a node. Returns its id and its secret.
 async fn create(api: &Api, id: u64, body: Value) -> (String, String) {
-    let answer = send(api, Method::POST, id, PATH, &body).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    assert_eq!(answer.header("cache-control"), "no-store");
-    let made = answer.json();
+    let response = send(api, Method::POST, id, PATH, &body).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    assert_eq!(response.header("cache-control"), "no-store");
+    let made = response.json();
     let text = |member: &str| made[member].as_str().expect("a text").to_owned();
     (text("id"), text("token"))
 }
 
-/// The content of an answer, without its request id.
-fn told(answer: &Answer) -> Value {
-    let mut told: Value = serde_json::from_str(&answer.text()).expect("JSON");
-    told.as_object_mut().expect("a problem").remove("requestId").expect("an id");
-    told
+/// The content of a response, without its request id.
+fn problem_without_id(response: &Response) -> Value {
+    let mut problem: Value = serde_json::from_str(&response.text()).expect("JSON");
+    problem.as_object_mut().expect("a problem").remove("requestId").expect("an id");
+    problem
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,7 +59,7 @@ async fn a_token_is_good_for_what_it_was_made_for() {
     for path in ["/healthz", "/readyz"] {
         assert_eq!(nobody.get(1, path).await.status, 200);
     }
-    // Nor does whoever waits until a node is ready, such as a container's health check.
+    // Readiness probes, such as a container's health check, need no token either.
     let wait = ["status", "--wait-ready", "5", "--endpoint", operator.url(1)];
     let (code, _, complaint) = run(&wait).output().await;
     assert_eq!(code, Some(0), "{complaint}");
@@ -74,8 +74,12 @@ async fn a_token_is_good_for_what_it_was_made_for() {
         (Method::PATCH, "/check"),
         (Method::GET, "/admin/backup"),
     ] {
-        let answer = send(&nobody, method, 1, path, &json!({})).await;
-        assert_eq!((answer.status, told(&answer)), (401, told(&missing)), "{path}");
+        let response = send(&nobody, method, 1, path, &json!({})).await;
+        assert_eq!(
+            (response.status, problem_without_id(&response)),
+            (401, problem_without_id(&missing)),
+            "{path}"
+        );
     }
 
     let (_, check) = create(operator, 1, json!({"name": "check", "scopes": ["check"]})).await;
@@ -112,11 +116,11 @@ async fn a_token_is_good_for_what_it_was_made_for() {
         post(&named, "/do/RATE_LIMITER/name/wix%3A1/check", &body).await,
         post(&bound, "/query", "{}").await,
     ];
-    for answer in good {
-        assert_eq!(answer.status, 200, "{}", answer.text());
+    for response in good {
+        assert_eq!(response.status, 200, "{}", response.text());
     }
     let policy = r#"{"limits":{"requests":1,"windowMs":1000}}"#;
-    for (answer, code) in [
+    for (response, code) in [
         (post(&check, "/log", entry).await, "scope_missing"),
         (post(&check, "/query", "{}").await, "scope_missing"),
         (sent(&check, Method::GET, "/admin/cluster", "").await, "scope_missing"),
@@ -132,7 +136,7 @@ async fn a_token_is_good_for_what_it_was_made_for() {
         (post(&named, "/check", &body).await, "name_not_allowed"),
         (post(&named, "/do/RATE_LIMITER/name/gamma%3A1/check", &body).await, "name_not_allowed"),
     ] {
-        answer.problem(403, code);
+        response.problem(403, code);
     }
     // With a valid token, wrong routes and methods get the usual errors.
     check.get(1, "/chek").await.problem(404, "not_found");
@@ -140,7 +144,7 @@ async fn a_token_is_good_for_what_it_was_made_for() {
     bound.get(1, &format!("{RECORD}/export")).await.problem(403, "reserved_object");
     assert!(!bound.get(1, "/export").await.text().contains("tokens.post"));
 
-    // The refused requests have changed nothing.
+    // The rejected requests have changed nothing.
     let policies = operator.get(1, "/admin/policies").await.json();
     assert_eq!(policies, json!({"policies": []}));
 
@@ -215,14 +219,14 @@ async fn a_token_for_some_names_touches_no_others() {
     // One key and one body, of which each token may send another item.
     for (api, statuses, type_) in [(&a, [200, 403], "a"), (&b, [403, 200], "b")] {
         let batch = json!({"checks": [of_a, of_b]}).to_string();
-        let answer = api.post_with_key(1, "/check/batch", "k", batch).await.json();
+        let response = api.post_with_key(1, "/check/batch", "k", batch).await.json();
         assert_eq!(
-            [0, 1].map(|at| &answer["results"][at]["status"]),
+            [0, 1].map(|at| &response["results"][at]["status"]),
             statuses.map(Value::from).each_ref()
         );
-        assert!(!answer.to_string().contains("replayed"), "{answer}");
-        assert_eq!(answer["policies"].as_array().unwrap().len(), 1);
-        assert_eq!(answer["policies"][0]["type"], type_);
+        assert!(!response.to_string().contains("replayed"), "{response}");
+        assert_eq!(response["policies"].as_array().unwrap().len(), 1);
+        assert_eq!(response["policies"][0]["type"], type_);
     }
     let refund = json!({"identifier": "u", "type": "b", "amount": 1});
     for (path, body) in [
@@ -255,7 +259,7 @@ async fn a_token_for_some_names_touches_no_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let wrangler = dir.path().join("wrangler.toml");
     let bindings = r#"durable_objects.bindings = [
         { name = "A", class_name = "AuditLogger", script_name = "shared" },
@@ -271,9 +275,9 @@ async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
         send(cluster.api(), Method::POST, 1, PATH, &body).await
     };
     for bindings in [&["A"][..], &["C", "B"]] {
-        let answer = create(bindings).await;
-        answer.problem(400, "invalid_token");
-        assert!(answer.text().contains("have the same objects"), "{}", answer.text());
+        let response = create(bindings).await;
+        response.problem(400, "invalid_token");
+        assert!(response.text().contains("have the same objects"), "{}", response.text());
     }
     for bindings in [&["B", "A"][..], &["C"]] {
         assert_eq!(create(bindings).await.status, 200);
@@ -281,7 +285,7 @@ async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_token_is_told() {
+async fn malformed_tokens_are_reported() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let api = cluster.api();
     let long = "x".repeat(NAME_BYTES_MAX + 1);
@@ -316,15 +320,15 @@ async fn what_is_no_token_is_told() {
         let path = format!("{PATH}/{id}");
         api.delete(1, &path).await.problem(400, "invalid_token");
     }
-    let answer = api.delete(1, &format!("{PATH}/0011223344556677")).await;
-    assert_eq!(answer.text(), r#"{"success":true,"existed":false}"#);
+    let response = api.delete(1, &format!("{PATH}/0011223344556677")).await;
+    assert_eq!(response.text(), r#"{"success":true,"existed":false}"#);
     create(api, 1, json!({"name": "a", "scopes": ["check"]})).await;
     let again = json!({"name": "a", "scopes": ["log"]});
     send(api, Method::POST, 1, PATH, &again).await.problem(409, "token_exists");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn revoked_and_expired_tokens_are_refused_everywhere_and_tokens_outlive_nodes() {
+async fn revoked_and_expired_tokens_are_rejected_everywhere_and_tokens_outlive_nodes() {
     let mut cluster = TestCluster::start_as(with_tokens()).await;
     let operator = cluster.api().clone();
     let unknown = operator.with_token(Some("tk_0011223344556677_00")).get(1, "/openapi.json").await;
@@ -341,15 +345,19 @@ async fn revoked_and_expired_tokens_are_refused_everywhere_and_tokens_outlive_no
         kept.wait_status(node, "/openapi.json", 200).await;
         short.wait_status(node, "/openapi.json", 401).await;
     }
-    let answer = operator.delete(2, &format!("{PATH}/{id}")).await;
-    assert_eq!(answer.text(), r#"{"success":true,"existed":true}"#);
-    // The node that revoked it refuses it at once.
+    let response = operator.delete(2, &format!("{PATH}/{id}")).await;
+    assert_eq!(response.text(), r#"{"success":true,"existed":true}"#);
+    // The node that revoked the token rejects it immediately.
     assert_eq!(gone.get(2, "/openapi.json").await.status, 401);
     for node in operator.ids() {
         gone.wait_status(node, "/openapi.json", 401).await;
         for api in [&gone, &short] {
             let refused = api.get(node, "/openapi.json").await;
-            assert_eq!(told(&refused), told(&unknown), "nothing is learnt of tokens");
+            assert_eq!(
+                problem_without_id(&refused),
+                problem_without_id(&unknown),
+                "nothing is learnt of tokens"
+            );
         }
     }
 
@@ -359,19 +367,19 @@ async fn revoked_and_expired_tokens_are_refused_everywhere_and_tokens_outlive_no
         kept.wait_status(node, "/openapi.json", 200).await;
         gone.wait_status(node, "/openapi.json", 401).await;
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
-/// Sends requests to a node as fast as it can. Returns how many were accepted, and how many refused.
+/// Sends requests to a node as fast as it can. Returns how many were accepted, and how many rejected.
 async fn asked(api: &Api, id: u64, count: usize) -> (usize, usize) {
     let (mut taken, mut refused) = (0, 0);
     for _ in 0..count {
-        let answer = api.get(id, "/openapi.json").await;
-        match answer.status {
+        let response = api.get(id, "/openapi.json").await;
+        match response.status {
             200 => taken += 1,
             _ => {
-                let detail = answer.problem(429, "token_rate_limited");
-                assert_eq!(answer.header("retry-after"), "1");
+                let detail = response.problem(429, "token_rate_limited");
+                assert_eq!(response.header("retry-after"), "1");
                 assert!(
                     detail.contains("\"few\"") && detail.contains("2 requests a second"),
                     "{detail}"
@@ -384,7 +392,7 @@ async fn asked(api: &Api, id: u64, count: usize) -> (usize, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_that_asks_too_often_is_told_so_and_keeps_its_rate() {
+async fn a_token_over_its_rate_is_throttled_and_keeps_its_rate() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let operator = cluster.api().clone();
     for rate in [json!(0), json!(-1), json!(1.5), json!("5"), json!(1_000_001)] {
@@ -442,7 +450,7 @@ async fn without_a_leader_known_tokens_are_known_and_nothing_is_done() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_done_and_who_is_refused_is_recorded_and_no_secret_is() {
+async fn actions_and_rejections_are_recorded_without_secrets() {
     let mut cluster = TestCluster::start_as(with_tokens()).await;
     let operator = cluster.api().clone();
     let new = json!({"name": "recorded-name", "scopes": ["admin"]});
@@ -509,7 +517,7 @@ async fn what_is_done_and_who_is_refused_is_recorded_and_no_secret_is() {
     let path = format!("/do/AUDIT_LOGGER/id/{hex}/log");
     send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "reserved_object");
 
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     for node in cluster.ids() {
         let (status, _) = cluster.terminate(node).await;
         assert!(status.success());
@@ -522,7 +530,7 @@ async fn what_is_done_and_who_is_refused_is_recorded_and_no_secret_is() {
     }
 }
 
-/// A request without a token is refused before its body has arrived.
+/// A request without a token is rejected before its body has arrived.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_no_token_sends_no_body() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
@@ -530,9 +538,9 @@ async fn who_has_no_token_sends_no_body() {
     let mut client = TcpStream::connect(&address).await.expect("a connection");
     let head = b"POST /admin/import HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n{";
     client.write_all(head).await.expect("it is sent");
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).await.expect("a clean end");
-    assert!(answer.starts_with("HTTP/1.1 401 "), "{answer}");
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.expect("a clean end");
+    assert!(response.starts_with("HTTP/1.1 401 "), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -624,7 +632,7 @@ async fn operators_keep_tokens_by_the_command() {
 async fn a_node_with_tls_alone_is_not_open_to_other_machines() {
     let ports = Ports::reserve(2);
     let [http, peer] = ports.numbers() else { panic!("two ports") };
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     make_certificates(&dir.path().join("certs"), 1);
     let file = dir.path().join("node.toml");
     let text = format!(
@@ -632,7 +640,7 @@ async fn a_node_with_tls_alone_is_not_open_to_other_machines() {
          [[nodes]]\nid = 1\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n\
          [tls.clients]\ncertificate = \"certs/node1.crt\"\nkey = \"certs/node1.key\"\n"
     );
-    fs::write(&file, text).expect("a file in a temporary folder");
+    fs::write(&file, text).expect("a file in a temporary directory");
     let path = file.to_str().expect("UTF-8");
     let (code, _, stderr) = run(&["serve", "--config", path]).output().await;
     assert_eq!(code, Some(1), "{stderr}");
@@ -648,7 +656,7 @@ async fn a_stream_ends_when_its_token_is_revoked() {
     let read = operator.with_token(Some(&read));
     let follow = async |api: &Api, node: u64| {
         let request = api.request(Method::GET, node, "/admin/tail").timeout(LONG);
-        let mut response = request.send().await.expect("an answer");
+        let mut response = request.send().await.expect("a response");
         assert_eq!(response.status(), 200);
         // The first bytes: from now on, every request is reported.
         response.chunk().await.expect("a piece").expect("not the end");

@@ -1,4 +1,4 @@
-//! Requests can be followed by their ids, in answers, log lines, events and the record, and by their spans.
+//! Requests can be followed by their ids, in responses, log lines, events and the record, and by their spans.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,14 +10,14 @@ use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
+use crate::support::{Api, Response, Setup, TestCluster, check_body, wait_until};
 
 const WINDOW_MS: u64 = 3_600_000;
 /// It must not be in any log line or span.
 const IDENTIFIER: &str = "somebody-secret";
 
-async fn answer(request: RequestBuilder) -> Answer {
-    Answer::of(request).await.expect("an answer")
+async fn fetch_response(request: RequestBuilder) -> Response {
+    Response::fetch(request).await.expect("a response")
 }
 
 fn check(api: &Api, node: u64) -> RequestBuilder {
@@ -36,7 +36,7 @@ async fn line(cluster: &TestCluster, node: u64, parts: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn every_answer_has_the_id_of_its_request() {
+async fn every_response_has_the_id_of_its_request() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let get = |node, path| api.request(Method::GET, node, path);
@@ -52,8 +52,8 @@ async fn every_answer_has_the_id_of_its_request() {
             get(node, "/openapi.json"),
         ] {
             let named = request.try_clone().expect("a body that can be sent again");
-            let named = answer(named.header("X-Request-Id", "client/4711=\"a\"")).await;
-            let unnamed = answer(request).await;
+            let named = fetch_response(named.header("X-Request-Id", "client/4711=\"a\"")).await;
+            let unnamed = fetch_response(request).await;
             let again = unnamed.header("x-request-id").to_owned();
             assert_eq!(named.header("x-request-id"), "client/4711=\"a\"", "{}", named.text());
             assert!(again.len() == 32 && again.bytes().all(|byte| byte.is_ascii_hexdigit()));
@@ -66,7 +66,8 @@ async fn every_answer_has_the_id_of_its_request() {
     }
 
     // A HEAD has the id, and no body.
-    let head = answer(api.request(Method::HEAD, 1, "/nothing").header("x-request-id", "h")).await;
+    let head =
+        fetch_response(api.request(Method::HEAD, 1, "/nothing").header("x-request-id", "h")).await;
     assert_eq!((head.status, head.header("x-request-id"), head.body.len()), (404, "h", 0));
 }
 
@@ -84,7 +85,7 @@ async fn log_lines_and_the_record_lead_to_the_request() {
     let path = "/admin/policies/wix";
     let put = |api: &Api| api.request(Method::PUT, node, path).body(policy.clone());
 
-    let done = answer(put(&api).header("x-request-id", "change-4711")).await;
+    let done = fetch_response(put(&api).header("x-request-id", "change-4711")).await;
     assert_eq!(done.status, 200, "{}", done.text());
     let query = json!({"type": "admin", "action": "policies.put"});
     let entries = wait_until("both entries are there", async || {
@@ -99,9 +100,9 @@ async fn log_lines_and_the_record_lead_to_the_request() {
 
     // An unknown token.
     let stranger = api.with_token(Some("tk_0011223344556677_00"));
-    let refused = answer(put(&stranger).header("x-request-id", "refused-4711")).await;
+    let refused = fetch_response(put(&stranger).header("x-request-id", "refused-4711")).await;
     refused.problem(401, "unauthenticated");
-    let told = line(&cluster, node, &["an admin request was refused", "refused-4711"]).await;
+    let told = line(&cluster, node, &["an admin request was rejected", "refused-4711"]).await;
     for part in ["WARN", "method=\"PUT\"", "endpoint=\"/admin/policies\"", "status=401"] {
         assert!(told.contains(part), "{part} in {told}");
     }
@@ -109,7 +110,7 @@ async fn log_lines_and_the_record_lead_to_the_request() {
 
     // The next request waits for an election, which takes some milliseconds at least.
     cluster.kill(leader);
-    let late = answer(check(&api, node).header("x-request-id", "slow-4711")).await;
+    let late = fetch_response(check(&api, node).header("x-request-id", "slow-4711")).await;
     assert_eq!(late.status, 200, "{}", late.text());
     let told = line(&cluster, node, &["a request was slow", "slow-4711"]).await;
     for part in ["WARN", "endpoint=\"/check\"", "binding=\"RATE_LIMITER\"", "duration_ms="] {
@@ -120,7 +121,7 @@ async fn log_lines_and_the_record_lead_to_the_request() {
     cluster.kill(last.expect("a third node"));
     let request = check(&api, node).header("x-request-id", "failed-4711");
     let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
-    let failed = answer(request.header("traceparent", parent)).await;
+    let failed = fetch_response(request.header("traceparent", parent)).await;
     assert_eq!(failed.status, 503, "{}", failed.text());
     let told = line(&cluster, node, &["a request could not be served", "failed-4711"]).await;
     for part in ["status=503", "trace_id=\"4bf92f3577b34da6a3ce929d0e0e4736\"", "code="] {
@@ -206,7 +207,7 @@ async fn spans_of_sampled_requests_reach_a_collector() {
 
     for (node, id) in [(leader, "at-leader"), (follower, "at-follower")] {
         let request = check(&api, node).header("x-request-id", id);
-        let answer = answer(request.header("traceparent", parent("01"))).await;
+        let answer = fetch_response(request.header("traceparent", parent("01"))).await;
         assert_eq!(answer.status, 200, "{}", answer.text());
         let span = collector.request(id).await;
         assert_eq!(span["name"], "POST /check");
@@ -230,8 +231,8 @@ async fn spans_of_sampled_requests_reach_a_collector() {
 
     // A request that its client does not sample is not sampled here. One without `traceparent` is.
     let unsampled = check(&api, follower).header("traceparent", parent("00"));
-    answer(unsampled.header("x-request-id", "unsampled")).await;
-    let own = answer(check(&api, follower)).await.header("x-request-id").to_owned();
+    fetch_response(unsampled.header("x-request-id", "unsampled")).await;
+    let own = fetch_response(check(&api, follower)).await.header("x-request-id").to_owned();
     let span = collector.request(&own).await;
     assert_eq!(span["traceId"], own.as_str(), "the trace begins here");
     assert!(span.get("parentSpanId").is_none());
@@ -239,8 +240,8 @@ async fn spans_of_sampled_requests_reach_a_collector() {
     let of_checks = collector.spans("name", "POST /check");
     assert!(of_checks.iter().filter_map(ids).all(|id| id != "unsampled"));
 
-    // A node sends the spans of its last answers before it stops.
-    answer(check(&api, follower).header("x-request-id", "the-last")).await;
+    // A node sends the spans of its last responses before it stops.
+    fetch_response(check(&api, follower).header("x-request-id", "the-last")).await;
     cluster.terminate(follower).await;
     collector.request("the-last").await;
     let exported =

@@ -1,11 +1,11 @@
 //! Builds of different versions in one cluster. With `version_max`, a node accepts the commands of an earlier build and
-//! refuses all others, as that build would.
+//! rejects all others, as that build would.
 
 use std::sync::Arc;
 
 use serde_json::Value;
 
-use tallykeep_machine::{Command, Outcome, Refusal};
+use tallykeep_machine::{Command, Outcome, Rejection};
 use tallykeep_peer::Tcp;
 use tallykeep_primitives::error::{Code, Result};
 use tallykeep_propose::NodeFile;
@@ -62,7 +62,7 @@ async fn new_commands_are_used_once_every_node_knows_them_and_no_sooner() {
     all_are_at(&cluster, 2).await;
     load.progress(SOME).await;
     let record = load.stop().await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
     record.verify(cluster.api(), 1, false).await;
     let report = cluster.report(2).await.expect("a report");
     let nodes = report["nodes"].as_array().expect("nodes");
@@ -82,7 +82,7 @@ async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
     assert_eq!(code, Some(1), "{complaint}");
     assert!(complaint.contains("has version 2") && complaint.contains("up to 1"), "{complaint}");
 
-    // An old node without data is refused, and the others continue.
+    // An old node without data is rejected, and the others continue.
     cluster.wipe(3);
     cluster.restart(3);
     wait_until("a leader refuses the old node", async || {
@@ -92,7 +92,7 @@ async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
     })
     .await;
     let api = cluster.api().clone();
-    api.check(1, "u", 5, 600_000).await.admitted(5, 4);
+    api.check(1, "u", 5, 600_000).await.assert_allowed(5, 4);
     let report: Value = cluster.report(1).await.expect("a report");
     assert_eq!(report["nodes"][2]["role"], "joining", "{report}");
     cluster.kill(3);
@@ -146,7 +146,7 @@ async fn propose_new_command(version_max: u8) -> Result<Outcome> {
     };
     let result = tokio::select! {
         result = propose => result,
-        _ = async { tokio::join!(node.join(), node.maintain()) } => panic!("the node has stopped"),
+        _ = async { tokio::join!(node.join(), node.run_background()) } => panic!("the node has stopped"),
     };
     drop(proposals);
     node.shutdown().await.unwrap();
@@ -157,5 +157,5 @@ async fn propose_new_command(version_max: u8) -> Result<Outcome> {
 async fn a_new_command_is_rejected_until_the_cluster_supports_it() {
     assert_eq!(propose_new_command(1).await.unwrap_err().code, Code::NotYetSupported);
     // This outcome comes from the state machine, so the command has reached the log.
-    assert_eq!(propose_new_command(2).await.unwrap(), Outcome::Refused(Refusal::Misplaced));
+    assert_eq!(propose_new_command(2).await.unwrap(), Outcome::Rejected(Rejection::Misplaced));
 }

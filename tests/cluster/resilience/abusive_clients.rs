@@ -1,6 +1,6 @@
 //! Clients that use as much of a node as they can. Each is limited to its share, and other clients are still served.
 //!
-//! The greedy client has an address of its own, so the node can tell it from the well-behaved one.
+//! The greedy client has its own address, so the node can distinguish it from the well-behaved client.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -20,13 +20,13 @@ use tallykeep::bounds::MEMORY_BYTES_MAX;
 use tallykeep_http::bounds::{CLIENTS_BYTES_MAX, EVENTS_MAX, EXPORTS_MAX, QUERIES_MAX};
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, NAME_BYTES_MAX};
 
-use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
+use crate::support::{Api, Response, Setup, TestCluster, check_body, wait_until};
 
 const MIB: u64 = 1024 * 1024;
 const HOUR_MS: u64 = 3_600_000;
 const GREEDY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
-/// The longest time that a node needs for an answer, and some more for a busy machine.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(8);
+/// Maximum time that a node needs to respond, plus a margin for a busy machine.
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(8);
 /// Bytes of `details` in each entry of [`filled`].
 const DETAILS_BYTES: usize = 250 * 1024;
 
@@ -63,10 +63,10 @@ async fn ask(to: SocketAddr, method: &str, path: &str, body: &str) -> TcpStream 
     stream
 }
 
-/// The status of an answer, whose rest is not read.
+/// The status of a response, whose rest is not read.
 async fn status(stream: &mut TcpStream) -> u16 {
     let mut head = [0; 12];
-    stream.read_exact(&mut head).await.expect("an answer");
+    stream.read_exact(&mut head).await.expect("a response");
     let head = std::str::from_utf8(&head).expect("text");
     head.strip_prefix("HTTP/1.1 ").and_then(|status| status.parse().ok()).expect("a status")
 }
@@ -84,9 +84,10 @@ async fn is_served(api: &Api) {
         (Method::GET, "/admin/hash", String::new()),
     ] {
         let began = Instant::now();
-        let answer = Answer::of(api.request(method, 1, path).body(body)).await.expect("an answer");
-        assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-        assert!(began.elapsed() < ANSWERED_WITHIN, "{path}: {:?}", began.elapsed());
+        let response =
+            Response::fetch(api.request(method, 1, path).body(body)).await.expect("a response");
+        assert_eq!(response.status, 200, "{path}: {}", response.text());
+        assert!(began.elapsed() < RESPONSE_TIME_MAX, "{path}: {:?}", began.elapsed());
     }
 }
 
@@ -116,7 +117,7 @@ async fn hang_up(to: SocketAddr, method: &'static str, path: &'static str, body:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn work_that_nobody_waits_for_is_bounded_and_ends() {
+async fn abandoned_work_is_bounded_and_ends() {
     let cluster = filled().await;
     let (api, to) = (cluster.api(), address(cluster.api()));
     is_served(api).await;
@@ -141,7 +142,7 @@ async fn work_that_nobody_waits_for_is_bounded_and_ends() {
     }
 }
 
-/// Requests long answers and does not read them.
+/// Requests long responses and does not read them.
 async fn take_nothing(to: SocketAddr) -> Vec<TcpStream> {
     let mut held = Vec::new();
     for _ in 0..60 {
@@ -155,16 +156,16 @@ async fn take_nothing(to: SocketAddr) -> Vec<TcpStream> {
 
 /// How many entries a client gets in a page that is limited by its bytes.
 async fn page(api: &Api) -> Result<u64, String> {
-    let answer = api.post(1, "/query", r#"{"limit":10000,"type":"large"}"#).await;
-    match answer.status {
-        200 => Ok(answer.json()["count"].as_u64().expect("a count")),
+    let response = api.post(1, "/query", r#"{"limit":10000,"type":"large"}"#).await;
+    match response.status {
+        200 => Ok(response.json()["count"].as_u64().expect("a count")),
         503 => Ok(0),
-        _ => Err(answer.text()),
+        _ => Err(response.text()),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_are_not_taken_have_their_share_of_memory() {
+async fn unread_responses_are_limited_to_their_share_of_memory() {
     let cluster = filled().await;
     let (api, to) = (cluster.api(), address(cluster.api()));
     is_served(api).await;
@@ -174,7 +175,7 @@ async fn answers_that_are_not_taken_have_their_share_of_memory() {
     let grown = after.saturating_sub(before) / MIB;
     assert!(grown < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{grown} MiB more");
     // From now on, the greedy client gets short pages, and the other one full ones.
-    let greedy = api.at(GREEDY);
+    let greedy = api.with_source(GREEDY);
     assert!(page(&greedy).await.expect("a page") < whole / 2);
     assert_eq!(page(api).await.expect("a page"), whole);
     is_served(api).await;
@@ -186,9 +187,9 @@ async fn answers_that_are_not_taken_have_their_share_of_memory() {
     .await;
 }
 
-/// Sends bodies over HTTP/2 whose last byte never arrives. Returns the statuses of the answers.
+/// Sends bodies over HTTP/2 whose last byte never arrives. Returns the statuses of the responses.
 async fn never_end(to: SocketAddr) -> Vec<u16> {
-    let mut answers = JoinSet::new();
+    let mut responses = JoinSet::new();
     for _ in 0..4 {
         let io = TokioIo::new(connect(to).await);
         let (sender, connection) =
@@ -196,17 +197,17 @@ async fn never_end(to: SocketAddr) -> Vec<u16> {
         tokio::spawn(connection);
         for _ in 0..250 {
             let mut sender = sender.clone();
-            answers.spawn(async move {
+            responses.spawn(async move {
                 let pieces =
                     stream::iter((0..15).map(|_| Ok::<_, std::io::Error>(vec![b' '; 65536])));
                 let body = Body::from_stream(pieces.chain(stream::pending()));
                 let request = hyper::Request::post("http://a/log").body(body).expect("a request");
                 sender.ready().await.expect("a connection");
-                sender.send_request(request).await.expect("an answer").status().as_u16()
+                sender.send_request(request).await.expect("a response").status().as_u16()
             });
         }
     }
-    answers.join_all().await
+    responses.join_all().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -259,51 +260,51 @@ async fn events_that_become_long_entries_are_bounded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_client_cannot_use_up_the_idempotency_keys() {
-    const ANSWERS_MAX: u64 = 4_000;
-    let settings = format!("idempotency = {{ answers_max = {ANSWERS_MAX} }}");
+    const RESPONSES_MAX: u64 = 4_000;
+    let settings = format!("idempotency = {{ answers_max = {RESPONSES_MAX} }}");
     let setup = Setup { nodes: 1, settings, ..Setup::default() };
     let cluster = TestCluster::start_as(setup).await;
-    let (api, greedy) = (cluster.api(), cluster.api().at(GREEDY));
+    let (api, greedy) = (cluster.api(), cluster.api().with_source(GREEDY));
     let check = |name: &str| -> Value {
         serde_json::from_str(&check_body(name, 1, HOUR_MS)).expect("a check")
     };
-    // One check of each batch is admitted, so one answer is kept.
+    // One check of each batch is admitted, so one response is kept.
     for number in 0..20 {
         let name = format!("refused-{number}");
         let checks: Vec<_> = (0..999).map(|_| check(&name)).collect();
-        let answer = greedy
+        let response = greedy
             .post_with_key(1, "/check/batch", &name, json!({"checks": checks}).to_string())
             .await;
-        assert_eq!(answer.status, 200, "{number}: {}", answer.text());
+        assert_eq!(response.status, 200, "{number}: {}", response.text());
     }
     let entries = vec![json!({"type": "t", "action": "a"}); 100];
     let entries = json!({"entries": entries}).to_string();
     let mut taken = 20;
     let refused = loop {
-        let answer =
+        let response =
             greedy.post_with_key(1, "/log/batch", &format!("log-{taken}"), entries.clone()).await;
-        if answer.status != 200 {
-            break answer;
+        if response.status != 200 {
+            break response;
         }
         taken += 100;
     };
     refused.problem(507, "idempotency_keys_full");
-    assert_eq!(taken, ANSWERS_MAX / 2 - 80, "half of them, but for what has no room as a whole");
+    assert_eq!(taken, RESPONSES_MAX / 2 - 80, "half of them, but for what has no room as a whole");
     // Checks and entries have a share each, so neither keeps the other out.
     let checks: Vec<_> = (0..100).map(|number| check(&format!("own-{number}"))).collect();
-    let answer =
+    let response =
         greedy.post_with_key(1, "/check/batch", "own", json!({"checks": checks}).to_string()).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
+    assert_eq!(response.status, 200, "{}", response.text());
     for number in 0..100 {
         let name = format!("well-behaved-{number}");
-        let answer = api.post_with_key(1, "/check", &name, check(&name).to_string()).await;
-        answer.admitted(1, 0);
+        let response = api.post_with_key(1, "/check", &name, check(&name).to_string()).await;
+        response.assert_allowed(1, 0);
     }
 }
 
-/// All attacks at once, for a while: the node still serves, with no more memory than operators are told to provide.
+/// All attacks at once, for a while: the node still serves requests, within the documented memory requirement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_greedy_clients_at_once_stop_nobody() {
+async fn all_greedy_clients_at_once_do_not_block_others() {
     let cluster = filled().await;
     let (api, to) = (cluster.api(), address(cluster.api()));
     let attack = async {

@@ -1,5 +1,4 @@
-//! Real nodes that receive arbitrary bytes on both ports: they keep running, answer correctly, and
-//! do not need too much memory.
+//! Real nodes that receive arbitrary bytes on both ports: they keep running, respond correctly, and use bounded memory.
 
 #[path = "../../bad_input/mutation.rs"]
 mod mutation;
@@ -16,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use tallykeep_peer::{Identity, Refusal, Start};
+use tallykeep_peer::{HelloRejection, Identity, Start};
 use tallykeep_primitives::bounds::FRAME_BYTES_MAX;
 use tallykeep_primitives::codec;
 use tallykeep_propose::bounds::FORWARD_BYTES_MAX;
@@ -24,13 +23,13 @@ use tallykeep_propose::calls::FORWARD;
 use tallykeep_raft::calls::{REJOIN, RESIGNED};
 
 use crate::support::{CLUSTER, TestCluster, check_body};
-use mutation::mutated;
+use mutation::mutate;
 
 /// Inputs that are sent to each port.
 const INPUTS: u64 = 300;
 /// Concurrent connections.
 const CONNECTIONS: usize = 32;
-/// A node answers or closes the connection long before this timeout.
+/// A node responds or closes the connection long before this timeout.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How much memory a node may need in addition, for all inputs together.
 const GROWTH_BYTES_MAX: u64 = 128 * 1024 * 1024;
@@ -39,37 +38,36 @@ const GROWTH_BYTES_MAX: u64 = 128 * 1024 * 1024;
 async fn exchange(address: String, input: Vec<u8>) -> Vec<u8> {
     let mut stream = TcpStream::connect(&address).await.expect("the node listens");
     let (mut from, mut to) = stream.split();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let write = async {
         // The node may close the connection before it has received everything.
         let _ = to.write_all(&input).await;
         let _ = to.shutdown().await;
     };
     let read = async {
-        // A reset ends the answer, too.
-        let _ = from.read_to_end(&mut answer).await;
+        // A reset ends the response, too.
+        let _ = from.read_to_end(&mut response).await;
     };
     let both = async { tokio::join!(write, read) };
     let ended = timeout(PATIENCE, both).await;
     assert!(ended.is_ok(), "a connection stays open: {:?}", String::from_utf8_lossy(&input));
-    answer
+    response
 }
 
-/// Sends each input on its own connection, to one node after the other. Returns each input with its
-/// answer.
+/// Sends each input on its own connection, to one node after the other. Returns each input with its response.
 async fn exchange_all(addresses: &[String], inputs: Vec<Vec<u8>>) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let (mut tasks, mut answers) = (JoinSet::new(), Vec::new());
+    let (mut tasks, mut responses) = (JoinSet::new(), Vec::new());
     for (input, address) in inputs.into_iter().zip(addresses.iter().cycle()) {
         if tasks.len() == CONNECTIONS {
-            answers.push(tasks.join_next().await.expect("a task").expect("no assertion failed"));
+            responses.push(tasks.join_next().await.expect("a task").expect("no assertion failed"));
         }
         let address = address.clone();
         tasks.spawn(async move { (input.clone(), exchange(address, input).await) });
     }
-    while let Some(answer) = tasks.join_next().await {
-        answers.push(answer.expect("no assertion failed"));
+    while let Some(response) = tasks.join_next().await {
+        responses.push(response.expect("no assertion failed"));
     }
-    answers
+    responses
 }
 
 /// The addresses of all nodes for clients or for peers, from a node's configuration.
@@ -97,10 +95,14 @@ async fn assert_well(cluster: &mut TestCluster, before: &[u64]) {
     let limit = 5;
     for remaining in (0..limit).rev() {
         let id = remaining % 3 + 1;
-        cluster.api().check(id, "afterwards", limit, 600_000).await.admitted(limit, remaining);
+        cluster
+            .api()
+            .check(id, "afterwards", limit, 600_000)
+            .await
+            .assert_allowed(limit, remaining);
     }
-    cluster.api().check(1, "afterwards", limit, 600_000).await.refused(limit);
-    cluster.equal_state().await;
+    cluster.api().check(1, "afterwards", limit, 600_000).await.assert_denied(limit);
+    cluster.assert_equal_state().await;
     for (before, after) in before.iter().zip(peaks(cluster)) {
         let grown = after.saturating_sub(*before);
         assert!(grown <= GROWTH_BYTES_MAX, "a node has grown by {grown} bytes");
@@ -152,7 +154,7 @@ fn random_bytes(random: &mut StdRng) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn nothing_that_clients_send_is_more_than_refused() {
+async fn bad_client_input_is_at_worst_rejected() {
     let mut cluster = TestCluster::start().await;
     let before = peaks(&cluster);
     let addresses = addresses(&mut cluster, "http");
@@ -170,8 +172,8 @@ async fn nothing_that_clients_send_is_more_than_refused() {
         ] {
             let api = cluster.api();
             let request = api.request(Method::POST, number % 3 + 1, path).body(body.clone());
-            let answer = crate::support::Answer::of(request).await.expect("an answer");
-            assert!(answer.status < 500, "{path}: {}", answer.text());
+            let response = crate::support::Response::fetch(request).await.expect("a response");
+            assert!(response.status < 500, "{path}: {}", response.text());
         }
     }
 
@@ -180,15 +182,15 @@ async fn nothing_that_clients_send_is_more_than_refused() {
     let mut random = StdRng::seed_from_u64(1);
     let others = (0..INPUTS).map(|number| match number % 5 {
         0 => random_bytes(&mut random),
-        _ => mutated(&mut random, &seeds),
+        _ => mutate(&mut random, &seeds),
     });
     let inputs = others.chain(requests.iter().cloned()).collect();
     let mut refused = 0;
-    for (input, answer) in exchange_all(&addresses, inputs).await {
-        let status = answer.strip_prefix(b"HTTP/1.1 ").and_then(|rest| rest.first_chunk::<3>());
+    for (input, response) in exchange_all(&addresses, inputs).await {
+        let status = response.strip_prefix(b"HTTP/1.1 ").and_then(|rest| rest.first_chunk::<3>());
         let input = String::from_utf8_lossy(&input);
         if let Some(status) = status {
-            assert!(*status < *b"500", "{}: {input:?}", String::from_utf8_lossy(&answer));
+            assert!(*status < *b"500", "{}: {input:?}", String::from_utf8_lossy(&response));
             refused += u64::from(*status >= *b"400");
         }
     }
@@ -221,7 +223,7 @@ async fn nothing_that_strangers_send_to_the_peers_port_ends_a_node() {
     let inputs = (0..INPUTS).map(|number| match number % 4 {
         0 => random_bytes(&mut random),
         1 => frame(&random_bytes(&mut random)),
-        _ => mutated(&mut random, &known),
+        _ => mutate(&mut random, &known),
     });
     exchange_all(&addresses, inputs.collect()).await;
 
@@ -244,11 +246,11 @@ async fn whatever_a_peer_asks_for_it_gets_a_reply() {
         let greeting = Identity::new(CLUSTER, id % 3 + 1, None).hello(id);
         stream.write_all(&frame(&codec::encode(&greeting))).await.expect("a greeting");
         let welcome = timeout(PATIENCE, read_frame(&mut stream)).await.expect("a welcome");
-        let welcome: Result<Option<Start>, Refusal> =
-            tallykeep_peer::WELCOME.decode(&welcome).expect("an answer to a greeting");
+        let welcome: Result<Option<Start>, HelloRejection> =
+            tallykeep_peer::WELCOME.decode(&welcome).expect("a response to a greeting");
         assert!(welcome.is_ok(), "{welcome:?}");
 
-        // The leader answers the second one only when it resigns.
+        // The leader replies to the second one only when it resigns.
         let others = [REJOIN.kind(), RESIGNED.kind()];
         let kinds: Vec<u8> = (0..=255).filter(|kind| !others.contains(kind)).collect();
         for (number, kind) in (0..).zip(&kinds) {

@@ -1,4 +1,4 @@
-//! Wall clocks that are wrong on all nodes: nothing is lost, operators are told, and there is a way back.
+//! Wall clocks that are wrong on all nodes: nothing is lost, operators are alerted, and the cluster can recover.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use crate::support::wait_until;
-use crate::support::{Answer, Api, Setup, Shim, TestCluster, check_body, iso, now_ms};
+use crate::support::{Api, Response, Setup, Shim, TestCluster, check_body, iso, now_ms};
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
 const JUMP_MS: u64 = 40 * 24 * HOUR_MS;
-/// How far a time in an answer may be from this machine's, on a busy one.
+/// How far a time in a response may be from this machine's, on a busy one.
 const NEAR_MS: u64 = 5 * 60 * 1000;
 const NAMED: &str = "/do/AUDIT_LOGGER/name/tenant";
 
@@ -99,7 +99,7 @@ impl Shifted {
         self.api.wait_status(3, "/admin/objects/RATE_LIMITER/name/tick", 404).await;
     }
 
-    async fn check_once(&self) -> Answer {
+    async fn check_once(&self) -> Response {
         self.api.post_with_key(2, "/check", "k", check_body("once", 5, HOUR_MS)).await
     }
 }
@@ -114,7 +114,7 @@ async fn a_jump_of_all_clocks_changes_nothing_until_it_is_set_and_confirmed() {
     let mut it = Shifted::start().await;
     let client = it.client("app").await;
     it.log("", "before").await;
-    client.check(1, "hourly", 1, HOUR_MS).await.admitted(1, 0);
+    client.check(1, "hourly", 1, HOUR_MS).await.assert_allowed(1, 0);
 
     it.shift(JUMP_MS);
     it.status_says("tallykeep clock set").await;
@@ -123,14 +123,17 @@ async fn a_jump_of_all_clocks_changes_nothing_until_it_is_set_and_confirmed() {
     it.cluster.wait_ready().await;
     it.tick().await;
     for id in it.api.ids() {
-        assert_near(client.check(id, "hourly", 1, HOUR_MS).await.refused(1).0, now_ms() + HOUR_MS);
+        assert_near(
+            client.check(id, "hourly", 1, HOUR_MS).await.assert_denied(1).0,
+            now_ms() + HOUR_MS,
+        );
     }
     assert_eq!(it.actions("", json!({})).await, ["before"]);
     it.assert_clocks(JUMP_MS as f64, 0.0).await;
 
     // The jump was real.
     it.cluster.command_ok("clock set").await;
-    it.api.check(1, "hourly", 1, HOUR_MS).await.admitted(1, 0);
+    it.api.check(1, "hourly", 1, HOUR_MS).await.assert_allowed(1, 0);
     let (code, _, output) = it.cluster.command("clock confirm now").await;
     assert!(code == Some(4) && output.contains("nothing was confirmed"), "{output}");
     it.tick().await;
@@ -148,13 +151,13 @@ async fn after_a_start_in_the_future_the_clock_is_set_back_and_nothing_is_lost()
     let client = it.client("app").await;
     let mut ids = vec![it.log(NAMED, "before").await];
     it.log("", "before").await;
-    let reset_ms = client.check(1, "before", 1, HOUR_MS).await.admitted(1, 0);
-    it.check_once().await.admitted(5, 4);
+    let reset_ms = client.check(1, "before", 1, HOUR_MS).await.assert_allowed(1, 0);
+    it.check_once().await.assert_allowed(5, 4);
 
     it.restart_all(JUMP_MS).await;
     assert_eq!(client.check(2, "before", 1, HOUR_MS).await.status, 401);
     it.client("made in the future").await;
-    let late_ms = it.api.check(1, "during", 1, HOUR_MS).await.admitted(1, 0);
+    let late_ms = it.api.check(1, "during", 1, HOUR_MS).await.assert_allowed(1, 0);
     assert_near(late_ms, now_ms() + JUMP_MS + HOUR_MS);
     ids.push(it.log(NAMED, "during").await);
     it.log("", "during").await;
@@ -169,8 +172,8 @@ async fn after_a_start_in_the_future_the_clock_is_set_back_and_nothing_is_lost()
     it.cluster.command_ok("clock set").await;
     it.tick().await;
     it.assert_clocks(0.0, 0.0).await;
-    assert_eq!(client.check(3, "before", 1, HOUR_MS).await.refused(1).0, reset_ms);
-    assert_near(client.check(3, "during", 1, HOUR_MS).await.refused(1).0, now_ms() + HOUR_MS);
+    assert_eq!(client.check(3, "before", 1, HOUR_MS).await.assert_denied(1).0, reset_ms);
+    assert_near(client.check(3, "during", 1, HOUR_MS).await.assert_denied(1).0, now_ms() + HOUR_MS);
     assert_eq!(it.check_once().await.header("idempotency-replayed"), "true");
     for token in it.api.get(1, "/admin/tokens").await.json()["tokens"].as_array().unwrap() {
         assert_near(token["expiresTime"].as_u64().unwrap(), now_ms() + 30 * 24 * HOUR_MS);

@@ -1,4 +1,4 @@
-//! Damaged files: the damage reaches no other node, and the node rebuilds itself, or waits and says why.
+//! Corrupt files: the corruption reaches no other node, and the node rebuilds itself, or waits and reports why.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,12 +10,12 @@ use crate::resilience::folders::copy;
 use crate::support::{Setup, TestCluster, run, wait_until};
 
 const ENTRIES: usize = 500;
-const SET_ASIDE: &str = r#"finding="data_set_aside",severity="warning"} 1"#;
+const QUARANTINED: &str = r#"finding="data_set_aside",severity="warning"} 1"#;
 
 async fn start(setup: Setup) -> TestCluster {
     let mut cluster = TestCluster::start_as(setup).await;
-    cluster.expect("this node's data is damaged");
-    // Whoever reads the damaged file says so too.
+    cluster.expect("this node's data is corrupt");
+    // The component that reads the corrupt file reports the corruption too.
     for error in ["Corruption", "openraft", "cannot apply", "was altered", "cannot verify"] {
         cluster.expect(error);
     }
@@ -80,27 +80,28 @@ fn flip_in_wal(data: &Path, text: &str) {
     flip_at(&path, at);
 }
 
-/// Waits until `path` of a node answers with `status` and all these texts.
+/// Waits until a node responds to `path` with `status` and all these texts.
 async fn says(cluster: &TestCluster, node: u64, path: &str, status: u16, texts: &[&str]) {
     wait_until(&format!("{path} of node {node} says {texts:?}"), async || {
-        let answer = cluster.api().try_get(node, path).await.map_err(|error| error.to_string())?;
-        let text = answer.text();
-        let is_said = answer.status == status && texts.iter().all(|part| text.contains(part));
-        if is_said { Ok(()) } else { Err(format!("{}: {text:.300}", answer.status)) }
+        let response =
+            cluster.api().try_get(node, path).await.map_err(|error| error.to_string())?;
+        let text = response.text();
+        let is_said = response.status == status && texts.iter().all(|part| text.contains(part));
+        if is_said { Ok(()) } else { Err(format!("{}: {text:.300}", response.status)) }
     })
     .await;
 }
 
-/// Waits until a node has set damaged data aside, and all nodes are ready.
+/// Waits until a node has quarantined corrupt data, and all nodes are ready.
 pub async fn is_rebuilt(cluster: &mut TestCluster, node: u64) {
-    says(cluster, node, "/metrics", 200, &[SET_ASIDE, "tallykeep_ready 1"]).await;
+    says(cluster, node, "/metrics", 200, &[QUARANTINED, "tallykeep_ready 1"]).await;
     assert!(cluster.data(node).join("set-aside/1/DAMAGED").exists());
     cluster.wait_ready().await;
 }
 
-/// The third node alone is no majority, so the damaged one has to vote until the new disk has caught up.
+/// The third node alone is no majority, so the corrupt one has to vote until the new disk has caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_with_a_damaged_snapshot_lets_another_node_send_one() {
+async fn a_leader_with_a_corrupt_snapshot_lets_another_node_send_one() {
     let mut cluster = start(Setup::with("snapshot_log_bytes = 65536")).await;
     let (kept, leader) = (export(&cluster, 1).await, cluster.leader().await);
     // Until the log has lost its beginning, so that a new disk needs a snapshot.
@@ -128,11 +129,11 @@ async fn a_leader_with_a_damaged_snapshot_lets_another_node_send_one() {
         assert_eq!(export(&cluster, node).await, kept);
         assert_eq!(cluster.data(node).join("set-aside").exists(), node == leader);
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_rebuilds_itself_after_damage_to_each_kind_of_file() {
+async fn a_node_rebuilds_itself_after_corruption_to_each_kind_of_file() {
     type Harm = fn(&Path);
     const HARMS: [(&str, &str, Harm); 10] = [
         ("state", ".sst", flip),
@@ -160,11 +161,11 @@ async fn a_node_rebuilds_itself_after_damage_to_each_kind_of_file() {
         is_rebuilt(&mut cluster, node).await;
         assert_eq!(export(&cluster, node).await, kept);
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_majority_keeps_its_data_until_an_operator_decides() {
+async fn a_corrupt_majority_keeps_its_data_until_an_operator_decides() {
     let mut cluster = start(Setup::default()).await;
     let kept = export(&cluster, 3).await;
     for node in [1, 2] {
@@ -175,7 +176,7 @@ async fn a_damaged_majority_keeps_its_data_until_an_operator_decides() {
         cluster.restart(node);
     }
     for node in [1, 2] {
-        says(&cluster, node, "/readyz", 503, &["is damaged", "may be the only copy"]).await;
+        says(&cluster, node, "/readyz", 503, &["is corrupt", "may be the only copy"]).await;
         says(&cluster, node, "/healthz", 200, &[]).await;
         let untrusted = r#"finding="data_untrusted",severity="critical"} 1"#;
         says(&cluster, node, "/metrics", 200, &[untrusted, "tallykeep_ready 0"]).await;
@@ -191,10 +192,10 @@ async fn a_damaged_majority_keeps_its_data_until_an_operator_decides() {
         (code, complaint)
     };
     let (code, complaint) = recover(&mut cluster, 1).await;
-    assert!(code == Some(1) && complaint.contains("is damaged"), "{complaint}");
+    assert!(code == Some(1) && complaint.contains("is corrupt"), "{complaint}");
     assert_eq!(recover(&mut cluster, 3).await.0, Some(0));
     for node in [1, 2] {
-        says(&cluster, node, "/metrics", 200, &[SET_ASIDE]).await;
+        says(&cluster, node, "/metrics", 200, &[QUARANTINED]).await;
         cluster.add_member(node, 3).await;
         cluster.wait_ready_one(node).await;
         assert_eq!(export(&cluster, node).await, kept);
@@ -203,7 +204,7 @@ async fn a_damaged_majority_keeps_its_data_until_an_operator_decides() {
 
 /// The operator would choose this node, and give up the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recover_refuses_damage_that_the_node_has_not_found_yet() {
+async fn recover_rejects_corruption_that_the_node_has_not_found_yet() {
     let mut cluster = start(Setup { nodes: 1, ..Setup::default() }).await;
     cluster.terminate(1).await;
     flip(&largest(&cluster.data(1).join("state"), ".sst"));
@@ -228,7 +229,7 @@ async fn all_nodes_go_on_after_an_io_error_of_storage_that_they_share() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_file_lists_nobody_else_rebuilds_itself() {
+async fn a_node_whose_file_lists_no_peers_rebuilds_itself() {
     let mut cluster = start(Setup { nodes: 1, spares: 2, ..Setup::default() }).await;
     let kept = export(&cluster, 1).await;
     for node in [2, 3] {
@@ -249,7 +250,7 @@ async fn a_node_whose_file_lists_nobody_else_rebuilds_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_with_data_that_was_set_aside_starts_no_empty_cluster() {
+async fn a_directory_with_data_that_was_quarantined_starts_no_empty_cluster() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
     fs::create_dir_all(cluster.data(1).join("set-aside/1")).unwrap();
     cluster.restart(1);
@@ -261,9 +262,9 @@ async fn a_folder_with_data_that_was_set_aside_starts_no_empty_cluster() {
     .await;
 }
 
-/// The checksums of a backup are computed while it is sent, and would fit the damaged bytes.
+/// The checksums of a backup are computed while it is sent, and would fit the corrupt bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_table_does_not_get_into_a_backup() {
+async fn a_corrupt_table_does_not_get_into_a_backup() {
     let mut cluster = start(Setup { nodes: 1, ..Setup::default() }).await;
     // Flushes the entries to a table.
     assert_eq!(cluster.api().get(1, "/admin/backup").await.status, 200);
@@ -279,15 +280,15 @@ async fn a_damaged_table_does_not_get_into_a_backup() {
         if backup.text().contains("overloaded") { Err(backup.text()) } else { Ok(()) }
     })
     .await;
-    says(&cluster, 1, "/readyz", 503, &["is damaged", "cannot create"]).await;
+    says(&cluster, 1, "/readyz", 503, &["is corrupt", "cannot create"]).await;
     remove(&mark);
-    says(&cluster, 1, "/readyz", 503, &["is damaged", "may be the only copy"]).await;
+    says(&cluster, 1, "/readyz", 503, &["is corrupt", "may be the only copy"]).await;
 
     // A restart does not forget it, even if the file is as before. Only an operator can.
     cluster.kill(1);
     flip(&table);
     cluster.restart(1);
-    says(&cluster, 1, "/readyz", 503, &["is damaged", "may be the only copy"]).await;
+    says(&cluster, 1, "/readyz", 503, &["is corrupt", "may be the only copy"]).await;
     remove(&mark);
     cluster.wait_ready().await;
     assert_eq!(export(&cluster, 1).await.lines().count(), ENTRIES);
@@ -330,7 +331,7 @@ fn kept<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<&'a str> {
 
 /// `tests/simulation/scenarios/histories.rs` has more ways to get there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn entries_that_an_old_disk_has_lost_are_set_aside_and_can_be_salvaged() {
+async fn entries_that_an_old_disk_has_lost_are_quarantined_and_can_be_salvaged() {
     let mut cluster = TestCluster::start().await;
     cluster.expect("a different history");
     // If it is asked to sign before it has stopped.
@@ -354,21 +355,21 @@ async fn entries_that_an_old_disk_has_lost_are_set_aside_and_can_be_salvaged() {
 
     cluster.restart(1);
     wait_until("node 1 serves", async || {
-        let answer = api.try_get(1, "/export?format=ndjson&type=kept").await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        if answer.status != 200 {
-            return Err(answer.text());
+        let response = api.try_get(1, "/export?format=ndjson&type=kept").await;
+        let response = response.map_err(|error| error.to_string())?;
+        if response.status != 200 {
+            return Err(response.text());
         }
-        assert_eq!(answer.text(), served);
+        assert_eq!(response.text(), served);
         Ok(())
     })
     .await;
-    says(&cluster, 1, "/metrics", 200, &[SET_ASIDE]).await;
+    says(&cluster, 1, "/metrics", 200, &[QUARANTINED]).await;
     assert!(cluster.data(1).join("set-aside/1/DIVERGED").exists());
     let (code, printed, files) = salvage(&cluster, &cluster.data(1).join("set-aside/1")).await;
     let found = kept(files.values());
     assert!(code == 0 && found.len() == 1 && found[0].contains(&lost), "{found:?} {printed}");
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 /// What is left of such a `MANIFEST` is valid, and lacks the newest tables.
@@ -404,7 +405,7 @@ async fn salvage_exports_everything_wherever_a_manifest_is_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
+async fn salvage_exports_what_only_a_copy_has_also_from_corrupt_files() {
     let mut cluster = start(Setup { nodes: 1, ..Setup::default() }).await;
     let (api, data) = (cluster.api().clone(), cluster.data(1));
     let entry = |action| json!({"type": "kept", "action": action}).to_string();
@@ -469,7 +470,7 @@ async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
     let (code, printed, files) = salvage(&cluster, &later).await;
     assert!(code == 0 && files["tenant"].contains(&named), "{printed}");
 
-    // Another new cluster gets all that a damaged copy has left.
+    // Another new cluster gets all that a corrupt copy has left.
     cluster.kill(1);
     cluster.wipe(1);
     cluster.reconfigure(1, "retention = \"1s\"\n", "");
@@ -485,7 +486,7 @@ async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
     let (code, printed, mut files) = salvage(&cluster, &later).await;
     files.retain(|log, _| !["tenant", "private"].contains(&log.as_str()));
     let left = kept(files.values());
-    // The log still has the entries of the damaged table. Those after its gap are lost.
+    // The log still has the entries of the corrupt table. Those after its gap are lost.
     assert!(code == 1 && printed.contains("unreadable: log entries"), "{printed}");
     let mut others = kept([&all]);
     others.retain(|line| !line.contains(&only[1]) && !line.contains(&only[2]));
@@ -498,7 +499,7 @@ async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
     assert_eq!(kept([&export(&cluster, 1).await]), left);
 }
 
-/// Kills the only node, and starts a new cluster in its place. Returns a copy of its data folder.
+/// Kills the only node, and starts a new cluster in its place. Returns a copy of its data directory.
 async fn start_anew(cluster: &mut TestCluster) -> PathBuf {
     let old = cluster.dir().join("old");
     cluster.kill(1);
@@ -588,7 +589,7 @@ async fn salvage_exports_the_entries_before_a_corrupt_record_in_the_write_ahead_
         assert!(kept(files.values()) == earlier, "{action}: {printed}");
         assert!(code == 1 && !printed.contains("MANIFEST"), "{action}: {printed}");
     }
-    // Without the mark, the log seems to end before the damaged record.
+    // Without the mark, the log seems to end before the corrupt record.
     fs::remove_file(damaged.join("log/SYNCED")).unwrap();
     let (code, printed, _) = salvage(&cluster, &damaged).await;
     assert!(code == 1 && printed.contains("SYNCED"), "{printed}");

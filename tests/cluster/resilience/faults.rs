@@ -8,10 +8,10 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::support::{Answer, Api, Load, Setup, TestCluster, wait_until};
+use crate::support::{Api, Load, Response, Setup, TestCluster, wait_until};
 
-/// While a majority of disks is nearly full, writes are refused and reads continue. Writes continue when there is space
-/// again, without a restart.
+/// While a majority of disks is nearly full, writes are rejected and reads continue. Writes continue when there is
+/// space again, without a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disks_fill_up_and_have_space_again() {
     let (ballast, much, free) = Ballast::prepare();
@@ -20,18 +20,18 @@ async fn disks_fill_up_and_have_space_again() {
     let cluster = TestCluster::start_as(setup).await;
     let api = cluster.api();
     let first = api.log(1, r#"{"type":"disk","action":"fill"}"#).await;
-    api.check(1, "once", 1, 3_600_000).await.admitted(1, 0);
+    api.check(1, "once", 1, 3_600_000).await.assert_allowed(1, 0);
 
     ballast.fill(2 * much);
     let mut acknowledged = vec![first];
     for id in cluster.ids() {
         wait_until("writes are refused for want of space", async || {
-            let answer = api.post(id, "/log", r#"{"type":"disk","action":"fill"}"#).await;
-            if answer.status == 200 {
-                acknowledged.push(answer.json()["id"].as_str().expect("an id").to_owned());
-                return Err(answer.text());
+            let response = api.post(id, "/log", r#"{"type":"disk","action":"fill"}"#).await;
+            if response.status == 200 {
+                acknowledged.push(response.json()["id"].as_str().expect("an id").to_owned());
+                return Err(response.text());
             }
-            answer.problem(507, "insufficient_storage");
+            response.problem(507, "insufficient_storage");
             Ok(())
         })
         .await;
@@ -45,18 +45,18 @@ async fn disks_fill_up_and_have_space_again() {
     ballast.remove();
     for id in cluster.ids() {
         wait_until("writes go on", async || {
-            let answer = api.post(id, "/log", r#"{"type":"disk","action":"fill"}"#).await;
-            if answer.status == 507 {
-                return Err(answer.text());
+            let response = api.post(id, "/log", r#"{"type":"disk","action":"fill"}"#).await;
+            if response.status == 507 {
+                return Err(response.text());
             }
-            acknowledged.push(answer.json()["id"].as_str().expect("an id").to_owned());
+            acknowledged.push(response.json()["id"].as_str().expect("an id").to_owned());
             Ok(())
         })
         .await;
-        api.check(id, &format!("of {id}"), 1, 1000).await.admitted(1, 0);
+        api.check(id, &format!("of {id}"), 1, 1000).await.assert_allowed(1, 0);
         assert_eq!(entries(api, id).await, acknowledged);
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 /// A node with a full disk stores no more log entries, so it does not know what has been revoked. Checks still work.
@@ -74,8 +74,8 @@ async fn a_node_with_a_full_disk_forwards_checks_and_trusts_only_the_operator() 
     let token = json!({"name": "app", "scopes": ["check", "read"]}).to_string();
     let token = operator.post(3, "/admin/tokens", token).await.json();
     let app = operator.with_token(token["token"].as_str());
-    app.check(3, "u", 1, 3_600_000).await.admitted(1, 0);
-    app.check(3, "u", 1, 3_600_000).await.refused(1);
+    app.check(3, "u", 1, 3_600_000).await.assert_allowed(1, 0);
+    app.check(3, "u", 1, 3_600_000).await.assert_denied(1);
 
     ballast.fill(2 * much);
     wait_until("node 3 has a full disk", async || {
@@ -89,7 +89,7 @@ async fn a_node_with_a_full_disk_forwards_checks_and_trusts_only_the_operator() 
     app.check(1, "u", 1, 3_600_000).await.problem(401, "unauthenticated");
     app.check(3, "u", 1, 3_600_000).await.problem(503, "no_leader");
     assert_eq!(app.get(3, "/metrics").await.status, 200);
-    operator.check(3, "u", 1, 3_600_000).await.refused(1);
+    operator.check(3, "u", 1, 3_600_000).await.assert_denied(1);
 }
 
 /// A file that takes the space of a disk.
@@ -106,8 +106,8 @@ impl Ballast {
         let _turn =
             File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/ballast.lock")).expect("a file");
         _turn.lock().expect("a lock");
-        let folder = tempfile::tempdir().expect("a folder for temporary files");
-        let found = rustix::fs::statvfs(folder.path()).expect("the folder's file system");
+        let folder = tempfile::tempdir().expect("a directory for temporary files");
+        let found = rustix::fs::statvfs(folder.path()).expect("the directory's file system");
         let free = found.f_bavail * found.f_frsize;
         let file = File::create(folder.path().join("ballast")).expect("a file");
         // Enough that other activity on this disk does not matter.
@@ -132,12 +132,12 @@ async fn entries(api: &Api, id: u64) -> Vec<String> {
     entries.iter().map(|entry| entry["id"].as_str().expect("an id").to_owned()).collect()
 }
 
-/// Without a majority, a node says so and returns no wrong answers. It serves again by itself.
+/// Without a majority, a node reports that and returns no wrong results. It resumes service automatically.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_of_three_are_gone() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
-    api.check(1, "before", 3, 600_000).await.admitted(3, 2);
+    api.check(1, "before", 3, 600_000).await.assert_allowed(3, 2);
     let id = api.log(2, r#"{"type":"before","action":"a"}"#).await;
 
     // The remaining node is the leader, then a follower.
@@ -150,8 +150,8 @@ async fn two_of_three_are_gone() {
         for id in &gone {
             cluster.kill(*id);
         }
-        answers_503(&api, left).await;
-        answers_503_at_once(&api, left).await;
+        assert_503(&api, left).await;
+        assert_immediate_503(&api, left).await;
         api.get(left, "/readyz").await.problem(503, "no_leader");
         assert_eq!(api.get(left, "/healthz").await.status, 200);
         let report = cluster.report(left).await.expect("a report");
@@ -164,17 +164,17 @@ async fn two_of_three_are_gone() {
         cluster.restart(gone[1]);
         cluster.wait_ready().await;
         let record = load.stop().await;
-        cluster.equal_state().await;
+        cluster.assert_equal_state().await;
         record.verify(&api, left, false).await;
     }
-    api.check(1, "before", 3, 600_000).await.admitted(3, 1);
+    api.check(1, "before", 3, 600_000).await.assert_allowed(3, 1);
     let log = api.query(3, &json!({"type": "before"})).await;
     assert_eq!((&log["count"], &log["entries"][0]["id"]), (&json!(1), &json!(id)));
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 /// Sends all kinds of requests that need the cluster to one node, at the same time.
-async fn requests(api: &Api, node: u64) -> Vec<Answer> {
+async fn requests(api: &Api, node: u64) -> Vec<Response> {
     let check = r#"{"identifier":"none","config":{"requests":1,"windowMs":1000}}"#;
     let entry = r#"{"type":"none","action":"a"}"#;
     let shard = "/do/AUDIT_LOGGER/name/2024-01-15";
@@ -192,21 +192,21 @@ async fn requests(api: &Api, node: u64) -> Vec<Answer> {
 }
 
 /// A request's deadline is five seconds. A busy machine may need some more.
-async fn answers_503(api: &Api, node: u64) {
-    let answers = timeout(Duration::from_secs(8), requests(api, node)).await;
-    for answer in answers.expect("every request is answered within its deadline") {
-        let code = answer.json()["code"].as_str().unwrap_or_default().to_owned();
-        assert!(["no_leader", "unknown_outcome"].contains(&&code[..]), "{}", answer.text());
-        answer.problem(503, &code);
+async fn assert_503(api: &Api, node: u64) {
+    let responses = timeout(Duration::from_secs(8), requests(api, node)).await;
+    for response in responses.expect("every request is answered within its deadline") {
+        let code = response.json()["code"].as_str().unwrap_or_default().to_owned();
+        assert!(["no_leader", "unknown_outcome"].contains(&&code[..]), "{}", response.text());
+        response.problem(503, &code);
     }
 }
 
 /// When a node knows that there is no majority, no request waits for one.
-async fn answers_503_at_once(api: &Api, node: u64) {
+async fn assert_immediate_503(api: &Api, node: u64) {
     wait_until("every request is refused long before its deadline", async || {
-        let answers = timeout(Duration::from_secs(2), requests(api, node)).await;
-        for answer in answers.map_err(|_| "a request still waits".to_owned())? {
-            answer.problem(503, "no_leader");
+        let responses = timeout(Duration::from_secs(2), requests(api, node)).await;
+        for response in responses.map_err(|_| "a request still waits".to_owned())? {
+            response.problem(503, "no_leader");
         }
         let backup = timeout(Duration::from_secs(2), api.get(node, "/admin/backup")).await;
         backup.map_err(|_| "a backup still waits".to_owned())?.problem(503, "no_leader");

@@ -1,4 +1,4 @@
-//! Nodes whose data folder has changed while they were stopped, and nodes that return at another address. Everything
+//! Nodes whose data directory has changed while they were stopped, and nodes that return at another address. Everything
 //! that was acknowledged stays, also if the only other node that has it fails at the same time.
 
 use std::fs;
@@ -12,7 +12,7 @@ use crate::support::{Setup, TestCluster, run, wait_until};
 
 pub fn copy(from: &Path, to: &Path) {
     if to.exists() {
-        fs::remove_dir_all(to).expect("a folder of ours");
+        fs::remove_dir_all(to).expect("a directory of ours");
     }
     let copied = Command::new("cp").arg("-r").args([from, to]).status().expect("cp is there");
     assert!(copied.success(), "{} was not copied", from.display());
@@ -57,12 +57,12 @@ async fn known_to_two(cluster: &mut TestCluster) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_that_lacks_a_part_or_has_anothers_is_refused_and_nothing_is_lost() {
+async fn a_directory_that_lacks_a_part_or_has_anothers_is_rejected_and_nothing_is_lost() {
     let mut cluster = TestCluster::start().await;
     let mut ids = vec![log(&cluster, 1, "first").await];
     for (damage, why) in [
         ("log lost", "log/ is missing"),
-        ("state of node 3", "come from two data folders"),
+        ("state of node 3", "come from two data directories"),
         ("folder of node 3", "it belongs to node 3"),
     ] {
         ids.push(known_to_two(&mut cluster).await);
@@ -78,11 +78,11 @@ async fn a_folder_that_lacks_a_part_or_has_anothers_is_refused_and_nothing_is_lo
         cluster.wipe(2);
         comes_back(&mut cluster, "this node has no data, but its cluster does", &ids).await;
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_of_a_later_format_is_not_taken_for_damage() {
+async fn a_directory_of_a_later_format_is_not_treated_as_corrupt() {
     let mut cluster = TestCluster::start().await;
     let ids = [log(&cluster, 1, "first").await];
     cluster.terminate(2).await;
@@ -100,10 +100,11 @@ async fn a_folder_of_a_later_format_is_not_taken_for_damage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_copy_of_a_folder_is_found_out_by_what_a_peer_remembers() {
+async fn an_old_copy_of_a_directory_is_found_out_by_what_a_peer_remembers() {
     let mut cluster = TestCluster::start().await;
     let mut ids = vec![log(&cluster, 1, "first").await];
-    // Copies from before the last start, of the folder and of the log alone, and a copy of a running node's folder.
+    // Copies from before the last start, of the directory and of the log alone, and a copy of a running node's
+    // directory.
     for (part, running) in [("", false), ("log", false), ("", true)] {
         let (own, old) = (cluster.data(2).join(part), cluster.dir().join("old"));
         if running {
@@ -133,7 +134,7 @@ async fn an_old_copy_of_a_folder_is_found_out_by_what_a_peer_remembers() {
         cluster.restart(3);
         comes_back(&mut cluster, "this node's data is older than a peer remembers", &ids).await;
     }
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }
 
 /// Moves node `id` to the addresses of node `place`, in the configuration of node `of`, which must not run.
@@ -261,11 +262,11 @@ async fn a_node_of_the_cluster_before_a_restore_is_not_followed() {
     cluster.wait_ready_one(1).await;
     cluster.wait_ready_one(2).await;
     holds(&cluster, 2, &ids).await;
-    let answer = cluster.api().get(3, "/readyz").await;
-    answer.problem(503, "no_leader");
+    let response = cluster.api().get(3, "/readyz").await;
+    response.problem(503, "no_leader");
     cluster.kill(3);
     cluster.wipe(3);
     cluster.start_node(3).await;
     holds(&cluster, 3, &ids).await;
-    cluster.equal_state().await;
+    cluster.assert_equal_state().await;
 }

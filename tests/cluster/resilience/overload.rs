@@ -1,5 +1,5 @@
-//! More requests than a node can handle: it answers the admitted ones in time and refuses the rest at once, with a
-//! reason. Its memory stays bounded, and afterwards it works as before.
+//! More requests than a node can handle: it serves the admitted requests in time and rejects the rest immediately, with
+//! a reason. Its memory stays bounded, and afterwards it works as before.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -17,8 +17,8 @@ const CONNECTIONS_MAX: usize = 4096;
 const CONNECTIONS_TRIED: usize = 10_000;
 /// A node's memory, whatever clients do. Full block caches and write buffers are 384 MiB of it.
 const MEMORY_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// The longest time that a node needs for an answer, and some more for a busy machine.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(8);
+/// Maximum time that a node needs to respond, plus a margin for a busy machine.
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// How many connections this process may open at once.
 fn connections_allowed() -> usize {
@@ -42,17 +42,17 @@ fn half_open(address: &str, number: usize) -> TcpStream {
     stream
 }
 
-/// Whether the node has refused this client with a 503 and closed the connection.
-fn was_refused(stream: &mut TcpStream) -> bool {
+/// Whether the node has rejected this client with a 503 and closed the connection.
+fn was_rejected(stream: &mut TcpStream) -> bool {
     stream.set_nonblocking(true).expect("a socket");
     let mut told = Vec::new();
-    // An error means that no answer is there yet, or that the connection was reset.
+    // An error means that no response is there yet, or that the connection was reset.
     let _ = stream.read_to_end(&mut told);
     told.starts_with(b"HTTP/1.1 503 ") && String::from_utf8_lossy(&told).contains("retry-after: 1")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_idle_and_slow_clients_stop_nobody() {
+async fn ten_thousand_idle_and_slow_clients_do_not_block_others() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let address = api.url(1).trim_start_matches("http://").to_owned();
@@ -66,7 +66,7 @@ async fn ten_thousand_idle_and_slow_clients_stop_nobody() {
         api.check(node, "others", 9, 600_000).await;
     }
     if count > CONNECTIONS_MAX + 512 {
-        let refused = streams.iter_mut().filter_map(|stream| was_refused(stream).then_some(()));
+        let refused = streams.iter_mut().filter_map(|stream| was_rejected(stream).then_some(()));
         assert!(
             refused.count() > 0,
             "of {count} connections none was told that it is one too many"
@@ -79,12 +79,12 @@ async fn ten_thousand_idle_and_slow_clients_stop_nobody() {
         let _ = stream.shutdown(Shutdown::Both);
     }
     api.wait_status(1, "/readyz", 200).await;
-    api.check(1, "after", 5, 600_000).await.admitted(5, 4);
+    api.check(1, "after", 5, 600_000).await.assert_allowed(5, 4);
     cluster.wait_ready().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_too_much_is_refused_at_once_and_the_rest_is_carried_out() {
+async fn excess_requests_are_rejected_at_once_and_the_rest_are_applied() {
     const CLIENTS: usize = 600;
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
@@ -97,39 +97,39 @@ async fn what_is_too_much_is_refused_at_once_and_the_rest_is_carried_out() {
         let (api, entry) = (api.clone(), entry.clone());
         clients.spawn(async move {
             let began = Instant::now();
-            let answer = api.try_post(1, "/log", entry).await.expect("an answer");
-            (answer, began.elapsed())
+            let response = api.try_post(1, "/log", entry).await.expect("a response");
+            (response, began.elapsed())
         });
     }
     let (mut logged, mut refused, mut unknown) = (0, 0, 0);
     while let Some(done) = clients.join_next().await {
-        let (answer, took) = done.expect("no panic");
-        assert!(took < ANSWERED_WITHIN, "{took:?} for {}", answer.text());
-        match answer.status {
+        let (response, took) = done.expect("no panic");
+        assert!(took < RESPONSE_TIME_MAX, "{took:?} for {}", response.text());
+        match response.status {
             200 => logged += 1,
             503 => {
-                assert_eq!(answer.header("retry-after"), "1");
-                match answer.json()["code"].as_str() {
+                assert_eq!(response.header("retry-after"), "1");
+                match response.json()["code"].as_str() {
                     Some("overloaded") => refused += 1,
                     Some("unknown_outcome") => unknown += 1,
                     other => panic!("{other:?}"),
                 }
             }
-            other => panic!("{other}: {}", answer.text()),
+            other => panic!("{other}: {}", response.text()),
         }
     }
     assert!(logged > 0 && refused > 0, "{logged} logged, {refused} refused, {unknown} unknown");
     let memory = cluster.memory_bytes(1);
     assert!(memory < MEMORY_BYTES_MAX, "{memory} bytes");
 
-    // The refused entries are not stored, and the acknowledged ones are.
+    // The rejected entries are not stored, and the acknowledged ones are.
     let page = api.query(2, &json!({"type": "flood", "limit": 1})).await;
     assert_eq!(page["count"], 1);
     let export = api.get(3, "/export?format=ndjson&type=flood").await.text();
     let stored = export.lines().count();
     assert!((logged..=logged + unknown).contains(&stored), "{stored} stored of {logged} logged");
-    api.check(1, "after", 5, 600_000).await.admitted(5, 4);
-    cluster.equal_state().await;
+    api.check(1, "after", 5, 600_000).await.assert_allowed(5, 4);
+    cluster.assert_equal_state().await;
 }
 
 /// A frame of HTTP/2 (RFC 9113, section 4.1).
@@ -166,7 +166,7 @@ fn begin_and_take_back(address: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_are_taken_back_at_once_stop_nobody() {
+async fn cancelled_requests_do_not_block_others() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let address = api.url(1).trim_start_matches("http://").to_owned();
@@ -178,11 +178,11 @@ async fn requests_that_are_taken_back_at_once_stop_nobody() {
     for node in [1, 2, 3] {
         let began = Instant::now();
         api.check(node, "others", 9, 600_000).await;
-        assert!(began.elapsed() < ANSWERED_WITHIN, "{:?} at node {node}", began.elapsed());
+        assert!(began.elapsed() < RESPONSE_TIME_MAX, "{:?} at node {node}", began.elapsed());
     }
     floods.await.expect("no panic");
     let memory = cluster.memory_bytes(1);
     assert!(memory < MEMORY_BYTES_MAX, "{memory} bytes");
-    api.check(1, "after", 5, 600_000).await.admitted(5, 4);
-    cluster.equal_state().await;
+    api.check(1, "after", 5, 600_000).await.assert_allowed(5, 4);
+    cluster.assert_equal_state().await;
 }

@@ -29,20 +29,20 @@ pub struct Api {
 impl Api {
     /// A client of the nodes at `urls`, the first of which has the id 1.
     pub fn new(urls: Vec<String>) -> Self {
-        Self::trusting(&Trust::nobody(), urls)
+        Self::trusting(&Trust::empty(), urls)
     }
 
-    /// The same, for nodes that may speak TLS.
+    /// Creates a client of the nodes at `urls`, which verifies TLS certificates with `trust`.
     pub fn trusting(trust: &Trust, urls: Vec<String>) -> Self {
         Self { client: client(trust, None), urls, token: None }
     }
 
-    /// The same nodes without TLS, for a client with another source address, for instance `127.0.0.2`.
-    pub fn at(&self, address: IpAddr) -> Self {
-        Self { client: client(&Trust::nobody(), Some(address)), ..self.clone() }
+    /// Returns a client of the same nodes, without TLS, that connects from another source address, such as `127.0.0.2`.
+    pub fn with_source(&self, address: IpAddr) -> Self {
+        Self { client: client(&Trust::empty(), Some(address)), ..self.clone() }
     }
 
-    /// The same client with this API token, or with none.
+    /// Returns a copy of this client with the given API token, or without a token.
     pub fn with_token(&self, token: Option<&str>) -> Self {
         Self { token: token.map(str::to_owned), ..self.clone() }
     }
@@ -62,7 +62,7 @@ impl Api {
         &self.urls[usize::try_from(id).expect("a small id") - 1]
     }
 
-    /// A request to a node, to be completed and sent by [`Answer::of`].
+    /// Builds a request to a node, which the caller completes and sends with [`Response::fetch`].
     pub fn request(&self, method: Method, id: u64, path: &str) -> RequestBuilder {
         let mut request = self.client.request(method, format!("{}{path}", self.url(id)));
         if path.starts_with("/admin/") {
@@ -75,28 +75,28 @@ impl Api {
         }
     }
 
-    /// GET; an error if there is no answer.
-    pub async fn try_get(&self, id: u64, path: &str) -> reqwest::Result<Answer> {
-        Answer::of(self.request(Method::GET, id, path)).await
+    /// Sends a GET. Returns an error if there is no response.
+    pub async fn try_get(&self, id: u64, path: &str) -> reqwest::Result<Response> {
+        Response::fetch(self.request(Method::GET, id, path)).await
     }
 
-    /// POST; an error if there is no answer.
+    /// Sends a POST. Returns an error if there is no response.
     pub async fn try_post(
         &self,
         id: u64,
         path: &str,
         body: impl Into<Body>,
-    ) -> reqwest::Result<Answer> {
-        Answer::of(self.request(Method::POST, id, path).body(body)).await
+    ) -> reqwest::Result<Response> {
+        Response::fetch(self.request(Method::POST, id, path).body(body)).await
     }
 
-    /// GET.
-    pub async fn get(&self, id: u64, path: &str) -> Answer {
+    /// Sends a GET. Panics if there is no response.
+    pub async fn get(&self, id: u64, path: &str) -> Response {
         self.try_get(id, path).await.unwrap_or_else(|error| panic!("GET {path} at {id}: {error:?}"))
     }
 
-    /// POST.
-    pub async fn post(&self, id: u64, path: &str, body: impl Into<Body>) -> Answer {
+    /// Sends a POST. Panics if there is no response.
+    pub async fn post(&self, id: u64, path: &str, body: impl Into<Body>) -> Response {
         self.try_post(id, path, body)
             .await
             .unwrap_or_else(|error| panic!("POST {path} at {id}: {error:?}"))
@@ -110,8 +110,14 @@ impl Api {
     }
 
     /// Sends a request with any method.
-    pub async fn send(&self, method: Method, id: u64, path: &str, body: impl Into<Body>) -> Answer {
-        let sent = Answer::of(self.request(method, id, path).body(body)).await;
+    pub async fn send(
+        &self,
+        method: Method,
+        id: u64,
+        path: &str,
+        body: impl Into<Body>,
+    ) -> Response {
+        let sent = Response::fetch(self.request(method, id, path).body(body)).await;
         sent.unwrap_or_else(|error| panic!("{path} at {id}: {error:?}"))
     }
 
@@ -122,7 +128,7 @@ impl Api {
     }
 
     /// Sends a DELETE.
-    pub async fn delete(&self, id: u64, path: &str) -> Answer {
+    pub async fn delete(&self, id: u64, path: &str) -> Response {
         self.send(Method::DELETE, id, path, "").await
     }
 
@@ -133,9 +139,9 @@ impl Api {
         path: &str,
         key: &str,
         body: impl Into<Body>,
-    ) -> Answer {
+    ) -> Response {
         let request = self.request(Method::POST, id, path).header("Idempotency-Key", key);
-        let sent = Answer::of(request.body(body)).await;
+        let sent = Response::fetch(request.body(body)).await;
         sent.unwrap_or_else(|error| panic!("POST {path} at {id}: {error:?}"))
     }
 
@@ -181,7 +187,13 @@ impl Api {
     }
 
     /// `POST /check`.
-    pub async fn check(&self, id: u64, identifier: &str, requests: u64, window_ms: u64) -> Answer {
+    pub async fn check(
+        &self,
+        id: u64,
+        identifier: &str,
+        requests: u64,
+        window_ms: u64,
+    ) -> Response {
         self.post(id, "/check", check_body(identifier, requests, window_ms)).await
     }
 
@@ -192,9 +204,9 @@ impl Api {
 
     /// Posts an entry to a path. Returns the entry's id.
     pub async fn log_at(&self, id: u64, path: &str, body: impl Into<Body>) -> String {
-        let answer = self.post(id, path, body).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        answer.json()["id"].as_str().expect("an id").to_owned()
+        let response = self.post(id, path, body).await;
+        assert_eq!(response.status, 200, "{}", response.text());
+        response.json()["id"].as_str().expect("an id").to_owned()
     }
 
     /// `POST /query`.
@@ -204,9 +216,9 @@ impl Api {
 
     /// Posts a query to a path.
     pub async fn query_at(&self, id: u64, path: &str, body: &Value) -> Value {
-        let answer = self.post(id, path, body.to_string()).await;
-        assert_eq!(answer.status, 200, "{body}: {}", answer.text());
-        answer.json()
+        let response = self.post(id, path, body.to_string()).await;
+        assert_eq!(response.status, 200, "{body}: {}", response.text());
+        response.json()
     }
 }
 
@@ -217,8 +229,8 @@ fn client(trust: &Trust, address: Option<IpAddr>) -> Client {
         .timeout(TIMEOUT)
         .no_proxy()
         // A stopping node closes idle connections. A client that sends on one at that moment cannot know whether its
-        // request was carried out: HTTP/1.1 leaves that to clients. Before the node closes them, it keeps answering for
-        // longer than this timeout, so each connection is used again or dropped.
+        // request was executed: HTTP/1.1 leaves that to clients. Before the node closes them, it keeps responding for
+        // longer than this timeout, so each connection is reused or dropped.
         .pool_idle_timeout(IDLE)
         // An automatic retry would hide what the tests check.
         .retry(reqwest::retry::never());
@@ -231,17 +243,17 @@ pub fn check_body(identifier: &str, requests: u64, window_ms: u64) -> String {
     json!({"identifier": identifier, "config": config}).to_string()
 }
 
-/// A complete answer.
+/// An HTTP response with its complete body.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    /// Sends a request and reads all of its answer.
-    pub async fn of(request: RequestBuilder) -> reqwest::Result<Self> {
+impl Response {
+    /// Sends a request and reads the whole response.
+    pub async fn fetch(request: RequestBuilder) -> reqwest::Result<Self> {
         let response = request.send().await?;
         let (status, headers) = (response.status().as_u16(), response.headers().clone());
         Ok(Self { status, headers, body: response.bytes().await?.to_vec() })
@@ -249,7 +261,7 @@ impl Answer {
 
     /// The body's text.
     pub fn text(&self) -> String {
-        String::from_utf8(self.body.clone()).expect("an answer is UTF-8")
+        String::from_utf8(self.body.clone()).expect("a response is UTF-8")
     }
 
     /// The body as JSON.
@@ -282,9 +294,9 @@ impl Answer {
         detail.to_owned()
     }
 
-    /// Asserts that this is, byte for byte, the answer to a check that was admitted under `limit`, with `remaining`
+    /// Asserts that this is, byte for byte, the response to a check that was allowed under `limit`, with `remaining`
     /// left. Returns the `resetTime`.
-    pub fn admitted(&self, limit: u64, remaining: u64) -> u64 {
+    pub fn assert_allowed(&self, limit: u64, remaining: u64) -> u64 {
         let text = self.text();
         assert_eq!(self.status, 200, "{text}");
         let reset_ms = self.json()["resetTime"].as_u64().expect("a resetTime");
@@ -292,13 +304,13 @@ impl Answer {
             format!(r#"{{"allowed":true,"remaining":{remaining},"resetTime":{reset_ms}}}"#);
         assert_eq!(text, expected);
         assert!(!self.headers.contains_key("retry-after"));
-        self.limit_headers(limit, remaining, reset_ms);
+        self.assert_limit_headers(limit, remaining, reset_ms);
         reset_ms
     }
 
-    /// Asserts that this is, byte for byte, the answer to a check that was refused under `limit`. Returns the
+    /// Asserts that this is, byte for byte, the response to a check that was denied under `limit`. Returns the
     /// `resetTime` and the seconds to wait.
-    pub fn refused(&self, limit: u64) -> (u64, u64) {
+    pub fn assert_denied(&self, limit: u64) -> (u64, u64) {
         let text = self.text();
         assert_eq!(self.status, 429, "{text}");
         let body = self.json();
@@ -309,11 +321,11 @@ impl Answer {
         );
         assert_eq!(text, expected);
         assert_eq!(self.header("retry-after"), seconds.to_string());
-        self.limit_headers(limit, 0, reset_ms);
+        self.assert_limit_headers(limit, 0, reset_ms);
         (reset_ms, seconds)
     }
 
-    fn limit_headers(&self, limit: u64, remaining: u64, reset_ms: u64) {
+    fn assert_limit_headers(&self, limit: u64, remaining: u64, reset_ms: u64) {
         assert_eq!(self.header("content-type"), "application/json");
         assert_eq!(self.header("content-length"), self.body.len().to_string());
         assert_eq!(self.header("x-ratelimit-limit"), limit.to_string());

@@ -1,7 +1,7 @@
-//! Load that records all answers, and can check them against the cluster's state.
+//! A load generator that records all responses, and can verify them against the cluster's state.
 //!
 //! Each worker alternately sends a check and a log entry to its node. After a failure it switches to the next node, and
-//! returns after a while. It never sends a request twice: the outcome of each one is a [`Fate`].
+//! returns after a while. It never sends a request twice, and records an [`Outcome`] for each.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::api::{Answer, Api, check_body};
+use super::api::{Api, Response, check_body};
 use super::wait_until;
 
 /// A limit that is never reached, so that every admitted check has a `remaining` of its own.
@@ -30,12 +30,12 @@ const DETOUR: usize = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The outcome of a request.
-enum Fate<T> {
-    /// It was carried out. The value is unique to it.
+enum Outcome<T> {
+    /// The request was applied. The value is unique to the request.
     Acknowledged(T),
-    /// It was not carried out: it was never sent, or the node said so.
+    /// The request was not applied: it was never sent, or the node reported that it had no effect.
     Unchanged,
-    /// It may have been carried out.
+    /// The request may have been applied.
     Unknown,
 }
 
@@ -43,26 +43,26 @@ enum Fate<T> {
 struct Call<T> {
     began: Instant,
     ended: Instant,
-    fate: Fate<T>,
+    fate: Outcome<T>,
 }
 
 /// A request that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The node that was asked.
+    /// The node that the request was addressed to.
     pub node: u64,
-    /// What happened.
-    pub why: Why,
+    /// The cause of the failure.
+    pub why: Cause,
 }
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Why {
-    /// Nobody listened: the request was not sent.
+pub enum Cause {
+    /// The connection could not be established, so the request was not sent.
     NotConnected,
-    /// The connection ended, cleanly, before an answer.
+    /// The connection was closed cleanly before a response arrived.
     Closed,
-    /// The node answered with this problem's `code`.
+    /// The node responded with a problem that has this `code`.
     Problem(String),
     /// Anything else.
     Broken(String),
@@ -158,8 +158,8 @@ struct Worker {
 impl Worker {
     async fn check(&mut self) {
         let body = check_body(&self.record.name, LIMIT, WINDOW_MS);
-        let call = self.call("/check", body, |answer| {
-            LIMIT - answer["remaining"].as_u64().expect("a remaining")
+        let call = self.call("/check", body, |response| {
+            LIMIT - response["remaining"].as_u64().expect("a remaining")
         });
         let call = call.await;
         self.record.checks.push(call);
@@ -169,7 +169,7 @@ impl Worker {
         let id = format!("{}-{}", self.number, self.record.entries.len());
         let body = json!({"type": self.record.name, "action": "entry", "id": id}).to_string();
         let call =
-            self.call("/log", body, |answer| answer["id"].as_str().expect("an id").to_owned());
+            self.call("/log", body, |response| response["id"].as_str().expect("an id").to_owned());
         let call = call.await;
         self.record.entries.push((id, call));
     }
@@ -184,21 +184,23 @@ impl Worker {
         let sent = self.api.try_post(node, path, body).await;
         let ended = Instant::now();
         let why = match sent {
-            Ok(answer) if answer.status == 200 => {
+            Ok(response) if response.status == 200 => {
                 self.acknowledged.fetch_add(1, Ordering::Relaxed);
-                return Call { began, ended, fate: Fate::Acknowledged(read(answer.json())) };
+                return Call { began, ended, fate: Outcome::Acknowledged(read(response.json())) };
             }
-            Ok(answer) => {
-                let code = answer.json()["code"].as_str().unwrap_or_default().to_owned();
-                answer.problem(503, &code);
-                Why::Problem(code)
+            Ok(response) => {
+                let code = response.json()["code"].as_str().unwrap_or_default().to_owned();
+                response.problem(503, &code);
+                Cause::Problem(code)
             }
-            Err(error) => Why::of(&error),
+            Err(error) => Cause::from_error(&error),
         };
         let fate = match &why {
-            Why::NotConnected => Fate::Unchanged,
-            Why::Problem(code) if code == "no_leader" || code == "overloaded" => Fate::Unchanged,
-            Why::Problem(_) | Why::Closed | Why::Broken(_) => Fate::Unknown,
+            Cause::NotConnected => Outcome::Unchanged,
+            Cause::Problem(code) if code == "no_leader" || code == "overloaded" => {
+                Outcome::Unchanged
+            }
+            Cause::Problem(_) | Cause::Closed | Cause::Broken(_) => Outcome::Unknown,
         };
         self.record.failures.push(Failure { node, why });
         self.turn += 1;
@@ -208,8 +210,8 @@ impl Worker {
     }
 }
 
-impl Why {
-    fn of(error: &reqwest::Error) -> Self {
+impl Cause {
+    fn from_error(error: &reqwest::Error) -> Self {
         if error.is_connect() {
             return Self::NotConnected;
         }
@@ -229,14 +231,14 @@ impl Record {
     /// Checks the recorded outcomes of all requests against a node's current state. Call this once, because it sends a
     /// check itself.
     ///
-    /// With `closed_is_unchanged`, a request whose connection was closed instead of answered must not have been carried
-    /// out, as after a graceful stop.
+    /// With `closed_is_unchanged`, a request whose connection was closed without a response must not have been applied,
+    /// as after a graceful stop.
     pub async fn verify(&self, api: &Api, node: u64, closed_is_unchanged: bool) {
         let (checks, unknown) = acknowledged(self.checks.iter());
         let mut admitted: Vec<u64> = checks.iter().map(|call| *call.2).collect();
         admitted.sort_unstable();
         assert!(admitted.is_sorted_by(|a, b| a < b), "two checks got the same remaining");
-        in_real_time("a check's count", &checks);
+        assert_linearizable("a check's count", &checks);
 
         let last = api.check(node, &self.name, LIMIT, WINDOW_MS).await.json();
         let counted = LIMIT - last["remaining"].as_u64().expect("a remaining") - 1;
@@ -251,7 +253,8 @@ impl Record {
 
     async fn verify_entries(&self, api: &Api, node: u64, closed_is_unchanged: bool) {
         let path = format!("/export?format=ndjson&order=asc&type={}", self.name);
-        let export = Answer::of(api.request(Method::GET, node, &path)).await.expect("an export");
+        let export =
+            Response::fetch(api.request(Method::GET, node, &path)).await.expect("an export");
         let export = export.text();
         let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
         let (mut last_id, mut last_ms) = (String::new(), 0);
@@ -266,27 +269,27 @@ impl Record {
         for (client_id, call) in &self.entries {
             let ids = found.remove(client_id).unwrap_or_default();
             match &call.fate {
-                Fate::Acknowledged(id) => {
+                Outcome::Acknowledged(id) => {
                     assert_eq!(ids, std::slice::from_ref(id), "acknowledged entry {client_id}");
                 }
-                Fate::Unchanged => assert_eq!(ids.len(), 0, "refused entry {client_id}"),
-                Fate::Unknown if closed_is_unchanged => {
+                Outcome::Unchanged => assert_eq!(ids.len(), 0, "refused entry {client_id}"),
+                Outcome::Unknown if closed_is_unchanged => {
                     assert_eq!(ids.len(), 0, "entry {client_id} on a connection that was closed");
                 }
-                Fate::Unknown => assert!(ids.len() <= 1, "entry {client_id} is there twice"),
+                Outcome::Unknown => assert!(ids.len() <= 1, "entry {client_id} is there twice"),
             }
         }
         assert!(found.is_empty(), "entries that nobody sent: {found:?}");
         let (entries, _) = acknowledged(self.entries.iter().map(|(_, call)| call));
-        in_real_time("an entry's id", &entries);
+        assert_linearizable("an entry's id", &entries);
     }
 
     /// Marks the outcome of everything that was acknowledged after `moment` as unknown, to check a state of that moment
     /// or a little later.
     pub fn as_of(&mut self, moment: Instant) {
         fn look_back<T>(call: &mut Call<T>, moment: Instant) {
-            if call.ended > moment && matches!(call.fate, Fate::Acknowledged(_)) {
-                call.fate = Fate::Unknown;
+            if call.ended > moment && matches!(call.fate, Outcome::Acknowledged(_)) {
+                call.fate = Outcome::Unknown;
             }
         }
         self.checks.iter_mut().for_each(|call| look_back(call, moment));
@@ -301,16 +304,16 @@ fn acknowledged<'a, T: 'a>(calls: impl Iterator<Item = &'a Call<T>>) -> (Acknowl
     let (mut known, mut unknown) = (Vec::new(), 0);
     for call in calls {
         match &call.fate {
-            Fate::Acknowledged(value) => known.push((call.began, call.ended, value)),
-            Fate::Unchanged => {}
-            Fate::Unknown => unknown += 1,
+            Outcome::Acknowledged(value) => known.push((call.began, call.ended, value)),
+            Outcome::Unchanged => {}
+            Outcome::Unknown => unknown += 1,
         }
     }
     (known, unknown)
 }
 
 /// Asserts linearizability of a growing value: a call that began after another one had ended got a greater value.
-fn in_real_time<T: Ord + std::fmt::Debug>(what: &str, calls: &Acknowledged<'_, T>) {
+fn assert_linearizable<T: Ord + std::fmt::Debug>(what: &str, calls: &Acknowledged<'_, T>) {
     let mut by_begin: Vec<_> = calls.iter().collect();
     by_begin.sort_by_key(|call| call.0);
     let mut by_end = by_begin.clone();

@@ -1,11 +1,11 @@
 //! Clusters of real processes for the black-box tests.
 //!
-//! A [`TestCluster`] runs the built binary, one process for each node, with its own data folder, two ports and a log.
-//! Dropping it ends all processes. Tests send requests through [`Api`], as clients do, and control the processes like
-//! an operator or a disaster. Nodes are named by their ids, from 1.
+//! A [`TestCluster`] runs the built binary as one process per node, each with its own data directory, two ports and a
+//! log file. Dropping the cluster kills all processes. Tests send requests through [`Api`], as clients do, and can
+//! start, stop, pause and kill the processes. Nodes are identified by their ids, starting at 1.
 //!
-//! Every wait is for a condition, has a generous deadline, and reports what was not reached. When a test fails, the end
-//! of each node's log is printed. A test also fails if a node has logged an error.
+//! Every wait polls a condition, has a generous deadline, and reports the condition on timeout. When a test fails, the
+//! end of each node's log is printed. A test also fails if a node has logged an error.
 
 mod api;
 mod load;
@@ -25,9 +25,9 @@ use tempfile::TempDir;
 use tallykeep_api_types::cluster::secret::{OPERATOR, Secret};
 use tallykeep_tls::Trust;
 
-pub use api::{Answer, Api, check_body, iso, now_ms};
-pub use load::{Failure, Load, Record, Why};
-pub use node::{Exit, run, run_from, run_to_end, run_with};
+pub use api::{Api, Response, check_body, iso, now_ms};
+pub use load::{Cause, Failure, Load, Record};
+pub use node::{Process, run, run_from, run_to_end, run_with};
 pub use ports::{Ports, is_free};
 pub use shim::Shim;
 pub use wait::wait_until;
@@ -37,15 +37,15 @@ use node::Node;
 /// The name of every test cluster: object ids are derived from it.
 pub const CLUSTER: &str = "black-box";
 
-/// How a cluster differs from a plain one of three nodes.
+/// Options of a test cluster. The default is three nodes without TLS or tokens.
 pub struct Setup {
-    /// How many nodes.
+    /// Number of initial members.
     pub nodes: u64,
-    /// How many more nodes are configured and may be added. Their ids come after the others'.
+    /// Number of additional nodes that are configured and can be added later. Their ids follow those of the members.
     pub spares: u64,
     /// Further lines at the top of each node's configuration.
     pub settings: String,
-    /// Whether nodes speak TLS, with certificates in the folder `certs`; spares have some too.
+    /// Whether nodes use TLS, with certificates in the directory `certs`. Spares get certificates too.
     pub tls: bool,
     /// Whether clients need tokens. If so, [`TestCluster::api`] has an operator's token.
     pub tokens: bool,
@@ -75,26 +75,26 @@ fn tls_settings(id: u64) -> String {
     format!("[tls.peers]\nca = \"certs/ca.crt\"\n{pair}[tls.clients]\n{pair}")
 }
 
-/// Makes a CA in `folder`, and certificates for nodes from 1, with `tallykeep certs init`.
-pub fn make_certificates(folder: &Path, nodes: u64) {
-    let folder = folder.to_str().expect("a path of UTF-8");
+/// Creates a CA in `directory`, and certificates for the nodes `1..=nodes`, with `tallykeep certs init`.
+pub fn make_certificates(directory: &Path, nodes: u64) {
+    let directory = directory.to_str().expect("a path of UTF-8");
     let mut arguments: Vec<String> =
-        ["certs", "init", folder, "--cluster", CLUSTER].map(String::from).to_vec();
+        ["certs", "init", directory, "--cluster", CLUSTER].map(String::from).to_vec();
     for id in 1..=nodes {
         arguments.extend(["--node".to_owned(), format!("{id}=127.0.0.1")]);
     }
     run_to_end(&arguments);
 }
 
-/// Nodes that know each other; see the module's documentation.
+/// A cluster of node processes; see the module's documentation.
 pub struct TestCluster {
     nodes: Vec<Node>,
     spares: u64,
-    /// The addresses for clients, and those for peers.
+    /// The client address and the peer address of each node.
     addresses: Vec<(String, String)>,
     api: Api,
     operator: Secret,
-    /// Errors that the nodes may log: a part of each.
+    /// Substrings of the errors that the nodes are allowed to log.
     expected: Vec<&'static str>,
     dir: TempDir,
     /// Reserved as long as the nodes exist, so that no other test listens there.
@@ -102,17 +102,17 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Three nodes that are ready.
+    /// Starts three nodes and waits until they are ready.
     pub async fn start() -> Self {
         Self::start_as(Setup::default()).await
     }
 
-    /// One node that is ready, for tests that do not depend on replication.
+    /// Starts one node and waits until it is ready, for tests that do not depend on replication.
     pub async fn start_single() -> Self {
         Self::start_as(Setup::single("")).await
     }
 
-    /// Nodes of a setup, all of them ready.
+    /// Starts the nodes of `setup` and waits until all are ready.
     pub async fn start_as(setup: Setup) -> Self {
         let mut cluster = Self::prepare(setup);
         cluster.start_all().await;
@@ -128,7 +128,7 @@ impl TestCluster {
         self.api.wait_status(1, "/ledger/tlog/policy", 200).await;
     }
 
-    /// Waits until the cluster is at the newest version that all nodes know.
+    /// Waits until the cluster is at the newest version that all nodes support.
     async fn wait_version(&self) {
         for id in self.active() {
             wait_until(&format!("node {id} is at the newest version"), async || {
@@ -141,9 +141,9 @@ impl TestCluster {
         }
     }
 
-    /// Nodes that have their configuration and their ports, but do not run yet.
+    /// Writes the nodes' configurations and reserves their ports, without starting the nodes.
     pub fn prepare(setup: Setup) -> Self {
-        let dir = tempfile::tempdir().expect("a folder for temporary files");
+        let dir = tempfile::tempdir().expect("a directory for temporary files");
         let count = usize::try_from(setup.nodes + setup.spares).expect("a few nodes");
         let ports = Ports::reserve(count * 2);
         let address = |port: &u16| format!("127.0.0.1:{port}");
@@ -181,9 +181,9 @@ impl TestCluster {
         let trust = if setup.tls {
             let folder = dir.path().join("certs");
             make_certificates(&folder, setup.nodes + setup.spares);
-            Trust::file(&folder.join("ca.crt")).expect("a CA")
+            Trust::from_file(&folder.join("ca.crt")).expect("a CA")
         } else {
-            Trust::nobody()
+            Trust::empty()
         };
         let api = Api::trusting(&trust, urls);
         let api = api.with_token(setup.tokens.then(|| operator.text()));
@@ -222,7 +222,7 @@ impl TestCluster {
         self.nodes.iter().filter(|node| node.is_active()).map(|node| node.id).collect()
     }
 
-    /// The folder of the configurations, the data and the logs.
+    /// The directory of the configurations, the data and the logs.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -257,7 +257,7 @@ impl TestCluster {
         self.restart_with(id, &[]);
     }
 
-    /// The same, with these variables in its environment.
+    /// Starts a stopped node with its existing data and additional environment variables.
     pub fn restart_with(&mut self, id: u64, environment: &[(&str, &OsStr)]) {
         self.node(id).start(environment);
     }
@@ -329,27 +329,27 @@ impl TestCluster {
         &self.addresses[Self::index(id)].1
     }
 
-    /// The exit status of a node's process, if it has ended. Call [`Self::kill`] before the next start.
-    pub fn ended(&mut self, id: u64) -> Option<ExitStatus> {
-        self.node(id).ended()
+    /// Returns the exit status of a node's process, if it has exited. Call [`Self::kill`] before the next start.
+    pub fn exit_status(&mut self, id: u64) -> Option<ExitStatus> {
+        self.node(id).exit_status()
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL to a node and waits for it to exit.
     pub fn kill(&mut self, id: u64) {
         self.node(id).kill();
     }
 
-    /// SIGTERM. Returns the exit status, and how long the node took to end.
+    /// Sends SIGTERM to a node. Returns the exit status, and how long the node took to exit.
     pub async fn terminate(&mut self, id: u64) -> (ExitStatus, Duration) {
         self.node(id).terminate().await
     }
 
-    /// SIGSTOP: the process exists, but does nothing.
+    /// Suspends a node's process with SIGSTOP.
     pub fn pause(&mut self, id: u64) {
         self.node(id).pause();
     }
 
-    /// SIGCONT.
+    /// Resumes a paused node with SIGCONT.
     pub fn resume(&mut self, id: u64) {
         self.node(id).resume();
     }
@@ -359,7 +359,7 @@ impl TestCluster {
         self.node(id).wipe();
     }
 
-    /// The data folder of a node.
+    /// The data directory of a node.
     pub fn data(&self, id: u64) -> PathBuf {
         self.dir().join(format!("data{id}"))
     }
@@ -383,9 +383,9 @@ impl TestCluster {
         }
     }
 
-    /// Waits until a node is ready, whose HTTP address is that of node `place`.
-    pub async fn wait_ready_at(&mut self, id: u64, place: u64) {
-        if let Some(status) = self.wait_ready_or_ended_at(id, place).await {
+    /// Waits until node `id` is ready at the HTTP address of node `address_id`.
+    pub async fn wait_ready_at(&mut self, id: u64, address_id: u64) {
+        if let Some(status) = self.wait_ready_or_ended_at(id, address_id).await {
             panic!("node {id} ended with {status} instead of becoming ready");
         }
     }
@@ -395,20 +395,21 @@ impl TestCluster {
         self.wait_ready_or_ended_at(id, id).await
     }
 
-    async fn wait_ready_or_ended_at(&mut self, id: u64, place: u64) -> Option<ExitStatus> {
+    async fn wait_ready_or_ended_at(&mut self, id: u64, address_id: u64) -> Option<ExitStatus> {
         let api = self.api.clone();
         let node = self.node(id);
         wait_until(&format!("node {id} is ready"), async || {
-            if let Some(status) = node.ended() {
+            if let Some(status) = node.exit_status() {
                 return Ok(Some(status));
             }
-            let answer = api.try_get(place, "/readyz").await.map_err(|error| error.to_string())?;
-            if answer.status == 200 { Ok(None) } else { Err(answer.text()) }
+            let response =
+                api.try_get(address_id, "/readyz").await.map_err(|error| error.to_string())?;
+            if response.status == 200 { Ok(None) } else { Err(response.text()) }
         })
         .await
     }
 
-    /// Waits until one node has made a snapshot that cuts its log to the newest 512 entries.
+    /// Waits until a node has built a snapshot that truncates its log to the newest 512 entries.
     pub async fn wait_log_cut(&self, id: u64) {
         let what = format!("node {id} has a snapshot and a log without its beginning");
         wait_until(&what, async || {
@@ -421,7 +422,7 @@ impl TestCluster {
         .await;
     }
 
-    /// The leader, as soon as all active nodes agree on one of them.
+    /// Waits until all active nodes agree on an active leader, and returns its id.
     pub async fn leader(&self) -> u64 {
         let active = self.active();
         wait_until(&format!("the nodes {active:?} agree on a leader among them"), async || {
@@ -442,37 +443,37 @@ impl TestCluster {
         .await
     }
 
-    /// An active node that does not lead.
+    /// Returns the id of an active node that is not the leader.
     pub async fn a_follower(&self) -> u64 {
         let leader = self.leader().await;
         *self.active().iter().find(|id| **id != leader).expect("a follower")
     }
 
-    /// `GET /admin/cluster` at a node.
+    /// Returns a node's response to `GET /admin/cluster`.
     pub async fn report(&self, id: u64) -> Result<Value, String> {
-        let answer = self.api.try_get(id, "/admin/cluster").await;
-        Ok(answer.map_err(|error| error.to_string())?.json())
+        let response = self.api.try_get(id, "/admin/cluster").await;
+        Ok(response.map_err(|error| error.to_string())?.json())
     }
 
     /// Waits until all active nodes have applied the same log, and compares their whole states.
     ///
     /// If two states differ at the same index, this fails at once, because they will never be equal.
-    pub async fn equal_state(&self) {
-        self.equal("/admin/cluster", "/stateHash").await;
-        self.equal("/admin/hash", "").await;
+    pub async fn assert_equal_state(&self) {
+        self.wait_equal("/admin/cluster", "/stateHash").await;
+        self.wait_equal("/admin/hash", "").await;
     }
 
     /// Waits until `{"applied","hash"}` at `pointer` of `path` is the same on all active nodes.
-    async fn equal(&self, path: &str, pointer: &str) {
+    async fn wait_equal(&self, path: &str, pointer: &str) {
         let active = self.active();
         wait_until(&format!("the nodes {active:?} are equal in {path}"), async || {
             let mut states = Vec::new();
             for id in &active {
-                let answer =
+                let response =
                     self.api.try_get(*id, path).await.map_err(|error| error.to_string())?;
-                let report = answer.json();
+                let report = response.json();
                 let state = report.pointer(pointer).unwrap_or(&Value::Null);
-                let applied = state["applied"].as_u64().ok_or_else(|| answer.text())?;
+                let applied = state["applied"].as_u64().ok_or_else(|| response.text())?;
                 let hash = state["hash"].as_str().expect("a hash").to_owned();
                 assert_eq!(hash.len(), 64, "{report}");
                 states.push((applied, hash));
@@ -515,7 +516,7 @@ impl Drop for TestCluster {
             let is_expected = |line: &&str| self.expected.iter().any(|text| line.contains(text));
             let mut lines = log.lines().filter(|line| !is_expected(line));
             let bad = lines.find(|line| line.contains(" ERROR ") || line.contains("panicked"));
-            assert!(bad.is_none(), "node {} told of an error: {bad:?}", node.id);
+            assert!(bad.is_none(), "node {} logged an error: {bad:?}", node.id);
         }
     }
 }

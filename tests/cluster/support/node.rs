@@ -28,7 +28,7 @@ impl Node {
     /// A node that does not run yet, with its configuration in `dir`.
     pub(super) fn new(id: u64, dir: &Path, config: &str) -> Self {
         let path = dir.join(format!("node{id}.toml"));
-        fs::write(&path, config).expect("a file in a temporary folder");
+        fs::write(&path, config).expect("a file in a temporary directory");
         let (data, log) = (dir.join(format!("data{id}")), dir.join(format!("node{id}.log")));
         Self { id, config: path, data, log, child: None, is_paused: false }
     }
@@ -68,13 +68,14 @@ impl Node {
     fn status(&self, name: &str) -> u64 {
         let pid = self.child.as_ref().expect("the node runs").id();
         let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("a process");
-        let value = status.lines().find_map(|line| line.strip_prefix(name)).expect("it is told");
+        let value =
+            status.lines().find_map(|line| line.strip_prefix(name)).expect("a status field");
         let number = value.split_whitespace().next().and_then(|number| number.parse().ok());
         number.expect("a number")
     }
 
-    /// The exit status of the process, if it has ended.
-    pub(super) fn ended(&mut self) -> Option<ExitStatus> {
+    /// Returns the exit status of the process, if it has exited.
+    pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().expect("a child can be waited for")
     }
 
@@ -92,7 +93,7 @@ impl Node {
         self.signal("TERM");
         let id = self.id;
         let status = wait_until(&format!("node {id} ends after SIGTERM"), async || {
-            self.ended().ok_or_else(|| "it runs".to_owned())
+            self.exit_status().ok_or_else(|| "it runs".to_owned())
         })
         .await;
         let elapsed = began.elapsed();
@@ -119,7 +120,7 @@ impl Node {
         assert!(self.child.is_none(), "node {} runs", self.id);
         let text = fs::read_to_string(&self.config).expect("a configuration");
         assert!(text.contains(from), "{text}");
-        fs::write(&self.config, text.replace(from, to)).expect("a file in a temporary folder");
+        fs::write(&self.config, text.replace(from, to)).expect("a file in a temporary directory");
     }
 
     pub(super) fn log(&self) -> String {
@@ -160,8 +161,8 @@ fn tallykeep() -> Command {
     command
 }
 
-/// A run of the binary outside of the cluster. Dropping it kills the process.
-pub struct Exit {
+/// A process of the binary that runs outside the cluster. It is killed on drop.
+pub struct Process {
     child: Child,
     dir: tempfile::TempDir,
 }
@@ -175,22 +176,22 @@ pub fn run_to_end<S: AsRef<OsStr>>(arguments: &[S]) -> String {
 }
 
 /// Starts the binary with these arguments.
-pub fn run<S: AsRef<OsStr>>(arguments: &[S]) -> Exit {
+pub fn run<S: AsRef<OsStr>>(arguments: &[S]) -> Process {
     run_with(arguments, &[])
 }
 
-/// The same, with this standard input.
-pub fn run_from<S: AsRef<OsStr>>(arguments: &[S], input: Stdio) -> Exit {
+/// Starts the binary with these arguments and this standard input.
+pub fn run_from<S: AsRef<OsStr>>(arguments: &[S], input: Stdio) -> Process {
     start(tallykeep().args(arguments).stdin(input))
 }
 
-/// The same, with these variables in its environment.
-pub fn run_with<S: AsRef<OsStr>>(arguments: &[S], environment: &[(&str, &OsStr)]) -> Exit {
+/// Starts the binary with these arguments and additional environment variables.
+pub fn run_with<S: AsRef<OsStr>>(arguments: &[S], environment: &[(&str, &OsStr)]) -> Process {
     start(tallykeep().args(arguments).envs(environment.iter().copied()))
 }
 
-fn start(command: &mut Command) -> Exit {
-    let dir = tempfile::tempdir().expect("a folder for temporary files");
+fn start(command: &mut Command) -> Process {
+    let dir = tempfile::tempdir().expect("a directory for temporary files");
     let file = |name: &str| File::create(dir.path().join(name)).expect("a file for the output");
     let child = command
         .current_dir(dir.path())
@@ -198,19 +199,19 @@ fn start(command: &mut Command) -> Exit {
         .stderr(file("stderr"))
         .spawn()
         .expect("the built binary starts");
-    Exit { child, dir }
+    Process { child, dir }
 }
 
-impl Exit {
-    /// The exit status of the run, if it has ended.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+impl Process {
+    /// Returns the exit status of the process, if it has exited.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("a child can be waited for")
     }
 
-    /// Waits until it ends. Returns the exit code, standard output and standard error.
+    /// Waits until the process exits. Returns the exit code, standard output and standard error.
     pub async fn output(&mut self) -> (Option<i32>, String, String) {
         let status = wait_until("the command ends", async || {
-            self.ended().ok_or_else(|| "it runs".to_owned())
+            self.exit_status().ok_or_else(|| "it runs".to_owned())
         })
         .await;
         (status.code(), self.read("stdout"), self.read("stderr"))
@@ -232,7 +233,7 @@ impl Exit {
         );
     }
 
-    /// The folder in which it runs.
+    /// The working directory of the process.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -242,12 +243,12 @@ impl Exit {
         signal(self.child.id(), name);
     }
 
-    /// Its standard output so far.
+    /// Returns what the process has written to standard output so far.
     pub fn stdout(&self) -> String {
         self.read("stdout")
     }
 
-    /// Its standard error so far.
+    /// Returns what the process has written to standard error so far.
     pub fn stderr(&self) -> String {
         self.read("stderr")
     }
@@ -258,7 +259,7 @@ impl Exit {
     }
 }
 
-impl Drop for Exit {
+impl Drop for Process {
     fn drop(&mut self) {
         // It may have ended by itself.
         self.child.kill().ok();

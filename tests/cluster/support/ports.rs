@@ -24,7 +24,7 @@ impl Ports {
     /// Reserves ports.
     pub fn reserve(count: usize) -> Self {
         let dir = std::env::temp_dir().join("tallykeep-test-ports");
-        fs::create_dir_all(&dir).expect("a folder for locks");
+        fs::create_dir_all(&dir).expect("a directory for locks");
         let (mut numbers, mut locks) = (Vec::new(), Vec::new());
         while numbers.len() < count {
             let port = rand::rng().random_range(RANGE);
@@ -37,13 +37,13 @@ impl Ports {
         Self { numbers, _locks: locks }
     }
 
-    /// Their numbers.
+    /// The reserved port numbers.
     pub fn numbers(&self) -> &[u16] {
         &self.numbers
     }
 }
 
-/// Whether nobody listens on a port.
+/// Returns true if no process listens on `port`.
 pub fn is_free(port: u16) -> bool {
     TcpListener::bind(("127.0.0.1", port)).is_ok()
 }

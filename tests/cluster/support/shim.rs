@@ -12,7 +12,7 @@ pub struct Shim {
 impl Shim {
     /// Compiles a file of `tests/cluster`, with the compiler that RocksDB needs too.
     pub fn compile(source: &str) -> Self {
-        let dir = tempfile::tempdir().expect("a folder for temporary files");
+        let dir = tempfile::tempdir().expect("a directory for temporary files");
         let library = dir.path().join("shim.so");
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster").join(source);
         let compiled = Command::new("cc")

@@ -1,4 +1,4 @@
-//! The one way to wait.
+//! Polling for a condition, with a deadline.
 
 use std::time::Duration;
 

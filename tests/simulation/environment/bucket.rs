@@ -1,4 +1,4 @@
-//! The archive's object store. It loses and damages files: while they are written, or at any time later.
+//! The archive's object store. It loses and corrupts files, while they are written or at any later time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,80 +26,80 @@ use crate::invariants::archived;
 #[derive(Default)]
 pub struct Bucket {
     store: Arc<InMemory>,
-    /// Until when writes are acknowledged although their files are lost or damaged, in the time of the simulation.
-    careless_until: Duration,
+    /// Until this simulation time, writes are acknowledged although their files are lost or corrupted.
+    lossy_until: Duration,
     /// The files that a node has read.
     read: BTreeSet<Path>,
-    /// The files that a fault has damaged, unless they were replaced since.
-    damaged: BTreeSet<Path>,
+    /// The files that a fault has corrupted, unless they have been replaced since.
+    corrupt: BTreeSet<Path>,
 }
 
 /// The result of a call to [`InMemory`], which never waits.
-fn at_once<T>(call: impl Future<Output = Result<T>>) -> T {
+fn expect_ready<T>(call: impl Future<Output = Result<T>>) -> T {
     call.now_or_never().expect("it does not wait").expect("it does not fail")
 }
 
 impl Bucket {
     pub fn files(&self) -> BTreeMap<Path, Bytes> {
-        let listed: Vec<ObjectMeta> = at_once(self.store.list(None).try_collect());
-        let bytes = |path: &Path| at_once(at_once(self.store.get(path)).bytes());
+        let listed: Vec<ObjectMeta> = expect_ready(self.store.list(None).try_collect());
+        let bytes = |path: &Path| expect_ready(expect_ready(self.store.get(path)).bytes());
         listed.into_iter().map(|file| (file.location.clone(), bytes(&file.location))).collect()
     }
 
-    /// Removes all files, and excuses nothing.
+    /// Removes all files, without marking their entries as allowed to be lost.
     pub fn clear(&mut self) {
         self.store = Arc::default();
     }
 
-    /// Removes a file, cuts it, or flips one of its bits.
-    fn spoil(&mut self, world: &World, path: &Path, bytes: &Bytes, rng: &mut StdRng) {
-        // Behind gzip's header, which has bytes that mean nothing.
+    /// Deletes a file, truncates it, or flips one of its bits.
+    fn corrupt_file(&mut self, world: &World, path: &Path, bytes: &Bytes, rng: &mut StdRng) {
+        // Skip the gzip header, some of whose bytes are ignored.
         let (mut bytes, place) = (bytes.to_vec(), rng.random_range(10..bytes.len().max(11)));
         match rng.random_range(0..3) {
             0 if place < bytes.len() => bytes[place] ^= 1,
             1 => bytes.truncate(place),
             _ => {
-                world.fault("lost archive file", format_args!("{path}"));
-                return at_once(self.store.delete(path));
+                world.record_fault("lost archive file", format_args!("{path}"));
+                return expect_ready(self.store.delete(path));
             }
         }
-        world.fault("damaged archive file", format_args!("{path}"));
-        at_once(self.store.put(path, bytes.into()));
-        self.damaged.insert(path.clone());
+        world.record_fault("corrupt archive file", format_args!("{path}"));
+        expect_ready(self.store.put(path, bytes.into()));
+        self.corrupt.insert(path.clone());
     }
 }
 
-/// Spoils one file now, or those that are written while the fault `lasts`.
-pub fn harm(world: &World, rng: &mut StdRng, lasts: Duration) {
+/// Corrupts either one file now, or all files that are written during `duration`.
+pub fn inject_fault(world: &World, rng: &mut StdRng, duration: Duration) {
     let mut bucket = lock(&world.bucket);
     match bucket.files().into_iter().choose(rng).filter(|_| rng.random()) {
         Some((path, bytes)) => {
             if bucket.read.contains(&path) {
-                archived::excuse(world, &bytes);
+                archived::allow_loss(world, &bytes);
             }
-            bucket.spoil(world, &path, &bytes, rng);
+            bucket.corrupt_file(world, &path, &bytes, rng);
         }
-        None => bucket.careless_until = world.now() + lasts,
+        None => bucket.lossy_until = world.now() + duration,
     }
 }
 
-/// Ends the faults. An operator removes the damaged files that the nodes have not replaced.
-pub fn mend(world: &World) {
+/// Ends the faults. An operator removes the corrupt files that the nodes have not replaced.
+pub fn heal(world: &World) {
     let mut bucket = lock(&world.bucket);
-    bucket.careless_until = Duration::ZERO;
-    for path in std::mem::take(&mut bucket.damaged) {
-        at_once(bucket.store.delete(&path));
+    bucket.lossy_until = Duration::ZERO;
+    for path in std::mem::take(&mut bucket.corrupt) {
+        expect_ready(bucket.store.delete(&path));
     }
 }
 
-/// The bucket, as a process reaches it.
+/// One process's client for the bucket.
 #[derive(Clone)]
 pub struct Client(pub Route);
 
 impl Client {
     async fn call<T>(&self, serve: impl Future<Output = Result<T>>) -> Result<T> {
-        let answer = self.0.call(Service::Bucket, serve).await;
-        answer.map_err(|error| Error::Generic { store: "bucket", source: error.into() })?
+        let response = self.0.call(Service::Bucket, serve).await;
+        response.map_err(|error| Error::Generic { store: "bucket", source: error.into() })?
     }
 
     fn store(&self) -> Arc<InMemory> {
@@ -109,20 +109,20 @@ impl Client {
     fn put(&self, path: &Path, bytes: Bytes) -> PutResult {
         let world = &self.0.world;
         let mut bucket = lock(&world.bucket);
-        world.note(format_args!("the bucket gets {path}"));
+        world.record_event(format_args!("the bucket gets {path}"));
         if world.planted.keeps_old_versions
             && let Some(old) = bucket.files().remove(path)
         {
-            at_once(bucket.store.put(&Path::from(format!("versions/{path}")), old.into()));
+            expect_ready(bucket.store.put(&Path::from(format!("versions/{path}")), old.into()));
         }
-        let result = at_once(bucket.store.put(path, bytes.clone().into()));
-        bucket.damaged.remove(path);
-        if world.now() < bucket.careless_until {
-            // It takes the place of a file on which a node has relied.
+        let result = expect_ready(bucket.store.put(path, bytes.clone().into()));
+        bucket.corrupt.remove(path);
+        if world.now() < bucket.lossy_until {
+            // This write replaces a file that a node has relied on.
             if bucket.read.contains(path) {
-                archived::excuse(world, &bytes);
+                archived::allow_loss(world, &bytes);
             }
-            bucket.spoil(world, path, &bytes, &mut world.fork_rng());
+            bucket.corrupt_file(world, path, &bytes, &mut world.fork_rng());
         }
         result
     }

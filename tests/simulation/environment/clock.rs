@@ -9,7 +9,7 @@ use tallykeep_runtime::clock::Clock;
 
 /// The true time when a simulation begins, in ms since the Unix epoch: twelve seconds before the end
 /// of a day, so that entries go to more than one shard.
-pub const BEGAN_MS: u64 = 1_700_006_388_000;
+pub const START_MS: u64 = 1_700_006_388_000;
 
 pub struct NodeClock {
     started: Instant,
@@ -23,13 +23,13 @@ impl NodeClock {
         Self { started: Instant::now(), off_ms: AtomicI64::new(0), paused_ms: AtomicI64::new(0) }
     }
 
-    /// Puts the wall clock `off_ms` away from the truth.
-    pub fn set_off(&self, off_ms: i64) {
+    /// Offsets the wall clock by `off_ms` from the true time.
+    pub fn set_offset(&self, off_ms: i64) {
         self.off_ms.store(off_ms, Ordering::Relaxed);
     }
 
-    /// Moves the monotonic clock forward, like a pause of the machine that it counts.
-    pub fn count_pause(&self, pause_ms: i64) {
+    /// Advances the monotonic clock, like a machine suspension that the clock counts.
+    pub fn advance_monotonic(&self, pause_ms: i64) {
         self.paused_ms.fetch_add(pause_ms, Ordering::Relaxed);
     }
 }
@@ -47,5 +47,5 @@ impl Clock for NodeClock {
 
 /// The true time, in ms since the Unix epoch, at this time of the simulation.
 pub fn true_ms(passed: Duration) -> u64 {
-    BEGAN_MS + u64::try_from(passed.as_millis()).expect("a simulation is short")
+    START_MS + u64::try_from(passed.as_millis()).expect("a simulation is short")
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use tallykeep_machine::{Effects, Row, Table, View, Write};
 use tallykeep_memory::Memory;
-use tallykeep_storage::{Done, Marks};
+use tallykeep_storage::{StatePosition, SyncCallback};
 
 use crate::environment::world::{World, lock};
 
@@ -25,19 +25,19 @@ pub struct Disk {
     pub(crate) world: Arc<World>,
     pub(crate) log: Arc<Mutex<LogDisk>>,
     pub(crate) state: Arc<Mutex<StateDisk>>,
-    /// The part that cannot be read, see `rot.rs`.
-    pub(crate) rotten: Arc<Mutex<Option<Part>>>,
+    /// The part that is corrupt and cannot be read. See `faults/corruption.rs`.
+    pub(crate) corrupt_part: Arc<Mutex<Option<DiskPart>>>,
     rng: Arc<Mutex<StdRng>>,
 }
 
-/// What the log holds.
+/// The contents of the log.
 #[derive(Clone, Default)]
 pub(crate) struct LogImage {
     pub(crate) entries: BTreeMap<u64, Vec<u8>>,
     pub(crate) metas: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The last entry purged, and its mark.
     pub(crate) purged: Option<(u64, Vec<u8>)>,
-    /// Purged and truncated entries, which the files still have.
+    /// Purged and truncated entries that remain in the files.
     pub(crate) remains: Vec<(u64, Vec<u8>)>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) enum LogWrite {
 }
 
 impl LogImage {
-    pub(crate) fn make(&mut self, write: LogWrite) {
+    pub(crate) fn apply(&mut self, write: LogWrite) {
         match write {
             LogWrite::Append(index, entry) => {
                 self.entries.insert(index, entry);
@@ -73,33 +73,33 @@ impl LogImage {
     }
 }
 
-/// The log: as it is read, as it is on disk, and the writes in between.
+/// The log as readers see it, its durable contents, and the unsynced writes between the two.
 #[derive(Default)]
 pub(crate) struct LogDisk {
     pub(crate) read: LogImage,
     pub(crate) durable: LogImage,
     pub(crate) written: VecDeque<LogWrite>,
-    /// How many writes have become durable.
+    /// Number of writes that have become durable.
     kept: usize,
     /// The callbacks of the next sync.
-    waiting: Vec<Done>,
+    waiting: Vec<SyncCallback>,
     is_syncing: bool,
     slow_ms: u64,
     /// No sync ends before this time.
-    still_until: Option<Instant>,
+    stalled_until: Option<Instant>,
     crashes: u64,
 }
 
 impl LogDisk {
     pub(crate) fn write(&mut self, write: LogWrite) {
-        self.read.make(write.clone());
+        self.read.apply(write.clone());
         self.written.push_back(write);
     }
 
-    pub(crate) fn keep(&mut self, writes: usize) {
+    pub(crate) fn persist(&mut self, writes: usize) {
         self.kept += writes;
         for write in self.written.drain(..writes) {
-            self.durable.make(write);
+            self.durable.apply(write);
         }
     }
 }
@@ -108,10 +108,10 @@ impl LogDisk {
 #[derive(Clone, Default)]
 pub(crate) struct StateImage {
     pub(crate) rows: Memory,
-    pub(crate) marks: Marks,
-    /// Audit entries that were overwritten, which the files still have.
+    pub(crate) marks: StatePosition,
+    /// Overwritten audit entries that remain in the files.
     pub(crate) remains: Arc<Vec<Row>>,
-    /// See `StateStorage::number`.
+    /// The number that `StateStorage` reports for this state. It increases with each installed checkpoint.
     pub(crate) number: u64,
 }
 
@@ -125,7 +125,7 @@ pub(crate) struct Commit {
 }
 
 impl StateImage {
-    pub(crate) fn make(&mut self, commit: &Commit) {
+    pub(crate) fn apply(&mut self, commit: &Commit) {
         for write in &commit.effects.writes {
             if let Write::Put { table: Table::Entry, key, .. } = write
                 && let Ok(Some(old)) = self.rows.get(Table::Entry, key)
@@ -133,7 +133,7 @@ impl StateImage {
                 Arc::make_mut(&mut self.remains).push((key.clone(), old));
             }
         }
-        self.rows.make(&commit.effects);
+        self.rows.apply(&commit.effects);
         self.marks.index = Some(commit.index);
         self.marks.applied = Some(commit.applied.clone());
         if let Some(membership) = &commit.membership {
@@ -142,20 +142,20 @@ impl StateImage {
     }
 }
 
-/// The state: as it is read, as it is on disk, and the commits in between.
+/// The state as readers see it, its durable contents, and the unflushed commits between the two.
 #[derive(Default)]
 pub(crate) struct StateDisk {
     pub(crate) read: StateImage,
     pub(crate) durable: StateImage,
     pub(crate) written: VecDeque<Commit>,
     /// On disk as soon as it is set.
-    pub(crate) folder_id: Option<u128>,
+    pub(crate) directory_id: Option<u128>,
 }
 
 impl StateDisk {
-    pub(crate) fn keep(&mut self, commits: usize) {
+    pub(crate) fn persist(&mut self, commits: usize) {
         for commit in self.written.drain(..commits) {
-            self.durable.make(&commit);
+            self.durable.apply(&commit);
         }
     }
 }
@@ -165,12 +165,12 @@ impl StateDisk {
 pub struct DiskCopy {
     log: LogImage,
     state: StateImage,
-    folder_id: Option<u128>,
+    directory_id: Option<u128>,
 }
 
-/// A part of a data folder, which may be on a volume of its own.
+/// A part of a data directory, which may be on a separate volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum DiskPart {
     Log,
     State,
 }
@@ -183,7 +183,7 @@ impl Disk {
             world,
             log: Arc::default(),
             state: Arc::default(),
-            rotten: Arc::default(),
+            corrupt_part: Arc::default(),
             rng,
         }
     }
@@ -193,18 +193,18 @@ impl Disk {
         lock(&self.log).slow_ms = ms;
     }
 
-    /// Blocks all syncs for this long, from now on.
-    pub fn stand_still(&self, lasts: Duration) {
-        lock(&self.log).still_until = Some(Instant::now() + lasts);
+    /// Blocks all syncs for `duration`, starting now.
+    pub fn stall(&self, duration: Duration) {
+        lock(&self.log).stalled_until = Some(Instant::now() + duration);
     }
 
-    /// Ends the process, in whatever way: a part of the unsynced data is lost.
+    /// Simulates a crash of the process: a random suffix of the unsynced data is lost.
     pub fn crash(&self) {
         let mut rng = lock(&self.rng);
         let mut log = lock(&self.log);
         let kept = rng.random_range(0..=log.written.len());
         let lost = log.written.len() - kept;
-        log.keep(kept);
+        log.persist(kept);
         log.read = log.durable.clone();
         log.written.clear();
         log.is_syncing = false;
@@ -214,12 +214,12 @@ impl Disk {
         drop(log);
         let mut state = lock(&self.state);
         let commits = rng.random_range(0..=state.written.len());
-        state.keep(commits);
+        state.persist(commits);
         state.written.clear();
         state.read = state.durable.clone();
         let index = state.durable.marks.index;
         drop((state, rng));
-        self.world.note(format_args!(
+        self.world.record_event(format_args!(
             "disk {}: {kept} writes kept, {lost} lost, state at {index:?}",
             self.node
         ));
@@ -228,40 +228,43 @@ impl Disk {
 
     /// Deletes everything on it.
     pub fn wipe(&self) {
-        self.put(DiskCopy::default());
+        self.restore(DiskCopy::default());
     }
 
     /// Deletes one part and keeps the other.
-    pub fn lose(&self, part: Part) {
+    pub fn lose(&self, part: DiskPart) {
         let copy = self.copy();
-        self.put(match part {
-            Part::Log => DiskCopy { log: LogImage::default(), ..copy },
-            Part::State => DiskCopy { state: StateImage::default(), folder_id: None, ..copy },
+        self.restore(match part {
+            DiskPart::Log => DiskCopy { log: LogImage::default(), ..copy },
+            DiskPart::State => {
+                DiskCopy { state: StateImage::default(), directory_id: None, ..copy }
+            }
         });
     }
 
     /// The durable contents, as in a snapshot of the disk.
     pub fn copy(&self) -> DiskCopy {
         let (log, state) = (lock(&self.log), lock(&self.state));
-        let (log, folder_id) = (log.durable.clone(), state.folder_id);
-        DiskCopy { log, state: state.durable.clone(), folder_id }
+        let (log, directory_id) = (log.durable.clone(), state.directory_id);
+        DiskCopy { log, state: state.durable.clone(), directory_id }
     }
 
     /// Replaces the contents. Call this only while no process uses the disk.
-    pub fn put(&self, copy: DiskCopy) {
-        let DiskCopy { log: image, state, folder_id } = copy;
+    pub fn restore(&self, copy: DiskCopy) {
+        let DiskCopy { log: image, state, directory_id } = copy;
         let mut log = lock(&self.log);
         let crashes = log.crashes;
         *log = LogDisk { read: image.clone(), durable: image, crashes, ..LogDisk::default() };
         let read = state.clone();
-        *lock(&self.state) = StateDisk { read, durable: state, folder_id, ..StateDisk::default() };
+        *lock(&self.state) =
+            StateDisk { read, durable: state, directory_id, ..StateDisk::default() };
     }
 
     /// Makes everything durable that was written, because the process has closed the disk.
     pub(crate) fn sync_all(&self) {
         let mut log = lock(&self.log);
         let writes = log.written.len();
-        log.keep(writes);
+        log.persist(writes);
         log.crashes += 1;
         log.is_syncing = false;
         let waiting = std::mem::take(&mut log.waiting);
@@ -270,7 +273,7 @@ impl Disk {
     }
 
     /// Calls `done` when everything that was written so far is on disk.
-    pub(crate) fn sync(&self, done: Done) {
+    pub(crate) fn sync(&self, done: SyncCallback) {
         if self.world.planted.acknowledges_before_sync {
             // The planted bug: like a disk that reports a sync that it has not done.
             done(Ok(()));
@@ -280,15 +283,15 @@ impl Disk {
         }
     }
 
-    fn begin_sync(&self, done: Done) {
+    fn begin_sync(&self, done: SyncCallback) {
         let mut log = lock(&self.log);
         log.waiting.push(done);
         if !std::mem::replace(&mut log.is_syncing, true) {
-            tokio::spawn(self.clone().syncs(log.crashes));
+            tokio::spawn(self.clone().run_syncs(log.crashes));
         }
     }
 
-    async fn syncs(self, crashes: u64) {
+    async fn run_syncs(self, crashes: u64) {
         loop {
             let (waiting, until, slow_ms) = {
                 let mut log = lock(&self.log);
@@ -303,7 +306,7 @@ impl Disk {
                 rng.random_range(0..=self.world.plan.sync_ms_max) + rng.random_range(0..=slow_ms)
             };
             tokio::time::sleep(Duration::from_millis(ms)).await;
-            let still_until = lock(&self.log).still_until;
+            let still_until = lock(&self.log).stalled_until;
             if let Some(until) = still_until {
                 tokio::time::sleep_until(until).await;
             }
@@ -314,11 +317,11 @@ impl Disk {
             }
             // An erasure may have made some of them durable meanwhile.
             let writes = until.saturating_sub(log.kept);
-            log.keep(writes);
+            log.persist(writes);
             let is_last = log.waiting.is_empty();
             log.is_syncing = !is_last;
             drop(log);
-            self.world.note(format_args!("disk {}: {writes} writes synced", self.node));
+            self.world.record_event(format_args!("disk {}: {writes} writes synced", self.node));
             waiting.into_iter().for_each(|done| done(Ok(())));
             if is_last {
                 return;

@@ -5,8 +5,8 @@
 //! of a `select!`. A program's own function of that name takes precedence over libc's. On a seeded thread it returns
 //! numbers of the seed, on any other thread those of the system.
 //!
-//! tokio also counts the generators that a process has made. So only the first run of a process can be repeated: see
-//! `many.rs`.
+//! tokio also counts the generators that a process has created. So only the first run of a process is reproducible: see
+//! `tests/simulation/many.rs`.
 
 use std::cell::Cell;
 use std::fs::File;

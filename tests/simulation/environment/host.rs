@@ -1,4 +1,4 @@
-//! One machine of the cluster. Its disk and its clock stay, while its process starts and ends.
+//! One machine of the cluster. Its disk and its clock persist across restarts of its process.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,16 +13,16 @@ use tokio::task::JoinSet;
 use tallykeep_archive::{self as archive, Archive};
 use tallykeep_cosign::Cosign;
 use tallykeep_machine::VERSION_MAX;
-use tallykeep_peer::{self as peer, Names, Resolved, Resolving, Router};
-use tallykeep_primitives::finding::Finding;
+use tallykeep_peer::{self as peer, DnsCache, ResolvedNames, ResolvingDial, Router};
+use tallykeep_primitives::finding::IntegrityFault;
 use tallykeep_propose::{self as propose, Proposals, Proposer};
-use tallykeep_raft::{Ended, Node, NodeAddress, RaftSettings, Survivor};
+use tallykeep_raft::{JoinExit, Node, NodeAddress, RaftSettings, Survivor};
 use tallykeep_runtime::essential::Tasks;
 use tallykeep_storage::Snapshots;
 
 use crate::environment::clock::NodeClock;
 use crate::environment::disk::Disk;
-use crate::environment::lifecycle::Life;
+use crate::environment::lifecycle::Lifecycle;
 use crate::environment::log_disk::ProcessLog;
 use crate::environment::network::{Network, address};
 use crate::environment::outside::Route;
@@ -31,20 +31,20 @@ use crate::environment::world::{World, lock};
 use crate::environment::{bucket, witness};
 use crate::invariants::{clocks, leaders, settings};
 
-/// Nodes of the cluster in the beginning.
+/// Initial number of nodes in the cluster.
 pub const NODES: u64 = 3;
 /// Machines that may be added later.
 pub const SPARES: u64 = 2;
-/// Added to a node's id, this is the number of the machine with a clone of its disk.
+/// The machine number of a clone is its node's id plus this offset.
 const CLONE: u64 = 100;
 const CLUSTER: &str = "simulation";
-/// How long after a log has changed the ledger gets its head.
+/// Delay between a change to a log and the recording of its head in the ledger.
 const HEAD_INTERVAL_MS: u64 = 2_000;
 
 pub struct Host {
     /// The id of the node that runs on it.
     pub id: u64,
-    /// Its own number in the network: the id of its node, except for a clone.
+    /// The machine's number in the network. It equals the node's id, except for a clone.
     machine: u64,
     pub disk: Disk,
     pub clock: Arc<NodeClock>,
@@ -53,19 +53,19 @@ pub struct Host {
     dir: PathBuf,
     /// Whether it belongs to the cluster, or is about to.
     is_enlisted: AtomicBool,
-    /// Whether an operator works on its disk.
+    /// Whether starts are blocked because an operator is working on the disk.
     is_held: AtomicBool,
-    /// Its configuration: how often each node had moved when it was written.
+    /// The addresses in the machine's configuration, as each node's number of moves when it was written.
     listed: Mutex<BTreeMap<u64, u64>>,
-    /// The names of its last process. The program keeps their addresses in a file.
-    names: Mutex<Names>,
+    /// The name cache of the last process. The real server persists the resolved addresses in a file.
+    names: Mutex<DnsCache>,
     state: Mutex<State>,
 }
 
 enum State {
     Down,
     /// A process starts or stops, so no other can start.
-    Changing(Arc<Life>),
+    Changing(Arc<Lifecycle>),
     Up(Arc<Process>),
 }
 
@@ -75,31 +75,32 @@ pub struct Process {
     pub proposer: Proposer,
     /// `None` unless the plan has evidence.
     pub cosign: Option<Cosign>,
-    pub life: Arc<Life>,
+    pub lifecycle: Arc<Lifecycle>,
     tasks: Mutex<Option<(JoinSet<()>, Tasks)>>,
 }
 
 impl Host {
     pub fn new(id: u64, world: Arc<World>, network: Network) -> Self {
-        Self::at(id, id, world, network)
+        Self::on_machine(id, id, world, network)
     }
 
-    /// Another machine with a copy of this one's disk.
-    pub fn cloned(&self) -> Self {
-        let clone = Self::at(self.id, CLONE + self.id, self.world.clone(), self.network.clone());
-        clone.disk.put(self.disk.copy());
+    /// Creates another machine with a copy of this machine's disk.
+    pub fn clone_machine(&self) -> Self {
+        let clone =
+            Self::on_machine(self.id, CLONE + self.id, self.world.clone(), self.network.clone());
+        clone.disk.restore(self.disk.copy());
         *lock(&clone.listed) = lock(&self.listed).clone();
         clone.enlist();
         clone
     }
 
-    fn at(id: u64, machine: u64, world: Arc<World>, network: Network) -> Self {
+    fn on_machine(id: u64, machine: u64, world: Arc<World>, network: Network) -> Self {
         let disk = Disk::new(machine, world.clone());
         let dir = world.dir.join(machine.to_string());
         let (clock, state) = (Arc::new(NodeClock::new()), Mutex::new(State::Down));
         let is_enlisted = AtomicBool::new(id <= NODES);
         let listed = Mutex::default();
-        let names = Mutex::new(Names::new(network.clone(), Resolved::new()));
+        let names = Mutex::new(DnsCache::new(network.clone(), ResolvedNames::new()));
         let is_held = AtomicBool::new(false);
         Self {
             id,
@@ -141,7 +142,7 @@ impl Host {
         self.is_held.load(Ordering::Relaxed)
     }
 
-    /// Allows it to start from now on.
+    /// Allows the machine to start from now on.
     pub fn enlist(&self) {
         self.is_enlisted.store(true, Ordering::Relaxed);
     }
@@ -160,26 +161,27 @@ impl Host {
         }
     }
 
-    /// Whether the process has noticed that a later one runs as its node. It then ends by itself.
+    /// Whether the process has noticed that a later process runs as the same node. It then exits by itself.
     pub fn is_superseded(&self) -> bool {
-        self.process().is_some_and(|process| process.life.is_superseded())
+        self.process().is_some_and(|process| process.lifecycle.is_superseded())
     }
 
     /// Starts the process, unless it runs already or must not run.
     pub async fn start(&self) {
-        let life = Arc::new(Life::new());
+        let lifecycle = Arc::new(Lifecycle::new());
         {
             let mut state = lock(&self.state);
             if !matches!(*state, State::Down) || !self.is_enlisted() || self.is_held() {
                 return;
             }
-            *state = State::Changing(life.clone());
+            *state = State::Changing(lifecycle.clone());
         }
-        self.world.note(format_args!("node {} starts on machine {}", self.id, self.machine));
+        self.world
+            .record_event(format_args!("node {} starts on machine {}", self.id, self.machine));
         let opened = tokio::select! {
             biased;
-            () = life.ended() => return,
-            opened = self.open(life.clone()) => opened,
+            () = lifecycle.wait_for_end() => return,
+            opened = self.open(lifecycle.clone()) => opened,
         };
         match opened {
             Ok(process) => *lock(&self.state) = State::Up(Arc::new(process)),
@@ -189,22 +191,22 @@ impl Host {
         }
     }
 
-    async fn open(&self, life: Arc<Life>) -> io::Result<Process> {
+    async fn open(&self, lifecycle: Arc<Lifecycle>) -> io::Result<Process> {
         fs::create_dir_all(&self.dir)?;
         let world = &self.world;
-        let state = ProcessState::open(self.disk.clone(), life.clone());
-        let log = ProcessLog::open(self.disk.clone(), life.clone(), &state);
+        let state = ProcessState::open(self.disk.clone(), lifecycle.clone());
+        let log = ProcessLog::open(self.disk.clone(), lifecycle.clone(), &state);
         let snapshots = Snapshots::open(&self.dir)?;
-        let dialer = self.dialer(life.clone());
-        let listener = self.network.listen(self.machine, life.clone());
+        let dialer = self.dialer(lifecycle.clone());
+        let listener = self.network.listen(self.machine, lifecycle.clone());
         let (clock, log, state) = (self.clock.clone(), Arc::new(log), Arc::new(state));
         let node = Node::start(self.settings(), clock, dialer, log, state, snapshots).await?;
         let Proposals { proposer, leader, tasks: mut essential } =
-            propose::start(&node, settings::file(world, self.id));
+            propose::start(&node, settings::node_file(world, self.id));
         let mut router = Router::default();
         propose::calls::route(&mut router, &leader);
         let cosign = if world.plan.has_evidence {
-            let route = Route { world: world.clone(), life: life.clone() };
+            let route = Route { world: world.clone(), lifecycle: lifecycle.clone() };
             let cosign = start_evidence(&node, &proposer, route, &mut essential).await?;
             tallykeep_cosign::calls::route(&mut router, &cosign);
             Some(cosign)
@@ -213,7 +215,7 @@ impl Host {
         };
         let signer = cosign.clone();
         tallykeep_raft::calls::route(&mut router, &node, move || match &signer {
-            Some(cosign) => cosign.remember_logs(),
+            Some(cosign) => cosign.pin_logs(),
             None => Box::pin(async { Ok(()) }),
         });
         world.planted.replace_handlers(&mut router, leader);
@@ -221,21 +223,24 @@ impl Host {
         let mut tasks = JoinSet::new();
         tasks.spawn(peer::listen(listener, node.identity(), router));
         let maintained = node.clone();
-        tasks.spawn(async move { maintained.maintain().await });
-        tasks.spawn(must_go_on(world.clone(), node.clone(), life.clone()));
-        tasks.spawn(must_not_diverge(world.clone(), node.clone()));
+        tasks.spawn(async move { maintained.run_background().await });
+        tasks.spawn(watch_for_exit(world.clone(), node.clone(), lifecycle.clone()));
+        tasks.spawn(watch_for_divergence(world.clone(), node.clone()));
         tasks.spawn(leaders::watch(world.clone(), node.clone()));
         tasks.spawn(clocks::watch(world.clone(), node.clone()));
         let tasks = Mutex::new(Some((tasks, essential)));
-        Ok(Process { node, proposer, cosign, life, tasks })
+        Ok(Process { node, proposer, cosign, lifecycle, tasks })
     }
 
     /// The dialer of a new process, which knows the addresses that the last one had resolved.
-    fn dialer(&self, life: Arc<Life>) -> Arc<Resolving> {
+    fn dialer(&self, lifecycle: Arc<Lifecycle>) -> Arc<ResolvingDial> {
         let resolved = lock(&self.names).resolved().borrow().clone();
-        let names = Names::new(self.network.clone(), resolved);
+        let names = DnsCache::new(self.network.clone(), resolved);
         *lock(&self.names) = names.clone();
-        Arc::new(Resolving { names, dial: Arc::new(self.network.dialer(self.machine, life)) })
+        Arc::new(ResolvingDial {
+            names,
+            dial: Arc::new(self.network.dialer(self.machine, lifecycle)),
+        })
     }
 
     fn settings(&self) -> RaftSettings {
@@ -261,12 +266,12 @@ impl Host {
 
     /// Ends the process like `kill -9` or a power cut. Returns false if there is none.
     pub fn kill(&self, without_power: bool) -> bool {
-        let (life, process) = match std::mem::replace(&mut *lock(&self.state), State::Down) {
+        let (lifecycle, process) = match std::mem::replace(&mut *lock(&self.state), State::Down) {
             State::Down => return false,
-            State::Changing(life) => (life, None),
-            State::Up(process) => (process.life.clone(), Some(process)),
+            State::Changing(lifecycle) => (lifecycle, None),
+            State::Up(process) => (process.lifecycle.clone(), Some(process)),
         };
-        life.end();
+        lifecycle.end();
         self.network.kill(self.machine, without_power);
         self.disk.crash();
         if let Some(process) = process {
@@ -287,11 +292,11 @@ impl Host {
         let Some(process) = self.take() else { return false };
         process.end_tasks();
         let stopped = process.node.shutdown().await;
-        if process.life.has_ended() {
+        if process.lifecycle.has_ended() {
             // It was killed while it stopped, and another may run by now.
             return true;
         }
-        process.life.end();
+        process.lifecycle.end();
         *lock(&self.state) = State::Down;
         self.network.kill(self.machine, false);
         if let Err(error) = stopped {
@@ -312,45 +317,45 @@ impl Host {
         self.start().await;
     }
 
-    /// Its data, for an operator who reads it while the process is held.
+    /// Opens the node's data for an operator. Call this while the process is held.
     pub fn survivor(&self) -> io::Result<Survivor> {
-        let life = Arc::new(Life::new());
-        let state = ProcessState::open(self.disk.clone(), life.clone());
-        let log = ProcessLog::open(self.disk.clone(), life, &state);
+        let lifecycle = Arc::new(Lifecycle::new());
+        let state = ProcessState::open(self.disk.clone(), lifecycle.clone());
+        let log = ProcessLog::open(self.disk.clone(), lifecycle, &state);
         let snapshots = Snapshots::open(&self.dir)?;
         Ok(Survivor { log: Arc::new(log), state: Arc::new(state), snapshots })
     }
 
-    /// Tries to start it while it is held. It must refuse the data that it finds.
-    pub async fn must_refuse(&self) {
-        match self.open(Arc::new(Life::new())).await {
+    /// Tries to start the held node, and records a violation unless it rejects the data on its disk.
+    pub async fn expect_startup_error(&self) {
+        match self.open(Arc::new(Lifecycle::new())).await {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                self.world.note(format_args!("node {} refuses: {error}", self.id));
+                self.world.record_event(format_args!("node {} rejects its data: {error}", self.id));
             }
             Err(error) => {
-                let what = format!("node {} ends with {error}", self.id);
-                self.world.violate("a folder is refused with a reason", what);
+                let details = format!("node {} ends with {error}", self.id);
+                self.world.violate("a directory is rejected with a reason", details);
             }
             Ok(_) => {
-                let what = format!("node {} starts", self.id);
-                self.world.violate("a folder that lacks a part, or is another's, is refused", what);
+                let details = format!("node {} starts", self.id);
+                self.world.violate("an incomplete or foreign directory is rejected", details);
             }
         }
         self.disk.crash();
     }
 
-    /// Its data folder, which has the files that are real.
+    /// Returns the data directory, which contains the node's real files.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Waits until its marked data may be set aside, and does that. Call this while the process is held.
-    pub async fn set_aside(&self) {
-        let life = Arc::new(Life::new());
-        let dialer = self.dialer(life.clone());
+    /// Waits until the node's marked data may be quarantined, then quarantines it. Call this while the process is held.
+    pub async fn quarantine(&self) {
+        let lifecycle = Arc::new(Lifecycle::new());
+        let dialer = self.dialer(lifecycle.clone());
         let waiting = tokio::sync::watch::Sender::default();
-        tallykeep_raft::set_aside(&self.settings(), dialer, &waiting).await;
-        life.end();
+        tallykeep_raft::quarantine_when_safe(&self.settings(), dialer, &waiting).await;
+        lifecycle.end();
         self.disk.wipe();
     }
 
@@ -364,7 +369,7 @@ impl Host {
         let mut state = lock(&self.state);
         let State::Up(process) = &*state else { return None };
         let process = process.clone();
-        *state = State::Changing(process.life.clone());
+        *state = State::Changing(process.lifecycle.clone());
         Some(process)
     }
 }
@@ -376,47 +381,50 @@ impl Process {
     }
 }
 
-/// Starts what signs, erases and archives, as `server.rs` does.
+/// Starts the signing, erasure and archiving tasks, as `server.rs` does.
 async fn start_evidence(
     node: &Node,
     proposer: &Proposer,
     route: Route,
     tasks: &mut Tasks,
 ) -> io::Result<Cosign> {
-    let witnesses = vec![witness::reached_by(route.clone())];
+    let witnesses = vec![witness::connect(route.clone())];
     let cosign = Cosign::start(node, proposer.clone(), HEAD_INTERVAL_MS, witnesses, tasks).await?;
     let store = Arc::new(bucket::Client(route));
-    let open = move |_: &str| Ok(Archive::in_store(store.clone()));
+    let open = move |_: &str| Ok(Archive::from_store(store.clone()));
     tasks
         .spawn("archive", archive::run(cosign.clone(), proposer.clone(), open, Default::default()));
     Ok(cosign)
 }
 
-async fn must_not_diverge(world: Arc<World>, node: Node) {
+async fn watch_for_divergence(world: Arc<World>, node: Node) {
     let id = node.id();
-    match node.damage().found().await {
-        Finding::Diverged(what) => {
-            world.violate("no node finds that it has diverged", format!("node {id}: {what}"));
+    match node.damage().wait_for_finding().await {
+        IntegrityFault::Diverged(details) => {
+            world.violate("no node finds that it has diverged", format!("node {id}: {details}"));
         }
-        Finding::Damaged(what) if what.contains("audit log") => {
-            world.violate("no node takes its audit log for altered", format!("node {id}: {what}"));
+        IntegrityFault::Corrupt(details) if details.contains("audit log") => {
+            world.violate(
+                "no node takes its audit log for altered",
+                format!("node {id}: {details}"),
+            );
         }
         _ => {}
     }
 }
 
 /// A node may stop only because a later process runs as the same node, never because of the network or a crash.
-async fn must_go_on(world: Arc<World>, node: Node, life: Arc<Life>) {
+async fn watch_for_exit(world: Arc<World>, node: Node, lifecycle: Arc<Lifecycle>) {
     tokio::select! {
         biased;
         ended = node.join() => match ended {
-            Ok(Ended { why, .. }) if world.faults().contains_key("cloned machine") => {
-                world.fault("superseded", format_args!("node {}: {why}", node.id()));
-                life.supersede();
+            Ok(JoinExit { why, .. }) if world.faults().contains_key("cloned machine") => {
+                world.record_fault("superseded", format_args!("node {}: {why}", node.id()));
+                lifecycle.supersede();
             }
             other => world.violate("a node stays in its cluster", format!("node {}: {other:?}", node.id())),
         },
-        why = node.stopped() => {
+        why = node.wait_until_stopped() => {
             if node.damage().finding().is_none() {
                 world.violate("a node goes on", format!("node {}: {why}", node.id()));
             }

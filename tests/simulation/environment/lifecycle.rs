@@ -1,21 +1,21 @@
-//! Whether a node's process still runs. After a kill, the rest of it can do nothing more, because its disk and its
-//! network check this first.
+//! Tracks whether a node's process still runs. After a kill, its remaining tasks can do nothing more, because its disk
+//! and network check this first.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::Notify;
 
-pub struct Life {
+pub struct Lifecycle {
     ended: AtomicBool,
     superseded: AtomicBool,
-    told: Notify,
+    notify: Notify,
 }
 
-impl Life {
+impl Lifecycle {
     pub fn new() -> Self {
         let (ended, superseded) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self { ended, superseded, told: Notify::new() }
+        Self { ended, superseded, notify: Notify::new() }
     }
 
     /// Records that a later process runs as the same node.
@@ -29,7 +29,7 @@ impl Life {
 
     pub fn end(&self) {
         self.ended.store(true, Ordering::Relaxed);
-        self.told.notify_waiters();
+        self.notify.notify_waiters();
     }
 
     pub fn has_ended(&self) -> bool {
@@ -43,10 +43,10 @@ impl Life {
     }
 
     /// Waits until the process is killed.
-    pub async fn ended(&self) {
-        let told = self.told.notified();
+    pub async fn wait_for_end(&self) {
+        let notify = self.notify.notified();
         if !self.has_ended() {
-            told.await;
+            notify.await;
         }
     }
 }

@@ -1,33 +1,38 @@
-//! The log of one process on its node's simulated disk. It refuses what `storage/log/mod.rs` refuses.
+//! The Raft log of one process on its node's simulated disk. It rejects the same writes as `storage/log/mod.rs`.
 
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use tallykeep_runtime::damage::Damage;
-use tallykeep_storage::{Done, EraseError, Flushed, LogStorage, Meta, StateStorage};
+use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_storage::{EraseError, Flushed, LogStorage, Meta, StateStorage, SyncCallback};
 
-use crate::environment::disk::{Disk, LogDisk, LogWrite, Part};
-use crate::environment::lifecycle::Life;
+use crate::environment::disk::{Disk, DiskPart, LogDisk, LogWrite};
+use crate::environment::lifecycle::Lifecycle;
 use crate::environment::state_disk::ProcessState;
 use crate::environment::world::lock;
 
 /// See [`LogStorage`].
 pub struct ProcessLog {
     disk: Disk,
-    life: Arc<Life>,
+    lifecycle: Arc<Lifecycle>,
     flushed: Flushed,
-    damage: Damage,
+    damage: CorruptionMonitor,
 }
 
 impl ProcessLog {
     /// The log on `disk`, beside `state`.
-    pub fn open(disk: Disk, life: Arc<Life>, state: &ProcessState) -> Self {
-        Self { disk, life, flushed: state.flushed(), damage: state.damage().clone() }
+    pub fn open(disk: Disk, lifecycle: Arc<Lifecycle>, state: &ProcessState) -> Self {
+        Self {
+            disk,
+            lifecycle,
+            flushed: state.flushed(),
+            damage: state.corruption_monitor().clone(),
+        }
     }
 
     fn write(&self, write: LogWrite) -> io::Result<()> {
-        self.life.check()?;
+        self.lifecycle.check()?;
         lock(&self.disk.log).write(write);
         Ok(())
     }
@@ -38,21 +43,21 @@ impl ProcessLog {
 }
 
 /// The index that the next append must have; `None` if any is allowed.
-fn next(log: &LogDisk) -> Option<u64> {
+fn next_index(log: &LogDisk) -> Option<u64> {
     let behind_last = log.read.entries.last_key_value().map(|(last, _)| last + 1);
     behind_last.or(log.read.purged.as_ref().map(|(purged, _)| purged + 1))
 }
 
-fn misplaced(index: u64) -> io::Error {
+fn invalid_index(index: u64) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, format!("entry {index} may not come here"))
 }
 
 impl LogStorage for ProcessLog {
-    fn append(&self, entries: Vec<(u64, Vec<u8>)>, done: Done) -> io::Result<()> {
-        self.life.check()?;
+    fn append(&self, entries: Vec<(u64, Vec<u8>)>, done: SyncCallback) -> io::Result<()> {
+        self.lifecycle.check()?;
         for (index, entry) in entries {
-            if next(&self.log()).is_some_and(|next| next != index) {
-                return Err(misplaced(index));
+            if next_index(&self.log()).is_some_and(|next| next != index) {
+                return Err(invalid_index(index));
             }
             self.write(LogWrite::Append(index, entry))?;
         }
@@ -61,8 +66,8 @@ impl LogStorage for ProcessLog {
     }
 
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<(u64, Vec<u8>)>> {
-        self.life.check()?;
-        self.disk.check(Part::Log, &self.damage)?;
+        self.lifecycle.check()?;
+        self.disk.check(DiskPart::Log, &self.damage)?;
         let log = self.log();
         let (mut entries, mut bytes) = (Vec::new(), 0);
         if range.is_empty() {
@@ -79,21 +84,21 @@ impl LogStorage for ProcessLog {
     }
 
     fn last(&self) -> io::Result<Option<(u64, Vec<u8>)>> {
-        self.life.check()?;
+        self.lifecycle.check()?;
         let log = self.log();
         Ok(log.read.entries.last_key_value().map(|(index, entry)| (*index, entry.clone())))
     }
 
     fn truncate_from(&self, index: u64) -> io::Result<()> {
         if self.purged_to().is_some_and(|purged| index <= purged) {
-            return Err(misplaced(index));
+            return Err(invalid_index(index));
         }
         self.write(LogWrite::Truncate(index))
     }
 
     fn purge_to(&self, index: u64, mark: &[u8]) -> io::Result<()> {
         if !self.flushed.covers(index) {
-            return Err(misplaced(index));
+            return Err(invalid_index(index));
         }
         if self.purged_to().is_some_and(|purged| index <= purged) {
             return Ok(());
@@ -107,14 +112,14 @@ impl LogStorage for ProcessLog {
         self.write(LogWrite::Meta(meta.key(), bytes.to_vec()))
     }
 
-    fn put_meta_synced(&self, meta: Meta, bytes: &[u8], done: Done) -> io::Result<()> {
+    fn put_meta_synced(&self, meta: Meta, bytes: &[u8], done: SyncCallback) -> io::Result<()> {
         self.put_meta(meta, bytes)?;
         self.disk.sync(done);
         Ok(())
     }
 
     fn get_meta(&self, meta: Meta) -> io::Result<Option<Vec<u8>>> {
-        self.life.check()?;
+        self.lifecycle.check()?;
         let log = self.log();
         Ok(match meta {
             Meta::Purged => log.read.purged.as_ref().map(|(_, mark)| mark.clone()),
@@ -133,12 +138,12 @@ impl LogStorage for ProcessLog {
         self.write(LogWrite::EraseRemains)?;
         let mut log = self.log();
         let writes = log.written.len();
-        log.keep(writes);
+        log.persist(writes);
         Ok(())
     }
 
-    fn sync(&self, done: Done) -> io::Result<()> {
-        self.life.check()?;
+    fn sync(&self, done: SyncCallback) -> io::Result<()> {
+        self.lifecycle.check()?;
         self.disk.sync(done);
         Ok(())
     }
@@ -149,7 +154,7 @@ impl LogStorage for ProcessLog {
     }
 
     fn close(&self) -> io::Result<()> {
-        self.life.check()?;
+        self.lifecycle.check()?;
         self.disk.sync_all();
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! The simulated network: which directions are cut or slow, and who listens.
+//! The simulated network: which directions are cut or slow, and which nodes listen.
 //!
-//! It behaves like TCP: a connection keeps its order, but another one may overtake it. Data that is sent during a cut
-//! arrives after the cut, unless the connection breaks or is given up before.
+//! It behaves like TCP: each connection preserves order, but one connection may overtake another. Data sent during a
+//! cut arrives after the cut, unless the connection breaks or is closed first.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Ready, ready};
@@ -18,21 +18,21 @@ use tokio::time::{Instant, sleep};
 
 use tallykeep_peer::{Accept, Caller, Connection, Dial, Lookup};
 
-use crate::environment::lifecycle::Life;
-use crate::environment::pipe::{End, Pipe};
+use crate::environment::lifecycle::Lifecycle;
+use crate::environment::pipe::{Pipe, Socket};
 use crate::environment::world::{World, lock};
 
 /// The network. Clones share it.
 #[derive(Clone)]
 pub struct Network {
-    pub(crate) wires: Arc<Mutex<Wires>>,
+    pub(crate) wires: Arc<Mutex<NetworkState>>,
     pub(crate) world: Arc<World>,
 }
 
-/// A connection's number, and whether the direction is back to the node that has made it.
+/// A connection's number, and whether this is the direction back to the node that opened it.
 pub type PipeId = (u64, bool);
 
-/// The largest piece that passes where large packets are lost.
+/// Size of the largest piece that passes a link that drops large packets.
 const PACKET_BYTES_MAX: usize = 1_400;
 
 /// What a firewall does with connections.
@@ -40,41 +40,41 @@ const PACKET_BYTES_MAX: usize = 1_400;
 pub enum Rule {
     /// Their packets are lost.
     Drop,
-    /// They break, and new ones are refused at once.
+    /// Existing connections break, and new ones are rejected at once.
     Reject,
-    /// As `Drop`, but those that exist continue.
+    /// Like `Drop`, but existing connections continue.
     DropNew,
-    /// As `Reject`, but those that exist continue.
+    /// Like `Reject`, but existing connections continue.
     RejectNew,
 }
 
-pub(crate) struct Wires {
+pub(crate) struct NetworkState {
     rng: StdRng,
     /// Both directions of every connection that still has an end.
     pub(crate) pipes: BTreeMap<PipeId, Pipe>,
     connections: u64,
     machines: BTreeSet<u64>,
     name_servers: NameServers,
-    listeners: BTreeMap<u64, mpsc::UnboundedSender<End>>,
-    /// How often a node has moved. Nothing listens at its earlier addresses.
+    listeners: BTreeMap<u64, mpsc::UnboundedSender<Socket>>,
+    /// Number of address changes of each node. Nothing listens at a node's earlier addresses.
     moves: BTreeMap<u64, u64>,
-    /// Machines without power: nothing answers there, not even with a refusal.
+    /// Machines without power. They do not respond at all, not even to reject a connection.
     dark: BTreeSet<u64>,
-    /// Rules against the connections that one node makes to another. Those in the other direction work.
+    /// Rules for the connections that one node opens to another. Connections in the other direction are unaffected.
     firewall: BTreeMap<(u64, u64), Rule>,
-    /// From one node to another: nothing arrives.
+    /// Directed links on which nothing arrives.
     pub(crate) cut: BTreeSet<(u64, u64)>,
-    /// From one node to another: nothing arrives that is larger than [`PACKET_BYTES_MAX`].
+    /// Directed links that drop pieces larger than [`PACKET_BYTES_MAX`].
     narrow: BTreeSet<(u64, u64)>,
     /// See [`crate::environment::world::Plan::distance`].
     distance: Duration,
-    /// From one node to another: each piece takes this long instead.
+    /// Latencies of directed links, which override `distance`.
     latencies: BTreeMap<(u64, u64), Duration>,
-    /// From one node to another: each piece takes up to this number of ms longer.
+    /// Maximum additional random delay on directed links, in ms.
     slow_ms: BTreeMap<(u64, u64), u64>,
 }
 
-impl Wires {
+impl NetworkState {
     /// How long a piece takes from one node to another.
     pub(crate) fn delay(&mut self, from: u64, to: u64) -> Duration {
         let usual = [0, 0, 0, 0, 1, 1, 1, 2, 3, 5][self.rng.random_range(0..10)];
@@ -86,7 +86,7 @@ impl Wires {
         self.latencies.get(&(from, to)).copied().unwrap_or(self.distance)
     }
 
-    fn is_dark(&self, from: u64, to: u64) -> bool {
+    fn is_unreachable(&self, from: u64, to: u64) -> bool {
         self.cut.contains(&(from, to))
             || self.cut.contains(&(to, from))
             || self.dark.contains(&to)
@@ -94,13 +94,14 @@ impl Wires {
             || matches!(self.firewall.get(&(from, to)), Some(Rule::Drop | Rule::DropNew))
     }
 
-    /// Whether what is next in a pipe is lost for now. It is sent again until it arrives, and all else waits behind it.
-    pub(crate) fn holds_back(&self, id: PipeId) -> bool {
+    /// Whether the next piece in a pipe is currently being dropped. It is retransmitted until it arrives, and later
+    /// pieces wait behind it.
+    pub(crate) fn is_blocked(&self, id: PipeId) -> bool {
         let Some(pipe) = self.pipes.get(&id) else { return false };
-        let way = (pipe.from, pipe.to);
-        self.cut.contains(&way)
-            || self.firewall.get(&pipe.made(id)) == Some(&Rule::Drop)
-            || (self.narrow.contains(&way) && pipe.next_bytes() > PACKET_BYTES_MAX)
+        let link = (pipe.from, pipe.to);
+        self.cut.contains(&link)
+            || self.firewall.get(&pipe.endpoints(id)) == Some(&Rule::Drop)
+            || (self.narrow.contains(&link) && pipe.next_bytes() > PACKET_BYTES_MAX)
     }
 
     /// Every machine that has listened.
@@ -125,28 +126,28 @@ fn resolve(address: &str) -> Option<SocketAddr> {
     Some(([10, 0, 0, node.parse().ok()?], moves.parse().ok()?).into())
 }
 
-/// The node that has this resolved address, and after how many moves.
-fn whose(address: &str) -> Option<(u64, u64)> {
+/// Parses a resolved address into its node and that node's number of moves.
+fn parse_resolved(address: &str) -> Option<(u64, u64)> {
     let address: SocketAddrV4 = address.parse().ok()?;
     Some((address.ip().octets()[3].into(), address.port().into()))
 }
 
-/// How the name servers answer. All nodes share them.
+/// The behavior of the name servers, which all nodes share.
 #[derive(Clone, Copy, Debug)]
 pub enum NameServers {
-    Well,
-    /// After 5 s, because the first of two is silent.
+    Healthy,
+    /// A lookup takes 5 s, because the first of two servers does not respond.
     Slow,
-    /// Not at all: a lookup fails after 20 s.
+    /// No server responds, so a lookup fails after 20 s.
     Silent,
-    /// At once, that they do not know the name.
+    /// A lookup fails at once, with an unknown name.
     Failing,
 }
 
 impl Lookup for Network {
     fn lookup(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         let (seconds, address) = match lock(&self.wires).name_servers {
-            NameServers::Well => (0, resolve(name)),
+            NameServers::Healthy => (0, resolve(name)),
             NameServers::Slow => (5, resolve(name)),
             NameServers::Silent => (20, None),
             NameServers::Failing => (0, None),
@@ -160,12 +161,12 @@ impl Lookup for Network {
 
 impl Network {
     pub fn new(world: Arc<World>) -> Self {
-        let wires = Wires {
+        let wires = NetworkState {
             rng: world.fork_rng(),
             pipes: BTreeMap::new(),
             connections: 0,
             machines: BTreeSet::new(),
-            name_servers: NameServers::Well,
+            name_servers: NameServers::Healthy,
             listeners: BTreeMap::new(),
             moves: BTreeMap::new(),
             dark: BTreeSet::new(),
@@ -180,12 +181,12 @@ impl Network {
     }
 
     /// The dialer of a process on `node`.
-    pub fn dialer(&self, node: u64, life: Arc<Life>) -> Dialer {
-        Dialer { network: self.clone(), node, life }
+    pub fn dialer(&self, node: u64, lifecycle: Arc<Lifecycle>) -> Dialer {
+        Dialer { network: self.clone(), node, lifecycle }
     }
 
     /// Listens on `node`. Connections from before a power cut break now, so that their other ends notice it.
-    pub fn listen(&self, node: u64, life: Arc<Life>) -> Listener {
+    pub fn listen(&self, node: u64, lifecycle: Arc<Lifecycle>) -> Listener {
         let (connections, taken) = mpsc::unbounded_channel();
         let mut wires = lock(&self.wires);
         wires.listeners.insert(node, connections);
@@ -196,10 +197,10 @@ impl Network {
                 pipe.break_off();
             }
         }
-        Listener { taken, life }
+        Listener { taken, lifecycle }
     }
 
-    /// Ends the process on `node`: its connections end, or fall silent if the power is gone.
+    /// Disconnects the process on `node`. Its connections close, or fall silent after a power loss.
     pub fn kill(&self, node: u64, without_power: bool) {
         let mut wires = lock(&self.wires);
         wires.listeners.remove(&node);
@@ -223,8 +224,8 @@ impl Network {
         lock(&self.wires).moves.get(&node).copied().unwrap_or(0)
     }
 
-    /// Whether every node reaches every other one without delay.
-    pub fn is_whole(&self) -> bool {
+    /// Whether there are no cuts, slow links or firewall rules.
+    pub fn is_healthy(&self) -> bool {
         let wires = lock(&self.wires);
         wires.cut.is_empty() && wires.slow_ms.is_empty() && wires.firewall.is_empty()
     }
@@ -234,12 +235,13 @@ impl Network {
         lock(&self.wires).cut.insert((from, to));
     }
 
-    /// Sets a rule against the connections that one node makes to another.
+    /// Sets a firewall rule for the connections that one node opens to another.
     pub fn block(&self, from: u64, to: u64, rule: Rule) {
         let mut wires = lock(&self.wires);
         wires.firewall.insert((from, to), rule);
         if rule == Rule::Reject {
-            let made = wires.pipes.iter_mut().filter(|(id, pipe)| pipe.made(**id) == (from, to));
+            let made =
+                wires.pipes.iter_mut().filter(|(id, pipe)| pipe.endpoints(**id) == (from, to));
             made.for_each(|(_, pipe)| pipe.break_off());
         }
     }
@@ -251,11 +253,11 @@ impl Network {
 
     /// Prevents other nodes from reaching this one, like a firewall or an unknown new address. Its own connections to
     /// others continue.
-    pub fn shut_off(&self, node: u64) {
+    pub fn drop_inbound(&self, node: u64) {
         self.block_all_to(node, Rule::Drop);
     }
 
-    /// The same, but the others are refused at once, as if the process had ended. Until [`Self::accept`].
+    /// Rejects all connections to `node` at once, as if its process had exited, until [`Self::accept`] is called.
     pub fn reject(&self, node: u64) {
         self.block_all_to(node, Rule::Reject);
     }
@@ -270,15 +272,15 @@ impl Network {
         lock(&self.wires).name_servers = name_servers;
     }
 
-    /// Loses large packets from one node to another, like a wrong MTU.
-    pub fn narrow(&self, from: u64, to: u64) {
+    /// Drops large packets from one node to another, like a misconfigured MTU.
+    pub fn drop_large_packets(&self, from: u64, to: u64) {
         lock(&self.wires).narrow.insert((from, to));
     }
 
     /// Makes a round trip between two nodes this much longer.
     pub fn set_round_trip(&self, one: u64, other: u64, round_trip: Duration) {
-        let ways = [(one, other), (other, one)].map(|way| (way, round_trip / 2));
-        lock(&self.wires).latencies.extend(ways);
+        let links = [(one, other), (other, one)].map(|link| (link, round_trip / 2));
+        lock(&self.wires).latencies.extend(links);
     }
 
     /// Delays everything from one node to another by up to `ms`.
@@ -286,19 +288,19 @@ impl Network {
         lock(&self.wires).slow_ms.insert((from, to), ms);
     }
 
-    pub fn mend(&self, from: u64, to: u64) {
+    pub fn heal(&self, from: u64, to: u64) {
         let mut wires = lock(&self.wires);
         wires.cut.remove(&(from, to));
         wires.slow_ms.remove(&(from, to));
         wires.wake();
     }
 
-    pub fn mend_all(&self) {
+    pub fn heal_all(&self) {
         let mut wires = lock(&self.wires);
         wires.cut.clear();
         wires.firewall.clear();
         wires.narrow.clear();
-        wires.name_servers = NameServers::Well;
+        wires.name_servers = NameServers::Healthy;
         wires.latencies.clear();
         wires.slow_ms.clear();
         wires.wake();
@@ -310,15 +312,15 @@ impl Network {
         let all: BTreeSet<u64> = wires.pipes.keys().map(|(connection, _)| *connection).collect();
         let chosen = wires.rng.random_range(0..all.len().max(1));
         let connection = *all.iter().nth(chosen)?;
-        for way in [false, true] {
-            if let Some(pipe) = wires.pipes.get_mut(&(connection, way)) {
+        for link in [false, true] {
+            if let Some(pipe) = wires.pipes.get_mut(&(connection, link)) {
                 pipe.break_off();
             }
         }
         Some(connection)
     }
 
-    fn connect(&self, from: (u64, &Arc<Life>), to: u64) -> io::Result<End> {
+    fn connect(&self, from: (u64, &Arc<Lifecycle>), to: u64) -> io::Result<Socket> {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
         let mut wires = lock(&self.wires);
         let listener = wires.listeners.get(&to).ok_or_else(refused)?.clone();
@@ -327,10 +329,10 @@ impl Network {
         wires.pipes.insert((connection, false), Pipe::new(from.0, to));
         wires.pipes.insert((connection, true), Pipe::new(to, from.0));
         drop(wires);
-        let there = End::new(self.clone(), (connection, false), (connection, true));
+        let there = Socket::new(self.clone(), (connection, false), (connection, true));
         listener.send(there).map_err(|_| refused())?;
-        let here = End::new(self.clone(), (connection, true), (connection, false));
-        Ok(here.of(from.1.clone()))
+        let here = Socket::new(self.clone(), (connection, true), (connection, false));
+        Ok(here.with_owner(from.1.clone()))
     }
 }
 
@@ -338,20 +340,20 @@ impl Network {
 pub struct Dialer {
     network: Network,
     node: u64,
-    life: Arc<Life>,
+    lifecycle: Arc<Lifecycle>,
 }
 
 impl Dial for Dialer {
     fn dial(&self, _: u64, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
-        let (network, from, life) = (self.network.clone(), self.node, self.life.clone());
-        let to = whose(address);
+        let (network, from, lifecycle) = (self.network.clone(), self.node, self.lifecycle.clone());
+        let to = parse_resolved(address);
         Box::pin(async move {
             let (to, moves) = to.ok_or(io::ErrorKind::InvalidInput)?;
             let there = lock(&network.wires).delay(from, to);
             sleep(there).await;
-            life.check()?;
-            if lock(&network.wires).is_dark(from, to) {
-                // There is neither a connection nor a refusal. The caller has a timeout.
+            lifecycle.check()?;
+            if lock(&network.wires).is_unreachable(from, to) {
+                // The connection is neither accepted nor rejected. The caller has a timeout.
                 return std::future::pending().await;
             }
             let (rule, back) = {
@@ -359,7 +361,7 @@ impl Dial for Dialer {
                 (wires.firewall.get(&(from, to)).copied(), wires.delay(to, from))
             };
             let connection = match network.moves(to) == moves && rule.is_none() {
-                true => network.connect((from, &life), to),
+                true => network.connect((from, &lifecycle), to),
                 false => Err(io::ErrorKind::ConnectionRefused.into()),
             };
             sleep(back).await;
@@ -374,17 +376,19 @@ impl Dial for Dialer {
 
 /// Accepts the connections to one process.
 pub struct Listener {
-    taken: mpsc::UnboundedReceiver<End>,
-    life: Arc<Life>,
+    taken: mpsc::UnboundedReceiver<Socket>,
+    lifecycle: Arc<Lifecycle>,
 }
 
 impl Accept for Listener {
-    type Connection = End;
-    type Handshake = Ready<io::Result<(End, Caller)>>;
+    type Connection = Socket;
+    type Handshake = Ready<io::Result<(Socket, Caller)>>;
 
     async fn accept(&mut self) -> io::Result<Self::Handshake> {
         match self.taken.recv().await {
-            Some(end) => Ok(ready(Ok((end.of(self.life.clone()), Caller::Unauthenticated)))),
+            Some(end) => {
+                Ok(ready(Ok((end.with_owner(self.lifecycle.clone()), Caller::Unauthenticated))))
+            }
             // The process was killed, and another may listen in its place.
             None => std::future::pending().await,
         }

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::environment::lifecycle::Life;
+use crate::environment::lifecycle::Lifecycle;
 use crate::environment::network::{Network, Pieces, PipeId};
 use crate::environment::world::lock;
 
@@ -21,11 +21,11 @@ const BYTES_MAX: usize = 256 * 1024;
 pub struct Pipe {
     pub from: u64,
     pub to: u64,
-    /// The machine at one end has lost its power: it sends and receives nothing more.
+    /// Whether the machine at one end has lost power, so that it sends and receives nothing more.
     pub is_silent: bool,
     pieces: Pieces,
     bytes: usize,
-    /// When the last piece arrives, because no piece overtakes another.
+    /// Arrival time of the last piece. No piece may overtake another.
     last_at: Option<Instant>,
     /// The writer has finished.
     is_finished: bool,
@@ -34,7 +34,7 @@ pub struct Pipe {
     is_broken: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    /// Ends that still hold it.
+    /// Number of connection ends that still use this pipe.
     ends: u8,
 }
 
@@ -56,8 +56,8 @@ impl Pipe {
         }
     }
 
-    /// Which node has made its connection, and to which.
-    pub fn made(&self, (_, is_back): PipeId) -> (u64, u64) {
+    /// Returns the node that opened this pipe's connection and the node that accepted it.
+    pub fn endpoints(&self, (_, is_back): PipeId) -> (u64, u64) {
         if is_back { (self.to, self.from) } else { (self.from, self.to) }
     }
 
@@ -70,14 +70,14 @@ impl Pipe {
         self.reader.take().into_iter().chain(self.writer.take()).for_each(Waker::wake);
     }
 
-    /// Breaks it, and loses the data in transit.
+    /// Breaks the pipe, and discards the data in transit.
     pub fn break_off(&mut self) {
         self.is_broken = true;
         self.pieces.clear();
         self.wake();
     }
 
-    /// The process on `node` ends.
+    /// Handles the exit of the process on `node`.
     pub fn end_at(&mut self, node: u64, silently: bool) {
         if silently {
             self.is_silent = true;
@@ -91,33 +91,33 @@ impl Pipe {
 }
 
 /// One end of a connection.
-pub struct End {
+pub struct Socket {
     network: Network,
     reads: PipeId,
     writes: PipeId,
     /// A timer until the next piece arrives.
     arrival: Option<Pin<Box<Sleep>>>,
-    /// The process that holds it.
-    life: Option<Arc<Life>>,
+    /// The lifecycle of the process that owns this socket.
+    lifecycle: Option<Arc<Lifecycle>>,
 }
 
-impl End {
+impl Socket {
     pub fn new(network: Network, reads: PipeId, writes: PipeId) -> Self {
-        Self { network, reads, writes, arrival: None, life: None }
+        Self { network, reads, writes, arrival: None, lifecycle: None }
     }
 
-    /// This end, held by the process of `life`.
-    pub fn of(mut self, life: Arc<Life>) -> Self {
-        self.life = Some(life);
+    /// Assigns this socket to the process that `lifecycle` belongs to.
+    pub fn with_owner(mut self, lifecycle: Arc<Lifecycle>) -> Self {
+        self.lifecycle = Some(lifecycle);
         self
     }
 
     fn check(&self) -> io::Result<()> {
-        self.life.as_ref().map_or(Ok(()), |life| life.check())
+        self.lifecycle.as_ref().map_or(Ok(()), |lifecycle| lifecycle.check())
     }
 }
 
-impl AsyncRead for End {
+impl AsyncRead for Socket {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -128,13 +128,13 @@ impl AsyncRead for End {
         loop {
             let mut wires = lock(&network.wires);
             let wires = &mut *wires;
-            let is_write_back = wires.holds_back(*reads);
+            let is_blocked = wires.is_blocked(*reads);
             let Some(pipe) = wires.pipes.get_mut(reads) else { return Poll::Ready(Ok(())) };
             if pipe.is_broken {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
             pipe.reader = Some(context.waker().clone());
-            if is_write_back {
+            if is_blocked {
                 return Poll::Pending;
             }
             let Some((at, piece)) = pipe.pieces.front_mut() else {
@@ -144,7 +144,7 @@ impl AsyncRead for End {
             if *at <= Instant::now() {
                 let bytes = piece.len().min(into.remaining());
                 into.put_slice(&piece[..bytes]);
-                network.world.note(format_args!("{}>{} {bytes}", pipe.from, pipe.to));
+                network.world.record_event(format_args!("{}>{} {bytes}", pipe.from, pipe.to));
                 pipe.bytes -= bytes;
                 piece.drain(..bytes);
                 if piece.is_empty() {
@@ -162,7 +162,7 @@ impl AsyncRead for End {
     }
 }
 
-impl AsyncWrite for End {
+impl AsyncWrite for Socket {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -207,7 +207,7 @@ impl AsyncWrite for End {
     }
 }
 
-impl Drop for End {
+impl Drop for Socket {
     fn drop(&mut self) {
         let mut wires = lock(&self.network.wires);
         for (id, is_writer) in [(self.writes, true), (self.reads, false)] {

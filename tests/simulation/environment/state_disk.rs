@@ -8,29 +8,31 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use tallykeep_machine::{CellSnapshot, Effects, Machine, Row, Snapshot, Source, Table, View};
+use tallykeep_machine::{
+    CellSnapshot, Effects, Machine, Row, Snapshot, SnapshotSource, Table, View,
+};
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
-use tallykeep_runtime::damage::Damage;
-use tallykeep_storage::{EraseError, Flushed, KeyRange, Marks, StateStorage};
+use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_storage::{EraseError, Flushed, KeyRange, StatePosition, StateStorage};
 
-use crate::environment::disk::{Commit, Disk, Part, StateImage};
-use crate::environment::lifecycle::Life;
+use crate::environment::disk::{Commit, Disk, DiskPart, StateImage};
+use crate::environment::lifecycle::Lifecycle;
 use crate::environment::world::lock;
 use crate::invariants::trees;
 
 /// See [`StateStorage`].
 pub struct ProcessState {
     disk: Disk,
-    life: Arc<Life>,
+    lifecycle: Arc<Lifecycle>,
     flushed: Flushed,
-    damage: Damage,
+    damage: CorruptionMonitor,
 }
 
-/// A checkpoint's one file.
+/// Name of the only file in a checkpoint.
 const FILE: &str = "rows";
 
-/// The contents of that file.
+/// The contents of a checkpoint's file.
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
     rows: Memory,
@@ -41,15 +43,15 @@ struct Checkpoint {
 }
 
 impl ProcessState {
-    pub fn open(disk: Disk, life: Arc<Life>) -> Self {
+    pub fn open(disk: Disk, lifecycle: Arc<Lifecycle>) -> Self {
         let flushed = Flushed::default();
         if let Some(index) = lock(&disk.state).durable.marks.index {
-            flushed.raise(index);
+            flushed.advance(index);
         }
-        Self { disk, life, flushed, damage: Damage::default() }
+        Self { disk, lifecycle, flushed, damage: CorruptionMonitor::default() }
     }
 
-    /// Up to which index it is on disk.
+    /// Returns a handle to the index up to which the state is durable.
     pub fn flushed(&self) -> Flushed {
         self.flushed.clone()
     }
@@ -65,24 +67,24 @@ impl ProcessState {
 
 impl View for ProcessState {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        self.life.check()?;
-        self.disk.check(Part::State, &self.damage)?;
+        self.lifecycle.check()?;
+        self.disk.check(DiskPart::State, &self.damage)?;
         self.rows().get(table, key)
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-        self.life.check()?;
-        self.disk.check(Part::State, &self.damage)?;
+        self.lifecycle.check()?;
+        self.disk.check(DiskPart::State, &self.damage)?;
         self.rows().scan(table, from, to, limit)
     }
 }
 
-impl Source for ProcessState {
+impl SnapshotSource for ProcessState {
     fn with_cells(&self, _: Vec<Vec<u8>>) -> CellSnapshot {
         CellSnapshot(Box::new(self.rows()))
     }
 
-    fn whole(&self) -> io::Result<Box<dyn Snapshot>> {
+    fn full_snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
         Ok(Box::new(self.rows()))
     }
 }
@@ -95,95 +97,95 @@ impl StateStorage for ProcessState {
         applied: Vec<u8>,
         membership: Option<Vec<u8>>,
     ) -> io::Result<()> {
-        self.life.check()?;
+        self.lifecycle.check()?;
         let commit = Commit { effects, index, applied, membership };
         let world = &self.disk.world;
-        if let Err(what) = lock(&world.replicas).note(self.disk.node, &commit) {
-            world.violate("replicas are equal at equal index", what);
+        if let Err(details) = lock(&world.replicas).record(self.disk.node, &commit) {
+            world.violate("replicas are equal at equal index", details);
         }
-        if let Err(what) = lock(&world.seeded).note(&world.plan, &commit) {
-            world.violate("no file changes the settings", what);
+        if let Err(details) = lock(&world.seeded).record(&world.plan, &commit) {
+            world.violate("no file changes the settings", details);
         }
         if world.plan.has_evidence
-            && let Err(what) = lock(&world.trees).note(&commit)
+            && let Err(details) = lock(&world.trees).record(&commit)
         {
-            world.violate(trees::INVARIANT, what);
+            world.violate(trees::INVARIANT, details);
         }
         let mut state = lock(&self.disk.state);
-        state.read.make(&commit);
+        state.read.apply(&commit);
         state.written.push_back(commit);
         Ok(())
     }
 
-    fn damage(&self) -> &Damage {
+    fn corruption_monitor(&self) -> &CorruptionMonitor {
         &self.damage
     }
 
-    fn marks(&self) -> Marks {
+    fn position(&self) -> StatePosition {
         self.image().marks
     }
 
-    fn folder_id(&self) -> io::Result<Option<u128>> {
-        self.life.check()?;
-        Ok(lock(&self.disk.state).folder_id)
+    fn data_dir_id(&self) -> io::Result<Option<u128>> {
+        self.lifecycle.check()?;
+        Ok(lock(&self.disk.state).directory_id)
     }
 
-    fn set_folder_id(&self, id: u128) -> io::Result<()> {
-        self.life.check()?;
-        lock(&self.disk.state).folder_id = Some(id);
+    fn set_data_dir_id(&self, id: u128) -> io::Result<()> {
+        self.lifecycle.check()?;
+        lock(&self.disk.state).directory_id = Some(id);
         Ok(())
     }
 
-    fn content_hash(&self, _: &dyn Fn() -> bool) -> io::Result<(Marks, [u8; 32])> {
-        self.life.check()?;
+    fn content_hash(&self, _: &dyn Fn() -> bool) -> io::Result<(StatePosition, [u8; 32])> {
+        self.lifecycle.check()?;
         let StateImage { rows, marks, .. } = self.image();
         Ok((marks, Sha256::digest(codec::encode_as(1, &rows)).into()))
     }
 
     fn flush(&self) -> io::Result<()> {
-        self.life.check()?;
+        self.lifecycle.check()?;
         let mut state = lock(&self.disk.state);
         let commits = state.written.len();
-        state.keep(commits);
+        state.persist(commits);
         if let Some(index) = state.durable.marks.index {
-            self.flushed.raise(index);
+            self.flushed.advance(index);
         }
         Ok(())
     }
 
-    fn checkpoint(&self, into: &Path) -> io::Result<Marks> {
+    fn checkpoint(&self, into: &Path) -> io::Result<StatePosition> {
         self.flush()?;
         let StateImage { rows, marks, remains, .. } = self.image();
-        let Marks { index, applied, membership } = marks.clone();
+        let StatePosition { index, applied, membership } = marks.clone();
         fs::create_dir_all(into)?;
         let checkpoint = Checkpoint { rows, remains, index, applied, membership };
         fs::write(into.join(FILE), codec::encode_as(1, &checkpoint))?;
         Ok(marks)
     }
 
-    fn machine_at(&self, checkpoint: &Path) -> io::Result<Machine> {
+    fn load_machine(&self, checkpoint: &Path) -> io::Result<Machine> {
         let checkpoint: Checkpoint = codec::decode_as(1, &fs::read(checkpoint.join(FILE))?)?;
         Machine::load(&checkpoint.rows)
     }
 
     fn install(&self, verified: &Path) -> io::Result<()> {
-        self.life.check()?;
+        self.lifecycle.check()?;
         let checkpoint: Checkpoint = codec::decode_as(1, &fs::read(verified.join(FILE))?)?;
         let Checkpoint { rows, remains, index, applied, membership } = checkpoint;
         if index.is_none_or(|index| lock(&self.disk.state).durable.marks.index > Some(index)) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "an old checkpoint"));
         }
-        let (marks, number) = (Marks { index, applied, membership }, self.number() + 1);
+        let (marks, number) = (StatePosition { index, applied, membership }, self.generation() + 1);
         let image = StateImage { rows, marks, remains, number };
         let mut state = lock(&self.disk.state);
         state.written.clear();
         state.durable = image.clone();
         state.read = image;
-        index.into_iter().for_each(|index| self.flushed.raise(index));
+        index.into_iter().for_each(|index| self.flushed.advance(index));
         Ok(())
     }
 
-    fn number(&self) -> u64 {
+    fn generation(&self) -> u64 {
         lock(&self.disk.state).read.number
     }
 

@@ -1,6 +1,7 @@
-//! An honest outside witness, which is sometimes silent.
+//! An honest external witness that is sometimes unreachable.
 //!
-//! Invariants: it never has to refuse a checkpoint. After the last fault, it cosigns the whole ledger within a bounded time.
+//! Invariants: the witness never has to reject a checkpoint. After the last fault, it cosigns the whole ledger within a
+//! bounded time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,13 +9,13 @@ use std::io;
 use futures_util::future::BoxFuture;
 
 use tallykeep_cosign::{AddCheckpoint, Witness, WitnessClient};
-use tallykeep_tlog::{Hash, KeyKind, SecretKey, SignedCheckpoint, is_prefix};
+use tallykeep_tlog::{Hash, KeyKind, SecretKey, SignedCheckpoint, verify_consistency};
 
 use crate::environment::outside::{Route, Service};
 use crate::environment::world::{World, lock};
 use crate::invariants::trees;
 
-pub const NEVER_REFUSES: &str = "an honest witness never has to refuse";
+pub const NEVER_REJECTS: &str = "an honest witness never has to reject a checkpoint";
 pub const NAME: &str = "witness.example";
 
 /// The size and the root that the witness has cosigned last, by origin.
@@ -25,8 +26,8 @@ fn key() -> SecretKey {
     SecretKey::new(&[1; 32])
 }
 
-/// The witness, as a process reaches it.
-pub fn reached_by(route: Route) -> Witness {
+/// Creates a client that reaches the witness through `route`.
+pub fn connect(route: Route) -> Witness {
     Witness::new(key().verifier(NAME.to_owned(), KeyKind::Cosigner), Client(route))
 }
 
@@ -34,28 +35,28 @@ struct Client(Route);
 
 impl WitnessClient for Client {
     fn add_checkpoint(&self, request: AddCheckpoint) -> BoxFuture<'_, io::Result<(u16, String)>> {
-        Box::pin(self.0.call(Service::Witness, async move { answer(&self.0.world, &request) }))
+        Box::pin(self.0.call(Service::Witness, async move { respond(&self.0.world, &request) }))
     }
 }
 
-/// The status and the body, as c2sp.org/tlog-witness has them.
-fn answer(world: &World, request: &AddCheckpoint) -> (u16, String) {
+/// Returns the HTTP status and body of the response, as specified by c2sp.org/tlog-witness.
+fn respond(world: &World, request: &AddCheckpoint) -> (u16, String) {
     let AddCheckpoint { old, proof, signed } = request;
     let new = &signed.checkpoint;
-    if let Err(what) = lock(&world.trees).check(new) {
-        world.violate(trees::INVARIANT, what);
+    if let Err(details) = lock(&world.trees).check(new) {
+        world.violate(trees::INVARIANT, details);
     }
     let mut cosigned = lock(&world.cosigned);
     let (size, root) = cosigned.0.get(&new.origin).copied().unwrap_or_default();
     if *old != size {
         return (409, format!("{size}\n"));
     }
-    if size > 0 && !is_prefix((size, &root), (new.size, &new.root), proof) {
-        world.violate(NEVER_REFUSES, format!("{} events do not continue {size}", new.size));
+    if size > 0 && !verify_consistency((size, &root), (new.size, &new.root), proof) {
+        world.violate(NEVER_REJECTS, format!("{} events do not continue {size}", new.size));
         return (422, String::new());
     }
     cosigned.0.insert(new.origin.clone(), (new.size, new.root));
-    world.note(format_args!("the witness cosigns {} events", new.size));
+    world.record_event(format_args!("the witness cosigns {} events", new.size));
     let text = new.text();
     let signatures = vec![key().cosign(NAME.to_owned(), &text, world.true_ms() / 1000)];
     let note = SignedCheckpoint { checkpoint: new.clone(), signatures }.to_text();
@@ -66,5 +67,5 @@ fn answer(world: &World, request: &AddCheckpoint) -> (u16, String) {
 pub fn has_cosigned(signed: &SignedCheckpoint) -> bool {
     let (key, text) =
         (key().verifier(NAME.to_owned(), KeyKind::Cosigner), signed.checkpoint.text());
-    signed.signatures.iter().any(|signature| key.has_signed(&text, signature))
+    signed.signatures.iter().any(|signature| key.verify(&text, signature))
 }

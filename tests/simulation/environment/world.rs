@@ -23,19 +23,19 @@ use crate::history::History;
 use crate::invariants::archived::Excused;
 use crate::invariants::leaders::Leaders;
 use crate::invariants::replicas::Replicas;
-use crate::invariants::settings::Seeded;
+use crate::invariants::settings::InitialSettings;
 use crate::invariants::trees::Trees;
 
-/// One run.
+/// The shared state of one simulation run.
 pub struct World {
-    /// The folder for the nodes' only real files: snapshots.
+    /// The directory for snapshots, which are the nodes' only real files.
     pub dir: PathBuf,
     pub planted: Planted,
     pub plan: Plan,
     pub history: Mutex<History>,
     pub replicas: Mutex<Replicas>,
     pub leaders: Mutex<Leaders>,
-    pub seeded: Mutex<Seeded>,
+    pub seeded: Mutex<InitialSettings>,
     pub trees: Mutex<Trees>,
     pub secrets: Mutex<Secrets>,
     pub outages: Mutex<Outages>,
@@ -54,7 +54,7 @@ pub struct World {
 /// The parameters that a seed sets for its whole run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// How long faults happen.
+    /// Duration of the fault injection phase.
     pub faulty: Duration,
     /// The longest time between two faults.
     pub calm_ms_max: u64,
@@ -65,15 +65,15 @@ pub struct Plan {
     pub think_ms_max: u64,
     /// The longest time that a sync of a disk takes.
     pub sync_ms_max: u64,
-    /// Whether faults that last follow the short ones.
+    /// Whether long-lasting faults follow the short ones.
     pub has_lasting_faults: bool,
-    /// The only node whose file has the right retention.
+    /// The only node whose configuration file specifies the correct retention.
     pub node_with_retention: u64,
-    /// What each piece takes between two nodes at least. If that is not 0, they pipeline groups and batches.
+    /// Minimum one-way latency between two nodes. If it is not 0, the nodes pipeline groups and batches.
     pub distance: Duration,
-    /// Whether the nodes sign and erase, have a witness, and auditors ask them.
+    /// Whether the run includes signing, erasure, a witness and auditors.
     pub has_evidence: bool,
-    /// If the cluster has an archive: after how many ms entries move there. Otherwise none expires.
+    /// Age at which entries move to the archive. `None` if there is no archive, in which case no entry expires.
     pub retention_ms: Option<u64>,
 }
 
@@ -81,7 +81,7 @@ pub struct Plan {
 #[derive(Clone, Debug)]
 pub struct Violation {
     pub invariant: &'static str,
-    pub what: String,
+    pub details: String,
 }
 
 /// A hash of all events.
@@ -148,7 +148,7 @@ impl World {
     }
 
     /// Records an event, which becomes part of the run's hash.
-    pub fn note(&self, event: fmt::Arguments<'_>) {
+    pub fn record_event(&self, event: fmt::Arguments<'_>) {
         let now_ms = self.now().as_millis();
         let mut trace = lock(&self.trace);
         let text = event.to_string();
@@ -160,9 +160,9 @@ impl World {
     }
 
     /// Records a fault of `kind`, and counts it.
-    pub fn fault(&self, kind: &'static str, event: fmt::Arguments<'_>) {
+    pub fn record_fault(&self, kind: &'static str, event: fmt::Arguments<'_>) {
         *lock(&self.counts).entry(kind).or_default() += 1;
-        self.note(format_args!("{kind}: {event}"));
+        self.record_event(format_args!("{kind}: {event}"));
     }
 
     /// Ignores violations of `invariant`, for a fault that is known to cause them.
@@ -170,13 +170,13 @@ impl World {
         lock(&self.tolerated).push(invariant);
     }
 
-    /// Records that an invariant does not hold. The first one ends the run.
-    pub fn violate(&self, invariant: &'static str, what: String) {
+    /// Records a violation of `invariant`. The first violation ends the run.
+    pub fn violate(&self, invariant: &'static str, details: String) {
         if lock(&self.tolerated).contains(&invariant) {
             return;
         }
-        self.note(format_args!("VIOLATION of {invariant}: {what}"));
-        lock(&self.violation).get_or_insert(Violation { invariant, what });
+        self.record_event(format_args!("VIOLATION of {invariant}: {details}"));
+        lock(&self.violation).get_or_insert(Violation { invariant, details });
         self.violated.notify_one();
     }
 
@@ -184,8 +184,8 @@ impl World {
         lock(&self.violation).clone()
     }
 
-    /// Waits until an invariant does not hold.
-    pub async fn violated(&self) -> Violation {
+    /// Waits until an invariant is violated.
+    pub async fn wait_for_violation(&self) -> Violation {
         loop {
             if let Some(violation) = self.violation() {
                 return violation;
@@ -200,7 +200,7 @@ impl World {
         (trace.hash.finish(), trace.events)
     }
 
-    /// How often each fault happened.
+    /// Returns the number of faults of each kind so far.
     pub fn faults(&self) -> BTreeMap<&'static str, u64> {
         lock(&self.counts).clone()
     }

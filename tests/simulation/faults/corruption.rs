@@ -1,5 +1,6 @@
-//! Damage to one kind of a node's files, while another node has to catch up. The node must keep its data while the others
-//! have no leader, and then rebuild itself, by the product's own decisions (`raft/recovery/corruption.rs`).
+//! Corruption of one kind of a node's files while another node must catch up. The node must keep its data while the
+//! others have no leader, and then rebuild itself, using the product's own recovery logic
+//! (`raft/recovery/corruption.rs`).
 
 use std::fs;
 use std::io;
@@ -11,12 +12,12 @@ use rand::Rng;
 use tokio::time::{sleep, timeout};
 
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_primitives::finding::Finding;
+use tallykeep_primitives::finding::IntegrityFault;
 use tallykeep_raft::Leadership;
-use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::damage::CorruptionMonitor;
 use tallykeep_storage::Quarantine;
 
-use crate::environment::disk::{Disk, Part};
+use crate::environment::disk::{Disk, DiskPart};
 use crate::environment::host::{Host, NODES};
 use crate::environment::network::Network;
 use crate::environment::world::{World, lock};
@@ -24,114 +25,126 @@ use crate::faults::folders::Operator;
 use crate::faults::planted::Planted;
 use crate::invariants::liveness;
 use crate::run::in_simulated_time;
-use crate::scenarios::health::{Cluster, happen};
+use crate::scenarios::health::{Cluster, run_scenario};
 use crate::workload;
 
-/// How long damage has to be found. After that it is undone, as if a compaction had replaced the file.
+/// Time allowed for detecting corruption. After that it is undone, as if a compaction had replaced the file.
 const FOUND_WITHIN: Duration = Duration::from_secs(6);
 /// How long a node may take to rebuild itself once the others run.
 const REBUILT_WITHIN: Duration = Duration::from_secs(120);
 
-/// What is damaged.
+/// Which files are corrupted.
 #[derive(Clone, Copy, Debug)]
-enum Rot {
-    /// Reads of it fail.
-    Rows(Part),
+enum CorruptionKind {
+    /// Reads from this part of the disk fail.
+    Rows(DiskPart),
     /// A bit of the real file is flipped.
     Snapshot,
-    /// What is read only at a start, such as the write-ahead log.
+    /// A file that is read only at startup, such as the write-ahead log, is corrupt.
     Unopenable,
 }
 
-const KINDS: [Rot; 4] =
-    [Rot::Rows(Part::Log), Rot::Rows(Part::State), Rot::Snapshot, Rot::Unopenable];
+const KINDS: [CorruptionKind; 4] = [
+    CorruptionKind::Rows(DiskPart::Log),
+    CorruptionKind::Rows(DiskPart::State),
+    CorruptionKind::Snapshot,
+    CorruptionKind::Unopenable,
+];
 
 impl Disk {
-    /// Fails, and reports it, if `part` is damaged.
-    pub(crate) fn check(&self, part: Part, damage: &Damage) -> io::Result<()> {
-        match *lock(&self.rotten) == Some(part) {
-            true => Err(damage.note(Corruption::error(format!("{part:?}")))),
+    /// Reports the corruption and returns an error if `part` is corrupt.
+    pub(crate) fn check(&self, part: DiskPart, damage: &CorruptionMonitor) -> io::Result<()> {
+        match *lock(&self.corrupt_part) == Some(part) {
+            true => Err(damage.report_if_corrupt(Corruption::error(format!("{part:?}")))),
             false => Ok(()),
         }
     }
 }
 
 impl Operator {
-    /// Damages the files of the node at `position`, while the one at `late` falls behind or loses its disk.
-    pub async fn rot(mut self, mut position: usize, mut late: usize) {
-        if !self.are_well().await {
+    /// Corrupts the files of the node at `position`, while the node at `late` falls behind or loses its disk.
+    pub async fn corrupt_files(mut self, mut position: usize, mut late: usize) {
+        if !self.wait_until_healthy().await {
             return;
         }
         let hosts = self.hosts.clone();
-        if let Some(leader) = hosts.iter().position(leads).filter(|_| self.rng.random_bool(0.7)) {
+        if let Some(leader) = hosts.iter().position(is_leader).filter(|_| self.rng.random_bool(0.7))
+        {
             late = if late == leader { position } else { late };
             position = leader;
         }
-        let rot = KINDS[self.rng.random_range(0..KINDS.len())];
-        self.harm(&hosts[position], &hosts[late], rot).await;
+        let kind = KINDS[self.rng.random_range(0..KINDS.len())];
+        self.corrupt_and_rebuild(&hosts[position], &hosts[late], kind).await;
     }
 
-    /// Returns whether the damage was found.
-    async fn harm(&mut self, host: &Host, late: &Host, rot: Rot) -> bool {
-        self.world.fault("damaged file", format_args!("node {}: {rot:?}", host.id));
+    /// Corrupts `host` and lets it rebuild itself. Returns whether the corruption was detected.
+    async fn corrupt_and_rebuild(
+        &mut self,
+        host: &Host,
+        late: &Host,
+        kind: CorruptionKind,
+    ) -> bool {
+        self.world.record_fault("corrupt file", format_args!("node {}: {kind:?}", host.id));
         late.kill_and_hold(self.rng.random());
-        sleep(self.pause()).await;
+        sleep(self.random_pause()).await;
         let snapshot = newest_snapshot(host.dir());
-        match rot {
-            Rot::Rows(part) => *lock(&host.disk.rotten) = Some(part),
-            Rot::Snapshot => {
-                snapshot.iter().for_each(|file| flip(file));
-                // Only a node that can go on voting bears the loss of a second disk.
+        match kind {
+            CorruptionKind::Rows(part) => *lock(&host.disk.corrupt_part) = Some(part),
+            CorruptionKind::Snapshot => {
+                snapshot.iter().for_each(|file| flip_bit(file));
+                // The cluster survives the loss of a second disk only if the corrupt node can keep voting.
                 self.wipe(late);
             }
-            Rot::Unopenable => {}
+            CorruptionKind::Unopenable => {}
         }
-        let pause = self.pause();
+        let pause = self.random_pause();
         let returning = async {
             sleep(pause).await;
             if host.dir().join("set-aside/1").exists() {
-                let what = format!("node {}, while node {} is down", host.id, late.id);
-                self.world.violate("data is set aside only while a majority runs without it", what);
+                let details = format!("node {}, while node {} is down", host.id, late.id);
+                self.world
+                    .violate("data is quarantined only while a majority runs without it", details);
             }
             late.release().await;
         };
         let rebuilding = async {
-            let is_found = self.step_down_after_damage(host, rot).await;
-            *lock(&host.disk.rotten) = None;
+            let is_found = self.handle_corruption(host, kind).await;
+            *lock(&host.disk.corrupt_part) = None;
             if is_found {
-                host.set_aside().await;
+                host.quarantine().await;
                 host.release().await;
-            } else if let Rot::Snapshot = rot {
-                snapshot.iter().for_each(|file| flip(file));
+            } else if let CorruptionKind::Snapshot = kind {
+                snapshot.iter().for_each(|file| flip_bit(file));
             }
         };
         if timeout(REBUILT_WITHIN, async { tokio::join!(returning, rebuilding) }).await.is_err() {
-            self.world.violate("a damaged node rebuilds itself", format!("node {}", host.id));
+            self.world.violate("a corrupt node rebuilds itself", format!("node {}", host.id));
         }
-        // As the alert asks.
+        // Delete the quarantined data, as the alert instructs an operator to do.
         fs::remove_dir_all(host.dir().join("set-aside/1")).is_ok()
     }
 
-    /// Does what `server.rs` does until its process ends. Returns false if the damage is not found.
-    async fn step_down_after_damage(&self, host: &Host, rot: Rot) -> bool {
+    /// Handles corruption as `server.rs` does, until the process exits. Returns false if the corruption is not
+    /// detected.
+    async fn handle_corruption(&self, host: &Host, kind: CorruptionKind) -> bool {
         let Some(process) = host.process() else { return false };
-        let (node, quarantine) = (&process.node, Quarantine::of(host.dir()));
-        let finding = match rot {
-            Rot::Unopenable => Finding::Damaged("it cannot be opened".to_owned()),
-            _ => match timeout(FOUND_WITHIN, node.damage().found()).await {
+        let (node, quarantine) = (&process.node, Quarantine::new(host.dir()));
+        let finding = match kind {
+            CorruptionKind::Unopenable => IntegrityFault::Corrupt("it cannot be opened".to_owned()),
+            _ => match timeout(FOUND_WITHIN, node.damage().wait_for_finding()).await {
                 Ok(finding) => finding,
                 Err(_) => return false,
             },
         };
-        self.world.fault("damage found", format_args!("by node {}: {rot:?}", host.id));
+        self.world.record_fault("corruption found", format_args!("by node {}: {kind:?}", host.id));
         if let Err(error) = quarantine.mark(&finding) {
             self.world.violate("the simulation has a disk", error.to_string());
         }
-        if !matches!(rot, Rot::Unopenable) {
+        if !matches!(kind, CorruptionKind::Unopenable) {
             tokio::select! {
                 biased;
-                _ = node.stopped() => {}
-                () = node.step_down_after_damage() => {}
+                _ = node.wait_until_stopped() => {}
+                () = node.wait_until_dispensable() => {}
             }
         }
         host.kill_and_hold(false);
@@ -139,28 +152,30 @@ impl Operator {
     }
 }
 
-fn leads(host: &Host) -> bool {
+fn is_leader(host: &Host) -> bool {
     host.process().is_some_and(|it| matches!(it.node.leadership(), Leadership::Local { .. }))
 }
 
-/// The file with the rows of the newest snapshot in a data folder.
+/// Returns the path of the rows file of the newest snapshot in a data directory.
 fn newest_snapshot(data: &Path) -> Option<PathBuf> {
     let names = fs::read_dir(data.join("snapshots")).ok()?.flatten();
     let newest = names.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok()).max()?;
     Some(data.join(format!("snapshots/{newest}/rows")))
 }
 
-/// Does nothing if a newer snapshot has replaced the file.
-fn flip(file: &Path) {
+/// Flips one bit in `file`. Does nothing if a newer snapshot has replaced the file.
+fn flip_bit(file: &Path) {
     if let Ok(mut bytes) = fs::read(file) {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
-        fs::write(file, bytes).expect("a file of ours");
+        fs::write(file, bytes).expect("an accessible file");
     }
 }
 
 /// Runs `scenario` with the operator of a cluster without random faults, whose nodes have purged a part of their logs.
-fn operate<F: Future<Output = ()>>(scenario: impl FnOnce(Operator) -> F + Send + 'static) {
+fn run_with_operator<F: Future<Output = ()>>(
+    scenario: impl FnOnce(Operator) -> F + Send + 'static,
+) {
     let violation = in_simulated_time(1, |dir| async move {
         let world = Arc::new(World::new(1, Planted::default(), dir));
         let network = Network::new(world.clone());
@@ -172,7 +187,7 @@ fn operate<F: Future<Output = ()>>(scenario: impl FnOnce(Operator) -> F + Send +
         let _turn = Arc::new(tokio::sync::Mutex::new(())).lock_owned().await;
         let (rng, writers) = (world.fork_rng(), hosts.clone());
         let operator = Operator { world: world.clone(), hosts, network, rng, _turn };
-        assert!(operator.are_well().await);
+        assert!(operator.wait_until_healthy().await);
         while writers.iter().any(|host| lock(&host.disk.log).read.purged.is_none()) {
             write(&writers[0]).await;
         }
@@ -184,50 +199,59 @@ fn operate<F: Future<Output = ()>>(scenario: impl FnOnce(Operator) -> F + Send +
         };
         tokio::select! {
             biased;
-            violation = world.violated() => Some(violation),
+            violation = world.wait_for_violation() => Some(violation),
             () = scenario(operator) => world.violation(),
-            () = writing => unreachable!("it runs for ever"),
+            () = writing => unreachable!("it runs forever"),
         }
     });
     assert!(violation.is_none(), "{violation:?}");
 }
 
-/// Returns whether the node has acknowledged it.
+/// Sends a check to `host`, and returns whether it was acknowledged.
 async fn write(host: &Host) -> bool {
     let Some(process) = host.process() else { return false };
     process.proposer.check(None, workload::count_check(0)).await.is_ok()
 }
 
 #[test]
-fn a_leader_rebuilds_itself_after_damage_that_a_catch_up_would_spread() {
-    operate(async |mut operator: Operator| {
+fn a_leader_rebuilds_itself_after_corruption_that_a_catch_up_would_spread() {
+    run_with_operator(async |mut operator: Operator| {
         let hosts = operator.hosts.clone();
-        for rot in [Rot::Snapshot, Rot::Rows(Part::State), Rot::Unopenable] {
-            let leader = hosts.iter().position(leads).expect("the cluster is well");
+        for kind in [
+            CorruptionKind::Snapshot,
+            CorruptionKind::Rows(DiskPart::State),
+            CorruptionKind::Unopenable,
+        ] {
+            let leader = hosts.iter().position(is_leader).expect("the cluster is healthy");
             let late = &hosts[(leader + 1) % hosts.len()];
-            assert!(operator.harm(&hosts[leader], late, rot).await, "{rot:?} is not found");
-            assert!(operator.are_well().await, "after {rot:?}");
+            assert!(
+                operator.corrupt_and_rebuild(&hosts[leader], late, kind).await,
+                "{kind:?} is not found"
+            );
+            assert!(operator.wait_until_healthy().await, "after {kind:?}");
         }
     });
 }
 
 #[test]
-fn two_damaged_nodes_serve_nobody_and_keep_their_data_and_their_votes() {
-    operate(async |operator: Operator| {
-        let [intact, damaged @ ..] = &operator.hosts[..] else { unreachable!("three nodes") };
-        let nodes = damaged.iter().map(|host| host.process().expect("it runs").node.clone());
+fn two_corrupt_nodes_stop_serving_and_keep_their_data_and_their_votes() {
+    run_with_operator(async |operator: Operator| {
+        let [intact, corrupt @ ..] = &operator.hosts[..] else { unreachable!("three nodes") };
+        let nodes = corrupt.iter().map(|host| host.process().expect("it runs").node.clone());
         let nodes: Vec<_> = nodes.collect();
-        nodes.iter().for_each(|node| node.damage().report(Finding::Damaged("a test".to_owned())));
+        nodes
+            .iter()
+            .for_each(|node| node.damage().report(IntegrityFault::Corrupt("a test".to_owned())));
         tokio::select! {
             biased;
-            () = nodes[0].step_down_after_damage() => panic!("the others are no majority"),
-            () = nodes[1].step_down_after_damage() => panic!("the others are no majority"),
+            () = nodes[0].wait_until_dispensable() => panic!("the others are no majority"),
+            () = nodes[1].wait_until_dispensable() => panic!("the others are no majority"),
             () = async {
                 sleep(Duration::from_secs(10)).await;
-                assert!(leads(intact) && write(intact).await);
-                for (host, node) in damaged.iter().zip(&nodes) {
+                assert!(is_leader(intact) && write(intact).await);
+                for (host, node) in corrupt.iter().zip(&nodes) {
                     assert!(!write(host).await && node.read(|_| Ok(())).await.is_err());
-                    assert!(node.ready().unwrap_err().contains("is damaged: a test"));
+                    assert!(node.ready().unwrap_err().contains("is corrupt: a test"));
                 }
             } => {}
         }
@@ -236,13 +260,13 @@ fn two_damaged_nodes_serve_nobody_and_keep_their_data_and_their_votes() {
 
 #[test]
 fn a_node_that_has_diverged_takes_no_further_entry() {
-    operate(async |operator: Operator| {
-        let follower = operator.hosts.iter().find(|host| !leads(host)).expect("two followers");
+    run_with_operator(async |operator: Operator| {
+        let follower = operator.hosts.iter().find(|host| !is_leader(host)).expect("two followers");
         let node = follower.process().expect("it runs").node.clone();
         let last = || lock(&follower.disk.log).read.entries.keys().next_back().copied();
         operator.world.tolerate("no node finds that it has diverged");
-        node.damage().report(Finding::Diverged("a test".to_owned()));
-        // An entry that Raft has taken before may still be written.
+        node.damage().report(IntegrityFault::Diverged("a test".to_owned()));
+        // An entry that Raft accepted earlier may still be written.
         sleep(Duration::from_millis(10)).await;
         let before = last();
         sleep(Duration::from_secs(3)).await;
@@ -250,10 +274,10 @@ fn a_node_that_has_diverged_takes_no_further_entry() {
     });
 }
 
-/// As somebody does who needs room. The states are intact.
+/// Models an operator who deletes snapshots to free disk space. The state databases are intact.
 #[test]
 fn snapshots_that_were_deleted_on_all_nodes_are_made_again() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let proposer = cluster.leader().process().expect("the node runs").proposer.clone();
         for number in 0..1500 {
             proposer.execute(None, workload::log(number)).await.expect("all nodes run");
@@ -261,14 +285,15 @@ fn snapshots_that_were_deleted_on_all_nodes_are_made_again() {
         sleep(Duration::from_secs(2)).await;
         for host in &*cluster.hosts {
             let snapshot = newest_snapshot(host.dir()).expect("a snapshot");
-            fs::remove_dir_all(snapshot.parent().expect("its folder")).expect("a folder of ours");
+            fs::remove_dir_all(snapshot.parent().expect("its directory"))
+                .expect("an accessible directory");
         }
         sleep(Duration::from_secs(2)).await;
         let emptied = cluster.followers().next().expect("two followers");
         emptied.kill(false);
-        emptied.wipe().expect("a folder of ours");
+        emptied.wipe().expect("an accessible directory");
         emptied.start().await;
-        liveness::service(&cluster.world, &cluster.hosts).await.expect("all nodes serve");
-        liveness::agreement(&cluster.hosts).await.expect("all nodes agree");
+        liveness::wait_for_service(&cluster.world, &cluster.hosts).await.expect("all nodes serve");
+        liveness::wait_for_agreement(&cluster.hosts).await.expect("all nodes agree");
     });
 }

@@ -1,9 +1,10 @@
-//! Data folders that have changed while their node was stopped: a part is lost, or the folder is another node's, an old
-//! copy, or that of the cluster before a recovery. Other nodes fail each time as well, so that this node could be the
-//! only one that knows something.
+//! Data directories that change while their node is stopped: a part is lost, or the directory is replaced by another
+//! node's, by an old copy, or by one from before a recovery. Other nodes fail at the same time, so that this node could
+//! be the only one that stores some data.
 //!
-//! An old copy is noticed because a peer remembers more. Only if just the leader knew more, and is gone too, it stays
-//! unnoticed. In `planted.rs`, peers remember nothing, and the simulation finds the data that is lost then.
+//! An old copy is detected because a peer remembers the node's later progress. It goes undetected only if the leader
+//! alone knew of that progress and is gone too. In `planted.rs`, peers remember nothing, and the simulation detects the
+//! resulting data loss.
 
 use std::io;
 use std::sync::Arc;
@@ -16,23 +17,23 @@ use tokio::time::sleep;
 
 use tallykeep_raft::NodeAddress;
 
-use crate::environment::disk::Part;
+use crate::environment::disk::DiskPart;
 use crate::environment::host::Host;
 use crate::environment::network::Network;
 use crate::environment::world::World;
 use crate::faults::membership::Steps;
 
-/// Within this time, each node has reported to every other one what it has.
-const HEARD: Duration = Duration::from_secs(2);
-/// Nodes must be well again after this many polls.
-const LOOKS: u32 = 200;
+/// Within this time, each node has reported its progress to every peer.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
+/// Nodes must be healthy again after this many polls.
+const POLLS_MAX: u32 = 200;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A damage to a folder, which its node must refuse.
+/// A change to a data directory that its node must reject at startup.
 #[derive(Clone, Copy, Debug)]
-pub enum Damage {
-    Lost(Part),
-    /// Replaced by that of the host at this position.
+pub enum DirectoryFault {
+    Lost(DiskPart),
+    /// The directory is replaced by that of the host at this position.
     CopiedFrom(usize),
 }
 
@@ -47,57 +48,58 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// The node at `position` finds its folder damaged, refuses it, and starts on an empty one.
-    pub async fn damage(mut self, position: usize, late: usize, damage: Damage) {
+    /// Corrupts the data directory of the node at `position`. The node must reject it, and then restarts with an empty
+    /// directory.
+    pub async fn corrupt_directory(mut self, position: usize, late: usize, fault: DirectoryFault) {
         let id = self.hosts[position].id;
-        self.world.fault("damaged folder", format_args!("node {id}: {damage:?}"));
+        self.world.record_fault("corrupt directory", format_args!("node {id}: {fault:?}"));
         let others = self.fail(position, late).await;
         let host = &self.hosts[position];
-        match damage {
-            Damage::Lost(part) => host.disk.lose(part),
-            Damage::CopiedFrom(other) => host.disk.put(self.hosts[other].disk.copy()),
+        match fault {
+            DirectoryFault::Lost(part) => host.disk.lose(part),
+            DirectoryFault::CopiedFrom(other) => host.disk.restore(self.hosts[other].disk.copy()),
         }
         self.hosts[late].release().await;
-        host.must_refuse().await;
+        host.expect_startup_error().await;
         self.wipe(host);
-        self.come_back(position, others).await;
+        self.restart_staggered(position, others).await;
     }
 
-    /// The node at `position` gets back its disk from before its last start.
+    /// Restores the disk of the node at `position` to a copy from before its last start.
     pub async fn roll_back(mut self, position: usize, late: usize) {
         let copy = self.hosts[position].disk.copy();
         let id = self.hosts[position].id;
         self.hosts[position].stop().await;
         self.hosts[position].start().await;
-        if !self.are_well().await {
+        if !self.wait_until_healthy().await {
             return;
         }
-        sleep(HEARD).await;
-        if !self.is_well() {
+        sleep(REPORT_DELAY).await;
+        if !self.is_healthy() {
             return;
         }
-        self.world.fault("old disk", format_args!("node {id}"));
+        self.world.record_fault("old disk", format_args!("node {id}"));
         let others = self.fail(position, late).await;
-        self.hosts[position].disk.put(copy);
+        self.hosts[position].disk.restore(copy);
         self.hosts[late].release().await;
-        self.come_back(position, others).await;
+        self.restart_staggered(position, others).await;
     }
 
-    /// Clones the machine of the node at `position` and runs both. The one that has to end returns together with a node
-    /// that lacks what the other one has acknowledged.
+    /// Clones the machine of the node at `position` and runs both. The superseded machine later returns together with a
+    /// node that lacks what the other machine has acknowledged.
     pub async fn run_twice(mut self, position: usize, late: usize) {
-        if !self.are_well().await {
+        if !self.wait_until_healthy().await {
             return;
         }
         let hosts = self.hosts.clone();
         let host = &hosts[position];
-        self.world.fault("cloned machine", format_args!("of node {}", host.id));
+        self.world.record_fault("cloned machine", format_args!("of node {}", host.id));
         if self.rng.random() {
             host.kill_and_hold(self.rng.random());
         }
-        let clone = host.cloned();
+        let clone = host.clone_machine();
         tokio::join!(host.release(), clone.start());
-        for _ in 0..LOOKS {
+        for _ in 0..POLLS_MAX {
             if host.is_superseded() || clone.is_superseded() {
                 break;
             }
@@ -107,23 +109,23 @@ impl Operator {
             (true, false) => host.kill_and_hold(false),
             (false, true) => clone.retire(),
             both => {
-                let what = format!("node {}: {both:?}", host.id);
-                self.world.violate("of two processes of one node the earlier ends", what);
+                let details = format!("node {}: {both:?}", host.id);
+                self.world.violate("of two processes of one node the earlier ends", details);
             }
         }
-        // One peer may be the only one that knows of both, until the later process has asked it again.
-        sleep(HEARD / 4).await;
+        // A single peer may be the only one that knows of both processes, until the later process has polled it again.
+        sleep(REPORT_DELAY / 4).await;
         let others = self.fail_one(position, late).await;
         clone.retire();
         for gone in &others {
             hosts[*gone].kill_and_hold(self.rng.random());
         }
         hosts[late].release().await;
-        self.come_back(position, others).await;
+        self.restart_staggered(position, others).await;
     }
 
-    /// Ends the node at `late`, and later all others: it lacks what they have acknowledged meanwhile. Returns the
-    /// positions of all nodes except these two.
+    /// Kills the node at `late` and, after a pause, all others, so that it lacks what they acknowledged meanwhile.
+    /// Returns the positions of all nodes except `position` and `late`.
     async fn fail(&mut self, position: usize, late: usize) -> Vec<usize> {
         let others = self.fail_one(position, late).await;
         for gone in others.iter().chain([&position]) {
@@ -132,10 +134,10 @@ impl Operator {
         others
     }
 
-    /// Ends the node at `late` and waits for some time. Returns the positions of all except these two.
+    /// Kills the node at `late` and pauses. Returns the positions of all nodes except `position` and `late`.
     async fn fail_one(&mut self, position: usize, late: usize) -> Vec<usize> {
         self.hosts[late].kill_and_hold(self.rng.random());
-        sleep(self.pause()).await;
+        sleep(self.random_pause()).await;
         (0..self.hosts.len())
             .filter(|other| self.hosts[*other].is_enlisted() && ![position, late].contains(other))
             .collect()
@@ -143,9 +145,9 @@ impl Operator {
 
     /// Starts the node at `position`, and some time later the others. Meanwhile, two of three nodes could form a
     /// majority that lacks acknowledged data.
-    async fn come_back(&mut self, position: usize, others: Vec<usize>) {
+    async fn restart_staggered(&mut self, position: usize, others: Vec<usize>) {
         self.hosts[position].release().await;
-        sleep(self.pause()).await;
+        sleep(self.random_pause()).await;
         for other in others {
             self.hosts[other].release().await;
         }
@@ -154,7 +156,7 @@ impl Operator {
     /// All nodes are lost except the one with the most data, which continues alone. The others return with empty disks,
     /// and then one of them with its old data.
     pub async fn recover(mut self) -> io::Result<()> {
-        self.world.fault("recovery", format_args!("of one node"));
+        self.world.record_fault("recovery", format_args!("of one node"));
         let enlisted: Vec<usize> =
             (0..self.hosts.len()).filter(|position| self.hosts[*position].is_enlisted()).collect();
         for position in &enlisted {
@@ -179,18 +181,18 @@ impl Operator {
             self.hosts[*position].release().await;
             let mut steps =
                 Steps { world: &self.world, hosts: self.hosts.clone(), rng: &mut self.rng };
-            steps.come(*position, None).await;
+            steps.add_voter(*position, None).await;
         }
 
         let back = &self.hosts[others[0]];
-        self.world.fault("old cluster's node", format_args!("node {}", back.id));
+        self.world.record_fault("old cluster's node", format_args!("node {}", back.id));
         back.kill_and_hold(self.rng.random());
-        back.disk.put(old);
+        back.disk.restore(old);
         back.release().await;
         self.hosts[survivor].kill(self.rng.random());
-        sleep(self.pause()).await;
+        sleep(self.random_pause()).await;
         self.hosts[survivor].start().await;
-        sleep(HEARD).await;
+        sleep(REPORT_DELAY).await;
         let back = &self.hosts[others[0]];
         back.kill_and_hold(self.rng.random());
         self.wipe(back);
@@ -198,21 +200,22 @@ impl Operator {
         Ok(())
     }
 
-    /// Restarts nodes at other addresses: all of them, or one, whose own configuration alone has the new address.
+    /// Restarts all nodes, or a single one, at new addresses. If a single node moves, only its own configuration lists
+    /// the new address.
     pub async fn relocate(mut self, positions: Vec<usize>) {
-        self.world.fault("new address", format_args!("{} nodes", positions.len()));
+        self.world.record_fault("new address", format_args!("{} nodes", positions.len()));
         for position in &positions {
             self.hosts[*position].kill_and_hold(self.rng.random());
             self.network.relocate(self.hosts[*position].id);
         }
         for position in &positions {
             self.hosts[*position].reconfigure();
-            sleep(self.pause() / 4).await;
+            sleep(self.random_pause() / 4).await;
             self.hosts[*position].release().await;
         }
     }
 
-    pub fn pause(&mut self) -> Duration {
+    pub fn random_pause(&mut self) -> Duration {
         Duration::from_millis(self.rng.random_range(0..=2_000))
     }
 
@@ -222,16 +225,17 @@ impl Operator {
         }
     }
 
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         let is_ready =
             |host: &Host| host.process().is_some_and(|process| process.node.ready().is_ok());
-        self.network.is_whole() && self.hosts.iter().filter(|host| host.is_enlisted()).all(is_ready)
+        self.network.is_healthy()
+            && self.hosts.iter().filter(|host| host.is_enlisted()).all(is_ready)
     }
 
-    /// Waits until all is well. Returns false if it takes too long.
-    pub async fn are_well(&self) -> bool {
-        for _ in 0..LOOKS {
-            if self.is_well() {
+    /// Waits until the network and all nodes are healthy. Returns false on timeout.
+    pub async fn wait_until_healthy(&self) -> bool {
+        for _ in 0..POLLS_MAX {
+            if self.is_healthy() {
                 return true;
             }
             sleep(POLL_INTERVAL).await;

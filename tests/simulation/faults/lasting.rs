@@ -17,12 +17,12 @@ use tokio::time::{Instant, sleep};
 
 use tallykeep_raft::Leadership;
 
-use crate::clients::ask_of;
+use crate::clients::send_request;
 use crate::environment::host::Host;
 use crate::environment::network::{NameServers, Network, Rule};
 use crate::environment::world::{World, lock};
-use crate::history::{Ask, Told};
-use crate::invariants::liveness::{OBSERVER, PATIENCE};
+use crate::history::{Request, Response};
+use crate::invariants::liveness::{OBSERVER, RECOVERY_TIMEOUT};
 
 /// The longest time without a write at a majority of the nodes, for each faulty node: each may lead in turn.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -31,52 +31,52 @@ const TERMS_MAX: u64 = 4;
 /// The longest round trip between nodes that count as connected.
 pub const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Each node gets a write this long after its last answer.
+/// Delay between a node's response and the next write sent to it.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Causes faults that the seed chooses, checks the invariant while they last, and mends them.
+/// Injects long-lasting faults chosen by the seed, checks the invariant while they last, and heals them.
 ///
 /// # Errors
-/// If it does not hold.
+/// If the invariant does not hold.
 pub async fn run(world: &World, hosts: &[Host], network: &Network) -> Result<(), String> {
     let mut rng = world.fork_rng();
     let mut hosts: Vec<&Host> = hosts.iter().filter(|host| host.is_enlisted()).collect();
-    at_rest(&hosts).await?;
+    wait_until_stable(&hosts).await?;
     // A membership change may have ended with a learner, which is part of no majority.
     let voters = hosts[0].process().ok_or("a node is down")?.node.voters();
     hosts.retain(|host| voters.contains(&host.id));
     hosts.shuffle(&mut rng);
     if rng.random_ratio(2, 3) {
-        hosts.sort_by_key(|host| !leads(host));
+        hosts.sort_by_key(|host| !is_leader(host));
     }
     let faulty = &hosts[..(hosts.len() - 1) / 2];
-    let lasts = PAUSE_MAX * faulty.len() as u32 + Duration::from_secs(rng.random_range(5..=20));
-    let watch = Watch::begin(world, &hosts, faulty);
-    let mut faults = Faults { world, network, hosts: &hosts, rng, lasts };
-    faults.hit_all();
+    let duration = PAUSE_MAX * faulty.len() as u32 + Duration::from_secs(rng.random_range(5..=20));
+    let watch = AvailabilityMonitor::new(world, &hosts, faulty);
+    let mut faults = Faults { world, network, hosts: &hosts, rng, duration };
+    faults.inject_global();
     for host in faulty {
         for _ in 0..faults.rng.random_range(1..=3) {
-            faults.hit(host).await;
+            faults.inject(host).await;
         }
     }
-    watch.keep(lasts).await?;
-    network.mend_all();
+    watch.run(duration).await?;
+    network.heal_all();
     for host in &hosts {
         host.start().await;
     }
-    world.note(format_args!("the faults that lasted are mended"));
+    world.record_event(format_args!("the faults that lasted are healed"));
     Ok(())
 }
 
-/// Waits until all nodes have been ready, in one term, for long enough that earlier faults cause no election any more.
-async fn at_rest(hosts: &[&Host]) -> Result<(), String> {
+/// Waits until all nodes have been ready in one term for so long that earlier faults can no longer cause an election.
+async fn wait_until_stable(hosts: &[&Host]) -> Result<(), String> {
     let (began, mut since, mut last) = (Instant::now(), Instant::now(), 0);
     while since.elapsed() < Duration::from_secs(2) {
-        let now = term(hosts);
+        let now = highest_term(hosts);
         if std::mem::replace(&mut last, now) != now || !hosts.iter().all(|host| is_ready(host)) {
             since = Instant::now();
         }
-        if began.elapsed() > PATIENCE {
+        if began.elapsed() > RECOVERY_TIMEOUT {
             return Err("the cluster does not come to rest without faults".to_owned());
         }
         sleep(POLL_INTERVAL).await;
@@ -89,21 +89,21 @@ struct Faults<'a> {
     network: &'a Network,
     hosts: &'a [&'a Host],
     rng: StdRng,
-    lasts: Duration,
+    duration: Duration,
 }
 
 impl Faults<'_> {
-    /// Faults of what all nodes share. They stay healthy and connected.
-    fn hit_all(&mut self) {
+    /// Injects faults that affect all nodes, but leave them healthy and connected.
+    fn inject_global(&mut self) {
         if self.rng.random_ratio(1, 3) {
             let kinds = [NameServers::Slow, NameServers::Silent, NameServers::Failing];
             let kind = *kinds.choose(&mut self.rng).expect("there are kinds");
-            self.world.fault("name servers", format_args!("{kind:?}"));
+            self.world.record_fault("name servers", format_args!("{kind:?}"));
             self.network.set_name_servers(kind);
         }
         if self.rng.random_ratio(1, 4) {
             let round_trip = self.rng.random_range(ROUND_TRIP_MAX / 5..=ROUND_TRIP_MAX);
-            self.world.fault("long round trips", format_args!("{round_trip:?}"));
+            self.world.record_fault("long round trips", format_args!("{round_trip:?}"));
             for one in self.hosts {
                 for other in self.hosts {
                     self.network.set_round_trip(one.id, other.id, round_trip);
@@ -112,37 +112,40 @@ impl Faults<'_> {
         }
     }
 
-    /// One fault of `host`, or of some of its links.
-    async fn hit(&mut self, host: &Host) {
+    /// Injects one fault into `host` or some of its links.
+    async fn inject(&mut self, host: &Host) {
         let (id, world, network) = (host.id, self.world, self.network);
-        let ways = self.some_ways(id);
+        let links = self.random_links(id);
         match self.rng.random_range(0..12) {
             0..2 => {
-                world.fault("lasting cut", format_args!("{ways:?}"));
-                ways.iter().for_each(|(from, to)| network.cut(*from, *to));
+                world.record_fault("lasting cut", format_args!("{links:?}"));
+                links.iter().for_each(|(from, to)| network.cut(*from, *to));
             }
             2..6 => {
                 let rules = [Rule::Drop, Rule::Reject, Rule::DropNew, Rule::RejectNew];
                 let rule = *rules.choose(&mut self.rng).expect("there are rules");
-                world.fault("firewall", format_args!("{rule:?} {ways:?}"));
-                ways.iter().for_each(|(from, to)| network.block(*from, *to, rule));
+                world.record_fault("firewall", format_args!("{rule:?} {links:?}"));
+                links.iter().for_each(|(from, to)| network.block(*from, *to, rule));
             }
             6..8 => {
-                world.fault("large packets lost", format_args!("{ways:?}"));
-                ways.iter().for_each(|(from, to)| network.narrow(*from, *to));
+                world.record_fault("large packets lost", format_args!("{links:?}"));
+                links.iter().for_each(|(from, to)| network.drop_large_packets(*from, *to));
             }
             8 => {
                 let round_trip = self.rng.random_range(ROUND_TRIP_MAX..=10 * ROUND_TRIP_MAX);
-                world.fault("distant node", format_args!("{ways:?}, {round_trip:?}"));
-                ways.iter().for_each(|(from, to)| network.set_round_trip(*from, *to, round_trip));
+                world.record_fault("distant node", format_args!("{links:?}, {round_trip:?}"));
+                links.iter().for_each(|(from, to)| network.set_round_trip(*from, *to, round_trip));
             }
             9 => {
-                world.fault("hanging disk", format_args!("node {id}"));
-                host.disk.stand_still(self.lasts);
+                world.record_fault("hanging disk", format_args!("node {id}"));
+                host.disk.stall(self.duration);
             }
             _ => {
                 let (without_power, is_back) = (self.rng.random(), self.rng.random_ratio(3, 4));
-                world.fault("lasting kill", format_args!("node {id}, back at once: {is_back}"));
+                world.record_fault(
+                    "lasting kill",
+                    format_args!("node {id}, back at once: {is_back}"),
+                );
                 host.kill(without_power);
                 if is_back {
                     host.start().await;
@@ -151,8 +154,8 @@ impl Faults<'_> {
         }
     }
 
-    /// From node `id` or to it or both, with one other node or with all.
-    fn some_ways(&mut self, id: u64) -> Vec<(u64, u64)> {
+    /// Chooses links from node `id`, to it, or both, with some or all of the other nodes.
+    fn random_links(&mut self, id: u64) -> Vec<(u64, u64)> {
         let others = self.hosts.iter().map(|host| host.id).filter(|other| *other != id);
         let mut others: Vec<u64> = others.collect();
         if self.rng.random_ratio(1, 3) {
@@ -160,38 +163,38 @@ impl Faults<'_> {
             others.truncate(self.rng.random_range(1..others.len()));
         }
         let directions = [0..1, 1..2, 0..2][self.rng.random_range(0..3)].clone();
-        let ways = |other| [(id, other), (other, id)][directions.clone()].to_vec();
-        others.into_iter().flat_map(ways).collect()
+        let links = |other| [(id, other), (other, id)][directions.clone()].to_vec();
+        others.into_iter().flat_map(links).collect()
     }
 }
 
-/// Checks the invariant.
-pub struct Watch<'a> {
+/// Checks that a healthy majority keeps serving.
+pub struct AvailabilityMonitor<'a> {
     world: &'a World,
     hosts: &'a [&'a Host],
     pause_max: Duration,
     term_max: u64,
 }
 
-impl<'a> Watch<'a> {
-    /// Call this before the faults begin. They may hit `faulty`, which is a minority of `hosts`.
-    pub fn begin(world: &'a World, hosts: &'a [&'a Host], faulty: &[&Host]) -> Self {
-        let turns = if faulty.iter().any(|host| leads(host)) { faulty.len() as u32 } else { 0 };
-        let term_max = term(hosts) + TERMS_MAX * u64::from(turns);
+impl<'a> AvailabilityMonitor<'a> {
+    /// Creates a monitor. Call this before injecting faults into `faulty`, which must be a minority of `hosts`.
+    pub fn new(world: &'a World, hosts: &'a [&'a Host], faulty: &[&Host]) -> Self {
+        let turns = if faulty.iter().any(|host| is_leader(host)) { faulty.len() as u32 } else { 0 };
+        let term_max = highest_term(hosts) + TERMS_MAX * u64::from(turns);
         Self { world, hosts, pause_max: PAUSE_MAX * turns.max(1), term_max }
     }
 
-    /// Writes at every node for this long.
+    /// Sends writes to every node for `duration`, and checks the invariant meanwhile.
     ///
     /// # Errors
     /// If the invariant does not hold.
-    pub async fn keep(&self, lasts: Duration) -> Result<(), String> {
+    pub async fn run(&self, duration: Duration) -> Result<(), String> {
         let served: Vec<_> = self.hosts.iter().map(|_| Mutex::new(Instant::now())).collect();
-        let until = Instant::now() + lasts;
+        let until = Instant::now() + duration;
         let writers = self.hosts.iter().zip(&served).map(|(host, at)| self.write(host, at, until));
         tokio::select! {
             biased;
-            Err(what) = self.check(&served, until) => Err(what),
+            Err(details) = self.check(&served, until) => Err(details),
             _ = join_all(writers) => Ok(()),
         }
     }
@@ -200,7 +203,9 @@ impl<'a> Watch<'a> {
     async fn write(&self, host: &Host, served: &Mutex<Instant>, until: Instant) {
         while Instant::now() < until {
             let number = lock(&self.world.history).next_number();
-            if ask_of(self.world, host, OBSERVER, Ask::Log { number }).await == Some(Told::Logged) {
+            if send_request(self.world, host, OBSERVER, Request::Log { number }).await
+                == Some(Response::Logged)
+            {
                 *lock(served) = Instant::now();
             }
             sleep(WRITE_INTERVAL).await;
@@ -226,10 +231,10 @@ impl<'a> Watch<'a> {
             if serving.len() <= hosts.len() / 2 {
                 return Err(format!("only the nodes {serving:?} had a write within {pause_max:?}"));
             }
-            if term(hosts) > term_max {
+            if highest_term(hosts) > term_max {
                 return Err(format!(
                     "the term is {}, and at most {term_max} is right",
-                    term(hosts)
+                    highest_term(hosts)
                 ));
             }
             sleep(POLL_INTERVAL).await;
@@ -238,13 +243,13 @@ impl<'a> Watch<'a> {
     }
 }
 
-/// The greatest term of the nodes that run.
-pub fn term(hosts: &[&Host]) -> u64 {
+/// Returns the highest term among the running nodes.
+pub fn highest_term(hosts: &[&Host]) -> u64 {
     let processes = hosts.iter().filter_map(|host| host.process());
     processes.map(|process| process.node.term()).max().unwrap_or(0)
 }
 
-fn leads(host: &Host) -> bool {
+fn is_leader(host: &Host) -> bool {
     let leadership = host.process().map(|process| process.node.leadership());
     matches!(leadership, Some(Leadership::Local { .. }))
 }

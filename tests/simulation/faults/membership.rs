@@ -14,38 +14,38 @@ use tallykeep_raft::Leadership;
 
 use crate::environment::host::Host;
 use crate::environment::world::World;
-use crate::invariants::liveness::PATIENCE;
+use crate::invariants::liveness::RECOVERY_TIMEOUT;
 
-/// Attempts at one step.
+/// Maximum number of attempts for one step.
 const ATTEMPTS: u32 = 60;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The change to make.
 pub enum Plan {
-    /// The host at `coming` replaces the one at `going`, which may have died for good before.
+    /// The host at `coming` replaces the host at `going`, which may have died permanently before.
     Replace { going: usize, coming: usize, is_dead: bool },
     /// Two are added, and then two removed.
     GrowAndShrink { coming: [usize; 2], going: [usize; 2] },
 }
 
-/// Carries out a plan, as far as the cluster allows it.
+/// Executes a plan, as far as the cluster allows.
 pub async fn execute(world: Arc<World>, hosts: Arc<Vec<Host>>, mut rng: StdRng, plan: Plan) {
     let mut steps = Steps { world: &world, hosts: hosts.clone(), rng: &mut rng };
     match plan {
         Plan::Replace { going, coming, is_dead } => {
             let going_id = hosts[going].id;
-            world.fault("replacement", format_args!("of node {going_id}, dead: {is_dead}"));
+            world.record_fault("replacement", format_args!("of node {going_id}, dead: {is_dead}"));
             if is_dead {
                 hosts[going].retire();
             }
-            if steps.come(coming, Some(going_id)).await {
+            if steps.add_voter(coming, Some(going_id)).await {
                 hosts[going].retire();
             }
         }
         Plan::GrowAndShrink { coming, going } => {
-            world.fault("growth", format_args!("by two, and back"));
+            world.record_fault("growth", format_args!("by two, and back"));
             for position in coming {
-                if !steps.come(position, None).await {
+                if !steps.add_voter(position, None).await {
                     return;
                 }
             }
@@ -68,7 +68,7 @@ pub struct Steps<'a> {
 
 impl Steps<'_> {
     /// Adds a new machine and makes it a voter. Returns false if the cluster has not confirmed that.
-    pub async fn come(&mut self, position: usize, instead_of: Option<u64>) -> bool {
+    pub async fn add_voter(&mut self, position: usize, instead_of: Option<u64>) -> bool {
         self.hosts[position].enlist();
         let (hosts, id) = (self.hosts.clone(), self.hosts[position].id);
         // A task of its own, so that a start is completed even if this is cancelled.
@@ -88,15 +88,16 @@ impl Steps<'_> {
             let change = change(&self.hosts);
             let host = &self.hosts[self.rng.random_range(0..self.hosts.len())];
             if let Some(process) = host.process() {
-                let answer = tokio::select! {
+                let result = tokio::select! {
                     biased;
-                    () = process.life.ended() => None,
-                    answer = process.node.change(change.clone()) => Some(answer),
+                    () = process.lifecycle.wait_for_end() => None,
+                    result = process.node.change_membership(change.clone()) => Some(result),
                 };
-                if let Some(answer) = answer {
-                    let is_done = answer.is_ok();
-                    let why = answer.err().map(|error| error.code);
-                    self.world.note(format_args!("{change:?} at node {}: {why:?}", host.id));
+                if let Some(result) = result {
+                    let is_done = result.is_ok();
+                    let code = result.err().map(|error| error.code);
+                    self.world
+                        .record_event(format_args!("{change:?} at node {}: {code:?}", host.id));
                     if is_done {
                         return true;
                     }
@@ -108,11 +109,11 @@ impl Steps<'_> {
     }
 }
 
-/// Starts the members of the cluster and ends all other machines. Call this after the last fault: it waits until the
-/// cluster has reported the same members for some seconds.
+/// Waits until the cluster has reported the same members for several seconds, then starts those members and retires all
+/// other machines. Call this after the last fault.
 ///
 /// # Errors
-/// If this takes longer than [`PATIENCE`].
+/// If this takes longer than [`RECOVERY_TIMEOUT`].
 pub async fn settle(hosts: &[Host]) -> Result<(), String> {
     let settled = async {
         let (mut before, mut same) = (BTreeSet::new(), 0);
@@ -124,7 +125,7 @@ pub async fn settle(hosts: &[Host]) -> Result<(), String> {
         }
         before
     };
-    let members = timeout(PATIENCE, settled).await;
+    let members = timeout(RECOVERY_TIMEOUT, settled).await;
     let members = members.map_err(|_| "the members do not come to rest".to_owned())?;
     for host in hosts {
         if members.contains(&host.id) {
@@ -142,7 +143,7 @@ async fn members(hosts: &[Host]) -> Option<BTreeSet<u64>> {
     for process in hosts.iter().filter_map(Host::process) {
         if matches!(process.node.leadership(), Leadership::Local { .. }) {
             let stays = Change::Lead { id: process.node.id() };
-            let changed = process.node.change(stays).await.ok()?;
+            let changed = process.node.change_membership(stays).await.ok()?;
             return Some(changed.members.iter().map(|member| member.id).collect());
         }
     }

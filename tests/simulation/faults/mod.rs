@@ -1,4 +1,4 @@
-//! The faults of a run, chosen by its seed, and their end.
+//! Injects the random faults of a run, as chosen by its seed, and heals them afterwards.
 
 pub mod corruption;
 pub mod folders;
@@ -15,11 +15,11 @@ use rand::seq::SliceRandom;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::environment::disk::Part;
+use crate::environment::disk::DiskPart;
 use crate::environment::host::{Host, NODES};
 use crate::environment::network::Network;
 use crate::environment::world::World;
-use crate::faults::folders::{Damage, Operator};
+use crate::faults::folders::{DirectoryFault, Operator};
 use crate::faults::membership::Plan;
 
 const HOUR_MS: i64 = 60 * 60 * 1000;
@@ -30,7 +30,7 @@ pub struct Faults {
     hosts: Arc<Vec<Host>>,
     network: Network,
     rng: StdRng,
-    /// Tasks that end the faults that last.
+    /// Tasks that heal temporary faults after a delay.
     ends: JoinSet<()>,
     /// Tasks that stop and start processes. They are never interrupted.
     starts: JoinSet<()>,
@@ -43,7 +43,7 @@ impl Faults {
     pub fn new(world: Arc<World>, hosts: Arc<Vec<Host>>, network: Network) -> Self {
         let mut rng = world.fork_rng();
         for host in &*hosts {
-            host.clock.set_off(rng.random_range(-200..=200));
+            host.clock.set_offset(rng.random_range(-200..=200));
         }
         Self {
             world,
@@ -58,13 +58,13 @@ impl Faults {
         }
     }
 
-    /// Causes faults for as long as the plan says, then mends everything. Returns whether the members may have changed.
+    /// Injects faults for the planned duration, then heals them all. Returns whether the membership may have changed.
     pub async fn run(mut self) -> bool {
         let until = self.world.now() + self.world.plan.faulty;
         while self.world.now() < until {
             self.sleep(50, self.world.plan.calm_ms_max).await;
             match self.rng.random_range(0..100) {
-                0..4 => self.rot().await,
+                0..4 => self.corrupt_files().await,
                 4..20 => self.kill(),
                 20..24 => self.kill_all(),
                 24..30 => self.restart(),
@@ -74,20 +74,20 @@ impl Faults {
                 51..56 => self.cut_pair(),
                 56..63 => self.slow_network(),
                 63..70 => self.reset_connections(),
-                70..77 => self.wrong_clock(),
+                70..77 => self.shift_clocks(),
                 77..82 => self.slow_disk(),
                 82..86 => self.change_members(),
                 86..89 => self.wipe(),
-                89..92 => self.damage_folder(),
+                89..92 => self.corrupt_directory(),
                 92..95 => self.roll_back().await,
                 95..98 => self.relocate(),
                 _ => self.clone_machine().await,
             }
         }
         self.ends.shutdown().await;
-        self.network.mend_all();
+        self.network.heal_all();
         for host in &*self.hosts {
-            host.clock.set_off(0);
+            host.clock.set_offset(0);
             host.disk.slow_down(0);
         }
         self.changes.shutdown().await;
@@ -95,15 +95,15 @@ impl Faults {
         for host in &*self.hosts {
             host.start().await;
         }
-        self.world.note(format_args!("everything is mended"));
+        self.world.record_event(format_args!("everything is healed"));
         self.has_changed
     }
 
     async fn sleep(&mut self, from_ms: u64, to_ms: u64) {
-        sleep(self.some_ms(from_ms, to_ms)).await;
+        sleep(self.random_duration(from_ms, to_ms)).await;
     }
 
-    fn some_ms(&mut self, from_ms: u64, to_ms: u64) -> Duration {
+    fn random_duration(&mut self, from_ms: u64, to_ms: u64) -> Duration {
         Duration::from_millis(self.rng.random_range(from_ms..=to_ms))
     }
 
@@ -112,8 +112,8 @@ impl Faults {
         (0..self.hosts.len()).filter(|position| self.hosts[*position].is_enlisted()).collect()
     }
 
-    /// The position of one of them.
-    fn some_host(&mut self) -> usize {
+    /// Returns the position of a random host that belongs to the cluster.
+    fn random_host(&mut self) -> usize {
         let enlisted = self.enlisted();
         enlisted[self.rng.random_range(0..enlisted.len())]
     }
@@ -123,8 +123,8 @@ impl Faults {
         (self.hosts[from].id, self.hosts[to].id)
     }
 
-    /// Whether all nodes are ready, and the cluster is as it was in the beginning.
-    fn is_well(&self) -> bool {
+    /// Whether all nodes are ready and the membership is unchanged.
+    fn is_healthy(&self) -> bool {
         !self.has_changed && self.are_all_ready()
     }
 
@@ -143,28 +143,28 @@ impl Faults {
     }
 
     fn kill(&mut self) {
-        let (position, without_power) = (self.some_host(), self.rng.random());
-        let pause = self.some_ms(0, 4_000);
+        let (position, without_power) = (self.random_host(), self.rng.random());
+        let pause = self.random_duration(0, 4_000);
         let id = self.hosts[position].id;
         let kind = if without_power { "power cut" } else { "kill" };
-        self.world.fault(kind, format_args!("node {id}, back after {pause:?}"));
+        self.world.record_fault(kind, format_args!("node {id}, back after {pause:?}"));
         self.hosts[position].kill(without_power);
         self.start_after(position, pause);
     }
 
     fn kill_all(&mut self) {
-        self.world.fault("all killed", format_args!("at once"));
+        self.world.record_fault("all killed", format_args!("at once"));
         let without_power = self.rng.random();
         for position in self.enlisted() {
             self.hosts[position].kill(without_power);
-            let pause = self.some_ms(0, 2_000);
+            let pause = self.random_duration(0, 2_000);
             self.start_after(position, pause);
         }
     }
 
     fn restart(&mut self) {
-        let position = self.some_host();
-        self.world.fault("restart", format_args!("node {}", self.hosts[position].id));
+        let position = self.random_host();
+        self.world.record_fault("restart", format_args!("node {}", self.hosts[position].id));
         let hosts = self.hosts.clone();
         self.starts.spawn(async move {
             if hosts[position].stop().await {
@@ -174,102 +174,113 @@ impl Faults {
     }
 
     fn isolate(&mut self) {
-        let position = self.some_host();
-        let (id, lasts) = (self.hosts[position].id, self.some_ms(200, 6_000));
-        self.world.fault("isolation", format_args!("node {id} for {lasts:?}"));
+        let position = self.random_host();
+        let (id, duration) = (self.hosts[position].id, self.random_duration(200, 6_000));
+        self.world.record_fault("isolation", format_args!("node {id} for {duration:?}"));
         let others: Vec<u64> =
             self.hosts.iter().map(|host| host.id).filter(|other| *other != id).collect();
-        let ways = others.iter().flat_map(|other| [(id, *other), (*other, id)]).collect();
-        self.cut(ways, lasts);
+        let links = others.iter().flat_map(|other| [(id, *other), (*other, id)]).collect();
+        self.cut(links, duration);
     }
 
-    /// The others take the node for dead, even if it leads.
+    /// Rejects all connections to one node, so that its peers consider it dead even if it leads.
     fn reject(&mut self) {
-        let position = self.some_host();
-        let (id, lasts) = (self.hosts[position].id, self.some_ms(10, 2_000));
-        self.world.fault("rejection", format_args!("of connections to node {id} for {lasts:?}"));
+        let position = self.random_host();
+        let (id, duration) = (self.hosts[position].id, self.random_duration(10, 2_000));
+        self.world.record_fault(
+            "rejection",
+            format_args!("of connections to node {id} for {duration:?}"),
+        );
         self.network.reject(id);
         let network = self.network.clone();
         self.ends.spawn(async move {
-            sleep(lasts).await;
+            sleep(duration).await;
             network.accept(id);
         });
     }
 
     fn cut_one_way(&mut self) {
-        let ((from, to), lasts) = (self.two_hosts(), self.some_ms(200, 5_000));
-        self.world.fault("one-way cut", format_args!("{from} to {to} for {lasts:?}"));
-        self.cut(vec![(from, to)], lasts);
+        let ((from, to), duration) = (self.two_hosts(), self.random_duration(200, 5_000));
+        self.world.record_fault("one-way cut", format_args!("{from} to {to} for {duration:?}"));
+        self.cut(vec![(from, to)], duration);
     }
 
     fn cut_pair(&mut self) {
-        let ((from, to), lasts) = (self.two_hosts(), self.some_ms(200, 5_000));
-        self.world.fault("two-way cut", format_args!("{from} and {to} for {lasts:?}"));
-        self.cut(vec![(from, to), (to, from)], lasts);
+        let ((from, to), duration) = (self.two_hosts(), self.random_duration(200, 5_000));
+        self.world.record_fault("two-way cut", format_args!("{from} and {to} for {duration:?}"));
+        self.cut(vec![(from, to), (to, from)], duration);
     }
 
-    fn cut(&mut self, ways: Vec<(u64, u64)>, lasts: Duration) {
-        ways.iter().for_each(|(from, to)| self.network.cut(*from, *to));
-        self.mend_after(ways, lasts);
+    fn cut(&mut self, links: Vec<(u64, u64)>, duration: Duration) {
+        links.iter().for_each(|(from, to)| self.network.cut(*from, *to));
+        self.heal_after(links, duration);
     }
 
-    fn mend_after(&mut self, ways: Vec<(u64, u64)>, lasts: Duration) {
+    fn heal_after(&mut self, links: Vec<(u64, u64)>, duration: Duration) {
         let network = self.network.clone();
         self.ends.spawn(async move {
-            sleep(lasts).await;
-            ways.iter().for_each(|(from, to)| network.mend(*from, *to));
+            sleep(duration).await;
+            links.iter().for_each(|(from, to)| network.heal(*from, *to));
         });
     }
 
     fn slow_network(&mut self) {
-        let ((from, to), lasts) = (self.two_hosts(), self.some_ms(200, 5_000));
+        let ((from, to), duration) = (self.two_hosts(), self.random_duration(200, 5_000));
         let ms = self.rng.random_range(10..=400);
-        self.world.fault("slow network", format_args!("{from} to {to}, {ms} ms, for {lasts:?}"));
+        self.world.record_fault(
+            "slow network",
+            format_args!("{from} to {to}, {ms} ms, for {duration:?}"),
+        );
         self.network.slow_down(from, to, ms);
-        self.mend_after(vec![(from, to)], lasts);
+        self.heal_after(vec![(from, to)], duration);
     }
 
     fn reset_connections(&mut self) {
         for _ in 0..self.rng.random_range(1..=6) {
             if let Some(connection) = self.network.reset_one() {
-                self.world.fault("reset", format_args!("connection {connection}"));
+                self.world.record_fault("reset", format_args!("connection {connection}"));
             }
         }
     }
 
-    /// Puts the wall clocks of one, several or all nodes off by the same time: for a moment, or until all faults end.
-    fn wrong_clock(&mut self) {
+    /// Shifts the wall clocks of one, several or all nodes by the same offset, either briefly or until all faults end.
+    fn shift_clocks(&mut self) {
         let mut positions = self.enlisted();
         positions.shuffle(&mut self.rng);
         positions.truncate(self.rng.random_range(1..=positions.len()));
         let hours = self.rng.random_range(1..=5) * if self.rng.random() { 1 } else { -1 };
-        let lasts = self.rng.random_ratio(2, 3).then(|| self.some_ms(100, 8_000));
+        let duration = self.rng.random_ratio(2, 3).then(|| self.random_duration(100, 8_000));
         let ids: Vec<u64> = positions.iter().map(|position| self.hosts[*position].id).collect();
-        self.world.fault("clock jump", format_args!("nodes {ids:?} by {hours} h for {lasts:?}"));
-        positions.iter().for_each(|position| self.hosts[*position].clock.set_off(hours * HOUR_MS));
-        let (hosts, Some(lasts)) = (self.hosts.clone(), lasts) else { return };
+        self.world.record_fault(
+            "clock jump",
+            format_args!("nodes {ids:?} by {hours} h for {duration:?}"),
+        );
+        positions
+            .iter()
+            .for_each(|position| self.hosts[*position].clock.set_offset(hours * HOUR_MS));
+        let (hosts, Some(duration)) = (self.hosts.clone(), duration) else { return };
         self.ends.spawn(async move {
-            sleep(lasts).await;
-            positions.iter().for_each(|position| hosts[*position].clock.set_off(0));
+            sleep(duration).await;
+            positions.iter().for_each(|position| hosts[*position].clock.set_offset(0));
         });
     }
 
     fn slow_disk(&mut self) {
-        let (position, lasts) = (self.some_host(), self.some_ms(300, 5_000));
+        let (position, duration) = (self.random_host(), self.random_duration(300, 5_000));
         let ms = self.rng.random_range(20..=600);
         let id = self.hosts[position].id;
-        self.world.fault("slow disk", format_args!("node {id}, {ms} ms, for {lasts:?}"));
+        self.world.record_fault("slow disk", format_args!("node {id}, {ms} ms, for {duration:?}"));
         self.hosts[position].disk.slow_down(ms);
         let hosts = self.hosts.clone();
         self.ends.spawn(async move {
-            sleep(lasts).await;
+            sleep(duration).await;
             hosts[position].disk.slow_down(0);
         });
     }
 
     /// Adds and removes machines, once in a run.
     fn change_members(&mut self) {
-        if !self.is_well() {
+        if !self.is_healthy() {
             return;
         }
         if self.rng.random_range(0..4) == 0 {
@@ -277,7 +288,7 @@ impl Faults {
         }
         self.has_changed = true;
         let spares = [self.hosts.len() - 2, self.hosts.len() - 1];
-        let going = self.some_host();
+        let going = self.random_host();
         let another = (going + 1) % (self.hosts.len() - 2);
         let plan = match self.rng.random_range(0..3) {
             0 => Plan::GrowAndShrink { coming: spares, going: [going, another] },
@@ -287,7 +298,7 @@ impl Faults {
         self.changes.spawn(membership::execute(world, hosts, rng, plan));
     }
 
-    /// An operator of the machines, unless one is already at work.
+    /// Returns an operator for the machines, unless one is already at work.
     fn operator(&self) -> Option<Operator> {
         let turn = self.operating.clone().try_lock_owned().ok()?;
         let (world, hosts) = (self.world.clone(), self.hosts.clone());
@@ -308,50 +319,50 @@ impl Faults {
         (enlisted[one], enlisted[other])
     }
 
-    /// Damages a node's data folder. Only while all nodes are well, because this node loses its disk.
-    fn damage_folder(&mut self) {
-        let Some(operator) = self.operator().filter(|_| self.is_well()) else { return };
+    /// Corrupts a node's data directory. Requires that all nodes are healthy, because this node loses its disk.
+    fn corrupt_directory(&mut self) {
+        let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
         let damage = match self.rng.random_range(0..3) {
-            0 => Damage::Lost(Part::Log),
-            1 => Damage::Lost(Part::State),
-            _ => Damage::CopiedFrom(another),
+            0 => DirectoryFault::Lost(DiskPart::Log),
+            1 => DirectoryFault::Lost(DiskPart::State),
+            _ => DirectoryFault::CopiedFrom(another),
         };
-        self.starts.spawn(operator.damage(position, another, damage));
+        self.starts.spawn(operator.corrupt_directory(position, another, damage));
     }
 
-    /// Gives a node an old copy of its disk. No other fault happens before that, so that the other nodes know what it
-    /// had.
+    /// Restores an old copy of a node's disk. No other fault happens before that, so that its peers know how far it had
+    /// progressed.
     async fn roll_back(&mut self) {
-        let Some(operator) = self.operator().filter(|_| self.is_well()) else { return };
+        let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
         operator.roll_back(position, another).await;
     }
 
-    /// Damages a node's files. No other fault begins meanwhile, because this node loses its disk.
-    async fn rot(&mut self) {
-        let Some(operator) = self.operator().filter(|_| self.is_well()) else { return };
+    /// Corrupts a node's files. No other fault starts meanwhile, because this node loses its disk.
+    async fn corrupt_files(&mut self) {
+        let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
-        operator.rot(position, another).await;
+        operator.corrupt_files(position, another).await;
     }
 
     /// Runs two processes as the same node. No other fault happens meanwhile, so that the other nodes know of both.
     async fn clone_machine(&mut self) {
-        let Some(operator) = self.operator().filter(|_| self.is_well()) else { return };
+        let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
         operator.run_twice(position, another).await;
     }
 
     /// Restarts nodes at other addresses.
     fn relocate(&mut self) {
-        // No other node's file lists a node that was added. If it moves, and the others move before the log has its new
-        // address, nobody can know where anybody is.
+        // An added node is in no other node's configuration file. If it moves, and the others move before the log
+        // records its new address, the nodes cannot find each other.
         let are_all_listed = self.enlisted().iter().all(|at| self.hosts[*at].id <= NODES);
         let operator = self.operator().filter(|_| are_all_listed || self.are_all_ready());
         let Some(operator) = operator else { return };
         let positions = match self.rng.random_range(0..3) {
             0 => self.enlisted(),
-            _ => vec![self.some_host()],
+            _ => vec![self.random_host()],
         };
         self.starts.spawn(operator.relocate(positions));
     }
@@ -368,15 +379,16 @@ impl Faults {
         });
     }
 
-    /// Wipes a node's disk. Only while all nodes are well, because data that two disks lose is lost.
+    /// Wipes a node's disk. Requires that all nodes are healthy, because data that two disks lose is lost permanently.
     fn wipe(&mut self) {
-        if !self.is_well() {
+        if !self.is_healthy() {
             return;
         }
-        let position = self.some_host();
-        let pause = self.some_ms(0, 2_000);
+        let position = self.random_host();
+        let pause = self.random_duration(0, 2_000);
         let host = &self.hosts[position];
-        self.world.fault("lost disk", format_args!("node {}, back after {pause:?}", host.id));
+        self.world
+            .record_fault("lost disk", format_args!("node {}, back after {pause:?}", host.id));
         host.kill(self.rng.random());
         if let Err(error) = host.wipe() {
             self.world.violate("the simulation has a disk", error.to_string());

@@ -1,5 +1,5 @@
-//! Known bugs that can be planted in a run, to show that it finds them. They are in the simulated parts around the
-//! node, so the product has no switch for any of them.
+//! Known bugs that can be planted in a run, to show that the simulation detects them. They are implemented in the
+//! simulated environment, so the product has no switch for any of them.
 
 use std::io;
 use std::sync::Arc;
@@ -19,20 +19,20 @@ use tallykeep_tlog::SignedCheckpoint;
 pub struct Planted {
     /// The disk reports a sync as soon as the log is written: acknowledged before fsync.
     pub acknowledges_before_sync: bool,
-    /// Each attempt to carry out a forwarded group counts as the first: session dedup off.
+    /// Each attempt to apply a forwarded group counts as the first, which disables deduplication by session.
     pub forgets_sessions: bool,
-    /// A node that believes that it leads reads its own state: no round with a majority.
+    /// A node that believes it is the leader reads its local state without confirming with a majority.
     pub reads_without_quorum: bool,
-    /// No node remembers what another one has had. The same happens if a disk goes back in time and the only node that
-    /// knew more is gone: nobody can notice, and entries are lost.
+    /// No node remembers the progress of its peers. This models a disk rollback while the only node with more data is
+    /// gone: no node can notice, and entries are lost.
     pub remembers_nothing: bool,
     /// Every node seems to confirm that the leader is gone: one node's guess is enough for an election.
     pub trusts_one_guess: bool,
-    /// No node reports whom it reaches, so a leader finds no successors: it stays although it cannot serve.
+    /// No node reports which peers it can reach, so a leader finds no successor and stays although it cannot serve.
     pub never_steps_down: bool,
     /// The leader's checkpoints lack the signatures of the other nodes.
     pub signs_alone: bool,
-    /// No node answers a request for its signature.
+    /// No node replies to a request for its signature.
     pub never_cosigns: bool,
     /// The files of the log keep the entries that were purged.
     pub keeps_purged_entries: bool,
@@ -52,7 +52,7 @@ impl Planted {
         "no-step-down",
     ];
 
-    /// The bug of one of [`Planted::NAMES`], or none.
+    /// Returns the bug with this name from [`Planted::NAMES`], or no bug for any other name.
     pub fn named(name: &str) -> Self {
         let [early, sessions, reads, memory, guess, stays] = Self::NAMES.map(|known| known == name);
         Self {
@@ -66,7 +66,7 @@ impl Planted {
         }
     }
 
-    /// Plants the bugs that are in a node's answers to its peers.
+    /// Plants the bugs that affect a node's replies to its peers.
     pub fn replace_handlers(self, router: &mut Router, leader: LeaderQueue) {
         let real = &Arc::new(router.clone());
         if self.forgets_sessions {
@@ -74,31 +74,31 @@ impl Planted {
             router.add(FORWARD, &state, async |(leader, opened), from, group| {
                 // A new, invented node each time: a second session of the same node would end the first.
                 let node = from * 1_000_000 + opened.fetch_add(1, Ordering::Relaxed);
-                Ok(anew(&leader, node, group).await)
+                Ok(submit_in_new_session(&leader, node, group).await)
             });
         }
         if self.remembers_nothing {
             router.add(STATUS, real, async |real, from, address| {
-                let Json(mut status) = ask(&real, from, STATUS, &address).await?;
+                let Json(mut status) = call_router(&real, from, STATUS, &address).await?;
                 (status.memory.watermark, status.memory.displaced) = Default::default();
                 Ok(Json(status))
             });
         }
         if self.never_steps_down {
             router.add(STATUS, real, async |real, from, address| {
-                let Json(mut status) = ask(&real, from, STATUS, &address).await?;
+                let Json(mut status) = call_router(&real, from, STATUS, &address).await?;
                 status.reaches.clear();
                 Ok(Json(status))
             });
         }
         if self.trusts_one_guess {
             router.add(LEADER_GONE, real, async |real, from, ()| {
-                ask(&real, from, STATUS, &NodeAddress::default()).await
+                call_router(&real, from, STATUS, &NodeAddress::default()).await
             });
         }
         if self.signs_alone {
-            router.add(HEAD, real, async |real, from, wanted| {
-                let text = ask(&real, from, HEAD, &wanted).await?;
+            router.add(HEAD, real, async |real, from, request| {
+                let text = call_router(&real, from, HEAD, &request).await?;
                 let mut signed = SignedCheckpoint::parse(&text).expect("a checkpoint");
                 signed.signatures.truncate(2);
                 Ok(signed.to_text())
@@ -110,18 +110,19 @@ impl Planted {
     }
 }
 
-/// What `router` answers to a call of node `from`.
-async fn ask<Q: Message, R: Message>(
+/// Returns the reply of `router` to a call from node `from`.
+async fn call_router<Q: Message, R: Message>(
     router: &Router,
     from: u64,
     call: Call<Q, R>,
     request: &Q,
 ) -> io::Result<R> {
-    call.reply.decode(&router.answer(from, call.kind(), call.request.encode(request).into()).await?)
+    call.reply
+        .decode(&router.dispatch(from, call.kind(), call.request.encode(request).into()).await?)
 }
 
 /// Gives the group a new session, so that a group that is sent again is applied again.
-async fn anew(
+async fn submit_in_new_session(
     leader: &LeaderQueue,
     node: u64,
     mut group: Group,
@@ -131,7 +132,7 @@ async fn anew(
         let opened = leader.submit(open).await?;
         let GroupOutcome::Done(outcomes) = &opened else { return Ok(opened) };
         if let [Outcome::SessionOpened { session }] = outcomes[..] {
-            group = Group { session, sequence: 1, answered_below: 0, commands: group.commands };
+            group = Group { session, sequence: 1, acked_below: 0, commands: group.commands };
         }
     }
     leader.submit(group).await

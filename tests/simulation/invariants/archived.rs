@@ -13,7 +13,7 @@ use tallykeep_machine::{Snapshot, Table, keys};
 
 use crate::environment::host::Host;
 use crate::environment::world::{World, lock};
-use crate::invariants::trees::{self, Lines, shard_of};
+use crate::invariants::trees::{self, ParsedBundle, shard_of};
 
 pub const COMPLETE: &str = "every entry is in the cluster or in the archive";
 pub const FINISHES: &str = "archiving finishes";
@@ -24,23 +24,24 @@ const ARCHIVING_MAX: Duration = Duration::from_secs(40);
 const CLOCK_ERROR_MS: u64 = 2_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The entries that may be lost, as the numbers of their shards and their indexes.
+/// The entries that a fault may have destroyed, as pairs of shard number and index.
 pub type Excused = BTreeSet<(u64, u64)>;
 
-/// What a file has, as far as it can be decompressed, and whether that is all.
+/// Decompresses as much of `file` as possible. The flag is true if the whole file was decompressed.
 pub fn decompress(file: &[u8]) -> (Vec<u8>, bool) {
     let mut text = Vec::new();
     let is_whole = MultiGzDecoder::new(file).read_to_end(&mut text).is_ok();
     (text, is_whole)
 }
 
-fn read(file: &[u8]) -> Option<Lines> {
+fn read(file: &[u8]) -> Option<ParsedBundle> {
     let (text, is_whole) = decompress(file);
     trees::read_bundle(&text).ok().filter(|_| is_whole)
 }
 
-/// Notes that a fault destroys a file which a node has read. The node may have deleted the entries that are due.
-pub fn excuse(world: &World, file: &[u8]) {
+/// Records that a fault destroys a file that a node has already read back. The file's due entries may then be lost,
+/// because the node may have deleted them.
+pub fn allow_loss(world: &World, file: &[u8]) {
     let (Some(lines), Some(retention_ms)) = (read(file), world.plan.retention_ms) else { return };
     let now_ms = world.true_ms() + CLOCK_ERROR_MS;
     let kept = now_ms - retention_ms..now_ms;
@@ -49,10 +50,11 @@ pub fn excuse(world: &World, file: &[u8]) {
     lock(&world.excused).extend(due.map(|item| (shard, item.index)));
 }
 
-/// The entries of all logs but the ledger, each with its time and whether the cluster still has it.
+/// Returns the entries of all logs except the ledger: the position and time of each, and whether the cluster still
+/// stores it.
 async fn entries(world: &World, hosts: &[Host]) -> Result<Vec<((u64, u64), u64, bool)>, String> {
     let process = hosts.iter().find_map(Host::process).ok_or("no node runs")?;
-    // Before the snapshot, which then has had all of them.
+    // Listed before the snapshot is taken, so that all of them were applied before the snapshot.
     let all: Vec<_> = lock(&world.trees).entries().iter().map(|it| (it.place, it.at_ms)).collect();
     let snapshot: Box<dyn Snapshot> =
         process.node.reads().snapshot().await.map_err(|error| error.message)?;
@@ -63,8 +65,8 @@ async fn entries(world: &World, hosts: &[Host]) -> Result<Vec<((u64, u64), u64, 
     Ok(all.map(|(place, at_ms)| (place, at_ms, has(place))).collect())
 }
 
-/// Waits until all entries of the past have left the cluster, and checks that the archive has them. Call this after the
-/// last fault, when the cluster's clock is right.
+/// Waits until all past entries have left the cluster, and checks that the archive contains them. Call this after the
+/// last fault, when the cluster's clock is correct.
 ///
 /// # Errors
 /// The invariant and an explanation.
@@ -72,9 +74,9 @@ pub async fn finish(world: &World, hosts: &[Host]) -> Result<(), (&'static str, 
     let retention = Duration::from_millis(world.plan.retention_ms.expect("there is an archive"));
     let (until_ms, deadline) = (world.true_ms(), Instant::now() + retention + ARCHIVING_MAX);
     loop {
-        let entries = entries(world, hosts).await.map_err(|what| (FINISHES, what))?;
+        let entries = entries(world, hosts).await.map_err(|details| (FINISHES, details))?;
         match entries.iter().find(|(_, at_ms, is_there)| *is_there && *at_ms <= until_ms) {
-            None => return check(world, hosts).await.map_err(|what| (COMPLETE, what)),
+            None => return check(world, hosts).await.map_err(|details| (COMPLETE, details)),
             Some((place, ..)) if Instant::now() > deadline => {
                 return Err((FINISHES, format!("entry {place:?} is still in the cluster")));
             }
@@ -87,7 +89,7 @@ async fn check(world: &World, hosts: &[Host]) -> Result<(), String> {
     let entries = entries(world, hosts).await?;
     let mut safe = lock(&world.excused).clone();
     for (path, file) in lock(&world.bucket).files() {
-        let lines = read(&file).ok_or_else(|| format!("a node has damaged {path}"))?;
+        let lines = read(&file).ok_or_else(|| format!("a node has corrupted {path}"))?;
         let checkpoint = &lines.header.signed.checkpoint;
         lock(&world.trees).check(checkpoint)?;
         let texts = lines.items.iter().filter(|item| item.entry.is_some());

@@ -1,5 +1,5 @@
-//! Invariant: whatever the wall clocks show, deletion is never ahead of the true time. The cluster's clock never freezes, and
-//! goes back only if an operator sets it. It is right then, and nothing is lost.
+//! Invariant: whatever the wall clocks show, deletion is never ahead of the true time. The cluster's clock never
+//! freezes, and goes back only if an operator sets it. After that, the clock is correct and no data is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use tallykeep_raft::Node;
 use crate::environment::clock::true_ms;
 use crate::environment::host::Host;
 use crate::environment::world::World;
-use crate::history::{Ask, Call, History, Told};
-use crate::invariants::liveness::{self, End};
+use crate::history::{Call, History, Request, Response};
+use crate::invariants::liveness::{self, FinalState};
 
-/// How far deletion may be ahead. Wall clocks are nearly right or off by hours, so this is their error, and that of a
-/// time which one node takes from another.
+/// How far deletion may be ahead. Wall clocks are either nearly correct or off by hours, so this only covers their
+/// small error and the error of passing the time between nodes.
 const AHEAD_MS_MAX: u64 = 1_500;
 /// How far the cluster's clock may be off when all wall clocks are right again.
 const OFF_MS_MAX: u64 = 1_500;
 
-/// Watches the clock of the machine on one node, for as long as it runs.
+/// Checks the state machine's clock on `node`, for as long as the node runs.
 pub async fn watch(world: Arc<World>, node: Node) {
     let mut progress = node.progress();
     let mut before = *progress.borrow();
@@ -34,29 +34,30 @@ pub async fn watch(world: Arc<World>, node: Node) {
         }
         let ahead_ms = now.clock.confirmed_ms(now.steady_ms).saturating_sub(world.true_ms());
         if ahead_ms > AHEAD_MS_MAX {
-            let what = format!("node {}: deletion is {ahead_ms} ms ahead", node.id());
-            world.violate("deletion follows no jump", what);
+            let details = format!("node {}: deletion is {ahead_ms} ms ahead", node.id());
+            world.violate("deletion follows no jump", details);
         }
         before = now;
     }
 }
 
-/// Checks that a check was not admitted at an earlier time than one that had ended before it began.
+/// Verifies that no check was admitted at an earlier time than a check that had ended before it started.
 ///
 /// # Errors
-/// If one was.
+/// If the admission times are out of order.
 pub fn check_order(history: &History) -> Result<(), String> {
-    let admitted = history.calls.iter().filter_map(|call| match (&call.ask, &call.told) {
-        (Ask::Count { .. }, Told::Decided(decision)) => Some((call, decision.now_ms)),
+    let admitted = history.calls.iter().filter_map(|call| match (&call.request, &call.response) {
+        (Request::Count { .. }, Response::Decided(decision)) => Some((call, decision.now_ms)),
         _ => None,
     });
     let admitted: Vec<(&Call, u64)> = admitted.collect();
     let mut ended: Vec<(u64, u64)> =
-        admitted.iter().filter_map(|(call, now_ms)| Some((call.told_at?, *now_ms))).collect();
+        admitted.iter().filter_map(|(call, now_ms)| Some((call.end_event?, *now_ms))).collect();
     ended.sort_unstable();
     let (mut ended, mut latest) = (ended.into_iter().peekable(), 0);
     for (call, now_ms) in admitted {
-        while let Some((_, now_ms)) = ended.next_if(|(told_at, _)| *told_at < call.asked_at) {
+        while let Some((_, now_ms)) = ended.next_if(|(end_event, _)| *end_event < call.start_event)
+        {
             latest = latest.max(now_ms);
         }
         if now_ms < latest {
@@ -66,11 +67,12 @@ pub fn check_order(history: &History) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks two times of the cluster's clock, each with the time when it was read: the clock moved on between them.
+/// Checks that the cluster's clock advanced between two readings. Each reading pairs the simulation time with the
+/// cluster time in ms.
 ///
 /// # Errors
-/// If it froze.
-pub fn check_goes_on(first: (Duration, u64), last: (Duration, u64)) -> Result<(), String> {
+/// If the clock froze.
+pub fn check_advances(first: (Duration, u64), last: (Duration, u64)) -> Result<(), String> {
     let passed_ms = u64::try_from((last.0 - first.0).as_millis()).expect("a simulation is short");
     let moved_ms = last.1.saturating_sub(first.1);
     if moved_ms + OFF_MS_MAX < passed_ms {
@@ -79,24 +81,28 @@ pub fn check_goes_on(first: (Duration, u64), last: (Duration, u64)) -> Result<()
     Ok(())
 }
 
-/// Checks that the clock is right, once all wall clocks are. If the cluster has started in the future, an operator sets it
-/// back first, and everything in `end` must still be there.
+/// Checks that the cluster's clock is correct once all wall clocks are. If the cluster started in the future, an
+/// operator first sets the clock back, and all data in `end` must survive that.
 ///
 /// # Errors
 /// If the clock is off, or something is lost.
-pub async fn check_right(world: &World, hosts: &Arc<Vec<Host>>, end: &End) -> Result<(), String> {
+pub async fn check_accuracy(
+    world: &World,
+    hosts: &Arc<Vec<Host>>,
+    end: &FinalState,
+) -> Result<(), String> {
     let process = hosts.iter().find_map(Host::process).ok_or("no node runs")?;
     if process.node.clock_report().unconfirmed_ms > 0 {
-        world.fault("clock set back", format_args!("by node {}", process.node.id()));
+        world.record_fault("clock set back", format_args!("by node {}", process.node.id()));
         let set = Operation::SetClock { to_ms: world.true_ms() };
         process.proposer.execute(None, set).await.map_err(|error| error.message)?;
-        let after = liveness::end(hosts).await?;
+        let after = liveness::read_final_state(hosts).await?;
         let keeps_entries = world.plan.retention_ms.is_none();
         if after.counts != end.counts || (keeps_entries && after.entries != end.entries) {
             return Err("counts or entries have changed when the clock was set back".to_owned());
         }
     }
-    let (at, now_ms) = liveness::service(world, hosts).await?;
+    let (at, now_ms) = liveness::wait_for_service(world, hosts).await?;
     let (off_ms, report) = (now_ms.abs_diff(true_ms(at)), process.node.clock_report());
     if off_ms > OFF_MS_MAX || report.unconfirmed_ms > 0 {
         return Err(format!("{off_ms} ms off although all wall clocks are right: {report:?}"));

@@ -1,7 +1,7 @@
-//! Invariant: once a redaction is reported as done, neither a member's disk nor the archive has the text.
+//! Invariant: once a redaction is reported as done, the text is neither on a member's disk nor in the archive.
 //!
-//! A simulated disk keeps what a real one keeps: entries that were purged or truncated, and rows that were overwritten. They
-//! stay until the node erases them, and snapshots carry them to other nodes.
+//! Like a real disk, a simulated disk retains purged or truncated entries and overwritten rows. They remain until the
+//! node erases them, and snapshots carry them to other nodes.
 
 use std::fs;
 use std::path::Path;
@@ -18,13 +18,13 @@ use crate::invariants::archived;
 
 pub const INVARIANT: &str = "a redacted text is nowhere";
 
-/// Checks everything on a machine's disk: what is durable, and what a crash may leave.
+/// Searches a machine's disk for `texts`, in both durable data and unsynced writes that may survive a crash.
 ///
 /// # Errors
-/// If it has one of the texts.
+/// If the disk contains one of the texts.
 pub fn check(host: &Host, texts: &[String]) -> Result<(), String> {
-    let search = |place: &str, bytes: &[u8]| match find(texts, bytes) {
-        Some(text) => Err(format!("node {} has {text} in {place}", host.id)),
+    let search = |location: &str, bytes: &[u8]| match find(texts, bytes) {
+        Some(text) => Err(format!("node {} has {text} in {location}", host.id)),
         None => Ok(()),
     };
     let log = lock(&host.disk.log);
@@ -44,11 +44,11 @@ pub fn check(host: &Host, texts: &[String]) -> Result<(), String> {
             search("its state", value)?;
         }
     }
-    each_file(&host.dir().join("snapshots"), &search)
+    search_files(&host.dir().join("snapshots"), &search)
 }
 
 /// # Errors
-/// If a file of the archive has one of the texts.
+/// If a file in the archive contains one of the texts.
 pub fn check_archive(world: &World, texts: &[String]) -> Result<(), String> {
     for (path, file) in lock(&world.bucket).files() {
         if let Some(text) = find(texts, &archived::decompress(&file).0) {
@@ -62,15 +62,15 @@ fn find<'a>(texts: &'a [String], bytes: &[u8]) -> Option<&'a String> {
     texts.iter().find(|text| memmem::find(bytes, text.as_bytes()).is_some())
 }
 
-fn each_file(
+fn search_files(
     dir: &Path,
     search: &impl Fn(&str, &[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
-    for entry in fs::read_dir(dir).expect("a folder of ours") {
-        let path = entry.expect("a folder of ours").path();
+    for entry in fs::read_dir(dir).expect("an accessible directory") {
+        let path = entry.expect("an accessible directory").path();
         match path.is_dir() {
-            true => each_file(&path, search)?,
-            false => search("a snapshot", &fs::read(&path).expect("a file of ours"))?,
+            true => search_files(&path, search)?,
+            false => search("a snapshot", &fs::read(&path).expect("an accessible file"))?,
         }
     }
     Ok(())

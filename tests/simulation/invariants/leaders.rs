@@ -14,7 +14,7 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    fn note(&mut self, node: u64, term: u64) -> Result<(), String> {
+    fn record(&mut self, node: u64, term: u64) -> Result<(), String> {
         let leader = *self.terms.entry(term).or_insert(node);
         if leader == node {
             return Ok(());
@@ -22,21 +22,21 @@ impl Leaders {
         Err(format!("nodes {leader} and {node} both lead in term {term}"))
     }
 
-    /// Terms that had a leader.
+    /// Returns the number of terms that had a leader.
     pub fn terms(&self) -> usize {
         self.terms.len()
     }
 }
 
-/// Watches whether a node leads, for as long as it runs.
+/// Records each term in which `node` leads, for as long as it runs.
 pub async fn watch(world: Arc<World>, node: Node) {
     loop {
         let leadership = node.leadership();
         if let Leadership::Local { term } = leadership {
-            world.note(format_args!("node {} leads in term {term}", node.id()));
-            let noted = lock(&world.leaders).note(node.id(), term);
-            if let Err(what) = noted {
-                world.violate("no two leaders in a term", what);
+            world.record_event(format_args!("node {} leads in term {term}", node.id()));
+            let noted = lock(&world.leaders).record(node.id(), term);
+            if let Err(details) = noted {
+                world.violate("no two leaders in a term", details);
             }
         }
         node.leadership_changed_from(leadership).await;

@@ -1,33 +1,33 @@
-//! Invariant: a limiter never admits more than its limit in a window, and never less.
+//! Invariant: a limiter never admits more than its limit in a window, and never denies a check below the limit.
 //!
-//! A window is identified by its end, which every answer contains. The windows of a limiter that is never reset do not
-//! overlap.
+//! A window is identified by its end, which every response includes. The windows of a limiter that is never reset do
+//! not overlap.
 
 use std::collections::BTreeMap;
 
 use tallykeep_machine::{Decision, LimitDecision};
 
-use crate::history::{Ask, History, Told};
+use crate::history::{History, Request, Response};
 use crate::workload;
 
-/// The answers of one window.
+/// The decisions in one window.
 #[derive(Default)]
 struct Window {
     admitted: Vec<u64>,
-    refused: u64,
+    denied: u64,
 }
 
 /// # Errors
-/// If a limiter exceeded its limit, or refused below it.
+/// If a limiter exceeded its limit, or denied a check below it.
 pub fn check(history: &History) -> Result<(), String> {
     for key in 0..workload::LIMITERS {
-        let (limit, window_ms) = workload::limited(key);
-        let calls = history.calls.iter().filter(|call| call.ask == Ask::Limited { key });
+        let (limit, window_ms) = workload::limit_and_window(key);
+        let calls = history.calls.iter().filter(|call| call.request == Request::Limited { key });
         let (mut windows, mut unknown) = (BTreeMap::<u64, Window>::new(), 0);
         for call in calls {
-            match &call.told {
-                Told::Decided(decision) => note(&mut windows, decision, window_ms)?,
-                Told::Unknown => unknown += 1,
+            match &call.response {
+                Response::Decided(decision) => record_decision(&mut windows, decision, window_ms)?,
+                Response::Unknown => unknown += 1,
                 _ => {}
             }
         }
@@ -50,9 +50,9 @@ pub fn check(history: &History) -> Result<(), String> {
                     window.admitted
                 ));
             }
-            if window.refused > 0 && admitted + unknown < limit {
+            if window.denied > 0 && admitted + unknown < limit {
                 return Err(format!(
-                    "limiter {key} of {limit}: refused after {admitted} in the window that ends at \
+                    "limiter {key} of {limit}: denied after {admitted} in the window that ends at \
                      {end_ms}"
                 ));
             }
@@ -61,7 +61,7 @@ pub fn check(history: &History) -> Result<(), String> {
     Ok(())
 }
 
-fn note(
+fn record_decision(
     windows: &mut BTreeMap<u64, Window>,
     decision: &Decision,
     window_ms: u64,
@@ -70,7 +70,7 @@ fn note(
     let LimitDecision { allowed, remaining, reset_ms, .. } = decision.limit_decision;
     let window = windows.entry(reset_ms).or_default();
     if !allowed {
-        window.refused += 1;
+        window.denied += 1;
         return Ok(());
     }
     window.admitted.push(remaining);

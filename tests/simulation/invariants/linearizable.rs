@@ -1,43 +1,46 @@
 //! Invariant: checks, resets, refunds and reads are linearizable (Herlihy and Wing, 1990).
 //!
-//! Every admitted check of a counter has a position of its own, and a read returns how many there were. So it is enough
-//! that positions and counts never go back in real time. Limiters that are full, reset and refunded need the search in
-//! `search.rs`.
+//! Every admitted check of a counter gets a unique position, and a read returns the number of admitted checks. So it
+//! suffices that positions and counts never decrease in real time. Limiters that fill up and are reset or refunded need
+//! the search in `search.rs`.
 
 use std::collections::BTreeSet;
 
-use crate::history::{Ask, Call, History, Told};
+use crate::history::{Call, History, Request, Response};
 use crate::workload::{self, COUNT_LIMIT};
 
 /// # Errors
-/// If no order of the requests explains the answers.
+/// If no order of the requests explains the responses.
 pub fn check_counters(history: &History) -> Result<(), String> {
     for key in 0..workload::COUNTERS {
         let mut known: Vec<(&Call, u64, bool)> = Vec::new();
         for call in &history.calls {
-            match (&call.ask, &call.told) {
-                (Ask::Count { key: of }, Told::Decided(decision)) if *of == key => {
+            match (&call.request, &call.response) {
+                (Request::Count { key: of }, Response::Decided(decision)) if *of == key => {
                     known.push((call, COUNT_LIMIT - decision.limit_decision.remaining, true));
                 }
-                (Ask::ReadCount { key: of }, Told::Count(count)) if *of == key => {
+                (Request::ReadCount { key: of }, Response::Count(count)) if *of == key => {
                     known.push((call, *count, false));
                 }
                 _ => {}
             }
         }
-        never_back(key, &known)?;
+        check_monotonic(key, &known)?;
     }
     Ok(())
 }
 
-/// A request that begins after another has ended must not return a lower position, and a check a higher one.
-fn never_back(key: u64, calls: &[(&Call, u64, bool)]) -> Result<(), String> {
-    let mut ended: Vec<(u64, u64, &Call)> =
-        calls.iter().filter_map(|(call, place, _)| Some((call.told_at?, *place, *call))).collect();
-    ended.sort_unstable_by_key(|(told_at, _, _)| *told_at);
+/// Checks that a request which starts after another has ended returns at least the same position. A check must return a
+/// higher position.
+fn check_monotonic(key: u64, calls: &[(&Call, u64, bool)]) -> Result<(), String> {
+    let mut ended: Vec<(u64, u64, &Call)> = calls
+        .iter()
+        .filter_map(|(call, place, _)| Some((call.end_event?, *place, *call)))
+        .collect();
+    ended.sort_unstable_by_key(|(end_event, _, _)| *end_event);
     let (mut ended, mut highest) = (ended.into_iter().peekable(), None::<(u64, &Call)>);
     for (call, place, is_check) in calls {
-        while let Some((_, place, earlier)) = ended.next_if(|(at, _, _)| *at < call.asked_at) {
+        while let Some((_, place, earlier)) = ended.next_if(|(at, _, _)| *at < call.start_event) {
             if highest.is_none_or(|(highest, _)| place > highest) {
                 highest = Some((place, earlier));
             }
@@ -56,13 +59,13 @@ fn never_back(key: u64, calls: &[(&Call, u64, bool)]) -> Result<(), String> {
 /// Checks that every read finds the entries that were acknowledged before it began.
 ///
 /// # Errors
-/// If one does not.
+/// If a read misses such an entry.
 pub fn check_reads_of_entries(history: &History) -> Result<(), String> {
     // Clients read only entries that were acknowledged before.
     let acknowledged: BTreeSet<u64> = history.logged().iter().copied().collect();
     for call in &history.calls {
-        let Ask::ReadLog { number } = call.ask else { continue };
-        if call.told == Told::Found(false) && acknowledged.contains(&number) {
+        let Request::ReadLog { number } = call.request else { continue };
+        if call.response == Response::Found(false) && acknowledged.contains(&number) {
             return Err(format!("entry {number} was acknowledged, and then not found: {call}"));
         }
     }

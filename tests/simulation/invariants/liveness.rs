@@ -8,57 +8,60 @@ use tokio::time::{sleep, timeout};
 
 use tallykeep_query::{Filter, Order, Walk};
 
-use crate::clients::{ask_of, count};
+use crate::clients::{read_count, send_request};
 use crate::environment::host::Host;
 use crate::environment::world::World;
-use crate::history::{Ask, Told};
-use crate::invariants::reserved::Stored;
+use crate::history::{Request, Response};
+use crate::invariants::reserved::StoredReservations;
 use crate::workload;
 
-/// How long the cluster may take to answer at every node.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// Maximum time until every node responds again.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The client that sends the requests of this module.
 pub const OBSERVER: u64 = 0;
 
 /// The final state of a cluster.
-pub struct End {
+pub struct FinalState {
     pub counts: Vec<u64>,
-    /// What each node has stored of reservations, and its steady time.
-    pub reserved: Vec<(Stored, u64)>,
+    /// Each node's stored reservations, and its steady time.
+    pub reserved: Vec<(StoredReservations, u64)>,
     /// All entries, for each node.
     pub entries: Vec<(u64, Vec<Bytes>)>,
 }
 
-/// Waits until every node admits a check. Returns when the last one did, and the cluster's time in its answer.
+/// Waits until every node admits a check. Returns when the last node did so, and the cluster time in its response.
 ///
 /// # Errors
-/// If that takes longer than [`PATIENCE`].
-pub async fn service(world: &World, hosts: &[Host]) -> Result<(Duration, u64), String> {
-    let mut told = None;
+/// If that takes longer than [`RECOVERY_TIMEOUT`].
+pub async fn wait_for_service(world: &World, hosts: &[Host]) -> Result<(Duration, u64), String> {
+    let mut last = None;
     for host in hosts.iter().filter(|host| host.is_enlisted()) {
         let admitted = async {
             loop {
-                let answer = ask_of(world, host, OBSERVER, Ask::Count { key: 0 }).await;
-                if let Some(Told::Decided(decision)) = answer {
+                let response = send_request(world, host, OBSERVER, Request::Count { key: 0 }).await;
+                if let Some(Response::Decided(decision)) = response {
                     return decision.now_ms;
                 }
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let now_ms = timeout(PATIENCE, admitted).await.map_err(|_| {
-            format!("node {} answers no check {PATIENCE:?} after everything was mended", host.id)
+        let now_ms = timeout(RECOVERY_TIMEOUT, admitted).await.map_err(|_| {
+            format!(
+                "node {} responds to no check {RECOVERY_TIMEOUT:?} after everything was healed",
+                host.id
+            )
         })?;
-        told = Some((world.now(), now_ms));
+        last = Some((world.now(), now_ms));
     }
-    told.ok_or_else(|| "there are no nodes".to_owned())
+    last.ok_or_else(|| "there are no nodes".to_owned())
 }
 
 /// Waits until all nodes are ready and have applied the same entries, and compares their states.
 ///
 /// # Errors
-/// If that takes longer than [`PATIENCE`], or if they differ.
-pub async fn agreement(hosts: &[Host]) -> Result<(), String> {
+/// If that takes longer than [`RECOVERY_TIMEOUT`], or if the states differ.
+pub async fn wait_for_agreement(hosts: &[Host]) -> Result<(), String> {
     let agreed = async {
         loop {
             let mut states = Vec::new();
@@ -74,7 +77,7 @@ pub async fn agreement(hosts: &[Host]) -> Result<(), String> {
             sleep(POLL_INTERVAL).await;
         }
     };
-    let states = timeout(PATIENCE, agreed).await.map_err(|_| {
+    let states = timeout(RECOVERY_TIMEOUT, agreed).await.map_err(|_| {
         let ready = hosts.iter().map(|host| host.process().map(|process| process.node.ready()));
         format!("the nodes do not come to the same entry: {:?}", ready.collect::<Vec<_>>())
     })?;
@@ -84,18 +87,19 @@ pub async fn agreement(hosts: &[Host]) -> Result<(), String> {
     Ok(())
 }
 
-/// The final state, by linearizable reads.
+/// Reads the final state with linearizable reads.
 ///
 /// # Errors
 /// If it cannot be read.
-pub async fn end(hosts: &Arc<Vec<Host>>) -> Result<End, String> {
-    let mut end = End { counts: Vec::new(), reserved: Vec::new(), entries: Vec::new() };
+pub async fn read_final_state(hosts: &Arc<Vec<Host>>) -> Result<FinalState, String> {
+    let mut end = FinalState { counts: Vec::new(), reserved: Vec::new(), entries: Vec::new() };
     for host in hosts.iter().filter(|host| host.is_enlisted()) {
         let process = host.process().ok_or("a node is down")?;
         let snapshot = process.node.reads().snapshot().await.map_err(|error| error.message)?;
-        let counts = (0..workload::COUNTERS).map(|key| count(&*snapshot, key));
+        let counts = (0..workload::COUNTERS).map(|key| read_count(&*snapshot, key));
         end.counts = counts.collect::<Result<_, _>>().map_err(|error| error.message)?;
-        let stored = Stored::read(process.node.state()).map_err(|error| error.to_string())?;
+        let stored =
+            StoredReservations::read(process.node.state()).map_err(|error| error.to_string())?;
         end.reserved.push((stored, process.node.steady_ms()));
         let filter = Filter { order: Order::Asc, ..Filter::default() };
         let mut walk = Walk::new(&workload::all_entries(), filter);

@@ -19,8 +19,8 @@ impl Replicas {
     /// Records a commit of `node`.
     ///
     /// # Errors
-    /// If it differs from the first one at this index.
-    pub(crate) fn note(&mut self, node: u64, commit: &Commit) -> Result<(), String> {
+    /// If it differs from the first commit at this index.
+    pub(crate) fn record(&mut self, node: u64, commit: &Commit) -> Result<(), String> {
         let hash = digest(commit);
         let (first, by) = *self.commits.entry(commit.index).or_insert((hash, node));
         if first == hash {
@@ -30,7 +30,7 @@ impl Replicas {
         Err(format!("node {node} commits {writes} writes at {index} that differ from node {by}'s"))
     }
 
-    /// Entries that at least one node has committed.
+    /// Returns the number of entries that at least one node has committed.
     pub fn entries(&self) -> usize {
         self.commits.len()
     }

@@ -1,6 +1,8 @@
-//! Invariant: a reservation is settled exactly once. What is counted is what was committed, and what is still held.
+//! Invariant: a reservation is settled exactly once. A limiter's count is the sum of the committed costs and the open
+//! reservations.
 //!
-//! Clients commit the same reservation several times, at different nodes, at the same time. Others are never settled.
+//! Clients commit some reservations several times, concurrently and at different nodes. Other reservations are never
+//! settled.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +11,19 @@ use tallykeep_machine::limits::reservation::ReservationRecord;
 use tallykeep_machine::{ReservationState, Table, View, keys, read};
 use tallykeep_primitives::codec;
 
-use crate::history::{Ask, History, Told};
+use crate::history::{History, Request, Response};
 use crate::workload::{self, RESERVED, real_cost};
 
-/// A tick comes so much later than the end of a reservation, at most, if the cluster is well.
+/// Maximum delay between a reservation's expiry and the tick that processes it, in a healthy cluster.
 const LATE_MS: u64 = 2_000;
 
-/// What a node has stored at the end: the count of each limiter, and its reservations by their ids.
-pub struct Stored {
+/// A node's final state: the count of each limiter, and the reservations by id.
+pub struct StoredReservations {
     pub counts: Vec<u64>,
     pub reservations: BTreeMap<[u8; 16], ReservationRecord>,
 }
 
-impl Stored {
+impl StoredReservations {
     /// # Errors
     /// If the state cannot be read.
     pub fn read(view: &dyn View) -> std::io::Result<Self> {
@@ -48,10 +50,12 @@ impl Stored {
 }
 
 /// # Errors
-/// If a cost was lost or counted twice, or something is held for ever.
-pub fn check(history: &History, stored: &Stored, now_ms: u64) -> Result<(), String> {
+/// If a cost was lost or counted twice, or a reservation never expires.
+pub fn check(history: &History, stored: &StoredReservations, now_ms: u64) -> Result<(), String> {
     for call in &history.calls {
-        let (Ask::Commit { id }, Told::Committed) = (&call.ask, &call.told) else { continue };
+        let (Request::Commit { id }, Response::Committed) = (&call.request, &call.response) else {
+            continue;
+        };
         let state = stored.reservations.get(id).map(|record| &record.state);
         if !matches!(state, Some(ReservationState::Committed { .. })) {
             return Err(format!("{call}, and it is {state:?}"));
@@ -59,15 +63,15 @@ pub fn check(history: &History, stored: &Stored, now_ms: u64) -> Result<(), Stri
     }
     let mut expected = vec![0; stored.counts.len()];
     for (id, record) in &stored.reservations {
-        let key = workload::reserver(record).ok_or("a reservation that nobody made")?;
+        let key = workload::reservation_key(record).ok_or("a reservation that nobody made")?;
         expected[key] += match record.state {
-            ReservationState::Held if record.expires_ms + LATE_MS < now_ms => {
+            ReservationState::Active if record.expires_ms + LATE_MS < now_ms => {
                 return Err(format!(
                     "{id:?} is held until {}, and it is {now_ms}",
                     record.expires_ms
                 ));
             }
-            ReservationState::Held => RESERVED,
+            ReservationState::Active => RESERVED,
             ReservationState::Committed { .. } => real_cost(id),
             ReservationState::Expired | ReservationState::Released => 0,
         };

@@ -1,46 +1,48 @@
-//! Searches for an order of checks, resets and refunds of one limiter that explains their answers (Wing and Gong,
-//! "Testing and verifying concurrent objects", 1993, with Lowe's memory of what was tried).
+//! Searches for an order of one limiter's checks, resets and refunds that explains their responses (Wing and Gong,
+//! "Testing and verifying concurrent objects", 1993, with Lowe's memoization).
 //!
 //! A request with an unknown outcome may take effect at any time after its start, or never. Such requests of the same
-//! kind are alike, so only the earliest of them is tried.
+//! kind are interchangeable, so only the earliest is tried.
 
 use std::collections::BTreeSet;
 
-use crate::history::{Ask, Call, History, Told};
+use crate::history::{Call, History, Request, Response};
 use crate::workload;
 
-/// A search is given up after this many steps, and counted.
+/// A search is abandoned after this many steps. Abandoned searches are counted.
 const STEPS_MAX: u64 = 300_000;
 
-/// The state of a limiter: nothing, or the end of its window, if an answer had it, and the count.
+/// The state of a limiter: the end of its window, if a response has revealed it, and its count. `None` if it has no
+/// window.
 type Cell = Option<(Option<u64>, u64)>;
 
-/// A request that may have been carried out.
+/// A request that may have been applied.
 struct Step<'a> {
     call: &'a Call,
-    told_at: u64,
+    end_event: u64,
 }
 
-/// Returns how many searches were given up.
+/// Searches for a valid order for each contended limiter. Returns the number of abandoned searches.
 ///
 /// # Errors
 /// If there is no such order.
 pub fn check(history: &History) -> Result<u64, String> {
     let mut given_up = 0;
     for key in 0..workload::CONTENDED {
-        let of_key = [Ask::Contended { key }, Ask::Reset { key }, Ask::Refund { key }];
-        let is_of_key = |call: &&Call| of_key.contains(&call.ask);
-        let changes = |call: &&Call| !matches!(call.told, Told::Unchanged(_));
+        let of_key = [Request::Contended { key }, Request::Reset { key }, Request::Refund { key }];
+        let is_of_key = |call: &&Call| of_key.contains(&call.request);
+        let changes = |call: &&Call| !matches!(call.response, Response::Unchanged(_));
         let calls = history.calls.iter().filter(is_of_key).filter(changes);
-        let steps: Vec<Step> =
-            calls.map(|call| Step { call, told_at: call.told_at.unwrap_or(u64::MAX) }).collect();
-        match search(&steps, workload::contended(key)) {
+        let steps: Vec<Step> = calls
+            .map(|call| Step { call, end_event: call.end_event.unwrap_or(u64::MAX) })
+            .collect();
+        match search(&steps, workload::contended_limit(key)) {
             Some(true) => {}
             Some(false) => {
                 let all: Vec<String> = steps.iter().map(|step| step.call.to_string()).collect();
                 return Err(format!(
-                    "limiter {key} of {}: no order explains these answers:\n{}",
-                    workload::contended(key),
+                    "limiter {key} of {}: no order explains these responses:\n{}",
+                    workload::contended_limit(key),
                     all.join("\n")
                 ));
             }
@@ -50,7 +52,7 @@ pub fn check(history: &History) -> Result<u64, String> {
     Ok(given_up)
 }
 
-/// Whether there is an order; `None` if the search was given up.
+/// Returns whether a valid order exists, or `None` if the search was abandoned.
 fn search(steps: &[Step], limit: u64) -> Option<bool> {
     // The requests that are left, and the state of the limiter.
     let start: (Vec<u32>, Cell) = ((0..u32::try_from(steps.len()).ok()?).collect(), None);
@@ -59,7 +61,7 @@ fn search(steps: &[Step], limit: u64) -> Option<bool> {
     let mut tried = 0;
     while let Some((left, cell)) = open.pop() {
         let of = |position: &u32| &steps[*position as usize];
-        let first_end = left.iter().map(|position| of(position).told_at).min();
+        let first_end = left.iter().map(|position| of(position).end_event).min();
         if first_end.is_none_or(|end| end == u64::MAX) {
             return Some(true);
         }
@@ -67,17 +69,17 @@ fn search(steps: &[Step], limit: u64) -> Option<bool> {
         if tried > STEPS_MAX {
             return None;
         }
-        let mut unknown: Vec<&Ask> = Vec::new();
+        let mut unknown: Vec<&Request> = Vec::new();
         for (place, position) in left.iter().enumerate() {
             let step = of(position);
-            if Some(step.call.asked_at) > first_end {
+            if Some(step.call.start_event) > first_end {
                 break;
             }
-            if step.told_at == u64::MAX {
-                if unknown.contains(&&step.call.ask) {
+            if step.end_event == u64::MAX {
+                if unknown.contains(&&step.call.request) {
                     continue;
                 }
-                unknown.push(&step.call.ask);
+                unknown.push(&step.call.request);
             }
             let Some(next) = execute(step.call, cell, limit) else { continue };
             let mut rest = left.clone();
@@ -91,17 +93,17 @@ fn search(steps: &[Step], limit: u64) -> Option<bool> {
     Some(false)
 }
 
-/// The state of the limiter after a request, if it explains the answer.
+/// Returns the limiter's state after a request, or `None` if the response is impossible in the state `cell`.
 fn execute(call: &Call, cell: Cell, limit: u64) -> Option<Cell> {
-    if matches!(call.ask, Ask::Reset { .. }) {
+    if matches!(call.request, Request::Reset { .. }) {
         return Some(None);
     }
-    if matches!(call.ask, Ask::Refund { .. }) {
+    if matches!(call.request, Request::Refund { .. }) {
         return refund(call, cell);
     }
     let (end, count) = cell.unwrap_or((None, 0));
-    let Told::Decided(decision) = &call.told else {
-        // The outcome is unknown. A refusal would change nothing.
+    let Response::Decided(decision) = &call.response else {
+        // The outcome is unknown. A denial would change nothing.
         return (count < limit).then_some(Some((end, count + 1)));
     };
     let decision = decision.limit_decision;
@@ -114,10 +116,11 @@ fn execute(call: &Call, cell: Cell, limit: u64) -> Option<Cell> {
     (is_same && is_right).then_some(Some((Some(decision.reset_ms), after)))
 }
 
-/// The same for a refund: the window stays, and its count decreases.
+/// Returns the limiter's state after a refund, or `None` if the response is impossible. The window stays, and its count
+/// decreases.
 fn refund(call: &Call, cell: Cell) -> Option<Cell> {
     let refunded = cell.map_or(0, |(_, count)| count.min(workload::REFUNDED));
-    if matches!(call.told, Told::Refunded(told) if told != refunded) {
+    if matches!(call.response, Response::Refunded(amount) if amount != refunded) {
         return None;
     }
     Some(cell.map(|(end, count)| (end, count - refunded)))

@@ -1,12 +1,14 @@
-//! Invariant: a new cluster keeps audit entries as long as any node's file says, and afterwards no file changes its
-//! settings, whichever node leads.
+//! Invariant: a new cluster adopts the longest audit retention in any node's configuration file. After that, no file
+//! changes the cluster's settings, whichever node leads.
 //!
-//! One node's file has the right retention. The others get another file at each start, which would lose entries or refuse
-//! requests if it were in force.
+//! One node's file specifies the correct retention. The other nodes get a different file at each start, which would
+//! lose entries or reject requests if it took effect.
 
 use rand::Rng;
 
-use tallykeep_machine::{FileSettings, Settings, SettingsRecord, Stated, Table, Write, keys};
+use tallykeep_machine::{
+    ExplicitSettings, FileSettings, Settings, SettingsRecord, Table, Write, keys,
+};
 use tallykeep_primitives::codec;
 use tallykeep_propose::NodeFile;
 
@@ -15,16 +17,16 @@ use crate::environment::world::{Plan, World, lock};
 
 const RETENTION_MS: u64 = 90 * 24 * 60 * 60 * 1000;
 
-/// The settings with which entries could expire first.
+/// The first settings under which entries could expire.
 #[derive(Default)]
-pub struct Seeded(Option<Settings>);
+pub struct InitialSettings(Option<Settings>);
 
-impl Seeded {
+impl InitialSettings {
     /// Records a commit.
     ///
     /// # Errors
-    /// If it lets entries expire by other settings than the right ones.
-    pub(crate) fn note(&mut self, plan: &Plan, commit: &Commit) -> Result<(), String> {
+    /// If the commit lets entries expire under incorrect settings.
+    pub(crate) fn record(&mut self, plan: &Plan, commit: &Commit) -> Result<(), String> {
         for write in &commit.effects.writes {
             let Write::Put { table: Table::Register, key, value } = write else { continue };
             if key != keys::SETTINGS {
@@ -45,24 +47,26 @@ impl Seeded {
     }
 }
 
-/// The file with which a node starts.
-pub fn file(world: &World, id: u64) -> NodeFile {
+/// Generates the configuration file that node `id` starts with.
+pub fn node_file(world: &World, id: u64) -> NodeFile {
     let mut rng = world.fork_rng();
     let is_seeded = lock(&world.seeded).0.is_some();
     let stated = match world.plan.retention_ms {
         // All files name the archive, because any of them may be the first.
-        retention_ms @ Some(_) if !is_seeded => {
-            Stated { retention_ms, archive: Some("s3://bucket".to_owned()), ..Stated::default() }
-        }
+        retention_ms @ Some(_) if !is_seeded => ExplicitSettings {
+            retention_ms,
+            archive: Some("s3://bucket".to_owned()),
+            ..ExplicitSettings::default()
+        },
         None if id == world.plan.node_with_retention && !is_seeded => {
-            Stated { retention_ms: Some(RETENTION_MS), ..Stated::default() }
+            ExplicitSettings { retention_ms: Some(RETENTION_MS), ..ExplicitSettings::default() }
         }
-        _ => Stated {
+        _ => ExplicitSettings {
             retention_ms: rng.random_bool(0.6).then_some(1_000),
             retention_locked: rng.random_bool(0.3).then_some(true),
             answers_max: (is_seeded && rng.random()).then_some(0),
             archive: (rng.random_bool(0.3) && is_seeded).then(|| format!("s3://of-node-{id}")),
-            ..Stated::default()
+            ..ExplicitSettings::default()
         },
     };
     NodeFile { settings: FileSettings { stated, ..FileSettings::default() }, ..NodeFile::default() }

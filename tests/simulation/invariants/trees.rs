@@ -1,6 +1,6 @@
 //! Invariant: a log has one history. No two signed checkpoints contradict each other, or a head in the ledger.
 //!
-//! Each of them must have the root of the entries that were first written to a disk at those positions.
+//! Each checkpoint and head must match the root of the entries that were first written to a disk at those positions.
 
 use std::collections::BTreeMap;
 use std::{io, iter};
@@ -17,16 +17,16 @@ use crate::environment::disk::Commit;
 
 pub const INVARIANT: &str = "a log has one history";
 
-/// All that was ever logged.
+/// The reference model of all logs: every entry that was ever logged.
 #[derive(Default)]
 pub struct Trees {
-    /// By the number of the shard.
+    /// The Merkle tree of each shard, by shard number.
     trees: BTreeMap<u64, Tree>,
-    entries: Vec<Logged>,
+    entries: Vec<LoggedEntry>,
 }
 
 /// An entry, as it was first written to a disk.
-pub struct Logged {
+pub struct LoggedEntry {
     /// The number of its shard, and its index there.
     pub place: (u64, u64),
     pub at_ms: u64,
@@ -44,8 +44,8 @@ impl Trees {
     /// Records the entries of a commit.
     ///
     /// # Errors
-    /// If one of them is a head of the ledger that contradicts its log.
-    pub(crate) fn note(&mut self, commit: &Commit) -> Result<(), String> {
+    /// If an entry is a ledger event whose head contradicts its log.
+    pub(crate) fn record(&mut self, commit: &Commit) -> Result<(), String> {
         let mut events = Vec::new();
         for write in &commit.effects.writes {
             let Write::Put { table: Table::Entry, key, value } = write else { continue };
@@ -57,15 +57,15 @@ impl Trees {
                 tree.frontier.push(index, leaf_hash(&entry.leaf()), |_, _, _| ());
                 tree.roots.push(tree.frontier.root());
                 let text = Bytes::copy_from_slice(entry.body);
-                self.entries.push(Logged { place: (shard, index), at_ms: entry.at_ms, text });
+                self.entries.push(LoggedEntry { place: (shard, index), at_ms: entry.at_ms, text });
                 events.extend((shard == ledger::NUMBER).then_some(entry.body));
             }
         }
         events.into_iter().try_for_each(|event| self.check_event(event))
     }
 
-    /// In the order in which they were logged.
-    pub fn entries(&self) -> &[Logged] {
+    /// Returns all entries in the order in which they were logged.
+    pub fn entries(&self) -> &[LoggedEntry] {
         &self.entries
     }
 
@@ -79,7 +79,7 @@ impl Trees {
         let head = &event["details"];
         let Some(root) = head["root"].as_str().and_then(from_base64) else { return Ok(()) };
         let number = |name: &str| head[name].as_u64().expect("a head has a shard and a size");
-        match self.has(number("shard"), number("size"), &root) {
+        match self.has_root(number("shard"), number("size"), &root) {
             true => Ok(()),
             false => Err(format!("the ledger has a head of another history: {event}")),
         }
@@ -89,13 +89,13 @@ impl Trees {
     /// If the checkpoint contradicts its log.
     pub fn check(&self, checkpoint: &Checkpoint) -> Result<(), String> {
         let Checkpoint { origin, size, root } = checkpoint;
-        match self.has(shard_of(origin), *size, root) {
+        match self.has_root(shard_of(origin), *size, root) {
             true => Ok(()),
             false => Err(format!("a checkpoint of {origin} has {size} entries of another history")),
         }
     }
 
-    fn has(&self, shard: u64, size: u64, root: &[u8]) -> bool {
+    fn has_root(&self, shard: u64, size: u64, root: &[u8]) -> bool {
         let roots = self.trees.get(&shard).map_or(&[][..], |tree| &tree.roots);
         (size as usize).checked_sub(1).and_then(|last| roots.get(last)).is_some_and(|it| it == root)
     }
@@ -106,18 +106,18 @@ pub fn shard_of(origin: &str) -> u64 {
     origin.rsplit('/').next().and_then(|last| last.parse().ok()).expect("it ends with a number")
 }
 
-/// The lines of a bundle.
-pub struct Lines {
+/// The parsed contents of a bundle.
+pub struct ParsedBundle {
     pub header: Header,
     pub items: Vec<Item>,
     pub receipts: Vec<Proof>,
 }
 
 /// # Errors
-/// If the file is no bundle, or its entries are not those of its checkpoint.
-pub fn read_bundle(file: &[u8]) -> io::Result<Lines> {
+/// If the file is not a bundle, or its entries do not match its checkpoint.
+pub fn read_bundle(file: &[u8]) -> io::Result<ParsedBundle> {
     let mut reader = Reader::new(file)?;
     let items = iter::from_fn(|| reader.next_entry().transpose()).collect::<io::Result<_>>()?;
     let receipts = iter::from_fn(|| reader.next_event().transpose()).collect::<io::Result<_>>()?;
-    Ok(Lines { header: reader.header().clone(), items, receipts })
+    Ok(ParsedBundle { header: reader.header().clone(), items, receipts })
 }

@@ -1,4 +1,5 @@
-//! Nodes that are apart: several groups and batches are in flight, and each command is still applied once.
+//! Nodes with high latency between them: several groups and batches are in flight, and each command is still applied
+//! once.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -7,34 +8,35 @@ use futures_util::future::join_all;
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
-use crate::clients::{ask_of, count};
+use crate::clients::{read_count, send_request};
 use crate::environment::network::Network;
 use crate::environment::world::lock;
 use crate::faults::planted::Planted;
-use crate::history::{Ask, Told};
+use crate::history::{Request, Response};
 use crate::invariants::{liveness, once};
-use crate::scenarios::health::{Cluster, becomes, happen_after};
+use crate::scenarios::health::{Cluster, run_scenario_with, wait_for_readiness};
 
 /// Far more than the network's jitter and a sync of a disk.
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 const CLIENTS: u64 = 48;
 
-fn far_apart(network: &Network) {
+fn add_latency(network: &Network) {
     for (one, other) in [(1, 2), (1, 3), (2, 3)] {
         network.set_round_trip(one, other, ROUND_TRIP);
     }
 }
 
-/// Lets clients count at all nodes for this long. Returns the node and the duration of each decided check.
-async fn load(cluster: &Cluster, lasts: Duration) -> Vec<(u64, Duration)> {
-    let (end, decided) = (Instant::now() + lasts, RefCell::new(Vec::new()));
+/// Sends checks to all nodes for `duration`. Returns the node and the latency of each check that was decided.
+async fn run_load(cluster: &Cluster, duration: Duration) -> Vec<(u64, Duration)> {
+    let (end, decided) = (Instant::now() + duration, RefCell::new(Vec::new()));
     let client = async |client: u64| {
         let (host, mut rng) = (&cluster.hosts[client as usize % 3], cluster.world.fork_rng());
         while Instant::now() < end {
             sleep(ROUND_TRIP.mul_f64(rng.random_range(0.0..8.0))).await;
             let began = Instant::now();
-            let told = ask_of(&cluster.world, host, client, Ask::Count { key: 0 }).await;
-            if let Some(Told::Decided(_)) = told {
+            let response =
+                send_request(&cluster.world, host, client, Request::Count { key: 0 }).await;
+            if let Some(Response::Decided(_)) = response {
                 decided.borrow_mut().push((host.id, began.elapsed()));
             }
         }
@@ -45,11 +47,11 @@ async fn load(cluster: &Cluster, lasts: Duration) -> Vec<(u64, Duration)> {
 
 #[test]
 fn a_check_takes_one_round_trip_at_the_leader_and_two_at_a_follower() {
-    happen_after(Planted::default(), far_apart, async |cluster: Cluster| {
+    run_scenario_with(Planted::default(), add_latency, async |cluster: Cluster| {
         for host in &*cluster.hosts {
-            becomes(host, true).await;
+            wait_for_readiness(host, true).await;
         }
-        let mut decided = load(&cluster, Duration::from_secs(5)).await;
+        let mut decided = run_load(&cluster, Duration::from_secs(5)).await;
         decided.sort_by_key(|(_, took)| *took);
         for (is_leader, most) in [(true, 1.3), (false, 2.4)] {
             let there = decided.iter().filter(|(id, _)| (*id == cluster.leader().id) == is_leader);
@@ -60,8 +62,8 @@ fn a_check_takes_one_round_trip_at_the_leader_and_two_at_a_follower() {
     });
 }
 
-/// Whether each check was counted once, while connections break and leaders die with many groups in flight.
-async fn counts_once(cluster: &Cluster) -> Result<(), String> {
+/// Verifies that each check is counted once while connections break and leaders die with many groups in flight.
+async fn check_counted_once(cluster: &Cluster) -> Result<(), String> {
     let faults = async {
         for round in 0..12 {
             sleep(Duration::from_millis(1530)).await;
@@ -74,24 +76,25 @@ async fn counts_once(cluster: &Cluster) -> Result<(), String> {
             }
         }
     };
-    let (decided, ()) = tokio::join!(load(cluster, Duration::from_secs(24)), faults);
+    let (decided, ()) = tokio::join!(run_load(cluster, Duration::from_secs(24)), faults);
     assert!(decided.len() > 500, "{} were decided", decided.len());
-    assert_eq!(liveness::service(&cluster.world, &cluster.hosts).await.err(), None);
+    assert_eq!(liveness::wait_for_service(&cluster.world, &cluster.hosts).await.err(), None);
     let node = cluster.leader().process().expect("the node runs").node.clone();
-    let counted = count(&*node.reads().snapshot().await.expect("a snapshot"), 0).expect("a count");
+    let counted =
+        read_count(&*node.reads().snapshot().await.expect("a snapshot"), 0).expect("a count");
     once::check_counts(&lock(&cluster.world.history), &[counted])
 }
 
 #[test]
 fn groups_that_are_in_flight_together_are_applied_once() {
-    happen_after(Planted::default(), far_apart, async |cluster: Cluster| {
-        assert_eq!(counts_once(&cluster).await, Ok(()));
+    run_scenario_with(Planted::default(), add_latency, async |cluster: Cluster| {
+        assert_eq!(check_counted_once(&cluster).await, Ok(()));
     });
 }
 
 #[test]
 fn a_group_in_flight_that_is_applied_twice_is_found() {
-    happen_after(Planted::named("no-sessions"), far_apart, async |cluster: Cluster| {
-        assert!(counts_once(&cluster).await.is_err());
+    run_scenario_with(Planted::named("no-sessions"), add_latency, async |cluster: Cluster| {
+        assert!(check_counted_once(&cluster).await.is_err());
     });
 }

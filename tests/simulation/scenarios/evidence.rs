@@ -4,45 +4,45 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::auditors::{self, Ask, ask_of};
+use crate::auditors::{self, AuditRequest, send_audit_request};
 use crate::environment::host::Host;
-use crate::environment::outside::{FOR_EVER, Service};
+use crate::environment::outside::{FOREVER, Service};
 use crate::environment::witness;
 use crate::environment::world::lock;
 use crate::faults::planted::Planted;
 use crate::invariants::{archived, erased, liveness, trees};
-use crate::scenarios::health::{Cluster, violation_in};
+use crate::scenarios::health::{Cluster, first_violation};
 
-/// A seed whose plan has evidence.
+/// A seed whose plan enables signing, witnessing and erasure.
 const SEED: u64 = 6;
-/// One whose plan also has an archive.
+/// A seed whose plan also has an archive.
 const ARCHIVE_SEED: u64 = 2;
 const SECOND: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    async fn ask(&self, host: &Host, ask: Ask) -> bool {
-        ask_of(&self.world, &self.hosts, host, ask).await
+    async fn send(&self, host: &Host, request: AuditRequest) -> bool {
+        send_audit_request(&self.world, &self.hosts, host, request).await
     }
 
     async fn log_secret(&self) -> auditors::Secret {
-        assert!(self.ask(&self.hosts[0], Ask::Log { is_named: true }).await);
-        auditors::last(&self.world)
+        assert!(self.send(&self.hosts[0], AuditRequest::Log { is_named: true }).await);
+        auditors::last_secret(&self.world)
     }
 
     async fn finish(&self) {
-        if let Err((invariant, what)) = auditors::finish(&self.world, &self.hosts).await {
-            self.world.violate(invariant, what);
+        if let Err((invariant, details)) = auditors::finish(&self.world, &self.hosts).await {
+            self.world.violate(invariant, details);
         }
     }
 
     async fn finish_archiving(&self) {
-        if let Err((invariant, what)) = archived::finish(&self.world, &self.hosts).await {
-            self.world.violate(invariant, what);
+        if let Err((invariant, details)) = archived::finish(&self.world, &self.hosts).await {
+            self.world.violate(invariant, details);
         }
     }
 
-    fn never_reach(&self, service: Service) {
-        lock(&self.world.outages).0.insert(service, FOR_EVER);
+    fn make_unreachable(&self, service: Service) {
+        lock(&self.world.outages).0.insert(service, FOREVER);
     }
 
     /// Cuts the power of all nodes, runs `change` on each machine, and starts them again.
@@ -52,26 +52,26 @@ impl Cluster {
             change(host);
             host.start().await;
         }
-        assert_eq!(liveness::service(&self.world, &self.hosts).await.err(), None);
+        assert_eq!(liveness::wait_for_service(&self.world, &self.hosts).await.err(), None);
     }
 }
 
-/// The invariant that a scenario violates first.
+/// Returns the first invariant that `scenario` violates.
 fn violated_in<F: Future<Output = ()>>(
     seed: u64,
     planted: Planted,
     scenario: impl FnOnce(Cluster) -> F + Send + 'static,
 ) -> Option<&'static str> {
-    let violation = violation_in(seed, planted, |_| (), scenario)?;
+    let violation = first_violation(seed, planted, |_| (), scenario)?;
     println!("{violation:?}");
     Some(violation.invariant)
 }
 
-/// The invariant that is violated if a secret is logged, redacted and proven.
+/// Logs, redacts and proves a secret with `planted` bugs, and returns the first violated invariant.
 fn violated_by(planted: Planted) -> Option<&'static str> {
     let scenario = async |cluster: Cluster| {
         let secret = cluster.log_secret().await;
-        cluster.ask(cluster.leader(), Ask::Redact(secret)).await;
+        cluster.send(cluster.leader(), AuditRequest::Redact(secret)).await;
         cluster.finish().await;
     };
     violated_in(SEED, planted, scenario)
@@ -106,7 +106,8 @@ fn an_erasure_that_stalls_is_found() {
     assert_eq!(violated_by(planted), Some(auditors::ERASURE_FINISHES));
 }
 
-/// As an operator can: all disks get back an earlier copy, and the log goes on with another entry.
+/// Rewrites history as an operator could: all disks are restored from an earlier copy, and the log continues with
+/// different entries.
 async fn rewrite_history(cluster: &Cluster) {
     cluster.world.tolerate("replicas are equal at equal index");
     cluster.world.tolerate("no two leaders in a term");
@@ -115,12 +116,12 @@ async fn rewrite_history(cluster: &Cluster) {
     let mut copies = Vec::new();
     cluster.while_down(|host| copies.push(host.disk.copy())).await;
     cluster.log_secret().await;
-    // Until the ledger has its head. Otherwise the rollback removes nothing that was witnessed.
+    // Wait until the ledger records the log's head. Otherwise the rollback removes nothing that was witnessed.
     sleep(4 * SECOND).await;
     cluster.finish().await;
-    cluster.while_down(|host| host.disk.put(copies.remove(0))).await;
-    // The ledger has to grow as long as it was, or the nodes see the conflict without sending it to the witness. After
-    // that, they may still wait for up to 30 s before they ask again.
+    cluster.while_down(|host| host.disk.restore(copies.remove(0))).await;
+    // The ledger must grow back to its former size, or the nodes detect the conflict without contacting the witness.
+    // After that, they may still wait for up to 30 s before they retry.
     for _ in 0..20 {
         cluster.log_secret().await;
         sleep(4 * SECOND).await;
@@ -134,18 +135,18 @@ fn a_history_that_was_rewritten_on_all_disks_is_found() {
 }
 
 #[test]
-fn the_witness_refuses_a_history_that_was_rewritten_on_all_disks() {
+fn the_witness_rejects_a_history_that_was_rewritten_on_all_disks() {
     let scenario = async |cluster: Cluster| {
         cluster.world.tolerate(trees::INVARIANT);
         rewrite_history(&cluster).await;
     };
-    assert_eq!(violated_in(SEED, Planted::default(), scenario), Some(witness::NEVER_REFUSES));
+    assert_eq!(violated_in(SEED, Planted::default(), scenario), Some(witness::NEVER_REJECTS));
 }
 
 #[test]
 fn a_witness_that_is_never_reached_is_found() {
     let scenario = async |cluster: Cluster| {
-        cluster.never_reach(Service::Witness);
+        cluster.make_unreachable(Service::Witness);
         cluster.log_secret().await;
         cluster.finish().await;
     };
@@ -158,7 +159,7 @@ fn a_witness_that_is_never_reached_is_found() {
 #[test]
 fn an_archive_that_is_never_reached_is_found() {
     let scenario = async |cluster: Cluster| {
-        cluster.never_reach(Service::Bucket);
+        cluster.make_unreachable(Service::Bucket);
         cluster.log_secret().await;
         cluster.finish_archiving().await;
     };
@@ -179,13 +180,13 @@ fn an_entry_that_is_neither_in_the_cluster_nor_in_the_archive_is_found() {
 
 /// Redacts an entry that is both in the cluster and in the archive.
 async fn redact_archived(cluster: Cluster) {
-    // When the first entry is due, its file has the later ones too.
+    // When the first entry is due for archiving, its file also includes the later entries.
     while lock(&cluster.world.bucket).files().keys().all(|path| !path.as_ref().contains("named")) {
         cluster.log_secret().await;
         sleep(SECOND).await;
     }
-    let secret = auditors::last(&cluster.world);
-    cluster.ask(cluster.leader(), Ask::Redact(secret)).await;
+    let secret = auditors::last_secret(&cluster.world);
+    cluster.send(cluster.leader(), AuditRequest::Redact(secret)).await;
     cluster.finish().await;
 }
 

@@ -1,5 +1,5 @@
-//! Health over time: what a node reports about itself, and when it answers, while something stands still. Each test
-//! causes one fault in a cluster that is otherwise well.
+//! What a node reports about its health, and when it responds, while part of the cluster is stalled. Each test injects
+//! one fault into an otherwise healthy cluster.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -34,22 +34,24 @@ pub struct Cluster {
 }
 
 /// Starts a cluster and runs `scenario` on it.
-pub fn happen<F: Future<Output = ()>>(scenario: impl FnOnce(Cluster) -> F + Send + 'static) {
-    happen_after(Planted::default(), |_| (), scenario);
+pub fn run_scenario<F: Future<Output = ()>>(scenario: impl FnOnce(Cluster) -> F + Send + 'static) {
+    run_scenario_with(Planted::default(), |_| (), scenario);
 }
 
-/// The same with `planted` bugs, on a network that `prepare` has changed before the first start.
-pub fn happen_after<F: Future<Output = ()>>(
+/// Starts a cluster with `planted` bugs and runs `scenario` on it. `prepare` configures the network before the nodes
+/// start.
+pub fn run_scenario_with<F: Future<Output = ()>>(
     planted: Planted,
     prepare: fn(&Network),
     scenario: impl FnOnce(Cluster) -> F + Send + 'static,
 ) {
-    let violation = violation_in(1, planted, prepare, scenario);
+    let violation = first_violation(1, planted, prepare, scenario);
     assert!(violation.is_none(), "{violation:?}");
 }
 
-/// The same with the plan of `seed`. Returns the first violation of an invariant, which ends the scenario.
-pub fn violation_in<F: Future<Output = ()>>(
+/// Runs `scenario` on a cluster with the plan of `seed`. Returns the first violation of an invariant, which ends the
+/// scenario.
+pub fn first_violation<F: Future<Output = ()>>(
     seed: u64,
     planted: Planted,
     prepare: fn(&Network),
@@ -64,9 +66,9 @@ pub fn violation_in<F: Future<Output = ()>>(
         for host in &*cluster.hosts {
             host.start().await;
         }
-        liveness::service(&world, &cluster.hosts).await.expect("the cluster starts");
+        liveness::wait_for_service(&world, &cluster.hosts).await.expect("the cluster starts");
         tokio::select! {
-            violation = world.violated() => Some(violation),
+            violation = world.wait_for_violation() => Some(violation),
             () = scenario(cluster) => world.violation(),
         }
     })
@@ -75,7 +77,7 @@ pub fn violation_in<F: Future<Output = ()>>(
 impl Cluster {
     pub fn leader(&self) -> &Host {
         let leads = |host: &&Host| matches!(leadership(host), Leadership::Local { .. });
-        self.hosts.iter().find(leads).expect("the cluster is well")
+        self.hosts.iter().find(leads).expect("the cluster is healthy")
     }
 
     pub fn followers(&self) -> impl Iterator<Item = &Host> {
@@ -92,31 +94,31 @@ pub fn ready(host: &Host) -> Result<(), String> {
     host.process().expect("the node runs").node.ready()
 }
 
-/// Waits until `host` is ready or, if not `wanted`, until it is not.
-pub async fn becomes(host: &Host, wanted: bool) {
+/// Waits until the readiness of `host` equals `expected`.
+pub async fn wait_for_readiness(host: &Host, expected: bool) {
     let began = Instant::now();
-    while ready(host).is_ok() != wanted {
-        assert!(began.elapsed() < 5 * SECOND, "ready: {:?}, wanted: {wanted}", ready(host));
+    while ready(host).is_ok() != expected {
+        assert!(began.elapsed() < 5 * SECOND, "ready: {:?}, expected: {expected}", ready(host));
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// It reaches the other nodes and reports its status, but they do not reach it, so it gets no entries.
+/// The node can connect to its peers and reports its status, but they cannot connect to it, so it receives no entries.
 #[test]
 fn a_node_that_does_not_get_the_log_is_not_ready() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let host = cluster.followers().next().expect("two followers");
-        becomes(host, true).await;
-        cluster.network.shut_off(host.id);
+        wait_for_readiness(host, true).await;
+        cluster.network.drop_inbound(host.id);
         let proposer = cluster.leader().process().expect("the node runs").proposer.clone();
         proposer.check(None, workload::count_check(0)).await.expect("the others are a majority");
-        becomes(host, false).await;
+        wait_for_readiness(host, false).await;
         for _ in 0..1000 {
             sleep(POLL_INTERVAL).await;
             assert!(ready(host).is_err(), "it still does not have the log");
         }
-        cluster.network.mend_all();
-        becomes(host, true).await;
+        cluster.network.heal_all();
+        wait_for_readiness(host, true).await;
         for _ in 0..1000 {
             sleep(POLL_INTERVAL).await;
             cluster.hosts.iter().for_each(|host| assert_eq!(ready(host), Ok(())));
@@ -124,10 +126,10 @@ fn a_node_that_does_not_get_the_log_is_not_ready() {
     });
 }
 
-/// Operators' pages poll the cluster's status, while its followers are cut off for less than an election timeout.
+/// Dashboards poll the cluster's status while the followers are cut off for less than an election timeout.
 #[test]
-fn whoever_looks_at_the_cluster_does_not_change_it() {
-    happen(async |cluster: Cluster| {
+fn polling_the_status_does_not_affect_the_cluster() {
+    run_scenario(async |cluster: Cluster| {
         let leader = cluster.leader();
         let node = leader.process().expect("the node runs").node.clone();
         let mut pages = JoinSet::new();
@@ -141,7 +143,7 @@ fn whoever_looks_at_the_cluster_does_not_change_it() {
             });
         }
         for round in 0..10 {
-            // Each time at another moment of the node's own round.
+            // Each partition starts at a different phase of the node's own polling cycle.
             sleep(SECOND + round * 53 * Duration::from_millis(1)).await;
             for from in 1..=NODES {
                 (1..=NODES).filter(|to| *to != from).for_each(|to| cluster.network.cut(from, to));
@@ -151,35 +153,35 @@ fn whoever_looks_at_the_cluster_does_not_change_it() {
                 assert_eq!(node.check_quorum(), Ok(()), "in round {round}");
                 sleep(POLL_INTERVAL).await;
             }
-            cluster.network.mend_all();
+            cluster.network.heal_all();
         }
     });
 }
 
-/// The disks of both followers stand still for a while, and new requests keep arriving.
+/// The disks of both followers stall for a while, and new requests keep arriving.
 #[test]
-fn each_request_is_answered_by_its_own_deadline() {
-    happen(async |cluster: Cluster| {
-        let stands_still = 14 * SECOND;
+fn each_request_gets_a_response_by_its_own_deadline() {
+    run_scenario(async |cluster: Cluster| {
+        let stall = 14 * SECOND;
         for follower in cluster.followers() {
-            follower.disk.stand_still(stands_still);
+            follower.disk.stall(stall);
         }
-        let mut asked = JoinSet::new();
+        let mut pending = JoinSet::new();
         let began = Instant::now();
-        while began.elapsed() < stands_still + SECOND {
+        while began.elapsed() < stall + SECOND {
             for host in &*cluster.hosts {
                 let proposer = host.process().expect("the node runs").proposer.clone();
-                asked.spawn(async move {
-                    let asked = Instant::now();
-                    let answer = proposer.check(None, workload::count_check(0)).await;
-                    (asked.elapsed(), answer.map_err(|error| error.code).err())
+                pending.spawn(async move {
+                    let sent = Instant::now();
+                    let result = proposer.check(None, workload::count_check(0)).await;
+                    (sent.elapsed(), result.map_err(|error| error.code).err())
                 });
             }
             sleep(SECOND / 10).await;
         }
         let (mut admitted, mut unknown) = (0, 0);
-        while let Some(answered) = asked.join_next().await {
-            let (elapsed, error) = answered.expect("no request panics");
+        while let Some(finished) = pending.join_next().await {
+            let (elapsed, error) = finished.expect("no request panics");
             assert!(elapsed <= REQUEST_TIMEOUT, "{error:?} after {elapsed:?}");
             match error {
                 None => admitted += 1,
@@ -192,30 +194,31 @@ fn each_request_is_answered_by_its_own_deadline() {
     });
 }
 
-/// A transfer cannot be taken back. Until such a node leads, or an election begins, nobody would.
+/// A leadership transfer cannot be cancelled. The cluster would have no leader until the target takes over or an
+/// election starts.
 #[test]
 fn a_node_that_is_not_ready_does_not_get_the_leadership() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let (leader, other) = (cluster.leader(), cluster.followers().next().expect("two"));
         other.process().expect("the node runs").node.start_draining();
-        // The leader asks for the others' statuses from time to time.
+        // The leader polls the status of its peers periodically.
         sleep(SECOND).await;
         let process = leader.process().expect("the node runs");
-        let lead = process.node.change(Change::Lead { id: other.id }).await;
+        let lead = process.node.change_membership(Change::Lead { id: other.id }).await;
         assert_eq!(lead.expect_err("it is stopping").code, Code::NotCaughtUp);
         process.proposer.check(None, workload::count_check(0)).await.expect("it still leads");
         assert_eq!(cluster.leader().id, leader.id);
     });
 }
 
-/// Its followers believe that its process has ended, and replace it. Their replies from before arrive late.
+/// The followers believe that the leader's process has exited, and replace it. Their earlier replies arrive late.
 #[test]
 fn late_replies_do_not_let_a_deposed_leader_answer_reads() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let cells = |view: &dyn View| view.scan(Table::Cell, &[], &[0xff], usize::MAX);
         for round in 0..150 {
             for host in &*cluster.hosts {
-                becomes(host, true).await;
+                wait_for_readiness(host, true).await;
             }
             let (old, others) = (cluster.leader(), cluster.followers().collect::<Vec<_>>());
             let process = old.process().expect("the node runs");
@@ -223,7 +226,7 @@ fn late_replies_do_not_let_a_deposed_leader_answer_reads() {
                 cluster.network.slow_down(other.id, old.id, 400);
             }
             let proposer = process.proposer.clone();
-            let unanswered =
+            let pending =
                 tokio::spawn(async move { proposer.check(None, workload::count_check(0)).await });
             sleep(Duration::from_millis(10)).await;
             cluster.network.reject(old.id);
@@ -239,21 +242,21 @@ fn late_replies_do_not_let_a_deposed_leader_answer_reads() {
             if let Ok(read) = process.node.read(cells).await {
                 assert!(read == newest, "in round {round}, a read lacks what was acknowledged");
             }
-            cluster.network.mend_all();
-            let _ = unanswered.await;
+            cluster.network.heal_all();
+            let _ = pending.await;
         }
     });
 }
 
-/// How long nobody leads after the leader's end.
-pub async fn vacancy(cluster: &Cluster, without_power: bool) -> Duration {
+/// Kills the leader and returns how long the cluster has no leader. Restarts the killed node before returning.
+pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duration {
     let leader = cluster.leader();
-    // Operators' pages ask for the cluster's status. The entry after that makes the answers old.
+    // Dashboards request the cluster's status. The next entry makes those statuses stale.
     for host in &*cluster.hosts {
         host.process().expect("the node runs").node.report().await;
     }
     let proposer = leader.process().expect("the node runs").proposer.clone();
-    proposer.check(None, workload::count_check(0)).await.expect("the cluster is well");
+    proposer.check(None, workload::count_check(0)).await.expect("the cluster is healthy");
     assert!(leader.kill(without_power));
     let began = Instant::now();
     let others = || cluster.hosts.iter().filter(|host| host.id != leader.id);
@@ -263,31 +266,32 @@ pub async fn vacancy(cluster: &Cluster, without_power: bool) -> Duration {
     let elapsed = began.elapsed();
     leader.start().await;
     for host in &*cluster.hosts {
-        becomes(host, true).await;
+        wait_for_readiness(host, true).await;
     }
     elapsed
 }
 
-/// If its process dies, the others know it at once. If its machine does, they have to wait for a timeout. Now and then both
-/// stand for election at the same moment, and have to do it again.
+/// If the leader's process dies, its peers notice at once. If its machine dies, they must wait for a timeout.
+/// Occasionally both become candidates at the same moment, and the election is repeated.
 #[test]
 fn a_dead_leader_is_replaced_at_once() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let mut silent = Vec::new();
         for _ in 0..21 {
-            let elapsed = vacancy(&cluster, false).await;
+            let elapsed = measure_failover(&cluster, false).await;
             assert!(elapsed < Duration::from_millis(150), "{elapsed:?}");
-            silent.push(vacancy(&cluster, true).await);
+            silent.push(measure_failover(&cluster, true).await);
         }
         silent.sort_unstable();
         assert!(silent[10] < SECOND && silent[20] < 2 * SECOND, "{silent:?}");
     });
 }
 
-/// Found by seed 73319. Half a change needs a majority of the old voters too, and the operator may switch one off next.
+/// Found by seed 73319. A half-finished change still needs a majority of the old voters, and the operator may shut one
+/// of them down next.
 #[test]
 fn a_repeated_change_of_the_members_is_confirmed_only_when_it_is_complete() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let leader = cluster.leader().process().expect("the leader runs");
         let new = Host::new(NODES + 1, cluster.world.clone(), cluster.network.clone());
         new.enlist();
@@ -295,13 +299,15 @@ fn a_repeated_change_of_the_members_is_confirmed_only_when_it_is_complete() {
         let (id, peer) = (new.id, new.peer());
         leader
             .node
-            .change(Change::Add { id, http: Host::http(id), peer })
+            .change_membership(Change::Add { id, http: Host::http(id), peer })
             .await
             .expect("a learner");
         sleep(5 * SECOND).await;
-        let promote = || leader.node.change(Change::Promote { id, instead_of: None, force: false });
+        let promote = || {
+            leader.node.change_membership(Change::Promote { id, instead_of: None, force: false })
+        };
         let index = async || leader.node.report().await.membership.index;
-        // The first attempt is given up between its two entries.
+        // The first attempt is cancelled between its two log entries.
         tokio::select! {
             biased;
             () = async { while !leader.node.voters().contains(&id) { sleep(SECOND / 1000).await; } } => {}

@@ -1,5 +1,5 @@
-//! Faults that give nodes different histories, which no protocol can prevent: the minority must serve nothing of its own,
-//! and keep it.
+//! Faults that make the nodes' histories diverge, which no protocol can prevent. The minority must preserve its
+//! divergent data, but never serve it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,25 +7,25 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use tallykeep_machine::{Snapshot, Table, keys};
-use tallykeep_primitives::finding::Finding;
+use tallykeep_primitives::finding::IntegrityFault;
 use tallykeep_query::{Filter, Walk};
 use tallykeep_storage::Quarantine;
 
 use crate::environment::host::Host;
 use crate::environment::world::lock;
 use crate::invariants::liveness;
-use crate::scenarios::health::{Cluster, becomes, happen};
+use crate::scenarios::health::{Cluster, run_scenario, wait_for_readiness};
 use crate::workload;
 
-/// A node stops within this time after it has reached the majority.
+/// A diverged node must stop within this time after it reconnects to the majority.
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
-/// How many entries an old disk loses.
+/// Number of entries that a disk rollback loses.
 const LOST: u64 = 20;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Why the only other node with the lost entries is not heard.
+/// Why the only other node that stores the lost entries is unreachable.
 #[derive(Clone, Copy, Debug)]
-enum Away {
+enum Absence {
     Stopped,
     WithoutPower,
     CutOff,
@@ -41,7 +41,7 @@ fn tolerate_differences(cluster: &Cluster) {
     }
 }
 
-/// Logs the entries with these numbers, each in a log entry of its own.
+/// Logs the audit entries with these numbers, each in a separate Raft log entry.
 async fn log(host: &Host, numbers: impl Iterator<Item = u64>) -> BTreeSet<u64> {
     let proposer = host.process().expect("the node runs").proposer.clone();
     let mut logged = BTreeSet::new();
@@ -52,48 +52,54 @@ async fn log(host: &Host, numbers: impl Iterator<Item = u64>) -> BTreeSet<u64> {
     logged
 }
 
-fn numbers(snapshot: &dyn Snapshot) -> BTreeSet<u64> {
+fn entry_numbers(snapshot: &dyn Snapshot) -> BTreeSet<u64> {
     let mut walk = Walk::new(&workload::all_entries(), Filter::default());
     let chunks = std::iter::from_fn(|| walk.next_chunk(snapshot).expect("it can be read"));
-    chunks.flatten().filter_map(|found| workload::number_in(&found.text)).collect()
+    chunks.flatten().filter_map(|found| workload::entry_number(&found.text)).collect()
 }
 
-/// Waits until `host` has stopped as one that has diverged, and runs `look` meanwhile. Then lets it rebuild itself.
-/// Returns the entries that it had when it stopped.
-async fn is_found(cluster: &Cluster, host: &Host, look: impl AsyncFn()) -> BTreeSet<u64> {
+/// Waits until `host` detects that it has diverged and stops, calling `probe` repeatedly meanwhile. Then lets the node
+/// rebuild itself. Returns the entries that it stored when it stopped.
+async fn detect_and_rebuild(
+    cluster: &Cluster,
+    host: &Host,
+    probe: impl AsyncFn(),
+) -> BTreeSet<u64> {
     let node = host.process().expect("the node runs").node.clone();
-    let looking = async {
+    let probing = async {
         loop {
-            look().await;
+            probe().await;
             sleep(Duration::from_millis(1)).await;
         }
     };
     let finding = tokio::select! {
-        finding = timeout(FOUND_WITHIN, node.damage().found()) => finding.expect("it is found"),
-        () = looking => unreachable!("it runs for ever"),
+        finding = timeout(FOUND_WITHIN, node.damage().wait_for_finding()) => finding.expect("it is found"),
+        () = probing => unreachable!("it runs forever"),
     };
-    assert!(matches!(finding, Finding::Diverged(_)), "{finding}");
-    node.step_down_after_damage().await;
-    let mut kept = numbers(&*node.state().without_cells());
-    // After a crash it may not know that its last entry was committed. `tallykeep salvage` reads that from the log.
+    assert!(matches!(finding, IntegrityFault::Diverged(_)), "{finding}");
+    node.wait_until_dispensable().await;
+    let mut kept = entry_numbers(&*node.state().without_cells());
+    // After a crash, the node may not know that its last entry was committed. `tallykeep salvage` reads that entry from
+    // the log.
     let last = lock(&host.disk.log).read.entries.values().next_back().cloned().unwrap_or_default();
     let last = String::from_utf8_lossy(&last);
     kept.extend(
         (0..LOST).filter(|number| last.contains(&format!("{:?}", workload::action(*number)))),
     );
-    Quarantine::of(host.dir()).mark(&finding).expect("a folder of ours");
+    Quarantine::new(host.dir()).mark(&finding).expect("an accessible directory");
     host.kill_and_hold(false);
-    timeout(liveness::PATIENCE, host.set_aside()).await.expect("the others have a leader");
+    timeout(liveness::RECOVERY_TIMEOUT, host.quarantine()).await.expect("the others have a leader");
     host.release().await;
-    liveness::service(&cluster.world, &cluster.hosts).await.expect("all nodes serve");
-    liveness::agreement(&cluster.hosts).await.expect("all nodes agree");
+    liveness::wait_for_service(&cluster.world, &cluster.hosts).await.expect("all nodes serve");
+    liveness::wait_for_agreement(&cluster.hosts).await.expect("all nodes agree");
     kept
 }
 
-/// Two nodes acknowledge entries. One of them starts `restarts` times, gets an old disk, and goes on with the third.
-fn old_disk(away: Away, restarts: u64, later: u64) {
+/// Two nodes acknowledge entries. One of them, after `restarts` restarts, has its disk rolled back and continues with
+/// the third node.
+fn run_disk_rollback(away: Absence, restarts: u64, later: u64) {
     println!("{away:?}, {restarts} restarts, {later} later entries");
-    happen(async move |cluster: Cluster| {
+    run_scenario(async move |cluster: Cluster| {
         tolerate_differences(&cluster);
         let holder = cluster.leader();
         let [old, late] = cluster.followers().collect::<Vec<_>>()[..] else { unreachable!() };
@@ -103,13 +109,13 @@ fn old_disk(away: Away, restarts: u64, later: u64) {
         for _ in 0..restarts {
             old.stop().await;
             old.start().await;
-            becomes(old, true).await;
+            wait_for_readiness(old, true).await;
         }
         let lost = log(holder, 0..LOST).await;
         match away {
-            Away::Stopped => drop(holder.stop().await),
-            Away::WithoutPower => drop(holder.kill(true)),
-            Away::CutOff => {
+            Absence::Stopped => drop(holder.stop().await),
+            Absence::WithoutPower => drop(holder.kill(true)),
+            Absence::CutOff => {
                 for other in [old.id, late.id] {
                     cluster.network.cut(holder.id, other);
                     cluster.network.cut(other, holder.id);
@@ -117,42 +123,42 @@ fn old_disk(away: Away, restarts: u64, later: u64) {
             }
         }
         old.stop().await;
-        old.disk.put(copy);
+        old.disk.restore(copy);
         tokio::join!(old.start(), late.start());
         sleep(5 * SECOND).await;
         let served = log(late, 100..100 + later).await;
-        // Snapshots are made once a second.
+        // Snapshots are built once a second.
         sleep(2 * SECOND).await;
 
-        cluster.network.mend_all();
+        cluster.network.heal_all();
         holder.start().await;
         let reads = holder.process().expect("the node runs").node.reads().clone();
-        let look = async || {
+        let probe = async || {
             if let Ok(snapshot) = reads.snapshot().await {
-                assert_eq!(numbers(&*snapshot), served);
+                assert_eq!(entry_numbers(&*snapshot), served);
             }
         };
-        assert_eq!(is_found(&cluster, holder, look).await, lost);
+        assert_eq!(detect_and_rebuild(&cluster, holder, probe).await, lost);
         let reads = holder.process().expect("the node runs").node.reads().clone();
-        assert_eq!(numbers(&*reads.snapshot().await.expect("it serves")), served);
+        assert_eq!(entry_numbers(&*reads.snapshot().await.expect("it serves")), served);
     });
 }
 
 #[test]
 fn entries_that_an_old_disk_has_lost_are_kept_and_not_served() {
-    for away in [Away::Stopped, Away::WithoutPower, Away::CutOff] {
-        // The majority's log is shorter, about as long, or purged beyond the other one's end.
+    for away in [Absence::Stopped, Absence::WithoutPower, Absence::CutOff] {
+        // The majority's log is shorter than the minority's, about as long, or purged beyond its end.
         for (restarts, later) in [(1, 0), (3, 20), (1, 1500)] {
-            old_disk(away, restarts, later);
+            run_disk_rollback(away, restarts, later);
         }
     }
 }
 
-/// As after a bug that is not deterministic, or a bit that flips in memory.
+/// Models a nondeterministic bug, or a bit flip in memory.
 #[test]
 fn a_node_that_applies_an_entry_differently_is_outvoted() {
     for is_leader in [true, false] {
-        happen(async move |cluster: Cluster| {
+        run_scenario(async move |cluster: Cluster| {
             tolerate_differences(&cluster);
             let (leader, follower) = (cluster.leader(), cluster.followers().next().expect("two"));
             let odd = if is_leader { leader } else { follower };
@@ -162,11 +168,11 @@ fn a_node_that_applies_an_entry_differently_is_outvoted() {
             lock(&odd.disk.state).read.rows.delete(Table::Cell, &cell);
             let proposer = leader.process().expect("the node runs").proposer.clone();
             proposer.check(None, check).await.expect("all nodes run");
-            // Whichever of the two is wrong, they do not both answer.
+            // Whichever of the two nodes is wrong, they must not both serve reads.
             let reads = follower.process().expect("the node runs").node.reads().clone();
-            let refused = reads.snapshot().await.err().expect("it differs from the leader");
-            assert!(refused.message.contains("a different history"), "{refused}");
-            is_found(&cluster, odd, async || {}).await;
+            let error = reads.snapshot().await.err().expect("it differs from the leader");
+            assert!(error.message.contains("a different history"), "{error}");
+            detect_and_rebuild(&cluster, odd, async || {}).await;
         });
     }
 }

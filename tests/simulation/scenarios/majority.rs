@@ -1,4 +1,5 @@
-//! A connected majority serves: the invariant of `lasting.rs`, with one chosen fault in each test.
+//! Tests that a connected majority serves requests: the invariant of `faults/lasting.rs`, with one specific fault in
+//! each test.
 
 use std::time::Duration;
 
@@ -9,10 +10,12 @@ use tallykeep_api_types::Change;
 
 use crate::environment::host::{Host, NODES};
 use crate::environment::network::{NameServers, Network, Rule};
-use crate::faults::lasting::{ROUND_TRIP_MAX, Watch, term};
+use crate::faults::lasting::{AvailabilityMonitor, ROUND_TRIP_MAX, highest_term};
 use crate::faults::planted::Planted;
 use crate::invariants::liveness;
-use crate::scenarios::health::{Cluster, becomes, happen, happen_after, ready, vacancy};
+use crate::scenarios::health::{
+    Cluster, measure_failover, ready, run_scenario, run_scenario_with, wait_for_readiness,
+};
 use crate::workload;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -23,31 +26,31 @@ impl Cluster {
         self.hosts.iter().collect()
     }
 
-    /// The leader and its followers, once all are ready.
+    /// Waits until all nodes are ready, and returns the leader followed by its followers.
     async fn roles(&self) -> [&Host; 3] {
         for host in &*self.hosts {
-            becomes(host, true).await;
+            wait_for_readiness(host, true).await;
         }
         let followers: Vec<&Host> = self.followers().collect();
         [self.leader(), followers[0], followers[1]]
     }
 
-    /// Checks the invariant during a `fault` that hits the nodes `faulty`.
-    async fn serves(&self, faulty: &[&Host], fault: impl FnOnce(&Network)) {
+    /// Asserts that the invariant holds during a `fault` that affects the nodes in `faulty`.
+    async fn assert_serves(&self, faulty: &[&Host], fault: impl FnOnce(&Network)) {
         assert_eq!(self.watch(faulty, fault).await, Ok(()));
     }
 
     async fn watch(&self, faulty: &[&Host], fault: impl FnOnce(&Network)) -> Result<(), String> {
         let hosts = self.all();
-        let watch = Watch::begin(&self.world, &hosts, faulty);
+        let watch = AvailabilityMonitor::new(&self.world, &hosts, faulty);
         fault(&self.network);
-        watch.keep(LASTS).await
+        watch.run(LASTS).await
     }
 
-    /// Mends the network, and waits until every node serves.
-    async fn mend(&self) {
-        self.network.mend_all();
-        assert_eq!(liveness::service(&self.world, &self.hosts).await.err(), None);
+    /// Heals the network, and waits until every node serves requests.
+    async fn heal(&self) {
+        self.network.heal_all();
+        assert_eq!(liveness::wait_for_service(&self.world, &self.hosts).await.err(), None);
     }
 }
 
@@ -56,10 +59,10 @@ async fn write(host: &Host) -> bool {
     proposer.check(None, workload::count_check(0)).await.is_ok()
 }
 
-/// Each follower in turn, so that the guess of one cannot count later for the other.
+/// Tests each follower in turn, so that one follower's earlier suspicion of the leader cannot count for the other.
 #[test]
 fn a_follower_whose_connections_are_rejected_causes_no_election() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let [leader, one, other] = cluster.roles().await;
         for (follower, to) in
             [(one, vec![leader, other]), (one, vec![leader]), (other, vec![leader])]
@@ -67,50 +70,53 @@ fn a_follower_whose_connections_are_rejected_causes_no_election() {
             let reject = |network: &Network| {
                 to.iter().for_each(|to| network.block(follower.id, to.id, Rule::Reject));
             };
-            cluster.serves(&[follower], reject).await;
-            cluster.mend().await;
+            cluster.assert_serves(&[follower], reject).await;
+            cluster.heal().await;
         }
     });
 }
 
 #[test]
 fn an_election_on_one_guess_is_found() {
-    happen_after(
+    run_scenario_with(
         Planted::named("one-guess"),
         |_| (),
         async |cluster: Cluster| {
             let [leader, one, other] = cluster.roles().await;
-            // Of two equal followers, this one stands.
+            // Of two equally up-to-date followers, the one with the lower id becomes the candidate.
             let follower = if one.id < other.id { one } else { other };
             let reject = |network: &Network| network.block(follower.id, leader.id, Rule::Reject);
             let found = cluster.watch(&[follower], reject).await;
-            assert!(found.as_ref().is_err_and(|what| what.contains("the term")), "{found:?}");
+            assert!(found.as_ref().is_err_and(|details| details.contains("the term")), "{found:?}");
         },
     );
 }
 
 #[test]
 fn a_leader_that_stays_although_it_cannot_commit_is_found() {
-    happen_after(
+    run_scenario_with(
         Planted::named("no-step-down"),
         |_| (),
         async |cluster: Cluster| {
             let [leader, one, other] = cluster.roles().await;
             let narrow = |network: &Network| {
-                network.narrow(leader.id, one.id);
-                network.narrow(leader.id, other.id);
+                network.drop_large_packets(leader.id, one.id);
+                network.drop_large_packets(leader.id, other.id);
             };
             let found = cluster.watch(&[leader], narrow).await;
-            assert!(found.as_ref().is_err_and(|what| what.contains("had a write")), "{found:?}");
+            assert!(
+                found.as_ref().is_err_and(|details| details.contains("had a write")),
+                "{found:?}"
+            );
         },
     );
 }
 
-/// Heartbeats time out at these distances. Only the replies to entries renew the lease, each for a moment.
+/// Heartbeats time out at these round trip times. Only the replies to entries renew the lease, each for a moment.
 #[test]
 fn a_leader_that_is_nearly_a_lease_away_serves_its_followers_or_is_replaced() {
     for round_trip_ms in [360, 392, 440] {
-        happen(async move |cluster: Cluster| {
+        run_scenario(async move |cluster: Cluster| {
             let [leader, one, other] = cluster.roles().await;
             let move_away = |network: &Network| {
                 for (from, to) in [(leader, one), (leader, other)] {
@@ -129,44 +135,48 @@ fn a_leader_that_is_nearly_a_lease_away_serves_its_followers_or_is_replaced() {
                 served = cluster.watch(std::slice::from_ref(&leader), move_away) => {
                     assert_eq!(served, Ok(()), "{round_trip_ms} ms away");
                 }
-                () = busy => unreachable!("it runs for ever"),
+                () = busy => unreachable!("it runs forever"),
             }
         });
     }
 }
 
-/// The followers take over. The old leader is not ready, and does not lead again.
-fn leader_is_replaced(fault: fn(&Network, &Host, &Host)) {
-    happen(async move |cluster: Cluster| {
+/// Asserts that the followers take over after `fault`, and that the old leader does not lead again.
+fn assert_leader_is_replaced(fault: fn(&Network, &Host, &Host)) {
+    run_scenario(async move |cluster: Cluster| {
         let [leader, one, other] = cluster.roles().await;
         let both = |network: &Network| {
             fault(network, leader, one);
             fault(network, leader, other);
         };
-        cluster.serves(&[leader], both).await;
+        cluster.assert_serves(&[leader], both).await;
         assert!(write(one).await && write(other).await);
         assert_eq!((ready(one), ready(other)), (Ok(()), Ok(())));
         let view = one.process().expect("the node runs").node.report().await;
         assert_ne!(view.leader, Some(leader.id));
-        cluster.mend().await;
+        cluster.heal().await;
     });
 }
 
 #[test]
 fn a_leader_whose_large_packets_are_lost_is_replaced() {
-    leader_is_replaced(|network, leader, follower| network.narrow(leader.id, follower.id));
+    assert_leader_is_replaced(|network, leader, follower| {
+        network.drop_large_packets(leader.id, follower.id)
+    });
 }
 
 #[test]
-fn a_leader_that_nobody_reaches_is_replaced() {
-    leader_is_replaced(|network, leader, other| network.block(other.id, leader.id, Rule::Drop));
+fn an_unreachable_leader_is_replaced() {
+    assert_leader_is_replaced(|network, leader, other| {
+        network.block(other.id, leader.id, Rule::Drop)
+    });
 }
 
-/// Found by seed 82684. The followers take it for dead, but a candidate lacks the entries that the other one has got
-/// meanwhile. So the old leader wins again, and is taken for dead again.
+/// Found by seed 82684. The followers consider the leader dead, but each candidate lacks entries that the other
+/// follower has received meanwhile. So the old leader wins again, and is considered dead again.
 #[test]
 fn a_leader_that_rejects_connections_and_still_sends_entries_causes_few_elections() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         for _ in 0..5 {
             let [leader, one, other] = cluster.roles().await;
             cluster.network.set_round_trip(one.id, other.id, ROUND_TRIP_MAX);
@@ -179,19 +189,20 @@ fn a_leader_that_rejects_connections_and_still_sends_entries_causes_few_election
             let faulty = [leader];
             tokio::select! {
                 biased;
-                () = cluster.serves(&faulty, |network| network.reject(leader.id)) => {}
+                () = cluster.assert_serves(&faulty, |network| network.reject(leader.id)) => {}
                 () = writes => {}
             }
-            cluster.mend().await;
+            cluster.heal().await;
         }
     });
 }
 
-/// Found by seed 81565. Neither its log nor its file names a node that still runs, so it has to ask those that call it.
+/// Found by seed 81565. Neither the node's log nor its configuration file lists a node that still runs, so it must
+/// query the nodes that connect to it.
 #[test]
 fn a_node_returns_after_all_others_were_replaced() {
     for loses_disk in [false, true] {
-        happen(async move |cluster: Cluster| {
+        run_scenario(async move |cluster: Cluster| {
             let [leader, going, away] = cluster.roles().await;
             away.kill(false);
             if loses_disk {
@@ -205,78 +216,78 @@ fn a_node_returns_after_all_others_were_replaced() {
                 host.enlist();
                 host.start().await;
                 let add = Change::Add { id, http: Host::http(id), peer: host.peer() };
-                node.change(add).await.expect("a learner");
+                node.change_membership(add).await.expect("a learner");
                 sleep(5 * SECOND).await;
                 let promote = Change::Promote { id, instead_of, force: false };
-                node.change(promote).await.expect("it votes");
+                node.change_membership(promote).await.expect("it votes");
                 old.retire();
             }
             away.start().await;
-            becomes(away, true).await;
+            wait_for_readiness(away, true).await;
         });
     }
 }
 
 #[test]
-fn a_leader_that_hears_nobody_is_replaced() {
-    leader_is_replaced(|network, leader, follower| network.cut(follower.id, leader.id));
+fn a_leader_that_receives_nothing_is_replaced() {
+    assert_leader_is_replaced(|network, leader, follower| network.cut(follower.id, leader.id));
 }
 
 #[test]
-fn a_leader_whose_heartbeats_are_answered_too_late_is_replaced() {
-    leader_is_replaced(|network, leader, follower| {
+fn a_leader_whose_heartbeat_replies_are_too_late_is_replaced() {
+    assert_leader_is_replaced(|network, leader, follower| {
         network.set_round_trip(leader.id, follower.id, Duration::from_millis(480));
     });
 }
 
 #[test]
 fn a_leader_whose_disk_hangs_is_replaced() {
-    leader_is_replaced(|_, leader, _| leader.disk.stand_still(LASTS + 10 * SECOND));
+    assert_leader_is_replaced(|_, leader, _| leader.disk.stall(LASTS + 10 * SECOND));
 }
 
-/// The leader has to go on watching its peers, although it cannot store what they report.
+/// The leader must keep monitoring its peers, although it cannot store what they report.
 #[test]
 fn a_leader_whose_disk_hangs_is_replaced_once_the_others_are_a_majority() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let [leader, _, away] = cluster.roles().await;
         away.stop().await;
         sleep(2 * SECOND).await;
         assert!(write(leader).await);
-        leader.disk.stand_still(LASTS + 10 * SECOND);
+        leader.disk.stall(LASTS + 10 * SECOND);
         sleep(2 * SECOND).await;
         away.start().await;
-        cluster.serves(&[leader], |_| ()).await;
+        cluster.assert_serves(&[leader], |_| ()).await;
     });
 }
 
 /// One follower is down, and the other one gets heartbeats but no entries. No other node could do better.
 #[test]
 fn no_node_is_ready_while_nothing_can_be_committed() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let [leader, follower, down] = cluster.roles().await;
-        let before = term(&cluster.all());
+        let before = highest_term(&cluster.all());
         down.kill(true);
-        cluster.network.narrow(leader.id, follower.id);
+        cluster.network.drop_large_packets(leader.id, follower.id);
         let proposer = leader.process().expect("the node runs").proposer.clone();
         assert!(proposer.execute(None, workload::log(0)).await.is_err(), "the entry is large");
         for _ in 0..100 {
             assert!(ready(leader).is_err() && ready(follower).is_err());
             sleep(SECOND / 5).await;
         }
-        cluster.network.mend_all();
-        becomes(leader, true).await;
-        becomes(follower, true).await;
+        cluster.network.heal_all();
+        wait_for_readiness(leader, true).await;
+        wait_for_readiness(follower, true).await;
         assert!(write(follower).await);
-        assert_eq!(term(&cluster.all()), before);
+        assert_eq!(highest_term(&cluster.all()), before);
     });
 }
 
-/// Every sync takes up to a second, and requests always wait.
+/// Every sync takes up to a second, and there are always pending requests.
 #[test]
 fn a_slow_cluster_keeps_its_leader() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let hosts = cluster.roles().await;
-        let (before, began) = (term(&hosts), Instant::now());
+        let (before, began) = (highest_term(&hosts), Instant::now());
         let load = (0..12).map(async |client| {
             let host = hosts[client % hosts.len()];
             host.disk.slow_down(1_000);
@@ -289,7 +300,7 @@ fn a_slow_cluster_keeps_its_leader() {
         });
         let written = join_all(load).await;
         assert!(written.iter().all(|written| *written > 10), "{written:?}");
-        assert_eq!(term(&hosts), before);
+        assert_eq!(highest_term(&hosts), before);
     });
 }
 
@@ -300,14 +311,14 @@ fn distant_nodes_start_fail_over_and_restart_with_the_default_settings() {
             network.set_round_trip(one, other, ROUND_TRIP_MAX);
         }
     };
-    happen_after(Planted::default(), far_apart, async |cluster: Cluster| {
+    run_scenario_with(Planted::default(), far_apart, async |cluster: Cluster| {
         cluster.roles().await;
-        cluster.serves(&[], |_| ()).await;
+        cluster.assert_serves(&[], |_| ()).await;
         for without_power in [false, true].repeat(5) {
-            let before = term(&cluster.all());
-            let elapsed = vacancy(&cluster, without_power).await;
+            let before = highest_term(&cluster.all());
+            let elapsed = measure_failover(&cluster, without_power).await;
             assert!(elapsed < if without_power { 2 * SECOND } else { SECOND }, "{elapsed:?}");
-            assert_eq!(term(&cluster.all()), before + 1, "no vote is split");
+            assert_eq!(highest_term(&cluster.all()), before + 1, "no vote is split");
         }
         for host in &*cluster.hosts {
             host.kill(true);
@@ -315,7 +326,7 @@ fn distant_nodes_start_fail_over_and_restart_with_the_default_settings() {
         for host in &*cluster.hosts {
             host.start().await;
         }
-        assert_eq!(liveness::service(&cluster.world, &cluster.hosts).await.err(), None);
+        assert_eq!(liveness::wait_for_service(&cluster.world, &cluster.hosts).await.err(), None);
         for host in cluster.roles().await {
             for _ in 0..20 {
                 let node = host.process().expect("the node runs").node.clone();
@@ -327,7 +338,7 @@ fn distant_nodes_start_fail_over_and_restart_with_the_default_settings() {
 
 #[test]
 fn nodes_restart_and_elect_without_name_servers() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         for kind in [NameServers::Slow, NameServers::Silent, NameServers::Failing] {
             cluster.network.set_name_servers(kind);
             for _ in 0..NODES {
@@ -340,10 +351,10 @@ fn nodes_restart_and_elect_without_name_servers() {
     });
 }
 
-/// From the end of the leader's process to the next acknowledged write.
+/// Measures the time from the exit of the leader's process to the next acknowledged write.
 #[test]
 fn writes_resume_within_150_ms_after_a_kill_of_the_leader() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         let mut pauses = Vec::new();
         for _ in 0..21 {
             let [leader, follower, _] = cluster.roles().await;
@@ -360,15 +371,15 @@ fn writes_resume_within_150_ms_after_a_kill_of_the_leader() {
 
 #[test]
 fn a_node_gets_the_leadership_as_soon_as_it_is_ready() {
-    happen(async |cluster: Cluster| {
+    run_scenario(async |cluster: Cluster| {
         for _ in 0..3 * NODES {
             let [leader, follower, _] = cluster.roles().await;
             follower.kill(false);
             sleep(SECOND).await;
             follower.start().await;
-            becomes(follower, true).await;
+            wait_for_readiness(follower, true).await;
             let node = leader.process().expect("the node runs").node.clone();
-            assert_eq!(node.change(Change::Lead { id: follower.id }).await.err(), None);
+            assert_eq!(node.change_membership(Change::Lead { id: follower.id }).await.err(), None);
             assert!(write(follower).await);
             assert_eq!(cluster.leader().id, follower.id);
         }

@@ -1,6 +1,8 @@
-//! Clocks that are wrong on several nodes, or for long. Each test causes one such fault in a cluster that is otherwise well.
+//! Clocks that are wrong on several nodes, or for a long time. Each test injects one such fault into an otherwise
+//! healthy cluster.
 //!
-//! `clocks::watch` runs too: deletion is never ahead of the true time. So where time really passes, the clocks begin behind.
+//! `clocks::watch` also checks that deletion is never ahead of the true time. Tests that model a long outage therefore
+//! start with clocks that are behind.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use tallykeep_machine::{Namespace, NewEntry, Operation, Outcome, ShardRef};
 use tallykeep_query::audit::tree;
 use tallykeep_raft::Leadership;
 
-use crate::environment::clock::{BEGAN_MS, true_ms};
+use crate::environment::clock::{START_MS, true_ms};
 use crate::environment::host::{Host, NODES, Process};
 use crate::environment::network::Network;
 use crate::environment::world::World;
@@ -33,8 +35,8 @@ struct Cluster {
     hosts: Arc<Vec<Host>>,
 }
 
-/// Starts a cluster whose wall clocks are `off_ms` away from the truth, and runs `scenario` on it.
-fn happen<F: Future<Output = ()>>(
+/// Starts a cluster whose wall clocks are offset by `off_ms` from the true time, and runs `scenario` on it.
+fn run_with_clock_offset<F: Future<Output = ()>>(
     off_ms: i64,
     scenario: impl FnOnce(Cluster) -> F + Send + 'static,
 ) {
@@ -45,7 +47,7 @@ fn happen<F: Future<Output = ()>>(
         let hosts = Arc::new(hosts.collect());
         let cluster = Cluster { world: world.clone(), network, hosts };
         cluster.restart_all(off_ms).await;
-        // Nothing expires before all nodes have told their settings.
+        // Nothing expires until all nodes have reported their settings.
         sleep(2 * SECOND).await;
         scenario(cluster).await;
         world.violation()
@@ -54,39 +56,40 @@ fn happen<F: Future<Output = ()>>(
 }
 
 impl Cluster {
-    fn set_off(&self, off_ms: i64) {
-        self.hosts.iter().for_each(|host| host.clock.set_off(off_ms));
+    fn set_clock_offsets(&self, off_ms: i64) {
+        self.hosts.iter().for_each(|host| host.clock.set_offset(off_ms));
     }
 
     async fn restart_all(&self, off_ms: i64) {
         self.hosts.iter().for_each(|host| _ = host.kill(false));
-        self.set_off(off_ms);
+        self.set_clock_offsets(off_ms);
         for host in &*self.hosts {
             host.start().await;
         }
-        self.off_ms().await;
+        self.measure_offset_ms().await;
     }
 
-    fn any(&self) -> Arc<Process> {
+    fn any_process(&self) -> Arc<Process> {
         self.hosts[0].process().expect("the node runs")
     }
 
     fn leader(&self) -> &Host {
         let leadership = |host: &Host| host.process().map(|process| process.node.leadership());
         let leads = |host: &&Host| matches!(leadership(host), Some(Leadership::Local { .. }));
-        self.hosts.iter().find(leads).expect("the cluster is well")
+        self.hosts.iter().find(leads).expect("the cluster is healthy")
     }
 
-    /// How far the time in an answer is ahead of the truth, in ms.
-    async fn off_ms(&self) -> i64 {
-        let (at, now_ms) = liveness::service(&self.world, &self.hosts).await.expect("it serves");
+    /// Returns how far the time in a response is ahead of the true time, in ms.
+    async fn measure_offset_ms(&self) -> i64 {
+        let (at, now_ms) =
+            liveness::wait_for_service(&self.world, &self.hosts).await.expect("it serves");
         now_ms.cast_signed() - true_ms(at).cast_signed()
     }
 
-    /// Asserts, once every node has had the time to follow, that the cluster's clock is off by about so much.
-    async fn assert_off(&self, expected_ms: i64) {
+    /// Waits for all nodes to catch up, then asserts that the cluster's clock is offset by about `expected_ms`.
+    async fn assert_offset(&self, expected_ms: i64) {
         sleep(2 * SECOND).await;
-        let off_ms = self.off_ms().await;
+        let off_ms = self.measure_offset_ms().await;
         assert!((off_ms - expected_ms).abs() < 1000, "{off_ms} ms off, not {expected_ms}");
         for process in self.hosts.iter().filter_map(Host::process) {
             let off_ms = process.node.now_ms().cast_signed() - self.true_ms().cast_signed();
@@ -98,15 +101,15 @@ impl Cluster {
         true_ms(self.world.now())
     }
 
-    fn deletion_waits(&self) -> bool {
-        self.any().node.clock_report().unconfirmed_ms > 0
+    fn is_deletion_paused(&self) -> bool {
+        self.any_process().node.clock_report().unconfirmed_ms > 0
     }
 
     async fn execute(&self, operation: Operation) -> Outcome {
-        self.any().proposer.execute(None, operation).await.expect("an answer").outcome
+        self.any_process().proposer.execute(None, operation).await.expect("an outcome").outcome
     }
 
-    /// Logs to a named log.
+    /// Appends an entry to a named log.
     async fn log(&self) {
         let Operation::Log(entry) = workload::log(1) else { unreachable!("an entry") };
         let namespace = Namespace::new(NAMESPACE);
@@ -114,31 +117,31 @@ impl Cluster {
         self.execute(Operation::Log(NewEntry { shard, ..entry })).await;
     }
 
-    /// The number of its entries, after ticks have had their time.
+    /// Waits for ticks to run, then returns the number of entries in the named log.
     async fn entries(&self) -> u64 {
         sleep(2 * SECOND).await;
-        let snapshot = self.any().node.reads().snapshot().await.expect("it can be read");
-        let shard = tree::shard(&*snapshot, &Namespace::new(NAMESPACE).object("log"));
+        let snapshot = self.any_process().node.reads().snapshot().await.expect("it can be read");
+        let shard = tree::load_shard(&*snapshot, &Namespace::new(NAMESPACE).object("log"));
         shard.expect("it can be read").map_or(0, |shard| shard.entries())
     }
 }
 
 #[test]
 fn no_jump_of_all_clocks_is_followed_while_one_node_runs() {
-    happen(0, async |cluster: Cluster| {
+    run_with_clock_offset(0, async |cluster: Cluster| {
         cluster.log().await;
         for off_ms in [8 * HOUR_MS, -LONG_MS, LONG_MS] {
-            cluster.set_off(off_ms);
-            cluster.assert_off(0).await;
-            // In the end, no process is left that has seen a right wall clock.
+            cluster.set_clock_offsets(off_ms);
+            cluster.assert_offset(0).await;
+            // After these restarts, no running process has ever seen a correct wall clock.
             for host in [cluster.leader()].into_iter().chain(&*cluster.hosts) {
                 host.kill(false);
                 host.start().await;
-                cluster.off_ms().await;
+                cluster.measure_offset_ms().await;
             }
-            cluster.assert_off(0).await;
+            cluster.assert_offset(0).await;
         }
-        // The one that runs on need not become the leader.
+        // The surviving node does not necessarily become the leader.
         for survivor in 1..=NODES {
             for host in cluster.hosts.iter().filter(|host| host.id != survivor) {
                 host.kill(false);
@@ -146,105 +149,105 @@ fn no_jump_of_all_clocks_is_followed_while_one_node_runs() {
             for host in &*cluster.hosts {
                 host.start().await;
             }
-            cluster.assert_off(0).await;
+            cluster.assert_offset(0).await;
         }
-        assert_eq!((cluster.entries().await, cluster.deletion_waits()), (1, false));
+        assert_eq!((cluster.entries().await, cluster.is_deletion_paused()), (1, false));
     });
 }
 
-/// Found by seed 71632. Wall clocks that are behind the date do not tell the time, so no node comes to know it.
+/// Found by seed 71632. Wall clocks that are behind the cluster's date are not trusted, so no node learns the time.
 #[test]
 fn followers_take_the_leaders_time_even_if_nobody_knows_it() {
-    happen(0, async |cluster: Cluster| {
+    run_with_clock_offset(0, async |cluster: Cluster| {
         for first in &*cluster.hosts {
             cluster.hosts.iter().for_each(|host| _ = host.kill(false));
-            cluster.set_off(-HOUR_MS);
+            cluster.set_clock_offsets(-HOUR_MS);
             first.start().await;
             sleep(20 * SECOND).await;
-            // The others elect a leader without the one that has counted those seconds.
+            // The other nodes elect a leader without the node that has counted those 20 seconds.
             let others = || cluster.hosts.iter().filter(|host| host.id != first.id);
             others().for_each(|host| cluster.network.cut(first.id, host.id));
             for host in others() {
                 host.start().await;
             }
             sleep(5 * SECOND).await;
-            cluster.network.mend_all();
-            let off_ms = cluster.off_ms().await;
-            cluster.assert_off(off_ms).await;
+            cluster.network.heal_all();
+            let off_ms = cluster.measure_offset_ms().await;
+            cluster.assert_offset(off_ms).await;
         }
     });
 }
 
 #[test]
 fn small_jumps_do_not_add_up() {
-    happen(0, async |cluster: Cluster| {
+    run_with_clock_offset(0, async |cluster: Cluster| {
         for jumps in 1..=100 {
-            cluster.set_off(jumps * 900);
+            cluster.set_clock_offsets(jumps * 900);
             sleep(SECOND / 10).await;
         }
-        cluster.assert_off(0).await;
+        cluster.assert_offset(0).await;
     });
 }
 
 #[test]
 fn a_slow_clock_that_is_corrected_is_caught_up_with() {
-    happen(-3000, async |cluster: Cluster| {
-        cluster.set_off(0);
-        cluster.assert_off(-3000).await;
+    run_with_clock_offset(-3000, async |cluster: Cluster| {
+        cluster.set_clock_offsets(0);
+        cluster.assert_offset(-3000).await;
         sleep(60 * SECOND).await;
-        cluster.assert_off(0).await;
-        assert!(!cluster.deletion_waits());
+        cluster.assert_offset(0).await;
+        assert!(!cluster.is_deletion_paused());
     });
 }
 
 #[test]
 fn after_weeks_without_power_only_deletion_waits() {
-    happen(-LONG_MS, async |cluster: Cluster| {
+    run_with_clock_offset(-LONG_MS, async |cluster: Cluster| {
         cluster.log().await;
         for _ in 0..2 {
             cluster.restart_all(0).await;
-            assert!(cluster.off_ms().await.abs() < 1000, "from the first answer on");
-            assert_eq!((cluster.entries().await, cluster.deletion_waits()), (1, true));
+            assert!(cluster.measure_offset_ms().await.abs() < 1000, "from the first response on");
+            assert_eq!((cluster.entries().await, cluster.is_deletion_paused()), (1, true));
         }
         cluster.execute(Operation::ConfirmClock { at_ms: cluster.true_ms() }).await;
-        assert_eq!((cluster.entries().await, cluster.deletion_waits()), (0, false));
+        assert_eq!((cluster.entries().await, cluster.is_deletion_paused()), (0, false));
     });
 }
 
 #[test]
 fn a_start_in_1970_is_corrected_with_the_wall_clocks() {
-    happen(60_000 - BEGAN_MS.cast_signed(), async |cluster: Cluster| {
-        cluster.set_off(0);
-        cluster.assert_off(0).await;
-        assert!(!cluster.deletion_waits(), "there was nothing to delete");
+    run_with_clock_offset(60_000 - START_MS.cast_signed(), async |cluster: Cluster| {
+        cluster.set_clock_offsets(0);
+        cluster.assert_offset(0).await;
+        assert!(!cluster.is_deletion_paused(), "there was nothing to delete");
         // A later start in 1970 does not take the cluster back there.
-        cluster.restart_all(60_000 - BEGAN_MS.cast_signed()).await;
-        assert!(cluster.off_ms().await.abs() < 10_000);
-        cluster.set_off(0);
-        cluster.assert_off(0).await;
+        cluster.restart_all(60_000 - START_MS.cast_signed()).await;
+        assert!(cluster.measure_offset_ms().await.abs() < 10_000);
+        cluster.set_clock_offsets(0);
+        cluster.assert_offset(0).await;
     });
 }
 
 #[test]
 fn suspended_machines_go_on_and_delete_nothing() {
-    happen(-2 * LONG_MS, async |cluster: Cluster| {
+    run_with_clock_offset(-2 * LONG_MS, async |cluster: Cluster| {
         cluster.log().await;
         // One machine's clocks claim a pause that the others have not seen.
-        cluster.leader().clock.count_pause(LONG_MS);
-        cluster.leader().clock.set_off(-LONG_MS);
-        cluster.assert_off(-2 * LONG_MS).await;
-        assert!(!cluster.deletion_waits());
+        cluster.leader().clock.advance_monotonic(LONG_MS);
+        cluster.leader().clock.set_offset(-LONG_MS);
+        cluster.assert_offset(-2 * LONG_MS).await;
+        assert!(!cluster.is_deletion_paused());
 
-        cluster.hosts.iter().for_each(|host| host.clock.count_pause(LONG_MS));
-        cluster.set_off(-LONG_MS);
-        cluster.assert_off(-LONG_MS).await;
-        assert_eq!((cluster.entries().await, cluster.deletion_waits()), (1, true));
+        cluster.hosts.iter().for_each(|host| host.clock.advance_monotonic(LONG_MS));
+        cluster.set_clock_offsets(-LONG_MS);
+        cluster.assert_offset(-LONG_MS).await;
+        assert_eq!((cluster.entries().await, cluster.is_deletion_paused()), (1, true));
 
-        // A pause that the monotonic clocks have not counted looks like a jump, so it takes an operator.
-        cluster.set_off(0);
-        cluster.assert_off(-LONG_MS).await;
+        // A pause that the monotonic clocks have not counted looks like a jump, so an operator must set the clock.
+        cluster.set_clock_offsets(0);
+        cluster.assert_offset(-LONG_MS).await;
         cluster.execute(Operation::SetClock { to_ms: cluster.true_ms() }).await;
-        cluster.assert_off(0).await;
-        assert_eq!((cluster.entries().await, cluster.deletion_waits()), (1, true));
+        cluster.assert_offset(0).await;
+        assert_eq!((cluster.entries().await, cluster.is_deletion_paused()), (1, true));
     });
 }

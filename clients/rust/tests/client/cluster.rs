@@ -49,7 +49,7 @@ async fn a_real_cluster_takes_every_call() {
     odd_entries(&client).await;
     pages(&client).await;
     exports(&client).await;
-    refusals(&cluster, &client).await;
+    assert_rejections(&cluster, &client).await;
 }
 
 async fn limits(cluster: &Cluster, client: &Client) {
@@ -76,7 +76,7 @@ async fn limits(cluster: &Cluster, client: &Client) {
     assert!(client.check("i", "policy", None).await.unwrap().allowed);
     assert!(!client.check("i", "policy", None).await.unwrap().allowed);
 
-    // A check that one of its limits refuses is counted in none.
+    // A check that one of its limits denies is counted in none.
     for allowed in [true, false] {
         let tokens = Limit { name: Some("tokens".to_owned()), ..FIVE };
         let (limits, cost) = ([FIVE, tokens], [("tokens", 3)]);
@@ -135,7 +135,7 @@ async fn costs(client: &Client) {
     }
 }
 
-/// No entry makes a node refuse the batch that it travels in.
+/// No entry causes a node to reject the batch that contains it.
 async fn odd_entries(client: &Client) {
     let deep = format!("{}{}", "[".repeat(10_000), "]".repeat(10_000));
     let raw = |json: &str| serde_json::value::RawValue::from_string(json.to_owned()).unwrap();
@@ -248,7 +248,7 @@ async fn exports(client: &Client) {
     assert!(whole(client, Format::Csv { escape: false }, &oldest_first).await.contains(",=a,"));
 }
 
-async fn refusals(cluster: &Cluster, client: &Client) {
+async fn assert_rejections(cluster: &Cluster, client: &Client) {
     let refused = |error: tallykeep_client::Error| {
         assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Request, false));
         (error.status().unwrap(), error.code().unwrap().to_owned())
@@ -306,7 +306,7 @@ async fn a_callers_key_holds_across_calls() {
     assert_eq!((error.kind(), error.status()), (ErrorKind::Request, Some(422)));
 }
 
-/// The answers to a load.
+/// The responses to a load.
 #[derive(Default)]
 struct Load {
     remaining: Mutex<Vec<u64>>,
@@ -365,7 +365,7 @@ async fn load_while(fault: impl AsyncFnOnce(&mut Cluster)) {
     for task in tasks {
         task.await.unwrap().unwrap();
     }
-    // Every answer is a distinct grant, and every entry has a distinct id.
+    // Every response is a distinct grant, and every entry has a distinct id.
     let remaining = load.remaining.lock().unwrap();
     let grants: BTreeSet<_> = remaining.iter().collect();
     assert_eq!(grants.len(), remaining.len());

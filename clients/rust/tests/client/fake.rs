@@ -9,20 +9,20 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// An answer to a batch of one check.
+/// A response to a batch of one check.
 pub(crate) const ALLOWED: &str =
     r#"{"results":[{"status":200,"allowed":true,"remaining":95,"resetTime":1634567890000}]}"#;
 
 /// A request to a node. Header names are in lower case.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct ReceivedRequest {
     pub(crate) method: String,
     pub(crate) path: String,
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: String,
 }
 
-impl Asked {
+impl ReceivedRequest {
     /// The items of a batch of checks.
     pub(crate) fn checks(&self) -> Vec<serde_json::Value> {
         let body: serde_json::Value = serde_json::from_str(&self.body).unwrap();
@@ -34,16 +34,16 @@ impl Asked {
     }
 }
 
-/// How a node answers.
+/// How a fake node responds.
 #[derive(Clone, Debug)]
 pub(crate) enum Reply {
     /// A status, further headers as raw lines, and a body.
     Whole(u16, String, String),
     /// A 200 with this body, after a delay.
     Late(Duration, String),
-    /// Closes the connection without an answer.
+    /// Closes the connection without a response.
     Drop,
-    /// Never answers.
+    /// Never responds.
     Hang,
     /// Sends only these bytes and closes the connection.
     Raw(&'static str),
@@ -69,7 +69,7 @@ pub(crate) fn problem(status: u16, code: &str, headers: &str) -> Reply {
     Reply::Whole(status, headers.to_owned(), body)
 }
 
-/// A node that answers as a test says, and records its requests.
+/// A node that responds as the test specifies, and records its requests.
 pub(crate) struct FakeNode {
     pub(crate) endpoint: String,
     state: Arc<State>,
@@ -77,19 +77,19 @@ pub(crate) struct FakeNode {
 }
 
 /// Gets the number of earlier requests, and the request.
-type Answer = dyn Fn(usize, &Asked) -> Reply + Send + Sync;
+type Responder = dyn Fn(usize, &ReceivedRequest) -> Reply + Send + Sync;
 
 struct State {
-    answer: Box<Answer>,
-    requests: Mutex<Vec<Asked>>,
+    answer: Box<Responder>,
+    requests: Mutex<Vec<ReceivedRequest>>,
     connections: AtomicUsize,
     closed: AtomicUsize,
 }
 
 impl FakeNode {
-    /// `answer` gets the number of earlier requests, and the request.
+    /// Starts a fake node. `answer` is called with the number of earlier requests, and the request.
     pub(crate) async fn start(
-        answer: impl Fn(usize, &Asked) -> Reply + Send + Sync + 'static,
+        answer: impl Fn(usize, &ReceivedRequest) -> Reply + Send + Sync + 'static,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -115,7 +115,7 @@ impl FakeNode {
         Self { endpoint, state, task }
     }
 
-    pub(crate) fn requests(&self) -> Vec<Asked> {
+    pub(crate) fn requests(&self) -> Vec<ReceivedRequest> {
         self.state.requests.lock().unwrap().clone()
     }
 
@@ -191,7 +191,9 @@ async fn until_gone(stream: &mut BufReader<TcpStream>) -> std::io::Result<()> {
     Ok(())
 }
 
-async fn read_request(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Asked>> {
+async fn read_request(
+    stream: &mut BufReader<TcpStream>,
+) -> std::io::Result<Option<ReceivedRequest>> {
     let mut line = String::new();
     if stream.read_line(&mut line).await? == 0 {
         return Ok(None);
@@ -209,10 +211,10 @@ async fn read_request(stream: &mut BufReader<TcpStream>) -> std::io::Result<Opti
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
     let body = String::from_utf8(body).unwrap();
-    Ok(Some(Asked { method, path, headers, body }))
+    Ok(Some(ReceivedRequest { method, path, headers, body }))
 }
 
-/// An endpoint where nobody listens.
+/// Returns an endpoint on which nothing listens.
 pub(crate) async fn dead_endpoint() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     format!("http://{}", listener.local_addr().unwrap())

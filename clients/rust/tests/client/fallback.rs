@@ -1,4 +1,4 @@
-//! What decides a check if the cluster does not.
+//! The fallback that decides a check when the cluster does not.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tallykeep_client::{Client, Cost, Decision, Fallback, Limit, NewEntry};
 
-use crate::fake::{Asked, FakeNode, Reply, allow, dead_endpoint, problem};
+use crate::fake::{FakeNode, ReceivedRequest, Reply, allow, dead_endpoint, problem};
 use crate::nodes::Cluster;
 use crate::wait::wait_for;
 
@@ -60,7 +60,7 @@ async fn the_fallback_decides_whatever_the_cause() {
 }
 
 #[tokio::test]
-async fn in_a_known_outage_checks_return_at_once_until_a_probe_is_answered() {
+async fn in_a_known_outage_checks_return_at_once_until_a_probe_succeeds() {
     let is_back = Arc::new(AtomicBool::new(false));
     let node = FakeNode::start({
         let is_back = Arc::clone(&is_back);
@@ -202,7 +202,7 @@ async fn an_exception_that_has_ended_does_not_apply() {
 }
 
 #[tokio::test]
-async fn a_cost_with_a_name_that_no_limit_has_is_refused() {
+async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
     let mut cluster = Cluster::start(1).await;
     let limits = |name| json!({"limits": {"name": name, "requests": 100, "windowMs": 3_600_000}});
     cluster.admin("PUT", "policies/model", limits("tokens")).await;
@@ -268,8 +268,8 @@ async fn calls_that_find_the_queue_full_do_not_wait() {
     assert_eq!((decision.allowed, decision.counted), (true, false));
 }
 
-/// Makes 5,001 checks against a limit of 100, at three nodes whose answers take as long as `delay` says.
-/// The timeout is a tenth of the default. Returns how many pass.
+/// Makes 5,001 checks against a limit of 100, at three nodes whose responses take as long as `delay` says. The timeout
+/// is a tenth of the default. Returns how many pass.
 async fn flood(
     delay: impl Fn(usize, usize) -> Option<Duration> + Send + Sync + 'static,
     stall: Duration,
@@ -278,7 +278,7 @@ async fn flood(
     let mut nodes = Vec::new();
     for node in 0..3 {
         let (count, delay) = (Arc::clone(&count), Arc::clone(&delay));
-        let answer = move |_, asked: &Asked| {
+        let answer = move |_, asked: &ReceivedRequest| {
             let decide = |check: &Value| {
                 let allowed =
                     count.fetch_add(check["cost"].as_u64().unwrap(), Ordering::SeqCst) < 100;

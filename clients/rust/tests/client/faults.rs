@@ -12,7 +12,7 @@ use tallykeep_client::{
 };
 use tokio::task::JoinHandle;
 
-use crate::fake::{ALLOWED, Asked, End, FakeNode, Reply, allow, dead_endpoint, problem};
+use crate::fake::{ALLOWED, End, FakeNode, ReceivedRequest, Reply, allow, dead_endpoint, problem};
 use crate::wait::wait_for;
 
 const LIMIT: Limit = Limit::new(100, 60_000);
@@ -27,7 +27,9 @@ const ANSWER: Decision = Decision {
 };
 const LONG: Duration = Duration::from_secs(60);
 
-async fn node(answer: impl Fn(usize, &Asked) -> Reply + Send + Sync + 'static) -> FakeNode {
+async fn node(
+    answer: impl Fn(usize, &ReceivedRequest) -> Reply + Send + Sync + 'static,
+) -> FakeNode {
     FakeNode::start(answer).await
 }
 
@@ -121,7 +123,7 @@ async fn no_attempt_is_given_up_before_the_deadline() {
 }
 
 #[tokio::test]
-async fn an_answer_that_trickles_is_bounded_as_a_whole() {
+async fn a_response_that_trickles_is_bounded_as_a_whole() {
     let trickling =
         node(|_, _| Reply::Parts(&[" "; 2_000], Duration::from_millis(50), End::Whole)).await;
     let client = client(&[&trickling.endpoint], Duration::from_millis(300));
@@ -163,9 +165,8 @@ async fn a_slow_node_is_overtaken_and_then_asked_last() {
     assert_eq!((slow.requests().len(), good.requests().len()), (1, 2));
 }
 
-/// A node's answer to a batch: the number in the identifier is the remaining count. Other identifiers
-/// are invalid.
-fn remaining(asked: &Asked) -> String {
+/// A node's response to a batch: the number in the identifier is the remaining count. Other identifiers are invalid.
+fn remaining(asked: &ReceivedRequest) -> String {
     let one = |check: &Value| match check["identifier"].as_str().unwrap().parse::<u64>() {
         Ok(number) => json!({"status": 200, "allowed": true, "remaining": number, "resetTime": 1}),
         Err(_) => json!({"status": 400, "detail": "it is bad", "code": "invalid_field"}),
@@ -278,7 +279,7 @@ async fn every_call_names_its_binding() {
     client.log(&NewEntry::new("t", "a")).await.unwrap_err();
     client.query(&Query::default()).await.unwrap_err();
     client.export(Format::Json, &Filter::default()).await.unwrap_err();
-    let binding = |asked: &Asked| asked.path.split_once("binding=").unwrap().1.to_owned();
+    let binding = |asked: &ReceivedRequest| asked.path.split_once("binding=").unwrap().1.to_owned();
     assert_eq!(node.requests().iter().map(binding).collect::<String>(), "AAAAAABBB");
 }
 
@@ -373,7 +374,7 @@ async fn a_retry_after_beyond_the_deadline_is_not_waited_for() {
         let began = Instant::now();
         let error = client.log(&NewEntry::new("t", "a")).await.unwrap_err();
         assert!(began.elapsed() < Duration::from_secs(30));
-        let said = "answered 503: detail of overloaded (request r-1)";
+        let said = "returned 503: detail of overloaded (request r-1)";
         assert_eq!(error.to_string(), format!("tallykeep at {} {said}", busy.endpoint));
         assert_eq!((error.status(), error.code()), (Some(503), Some("overloaded")));
         assert!(error.is_retryable());
@@ -426,7 +427,7 @@ async fn a_507_is_the_whole_clusters() {
 
 #[tokio::test]
 async fn a_callers_key_is_sent_and_a_query_has_none() {
-    let body = |asked: &Asked| match asked.path.as_str() {
+    let body = |asked: &ReceivedRequest| match asked.path.as_str() {
         "/check/batch" => ALLOWED,
         "/query" => r#"{"entries":[],"count":0,"cursor":"c"}"#,
         _ => r#"{"success":true,"results":[{"status":200,"id":"i"}]}"#,
@@ -447,12 +448,12 @@ async fn a_callers_key_is_sent_and_a_query_has_none() {
 }
 
 #[tokio::test]
-async fn a_token_that_asks_too_often_until_the_deadline_is_told_and_is_no_refused_check() {
+async fn a_token_throttled_until_the_deadline_is_an_error_and_not_a_denial() {
     let headers = "retry-after: 1\r\nx-request-id: r-1\r\n";
     let busy = node(move |_, _| problem(429, "token_rate_limited", headers)).await;
     let client = client(&[&busy.endpoint], Duration::from_millis(500));
     let error = client.check("a", None, LIMIT).await.unwrap_err();
-    let said = "answered 429: detail of token_rate_limited (request r-1)";
+    let said = "returned 429: detail of token_rate_limited (request r-1)";
     assert_eq!(error.to_string(), format!("tallykeep at {} {said}", busy.endpoint));
     assert_eq!((error.kind(), error.status()), (ErrorKind::Request, Some(429)));
     assert_eq!(error.code(), Some("token_rate_limited"));
@@ -461,7 +462,7 @@ async fn a_token_that_asks_too_often_until_the_deadline_is_told_and_is_no_refuse
 }
 
 #[tokio::test]
-async fn what_is_no_answer_of_tallykeeps_is_a_protocol_error() {
+async fn a_foreign_response_is_a_protocol_error() {
     let cases = [
         (200, "<h1>hello</h1>"),
         (200, "{}"),
@@ -487,11 +488,11 @@ async fn what_is_no_answer_of_tallykeeps_is_a_protocol_error() {
 }
 
 #[tokio::test]
-async fn a_4xx_is_told_in_the_clusters_words() {
+async fn a_4xx_is_reported_with_the_clusters_message() {
     let refusing = node(|_, _| problem(422, "idempotency_key_reused", "")).await;
     let client = client(&[&refusing.endpoint], LONG);
     let error = client.check("a", None, LIMIT).await.unwrap_err();
-    assert_eq!(error.to_string(), "tallykeep answered 422: detail of idempotency_key_reused");
+    assert_eq!(error.to_string(), "tallykeep returned 422: detail of idempotency_key_reused");
     assert_eq!(error.kind(), ErrorKind::Request);
     assert_eq!((error.status(), error.code()), (Some(422), Some("idempotency_key_reused")));
     let error = client.export(Format::Json, &Filter::default()).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Real tallykeep nodes, each a process with its own folder.
+//! Real tallykeep nodes, each a process with its own directory.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -199,7 +199,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
 }
 
-/// The built server: cargo puts it beside the folder of the tests' own program.
+/// The built server: cargo puts it beside the directory of the tests' own program.
 fn binary() -> PathBuf {
     std::env::var_os("TALLYKEEP_BIN").map_or_else(
         || std::env::current_exe().unwrap().parent().unwrap().with_file_name("tallykeep"),

@@ -1,4 +1,4 @@
-//! The count in the process.
+//! The client's in-process counts.
 
 use serde_json::{Value, json};
 
@@ -16,17 +16,17 @@ fn of(algorithm: Algorithm) -> Limit {
 
 fn take(counts: &mut Counts, identifier: &str, limit: &Limit, cost: u64, now_ms: u64) -> Decision {
     let check = Check::new(identifier, None, limit.clone(), cost.into()).unwrap();
-    counts.take(&check, &check.limits, None, now_ms)
+    counts.decide(&check, &check.limits, None, now_ms)
 }
 
 fn reserve(counts: &mut Counts, id: &str, limit: &Limit, cost: u64, now_ms: u64) -> Decision {
     let check = Check::new("a", None, limit.clone(), cost.into()).unwrap();
     let check = Check { ttl_ms: Some(5_000), ..check };
-    counts.take(&check, &check.limits, Some(id), now_ms)
+    counts.decide(&check, &check.limits, Some(id), now_ms)
 }
 
 #[test]
-fn it_answers_as_in_all_clients() {
+fn it_decides_as_in_all_clients() {
     for case in vectors::cases("fallback") {
         let mut counts = Counts::default();
         for step in case["steps"].as_array().unwrap() {
@@ -38,7 +38,7 @@ fn it_answers_as_in_all_clients() {
             };
             let identifier = step["identifier"].as_str().unwrap();
             let check = Check::new(identifier, Some("t"), limits, cost).unwrap();
-            let got = counts.take(&check, &check.limits, None, step["time_ms"].as_u64().unwrap());
+            let got = counts.decide(&check, &check.limits, None, step["time_ms"].as_u64().unwrap());
             for (name, value) in [
                 ("allowed", json!(got.allowed)),
                 ("remaining", json!(got.remaining)),

@@ -1,4 +1,4 @@
-//! Tests of what has no I/O, with a clock of their own. Most cases are in `tests/vectors.json`.
+//! Tests of the code without I/O, with a test clock. Most cases are in `tests/vectors.json`.
 
 mod counts;
 #[path = "../../../../tests/vectors/mod.rs"]
@@ -49,11 +49,13 @@ fn an_outage_is_known_for_5_s_and_during_a_probe_and_probes_are_100_ms_apart() {
     let (mut outage, start) = (Outage::default(), Instant::now());
     let at = |ms| start + Duration::from_millis(ms);
     outage.record(Some(&Error::unsent()), start);
-    assert!(outage.known(at(4_999)).is_some() && outage.known(at(5_000)).is_none());
+    assert!(outage.current_error(at(4_999)).is_some() && outage.current_error(at(5_000)).is_none());
     assert!(outage.begin_probe(at(1_000), at(9_000)));
-    assert!(outage.known(at(8_999)).is_some() && !outage.begin_probe(at(8_999), at(20_000)));
+    assert!(
+        outage.current_error(at(8_999)).is_some() && !outage.begin_probe(at(8_999), at(20_000))
+    );
     outage.end_probe(at(1_000));
     assert!(!outage.begin_probe(at(1_099), at(9_099)) && outage.begin_probe(at(1_100), at(9_100)));
     outage.record(None, at(1_200));
-    assert!(outage.known(at(1_200)).is_none());
+    assert!(outage.current_error(at(1_200)).is_none());
 }

@@ -1,10 +1,11 @@
-//! Has the ledger cosigned by outside witnesses: c2sp.org/tlog-witness.
+//! Submits the ledger's checkpoints to external witnesses: c2sp.org/tlog-witness.
 //!
-//! A witness cosigns a checkpoint only if it continues the last one. So even whoever has all nodes cannot replace what was
-//! witnessed. The cosignatures become state ([`tallykeep_machine::audit::witnesses`]), and every node serves them. No write waits for this.
+//! A witness cosigns a checkpoint only if it is consistent with the previous one, so even an attacker who controls all
+//! nodes cannot replace what was witnessed. The cosignatures are replicated ([`tallykeep_machine::audit::witnesses`]),
+//! and every node serves them. Writes never wait for a witness.
 //!
-//! Every node follows the ledger. The leader asks the witnesses at once, and a follower only if that has had no effect. So
-//! it is enough that one node reaches a witness.
+//! Every node watches the ledger. The leader contacts the witnesses immediately, and a follower does so only if no
+//! cosignature appears. It is therefore enough that one node can reach a witness.
 
 mod http;
 mod protocol;
@@ -20,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::audit::witnesses::{self, WitnessedNote};
-use tallykeep_machine::{Operation, Witnessed};
+use tallykeep_machine::{CosignedNotes, Operation};
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::audit::tree;
 use tallykeep_raft::{Leadership, Node};
@@ -31,46 +32,46 @@ pub use http::HttpWitness;
 pub use protocol::{AddCheckpoint, Failure, WitnessClient};
 
 use super::{Cosign, blocking, majority, shards};
-use protocol::{Answer, read_answer};
+use protocol::{WitnessResponse, parse_response};
 
 /// How often a node compares the ledger with what the witnesses have cosigned.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a follower leaves it to the leader.
+/// How long a follower waits for the leader to obtain a cosignature before it tries itself.
 const FOLLOWER_DELAY: Duration = Duration::from_secs(5);
-/// How long a witness may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest pause after failures. It doubles with each one, from [`POLL_INTERVAL`] on.
+/// Timeout for a witness's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum backoff after failures. The backoff starts at [`POLL_INTERVAL`], and doubles with each failure.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// How long to leave the witnesses alone if their cosignatures cannot be stored, for example on full disks.
+/// Delay before the next round if cosignatures cannot be stored, for example because the disks are full.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// A cosignature is renewed at this age, in ms. Its time shows that a ledger which rests is still the newest.
+/// Age at which a cosignature is renewed, in ms. Its timestamp proves that an idle ledger is still current.
 const RENEWAL_MS: u64 = 60 * 60 * 1000;
 /// How long a bundle or a receipt of the ledger waits for the witnesses.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An outside witness.
+/// An external witness: its key, its client and its status.
 pub struct Witness {
     key: VerifierKey,
     client: Box<dyn WitnessClient>,
     status: Mutex<Status>,
 }
 
-/// What this process knows of a witness.
+/// The in-memory status of a witness.
 #[derive(Default)]
 struct Status {
-    /// Whether it has answered the last request. At the start it has not, so that a node asks once: the state may be from
-    /// a disk that has gone back in time, and not show that anything is missing.
+    /// Whether the last request succeeded. Initially false, so that a node contacts each witness once at startup: its
+    /// disk may have been rolled back, and the state would then not show that anything is missing.
     is_confirmed: bool,
     /// Why the last request has failed, if it has.
     failure: Option<Failure>,
     /// After a failure: how long to pause, and until when.
     backoff: Option<(Duration, Instant)>,
-    /// Since when it has had to be asked, and the ledger's size then.
+    /// Since when a cosignature has been due, and the ledger's size at that time.
     due: Option<(Instant, u64)>,
 }
 
 impl Witness {
-    /// The witness with this key of the kind [`tallykeep_tlog::KeyKind::Cosigner`].
+    /// Creates a witness. `key` must be of the kind [`tallykeep_tlog::KeyKind::Cosigner`].
     pub fn new(key: VerifierKey, client: impl WitnessClient + 'static) -> Self {
         Self { key, client: Box::new(client), status: Mutex::default() }
     }
@@ -83,9 +84,9 @@ impl Witness {
         self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For how long the witness has had to be asked, if it has to. `last` is its note in the state, `size` the ledger's,
-    /// and `now_ms` the cluster's time.
-    fn due_for(&self, last: Option<&WitnessedNote>, size: u64, now_ms: u64) -> Option<Duration> {
+    /// Updates and returns how long a cosignature has been due, if one is. `last` is the witness's stored note, `size`
+    /// is the ledger's size, and `now_ms` is the cluster's time.
+    fn update_lag(&self, last: Option<&WitnessedNote>, size: u64, now_ms: u64) -> Option<Duration> {
         let fresh = last.filter(|last| last.at_ms.abs_diff(now_ms) < RENEWAL_MS);
         let covers = |size| fresh.is_some_and(|last| last.size >= size);
         let mut status = self.status();
@@ -95,8 +96,8 @@ impl Witness {
         status.due.map(|(since, _)| since.elapsed())
     }
 
-    /// Notes how a request has ended.
-    fn ended(&self, failure: Option<&Failure>) {
+    /// Records the result of a request in the status, the metrics and the log.
+    fn record_result(&self, failure: Option<&Failure>) {
         let (witness, mut status) = (&self.key.name, self.status());
         let outcome = failure.map_or("cosigned", Failure::outcome);
         metrics().witness_requests.with_label_values(&[witness, outcome]).inc();
@@ -108,9 +109,11 @@ impl Witness {
         });
         match failure {
             None => {}
-            Some(Failure::Silent(why)) => tracing::warn!(witness, why, "a witness does not answer"),
-            Some(Failure::Refused(why)) => {
-                tracing::warn!(witness, why, "a witness refuses to cosign")
+            Some(Failure::Unavailable(why)) => {
+                tracing::warn!(witness, why, "a witness does not respond")
+            }
+            Some(Failure::Rejected(why)) => {
+                tracing::warn!(witness, why, "a witness declines to cosign")
             }
             Some(Failure::Conflict(why)) => tracing::error!(
                 witness,
@@ -122,23 +125,23 @@ impl Witness {
     }
 }
 
-/// Follows the ledger. Runs for ever.
+/// Keeps the ledger witnessed. Never returns.
 pub(super) async fn run(cosign: Cosign) {
     let started = Instant::now();
     loop {
         sleep(POLL_INTERVAL).await;
-        if let Err(error) = round(&cosign, started).await {
+        if let Err(error) = run_round(&cosign, started).await {
             tracing::debug!(%error, "the ledger is not witnessed yet");
         }
     }
 }
 
-/// Sends one checkpoint to all witnesses that lack it, if one of them is due. It is the same for all, because a trust policy
-/// counts the cosignatures of one checkpoint.
-async fn round(cosign: &Cosign, started: Instant) -> io::Result<()> {
+/// If any witness is due, submits one checkpoint to all witnesses that lack it. All get the same checkpoint, because a
+/// trust policy counts cosignatures per checkpoint.
+async fn run_round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     let (node, proposer) = (cosign.node(), &cosign.inner.proposer);
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(()) };
-    // Before the ledger, so that no note is ahead of it.
+    // Read the notes before the ledger, so that no note is ahead of the ledger.
     let notes = witnesses::notes(node.state(), incarnation)?;
     let ledger_size = || {
         shards::read(node, &ledger::object(), ledger::NUMBER)
@@ -152,7 +155,7 @@ async fn round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     let (mut asked, mut is_due) = (Vec::new(), false);
     for witness in &cosign.inner.witnesses {
         let last = notes.get(&witness.key.name);
-        let lag = witness.due_for(last, size, node.now_ms());
+        let lag = witness.update_lag(last, size, node.now_ms());
         let status = witness.status();
         let waited = lag.max((!status.is_confirmed).then(|| started.elapsed()));
         if let Some(waited) = waited
@@ -165,27 +168,27 @@ async fn round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     if !is_due {
         return Ok(());
     }
-    // An auditor takes the time of a cosignature for that until which the ledger is complete. After an outage, heads
-    // would otherwise be missing that are much older.
+    // An auditor assumes that the ledger is complete up to a cosignature's timestamp. Without this step, much older
+    // heads could be missing after an outage.
     cosign.record_pending().await.map_err(io::Error::other)?;
-    let signed = cosign.signed(&ledger::object(), ledger::NUMBER, ledger_size()?).await;
+    let signed = cosign.checkpoint(&ledger::object(), ledger::NUMBER, ledger_size()?).await;
     let signed = signed.map_err(io::Error::other)?;
-    let answers = asked.iter().map(|(witness, old)| ask(node, witness, *old, &signed));
+    let answers = asked.iter().map(|(witness, old)| submit(node, witness, *old, &signed));
     let mut notes = BTreeMap::new();
     for ((witness, _), answer) in asked.iter().zip(join_all(answers).await) {
         match answer {
             Ok(Ok(signature)) => {
-                witness.ended(None);
+                witness.record_result(None);
                 let mut note = signed.clone();
                 note.signatures.push(signature);
                 notes.insert(witness.key.name.clone(), note.to_text());
             }
-            Ok(Err(failure)) => witness.ended(Some(&failure)),
+            Ok(Err(failure)) => witness.record_result(Some(&failure)),
             Err(error) => tracing::debug!(%error, "retrying a witness"),
         }
     }
     if !notes.is_empty() {
-        let witnessed = Witnessed { incarnation, size: signed.checkpoint.size, notes };
+        let witnessed = CosignedNotes { incarnation, size: signed.checkpoint.size, notes };
         if let Err(error) = proposer.execute(None, Operation::Witnessed(witnessed)).await {
             tracing::warn!(%error, "cannot store the witnesses' cosignatures yet");
             sleep(RETRY_INTERVAL).await;
@@ -194,38 +197,41 @@ async fn round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     Ok(())
 }
 
-/// Asks a witness to cosign, of which `old` is believed to be the last size.
+/// Submits a checkpoint to a witness. `old` is the tree size that the witness is believed to have cosigned last.
 ///
 /// # Errors
-/// What says nothing about the witness: this node cannot read the ledger, or another node has overtaken it.
-async fn ask(
+/// Failures that are not the witness's: this node cannot read the ledger, or another node has submitted a newer
+/// checkpoint.
+async fn submit(
     node: &Node,
     witness: &Witness,
     mut old: u64,
     signed: &SignedCheckpoint,
 ) -> io::Result<std::result::Result<Signature, Failure>> {
     let (object, size) = (ledger::object(), signed.checkpoint.size);
-    // The second attempt has the size that the witness has told.
+    // The second attempt uses the size that the witness returned.
     for _ in 0..2 {
         // The checkpoint is the leader's, which may be ahead of this node.
-        let read = shards::read_with(node, &object, ledger::NUMBER, size, None);
-        let (snapshot, shard) = timeout(ANSWER_TIMEOUT, read).await??;
-        let proof = blocking(move || tree::tree(&*snapshot, &shard, size).consistency(old)).await?;
+        let read = shards::wait_for_size(node, &object, ledger::NUMBER, size, None);
+        let (snapshot, shard) = timeout(RESPONSE_TIMEOUT, read).await??;
+        let proof =
+            blocking(move || tree::open(&*snapshot, &shard, size).consistency_proof(old)).await?;
         let request = AddCheckpoint { old, proof, signed: signed.clone() };
-        let answer = timeout(ANSWER_TIMEOUT, witness.client.add_checkpoint(request)).await;
-        let answer = match answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok((status, body)) => read_answer(&witness.key, (old, signed), (status, &body)),
-            Err(error) => Err(Failure::Silent(error.to_string())),
+        let response = timeout(RESPONSE_TIMEOUT, witness.client.add_checkpoint(request)).await;
+        let response = match response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok((status, body)) => parse_response(&witness.key, (old, signed), (status, &body)),
+            Err(error) => Err(Failure::Unavailable(error.to_string())),
         };
-        old = match answer {
-            Ok(Answer::Cosigned(signature)) => return Ok(Ok(signature)),
-            Ok(Answer::HasSize(known)) => known,
+        old = match response {
+            Ok(WitnessResponse::Cosigned(signature)) => return Ok(Ok(signature)),
+            Ok(WitnessResponse::HasSize(known)) => known,
             Err(failure) => return Ok(Err(failure)),
         };
         if old > size {
-            // Linearizable, and after the answer: it has all that any node can have sent to the witness.
+            // A linearizable read after the response includes everything that any node can have sent to the witness.
             let snapshot = node.reads().snapshot().await.map_err(io::Error::other)?;
-            let events = tree::shard(&*snapshot, &object)?.map_or(0, |shard| shard.next_sequence);
+            let events =
+                tree::load_shard(&*snapshot, &object)?.map_or(0, |shard| shard.next_sequence);
             if old <= events {
                 break;
             }
@@ -237,7 +243,8 @@ async fn ask(
 }
 
 impl Cosign {
-    /// For each witness: its name, how long the ledger has waited for it, and why this node's last request has failed.
+    /// Returns each witness's name, how long its cosignature has been due, and the failure of this node's last request,
+    /// if any.
     pub fn witness_reports(&self) -> Vec<(String, Duration, Option<Failure>)> {
         let report = |witness: &Witness| {
             let status = witness.status();
@@ -247,8 +254,8 @@ impl Cosign {
         self.inner.witnesses.iter().map(report).collect()
     }
 
-    /// The ledger's last checkpoint that a majority of this node's witnesses have cosigned. If the state has none, the
-    /// last that any witness has cosigned. `None` if no witness has.
+    /// Returns the last ledger checkpoint that a majority of this node's witnesses have cosigned, or else the last that
+    /// any witness has cosigned. Returns `None` if there are no cosignatures.
     ///
     /// # Errors
     /// A 503 if there is no leader.
@@ -257,29 +264,30 @@ impl Cosign {
         let has_quorum = |note: &&SignedCheckpoint| {
             let text = note.checkpoint.text();
             let has_signed = |witness: &&Witness| {
-                note.signatures.iter().any(|signature| witness.key.has_signed(&text, signature))
+                note.signatures.iter().any(|signature| witness.key.verify(&text, signature))
             };
             witnesses.iter().filter(has_signed).count() >= majority(witnesses.len())
         };
         self.node().reads().barrier(tallykeep_runtime::deadline::current()).await?;
-        let notes = self.witnessed()?;
+        let notes = self.witnessed_checkpoints()?;
         Ok(notes.iter().find(has_quorum).or(notes.first()).cloned())
     }
 
-    /// Adds the cosignatures that witnesses have made of this very checkpoint.
+    /// Adds the stored witness cosignatures of exactly this checkpoint.
     ///
     /// # Errors
     /// If the state cannot be read.
     pub fn with_cosignatures(&self, mut signed: SignedCheckpoint) -> Result<SignedCheckpoint> {
-        let mut notes = self.witnessed()?.into_iter();
+        let mut notes = self.witnessed_checkpoints()?.into_iter();
         if let Some(note) = notes.find(|note| note.checkpoint == signed.checkpoint) {
-            merge(&mut signed, note);
+            merge_signatures(&mut signed, note);
         }
         Ok(signed)
     }
 
-    /// A checkpoint of the ledger with at least `size` events, witnessed if possible, and the earlier ones that witnesses
-    /// have cosigned last. Waits up to [`PROOF_TIMEOUT`] for this node's witnesses, unless their last request has failed.
+    /// Returns a ledger checkpoint with at least `size` events, witnessed if possible, and the older checkpoints that
+    /// witnesses cosigned last. Waits up to [`PROOF_TIMEOUT`] for this node's witnesses, except those whose last
+    /// request failed.
     ///
     /// # Errors
     /// A 503 if too few nodes have signed in time.
@@ -287,7 +295,7 @@ impl Cosign {
         &self,
         size: u64,
     ) -> Result<(SignedCheckpoint, Vec<SignedCheckpoint>)> {
-        let signed = self.signed(&ledger::object(), ledger::NUMBER, size).await?;
+        let signed = self.checkpoint(&ledger::object(), ledger::NUMBER, size).await?;
         let mut progress = self.node().progress();
         let is_awaited = |witness: &Witness, notes: &BTreeMap<String, WitnessedNote>| {
             witness.status().backoff.is_none()
@@ -300,19 +308,20 @@ impl Cosign {
             {}
         };
         let _ = timeout(PROOF_TIMEOUT, cosigned).await;
-        let mut witnessed = self.witnessed()?;
+        let mut witnessed = self.witnessed_checkpoints()?;
         let is_covered = witnessed.first().is_some_and(|last| last.checkpoint.size >= size);
         Ok((if is_covered { witnessed.remove(0) } else { signed }, witnessed))
     }
 
-    /// The checkpoints that witnesses have cosigned last, newest first, each once and with all its cosignatures.
-    fn witnessed(&self) -> Result<Vec<SignedCheckpoint>> {
+    /// Returns the distinct checkpoints that the witnesses cosigned last, newest first, each with all of its
+    /// cosignatures.
+    fn witnessed_checkpoints(&self) -> Result<Vec<SignedCheckpoint>> {
         let mut all = Vec::<SignedCheckpoint>::new();
         for WitnessedNote { note, .. } in self.notes()?.values() {
             let note = SignedCheckpoint::parse(note);
             let note = note.ok_or_else(|| Error::internal("a witness's note is malformed"))?;
             match all.iter_mut().find(|known| known.checkpoint == note.checkpoint) {
-                Some(known) => merge(known, note),
+                Some(known) => merge_signatures(known, note),
                 None => all.push(note),
             }
         }
@@ -327,8 +336,8 @@ impl Cosign {
     }
 }
 
-/// Adds the signatures of another note of the same checkpoint. Verifiers refuse two by one key.
-fn merge(note: &mut SignedCheckpoint, other: SignedCheckpoint) {
+/// Adds the signatures of another note of the same checkpoint. Skips duplicates, because verifiers reject them.
+fn merge_signatures(note: &mut SignedCheckpoint, other: SignedCheckpoint) {
     for signature in other.signatures {
         if note.signatures.iter().all(|known| known.name != signature.name) {
             note.signatures.push(signature);

@@ -1,4 +1,4 @@
-//! The log's side of c2sp.org/tlog-witness: the request `add-checkpoint`, and what its answers mean.
+//! The log's side of c2sp.org/tlog-witness: the `add-checkpoint` request and its responses.
 
 use std::io;
 
@@ -6,94 +6,94 @@ use futures_util::future::BoxFuture;
 
 use tallykeep_tlog::{Hash, Signature, SignedCheckpoint, VerifierKey, to_base64};
 
-/// Asks a witness to cosign a checkpoint.
+/// An `add-checkpoint` request, which asks a witness to cosign a checkpoint.
 #[derive(Clone, Debug)]
 pub struct AddCheckpoint {
     /// The size that the witness is believed to have cosigned last; 0 if none.
     pub old: u64,
-    /// Proves that the checkpoint's tree begins with the tree of that size.
+    /// The consistency proof from the tree of size `old` to the checkpoint.
     pub proof: Vec<Hash>,
     /// The checkpoint.
     pub signed: SignedCheckpoint,
 }
 
 impl AddCheckpoint {
-    /// The body of the request.
+    /// Formats the request body.
     pub(super) fn to_text(&self) -> String {
         let proof: String = self.proof.iter().map(|hash| to_base64(hash) + "\n").collect();
         format!("old {}\n{proof}\n{}", self.old, self.signed.to_text())
     }
 }
 
-/// Reaches a witness: over HTTP, or in a simulation.
+/// The transport to a witness: HTTP, or a simulation.
 pub trait WitnessClient: Send + Sync {
-    /// Sends a request. Returns the status and the body of the answer. The caller sets the timeout.
+    /// Sends a request, and returns the response's status and body. The caller enforces the timeout.
     ///
     /// # Errors
-    /// If there is no complete answer.
+    /// If no complete response is received.
     fn add_checkpoint(&self, request: AddCheckpoint) -> BoxFuture<'_, io::Result<(u16, String)>>;
 }
 
-/// Why there is no cosignature, each with a sentence for the node's log.
+/// The reason why a witness did not cosign. Each variant has a message for the node's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The witness does not answer, or cannot work now.
-    Silent(String),
-    /// The witness does not know the log, or is not the one of the node's file.
-    Refused(String),
-    /// The witness has cosigned a ledger that this one does not continue.
+    /// The witness does not respond, or is temporarily unavailable.
+    Unavailable(String),
+    /// The witness does not know the log, or does not sign with the configured key.
+    Rejected(String),
+    /// The witness has cosigned a checkpoint that is inconsistent with this ledger.
     Conflict(String),
 }
 
 impl Failure {
-    /// The label `outcome` of the metric.
+    /// Returns the value of the metric label `outcome`.
     pub(super) fn outcome(&self) -> &'static str {
         match self {
-            Self::Silent(_) => "silent",
-            Self::Refused(_) => "refused",
+            Self::Unavailable(_) => "silent",
+            Self::Rejected(_) => "refused",
             Self::Conflict(_) => "conflict",
         }
     }
 }
 
-/// An answer with which the log can go on.
+/// A witness's response that is not a failure.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum WitnessResponse {
     /// The witness's verified cosignature.
     Cosigned(Signature),
     /// The size that the witness has cosigned last, which is not the request's `old`.
     HasSize(u64),
 }
 
-/// Reads the answer of the witness with this key to a request about `signed` with the size `old`.
-pub(super) fn read_answer(
+/// Interprets a witness's response to the submission of `signed` with the old size `old`. `key` is the witness's key.
+pub(super) fn parse_response(
     key: &VerifierKey,
     (old, signed): (u64, &SignedCheckpoint),
     (status, body): (u16, &str),
-) -> Result<Answer, Failure> {
-    let refused = |why: &str| Failure::Refused(format!("{status}: {why}"));
+) -> Result<WitnessResponse, Failure> {
+    let refused = |why: &str| Failure::Rejected(format!("{status}: {why}"));
     let forked = || Failure::Conflict(format!("{status}: it has cosigned different events"));
     match status {
         200 => {
             let text = signed.checkpoint.text();
-            // A witness may answer with the signatures of several keys.
+            // A witness may return signatures by several keys.
             let note = SignedCheckpoint::parse(&format!("{text}\n{body}"));
             let mut signatures = note.into_iter().flat_map(|note| note.signatures);
-            let signature = signatures.find(|signature| key.has_signed(&text, signature));
+            let signature = signatures.find(|signature| key.verify(&text, signature));
             signature
-                .map(Answer::Cosigned)
-                .ok_or_else(|| refused("the answer has no cosignature by the witness's key"))
+                .map(WitnessResponse::Cosigned)
+                .ok_or_else(|| refused("the response has no cosignature by the witness's key"))
         }
         409 => match body.trim_end().parse() {
-            // Before version 1.1 of the protocol, this is the answer to another root of the same size.
+            // Before version 1.1 of the protocol, this is the response to a different root hash of the same size.
             Ok(size) if size == old => Err(forked()),
-            Ok(size) => Ok(Answer::HasSize(size)),
-            Err(_) => Err(refused("the answer is not a tree size")),
+            Ok(size) => Ok(WitnessResponse::HasSize(size)),
+            Err(_) => Err(refused("the response is not a tree size")),
         },
         422 => Err(forked()),
         403 => Err(refused("it does not know the log's key")),
         404 => Err(refused("it does not know this log")),
-        408 | 429 | 500.. => Err(Failure::Silent(format!("it answers {status}"))),
+        408 | 429 | 500.. => Err(Failure::Unavailable(format!("it returned {status}"))),
         _ => Err(refused("unexpected status for a witness")),
     }
 }
@@ -111,7 +111,7 @@ mod tests {
         let (text, secret) = (signed.checkpoint.text(), SecretKey::new(&[1; 32]));
         let key = secret.verifier("w".to_owned(), KeyKind::Cosigner);
         let read = |status, body: &str| {
-            read_answer(&key, (5, &signed), (status, body)).map_err(|failure| failure.outcome())
+            parse_response(&key, (5, &signed), (status, body)).map_err(|failure| failure.outcome())
         };
         let lines = |signatures: &[&Signature]| {
             let signatures = signatures.iter().map(|&signature| signature.clone()).collect();
@@ -121,8 +121,11 @@ mod tests {
         let right = secret.cosign("w".to_owned(), &text, 9);
         let other_key = SecretKey::new(&[2; 32]).cosign("w".to_owned(), &text, 9);
         let other_text = secret.cosign("w".to_owned(), "other\n", 9);
-        assert_eq!(read(200, &lines(&[&other_key, &right])), Ok(Answer::Cosigned(right.clone())));
-        assert_eq!(read(409, "6\n"), Ok(Answer::HasSize(6)));
+        assert_eq!(
+            read(200, &lines(&[&other_key, &right])),
+            Ok(WitnessResponse::Cosigned(right.clone()))
+        );
+        assert_eq!(read(409, "6\n"), Ok(WitnessResponse::HasSize(6)));
         for (status, body, outcome) in [
             (200, lines(&[&other_key, &other_text]).as_str(), "refused"),
             (200, "", "refused"),

@@ -1,4 +1,5 @@
-//! A cluster as its operator can fake it: he has the keys of the log and of all nodes, and writes what he likes.
+//! A cluster that a malicious operator controls: the operator has the keys of the log and of all nodes, and can write
+//! anything.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,7 +16,7 @@ const WITNESS: &str = "witness.example";
 
 #[derive(Clone)]
 pub struct Cluster {
-    /// Of all its keys, and its incarnation.
+    /// Determines all keys and the incarnation.
     pub seed: u8,
     pub now_ms: u64,
     /// The ledger is the first.
@@ -85,7 +86,7 @@ impl Cluster {
             .replace("quorum majority", if needs_witness { &demand } else { "quorum majority" })
     }
 
-    /// Adds an entry with the time `at_ms`, whatever the time is.
+    /// Appends an entry with the timestamp `at_ms`, regardless of the clock.
     pub fn add(&mut self, shard: usize, at_ms: u64, members: &str, imported_ms: Option<u64>) {
         let entries = &mut self.logs[shard].entries;
         let text = format!(r#"{{"id":"e{}","timestamp":{at_ms},{members}}}"#, entries.len());
@@ -93,7 +94,7 @@ impl Cluster {
     }
 
     pub fn event(&mut self, event: &Event) -> u64 {
-        self.add(0, self.now_ms, &event.members(), None);
+        self.add(0, self.now_ms, &event.json_fields(), None);
         self.logs[0].entries.len() as u64 - 1
     }
 
@@ -157,8 +158,10 @@ impl Cluster {
     pub fn hide(&mut self, shard: usize, index: u64, event: u64) {
         let entry = &mut self.logs[shard].entries[index as usize];
         let leaf = entry.leaf().unwrap();
-        (entry.salt, entry.text) =
-            (NO_SALT, tallykeep_tlog::redacted(&leaf.id, leaf.at_ms, event, &leaf.payload).into());
+        (entry.salt, entry.text) = (
+            NO_SALT,
+            tallykeep_tlog::redacted_text(&leaf.id, leaf.at_ms, event, &leaf.payload).into(),
+        );
     }
 
     /// The checkpoint of a log, with the witness's cosignature if it has one.
@@ -201,8 +204,8 @@ impl Cluster {
     pub fn receipt(&self, shard: usize, index: u64) -> Proof {
         let (tree, entry) =
             (self.logs[shard].tree(), self.logs[shard].entries[index as usize].clone());
-        let redaction = entry.redaction().map(|event| self.receipt(0, event));
-        let hashes = Tree::new(&tree, tree.size()).inclusion(index).unwrap();
+        let redaction = entry.redaction_event().map(|event| self.receipt(0, event));
+        let hashes = Tree::new(&tree, tree.size()).inclusion_proof(index).unwrap();
         Proof {
             extra: Extra { entry, redaction }.to_bytes(),
             index,
@@ -226,7 +229,7 @@ impl Cluster {
             if index < log.expired {
                 lines.push(Line::Expired(entry.leaf().unwrap()).to_bytes());
             } else {
-                events.extend(entry.redaction());
+                events.extend(entry.redaction_event());
                 lines.push(Line::Entry(entry.clone()).to_bytes());
             }
         }

@@ -1,4 +1,4 @@
-//! Forgeries by an operator who has every key but the witness's. `mutations.rs` has those by somebody without a key.
+//! Forgeries by an operator who has every key but the witness's. `mutations.rs` tests an attacker without keys.
 
 mod cluster;
 mod mutations;
@@ -6,7 +6,7 @@ mod mutations;
 use std::fs;
 use std::process::Command;
 
-use tallykeep_tlog::archive::{file_name, folder_name};
+use tallykeep_tlog::archive::{file_name, log_dir_name};
 use tallykeep_tlog::bundle::{Header, Reader};
 use tallykeep_tlog::{Checkpoint, Event, Head, Origin, RedactedEntry, TrustPolicy};
 use tallykeep_verify::{Period, verify};
@@ -15,7 +15,7 @@ use cluster::{Cluster, DAY_MS};
 
 type Verdict = Result<String, String>;
 
-/// Verifies files, each by itself or in the folder of an archive.
+/// Verifies files, either named individually or laid out as an archive directory.
 fn verdict(policy: &str, files: &[impl AsRef<[u8]>], is_archive: bool, period: Period) -> Verdict {
     let folder = tempfile::tempdir().unwrap();
     let mut paths = Vec::new();
@@ -34,10 +34,10 @@ fn name_in_archive(bundle: &[u8]) -> String {
     let Header { from, signed, .. } = Reader::new(bundle).unwrap().header().clone();
     let Checkpoint { origin, size, root } = signed.checkpoint;
     let Origin { incarnation, title, shard, .. } = Origin::parse(&origin).unwrap();
-    format!("{incarnation}/{}/{}", folder_name(title, shard), file_name(&(from..size), &root))
+    format!("{incarnation}/{}/{}", log_dir_name(title, shard), file_name(&(from..size), &root))
 }
 
-/// Has the ledger witnessed if the witness agrees, and verifies it with these files.
+/// Submits the ledger to the witness, and verifies the ledger together with `files`.
 fn witnessed(cluster: &Cluster, files: &[String]) -> Verdict {
     cluster.witness(0);
     let files = [files, &[cluster.bundle(0, 0)]].concat();
@@ -64,7 +64,7 @@ fn assert_proven(verdict: Verdict, said: &str) {
 }
 
 #[track_caller]
-fn assert_refused(verdict: Verdict, why: &str) {
+fn assert_rejected(verdict: Verdict, why: &str) {
     assert!(verdict.as_ref().is_err_and(|text| text.contains(why)), "{verdict:?}");
 }
 
@@ -108,26 +108,29 @@ fn the_program_prints_the_verdict_and_sets_the_exit_code() {
 #[test]
 fn a_rollback_is_caught_by_the_witness_or_by_a_kept_file() {
     let (cluster, mut copy) = theft();
-    assert_refused(
+    assert_rejected(
         witnessed(&copy, &[copy.bundle(1, 0)]),
         "a witnessed checkpoint is not one of this ledger",
     );
     copy.log(1, &["harmless"]);
     assert!(!copy.witness(0));
-    assert_refused(witnessed(&copy, &[copy.bundle(1, 0)]), "fork");
-    assert_refused(witnessed(&cluster, &[copy.bundle(1, 0)]), "the ledger has a different history");
-    assert_refused(
+    assert_rejected(witnessed(&copy, &[copy.bundle(1, 0)]), "fork");
+    assert_rejected(
+        witnessed(&cluster, &[copy.bundle(1, 0)]),
+        "the ledger has a different history",
+    );
+    assert_rejected(
         witnessed(&cluster, &[copy.receipt(1, 1).to_text()]),
         "the ledger has a different history",
     );
 
     assert_proven(
         by_nodes(&copy, &[copy.bundle(1, 0)]),
-        "whoever controls the nodes could have rewritten",
+        "anyone who controls the nodes could have rewritten",
     );
-    assert_refused(by_nodes(&copy, &[copy.bundle(1, 0), cluster.bundle(1, 0)]), "fork");
+    assert_rejected(by_nodes(&copy, &[copy.bundle(1, 0), cluster.bundle(1, 0)]), "fork");
     copy.log(1, &["later"]);
-    assert_refused(by_nodes(&copy, &[copy.bundle(1, 0), cluster.receipt(1, 1).to_text()]), "fork");
+    assert_rejected(by_nodes(&copy, &[copy.bundle(1, 0), cluster.receipt(1, 1).to_text()]), "fork");
 }
 
 #[test]
@@ -136,9 +139,9 @@ fn a_witness_vouches_only_through_the_whole_ledger() {
     copy.log(1, &["harmless"]);
     assert!(copy.witness(1), "the log is new to the witness");
     let alone = |file: String| as_files(&copy, &[file]);
-    assert_refused(alone(copy.bundle(1, 0)), "give its bundle too");
-    assert_refused(alone(copy.receipt(1, 1).to_text()), "give its bundle too");
-    assert_refused(alone(cluster.bundle(0, 1)), "events 0 to 0 are missing");
+    assert_rejected(alone(copy.bundle(1, 0)), "give its bundle too");
+    assert_rejected(alone(copy.receipt(1, 1).to_text()), "give its bundle too");
+    assert_rejected(alone(cluster.bundle(0, 1)), "events 0 to 0 are missing");
 }
 
 #[test]
@@ -149,9 +152,9 @@ fn a_second_history_in_the_ledger_does_not_replace_the_first() {
         cluster.log(1, actions);
         let last = cluster.logs[1].entries.len().min(2) as u64 - 1;
         assert!(cluster.witness(0), "the ledger has only grown");
-        assert_refused(witnessed(&cluster, &[cluster.bundle(1, 0)]), "fork");
+        assert_rejected(witnessed(&cluster, &[cluster.bundle(1, 0)]), "fork");
         let receipt = witnessed(&cluster, &[cluster.receipt(1, last).to_text()]);
-        assert_refused(receipt, if actions.len() < 2 { "fork" } else { "in another head" });
+        assert_rejected(receipt, if actions.len() < 2 { "fork" } else { "in another head" });
     }
 }
 
@@ -165,11 +168,11 @@ fn a_receipt_from_between_two_heads_needs_the_bundle() {
     cluster.log(1, &["later"]);
     let (forged, bundle) = (forger.receipt(1, 2).to_text(), cluster.bundle(1, 0));
     assert_proven(witnessed(&cluster, &[receipt, bundle.clone()]), "as number 3 of 3");
-    assert_refused(
+    assert_rejected(
         by_nodes(&cluster, &[forged.clone(), cluster.bundle(0, 0)]),
         "give the log's bundle too",
     );
-    assert_refused(witnessed(&cluster, &[forged, bundle]), "fork");
+    assert_rejected(witnessed(&cluster, &[forged, bundle]), "fork");
 }
 
 #[test]
@@ -183,7 +186,7 @@ fn the_witnesss_clock_bounds_the_nodes() {
     cluster.now_ms = old_ms;
     cluster.log(1, &["made up"]);
     cluster.now_ms += 5 * DAY_MS;
-    assert_refused(witnessed(&cluster, &[cluster.bundle(1, 0), kept]), "is backdated");
+    assert_rejected(witnessed(&cluster, &[cluster.bundle(1, 0), kept]), "is backdated");
     assert_proven(witnessed(&cluster, &[cluster.bundle(1, 0)]), "may have been backdated");
     let receipt = witnessed(&cluster, &[cluster.receipt(1, 2).to_text()]);
     assert_proven(receipt, "A witness shows only that it existed at 1970-04-16");
@@ -196,7 +199,7 @@ fn the_witnesss_clock_bounds_the_nodes() {
     cluster.now_ms = to_time;
     cluster.event(&Event::ClockMoved { from_time, to_time, confirmed_time: from_time });
     cluster.now_ms += 99 * DAY_MS;
-    assert_refused(witnessed(&cluster, &[]), "before it had reached the retention");
+    assert_rejected(witnessed(&cluster, &[]), "before it had reached the retention");
 
     // Or he shortens the retention, which he may.
     let (mut cluster, _) = theft();
@@ -213,9 +216,9 @@ fn setting_the_clock_back_makes_no_entry_older() {
     cluster.set_clock(now_ms - 31 * DAY_MS);
     cluster.log(1, &["old"]);
     cluster.now_ms = now_ms;
-    assert_refused(witnessed(&cluster, &[kept]), "is backdated");
+    assert_rejected(witnessed(&cluster, &[kept]), "is backdated");
     cluster.expire(1, 3);
-    assert_refused(witnessed(&cluster, &[]), "before it had reached the retention");
+    assert_rejected(witnessed(&cluster, &[]), "before it had reached the retention");
 }
 
 #[test]
@@ -230,7 +233,7 @@ fn entries_from_a_clock_that_was_ahead_are_as_old_as_a_witness_shows() {
     let kept = cluster.bundle(0, 0);
     cluster.now_ms += 31 * DAY_MS;
     cluster.expire(day, 2);
-    assert_refused(witnessed(&cluster, &[]), "before it had reached the retention");
+    assert_rejected(witnessed(&cluster, &[]), "before it had reached the retention");
     assert_proven(witnessed(&cluster, &[kept]), "clock was set back");
     assert_proven(by_nodes(&cluster, &[cluster.bundle(0, 0)]), "clock was set back");
 }
@@ -243,7 +246,7 @@ fn a_receipt_shows_that_a_ledger_is_not_the_newest() {
     cluster.event(&Event::Released { hold: "case".to_owned() });
     assert_proven(witnessed(&cluster, &[]), "the legal hold case was released at");
     let files = [old, cluster.receipt(0, event).to_text()];
-    assert_refused(as_files(&cluster, &files), "has more events");
+    assert_rejected(as_files(&cluster, &files), "has more events");
 }
 
 #[test]
@@ -257,7 +260,7 @@ fn an_event_that_the_ledger_lacks_explains_no_missing_text() {
         cluster.witness(0);
         let files = [cluster.bundle(1, 0), before];
         let verified = as_files(&cluster, &files);
-        assert_refused(verified, "the ledger is truncated");
+        assert_rejected(verified, "the ledger is truncated");
     }
 }
 
@@ -270,7 +273,7 @@ fn a_period_is_not_proven_by_the_ledger_alone() {
     cluster.witness(0);
     let (policy, ledger) = (cluster.policy(true), cluster.bundle(0, 0));
     let period = Period { since_ms: None, until_ms: Some(cluster.now_ms - DAY_MS / 2) };
-    assert_refused(verdict(&policy, &[&ledger], false, period), "the log day/1 is missing");
+    assert_rejected(verdict(&policy, &[&ledger], false, period), "the log day/1 is missing");
 }
 
 #[test]
@@ -282,7 +285,7 @@ fn a_hold_keeps_a_log_whole_and_voids_a_redaction_in_advance() {
     let mut without_held_entries = cluster.clone().with_new_witness();
     cluster.log(1, &["held"]);
     cluster.expire(1, 1);
-    assert_refused(witnessed(&cluster, &[]), "during the legal hold case");
+    assert_rejected(witnessed(&cluster, &[]), "during the legal hold case");
     without_held_entries.expire(1, 1);
     assert_proven(witnessed(&without_held_entries, &[]), "the ledger");
 
@@ -291,7 +294,7 @@ fn a_hold_keeps_a_log_whole_and_voids_a_redaction_in_advance() {
     planted.hold(planted.now_ms);
     planted.log(1, &["held"]);
     planted.hide(1, 2, event);
-    assert_refused(witnessed(&planted, &[planted.bundle(1, 0)]), "during the legal hold case");
+    assert_rejected(witnessed(&planted, &[planted.bundle(1, 0)]), "during the legal hold case");
 }
 
 #[test]
@@ -308,7 +311,7 @@ fn a_period_excuses_only_what_has_happened_before_it() {
     assert_proven(check(&mut early, 1), "were allowed to expire");
     cluster.add(1, cluster.now_ms - 2000, r#""type":"t""#, Some(cluster.now_ms));
     cluster.head(1, Event::Imported);
-    assert_refused(check(&mut cluster, 3), "entry 3 was removed before");
+    assert_rejected(check(&mut cluster, 3), "entry 3 was removed before");
 }
 
 #[test]
@@ -321,7 +324,7 @@ fn a_head_cannot_talk_its_entries_out_of_a_period() {
     cluster.now_ms += DAY_MS;
     cluster.witness(0);
     let period = Period { since_ms: Some(100 * DAY_MS), until_ms: Some(101 * DAY_MS - 1) };
-    assert_refused(ledger_as_archive(&cluster, period), "is missing");
+    assert_rejected(ledger_as_archive(&cluster, period), "is missing");
 }
 
 #[test]
@@ -335,11 +338,11 @@ fn a_false_date_in_a_head_lets_no_entry_expire() {
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
     let new = || cluster.clone().with_new_witness();
-    assert_refused(expire_at_once(new(), log, Event::Head, &[]), "false times");
+    assert_rejected(expire_at_once(new(), log, Event::Head, &[]), "false times");
     let undated = |head| Event::Head(Head { first_time: None, ..head });
-    assert_refused(expire_at_once(new(), log, undated, &[]), "false times");
+    assert_rejected(expire_at_once(new(), log, undated, &[]), "false times");
     for import in [Event::Imported, Event::Sealed] {
-        let said = "entries of the log tenant/1 have expired 0ms after the ledger got them";
+        let said = "entries of the log tenant/1 have expired 0ms after the ledger recorded them";
         assert_proven(expire_at_once(new(), log, import, &[]), said);
     }
 
@@ -347,7 +350,7 @@ fn a_false_date_in_a_head_lets_no_entry_expire() {
     cluster.now_ms += 40 * DAY_MS;
     cluster.witness(0);
     let kept = [cluster.bundle(0, 0)];
-    assert_refused(expire_at_once(cluster, log, Event::Head, &kept), "is backdated");
+    assert_rejected(expire_at_once(cluster, log, Event::Head, &kept), "is backdated");
 }
 
 #[test]
@@ -361,7 +364,7 @@ fn a_live_entry_cannot_be_backdated_by_an_event_that_allows_imports() {
         cluster.add(1, old_ms, r#""type":"made up""#, None);
         cluster.head(1, event);
         for file in [cluster.bundle(1, 0), cluster.receipt(1, 2).to_text()] {
-            assert_refused(witnessed(&cluster, &[file, kept.clone()]), "entry 3 is backdated");
+            assert_rejected(witnessed(&cluster, &[file, kept.clone()]), "entry 3 is backdated");
         }
     }
 }
@@ -375,7 +378,7 @@ fn a_receipt_shows_that_its_entry_has_expired_early() {
     cluster.log(log, &["theft", "later"]);
     let receipt = cluster.receipt(log, 1).to_text();
     cluster.expire(log, 2);
-    assert_refused(witnessed(&cluster, &[receipt]), "entry 2 was removed before");
+    assert_rejected(witnessed(&cluster, &[receipt]), "entry 2 was removed before");
 }
 
 #[test]
@@ -385,7 +388,7 @@ fn the_ledger_alone_shows_a_redaction_during_a_hold() {
     cluster.redact(1, 0);
     assert_proven(witnessed(&cluster, &[]), "the ledger");
     cluster.redact(1, 1);
-    assert_refused(witnessed(&cluster, &[]), "entry 2 was removed during the legal hold case");
+    assert_rejected(witnessed(&cluster, &[]), "entry 2 was removed during the legal hold case");
 }
 
 #[test]
@@ -397,13 +400,13 @@ fn a_late_head_cannot_move_its_entries_out_of_a_period() {
     cluster.head(log, |head| {
         Event::Head(Head { first_time: Some(102 * DAY_MS), last_time: 102 * DAY_MS, ..head })
     });
-    assert_refused(witnessed(&cluster, &[cluster.receipt(log, 0).to_text()]), "false times");
+    assert_rejected(witnessed(&cluster, &[cluster.receipt(log, 0).to_text()]), "false times");
     let period = Period { since_ms: None, until_ms: Some(101 * DAY_MS) };
-    assert_refused(ledger_as_archive(&cluster, period), "is missing");
+    assert_rejected(ledger_as_archive(&cluster, period), "is missing");
 }
 
 #[test]
-fn nor_can_one_that_a_witness_has_seen_before_its_date() {
+fn a_postdated_head_cannot_move_its_entries_out_of_a_period() {
     let mut cluster = Cluster::new(10);
     let tenant = cluster.open("tenant", "a");
     cluster.log(tenant, &["first"]);
@@ -417,7 +420,7 @@ fn nor_can_one_that_a_witness_has_seen_before_its_date() {
     cluster.witness(0);
     let period = Period { since_ms: Some(100 * DAY_MS), until_ms: Some(101 * DAY_MS - 1) };
     let files = [first, kept, cluster.bundle(0, 0)];
-    assert_refused(verdict(&cluster.policy(true), &files, false, period), "entries 2 to 2");
+    assert_rejected(verdict(&cluster.policy(true), &files, false, period), "entries 2 to 2");
 }
 
 #[test]
@@ -431,7 +434,7 @@ fn a_date_in_the_future_keeps_no_entry_out_of_the_archive() {
     cluster.now_ms += 10 * DAY_MS;
     assert_proven(witnessed(&cluster, &[]), "no archive was given, so 1 of the ledger's logs");
     let archive = ledger_as_archive(&cluster, Period::default());
-    assert_refused(archive, "the log tenant/1 is missing");
+    assert_rejected(archive, "the log tenant/1 is missing");
 }
 
 #[test]
@@ -439,7 +442,7 @@ fn an_empty_ledger_proves_nothing() {
     let mut cluster = Cluster::new(10);
     cluster.logs[0].entries.clear();
     let period = Period { since_ms: None, until_ms: Some(DAY_MS) };
-    assert_refused(ledger_as_archive(&cluster, period), "too few");
+    assert_rejected(ledger_as_archive(&cluster, period), "too few");
 }
 
 #[test]
@@ -452,7 +455,7 @@ fn a_log_cannot_be_replaced_by_another_of_its_name() {
     cluster.log(other, &["first"]);
     cluster.witness(0);
     let (bundle, receipt) = (cluster.bundle(other, 0), cluster.receipt(other, 0).to_text());
-    assert_refused(
+    assert_rejected(
         witnessed(&cluster, std::slice::from_ref(&bundle)),
         "another log with the same name: day/1",
     );
@@ -465,37 +468,37 @@ fn a_log_cannot_be_replaced_by_another_of_its_name() {
 
     let mut misspelt = same_place.clone().with_new_witness();
     misspelt.open("d%61y", "b");
-    assert_refused(witnessed(&misspelt, &[]), "the malformed name d%61y");
+    assert_rejected(witnessed(&misspelt, &[]), "the malformed name d%61y");
 
     backdated.logs[other].entries = vec![backdated.logs[1].entries[0].clone()];
     backdated.head(other, Event::Head);
     let unwitnessed = |cluster: &Cluster, file| by_nodes(cluster, &[file, cluster.bundle(0, 0)]);
     backdated = backdated.with_new_witness();
-    assert_refused(unwitnessed(&backdated, backdated.bundle(other, 0)), "entry 1 is dated");
-    assert_refused(
+    assert_rejected(unwitnessed(&backdated, backdated.bundle(other, 0)), "entry 1 is dated");
+    assert_rejected(
         unwitnessed(&backdated, backdated.receipt(other, 0).to_text()),
         "entry 1 is dated",
     );
 
     same_place = same_place.with_new_witness();
     same_place.open("day", "a");
-    assert_refused(witnessed(&same_place, &[]), "opens the log day a second time");
+    assert_rejected(witnessed(&same_place, &[]), "opens the log day a second time");
 }
 
 #[test]
 fn the_end_or_the_beginning_cannot_be_cut_off() {
     let (mut cluster, copy) = theft();
-    assert_refused(
+    assert_rejected(
         witnessed(&cluster, &[copy.bundle(1, 0)]),
         "is truncated: no valid file has its entries 2 to 2",
     );
-    assert_refused(witnessed(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
-    assert_refused(by_nodes(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
+    assert_rejected(witnessed(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
+    assert_rejected(by_nodes(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
     assert_proven(witnessed(&cluster, &[cluster.bundle(1, 1), copy.bundle(1, 0)]), "had 2 entries");
 
     cluster.log(1, &["new"]);
     let files = [cluster.bundle(1, 0), cluster.bundle(0, 0)];
-    assert_refused(as_files(&cluster, &files), "signed only 5 of the ledger's 6");
+    assert_rejected(as_files(&cluster, &files), "signed only 5 of the ledger's 6");
 }
 
 #[test]
@@ -508,16 +511,16 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
     };
     let age = |cluster: &mut Cluster| cluster.now_ms += 31 * DAY_MS;
     assert_proven(check(&|it| it.redact(1, 1)), "The texts of 1 were redacted");
-    assert_refused(check(&|it| it.hide(1, 1, 2)), "no entry needs it");
-    assert_refused(
+    assert_rejected(check(&|it| it.hide(1, 1, 2)), "no entry needs it");
+    assert_rejected(
         check(&|it| (it.redact(1, 0), it.hide(1, 1, 5)).0),
         "it has not redacted entry 2",
     );
-    assert_refused(check(&|it| (it.hold(0), it.redact(1, 1)).1), "during the legal hold case");
+    assert_rejected(check(&|it| (it.hold(0), it.redact(1, 1)).1), "during the legal hold case");
     for entries in [1, 2] {
         assert_proven(check(&|it| (age(it), it.expire(1, entries)).0), "have expired");
-        assert_refused(check(&|it| it.expire(1, entries)), "before it had reached the retention");
-        assert_refused(
+        assert_rejected(check(&|it| it.expire(1, entries)), "before it had reached the retention");
+        assert_rejected(
             check(&|it| (it.hold(0), age(it), it.expire(1, entries)).1),
             "legal hold case",
         );
@@ -531,32 +534,35 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
         cluster.event(&Event::Retention { retention_ms: 99 * DAY_MS, locked: false })
     };
     for entries in [1, 2] {
-        assert_refused(
+        assert_rejected(
             without_bundle(&|it| (it.hold(0), age(it), it.expire(1, entries)).1),
             "legal hold",
         );
-        assert_refused(
+        assert_rejected(
             without_bundle(&|it| (it.set_clock(it.now_ms - 1), it.expire(1, entries)).0),
             "the retention",
         );
-        assert_refused(
+        assert_rejected(
             without_bundle(&|it| (age(it), lengthen(it), it.expire(1, entries)).0),
             "the retention",
         );
     }
-    assert_refused(without_bundle(&|it| (age(it), it.expire(1, 2), it.redact(1, 0)).0), "not open");
+    assert_rejected(
+        without_bundle(&|it| (age(it), it.expire(1, 2), it.redact(1, 0)).0),
+        "not open",
+    );
     let old = |head| Event::Expired(Head { last_time: 0, ..head });
-    assert_refused(without_bundle(&|it| it.head(1, old)), "fork");
+    assert_rejected(without_bundle(&|it| it.head(1, old)), "fork");
     let in_the_future = |cluster: &mut Cluster| {
         let now_ms = cluster.now_ms;
         (age(cluster), cluster.expire(1, 2), cluster.now_ms = now_ms).0
     };
-    assert_refused(without_bundle(&in_the_future), "the ledger's last event is dated");
+    assert_rejected(without_bundle(&in_the_future), "the ledger's last event is dated");
     let shorten = |cluster: &mut Cluster| {
         cluster.event(&Event::Retention { retention_ms: DAY_MS, locked: true });
         cluster.event(&Event::Retention { retention_ms: 1, locked: true });
     };
-    assert_refused(check(&shorten), "undoes a locked retention");
+    assert_rejected(check(&shorten), "undoes a locked retention");
 }
 
 #[test]
@@ -607,15 +613,15 @@ fn an_archive_has_every_log_of_the_period() {
     };
     assert_proven(without(&[], None, None), "except for 1 newer entries that are not archived yet");
     assert_proven(without(&[], Some(100), Some(102)), "the archive has 4 logs");
-    assert_refused(without(&[3], None, None), "the log day1/3 is missing");
-    assert_refused(
+    assert_rejected(without(&[3], None, None), "the log day1/3 is missing");
+    assert_rejected(
         without(&[4], None, None),
         "the log tenant/1 has a gap: no valid file has its entries 2 to 2",
     );
-    assert_refused(without(&[7], None, None), "the log tenant/1 is truncated");
-    assert_refused(without(&[5], None, None), "the ledger's events");
-    assert_refused(without(&[2, 5, 8], None, None), "no file has the ledger");
-    assert_refused(without(&[6, 7, 8], None, Some(102)), "the ledger is truncated");
+    assert_rejected(without(&[7], None, None), "the log tenant/1 is truncated");
+    assert_rejected(without(&[5], None, None), "the ledger's events");
+    assert_rejected(without(&[2, 5, 8], None, None), "no file contains the ledger");
+    assert_rejected(without(&[6, 7, 8], None, Some(102)), "the ledger is truncated");
     assert_proven(without(&[4], Some(102), Some(102)), "tenant/1: entries 1 to 1, 3 to 3.");
     assert_proven(without(&[0, 1, 6, 7], Some(101), Some(101)), "the archive has 2 logs");
 
@@ -623,7 +629,7 @@ fn an_archive_has_every_log_of_the_period() {
     cluster.now_ms += 3 * DAY_MS;
     cluster.witness(0);
     files.push(cluster.bundle(0, ledger));
-    assert_refused(
+    assert_rejected(
         verdict(&cluster.policy(true), &files, true, Period::default()),
         "entries 4 to 4",
     );
@@ -648,7 +654,7 @@ fn the_files_of_an_archive_cannot_change_places() {
         verified.map(|lines| lines.join("\n")).map_err(|findings| findings.join("\n"))
     };
     assert_proven(check([0, 1, 2]), "the archive has 2 logs");
-    assert_refused(check([0, 2, 1]), "moved or renamed: in an archive it is day.1/0-2.");
+    assert_rejected(check([0, 2, 1]), "moved or renamed: in an archive it is day.1/0-2.");
 }
 
 #[test]
@@ -663,7 +669,7 @@ fn a_restore_that_loses_entries_is_a_fork() {
             verdict(policy, &files, true, Period { since_ms, until_ms: None })
         };
         match has_lost {
-            true => assert_refused(check(&restored.policy(true), None), "fork"),
+            true => assert_rejected(check(&restored.policy(true), None), "fork"),
             false => {
                 assert_proven(check(&restored.policy(true), None), "the cluster was restored at")
             }
@@ -675,6 +681,9 @@ fn a_restore_that_loses_entries_is_a_fork() {
             has_lost,
             "named files are checked"
         );
-        assert_refused(check(&cluster.policy(true), None), "no log of the trust policy has signed");
+        assert_rejected(
+            check(&cluster.policy(true), None),
+            "no log of the trust policy has signed",
+        );
     }
 }

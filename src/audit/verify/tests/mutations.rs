@@ -1,5 +1,5 @@
-//! Edits bundles, receipts and policies without a key, by bytes and by structure. Each result is refused, or means the same
-//! to every reader.
+//! Mutates bundles, receipts and trust policies without a key, bytewise and structurally. Each mutant must be rejected,
+//! or mean the same to every parser.
 
 use serde_json::{Value, json};
 
@@ -64,7 +64,7 @@ fn by_lines(text: &str) -> Vec<Vec<u8>> {
     edited.iter().map(|lines| lines.concat().into()).collect()
 }
 
-/// What some readers of JSON would take for this line, or beside it.
+/// Returns variants of a line that lenient JSON parsers might accept, or interpret differently.
 fn by_json(line: &str) -> Vec<String> {
     let Value::Object(members) = serde_json::from_str(line).unwrap() else { panic!("{line}") };
     let inner = &line[1..line.len() - 1];
@@ -117,8 +117,8 @@ fn unsigned(mut proof: Proof) -> Vec<u8> {
     proof.to_text().into()
 }
 
-/// All that a file says but for its signatures: the header, the entries in their order, and the events in any. Panics if the
-/// file has a byte that is not part of that.
+/// Returns a file's contents without signatures: the header, the entries in order, and the sorted events. Panics if the
+/// file contains any other byte.
 fn meaning(file: &[u8]) -> Vec<Vec<u8>> {
     let text = std::str::from_utf8(file).unwrap();
     if let Some(proof) = Proof::parse(text) {
@@ -143,7 +143,7 @@ fn meaning(file: &[u8]) -> Vec<Vec<u8>> {
     [entries, events].concat()
 }
 
-fn assert_refused_or_same(policy: &str, file: &str, edited: impl Iterator<Item = Vec<u8>>) {
+fn assert_rejected_or_same(policy: &str, file: &str, edited: impl Iterator<Item = Vec<u8>>) {
     let verify = |file: &[u8]| verdict(policy, &[file], false, Period::default());
     assert_proven(verify(file.as_bytes()), "Proven");
     let (meant, mut refused) = (meaning(file.as_bytes()), 0);
@@ -159,7 +159,7 @@ fn assert_refused_or_same(policy: &str, file: &str, edited: impl Iterator<Item =
 }
 
 #[test]
-fn an_edited_bundle_is_refused_or_means_the_same() {
+fn an_edited_bundle_is_rejected_or_means_the_same() {
     let cluster = cluster(10);
     for bundle in [cluster.bundle(1, 0), Cluster::new(10).bundle(0, 0)] {
         let mut edited = by_lines(&bundle);
@@ -171,7 +171,8 @@ fn an_edited_bundle_is_refused_or_means_the_same() {
                     vec![Line::Entry(tallykeep_tlog::Entry { imported_ms: None, ..entry.clone() })];
                 for event in 0..12 {
                     let text =
-                        tallykeep_tlog::redacted(&leaf.id, leaf.at_ms, event, &leaf.payload).into();
+                        tallykeep_tlog::redacted_text(&leaf.id, leaf.at_ms, event, &leaf.payload)
+                            .into();
                     others.push(Line::Entry(tallykeep_tlog::Entry {
                         salt: tallykeep_tlog::NO_SALT,
                         text,
@@ -183,7 +184,7 @@ fn an_edited_bundle_is_refused_or_means_the_same() {
             }
             edited.extend(new.iter().map(|new| bundle.replacen(line, new, 1).into()));
         }
-        assert_refused_or_same(
+        assert_rejected_or_same(
             &cluster.policy(false),
             &bundle,
             by_bytes(bundle.as_bytes()).chain(edited),
@@ -192,7 +193,7 @@ fn an_edited_bundle_is_refused_or_means_the_same() {
 }
 
 #[test]
-fn an_edited_receipt_is_refused_or_means_the_same() {
+fn an_edited_receipt_is_rejected_or_means_the_same() {
     let cluster = cluster(10);
     for index in [1, 4] {
         let proof = cluster.receipt(1, index);
@@ -200,7 +201,7 @@ fn an_edited_receipt_is_refused_or_means_the_same() {
         let extra = String::from_utf8(proof.extra.clone()).unwrap();
         let extras = by_bytes(&proof.extra).chain(by_lines(&extra));
         let inside = extras.map(|extra| Proof { extra, ..proof.clone() }.to_text().into());
-        assert_refused_or_same(
+        assert_rejected_or_same(
             &cluster.policy(false),
             &text,
             by_bytes(text.as_bytes()).chain(by_lines(&text)).chain(inside),
@@ -210,7 +211,7 @@ fn an_edited_receipt_is_refused_or_means_the_same() {
 
 /// A trust policy that is accepted has just the keys and rules that a person, or `awk`, reads in it.
 #[test]
-fn an_edited_policy_is_refused_or_means_what_it_shows() {
+fn an_edited_policy_is_rejected_or_means_what_it_shows() {
     let (policy, forger) = (cluster(10).policy(true), cluster(20));
     let (forged, forgers) = (forger.receipt(1, 1).to_text(), forger.policy(false));
     let mut edited: Vec<_> = by_bytes(policy.as_bytes()).chain(by_lines(&policy)).collect();

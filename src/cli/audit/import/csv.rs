@@ -1,4 +1,4 @@
-//! Parses the CSV export: RFC 4180, with the guide's seven columns, and perhaps an eighth for all other members.
+//! Parses a CSV export: RFC 4180 with seven fixed columns, and an optional eighth column for all other fields.
 
 use std::io::{self, BufRead};
 
@@ -8,17 +8,21 @@ use serde_json::value::RawValue;
 use tallykeep_primitives::altered::{Source, latin1};
 use tallykeep_primitives::spreadsheet;
 
-use super::rows::{CsvEscape, Each, Entry, Row, invalid, time_ms};
+use super::rows::{CsvEscape, Entry, Row, RowCallback, invalid_data, parse_timestamp_ms};
 
-/// The columns, in their order. The last one may be missing.
+/// The column names, in order. The last column is optional.
 const COLUMNS: [&str; 8] =
     ["id", "timestamp", "type", "action", "userId", "ip", "details", "other"];
 
-/// Reads all rows, numbered by the lines on which they begin.
+/// Calls `each` for every row. A row's number is the line on which it starts.
 ///
 /// # Errors
-/// If the header is different, or the text is not CSV.
-pub(super) fn read(mut input: impl BufRead, escape: CsvEscape, each: Each<'_>) -> io::Result<()> {
+/// If the header does not match [`COLUMNS`], or the text is not CSV.
+pub(super) fn read(
+    mut input: impl BufRead,
+    escape: CsvEscape,
+    each: RowCallback<'_>,
+) -> io::Result<()> {
     // Spreadsheets write semicolons where a comma is the decimal separator.
     let delimiter = if input.fill_buf()?.starts_with(b"id;") { b';' } else { b',' };
     // Rows end with LF, and the CR is trimmed here. Otherwise the reader would report the line of the CR before a row.
@@ -31,7 +35,7 @@ pub(super) fn read(mut input: impl BufRead, escape: CsvEscape, each: Each<'_>) -
     let columns = header.len().clamp(COLUMNS.len() - 1, COLUMNS.len());
     let names = COLUMNS[..columns].iter().map(|name| name.as_bytes());
     if header.iter().map(<[u8]>::trim_ascii_end).ne(names) {
-        return Err(invalid(format!("the first line must be {}", COLUMNS.join(","))));
+        return Err(invalid_data(format!("the first line must be {}", COLUMNS.join(","))));
     }
     let mut record = csv::ByteRecord::new();
     while reader.read_byte_record(&mut record)? {
@@ -42,13 +46,13 @@ pub(super) fn read(mut input: impl BufRead, escape: CsvEscape, each: Each<'_>) -
         // Text that is not UTF-8 is Latin-1, as spreadsheets write it.
         let cells = StringRecord::from_byte_record(record.clone())
             .unwrap_or_else(|_| record.iter().map(latin1).collect());
-        each(Row { number, entry: entry(&cells, columns, escape) })?;
+        each(Row { number, entry: parse_entry(&cells, columns, escape) })?;
     }
     Ok(())
 }
 
-/// The entry of a row, in a file with this number of columns.
-fn entry(cells: &StringRecord, columns: usize, escape: CsvEscape) -> Result<Entry, String> {
+/// Converts the cells of a row to an entry. `columns` is the number of columns in the file.
+fn parse_entry(cells: &StringRecord, columns: usize, escape: CsvEscape) -> Result<Entry, String> {
     if cells.len() != columns {
         return Err(format!(
             "it has {} columns instead of {columns}: a cell with commas must be in quotes",
@@ -57,7 +61,7 @@ fn entry(cells: &StringRecord, columns: usize, escape: CsvEscape) -> Result<Entr
     }
     let [id, time, kind, action, user_id, ip, details, other] =
         std::array::from_fn(|column| cells.get(column).unwrap_or_default());
-    let quoted = |text| serde_json::to_string(text).expect("a text serializes to JSON");
+    let quoted = |text| serde_json::to_string(text).expect("a string serializes to JSON");
     let text = |cell| match escape {
         CsvEscape::ApostropheV1 => quoted(spreadsheet::unescape(cell)),
         CsvEscape::None => quoted(cell),
@@ -74,10 +78,10 @@ fn entry(cells: &StringRecord, columns: usize, escape: CsvEscape) -> Result<Entr
         other => other.as_bytes(),
     });
     let wrong = |error| format!("its column other is not a JSON object: {error}");
-    let mut other: Vec<_> = other.pairs().map_err(wrong)?.collect();
+    let mut other: Vec<_> = other.fields().map_err(wrong)?.collect();
     let values = [
         Some(quoted(id)),
-        Some(time_ms(time)?.to_string()),
+        Some(parse_timestamp_ms(time)?.to_string()),
         Some(text(kind)),
         Some(text(action)),
         (!user_id.is_empty()).then(|| text(user_id)),
@@ -86,7 +90,7 @@ fn entry(cells: &StringRecord, columns: usize, escape: CsvEscape) -> Result<Entr
     ];
     let mut members = Vec::new();
     for (name, value) in COLUMNS.map(quoted).into_iter().zip(values) {
-        // An empty or null member is in `other`, and returns to the place of its column.
+        // An empty or null field is stored in `other`. Move it back to the position of its column.
         let value = value.or_else(|| {
             let place = other.iter().position(|(known, _)| *known == name)?;
             Some(other.remove(place).1.to_owned())
@@ -126,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_eighth_column_has_the_other_members() {
+    fn the_eighth_column_contains_the_other_fields() {
         let row = |other: &str| {
             let (header, other) = (HEADER.trim_end(), other.replace('"', "\"\""));
             let text =

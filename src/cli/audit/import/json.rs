@@ -8,37 +8,36 @@ use serde::de::{
 };
 use serde_json::value::RawValue;
 
-use super::rows::{Each, Entry, Row, invalid};
+use super::rows::{Entry, Row, RowCallback, invalid_data};
 
-/// Reads all entries, numbered from 1.
+/// Calls `each` for every entry. Entries are numbered from 1.
 ///
 /// # Errors
-/// If the text is incomplete: it is not JSON, has no `entries`, or has another number of them than
+/// If the export is incomplete: it is not valid JSON, has no `entries` field, or the number of entries differs from
 /// `count`.
-pub(super) fn read(input: impl Read, each: Each<'_>) -> io::Result<()> {
+pub(super) fn read(input: impl Read, each: RowCallback<'_>) -> io::Result<()> {
     let mut failed = None;
     let mut deserializer = serde_json::Deserializer::from_reader(input);
-    let export = Export { each, failed: &mut failed };
+    let export = ExportVisitor { each, failed: &mut failed };
     let read = deserializer.deserialize_map(export).and_then(|()| deserializer.end());
     match (failed, read) {
         (Some(error), _) => Err(error),
-        (None, read) => {
-            read.map_err(|error| invalid(format!("incomplete or invalid JSON export: {error}")))
-        }
+        (None, read) => read
+            .map_err(|error| invalid_data(format!("incomplete or invalid JSON export: {error}"))),
     }
 }
 
-/// Parses the outer object. `failed` gets the error of `each`, which serde cannot return.
-struct Export<'a, 'b> {
-    each: Each<'a>,
+/// A visitor for the outer object of an export. `failed` receives the error of `each`, which serde cannot propagate.
+struct ExportVisitor<'a, 'b> {
+    each: RowCallback<'a>,
     failed: &'b mut Option<io::Error>,
 }
 
-impl<'de> Visitor<'de> for Export<'_, '_> {
+impl<'de> Visitor<'de> for ExportVisitor<'_, '_> {
     type Value = ();
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object with the member entries")
+        formatter.write_str("an object with the field entries")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
@@ -47,7 +46,8 @@ impl<'de> Visitor<'de> for Export<'_, '_> {
             match name.as_str() {
                 "entries" if number.is_some() => return Err(A::Error::duplicate_field("entries")),
                 "entries" => {
-                    let entries = Entries { each: &mut *self.each, failed: &mut *self.failed };
+                    let entries =
+                        EntriesVisitor { each: &mut *self.each, failed: &mut *self.failed };
                     number = Some(map.next_value_seed(entries)?);
                 }
                 "count" => count = Some(map.next_value::<u64>()?),
@@ -70,13 +70,13 @@ impl<'de> Visitor<'de> for Export<'_, '_> {
     }
 }
 
-/// Parses the array, and returns the number of its entries.
-struct Entries<'a, 'b> {
+/// A visitor for the `entries` array, which returns the number of entries.
+struct EntriesVisitor<'a, 'b> {
     each: &'a mut dyn FnMut(Row) -> io::Result<()>,
     failed: &'b mut Option<io::Error>,
 }
 
-impl<'de> DeserializeSeed<'de> for Entries<'_, '_> {
+impl<'de> DeserializeSeed<'de> for EntriesVisitor<'_, '_> {
     type Value = u64;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<u64, D::Error> {
@@ -84,7 +84,7 @@ impl<'de> DeserializeSeed<'de> for Entries<'_, '_> {
     }
 }
 
-impl<'de> Visitor<'de> for Entries<'_, '_> {
+impl<'de> Visitor<'de> for EntriesVisitor<'_, '_> {
     type Value = u64;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_whole_is_refused() {
+    fn an_incomplete_export_is_rejected() {
         for (text, why) in [
             (r#"{"entries":[{"id":"a","timestamp":1}"#, "EOF"),
             (r#"{"entries":[{"id":"a","timestamp":1}],"count":2}"#, "count is 2, but there are 1"),

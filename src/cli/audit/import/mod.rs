@@ -30,8 +30,8 @@ pub use rows::{CsvEscape, Format};
 pub use summary::{Input, Summary};
 
 use rows::Row;
-use send::{Pass, Sender, Tally};
-use sort::{Numbered, Sorter};
+use send::{ImportCounts, Pass, Sender};
+use sort::{SortEntry, Sorter};
 
 /// Arguments of `tallykeep import`.
 #[derive(Clone, Debug, clap::Args)]
@@ -64,28 +64,28 @@ pub struct Args {
     /// Print the summary as JSON.
     #[arg(long)]
     pub json: bool,
-    /// The nodes, of which one that answers takes the entries.
+    /// The nodes to send the entries to. Any available node accepts them.
     #[command(flatten)]
     pub endpoints: Endpoints,
 }
 
-/// Imports the files and prints the summary. Exit 0 when every row is in the log, or was skipped because of `--skip-bad`
-/// or `--skip-expired`.
+/// Imports the files and prints the summary. The exit code is 0 if every row is in the log, or was skipped because of
+/// `--skip-bad` or `--skip-expired`.
 ///
 /// # Errors
-/// As [`import`].
+/// See [`import`].
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let json = args.json;
     let summary = import(args).await?;
     print_summary(&summary, json)?;
-    Ok(exit::of(summary.is_whole))
+    Ok(exit::from_success(summary.is_whole))
 }
 
-/// Imports the files. Progress and complaints about single rows go to stderr.
+/// Imports the files and returns the summary. Progress and errors of individual rows go to stderr.
 ///
 /// # Errors
-/// If a file cannot be read or is incomplete: then nothing was loaded. Or if no node answers in time: then the
-/// entries up to some point in time are loaded.
+/// If a file cannot be read or is incomplete, in which case nothing was loaded. If no node responds in time, in which
+/// case the entries up to some timestamp were loaded.
 pub async fn import(args: Args) -> Result<Summary, Error> {
     let began = Instant::now();
     let client = args.endpoints.client(IMPORT_TIMEOUT)?;
@@ -97,42 +97,43 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
         let (input, bytes) = open_input(path).map_err(failed)?;
         sender.bar =
             progress_bar("{bar:40} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}", Some(bytes));
-        let (batches, sorting) = read(sender.bar.wrap_read(input), file, sorter, &args);
+        let (batches, sorting) = spawn_reader(sender.bar.wrap_read(input), file, sorter, &args);
         send_all(&mut sender, batches).await?;
         let format;
         (format, sorter) = sorting.await.map_err(io::Error::other).flatten().map_err(failed)?;
         inputs.push(Input { file: path.clone(), format });
     }
-    let checked = sender.tally;
+    let checked = sender.counts;
     if checked.bad > 0 && !args.skip_bad {
-        return Ok(Summary::new(&args, inputs, checked, Tally::default(), began.elapsed()));
+        return Ok(Summary::new(&args, inputs, checked, ImportCounts::default(), began.elapsed()));
     }
 
     let mut sender = Sender::new(&client, &args, Pass::Load);
     sender.bar = progress_bar(
         "{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}",
-        Some(checked.readable()),
+        Some(checked.parsed_rows()),
     );
-    let (batches, merging) = merge(sorter);
+    let (batches, merging) = spawn_merger(sorter);
     send_all(&mut sender, batches).await?;
-    let loaded = sender.tally;
+    let loaded = sender.counts;
     let merged = merging.await.map_err(io::Error::other).flatten();
-    // At a full quota, nobody takes the rest.
-    if loaded.full == 0 {
+    // If a quota stopped the import, the merge fails only because its receiver was dropped.
+    if loaded.over_quota == 0 {
         merged.map_err(|source| Error::File { path: std::env::temp_dir(), source })?;
     }
     Ok(Summary::new(&args, inputs, checked, loaded, began.elapsed()))
 }
 
-/// The rows of one request, each with the position of its file among the arguments.
+/// The rows of one request, each with the index of its file among the arguments.
 type Batch = Vec<(usize, Row)>;
 type Batches = mpsc::Receiver<Batch>;
 
 async fn send_all(sender: &mut Sender<'_>, mut batches: Batches) -> Result<(), Error> {
     while let Some(batch) = batches.recv().await {
         sender.send(batch).await?;
-        // Stops at a full quota. If smaller entries after this one were added, this one could never be imported.
-        if sender.tally.full > 0 {
+        // Stop when a quota is exceeded. If smaller, later entries were added, the rejected entry could never be
+        // imported.
+        if sender.counts.over_quota > 0 {
             break;
         }
     }
@@ -140,9 +141,9 @@ async fn send_all(sender: &mut Sender<'_>, mut batches: Batches) -> Result<(), E
     Ok(())
 }
 
-/// Reads a file on a separate thread. Returns its rows in the order of the file and, at the end, its format and the
-/// sorter with its entries.
-fn read(
+/// Reads a file on a separate thread. Returns a channel of its rows in file order, and a task that yields the file's
+/// format and the sorter with the entries added.
+fn spawn_reader(
     input: impl Read + Send + 'static,
     file: usize,
     mut sorter: Sorter,
@@ -153,7 +154,7 @@ fn read(
     let reading = spawn_blocking(move || {
         let format = rows::read(input, format, escape, &mut |row| {
             if let Ok(entry) = &row.entry {
-                sorter.push(Numbered::new(file, row.number, entry.clone()))?;
+                sorter.push(SortEntry::new(file, row.number, entry.clone()))?;
             }
             gather.push(file, row)
         })?;
@@ -163,12 +164,12 @@ fn read(
     (batches, reading)
 }
 
-/// Returns the entries in order, from a separate thread.
-fn merge(sorter: Sorter) -> (Batches, JoinHandle<io::Result<()>>) {
+/// Merges the sorter's entries on a separate thread, and returns a channel that yields them in order.
+fn spawn_merger(sorter: Sorter) -> (Batches, JoinHandle<io::Result<()>>) {
     let (mut gather, batches) = Batcher::new();
     let merging = spawn_blocking(move || {
         for entry in sorter.finish()? {
-            let Numbered { at_ms, id, file, number, text } = entry?;
+            let SortEntry { at_ms, id, file, number, text } = entry?;
             gather.push(file, Row { number, entry: Ok(rows::Entry { at_ms, id, text }) })?;
         }
         gather.flush()
@@ -180,13 +181,13 @@ fn merge(sorter: Sorter) -> (Batches, JoinHandle<io::Result<()>>) {
 struct Batcher {
     rows: Batch,
     bytes: usize,
-    to: mpsc::Sender<Batch>,
+    sender: mpsc::Sender<Batch>,
 }
 
 impl Batcher {
     fn new() -> (Self, Batches) {
         let (to, batches) = mpsc::channel(2);
-        (Self { rows: Vec::new(), bytes: 0, to }, batches)
+        (Self { rows: Vec::new(), bytes: 0, sender: to }, batches)
     }
 
     fn push(&mut self, file: usize, row: Row) -> io::Result<()> {
@@ -205,7 +206,7 @@ impl Batcher {
         if rows.is_empty() {
             return Ok(());
         }
-        // The receiver is gone once a request has failed. That error is reported where it happened.
-        self.to.blocking_send(rows).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        // The receiver is dropped after a request fails. The sending side reports that failure.
+        self.sender.blocking_send(rows).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }

@@ -1,4 +1,4 @@
-//! The rows of an export, read one after the other in bounded memory.
+//! Reads the rows of an export sequentially, in bounded memory.
 
 use std::cell::Cell;
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::bounds::IMPORT_ROW_BYTES_MAX;
 /// Maximum number of bytes that are read for one row. A row may be escaped twice, and the parsers read ahead.
 const ROW_BUDGET_BYTES: usize = 4 * IMPORT_ROW_BYTES_MAX;
 
-/// How an export is written.
+/// The file format of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
@@ -26,10 +26,10 @@ pub enum Format {
     Ndjson,
 }
 
-/// How CSV cells that a spreadsheet would run were made harmless.
+/// The escaping of CSV cells that a spreadsheet could execute as formulas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum CsvEscape {
-    /// Exports' default: an apostrophe before cells that a spreadsheet could run.
+    /// The default of exports: an apostrophe before cells that a spreadsheet could execute.
     ApostropheV1,
     /// No escaping: exports with `csvEscape=none`, or of the original Durable Objects.
     None,
@@ -38,16 +38,16 @@ pub enum CsvEscape {
 /// One row of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
-    /// The number of its line, from 1; in JSON, the number of the entry.
+    /// The line number, starting at 1. In a JSON export, the number of the entry.
     pub(super) number: u64,
-    /// Its entry, or why it is invalid. Not everything can be checked here.
+    /// The parsed entry, or the reason why the row is invalid. The nodes validate the entry further.
     pub(super) entry: Result<Entry, String>,
 }
 
-/// An entry: its time and id, by which it is sorted, and its JSON object.
+/// An entry to import: its JSON object, and the timestamp and id by which it is sorted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
-    /// Its time, in ms since the Unix epoch.
+    /// The entry's timestamp, in ms since the Unix epoch.
     pub(super) at_ms: u64,
     pub(super) id: String,
     /// The JSON object. Its strings may contain invalid UTF-8.
@@ -55,7 +55,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Parses the id and the time of an entry. The nodes check more.
+    /// Parses the id and the timestamp of an entry. The nodes validate the other fields.
     pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
         if text.len() > IMPORT_ROW_BYTES_MAX {
             return Err(format!("it is longer than {IMPORT_ROW_BYTES_MAX} bytes"));
@@ -66,8 +66,8 @@ impl Entry {
         let [id, timestamp] = values.map(|value| value.unwrap_or("null"));
         let id = serde_json::from_str(id).map_err(wrong)?;
         if let Ok(time) = serde_json::from_str::<String>(timestamp) {
-            // Other logs write it as in CSV. The nodes take a number.
-            let at_ms = time_ms(&time)?;
+            // Other logging systems write RFC 3339 timestamps, as the CSV export does. The nodes expect a number.
+            let at_ms = parse_timestamp_ms(&time)?;
             let place = source.range(timestamp);
             let (before, after) = (&text[..place.start], &text[place.end..]);
             let text = [before, at_ms.to_string().as_bytes(), after].concat();
@@ -79,7 +79,7 @@ impl Entry {
 }
 
 /// Parses `2021-10-18T12:00:00.000Z` into ms since the Unix epoch.
-pub(super) fn time_ms(text: &str) -> Result<u64, String> {
+pub(super) fn parse_timestamp_ms(text: &str) -> Result<u64, String> {
     let wrong =
         || format!("invalid timestamp {text:?}: expected one like 2021-10-18T12:00:00.000Z");
     let time = DateTime::parse_from_rfc3339(text).map_err(|_| wrong())?;
@@ -91,9 +91,9 @@ pub(super) fn time_ms(text: &str) -> Result<u64, String> {
 }
 
 /// The callback for each row.
-pub(super) type Each<'a> = &'a mut dyn FnMut(Row) -> io::Result<()>;
+pub(super) type RowCallback<'a> = &'a mut dyn FnMut(Row) -> io::Result<()>;
 
-/// Reads all rows. Returns the format, which is detected if none is given.
+/// Calls `each` for every row. Returns the format, which is detected if `format` is `None`.
 ///
 /// # Errors
 /// If the file cannot be read, is incomplete, or has a row that is too long; or the error of
@@ -102,7 +102,7 @@ pub(super) fn read(
     input: impl Read,
     format: Option<Format>,
     escape: CsvEscape,
-    each: Each<'_>,
+    each: RowCallback<'_>,
 ) -> io::Result<Format> {
     let budget = Cell::new(ROW_BUDGET_BYTES);
     let mut input = BufReader::new(BoundedReader { input, budget: &budget });
@@ -111,22 +111,22 @@ pub(super) fn read(
     }
     let format = match format {
         Some(format) => format,
-        None => detect(input.fill_buf()?),
+        None => detect_format(input.fill_buf()?),
     };
-    let each: Each<'_> = &mut |row| {
+    let each: RowCallback<'_> = &mut |row| {
         budget.set(ROW_BUDGET_BYTES);
         each(row)
     };
     match format {
         Format::Json => json::read(input, each)?,
         Format::Csv => csv::read(input, escape, each)?,
-        Format::Ndjson => lines(input, each)?,
+        Format::Ndjson => read_ndjson(input, each)?,
     }
     Ok(format)
 }
 
-/// Detects the format by the beginning of a file.
-fn detect(beginning: &[u8]) -> Format {
+/// Detects the format from the first bytes of a file.
+fn detect_format(beginning: &[u8]) -> Format {
     let text = beginning.trim_ascii_start();
     match text.strip_prefix(b"{") {
         Some(rest) if rest.trim_ascii_start().starts_with(br#""entries""#) => Format::Json,
@@ -137,7 +137,7 @@ fn detect(beginning: &[u8]) -> Format {
 }
 
 /// Reads one entry per line. Blank lines are counted, but are not rows.
-fn lines(mut input: impl BufRead, each: Each<'_>) -> io::Result<()> {
+fn read_ndjson(mut input: impl BufRead, each: RowCallback<'_>) -> io::Result<()> {
     let mut line = Vec::new();
     for number in 1.. {
         line.clear();
@@ -163,7 +163,7 @@ impl<R: Read> Read for BoundedReader<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let left = self.budget.get();
         if left == 0 {
-            return Err(invalid("unterminated row: check for an unclosed quote or bracket"));
+            return Err(invalid_data("unterminated row: check for an unclosed quote or bracket"));
         }
         let most = left.min(bytes.len());
         let read = self.input.read(&mut bytes[..most])?;
@@ -172,16 +172,16 @@ impl<R: Read> Read for BoundedReader<'_, R> {
     }
 }
 
-/// The error for a file that is not a valid export.
-pub(super) fn invalid(what: impl fmt::Display) -> Error {
-    Error::new(ErrorKind::InvalidData, what.to_string())
+/// Creates the error for a file that is not a valid export.
+pub(super) fn invalid_data(message: impl fmt::Display) -> Error {
+    Error::new(ErrorKind::InvalidData, message.to_string())
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
 
-    /// The rows of a text, or why they cannot be read.
+    /// Parses all rows of a text, or returns the error message.
     pub(in crate::audit::import) fn rows(text: &str) -> Result<(Format, Vec<Row>), String> {
         let mut rows = Vec::new();
         let mut each = |row| {
@@ -215,12 +215,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_format_is_told_by_the_content() {
-        assert_eq!(detect(b"{ \"entries\":["), Format::Json);
-        assert_eq!(detect(b"\n{\n\t\"entries\":["), Format::Json);
-        assert_eq!(detect(b"{\"id\":\"entries\"}"), Format::Ndjson);
-        assert_eq!(detect(b"id,timestamp"), Format::Csv);
-        assert_eq!(detect(b""), Format::Ndjson);
+    fn the_format_is_detected_from_the_content() {
+        assert_eq!(detect_format(b"{ \"entries\":["), Format::Json);
+        assert_eq!(detect_format(b"\n{\n\t\"entries\":["), Format::Json);
+        assert_eq!(detect_format(b"{\"id\":\"entries\"}"), Format::Ndjson);
+        assert_eq!(detect_format(b"id,timestamp"), Format::Csv);
+        assert_eq!(detect_format(b""), Format::Ndjson);
     }
 
     #[test]

@@ -12,38 +12,38 @@ use super::{Args, Batch};
 use crate::Error;
 use crate::bounds::PRINTED_ERRORS_MAX;
 
-/// The results so far.
+/// Counters for the results of one pass over the rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
-    /// Rows that were read.
+pub(super) struct ImportCounts {
+    /// Number of rows that were read.
     pub(super) read: u64,
-    /// Rows that could not be parsed here.
+    /// Number of rows that this command could not parse.
     pub(super) malformed: u64,
-    /// Rows that could not be parsed here, or that the cluster found invalid.
+    /// Number of rows that were malformed, or that the cluster found invalid.
     pub(super) bad: u64,
-    /// Entries that were added to the log.
+    /// Number of entries that were added to the log.
     pub(super) imported: u64,
-    /// Entries that were already in the log. This run may have added them, if an answer was lost.
+    /// Number of entries that were already in the log. This run may have added them, if a response was lost.
     pub(super) present: u64,
-    /// Entries that are as old as the retention, and were skipped.
+    /// Number of entries that were skipped because they are past the retention period.
     pub(super) expired: u64,
-    /// Entries that cannot be added: later entries exist already, another entry has the same id, or
-    /// their time is in the future.
-    pub(super) refused: u64,
-    /// Entries that exceed a quota of their object or their binding.
-    pub(super) full: u64,
+    /// Number of entries that were rejected because later entries already exist, another entry has the same id, or
+    /// their timestamp is in the future.
+    pub(super) rejected: u64,
+    /// Number of entries that exceeded a storage quota of their object or binding.
+    pub(super) over_quota: u64,
 }
 
-impl Tally {
-    /// Rows that could be parsed here.
-    pub(super) fn readable(&self) -> u64 {
+impl ImportCounts {
+    /// Returns the number of rows that this command could parse.
+    pub(super) fn parsed_rows(&self) -> u64 {
         self.read - self.malformed
     }
 }
 
-/// The result of an entry, or its error.
+/// The cluster's result for one imported entry.
 #[derive(Deserialize)]
-struct Placed {
+struct EntryResult {
     status: u16,
     #[serde(default)]
     imported: bool,
@@ -53,7 +53,7 @@ struct Placed {
     detail: String,
 }
 
-/// The part of an answer beside its results.
+/// The cursor in the response to an import request.
 #[derive(Deserialize)]
 struct Continuation {
     cursor: Option<String>,
@@ -64,37 +64,37 @@ struct Continuation {
 pub(super) enum Pass {
     /// Finds the invalid rows, in the order of the files. Changes nothing.
     Validate,
-    /// Imports the entries in their order, or finds out what that would do.
+    /// Imports the entries in sorted order, or simulates the import in a dry run.
     Load,
 }
 
-/// Sends rows in the order in which it gets them.
+/// Sends batches of rows to the cluster in order, and counts the results.
 pub(super) struct Sender<'a> {
     client: &'a Client,
     args: &'a Args,
     pass: Pass,
-    /// What the requests of a dry run would have changed so far.
+    /// A cursor that encodes the changes that the earlier requests of a dry run would have made.
     cursor: Option<String>,
     pub(super) bar: ProgressBar,
-    pub(super) tally: Tally,
+    pub(super) counts: ImportCounts,
 }
 
 impl<'a> Sender<'a> {
     pub(super) fn new(client: &'a Client, args: &'a Args, pass: Pass) -> Self {
-        let (bar, tally) = (ProgressBar::hidden(), Tally::default());
-        Self { client, args, pass, cursor: None, bar, tally }
+        let (bar, tally) = (ProgressBar::hidden(), ImportCounts::default());
+        Self { client, args, pass, cursor: None, bar, counts: tally }
     }
 
-    /// Sends a batch, with retries until it is answered.
+    /// Sends a batch of rows, and retries until a node responds.
     ///
     /// # Errors
-    /// If no node answers in time, or one rejects the request.
+    /// If no node responds in time, or a node rejects the request.
     pub(super) async fn send(&mut self, rows: Batch) -> Result<(), Error> {
         let mut sent = Vec::with_capacity(rows.len());
         let mut body = br#"{"entries":["#.to_vec();
         for (file, Row { number, entry }) in rows {
             let row = (file, number);
-            self.tally.read += 1;
+            self.counts.read += 1;
             match entry {
                 Ok(Entry { text, .. }) => {
                     if !sent.is_empty() {
@@ -104,8 +104,8 @@ impl<'a> Sender<'a> {
                     sent.push(row);
                 }
                 Err(why) => {
-                    self.tally.malformed += 1;
-                    self.bad(row, &why);
+                    self.counts.malformed += 1;
+                    self.record_invalid(row, &why);
                 }
             }
         }
@@ -122,10 +122,10 @@ impl<'a> Sender<'a> {
                 .repeatable();
             let answer = self.client.call(&request).await.map_err(|error| {
                 let go_on = if is_dry_run { "" } else { ", so run it again to continue" };
-                Error::of_call(&error, &format!("no node accepted the entries in time{go_on}"))
+                Error::from_request(&error, &format!("no node accepted the entries in time{go_on}"))
             })?;
             for (row, placed) in sent.iter().zip(answer.results(sent.len())?) {
-                self.count(*row, &placed);
+                self.record_result(*row, &placed);
             }
             if self.pass == Pass::Load {
                 self.cursor = answer.json::<Continuation>()?.cursor;
@@ -134,10 +134,10 @@ impl<'a> Sender<'a> {
         Ok(())
     }
 
-    fn count(&mut self, row: (usize, u64), placed: &Placed) {
-        let tally = &mut self.tally;
-        let (count, is_reported) = match (placed.status, Code::parse(&placed.code)) {
-            (200, _) if placed.imported => (&mut tally.imported, false),
+    fn record_result(&mut self, row: (usize, u64), result: &EntryResult) {
+        let tally = &mut self.counts;
+        let (count, is_reported) = match (result.status, Code::parse(&result.code)) {
+            (200, _) if result.imported => (&mut tally.imported, false),
             (200, _) => (&mut tally.present, false),
             (_, Some(Code::ImportExpired)) => (&mut tally.expired, false),
             (
@@ -148,37 +148,37 @@ impl<'a> Sender<'a> {
                     | Code::ImportFuture
                     | Code::OtherClass,
                 ),
-            ) => (&mut tally.refused, true),
-            (_, Some(Code::ObjectFull | Code::ObjectsFull)) => (&mut tally.full, true),
-            _ => return self.bad(row, &placed.detail),
+            ) => (&mut tally.rejected, true),
+            (_, Some(Code::ObjectFull | Code::ObjectsFull)) => (&mut tally.over_quota, true),
+            _ => return self.record_invalid(row, &result.detail),
         };
-        // What becomes of a valid entry shows only when the entries are sorted.
+        // The result of a valid entry is known only in the load pass, when the entries are sorted.
         if self.pass == Pass::Load {
             *count += 1;
             let count = *count;
             self.bar.inc(1);
             if is_reported {
-                self.complain(count, row, &placed.detail);
+                self.print_error(count, row, &result.detail);
             }
         }
     }
 
-    fn bad(&mut self, row: (usize, u64), why: &str) {
-        self.tally.bad += 1;
+    fn record_invalid(&mut self, row: (usize, u64), reason: &str) {
+        self.counts.bad += 1;
         // When the entries are loaded, invalid rows have already been reported.
         match self.pass {
-            Pass::Validate => self.complain(self.tally.bad, row, why),
+            Pass::Validate => self.print_error(self.counts.bad, row, reason),
             Pass::Load => self.bar.inc(1),
         }
     }
 
-    fn complain(&self, count: u64, (file, number): (usize, u64), why: &str) {
+    fn print_error(&self, count: u64, (file, number): (usize, u64), reason: &str) {
         if count <= PRINTED_ERRORS_MAX {
             let file = match &self.args.files[..] {
                 [_] => String::new(),
                 files => format!("{}: ", files[file].display()),
             };
-            self.bar.suspend(|| eprintln!("{file}row {number}: {why}"));
+            self.bar.suspend(|| eprintln!("{file}row {number}: {reason}"));
         }
     }
 }

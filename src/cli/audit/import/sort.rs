@@ -10,9 +10,9 @@ use std::iter;
 use super::rows::Entry;
 use crate::bounds::IMPORT_RUNS_MAX;
 
-/// An entry, and the numbers of its file and row. It is ordered by its fields, in their order.
+/// An entry with its file index and row number. The field order defines the sort order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Numbered {
+pub(super) struct SortEntry {
     pub(super) at_ms: u64,
     pub(super) id: String,
     pub(super) file: usize,
@@ -20,30 +20,30 @@ pub(super) struct Numbered {
     pub(super) text: Vec<u8>,
 }
 
-impl Numbered {
+impl SortEntry {
     pub(super) fn new(file: usize, number: u64, Entry { at_ms, id, text }: Entry) -> Self {
         Self { at_ms, id, file, number, text }
     }
 
-    fn bytes(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         size_of::<Self>() + self.id.len() + self.text.len()
     }
 
     /// Writes `file ‖ number ‖ ms ‖ length of id ‖ length of text ‖ id ‖ text`. The numbers have 8 bytes,
     /// in little-endian order.
-    fn write(&self, to: &mut impl Write) -> io::Result<()> {
+    fn write(&self, writer: &mut impl Write) -> io::Result<()> {
         let Self { at_ms, id, file, number, text } = self;
         for number in [*file as u64, *number, *at_ms, id.len() as u64, text.len() as u64] {
-            to.write_all(&number.to_le_bytes())?;
+            writer.write_all(&number.to_le_bytes())?;
         }
-        to.write_all(id.as_bytes())?;
-        to.write_all(text)
+        writer.write_all(id.as_bytes())?;
+        writer.write_all(text)
     }
 
-    /// Reads the next entry that [`Numbered::write`] has written; `None` at the end of the file.
-    fn read(from: &mut impl Read) -> io::Result<Option<Self>> {
+    /// Reads the next entry that [`SortEntry::write`] has written. Returns `None` at the end of the file.
+    fn read(reader: &mut impl Read) -> io::Result<Option<Self>> {
         let mut head = [[0; 8]; 5];
-        match from.read_exact(head.as_flattened_mut()) {
+        match reader.read_exact(head.as_flattened_mut()) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
             read => read?,
         }
@@ -51,7 +51,7 @@ impl Numbered {
         let file = usize::try_from(file).map_err(io::Error::other)?;
         let mut take = |length: u64| {
             let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-            from.read_exact(&mut bytes)?;
+            reader.read_exact(&mut bytes)?;
             io::Result::Ok(bytes)
         };
         let id = String::from_utf8(take(id)?).map_err(io::Error::other)?;
@@ -59,9 +59,9 @@ impl Numbered {
     }
 }
 
-/// Accepts entries in any order.
+/// An external merge sorter, which accepts entries in any order.
 pub(super) struct Sorter {
-    memory: Vec<Numbered>,
+    memory: Vec<SortEntry>,
     bytes: usize,
     bytes_max: usize,
     /// Sorted files, in the order in which they were written.
@@ -78,35 +78,35 @@ impl Sorter {
     ///
     /// # Errors
     /// If a temporary file cannot be written.
-    pub(super) fn push(&mut self, entry: Numbered) -> io::Result<()> {
-        self.bytes += entry.bytes();
+    pub(super) fn push(&mut self, entry: SortEntry) -> io::Result<()> {
+        self.bytes += entry.size_bytes();
         self.memory.push(entry);
         if self.bytes < self.bytes_max {
             return Ok(());
         }
         self.bytes = 0;
         self.memory.sort_unstable();
-        let run = write(self.memory.drain(..).map(Ok))?;
+        let run = write_run(self.memory.drain(..).map(Ok))?;
         self.runs.push(run);
         if self.runs.len() >= IMPORT_RUNS_MAX {
             let runs = std::mem::take(&mut self.runs);
-            self.runs.push(write(Sorted::new(Vec::new(), runs)?)?);
+            self.runs.push(write_run(SortedEntries::new(Vec::new(), runs)?)?);
         }
         Ok(())
     }
 
-    /// All entries, in order.
+    /// Returns an iterator over all entries in sorted order.
     ///
     /// # Errors
     /// If a temporary file cannot be read.
-    pub(super) fn finish(mut self) -> io::Result<Sorted> {
+    pub(super) fn finish(mut self) -> io::Result<SortedEntries> {
         self.memory.sort_unstable();
-        Sorted::new(self.memory, self.runs)
+        SortedEntries::new(self.memory, self.runs)
     }
 }
 
-/// Writes a temporary file without a name. It is deleted once it is closed.
-fn write(entries: impl Iterator<Item = io::Result<Numbered>>) -> io::Result<File> {
+/// Writes entries to an unnamed temporary file, which is deleted when it is closed.
+fn write_run(entries: impl Iterator<Item = io::Result<SortEntry>>) -> io::Result<File> {
     let mut run = BufWriter::new(tempfile::tempfile()?);
     for entry in entries {
         entry?.write(&mut run)?;
@@ -116,21 +116,21 @@ fn write(entries: impl Iterator<Item = io::Result<Numbered>>) -> io::Result<File
     Ok(run)
 }
 
-/// Entries in ascending order.
-pub(super) struct Sorted {
+/// An iterator that merges sorted runs, and yields entries in ascending order.
+pub(super) struct SortedEntries {
     /// The next entry of each source.
-    next: BinaryHeap<Reverse<(Numbered, usize)>>,
+    next: BinaryHeap<Reverse<(SortEntry, usize)>>,
     sources: Vec<Source>,
 }
 
 /// A sorted run, in memory or in a file.
-type Source = Box<dyn Iterator<Item = io::Result<Numbered>>>;
+type Source = Box<dyn Iterator<Item = io::Result<SortEntry>>>;
 
-impl Sorted {
-    fn new(memory: Vec<Numbered>, runs: Vec<File>) -> io::Result<Self> {
+impl SortedEntries {
+    fn new(memory: Vec<SortEntry>, runs: Vec<File>) -> io::Result<Self> {
         let mut sources: Vec<Source> = Vec::new();
         for mut run in runs.into_iter().map(BufReader::new) {
-            sources.push(Box::new(iter::from_fn(move || Numbered::read(&mut run).transpose())));
+            sources.push(Box::new(iter::from_fn(move || SortEntry::read(&mut run).transpose())));
         }
         sources.push(Box::new(memory.into_iter().map(io::Result::Ok)));
         let mut next = BinaryHeap::new();
@@ -141,8 +141,8 @@ impl Sorted {
     }
 }
 
-impl Iterator for Sorted {
-    type Item = io::Result<Numbered>;
+impl Iterator for SortedEntries {
+    type Item = io::Result<SortEntry>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let Reverse((entry, index)) = self.next.pop()?;
@@ -171,7 +171,7 @@ mod tests {
             let mut sorter = Sorter::new(memory);
             let mut expected = Vec::new();
             for (number, (at_ms, id, text)) in (0..).zip(entries) {
-                let entry = Numbered::new(text.len(), number, Entry { at_ms, id, text: text.into_bytes() });
+                let entry = SortEntry::new(text.len(), number, Entry { at_ms, id, text: text.into_bytes() });
                 expected.push(entry.clone());
                 sorter.push(entry).unwrap();
                 prop_assert!(sorter.runs.len() < IMPORT_RUNS_MAX);

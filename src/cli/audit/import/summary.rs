@@ -1,4 +1,4 @@
-//! The result of an import, for people and for scripts.
+//! The summary of an import, as text or JSON.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::send::Tally;
+use super::send::ImportCounts;
 use super::{Args, Format};
 
 /// The result of an import. In JSON the names are in camel case.
@@ -15,32 +15,32 @@ use super::{Args, Format};
 pub struct Summary {
     /// The files, in the order of the arguments.
     pub files: Vec<Input>,
-    /// Whether nothing was changed. The numbers are then those that the import would have.
+    /// Whether this was a dry run. The counts then show what the import would have done.
     pub dry_run: bool,
-    /// Rows in the files.
+    /// Number of rows in the files.
     pub read: u64,
-    /// Entries that were added to the log.
+    /// Number of entries that were added to the log.
     pub imported: u64,
-    /// Entries that were already in the log. This run may have added them, if an answer was lost.
+    /// Number of entries that were already in the log. This run may have added them, if a response was lost.
     pub already_there: u64,
-    /// Invalid rows.
+    /// Number of invalid rows.
     pub bad: u64,
-    /// Entries that are as old as the retention, and were skipped.
+    /// Number of entries that were skipped because they are past the retention period.
     pub expired: u64,
-    /// Entries that cannot be added to their day.
+    /// Number of entries that the log of their day rejected.
     pub refused: u64,
-    /// Entries that exceeded a quota. Later entries were not sent.
+    /// Number of entries that exceeded a storage quota. Later entries were not sent.
     pub full: u64,
-    /// How long it took, in ms.
+    /// Duration of the import, in ms.
     pub elapsed_ms: u64,
     /// Whether every row is in the log, or was skipped because of `--skip-bad` or `--skip-expired`.
     /// In a dry run: whether it would be.
     pub is_whole: bool,
-    /// What to do if `is_whole` is false.
+    /// Advice for the operator if `is_whole` is false.
     pub advice: Vec<&'static str>,
 }
 
-/// A file that was read.
+/// An input file of the import.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Input {
     /// The path, as given.
@@ -50,13 +50,13 @@ pub struct Input {
 }
 
 impl Summary {
-    /// The summary of a run that validated the rows and loaded the entries.
+    /// Builds the summary from the counts of the validation pass (`checked`) and the load pass (`loaded`).
     pub(super) fn new(
         args: &Args,
         files: Vec<Input>,
-        checked: Tally,
-        loaded: Tally,
-        took: Duration,
+        checked: ImportCounts,
+        loaded: ImportCounts,
+        elapsed: Duration,
     ) -> Self {
         let mut advice = Vec::new();
         if checked.bad > 0 && !args.skip_bad {
@@ -69,13 +69,13 @@ impl Summary {
                  this with --skip-expired",
             );
         }
-        if loaded.full > 0 {
+        if loaded.over_quota > 0 {
             advice.push(
                 "the import stopped at a quota: raise object_bytes_max or objects_max in every \
                  node's configuration, and run it again",
             );
         }
-        if loaded.refused > 0 {
+        if loaded.rejected > 0 {
             advice.push(
                 "entries that no longer fit into their day were skipped: see docs/guide/moving-in.md",
             );
@@ -88,9 +88,9 @@ impl Summary {
             already_there: loaded.present,
             bad: checked.bad,
             expired: loaded.expired,
-            refused: loaded.refused,
-            full: loaded.full,
-            elapsed_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
+            refused: loaded.rejected,
+            full: loaded.over_quota,
+            elapsed_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
             is_whole: advice.is_empty(),
             advice,
         }
@@ -104,8 +104,8 @@ impl fmt::Display for Summary {
         writeln!(f, "already there {:>10}", self.already_there)?;
         writeln!(f, "bad           {:>10}", self.bad)?;
         writeln!(f, "expired       {:>10}", self.expired)?;
-        writeln!(f, "refused       {:>10}", self.refused)?;
-        writeln!(f, "no room       {:>10}", self.full)?;
+        writeln!(f, "rejected      {:>10}", self.refused)?;
+        writeln!(f, "over quota    {:>10}", self.full)?;
         let seconds = Duration::from_millis(self.elapsed_ms).as_secs_f64();
         writeln!(f, "elapsed       {seconds:>10.2} s")?;
         if self.dry_run {

@@ -30,17 +30,17 @@ struct Outcome {
     detail: Option<String>,
 }
 
-/// Logs the lines in their order. Exit 0 when each is logged. Progress and errors go to stderr.
+/// Logs the lines of `file` in order. The exit code is 0 if every line is logged. Progress and errors go to stderr.
 pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
     let client = args.nodes.client()?;
     let unread = |source: io::Error| Error::File { path: file.to_owned(), source };
     let (input, bytes) = open_input(file).map_err(unread)?;
-    let bar = bar(bytes);
-    let mut batches = Batches::read(bar.wrap_read(input), args.idempotency_key.is_some());
+    let bar = input_progress_bar(bytes);
+    let mut batches = Batches::spawn(bar.wrap_read(input), args.idempotency_key.is_some());
     let (mut logged, mut refused, mut last) = (0, 0, 0);
     while let Some(lines) = batches.next().await.map_err(unread)? {
-        let sent = send(&client, args, &lines).await;
-        let outcomes = sent.map_err(|error| stopped(&error, args, last, &lines))?;
+        let sent = send_batch(&client, args, &lines).await;
+        let outcomes = sent.map_err(|error| batch_error(&error, args, last, &lines))?;
         last = lines.last().map_or(last, |line| line.number);
         let mut text = String::new();
         for outcome in outcomes {
@@ -48,7 +48,7 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
                 logged += 1;
             } else {
                 refused += 1;
-                complain(&bar, refused, &outcome);
+                print_line_error(&bar, refused, &outcome);
             }
             if args.json {
                 text += &to_json(&outcome);
@@ -59,16 +59,16 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
             }
         }
         bar.set_message(format!("{logged} entries"));
-        // Goes on even if nobody reads the ids any more: the entries are still wanted.
+        // Continue even if standard output is closed, because the entries must still be logged.
         bar.suspend(|| terminal::print(text.as_bytes()))?;
     }
     bar.finish_and_clear();
-    eprintln!("{logged} entries logged, {refused} lines refused");
-    Ok(exit::of(refused == 0))
+    eprintln!("{logged} entries logged, {refused} lines rejected");
+    Ok(exit::from_success(refused == 0))
 }
 
-/// Sends the lines that are JSON in one request. Returns the result of each line.
-async fn send(
+/// Sends all lines that are valid JSON in one request. Returns the result of every line.
+async fn send_batch(
     client: &Client,
     args: &Args,
     lines: &[Line],
@@ -77,7 +77,7 @@ async fn send(
     let mut results: Vec<Outcome> = Vec::new();
     if !entries.is_empty() {
         let body = [&br#"{"entries":["#[..], &entries.join(&b','), b"]}"].concat();
-        let request = args.target.address(Request::post(["log", "batch"], body));
+        let request = args.target.route(Request::post(["log", "batch"], body));
         let answer = match &args.idempotency_key {
             Some(key) => {
                 let key = format!("{key}:{}", lines[0].number);
@@ -101,32 +101,37 @@ async fn send(
     Ok(outcomes.collect())
 }
 
-/// The error, and how to continue after it.
-fn stopped(error: &tallykeep_client::Error, args: &Args, last: u64, lines: &[Line]) -> Error {
+/// Builds the error for a failed batch, with advice on how to resume. `last_done` is the last line number of the
+/// previous batch.
+fn batch_error(
+    error: &tallykeep_client::Error,
+    args: &Args,
+    last_done: u64,
+    lines: &[Line],
+) -> Error {
     let numbers = |line: Option<&Line>| line.map_or(0, |line| line.number);
     let (from, to) = (numbers(lines.first()), numbers(lines.last()));
     let go_on = match args.idempotency_key {
         Some(_) => "run the same command again to continue: nothing is logged twice".to_owned(),
-        None => format!("lines up to {last} are done, and none after {to} was sent"),
+        None => format!("lines up to {last_done} are done, and none after {to} was sent"),
     };
     let text = |why: String| format!("lines {from} to {to}: {why}\n{go_on}");
-    match Error::of_call(error, "no node answered in time") {
+    match Error::from_request(error, "no node responded in time") {
         Error::Cluster(why) => Error::Cluster(text(why)),
         Error::Rejected(why) => Error::Rejected(text(why)),
         other => other,
     }
 }
 
-fn complain(bar: &ProgressBar, refused: u64, outcome: &Outcome) {
+fn print_line_error(bar: &ProgressBar, refused: u64, outcome: &Outcome) {
     if refused <= PRINTED_ERRORS_MAX {
         let why = outcome.detail.as_deref().unwrap_or_default();
         bar.suspend(|| eprintln!("line {}: {}", outcome.line, plain(why)));
     }
 }
 
-/// A progress bar for reading this many bytes. With 0 the length is unknown, and it only shows
-/// activity.
-fn bar(bytes: u64) -> ProgressBar {
+/// Creates a progress bar for reading `bytes` bytes, or a spinner if `bytes` is 0 (unknown).
+fn input_progress_bar(bytes: u64) -> ProgressBar {
     match bytes {
         0 => progress_bar("{spinner} {bytes}  {msg}  {elapsed}", None),
         _ => progress_bar("{bar:40} {bytes}/{total_bytes}  {msg}  {elapsed}", Some(bytes)),

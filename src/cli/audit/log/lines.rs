@@ -1,4 +1,4 @@
-//! The lines of a file or of standard input, as they come, in bounded memory.
+//! Reads lines from a file or standard input as they arrive, in bounded memory.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::time::Duration;
@@ -17,9 +17,9 @@ use crate::bounds::{
 /// A line that is not blank.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Line {
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub(super) number: u64,
-    /// Its JSON, whose strings may contain invalid UTF-8; or why it is not JSON.
+    /// The line's JSON, whose strings may contain invalid UTF-8, or the reason why the line is not JSON.
     pub(super) json: Result<Vec<u8>, String>,
 }
 
@@ -27,32 +27,33 @@ pub(super) struct Line {
 pub(super) struct Batches {
     lines: mpsc::Receiver<io::Result<Line>>,
     /// A line that did not fit into the previous batch.
-    held: Option<Line>,
+    overflow: Option<Line>,
     /// How long a batch waits for more lines; `None` to wait until it is full.
     linger: Option<Duration>,
 }
 
 impl Batches {
-    /// Reads on a separate thread. With `same`, a batch does not depend on when its lines came: the same lines make the
-    /// same batches.
-    pub(super) fn read(input: impl Read + Send + 'static, same: bool) -> Self {
+    /// Starts reading `input` on a separate thread. If `deterministic` is set, the same lines always form the same
+    /// batches, regardless of when they arrive.
+    pub(super) fn spawn(input: impl Read + Send + 'static, deterministic: bool) -> Self {
         let (to, lines) = mpsc::channel(BATCH_ITEMS_MAX);
         tokio::task::spawn_blocking(move || {
             let mut input = BufReader::new(input);
             let mut number = 0;
-            while let Some(line) = next(&mut input, &mut number).transpose() {
+            while let Some(line) = read_line(&mut input, &mut number).transpose() {
                 let is_last = line.is_err();
                 if to.blocking_send(line).is_err() || is_last {
                     break;
                 }
             }
         });
-        Self { lines, held: None, linger: (!same).then_some(LOG_BATCH_LINGER) }
+        Self { lines, overflow: None, linger: (!deterministic).then_some(LOG_BATCH_LINGER) }
     }
 
-    /// The next batch: as many lines as fit into one request, or those that came within `linger`. `None` at the end.
+    /// Returns the next batch: as many lines as fit into one request, or as arrive within `linger`. Returns `None` at
+    /// the end of the input.
     pub(super) async fn next(&mut self) -> io::Result<Option<Vec<Line>>> {
-        let first = match self.held.take() {
+        let first = match self.overflow.take() {
             Some(line) => line,
             None => match self.lines.recv().await.transpose()? {
                 Some(line) => line,
@@ -60,7 +61,7 @@ impl Batches {
             },
         };
         let until = self.linger.map(|linger| Instant::now() + linger);
-        let mut bytes = length(&first);
+        let mut bytes = request_bytes(&first);
         let mut batch = vec![first];
         while batch.len() < BATCH_ITEMS_MAX {
             let next = self.lines.recv();
@@ -70,9 +71,9 @@ impl Batches {
             };
             let Some(line) = next else { break };
             let line = line?;
-            bytes += length(&line);
+            bytes += request_bytes(&line);
             if bytes > IMPORT_BATCH_BYTES {
-                self.held = Some(line);
+                self.overflow = Some(line);
                 break;
             }
             batch.push(line);
@@ -81,13 +82,13 @@ impl Batches {
     }
 }
 
-/// Bytes that a line takes in a request.
-fn length(line: &Line) -> usize {
+/// Returns the number of bytes that a line occupies in a request.
+fn request_bytes(line: &Line) -> usize {
     line.json.as_ref().map_or(0, |json| json.len() + 1)
 }
 
-/// The next line that is not blank.
-fn next(input: &mut impl BufRead, number: &mut u64) -> io::Result<Option<Line>> {
+/// Reads the next line that is not blank, and advances the line counter `number`.
+fn read_line(input: &mut impl BufRead, number: &mut u64) -> io::Result<Option<Line>> {
     let mut line = Vec::new();
     loop {
         line.clear();
@@ -105,7 +106,7 @@ fn next(input: &mut impl BufRead, number: &mut u64) -> io::Result<Option<Line>> 
         let text = text.unwrap_or(&line).trim_ascii();
         if !text.is_empty() {
             let json = if is_whole && text.len() <= LOG_LINE_BYTES_MAX {
-                json(text)
+                validate_json(text)
             } else {
                 Err(format!("it is longer than {LOG_LINE_BYTES_MAX} bytes"))
             };
@@ -114,17 +115,17 @@ fn next(input: &mut impl BufRead, number: &mut u64) -> io::Result<Option<Line>> 
     }
 }
 
-/// Returns the text if it is one JSON value. Anything else would make the whole request invalid. A value that is too
-/// long for a request is cut here, as a node would cut it.
-fn json(text: &[u8]) -> Result<Vec<u8>, String> {
+/// Validates that `text` is a single JSON value, because anything else would invalidate the whole request. A value that
+/// is too long for a request is truncated in the same way as on a node.
+fn validate_json(text: &[u8]) -> Result<Vec<u8>, String> {
     let source = Source::new(text);
     let value: &RawValue =
         serde_json::from_str(source.text()).map_err(|error| format!("it is not JSON: {error}"))?;
-    let value = source.bytes_of(value.get());
+    let value = source.original_bytes(value.get());
     if value.len() <= IMPORT_ROW_BYTES_MAX {
         return Ok(value.to_owned());
     }
-    let entry = Entry::logged(&source, None).map_err(|mistake| mistake.to_string())?;
+    let entry = Entry::parse(&source, None).map_err(|mistake| mistake.to_string())?;
     entry.tenant.map_err(|why| format!("tenant: {why}"))?;
     Ok([b"{", &entry.members[..], b"}"].concat())
 }
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     async fn batches(text: impl Into<Vec<u8>>) -> Vec<Vec<Line>> {
-        let mut batches = Batches::read(io::Cursor::new(text.into()), true);
+        let mut batches = Batches::spawn(io::Cursor::new(text.into()), true);
         let mut all = Vec::new();
         while let Some(batch) = batches.next().await.unwrap() {
             all.push(batch);
@@ -188,7 +189,7 @@ mod tests {
     #[tokio::test]
     async fn what_came_before_a_pause_is_not_held_back() {
         let (reader, mut writer) = io::pipe().unwrap();
-        let mut batches = Batches::read(reader, false);
+        let mut batches = Batches::spawn(reader, false);
         for number in 1..=2 {
             io::Write::write_all(&mut writer, b"{}\n").unwrap();
             let batch = batches.next().await.unwrap().unwrap();

@@ -1,4 +1,4 @@
-//! `tallykeep log`: an entry for the audit log, or one for each line of a file.
+//! `tallykeep log`: writes one entry to the audit log, or one entry for each line of a file.
 
 mod batch;
 mod lines;
@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use tallykeep_client::Request;
 use tallykeep_primitives::altered::Source;
 
-use crate::nodes::{Nodes, key};
+use crate::nodes::{Nodes, parse_idempotency_key};
 use crate::target::Target;
 use crate::{Error, terminal};
 
@@ -38,17 +38,17 @@ pub struct Args {
         allow_hyphen_values = true
     )]
     action: Option<OsString>,
-    /// The id of the user who did it.
+    /// The id of the user who performed the action.
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     user: Option<OsString>,
     /// The IP address of the user.
     #[arg(long, value_name = "ADDRESS", allow_hyphen_values = true)]
     ip: Option<OsString>,
-    /// The tenant whose entry it is; by default that of the token, if it is bound to one.
+    /// The tenant that owns the entry; by default the token's tenant, if it is bound to one.
     #[arg(long, value_name = "TENANT", allow_hyphen_values = true)]
     tenant: Option<OsString>,
-    /// More details, as a JSON object, which is stored as it is written.
-    #[arg(long, value_name = "JSON", value_parser = OsStringValueParser::new().try_map(details))]
+    /// Additional details as a JSON object, which is stored verbatim.
+    #[arg(long, value_name = "JSON", value_parser = OsStringValueParser::new().try_map(parse_details))]
     details: Option<Details>,
     /// Log each line of a file, or of standard input (-), as one entry.
     ///
@@ -65,37 +65,37 @@ pub struct Args {
     ///
     /// With `--batch`, it covers all lines, if the file is the same. By default, each run uses new keys, which cover
     /// its own retries.
-    #[arg(long, value_name = "KEY", value_parser = key)]
+    #[arg(long, value_name = "KEY", value_parser = parse_idempotency_key)]
     idempotency_key: Option<String>,
-    /// Print the node's answer as JSON; with `--batch`, one object for each line.
+    /// Print the node's response as JSON; with `--batch`, one object for each line.
     #[arg(long)]
     json: bool,
-    /// The shard, if it is not the one of the day.
+    /// The shard to write to, instead of the current day's shard.
     #[command(flatten)]
     target: Target,
-    /// The nodes.
+    /// The nodes to send the request to.
     #[command(flatten)]
     nodes: Nodes,
 }
 
-/// A JSON object as it was written.
+/// The verbatim bytes of a JSON object.
 #[derive(Clone, Debug)]
 struct Details(Vec<u8>);
 
 /// Parses a JSON object.
-fn details(text: OsString) -> Result<Details, String> {
+fn parse_details(text: OsString) -> Result<Details, String> {
     let source = Source::new(text.as_encoded_bytes());
     let value: &RawValue =
         serde_json::from_str(source.text()).map_err(|error| error.to_string())?;
     if value.get().starts_with('{') {
-        Ok(Details(source.bytes_of(value.get()).to_owned()))
+        Ok(Details(source.original_bytes(value.get()).to_owned()))
     } else {
         Err("it must be a JSON object, such as {\"path\":\"/\"}".into())
     }
 }
 
-/// The body of `POST /log`.
-fn entry(args: &Args) -> Vec<u8> {
+/// Builds the body of `POST /log` from the arguments.
+fn build_entry(args: &Args) -> Vec<u8> {
     let texts = [
         ("type", &args.kind),
         ("action", &args.action),
@@ -103,18 +103,20 @@ fn entry(args: &Args) -> Vec<u8> {
         ("ip", &args.ip),
         ("tenant", &args.tenant),
     ];
-    let texts = texts.into_iter().filter_map(|(name, text)| Some((name, string(text.as_ref()?))));
+    let texts =
+        texts.into_iter().filter_map(|(name, text)| Some((name, to_json_string(text.as_ref()?))));
     let details = args.details.iter().map(|details| ("details", details.0.clone()));
     let members = texts.chain(details);
     let members = members.map(|(name, value)| [format!("\"{name}\":").as_bytes(), &value].concat());
     [b"{", &members.collect::<Vec<_>>().join(&b',')[..], b"}"].concat()
 }
 
-/// Encodes a text as a JSON string. Invalid UTF-8 is kept, so that the node can convert it and list that in the entry.
-fn string(text: &OsStr) -> Vec<u8> {
+/// Encodes `text` as a JSON string. Invalid UTF-8 is preserved, so that the node can convert it and record the
+/// conversion in the entry.
+fn to_json_string(text: &OsStr) -> Vec<u8> {
     let mut string = vec![b'"'];
     for chunk in text.as_encoded_bytes().utf8_chunks() {
-        let valid = serde_json::to_vec(chunk.valid()).expect("a text serializes to JSON");
+        let valid = serde_json::to_vec(chunk.valid()).expect("a string serializes to JSON");
         string.extend_from_slice(&valid[1..valid.len() - 1]);
         string.extend_from_slice(chunk.invalid());
     }
@@ -122,25 +124,25 @@ fn string(text: &OsStr) -> Vec<u8> {
     string
 }
 
-/// The answer to an entry.
+/// The response body of `POST /log`.
 #[derive(Deserialize)]
-struct Logged {
+struct LogResponse {
     id: String,
 }
 
 /// Logs the entries, and prints their ids.
 ///
 /// # Errors
-/// If the file cannot be read, the cluster rejects the request, or no node answers in time.
+/// If the file cannot be read, the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     if let Some(file) = &args.batch {
         return batch::run(&args, file).await;
     }
     let client = args.nodes.client_with_key(args.idempotency_key.as_ref())?;
-    let request = Request::post(["log"], entry(&args));
-    let answer = client.call(&args.target.address(request)).await?;
-    let Logged { id } = answer.json()?;
-    terminal::answer(&answer, args.json, || format!("{id}\n"))?;
+    let request = Request::post(["log"], build_entry(&args));
+    let answer = client.call(&args.target.route(request)).await?;
+    let LogResponse { id } = answer.json()?;
+    terminal::print_response(&answer, args.json, || format!("{id}\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -179,11 +181,11 @@ mod tests {
     }
 
     #[test]
-    fn nobody_stays_out_by_his_name() {
+    fn any_user_name_can_be_logged() {
         let name = OsStr::from_bytes(b"-x \"M\xfcller\"\n");
         let words = ["log", "--type", "t", "--action", "a", "--user"].map(OsStr::new);
         let args = Command::try_parse_from([&words[..], &[name]].concat()).unwrap().args;
         let expected = b"{\"type\":\"t\",\"action\":\"a\",\"userId\":\"-x \\\"M\xfcller\\\"\\n\"}";
-        assert_eq!(entry(&args), expected);
+        assert_eq!(build_entry(&args), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! Turns the nodes' answers into a report. Pure: no I/O, and no clock.
+//! Builds a status report from the nodes' responses. This module does no I/O and reads no clock.
 //!
 //! The nodes report their own findings. This module merges them, and adds only what can be seen from outside: nodes and
 //! links that are down, endpoints that reject the command, and differences between nodes.
@@ -9,72 +9,75 @@ use std::collections::BTreeMap;
 use tallykeep_api_types::Severity::{self, Problem, Warning};
 use tallykeep_api_types::{Cluster, Disk, FindingKind, Member, Node, Role, View};
 use tallykeep_primitives::duration::format_ms;
-use tallykeep_tls::Refusal;
+use tallykeep_tls::TlsRejection;
 
 use super::probe::{self, Failure, Probe};
-use super::report::{Finding, Report, Row, nodes};
+use super::report::{Finding, Report, Row, format_nodes};
 
-/// How far this machine's clock may be from the nodes'. That includes the time which their answers take.
+/// Maximum tolerated offset between this machine's clock and the nodes' clocks, in ms, including response latency.
 const OWN_CLOCK_OFFSET_MS_MAX: u64 = 60 * 1000;
 
-/// What the diagnosis needs besides the answers.
+/// Inputs of the diagnosis other than the nodes' responses.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Context {
     /// This machine's time, in ms since the Unix epoch.
     pub(super) now_ms: u64,
-    /// Whether the requests had a token.
+    /// Whether the requests included an API token.
     pub(super) has_token: bool,
     /// Whether the user only waits until nodes are ready, which needs no token.
     pub(super) is_waiting: bool,
 }
 
-/// Says what is wrong with the cluster that has given these answers.
+/// Builds the status report, including all findings, from the probes of the nodes.
 pub(super) fn diagnose(probes: &[Probe], context: Context) -> Report {
-    let listed = probe::newest(probes).map_or(&[][..], |(_, view)| &view.nodes);
-    let members: Vec<_> = listed.iter().map(|node| Known::of(&node.member, probes)).collect();
-    let is_stranger = |probe: &&Probe| !members.iter().any(|known| probe.is_of(known.member));
+    let listed = probe::newest_view(probes).map_or(&[][..], |(_, view)| &view.nodes);
+    let members: Vec<_> =
+        listed.iter().map(|node| MemberState::from_probes(&node.member, probes)).collect();
+    let is_stranger = |probe: &&Probe| !members.iter().any(|known| probe.belongs_to(known.member));
     let strangers: Vec<_> = probes.iter().filter(is_stranger).collect();
 
     let mut findings = Findings::default();
-    let (can_lose_node, summary) = quorum(&mut findings, &members);
+    let (can_lose_node, summary) = check_quorum(&mut findings, &members);
     for known in &members {
-        availability(&mut findings, known, &members, context);
+        check_availability(&mut findings, known, &members, context);
     }
     let is_complete = !members.is_empty() && members.iter().all(|known| known.cluster().is_some());
     for probe in &strangers {
-        stranger(&mut findings, probe, is_complete, context);
+        check_non_member(&mut findings, probe, is_complete, context);
     }
     merge_reported(&mut findings, &members);
-    own_clock(&mut findings, probes, context.now_ms);
-    // A member that has not answered may be the one with a schedule.
-    if is_complete && members.iter().filter_map(Known::cluster).all(|it| it.backups.is_none()) {
+    check_local_clock(&mut findings, probes, context.now_ms);
+    // A member that has not responded may be the one that schedules backups.
+    if is_complete && members.iter().filter_map(MemberState::cluster).all(|it| it.backups.is_none())
+    {
         let message = "no backups are scheduled: add [backups] to the nodes' files \
             (docs/operations/backup.md#scheduled-backups)";
         findings.add(Warning, "no_backups", Subject::Cluster, message);
     }
-    versions(&mut findings, &members);
+    check_versions(&mut findings, &members);
 
     let Findings(mut findings) = findings;
     findings.sort_by_key(|finding| Reverse(finding.severity));
-    let rows = members.iter().map(Known::row).chain(strangers.into_iter().map(stranger_row));
+    let rows =
+        members.iter().map(MemberState::to_row).chain(strangers.into_iter().map(non_member_row));
     Report { nodes: rows.collect(), findings, can_lose_node, summary }
 }
 
-/// What is known of a member.
-struct Known<'a> {
+/// The available information about one cluster member.
+struct MemberState<'a> {
     member: &'a Member,
-    /// `None` if it was not asked.
+    /// The member's probe, or `None` if the member was not queried.
     probe: Option<&'a Probe>,
-    /// Its status, from itself or else from a peer. `None` if nobody reaches it.
+    /// The member's status, as reported by itself or else by a peer. `None` if the member is unreachable.
     status: Option<&'a Node>,
 }
 
-impl<'a> Known<'a> {
-    fn of(member: &'a Member, probes: &'a [Probe]) -> Self {
-        let own = probes.iter().filter(|probe| probe.is_of(member));
+impl<'a> MemberState<'a> {
+    fn from_probes(member: &'a Member, probes: &'a [Probe]) -> Self {
+        let own = probes.iter().filter(|probe| probe.belongs_to(member));
         let probe = own.min_by_key(|probe| probe.cluster.is_err());
         let views = probe.into_iter().chain(probes).filter_map(Probe::view);
-        let mut statuses = views.filter_map(|view| entry(view, member.id));
+        let mut statuses = views.filter_map(|view| find_node(view, member.id));
         Self { member, probe, status: statuses.find(|node| node.role != Role::Unreachable) }
     }
 
@@ -90,26 +93,26 @@ impl<'a> Known<'a> {
         }
     }
 
-    /// Whether it can be part of a majority that stores clients' writes.
+    /// Returns true if the member can be part of a majority that stores clients' writes.
     fn is_healthy(&self) -> bool {
         let has_reserve = self.status.and_then(|status| status.disk).is_some_and(Disk::has_reserve);
         let disk_hangs = self.status.is_some_and(|status| status.disk_hangs == Some(true));
         self.is_ready() && has_reserve && !disk_hangs
     }
 
-    /// Whether it says that it cannot reach `other`: to this command, or else to a peer.
-    fn misses(&self, other: &Self) -> bool {
+    /// Returns true if this member reports, directly or through a peer, that it cannot reach `other`.
+    fn cannot_reach(&self, other: &Self) -> bool {
         let id = other.member.id;
         if let Some(cluster) = self.cluster() {
-            return entry(&cluster.view, id).is_some_and(|node| node.role == Role::Unreachable);
+            return find_node(&cluster.view, id).is_some_and(|node| node.role == Role::Unreachable);
         }
-        // The list also lacks the nodes that cannot vote.
+        // `reaches` never lists non-voters, so their absence means nothing.
         let is_expected = id != self.member.id && other.member.voter && other.is_ready();
         let reaches = self.status.and_then(|status| status.reaches.as_ref());
         is_expected && reaches.is_some_and(|reaches| !reaches.contains(&id))
     }
 
-    fn row(&self) -> Row {
+    fn to_row(&self) -> Row {
         Row {
             endpoint: self.probe.map_or(&self.member.http, |probe| &probe.endpoint).clone(),
             id: Some(self.member.id),
@@ -122,21 +125,21 @@ impl<'a> Known<'a> {
     }
 }
 
-fn entry(view: &View, id: u64) -> Option<&Node> {
+fn find_node(view: &View, id: u64) -> Option<&Node> {
     view.nodes.iter().find(|node| node.member.id == id)
 }
 
-fn stranger_row(probe: &Probe) -> Row {
+fn non_member_row(probe: &Probe) -> Row {
     Row {
         endpoint: probe.endpoint.clone(),
         id: probe.view().map(|view| view.id),
-        role: matches!(probe.cluster, Err(Failure::NoAnswer(_))).then_some(Role::Unreachable),
+        role: matches!(probe.cluster, Err(Failure::NoResponse(_))).then_some(Role::Unreachable),
         term: probe.view().map(|view| view.term),
         applied: probe.view().map(|view| view.state_hash.applied),
         disk: None,
         ready: match probe.ready {
             Ok(()) => Some(true),
-            Err(Failure::NoAnswer(_) | Failure::Unavailable(_)) => Some(false),
+            Err(Failure::NoResponse(_) | Failure::Unavailable(_)) => Some(false),
             Err(_) => None,
         },
     }
@@ -150,12 +153,12 @@ enum Subject<'a> {
     Endpoint(&'a str),
 }
 
-/// Findings with the same message are merged into one.
+/// A list of findings, in which findings with the same message are merged.
 #[derive(Default)]
 struct Findings(Vec<Finding>);
 
 impl Findings {
-    fn add(&mut self, severity: Severity, kind: &str, about: Subject<'_>, text: impl ToString) {
+    fn add(&mut self, severity: Severity, kind: &str, subject: Subject<'_>, text: impl ToString) {
         let message = text.to_string();
         let at = self.0.iter().position(|known| known.message == message).unwrap_or_else(|| {
             let kind = kind.to_owned();
@@ -164,7 +167,7 @@ impl Findings {
         });
         let finding = &mut self.0[at];
         finding.severity = severity.max(finding.severity);
-        match about {
+        match subject {
             Subject::Node(id) if !finding.nodes.contains(&id) => finding.nodes.push(id),
             Subject::Endpoint(url) if !finding.endpoints.iter().any(|it| it == url) => {
                 finding.endpoints.push(url.to_owned());
@@ -173,24 +176,25 @@ impl Findings {
         }
     }
 
-    /// Adds a finding of a kind that nodes report too, with their severity and advice.
-    fn add_kind(&mut self, kind: FindingKind, about: Subject<'_>, message: String) {
-        self.add_reported(about, &kind.to_finding(None, message));
+    /// Adds a finding of a kind that nodes also report, with that kind's standard severity and advice.
+    fn add_kind(&mut self, kind: FindingKind, subject: Subject<'_>, message: String) {
+        self.add_reported(subject, &kind.to_finding(None, message));
     }
 
-    fn add_reported(&mut self, about: Subject<'_>, finding: &tallykeep_api_types::Finding) {
+    fn add_reported(&mut self, subject: Subject<'_>, finding: &tallykeep_api_types::Finding) {
         let message = format!("{}: {}", finding.message, finding.advice);
-        self.add(finding.severity, &finding.kind, about, message);
+        self.add(finding.severity, &finding.kind, subject, message);
     }
 }
 
 /// Adds the findings that the members have reported.
-fn merge_reported(findings: &mut Findings, members: &[Known<'_>]) {
-    let views: Vec<_> = members.iter().filter_map(Known::cluster).collect();
-    // `availability` knows more about these: it asks /readyz, and tells a node that is down from a broken link.
+fn merge_reported(findings: &mut Findings, members: &[MemberState<'_>]) {
+    let views: Vec<_> = members.iter().filter_map(MemberState::cluster).collect();
+    // `check_availability` reports these kinds more precisely: it uses /readyz, and distinguishes a down node from a
+    // broken link.
     let replaced = [FindingKind::NotReady.code(), FindingKind::PeerUnreachable.code()];
     for cluster in &views {
-        // A peer speaks for a node only if that node has not responded itself.
+        // A peer's finding about a node counts only if that node has not responded itself.
         let counts = |id| id == cluster.view.id || views.iter().all(|it| it.view.id != id);
         for finding in &cluster.findings {
             if finding.node.is_none_or(counts) && !replaced.contains(&finding.kind.as_str()) {
@@ -201,8 +205,8 @@ fn merge_reported(findings: &mut Findings, members: &[Known<'_>]) {
     }
 }
 
-/// Whether the cluster can lose any one node, and a sentence that says so.
-fn quorum(findings: &mut Findings, members: &[Known<'_>]) -> (Option<bool>, String) {
+/// Determines whether the cluster can tolerate the loss of any one node. Returns the result and a summary sentence.
+fn check_quorum(findings: &mut Findings, members: &[MemberState<'_>]) -> (Option<bool>, String) {
     let voters: Vec<_> = members.iter().filter(|known| known.member.voter).collect();
     if voters.is_empty() {
         return (None, "It is not known whether the cluster can lose a node.".to_owned());
@@ -211,7 +215,8 @@ fn quorum(findings: &mut Findings, members: &[Known<'_>]) -> (Option<bool>, Stri
     let serves_without = |lost: Option<u64>| {
         let left = || voters.iter().filter(|it| it.is_healthy() && Some(it.member.id) != lost);
         left().any(|leader| {
-            let followers = left().filter(|it| !it.misses(leader) && !leader.misses(it));
+            let followers =
+                left().filter(|it| !it.cannot_reach(leader) && !leader.cannot_reach(it));
             followers.count() > voters.len() / 2
         })
     };
@@ -221,51 +226,57 @@ fn quorum(findings: &mut Findings, members: &[Known<'_>]) -> (Option<bool>, Stri
         "The cluster can lose a node.".to_owned()
     } else if !serves_without(None) {
         let message = "no majority of the voters is ready, connected and has disk space, so requests \
-            fail: repair the nodes, and empty no data folder (docs/operations/alerts.md#tallykeepquorumlost)";
+            fail: repair the nodes, and do not empty any data directory (docs/operations/alerts.md#tallykeepquorumlost)";
         findings.add(Problem, "quorum", Subject::Cluster, message);
         "The cluster cannot lose a node: it has no healthy majority.".to_owned()
     } else if voters.len() < 3 {
         format!("The cluster cannot lose a node: that takes 3 voters, and it has {}.", voters.len())
     } else {
-        format!("The cluster cannot lose a node now: it needs {}.", nodes(&needed))
+        format!("The cluster cannot lose a node now: it needs {}.", format_nodes(&needed))
     };
     (Some(needed.is_empty()), summary)
 }
 
-/// Whether a member runs, is ready, and can be reached by this command and by its peers.
-fn availability(
+/// Adds findings if a member is down, not ready, or unreachable from this command or its peers.
+fn check_availability(
     findings: &mut Findings,
-    known: &Known<'_>,
-    members: &[Known<'_>],
+    state: &MemberState<'_>,
+    members: &[MemberState<'_>],
     context: Context,
 ) {
-    let Member { id, peer, .. } = known.member;
+    let Member { id, peer, .. } = state.member;
     let node = Subject::Node(*id);
-    let failure = known.probe.and_then(Probe::failure);
-    if known.status.is_none()
-        && matches!(failure, None | Some(Failure::NoAnswer(_) | Failure::Withheld))
+    let failure = state.probe.and_then(Probe::failure);
+    if state.status.is_none()
+        && matches!(failure, None | Some(Failure::NoResponse(_) | Failure::Withheld))
     {
         let message = "down, or cut off from the other nodes: start it and read its log, or replace it \
             (docs/operations/alerts.md#tallykeepnodedown)";
         return findings.add(Problem, "down", node, message);
     }
-    if let (Some(probe), Some(failure)) = (known.probe, failure) {
-        // The members' addresses need not be meant for this machine: it may be outside, behind a proxy.
-        let is_optional =
-            probe.discovered.is_some() && !matches!(failure, Failure::Tls(Refusal::Expired, _));
-        unanswered(findings, if is_optional { Warning } else { Problem }, node, failure, context);
+    if let (Some(probe), Some(failure)) = (state.probe, failure) {
+        // The members' addresses may be unreachable from this machine by design, for example if it is behind a proxy.
+        let is_optional = probe.discovered.is_some()
+            && !matches!(failure, Failure::Tls(TlsRejection::Expired, _));
+        add_probe_failure(
+            findings,
+            if is_optional { Warning } else { Problem },
+            node,
+            failure,
+            context,
+        );
     }
-    match known.probe.map(|probe| &probe.ready) {
-        Some(Err(Failure::Unavailable(why))) => not_ready(findings, node, why),
-        _ if known.status.is_some() && !known.is_ready() => {
-            not_ready(findings, node, "its /readyz says why");
+    match state.probe.map(|probe| &probe.ready) {
+        Some(Err(Failure::Unavailable(why))) => add_not_ready(findings, node, why),
+        _ if state.status.is_some() && !state.is_ready() => {
+            add_not_ready(findings, node, "its /readyz gives the reason");
         }
         _ => {}
     }
-    // A node whose data is damaged does not listen for peers, and has said so above.
-    if known.status.is_some() || !matches!(failure, Some(Failure::Unavailable(_))) {
-        for caller in members.iter().filter(|caller| caller.misses(known)) {
-            let is_one_way = known.cluster().is_some() && !known.misses(caller);
+    // A node with corrupt data does not listen for peers, and was already reported as not ready above.
+    if state.status.is_some() || !matches!(failure, Some(Failure::Unavailable(_))) {
+        for caller in members.iter().filter(|caller| caller.cannot_reach(state)) {
+            let is_one_way = state.cluster().is_some() && !state.cannot_reach(caller);
             let way = if is_one_way { ", though the other direction works" } else { "" };
             let message = format!("cannot reach node {id} at {peer}{way}");
             let caller = Subject::Node(caller.member.id);
@@ -274,8 +285,9 @@ fn availability(
     }
 }
 
-/// An endpoint that belongs to no known member. The cluster `is_complete` if all members have answered elsewhere.
-fn stranger(findings: &mut Findings, probe: &Probe, is_complete: bool, context: Context) {
+/// Adds findings for an endpoint that belongs to no known member. `is_complete` is true if all members have responded
+/// at other endpoints.
+fn check_non_member(findings: &mut Findings, probe: &Probe, is_complete: bool, context: Context) {
     let endpoint = Subject::Endpoint(&probe.endpoint);
     match &probe.cluster {
         Ok(_) => {
@@ -283,48 +295,48 @@ fn stranger(findings: &mut Findings, probe: &Probe, is_complete: bool, context: 
                 (docs/operations/members.md)";
             findings.add(Warning, "membership", endpoint, message);
         }
-        Err(Failure::NoAnswer(why)) if is_complete => {
+        Err(Failure::NoResponse(why)) if is_complete => {
             let message = format!(
-                "no answer ({why}), but all members answer elsewhere: correct --endpoint or \
+                "no response ({why}), but all members respond elsewhere: correct --endpoint or \
                  TALLYKEEP_ENDPOINT"
             );
             findings.add(Warning, "endpoint", endpoint, message);
         }
         Err(failure) => {
-            unanswered(findings, Problem, endpoint, failure, context);
+            add_probe_failure(findings, Problem, endpoint, failure, context);
             if let Err(Failure::Unavailable(why)) = &probe.ready {
-                not_ready(findings, endpoint, why);
+                add_not_ready(findings, endpoint, why);
             }
         }
     }
 }
 
-fn not_ready(findings: &mut Findings, about: Subject<'_>, why: &str) {
-    findings.add_kind(FindingKind::NotReady, about, format!("not ready ({why})"));
+fn add_not_ready(findings: &mut Findings, subject: Subject<'_>, reason: &str) {
+    findings.add_kind(FindingKind::NotReady, subject, format!("not ready ({reason})"));
 }
 
-/// Why this command has not got a node's view of the cluster.
-fn unanswered(
+/// Adds a finding that explains why a node's view of the cluster could not be fetched.
+fn add_probe_failure(
     findings: &mut Findings,
     severity: Severity,
-    about: Subject<'_>,
+    subject: Subject<'_>,
     failure: &Failure,
     context: Context,
 ) {
     let message: &str = match failure {
-        Failure::Unavailable(why) => return not_ready(findings, about, why),
-        Failure::NoAnswer(why) if matches!(about, Subject::Node(_)) => &format!(
+        Failure::Unavailable(why) => return add_not_ready(findings, subject, why),
+        Failure::NoResponse(why) if matches!(subject, Subject::Node(_)) => &format!(
             "other nodes reach it, but this command does not ({why}): check the firewall, or give another \
              address with --endpoint"
         ),
-        Failure::NoAnswer(why) => &format!(
-            "no node answers ({why}): start it, or correct --endpoint or TALLYKEEP_ENDPOINT"
+        Failure::NoResponse(why) => &format!(
+            "no node responds ({why}): start it, or correct --endpoint or TALLYKEEP_ENDPOINT"
         ),
         Failure::Withheld => {
-            "not asked, because the token would be sent without TLS: name it with --endpoint to allow that"
+            "not queried, because the token would be sent without TLS: name it with --endpoint to allow that"
         }
         Failure::NeedsTls => "the node speaks TLS: use https:// in the endpoint",
-        Failure::Tls(refusal, why) => &refused(*refusal, why),
+        Failure::Tls(refusal, why) => &describe_tls_error(*refusal, why),
         Failure::Unauthenticated if context.has_token => {
             "the token is unknown, expired or revoked: use another one (docs/operations/tokens.md)"
         }
@@ -333,7 +345,7 @@ fn unanswered(
             "a token is required: give one with --token-file or TALLYKEEP_TOKEN_FILE"
         }
         Failure::Rejected(why) => &format!(
-            "the request is refused ({why}): see docs/operations/security.md#who-can-access-what"
+            "the request is rejected ({why}): see docs/operations/security.md#who-can-access-what"
         ),
     };
     let kind = match failure {
@@ -341,32 +353,32 @@ fn unanswered(
         Failure::Unauthenticated | Failure::Rejected(_) => "token",
         _ => "endpoint",
     };
-    findings.add(severity, kind, about, message);
+    findings.add(severity, kind, subject, message);
 }
 
-fn refused(refusal: Refusal, why: &str) -> String {
+fn describe_tls_error(refusal: TlsRejection, reason: &str) -> String {
     match refusal {
-        Refusal::UnknownCa => "the certificate is signed by a CA that this command does not trust: give \
+        TlsRejection::UnknownCa => "the certificate is signed by a CA that this command does not trust: give \
             the cluster's ca.crt with --ca or TALLYKEEP_CA"
             .to_owned(),
-        Refusal::WrongName => format!(
-            "the certificate is for another name ({why}): use that name in the endpoint, or add this \
+        TlsRejection::WrongName => format!(
+            "the certificate is for another name ({reason}): use that name in the endpoint, or add this \
              one to the certificate (docs/operations/tls.md)"
         ),
-        Refusal::Expired => "the certificate has expired: check this machine's clock, and renew it \
+        TlsRejection::Expired => "the certificate has expired: check this machine's clock, and renew it \
             (docs/operations/alerts.md#tallykeepcertificateexpires)"
             .to_owned(),
-        Refusal::NotYetValid => {
+        TlsRejection::NotYetValid => {
             "the certificate is not valid yet: correct the clock of this machine, or of the one that \
              has issued it"
                 .to_owned()
         }
-        Refusal::NoTls => "the node does not speak TLS: use http:// in the endpoint".to_owned(),
+        TlsRejection::NoTls => "the node does not speak TLS: use http:// in the endpoint".to_owned(),
     }
 }
 
-/// Compares this machine's clock with the nodes'.
-fn own_clock(findings: &mut Findings, probes: &[Probe], now_ms: u64) {
+/// Adds a warning if this machine's clock differs from the nodes' clocks.
+fn check_local_clock(findings: &mut Findings, probes: &[Probe], now_ms: u64) {
     let clocks = probes.iter().filter(|probe| probe.is_ready()).filter_map(|probe| probe.clock);
     let offset_ms = clocks.filter_map(|clock| Some(clock.majority_time?.abs_diff(now_ms))).min();
     if let Some(offset_ms) = offset_ms.filter(|ms| *ms > OWN_CLOCK_OFFSET_MS_MAX) {
@@ -379,13 +391,14 @@ fn own_clock(findings: &mut Findings, probes: &[Probe], now_ms: u64) {
     }
 }
 
-/// Compares the releases of the members, which do not tell them to each other.
-fn versions(findings: &mut Findings, members: &[Known<'_>]) {
+/// Adds a finding if the members run different releases. Nodes do not exchange this information themselves.
+fn check_versions(findings: &mut Findings, members: &[MemberState<'_>]) {
     let mut ids = BTreeMap::<&str, Vec<u64>>::new();
-    for cluster in members.iter().filter_map(Known::cluster) {
+    for cluster in members.iter().filter_map(MemberState::cluster) {
         ids.entry(&cluster.release).or_default().push(cluster.view.id);
     }
-    let each: Vec<_> = ids.iter().map(|(it, ids)| format!("{it} on {}", nodes(ids))).collect();
+    let each: Vec<_> =
+        ids.iter().map(|(it, ids)| format!("{it} on {}", format_nodes(ids))).collect();
     if each.len() > 1 {
         let message = format!("the nodes run different versions ({})", each.join("; "));
         findings.add_kind(FindingKind::UpgradeUnfinished, Subject::Cluster, message);

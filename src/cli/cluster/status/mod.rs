@@ -1,6 +1,6 @@
-//! `tallykeep status`: shows the nodes, and says what is wrong and what to do.
+//! `tallykeep status`: shows the nodes, and reports problems with advice on fixing them.
 //!
-//! `probe` asks the nodes, `diagnose` turns their answers into a report without any I/O, and `report` prints it.
+//! `probe` queries the nodes, `diagnose` turns their responses into a report without any I/O, and `report` prints it.
 
 mod diagnose;
 mod probe;
@@ -26,10 +26,10 @@ use report::Report;
 /// Arguments of `tallykeep status`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// The nodes.
+    /// The nodes to query.
     #[command(flatten)]
     pub endpoints: Endpoints,
-    /// Wait up to this many seconds until the nodes at the endpoints are ready. Other members are not asked.
+    /// Wait up to this many seconds until the nodes at the endpoints are ready. Other members are not queried.
     ///
     /// The exit code is then 0 if they are ready, whatever else is wrong. This needs no token.
     #[arg(long, value_name = "SECONDS")]
@@ -42,7 +42,8 @@ pub struct Args {
 /// Prints the report, and returns the exit code: see [`exit_code`].
 ///
 /// # Errors
-/// If the token or the CA cannot be read, or the output cannot be written. A node that does not answer is a finding.
+/// If the token or the CA cannot be read, or the output cannot be written. An unresponsive node is a finding, not an
+/// error.
 pub async fn run(mut args: Args) -> Result<ExitCode, Error> {
     // The file may be a pipe, which can be read only once.
     args.endpoints.token = args.endpoints.token()?;
@@ -50,7 +51,7 @@ pub async fn run(mut args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(STATUS_TIMEOUT)?;
     let deadline = Instant::now() + Duration::from_secs(args.wait_ready.unwrap_or(0));
     let mut probes = loop {
-        let probes = probe::all(&client).await;
+        let probes = probe::query_all(&client).await;
         if probes.iter().all(Probe::is_ready) || Instant::now() >= deadline {
             break probes;
         }
@@ -59,7 +60,7 @@ pub async fn run(mut args: Args) -> Result<ExitCode, Error> {
     let is_waiting = args.wait_ready.is_some();
     // The health check of one node must not wait for the others.
     if !is_waiting {
-        probes.extend(probe::other_members(&args.endpoints, &probes).await?);
+        probes.extend(probe::query_other_members(&args.endpoints, &probes).await?);
     }
     let has_token = args.endpoints.token()?.is_some();
     let report = diagnose(&probes, Context { now_ms: time::now_ms(), has_token, is_waiting });
@@ -67,8 +68,8 @@ pub async fn run(mut args: Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::from(exit_code(&probes, &report, is_waiting)))
 }
 
-/// 0 if the report has no problem or, if the command `is_waiting`, all nodes are ready. Otherwise 3 if no node answers, 4 if
-/// none accepts the request, and else 1.
+/// Returns the exit code. It is 0 if the report contains no problem or, with `is_waiting`, if all nodes are ready.
+/// Otherwise it is 3 if no node responds, 4 if no node accepts the request, and 1 in all other cases.
 fn exit_code(probes: &[Probe], report: &Report, is_waiting: bool) -> u8 {
     let is_good = match is_waiting {
         true => probes.iter().all(Probe::is_ready),
@@ -77,7 +78,7 @@ fn exit_code(probes: &[Probe], report: &Report, is_waiting: bool) -> u8 {
     let is_rejected = |probe: &Probe| probe.failure().is_some_and(Failure::is_rejection);
     if is_good {
         exit::DONE
-    } else if probes.iter().all(|probe| probe.failure().is_some_and(Failure::is_silence)) {
+    } else if probes.iter().all(|probe| probe.failure().is_some_and(Failure::is_unreachable)) {
         exit::UNREACHABLE
     } else if probes.iter().all(|probe| probe.cluster.is_err()) && probes.iter().any(is_rejected) {
         exit::REJECTED
@@ -87,8 +88,9 @@ fn exit_code(probes: &[Probe], report: &Report, is_waiting: bool) -> u8 {
 }
 
 /// Prints each node's warnings about settings to standard error.
-pub(crate) async fn warn_of_settings(client: &Client) {
-    for cluster in probe::all(client).await.into_iter().filter_map(|probe| probe.cluster.ok()) {
+pub(crate) async fn print_settings_warnings(client: &Client) {
+    for cluster in probe::query_all(client).await.into_iter().filter_map(|probe| probe.cluster.ok())
+    {
         for finding in &cluster.findings {
             if finding.kind == FindingKind::SettingsDiffer.code() {
                 eprintln!("warning: node {}: {}", cluster.view.id, plain(&finding.message));

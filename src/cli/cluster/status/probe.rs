@@ -1,4 +1,4 @@
-//! Asks nodes for their state.
+//! Queries nodes for their state.
 
 use std::net::IpAddr;
 
@@ -9,43 +9,43 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tallykeep_api_types::{Clock, Cluster, Member, Role, View};
 use tallykeep_client::{Client, ErrorKind, Request};
 use tallykeep_primitives::error::Code;
-use tallykeep_tls::Refusal;
+use tallykeep_tls::TlsRejection;
 
 use crate::bounds::STATUS_TIMEOUT;
 use crate::cluster::clock;
 use crate::{Endpoints, Error};
 
-/// What one endpoint has answered.
+/// The responses of one endpoint to the status requests.
 #[derive(Debug)]
 pub(super) struct Probe {
     /// A URL without a trailing slash.
     pub(super) endpoint: String,
-    /// The member whose address this is, if the user has not named the endpoint.
+    /// The id of the member at this address, if the endpoint was discovered rather than specified by the user.
     pub(super) discovered: Option<u64>,
-    /// `/readyz`
+    /// The result of `GET /readyz`.
     pub(super) ready: Result<(), Failure>,
-    /// `/admin/cluster`
+    /// The result of `GET /admin/cluster`.
     pub(super) cluster: Result<Cluster, Failure>,
-    /// `/admin/clock`
+    /// The response to `GET /admin/clock`, if the request succeeded.
     pub(super) clock: Option<Clock>,
 }
 
-/// Why a request has failed. Each text is the reason that the system or the node has given.
+/// The reason why a status request failed. The strings contain the message from the system or the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// No connection, no answer in time, or an answer that is not tallykeep's.
-    NoAnswer(String),
-    /// This command has refused the server.
-    Tls(Refusal, String),
+    /// The connection failed, the request timed out, or the response did not come from tallykeep.
+    NoResponse(String),
+    /// This command rejected the server during the TLS handshake.
+    Tls(TlsRejection, String),
     /// The endpoint is `http://`, and the node speaks TLS.
     NeedsTls,
     /// The request was not sent, because it would carry the token to another machine without TLS.
     Withheld,
-    /// 401
+    /// The node responded with 401.
     Unauthenticated,
-    /// Another 4xx.
+    /// The node responded with a 4xx status other than 401.
     Rejected(String),
-    /// 5xx
+    /// The node responded with a 5xx status.
     Unavailable(String),
 }
 
@@ -54,7 +54,7 @@ impl Probe {
         self.ready.is_ok()
     }
 
-    /// Why the node's view of the cluster is not known.
+    /// Returns the reason why the node's view of the cluster could not be fetched, if any.
     pub(super) fn failure(&self) -> Option<&Failure> {
         self.cluster.as_ref().err()
     }
@@ -63,8 +63,8 @@ impl Probe {
         self.cluster.as_ref().ok().map(|cluster| &cluster.view)
     }
 
-    /// Whether `member` has answered here or, without an answer, should have.
-    pub(super) fn is_of(&self, member: &Member) -> bool {
+    /// Returns true if `member` responded at this endpoint or, without a response, was expected there.
+    pub(super) fn belongs_to(&self, member: &Member) -> bool {
         let address = self.endpoint.split_once("://").map(|(_, address)| address);
         match self.view().map(|view| view.id).or(self.discovered) {
             Some(id) => id == member.id,
@@ -74,13 +74,13 @@ impl Probe {
 }
 
 impl Failure {
-    fn of(error: &tallykeep_client::Error) -> Self {
+    fn from_error(error: &tallykeep_client::Error) -> Self {
         let mut cause: &dyn std::error::Error = error;
         while let Some(source) = cause.source() {
             cause = source;
         }
         let reason = error.detail().map_or_else(|| cause.to_string(), str::to_owned);
-        if let Some(refusal) = Refusal::of(error) {
+        if let Some(refusal) = TlsRejection::from_error(error) {
             return Self::Tls(refusal, reason);
         }
         match (error.kind(), error.code()) {
@@ -89,15 +89,15 @@ impl Failure {
             (ErrorKind::Request, Some(_)) => Self::Rejected(reason),
             (ErrorKind::Server, Some(_)) => Self::Unavailable(reason),
             _ if error.status().is_some() => {
-                Self::NoAnswer(format!("another program answers: {reason}"))
+                Self::NoResponse(format!("another program responds: {reason}"))
             }
-            _ => Self::NoAnswer(reason),
+            _ => Self::NoResponse(reason),
         }
     }
 
-    /// Whether no node has read the request.
-    pub(super) fn is_silence(&self) -> bool {
-        matches!(self, Self::NoAnswer(_) | Self::Tls(..) | Self::NeedsTls | Self::Withheld)
+    /// Returns true if the request did not reach any node.
+    pub(super) fn is_unreachable(&self) -> bool {
+        matches!(self, Self::NoResponse(_) | Self::Tls(..) | Self::NeedsTls | Self::Withheld)
     }
 
     pub(super) fn is_rejection(&self) -> bool {
@@ -105,15 +105,15 @@ impl Failure {
     }
 }
 
-/// Asks all endpoints of `client` at the same time.
-pub(super) async fn all(client: &Client) -> Vec<Probe> {
-    join_all(client.nodes().map(|(endpoint, node)| one(endpoint, node))).await
+/// Probes all endpoints of `client` concurrently.
+pub(super) async fn query_all(client: &Client) -> Vec<Probe> {
+    join_all(client.nodes().map(|(endpoint, node)| query_node(endpoint, node))).await
 }
 
-async fn one(endpoint: &str, node: Client) -> Probe {
+async fn query_node(endpoint: &str, node: Client) -> Probe {
     async fn get<T: DeserializeOwned>(node: &Client, path: &[&str]) -> Result<T, Failure> {
         let answer = node.call(&Request::get(path)).await;
-        answer.and_then(|answer| answer.json()).map_err(|error| Failure::of(&error))
+        answer.and_then(|answer| answer.json()).map_err(|error| Failure::from_error(&error))
     }
     let (ready, cluster, clock) = tokio::join!(
         get::<IgnoredAny>(&node, &["readyz"]),
@@ -124,8 +124,8 @@ async fn one(endpoint: &str, node: Client) -> Probe {
     Probe { endpoint, discovered: None, ready, cluster, clock }
 }
 
-/// The probe with the newest list of members, and of those the leader's.
-pub(super) fn newest(probes: &[Probe]) -> Option<(&Probe, &View)> {
+/// Returns the probe with the newest member list, and its view. Prefers the leader's probe in a tie.
+pub(super) fn newest_view(probes: &[Probe]) -> Option<(&Probe, &View)> {
     let views = probes.iter().filter_map(|probe| Some((probe, probe.view()?)));
     views.max_by_key(|(_, view)| {
         let leads = view.nodes.iter().any(|it| it.member.id == view.id && it.role == Role::Leader);
@@ -133,37 +133,37 @@ pub(super) fn newest(probes: &[Probe]) -> Option<(&Probe, &View)> {
     })
 }
 
-/// Asks the members that `probes` list but do not cover, at their addresses for clients.
+/// Probes the members that are listed in `probes` but were not probed yet, at their client addresses.
 ///
 /// # Errors
-/// As [`Endpoints::client`].
-pub(super) async fn other_members(
-    named: &Endpoints,
+/// See [`Endpoints::client`].
+pub(super) async fn query_other_members(
+    endpoints: &Endpoints,
     probes: &[Probe],
 ) -> Result<Vec<Probe>, Error> {
-    let Some((source, view)) = newest(probes) else { return Ok(Vec::new()) };
+    let Some((source, view)) = newest_view(probes) else { return Ok(Vec::new()) };
     let scheme = if source.endpoint.starts_with("https:") { "https" } else { "http" };
     // The endpoint may be the near end of a tunnel, which the members' addresses would bypass.
-    let exposes_token = scheme == "http" && named.token()?.is_some();
+    let exposes_token = scheme == "http" && endpoints.token()?.is_some();
     let ask = async |member: &Member| {
         let endpoint = format!("{scheme}://{}", member.http);
         let failure = match Url::parse(&endpoint) {
             Ok(url) if exposes_token && !is_loopback(&url) => Failure::Withheld,
             Ok(url) => {
-                let client = named.of_member(url).client(STATUS_TIMEOUT)?;
-                let probe = one(&endpoint, client).await;
+                let client = endpoints.for_member(url).client(STATUS_TIMEOUT)?;
+                let probe = query_node(&endpoint, client).await;
                 match probe.view().filter(|view| view.id != member.id) {
-                    Some(other) => Failure::NoAnswer(format!("node {} answers there", other.id)),
+                    Some(other) => Failure::NoResponse(format!("node {} responds there", other.id)),
                     None => return Ok(Probe { discovered: Some(member.id), ..probe }),
                 }
             }
-            Err(error) => Failure::NoAnswer(error.to_string()),
+            Err(error) => Failure::NoResponse(error.to_string()),
         };
         let (ready, cluster) = (Err(failure.clone()), Err(failure));
         Ok(Probe { endpoint, discovered: Some(member.id), ready, cluster, clock: None })
     };
     let members = view.nodes.iter().map(|node| &node.member);
-    let others = members.filter(|member| !probes.iter().any(|probe| probe.is_of(member)));
+    let others = members.filter(|member| !probes.iter().any(|probe| probe.belongs_to(member)));
     join_all(others.map(ask)).await.into_iter().collect()
 }
 

@@ -6,23 +6,23 @@ use serde::Serialize;
 
 use tallykeep_api_types::{Disk, Role, Severity};
 
-use crate::terminal::{columns, plain};
+use crate::terminal::{format_table, plain};
 
 /// The state of a cluster.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Report {
-    /// The members by id, then the other endpoints.
+    /// The members, sorted by id, followed by the other endpoints.
     pub(super) nodes: Vec<Row>,
-    /// Problems first.
+    /// The findings, with problems before warnings.
     pub(super) findings: Vec<Finding>,
-    /// Whether the cluster goes on serving if any one node fails now. `None` if no node has shown the members.
+    /// Whether the cluster keeps serving if any one node fails now. `None` if no node has returned the member list.
     pub(super) can_lose_node: Option<bool>,
-    /// The same as a sentence, with the reason.
+    /// A sentence that states whether the cluster can lose a node, and why.
     pub(super) summary: String,
 }
 
-/// A node. What is `None` is not known.
+/// One node's row in the status table. `None` means unknown.
 #[derive(Debug, Serialize)]
 pub(super) struct Row {
     pub(super) endpoint: String,
@@ -38,11 +38,11 @@ pub(super) struct Row {
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
     pub(super) severity: Severity,
-    /// A code for scripts: that of a node's finding, or one of this command's. docs/operations/inspect.md lists them.
+    /// A machine-readable code, defined by the nodes or by this command. docs/operations/inspect.md lists all codes.
     pub(super) kind: String,
-    /// The nodes that it is about. Empty if it is about the cluster, or about `endpoints`.
+    /// The affected nodes. Empty if the finding concerns the whole cluster, or `endpoints`.
     pub(super) nodes: Vec<u64>,
-    /// The endpoints that it is about, if their nodes are not known.
+    /// The affected endpoints, if their nodes are unknown.
     pub(super) endpoints: Vec<String>,
     /// One sentence: what is wrong, and what to do.
     pub(super) message: String,
@@ -66,7 +66,7 @@ impl Display for Report {
                 cell(row.ready.map(|ready| if ready { "yes" } else { "no" })),
             ]
         }));
-        writeln!(f, "{}", columns(&cells))?;
+        writeln!(f, "{}", format_table(&cells))?;
         for finding in &self.findings {
             writeln!(f, "{}", plain(&finding.to_string()))?;
         }
@@ -80,7 +80,7 @@ impl Display for Finding {
             Severity::Warning => "warning: ",
             Severity::Problem => "problem: ",
         })?;
-        let nodes = (!self.nodes.is_empty()).then(|| nodes(&self.nodes));
+        let nodes = (!self.nodes.is_empty()).then(|| format_nodes(&self.nodes));
         let subjects: Vec<_> = nodes.into_iter().chain(self.endpoints.iter().cloned()).collect();
         if !subjects.is_empty() {
             write!(f, "{}: ", subjects.join(", "))?;
@@ -89,8 +89,8 @@ impl Display for Finding {
     }
 }
 
-/// `node 1`, or `nodes 1, 2`.
-pub(super) fn nodes(ids: &[u64]) -> String {
+/// Formats node ids as `node 1` or `nodes 1, 2`.
+pub(super) fn format_nodes(ids: &[u64]) -> String {
     let listed: Vec<_> = ids.iter().map(u64::to_string).collect();
     format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, listed.join(", "))
 }

@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use tallykeep_api_types::{Clock, Cluster, Disk, Node, Role};
-use tallykeep_tls::Refusal;
+use tallykeep_tls::TlsRejection;
 
 use super::*;
 
@@ -10,7 +10,7 @@ const DAY_MS: u64 = 86_400_000;
 const NOW_MS: u64 = 1_798_761_600_000;
 const CONTEXT: Context = Context { now_ms: NOW_MS, has_token: false, is_waiting: false };
 
-/// The answers of a healthy cluster. Node 1 leads.
+/// Returns the probes of a healthy cluster of `count` nodes. Node 1 is the leader.
 fn healthy(count: u64) -> Vec<Probe> {
     let node = |id: u64| {
         json!({"id": id, "voter": true, "http": format!("n{id}:7001"), "peer": format!("n{id}:7101"),
@@ -45,7 +45,7 @@ fn cluster(probes: &mut [Probe], id: usize) -> &mut Cluster {
     probes[id - 1].cluster.as_mut().unwrap()
 }
 
-/// Node `id`, as node `by` sees it.
+/// Returns the status of node `id` in the view of node `by`.
 fn seen(probes: &mut [Probe], id: usize, by: usize) -> &mut Node {
     &mut cluster(probes, by).view.nodes[id - 1]
 }
@@ -54,16 +54,16 @@ fn fail(probe: &mut Probe, failure: Failure) {
     (probe.ready, probe.cluster, probe.clock) = (Err(failure.clone()), Err(failure), None);
 }
 
-/// Node `by` reports a finding about `node`.
+/// Makes node `by` report a finding about `node`.
 fn report(probes: &mut [Probe], by: usize, kind: FindingKind, node: Option<u64>, message: &str) {
     cluster(probes, by).findings.push(kind.to_finding(node, message.to_owned()));
 }
 
 fn refused() -> Failure {
-    Failure::NoAnswer("refused".into())
+    Failure::NoResponse("refused".into())
 }
 
-/// Node `id` answers no peer, and this command with `failure`.
+/// Makes node `id` unreachable for its peers, and makes its probe fail with `failure`.
 fn stop(probes: &mut [Probe], id: usize, failure: Failure) {
     fail(&mut probes[id - 1], failure);
     for cluster in probes.iter_mut().filter_map(|probe| probe.cluster.as_mut().ok()) {
@@ -147,7 +147,7 @@ fn a_broken_link_makes_the_third_node_indispensable() {
 }
 
 #[test]
-fn a_broken_link_is_found_through_the_only_node_that_answers() {
+fn a_broken_link_is_found_through_the_only_node_that_responds() {
     let mut probes = healthy(3);
     probes.truncate(1);
     seen(&mut probes, 2, 1).reaches = Some(vec![1, 3]);
@@ -188,8 +188,8 @@ fn a_member_that_only_its_peers_reach_is_not_down() {
     probes[2].discovered = Some(3);
     assert_says(&probes, 0, &["warning: node 3: other nodes reach it", CAN]);
     fail(&mut probes[2], Failure::Withheld);
-    assert_says(&probes, 0, &["warning: node 3: not asked", CAN]);
-    fail(&mut probes[2], Failure::Tls(Refusal::Expired, String::new()));
+    assert_says(&probes, 0, &["warning: node 3: not queried", CAN]);
+    fail(&mut probes[2], Failure::Tls(TlsRejection::Expired, String::new()));
     assert_says(&probes, 1, &["problem: node 3: the certificate has expired", CAN]);
 }
 
@@ -197,12 +197,12 @@ fn a_member_that_only_its_peers_reach_is_not_down() {
 fn an_endpoint_that_gives_no_view_gets_its_reason() {
     let tls = |refusal| Failure::Tls(refusal, "why".into());
     for (failure, code, message) in [
-        (refused(), 3, "no node answers (refused)"),
-        (tls(Refusal::UnknownCa), 3, "the certificate is signed by a CA"),
-        (tls(Refusal::WrongName), 3, "the certificate is for another name (why)"),
-        (tls(Refusal::NotYetValid), 3, "the certificate is not valid yet"),
+        (refused(), 3, "no node responds (refused)"),
+        (tls(TlsRejection::UnknownCa), 3, "the certificate is signed by a CA"),
+        (tls(TlsRejection::WrongName), 3, "the certificate is for another name (why)"),
+        (tls(TlsRejection::NotYetValid), 3, "the certificate is not valid yet"),
         (Failure::Unauthenticated, 4, "a token is required"),
-        (Failure::Rejected("no scope".into()), 4, "the request is refused (no scope)"),
+        (Failure::Rejected("no scope".into()), 4, "the request is rejected (no scope)"),
         (Failure::Unavailable("\u{1b}".into()), 1, r"not ready (\u{1b})"),
     ] {
         let mut probes = healthy(2);
@@ -223,7 +223,7 @@ fn the_newest_list_of_members_counts() {
     fail(&mut probes[4], refused());
     let lines = [
         "warning: https://n4:7001: this node is not a member",
-        "warning: https://n5:7001: no answer (refused), but all members answer",
+        "warning: https://n5:7001: no response (refused), but all members respond",
         CAN,
     ];
     assert_says(&probes, 0, &lines);

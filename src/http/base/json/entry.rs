@@ -2,44 +2,44 @@
 
 use bytes::Bytes;
 
-use tallykeep_machine::audit::term;
+use tallykeep_machine::audit::term_hash;
 use tallykeep_machine::{NewEntry, ShardRef, Terms};
 use tallykeep_primitives::altered::{Entry, EntryError, Source};
 use tallykeep_primitives::error::{Error, Result};
 
 use crate::base::error;
 
-/// The part of an audit entry that comes from the client, as it is stored, on one line.
+/// The client-supplied part of an audit entry, in its stored form: JSON on one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// The terms of `type`, `action`, `userId`, `ip` and `tenant`.
+    /// The index terms of `type`, `action`, `userId`, `ip` and `tenant`.
     pub terms: Terms,
-    /// The members of the entry's JSON object after `id` and `timestamp`, without braces:
-    /// `"type":…,"action":…[,"userId":…][,"ip":…],"details":{…}[,"tenant":…][,"clientTime":…][,"clientId":…]`,
-    /// then the client's further members in their order and, if something was altered, `"altered":[…]`.
+    /// The fields of the entry's JSON object after `id` and `timestamp`, without braces:
+    /// `"type":…,"action":…[,"userId":…][,"ip":…],"details":{…}[,"tenant":…][,"clientTime":…][,"clientId":…]`, then the
+    /// client's other fields in their original order and, if anything was altered, `"altered":[…]`.
     pub members: Bytes,
 }
 
 impl LogEntry {
-    /// The command that appends this entry to `shard`.
+    /// Converts this entry into the command that appends it to `shard`.
     pub(crate) fn for_shard(self, shard: ShardRef) -> NewEntry {
-        NewEntry { shard, terms: self.terms, members: self.members }
+        NewEntry { shard, terms: self.terms, fields: self.members }
     }
 }
 
-/// Which tenants the entries of a request may have.
+/// The tenants that are allowed in the entries of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tenants<'a> {
-    /// Any, or none. An invalid `tenant` is stored like any other field.
+pub(crate) enum TenantRule<'a> {
+    /// Any tenant, or none. An invalid `tenant` is stored like any other field.
     Any,
-    /// The one that the URL gives. An invalid one is refused.
+    /// The tenant that the URL's mapping specifies. An invalid tenant is rejected.
     Mapped,
-    /// Only this one, which an entry without a tenant gets.
+    /// Only this tenant. It is also the default for an entry without a tenant.
     Only(&'a str),
 }
 
-impl Tenants<'_> {
-    /// The terms of an entry in the index.
+impl TenantRule<'_> {
+    /// Validates the entry's tenant, and returns the entry's index terms.
     ///
     /// # Errors
     /// `invalid_field`, `tenant_not_allowed`.
@@ -53,7 +53,7 @@ impl Tenants<'_> {
             (_, Ok(tenant)) => tenant.as_deref(),
         };
         let [type_, action, user_id, ip] = entry.texts.each_ref().map(Option::as_deref);
-        Ok([type_, action, user_id, ip, tenant].map(|text| text.map(term)))
+        Ok([type_, action, user_id, ip, tenant].map(|text| text.map(term_hash)))
     }
 }
 
@@ -61,25 +61,24 @@ impl Tenants<'_> {
 ///
 /// # Errors
 /// `malformed_json` if the body is not a JSON object; `invalid_field` if `type` or `action` is not a string, or is
-/// empty. Values that an outsider may have chosen never cause an error: see
-/// [`tallykeep_primitives::altered`].
+/// empty. Values that an attacker may control never cause an error: see [`tallykeep_primitives::altered`].
 pub fn entry(body: &[u8]) -> Result<LogEntry> {
-    entry_of(body, Tenants::Any)
+    parse_entry(body, TenantRule::Any)
 }
 
-/// As [`entry`], with these tenants.
-pub(super) fn entry_of(body: &[u8], tenants: Tenants<'_>) -> Result<LogEntry> {
+/// Parses an entry like [`entry`], and validates its tenant against `tenants`.
+pub(super) fn parse_entry(body: &[u8], tenants: TenantRule<'_>) -> Result<LogEntry> {
     let source = Source::new(body);
-    let own = if let Tenants::Only(own) = tenants { Some(own) } else { None };
-    let entry = Entry::logged(&source, own).map_err(refused)?;
+    let own = if let TenantRule::Only(own) = tenants { Some(own) } else { None };
+    let entry = Entry::parse(&source, own).map_err(invalid_entry)?;
     Ok(LogEntry { terms: tenants.terms(&entry)?, members: entry.members.into() })
 }
 
-/// The error for an entry that the client's program has built wrongly.
-pub(super) fn refused(mistake: EntryError) -> Error {
-    match mistake {
-        EntryError::Malformed(error) => tallykeep_api_types::unreadable(error),
-        EntryError::Missing(_) => Error::invalid_field(mistake.to_string()),
+/// Converts the reason why an entry is invalid into an API error.
+pub(super) fn invalid_entry(cause: EntryError) -> Error {
+    match cause {
+        EntryError::Malformed(error) => tallykeep_api_types::json_syntax_error(error),
+        EntryError::Missing(_) => Error::invalid_field(cause.to_string()),
     }
 }
 
@@ -95,7 +94,7 @@ mod tests {
         String::from_utf8(entry(body).unwrap().members.to_vec()).unwrap()
     }
 
-    /// What is stored of an entry's members other than `type`, `action` and `details`.
+    /// Returns the stored form of an entry's fields other than `type`, `action` and `details`.
     fn kept(rest: impl AsRef<[u8]>) -> String {
         let body = [br#"{"type":"t","action":"a","details":{},"#, rest.as_ref(), b"}"].concat();
         let members = members(&body);
@@ -113,7 +112,7 @@ mod tests {
             r#""type":"wix","action":"a\/b","userId":"","ip":"::1","details":{"n":9007199254740993,"t":"\n \u0007","f":1.0},"clientTime":17.50,"clientId":{"a":1},"z":[1,{"é":2}],"\u0061":null,"err":{"stack":"TypeError\n  at"}"#
         );
         let terms = entry(body.as_bytes()).unwrap().terms;
-        assert_eq!(terms[..4], ["wix", "a/b", "", "::1"].map(|text| Some(term(text))));
+        assert_eq!(terms[..4], ["wix", "a/b", "", "::1"].map(|text| Some(term_hash(text))));
     }
 
     #[test]
@@ -125,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_left_out_is() {
+    fn optional_fields_may_be_missing_or_null() {
         let expected = r#""type":"t","action":"a","details":{}"#;
         for body in [
             r#"{"type":"t","action":"a"}"#,
@@ -133,12 +132,12 @@ mod tests {
         ] {
             assert_eq!(members(body.as_bytes()), expected);
             let terms = entry(body.as_bytes()).unwrap().terms;
-            assert_eq!(terms, [Some(term("t")), Some(term("a")), None, None, None]);
+            assert_eq!(terms, [Some(term_hash("t")), Some(term_hash("a")), None, None, None]);
         }
     }
 
     #[test]
-    fn only_a_programs_own_mistakes_are_refused() {
+    fn only_programming_errors_are_rejected() {
         let cases = [
             ("", "malformed_json", "EOF"),
             ("[]", "malformed_json", "a JSON object"),
@@ -242,7 +241,7 @@ mod tests {
                 serde_json::from_slice(&[b"{", &entry.members[..], b"}"].concat()).unwrap();
             let kept = format!("{short}...sha256:{sha256}");
             assert_eq!(members[name], kept);
-            assert!(entry.terms.contains(&Some(term(&kept))));
+            assert!(entry.terms.contains(&Some(term_hash(&kept))));
             let path = format!("/{name}");
             let cut =
                 serde_json::json!([{"path": path, "how": "cut", "bytes": 600, "sha256": sha256}]);
@@ -264,7 +263,7 @@ mod tests {
         }
     }
 
-    /// The members of an entry as JSON.
+    /// Parses an entry, and returns its stored fields as a JSON object.
     fn read(body: &str) -> serde_json::Value {
         serde_json::from_str(&format!("{{{}}}", members(body.as_bytes()))).unwrap()
     }
@@ -306,8 +305,8 @@ mod tests {
         assert!(entry["value"].as_str().unwrap().starts_with(r##"{"":0,"#2":0,"##));
     }
 
-    /// The same JSON with and without white space. It may have halves of characters, bytes that are not UTF-8, and
-    /// repeated names.
+    /// Generates the same JSON with and without white space. It may contain unpaired surrogates, invalid UTF-8, and
+    /// duplicate names.
     fn json() -> impl Strategy<Value = [Vec<u8>; 2]> {
         let piece = prop_oneof![
             4 => r"[a-z #é😀{}:,\[\]]{1,4}".prop_map(String::into_bytes),
@@ -355,8 +354,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever values an outsider has chosen, the entry is logged, is found by them, and can be imported as it was
-        /// exported.
+        /// Whatever values an attacker chooses, the entry is logged, can be found by those values, and can be imported
+        /// as it was exported.
         #[test]
         fn nobody_can_stay_out_of_the_log(
             [user_id, _] in json(),
@@ -378,7 +377,7 @@ mod tests {
             for (name, value, term, kept) in
                 [("userId", &user_id, terms[2], texts.user_id), ("ip", &ip, terms[3], texts.ip)]
             {
-                prop_assert_eq!(kept.as_deref().map(self::term), term);
+                prop_assert_eq!(kept.as_deref().map(self::term_hash), term);
                 let Some(kept) = kept else { continue };
                 // Filters take only strings and numbers. Other values are found by their stored text.
                 let stored = serde_json::to_vec(&kept).unwrap();

@@ -1,10 +1,10 @@
-//! The filters in a body.
+//! Parses the filters in a request body.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
 
-use tallykeep_api_types::{Items, RawFilter, unreadable};
+use tallykeep_api_types::{Items, RawFilter, json_syntax_error};
 use tallykeep_machine::Field;
 use tallykeep_primitives::altered::{self, Name, Source};
 use tallykeep_primitives::bounded::TimeMs;
@@ -12,11 +12,11 @@ use tallykeep_primitives::bounds::{FILTER_PATHS_MAX, FILTER_VALUES_MAX, NAME_BYT
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::{DetailsPath, Filter, Scalar};
 
-/// Converts and validates the filters that were parsed from `source`. Texts are altered like those of a logged entry, so
-/// that they find it.
+/// Converts and validates the filters that were parsed from `source`. Strings are altered like those of a logged entry,
+/// so that they match the stored form.
 ///
 /// # Errors
-/// Those of [`details`] and [`Filter::validate`]; `invalid_field` for a value of the wrong type, or an empty array.
+/// Any error of [`details`] or [`Filter::validate`]; `invalid_field` for a value of the wrong type, or an empty array.
 pub(crate) fn filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Filter> {
     let mut filter = Filter {
         start_ms: raw.start_time.map(TimeMs::get),
@@ -33,22 +33,25 @@ pub(crate) fn filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Filter> 
                 &format!("a string of 1 to {NAME_BYTES_MAX} bytes without control characters")
             }
         };
-        let texts = values(field.name(), json.get(), expected, |json| text(source, field, json))?;
+        let texts = parse_values(field.name(), json.get(), expected, |json| {
+            stored_text(source, field, json)
+        })?;
         filter.texts.insert(field, texts);
     }
     if let Some(json) = raw.details {
-        filter.details = details(source.bytes_of(json.get()))?;
+        filter.details = details(source.original_bytes(json.get()))?;
     }
     filter.validate()?;
     Ok(filter)
 }
 
-/// The text that an entry has in `field` if it was logged with this value; `None` if a filter does not take the value.
-fn text(source: &Source<'_>, field: Field, json: &str) -> Option<String> {
+/// Returns the string that an entry stores in `field` if it was logged with the value `json`. Returns `None` if filters
+/// do not accept the value.
+fn stored_text(source: &Source<'_>, field: Field, json: &str) -> Option<String> {
     match (field, json.as_bytes().first()?) {
-        (Field::Tenant, _) => altered::tenant(source.bytes_of(json)).ok()?,
+        (Field::Tenant, _) => altered::tenant(source.original_bytes(json)).ok()?,
         (_, b'"') | (Field::UserId | Field::Ip, b'-' | b'0'..=b'9') => {
-            Some(Name::of_value(source, source.range(json)).text.into_owned())
+            Some(Name::from_json(source, source.range(json)).text.into_owned())
         }
         _ => None,
     }
@@ -66,10 +69,11 @@ pub(crate) fn details(json: &[u8]) -> Result<BTreeMap<DetailsPath, BTreeSet<Scal
     std::str::from_utf8(json).map_err(|_| invalid())?;
     let source = Source::new(json);
     let mut details = BTreeMap::new();
-    for (name, json) in source.pairs().map_err(|_| invalid())? {
-        let path = DetailsPath::parse(&serde_json::from_str::<String>(name).map_err(unreadable)?)?;
+    for (name, json) in source.fields().map_err(|_| invalid())? {
+        let path =
+            DetailsPath::parse(&serde_json::from_str::<String>(name).map_err(json_syntax_error)?)?;
         let name = format!("details.{}", path.as_str());
-        let values = values(&name, json, "a string, a number or a boolean", Scalar::parse)?;
+        let values = parse_values(&name, json, "a string, a number or a boolean", Scalar::parse)?;
         if details.insert(path, values).is_some() {
             return Err(Error::new(Code::DuplicateKey, format!("duplicate field `{name}`")));
         }
@@ -80,8 +84,9 @@ pub(crate) fn details(json: &[u8]) -> Result<BTreeMap<DetailsPath, BTreeSet<Scal
     if details.is_empty() { Err(invalid()) } else { Ok(details) }
 }
 
-/// One value, or an array of values. `convert` returns `None` for a value that is not what is `expected`.
-fn values<T: Ord>(
+/// Parses one value, or an array of values. `convert` returns `None` for an invalid value; `expected` describes the
+/// valid ones in the error.
+fn parse_values<T: Ord>(
     name: &str,
     json: &str,
     expected: &str,

@@ -7,57 +7,57 @@ use tallykeep_primitives::altered::{Entry, Source};
 use tallykeep_primitives::bounds::{ENTRY_ID_BYTES_MAX, TIME_MS_MAX};
 use tallykeep_primitives::error::{Error, Result};
 
-use super::entry::{Tenants, refused};
+use super::entry::{TenantRule, invalid_entry};
 
-/// An entry that this or another log has exported, as it is stored, on one line.
+/// An entry that was exported from this or another audit log, in its stored form: JSON on one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PastEntry {
-    /// Its `timestamp`, in ms since the Unix epoch.
+pub struct ParsedImport {
+    /// The entry's `timestamp`, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// The terms of `type`, `action`, `userId`, `ip` and `tenant`.
+    /// The index terms of `type`, `action`, `userId`, `ip` and `tenant`.
     pub terms: Terms,
-    /// `{"id":…,"timestamp":…,`, the other members in their order and, if something was altered now or before,
-    /// `"altered":[…]`.
+    /// The entry's JSON: `{"id":…,"timestamp":…,`, the other fields in their original order and, if anything was ever
+    /// altered, `"altered":[…]`.
     pub body: Bytes,
 }
 
-/// Parses an entry with its `id` and `timestamp`. An entry that this log has exported stays as it is.
+/// Parses an entry that includes its `id` and `timestamp`. An entry that tallykeep exported is left unchanged.
 ///
 /// # Errors
-/// Those of [`super::entry()`]; also `invalid_field` if `id` does not have 1 to [`ENTRY_ID_BYTES_MAX`] letters,
-/// digits, `-` and `_`, or `timestamp` is not a JSON integer from 0 to [`TIME_MS_MAX`].
-pub fn imported(body: &[u8]) -> Result<PastEntry> {
+/// Any error of [`super::entry()`]; also `invalid_field` if `id` does not consist of 1 to [`ENTRY_ID_BYTES_MAX`]
+/// letters, digits, `-` and `_`, or `timestamp` is not a JSON integer from 0 to [`TIME_MS_MAX`].
+pub fn imported(body: &[u8]) -> Result<ParsedImport> {
     let source = Source::new(body);
-    let (entry, [id, time]) = Entry::imported(&source).map_err(refused)?;
-    let id = id.and_then(self::id).ok_or_else(|| {
+    let (entry, [id, time]) = Entry::parse_imported(&source).map_err(invalid_entry)?;
+    let id = id.and_then(self::parse_id).ok_or_else(|| {
         Error::invalid_field(format!(
             "id: expected a string of 1 to {ENTRY_ID_BYTES_MAX} letters, digits, - and _"
         ))
     })?;
-    let at_ms = time.and_then(self::time).ok_or_else(|| {
+    let at_ms = time.and_then(self::parse_timestamp).ok_or_else(|| {
         Error::invalid_field(format!(
             "timestamp: expected an integer from 0 to {TIME_MS_MAX}, in ms"
         ))
     })?;
     let head = format!(r#"{{"id":"{id}","timestamp":{at_ms},"#);
     let body = [head.as_bytes(), &entry.members, b"}"].concat();
-    Ok(PastEntry { at_ms, terms: Tenants::Any.terms(&entry)?, body: body.into() })
+    Ok(ParsedImport { at_ms, terms: TenantRule::Any.terms(&entry)?, body: body.into() })
 }
 
-fn id(value: &str) -> Option<String> {
+fn parse_id(value: &str) -> Option<String> {
     let text: String = serde_json::from_str(value).ok()?;
     let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     let is_id = (1..=ENTRY_ID_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_word);
     is_id.then_some(text)
 }
 
-fn time(value: &str) -> Option<u64> {
+fn parse_timestamp(value: &str) -> Option<u64> {
     serde_json::from_str(value).ok().filter(|ms| *ms <= TIME_MS_MAX)
 }
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_machine::audit::term;
+    use tallykeep_machine::audit::term_hash;
 
     use super::*;
 
@@ -79,7 +79,7 @@ mod tests {
         let entry = imported(spaced.as_bytes()).unwrap();
         assert_eq!(entry.body, r#"{"id":"a","timestamp":5,"ty\u0070e":"t","action":"a"}"#);
         assert_eq!(entry.at_ms, 5);
-        assert_eq!(entry.terms, [Some(term("t")), Some(term("a")), None, None, None]);
+        assert_eq!(entry.terms, [Some(term_hash("t")), Some(term_hash("a")), None, None, None]);
     }
 
     /// An entry that this log has altered stays as it is. An entry of another log is altered now.
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_and_says_why() {
+    fn invalid_entries_are_rejected_with_a_reason() {
         let with = |rest: &str| format!(r#"{{"type":"t","action":"a",{rest}}}"#);
         let long = "x".repeat(ENTRY_ID_BYTES_MAX + 1);
         for (body, code, part) in [

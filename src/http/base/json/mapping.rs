@@ -1,7 +1,7 @@
-//! How the events of other software become audit entries: `/log?type=github&action=/action&userId=/sender/login`.
+//! Maps events from other software to audit entries: `/log?type=github&action=/action&userId=/sender/login`.
 //!
-//! So a webhook or a log shipper needs no translation on its way. The whole event is stored, and gets the members that
-//! the log can search.
+//! A webhook or a log shipper can therefore send its events untranslated. The whole event is stored, and the searchable
+//! fields are added to it.
 
 use std::borrow::Cow;
 
@@ -12,21 +12,22 @@ use tallykeep_machine::Field;
 use tallykeep_primitives::altered::{Source, is_nonempty_string};
 use tallykeep_primitives::error::{Code, Error, Result};
 
-use super::entry::{LogEntry, Tenants, entry_of};
-use crate::base::parameters::{check_name, named};
+use super::entry::{LogEntry, TenantRule, parse_entry};
+use crate::base::parameters::{check_name, parse_params};
 use crate::bounds::POINTER_STEPS_MAX;
 
-/// The members that an event may lack.
-const MEMBERS: [&str; 4] = ["type", "action", "userId", "ip"];
-/// The value of `type` and `action` if the event has none where the mapping says.
+/// The fields that a mapping can add to an event.
+const MAPPED_FIELDS: [&str; 4] = ["type", "action", "userId", "ip"];
+/// The value of `type` and `action` if the mapping's pointer finds nothing in the event.
 const UNKNOWN: &str = "\"unknown\"";
 
-/// The parameters of the query string.
+/// Rules from the query string that map an event to an audit entry.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Mapping {
-    /// For each of [`MEMBERS`]: a text or, if it begins with `/`, a JSON Pointer to the value in the event.
-    members: [Option<String>; MEMBERS.len()],
-    /// The same for `tenant`.
+    /// The rule for each of [`MAPPED_FIELDS`]: a literal string or, if it starts with `/`, a JSON Pointer into the
+    /// event.
+    members: [Option<String>; MAPPED_FIELDS.len()],
+    /// The rule for `tenant`: a literal string or a JSON Pointer.
     tenant: Option<String>,
     /// A JSON Pointer to the array of events in the body of a batch.
     entries: Option<String>,
@@ -36,9 +37,9 @@ impl Mapping {
     /// Parses the parameters of `/log`.
     ///
     /// # Errors
-    /// `invalid_parameter`, `invalid_encoding`; `invalid_field` if a text cannot be a name.
-    pub(crate) fn of_one(query: &str) -> Result<Self> {
-        match Self::of_batch(query)? {
+    /// `invalid_parameter`, `invalid_encoding`; `invalid_field` if a value is not a valid name.
+    pub(crate) fn parse(query: &str) -> Result<Self> {
+        match Self::parse_batch(query)? {
             Self { entries: Some(_), .. } => {
                 let why = "entries is a parameter of /log/batch";
                 Err(Error::new(Code::InvalidParameter, why))
@@ -50,12 +51,12 @@ impl Mapping {
     /// Parses the parameters of `/log/batch`.
     ///
     /// # Errors
-    /// As [`Self::of_one`].
-    pub(crate) fn of_batch(query: &str) -> Result<Self> {
+    /// See [`Self::parse`].
+    pub(crate) fn parse_batch(query: &str) -> Result<Self> {
         let [type_, action, user_id, ip, tenant, entries] =
-            named(query, ["type", "action", "userId", "ip", "tenant", "entries"])?;
+            parse_params(query, ["type", "action", "userId", "ip", "tenant", "entries"])?;
         let members = [type_, action, user_id, ip];
-        for (name, text) in MEMBERS.into_iter().zip(&members).chain([("tenant", &tenant)]) {
+        for (name, text) in MAPPED_FIELDS.into_iter().zip(&members).chain([("tenant", &tenant)]) {
             text.as_deref().map_or(Ok(()), |text| check_name(name, text))?;
         }
         let invalid = |why: String| Err(Error::new(Code::InvalidParameter, why));
@@ -74,59 +75,59 @@ impl Mapping {
         Ok(Self { members, tenant, entries })
     }
 
-    /// The part of a batch's body that has the events.
+    /// Returns the part of a batch's body that contains the events.
     ///
     /// # Errors
-    /// `invalid_field` if `entries` is the place of no array.
-    pub(crate) fn entries_of<'a>(&self, body: &'a [u8]) -> Result<&'a [u8]> {
+    /// `invalid_field` if `entries` does not point to an array.
+    pub(crate) fn select_events<'a>(&self, body: &'a [u8]) -> Result<&'a [u8]> {
         let Some(pointer) = &self.entries else { return Ok(body) };
         let array = value_at(body, pointer).filter(|value| value.starts_with(b"["));
         let why = || Error::invalid_field(format!("there is no array at {pointer}"));
         array.ok_or_else(why)
     }
 
-    /// Parses an event as an entry. Members that the event has itself are not replaced, except `tenant`: it decides who
-    /// may read the entry, which is not up to the event.
+    /// Parses an event as an entry. The event's own fields are not replaced, except `tenant`: the tenant decides who
+    /// may read the entry, so the event must not choose it.
     ///
     /// # Errors
-    /// As [`entry_of`].
-    pub(crate) fn entry(&self, event: &[u8], tenants: Tenants<'_>) -> Result<LogEntry> {
-        let event = self.completed(event);
-        let Some(rule) = &self.tenant else { return entry_of(&event, tenants) };
-        // Of several members with one name, the first keeps it.
+    /// See [`parse_entry`].
+    pub(crate) fn map_event(&self, event: &[u8], tenants: TenantRule<'_>) -> Result<LogEntry> {
+        let event = self.add_missing_fields(event);
+        let Some(rule) = &self.tenant else { return parse_entry(&event, tenants) };
+        // Among duplicate fields, the first keeps its name.
         let with = |tenant: &[u8], tenants| match event.trim_ascii_start().strip_prefix(b"{") {
             Some(rest) => {
                 let comma = if rest.trim_ascii() == b"}" { "" } else { "," };
-                entry_of(&[br#"{"tenant":"#, tenant, comma.as_bytes(), rest].concat(), tenants)
+                parse_entry(&[br#"{"tenant":"#, tenant, comma.as_bytes(), rest].concat(), tenants)
             }
-            None => entry_of(&event, tenants),
+            None => parse_entry(&event, tenants),
         };
         let found = |tenant: &[u8], tenants| match rule.as_str() {
-            "/tenant" => entry_of(&event, tenants),
+            "/tenant" => parse_entry(&event, tenants),
             _ => with(tenant, tenants),
         };
-        match (value_of(rule, &event), tenants) {
-            (Some(tenant), Tenants::Any) => found(&tenant, Tenants::Mapped),
+        match (evaluate_rule(rule, &event), tenants) {
+            (Some(tenant), TenantRule::Any) => found(&tenant, TenantRule::Mapped),
             (Some(tenant), _) => found(&tenant, tenants),
-            (None, Tenants::Any) => match entry_of(&event, tenants)? {
-                // It is not enough to leave it out of the index: an import of the entry would put it there.
+            (None, TenantRule::Any) => match parse_entry(&event, tenants)? {
+                // Omitting the tenant from the index is not enough: importing the entry would index it.
                 own if own.terms[Field::Tenant as usize].is_some() => with(br#""""#, tenants),
                 own => Ok(own),
             },
-            (None, _) => entry_of(&event, tenants),
+            (None, _) => parse_entry(&event, tenants),
         }
     }
 
-    /// The event with those of [`MEMBERS`] that it lacks. Unchanged if it is not a JSON object.
-    fn completed<'a>(&self, event: &'a [u8]) -> Cow<'a, [u8]> {
+    /// Adds the missing [`MAPPED_FIELDS`] to an event. Returns the event unchanged if it is not a JSON object.
+    fn add_missing_fields<'a>(&self, event: &'a [u8]) -> Cow<'a, [u8]> {
         if self.members.iter().all(Option::is_none) {
             return event.into();
         }
         let source = Source::new(event);
-        let Ok(own) = source.values(MEMBERS) else { return event.into() };
+        let Ok(own) = source.values(MAPPED_FIELDS) else { return event.into() };
         let mut object = event.trim_ascii_end().strip_suffix(b"}").unwrap_or_default().to_vec();
         let mut is_empty = object.trim_ascii() == b"{";
-        let rules = MEMBERS.into_iter().zip(&self.members).zip(own);
+        let rules = MAPPED_FIELDS.into_iter().zip(&self.members).zip(own);
         for ((name, rule), own) in rules {
             let is_required = matches!(name, "type" | "action");
             let has_own = match own {
@@ -134,8 +135,8 @@ impl Mapping {
                 Some(value) => !is_required || is_nonempty_string(value),
             };
             let Some(rule) = rule.as_deref().filter(|_| !has_own) else { continue };
-            let value = match value_of(rule, event) {
-                // Both have to be texts.
+            let value = match evaluate_rule(rule, event) {
+                // `type` and `action` must be strings.
                 Some(value) if is_required && !value.starts_with(b"\"") => {
                     Value::from(String::from_utf8_lossy(&value)).to_string().into_bytes()
                 }
@@ -151,25 +152,25 @@ impl Mapping {
     }
 }
 
-/// The JSON text of what a parameter stands for: its text, or the value in the event to which it points.
-fn value_of(rule: &str, event: &[u8]) -> Option<Vec<u8>> {
+/// Evaluates a rule to JSON: either its literal string, or the value in the event that it points to.
+fn evaluate_rule(rule: &str, event: &[u8]) -> Option<Vec<u8>> {
     match rule.starts_with('/') {
         true => value_at(event, rule).map(<[u8]>::to_vec),
         false => Some(Value::from(rule).to_string().into_bytes()),
     }
 }
 
-/// The JSON text of the value at a JSON Pointer (RFC 6901); `None` if there is none, or it is `null`.
+/// Returns the JSON of the value at a JSON Pointer (RFC 6901), or `None` if the value is missing or `null`.
 fn value_at<'a>(mut value: &'a [u8], pointer: &str) -> Option<&'a [u8]> {
     for step in pointer.split('/').skip(1) {
         let step = step.replace("~1", "/").replace("~0", "~");
         let source = Source::new(value);
         value = if value.trim_ascii_start().starts_with(b"[") {
             let items: Vec<&RawValue> = serde_json::from_str(source.text()).ok()?;
-            source.bytes_of(items.get(step.parse::<usize>().ok()?)?.get())
+            source.original_bytes(items.get(step.parse::<usize>().ok()?)?.get())
         } else {
             let [found] = source.values([&*step]).ok()?;
-            source.bytes_of(found?)
+            source.original_bytes(found?)
         };
     }
     (value != b"null").then_some(value)
@@ -180,8 +181,10 @@ mod tests {
     use super::*;
 
     fn mapped(query: &str, event: &str) -> String {
-        let entry =
-            Mapping::of_batch(query).unwrap().entry(event.as_bytes(), Tenants::Any).unwrap();
+        let entry = Mapping::parse_batch(query)
+            .unwrap()
+            .map_event(event.as_bytes(), TenantRule::Any)
+            .unwrap();
         String::from_utf8(entry.members.to_vec()).unwrap()
     }
 
@@ -195,7 +198,7 @@ mod tests {
             ),
             r#""type":"github","action":"opened","userId":"ada","ip":"::1","details":{},"sender":{"login":"ada","id":1.0},"from":[0,"::1"]"#
         );
-        // Outsiders cannot keep an event out by what they leave out of it.
+        // An attacker cannot keep an event out of the log by omitting fields.
         assert_eq!(mapped(query, "{}"), r#""type":"github","action":"unknown","details":{}"#);
         assert_eq!(
             mapped(query, r#"{"type":"own","action":"","userId":"own","sender":{"login":"ada"}}"#),
@@ -205,9 +208,9 @@ mod tests {
             mapped("type=t&action=/a~1b/c", r#"{"a/b":{"c":{"d":7}}}"#),
             r#""type":"t","action":"{\"d\":7}","details":{},"a/b":{"c":{"d":7}}"#
         );
-        let latin1 = Mapping::of_batch("type=t&action=/a")
+        let latin1 = Mapping::parse_batch("type=t&action=/a")
             .unwrap()
-            .entry(b"{\"a\":\"\xfc\"}", Tenants::Any)
+            .map_event(b"{\"a\":\"\xfc\"}", TenantRule::Any)
             .unwrap();
         assert!(latin1.members.starts_with("\"type\":\"t\",\"action\":\"ü\"".as_bytes()));
     }
@@ -219,7 +222,8 @@ mod tests {
             assert!(mapped(query, event).contains(r#""tenant":"acme","tenant#2":"rival""#));
         }
         assert!(!mapped("tenant=/tenant", event).contains("tenant#2"));
-        let entry = Mapping::of_one("tenant=/none").unwrap().entry(event.as_bytes(), Tenants::Any);
+        let entry =
+            Mapping::parse("tenant=/none").unwrap().map_event(event.as_bytes(), TenantRule::Any);
         assert_eq!(entry.unwrap().terms[Field::Tenant as usize], None);
         assert!(mapped("tenant=/none", event).contains(r#""tenant":"","tenant#2":"rival""#));
         assert!(!mapped("tenant=/none", r#"{"type":"t","action":"a"}"#).contains("tenant"));
@@ -227,7 +231,7 @@ mod tests {
         assert!(mapped("tenant=/tenant", twice).contains(r#""tenant#2":"rival""#));
     }
 
-    /// Each event has the members of that program that its address names.
+    /// Each sample event contains the fields that the documented URL for its program refers to.
     #[test]
     fn the_addresses_of_docs_sources_find_their_values() {
         let page = include_str!("../../../../docs/guide/sources.md");
@@ -271,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mapping_that_means_nothing_is_refused() {
+    fn an_invalid_mapping_is_rejected() {
         for query in [
             "typ=a",
             "type=",
@@ -280,12 +284,17 @@ mod tests {
             "ip=%0a",
             "entries=/1/2/3/4/5/6/7/8/9",
         ] {
-            assert!(Mapping::of_batch(query).is_err(), "{query}");
+            assert!(Mapping::parse_batch(query).is_err(), "{query}");
         }
         assert!(
-            Mapping::of_batch("type=a").unwrap().entry(b"{}", Tenants::Any).is_err(),
+            Mapping::parse_batch("type=a").unwrap().map_event(b"{}", TenantRule::Any).is_err(),
             "there is no action"
         );
-        assert!(Mapping::of_batch("type=a&action=b").unwrap().entry(b"7", Tenants::Any).is_err());
+        assert!(
+            Mapping::parse_batch("type=a&action=b")
+                .unwrap()
+                .map_event(b"7", TenantRule::Any)
+                .is_err()
+        );
     }
 }

@@ -4,32 +4,33 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use tallykeep_api_types as api;
-use tallykeep_api_types::read_exactly;
+use tallykeep_api_types::parse_strict;
 use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::bounds::QUERY_LIMIT_DEFAULT;
 use tallykeep_primitives::error::Result;
 use tallykeep_query::audit::feed::{Cursor, Start};
-use tallykeep_query::{By, Filter, Grouping, Order};
+use tallykeep_query::{Filter, GroupBy, Grouping, Order};
 
 /// The parsed body of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryBody {
-    /// Which entries, in which order; validated.
+    /// The validated filter, which also specifies the order.
     pub filter: Filter,
-    /// How many entries at most: 0 to [`QUERY_LIMIT_MAX`](tallykeep_primitives::bounds::QUERY_LIMIT_MAX).
+    /// Maximum number of entries: 0 to [`QUERY_LIMIT_MAX`](tallykeep_primitives::bounds::QUERY_LIMIT_MAX).
     pub limit: usize,
-    /// Where to continue, as text for [`tallykeep_query::Cursor::parse`].
+    /// The position to resume from, for [`tallykeep_query::Cursor::parse`].
     pub cursor: Option<String>,
 }
 
-/// Parses the body of `/query`. Filters are altered like the texts of a logged entry, so that they find it.
+/// Parses the body of `/query`. Filters are altered like the strings of a logged entry, so that they match the stored
+/// form.
 ///
 /// # Errors
-/// Those of [`read_exactly`], because a misspelt filter would otherwise return everything; `invalid_field` for an
+/// Any error of [`parse_strict`], because a misspelt filter would otherwise return everything; `invalid_field` for an
 /// invalid filter; and `invalid_range` if the time range ends before it starts.
 pub fn query(body: &[u8]) -> Result<QueryBody> {
     let source = Source::new(body);
-    let query: api::Query<'_> = read_exactly(source.text().as_bytes())?;
+    let query: api::Query<'_> = parse_strict(source.text().as_bytes())?;
     let order = match query.order {
         None | Some(api::Order::Desc) => Order::Desc,
         Some(api::Order::Asc) => Order::Asc,
@@ -41,23 +42,23 @@ pub fn query(body: &[u8]) -> Result<QueryBody> {
 
 /// The parsed body of a count.
 pub(crate) struct CountBody {
-    /// Which entries; validated.
+    /// The validated filter.
     pub filter: Filter,
     pub grouping: Grouping,
-    /// Where to continue, as text for [`tallykeep_query::Cursor::parse_count`].
+    /// The position to resume from, for [`tallykeep_query::Cursor::parse_count`].
     pub cursor: Option<String>,
 }
 
 /// Parses the body of `/count`.
 ///
 /// # Errors
-/// As [`query`].
+/// See [`query`].
 pub(crate) fn count(body: &[u8]) -> Result<CountBody> {
     let source = Source::new(body);
-    let count: api::Count<'_> = read_exactly(source.text().as_bytes())?;
+    let count: api::Count<'_> = parse_strict(source.text().as_bytes())?;
     let grouping = Grouping {
         interval_ms: count.interval_ms.and_then(|ms| NonZeroU64::new(ms.get())),
-        by: count.by.as_deref().map(By::parse).transpose()?,
+        by: count.by.as_deref().map(GroupBy::parse).transpose()?,
     };
     Ok(CountBody {
         filter: super::filter(&source, count.filter())?,
@@ -69,9 +70,9 @@ pub(crate) fn count(body: &[u8]) -> Result<CountBody> {
 /// The parsed body of a request for a feed.
 #[derive(Clone)]
 pub(crate) struct FeedBody {
-    /// Which entries; validated, and ascending.
+    /// The validated filter, in ascending order.
     pub filter: Filter,
-    /// How many entries at most; at least 1.
+    /// Maximum number of entries; at least 1.
     pub limit: usize,
     pub start: Start,
     /// How long to wait if there is no entry.
@@ -81,10 +82,10 @@ pub(crate) struct FeedBody {
 /// Parses the body of `/feed`.
 ///
 /// # Errors
-/// As [`query`], and `bad_cursor`.
+/// Any error of [`query`], or `bad_cursor`.
 pub(crate) fn feed(body: &[u8]) -> Result<FeedBody> {
     let source = Source::new(body);
-    let feed: api::Feed<'_> = read_exactly(source.text().as_bytes())?;
+    let feed: api::Feed<'_> = parse_strict(source.text().as_bytes())?;
     Ok(FeedBody {
         filter: Filter { order: Order::Asc, ..super::filter(&source, feed.filter())? },
         limit: feed.limit.map_or(QUERY_LIMIT_DEFAULT, |limit| limit.get() as usize),
@@ -148,7 +149,7 @@ mod tests {
     const M600: &str = "b8cbf3e197a5c4d4b02af5eb94ba90a90230a486a692876a2753380043660c75";
 
     #[test]
-    fn refuses_and_says_why() {
+    fn invalid_queries_are_rejected_with_a_reason() {
         let cases = [
             ("", "malformed_json", "empty"),
             ("[]", "malformed_json", "does not begin"),

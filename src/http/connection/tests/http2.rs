@@ -1,10 +1,10 @@
-//! The same for HTTP/2, with hand-written frames (RFC 9113, section 4.1).
+//! Connection tests for HTTP/2, with hand-written frames (RFC 9113, section 4.1).
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::{Bounds, Duration, LONG, bounds, start, start_as};
+use super::{Duration, LONG, ServerOptions, bounds, start, start_as};
 use crate::bounds::CLIENT_HEAD_BYTES_MAX;
 
 /// The client's connection preface, with default settings.
@@ -18,10 +18,10 @@ const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
 
-/// Of `DATA` and `HEADERS`: the stream's end.
+/// The flag of `DATA` and `HEADERS` that ends a stream.
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
-/// Of `PING`: an answer.
+/// The flag of `PING` that marks an acknowledgement.
 const ACK: u8 = 1;
 
 /// `:status 200` is one byte, an index into the static table (RFC 7541, appendix A).
@@ -90,7 +90,7 @@ fn get_now(stream: u32, further_bytes: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn an_answer_comes_without_a_reset_although_nobody_read_the_body() {
+async fn an_unread_body_does_not_cause_a_stream_reset() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     // A POST would be refused at once. A GET may have a body too, and this route can be held.
@@ -140,7 +140,7 @@ async fn a_head_is_bounded() {
 #[tokio::test]
 async fn a_client_that_takes_nothing_is_not_kept() {
     let moment = Duration::from_millis(50);
-    let running = start_as(Bounds { idle: moment, stall: moment, ..bounds(10) }, None).await;
+    let running = start_as(ServerOptions { idle: moment, stall: moment, ..bounds(10) }, None).await;
     // `SETTINGS_INITIAL_WINDOW_SIZE` is 0: the server may not send the body.
     let no_window = [HELLO, &frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0])].concat();
     for (hello, is_taken) in [(HELLO, true), (&no_window, false)] {
@@ -162,7 +162,7 @@ async fn a_client_that_takes_nothing_is_not_kept() {
 #[tokio::test]
 async fn an_idle_connection_is_closed_and_says_so() {
     let idle = Duration::from_millis(50);
-    let running = start_as(Bounds { idle, ..bounds(10) }, None).await;
+    let running = start_as(ServerOptions { idle, ..bounds(10) }, None).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(&[HELLO, &get_now(1, 0)].concat()).await.unwrap();
     let answer = next_frame(&mut client, HEADERS).await.unwrap();
@@ -177,9 +177,9 @@ async fn an_idle_connection_is_closed_and_says_so() {
 }
 
 #[tokio::test]
-async fn a_connection_with_an_unanswered_request_is_not_idle() {
+async fn a_connection_with_a_pending_request_is_not_idle() {
     let idle = Duration::from_millis(50);
-    let running = start_as(Bounds { idle, stall: idle, ..bounds(10) }, None).await;
+    let running = start_as(ServerOptions { idle, stall: idle, ..bounds(10) }, None).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     let slow = frame(HEADERS, END_STREAM | END_HEADERS, 1, &get("/slow"));
     client.write_all(&[HELLO, &slow].concat()).await.unwrap();

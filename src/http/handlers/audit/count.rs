@@ -17,29 +17,29 @@ use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::json::{self, CountBody};
-use crate::base::parameters::named;
-use crate::base::response::response_of;
-use crate::bounds::ANSWER_BYTES_FREE;
+use crate::base::parameters::parse_params;
+use crate::base::response::raw_json_response;
+use crate::bounds::RESPONSE_BYTES_FREE;
 use crate::context::api::Api;
-use crate::context::place::Place;
+use crate::context::place::ObjectScope;
 use crate::middleware::auth::{filter_details, with_details};
 
 /// `POST /count`: counts the entries of the path's shard, or of all shards in the time range.
 pub(crate) async fn count(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let mut body = body.parse(json::count)?;
-    let scope = place.entries(&mut body.filter)?;
+    let scope = place.query_scope(&mut body.filter)?;
     let what = filter_details(&body.filter);
-    Ok(with_details(read(&api, client_budget, scope, body).await, what))
+    Ok(with_details(count_entries(&api, client_budget, scope, body).await, what))
 }
 
-async fn read(
+async fn count_entries(
     api: &Api,
     ClientBudget { client, memory }: ClientBudget,
     scope: Scope,
@@ -54,10 +54,10 @@ async fn read(
     };
     let json =
         api.query(client, move |snapshot| count(snapshot).map_err(Error::unreadable)).await?;
-    if json.len() > ANSWER_BYTES_FREE {
-        memory.grow(json.len() - ANSWER_BYTES_FREE)?;
+    if json.len() > RESPONSE_BYTES_FREE {
+        memory.grow(json.len() - RESPONSE_BYTES_FREE)?;
     }
-    Ok(response_of(json))
+    Ok(raw_json_response(json))
 }
 
 fn to_json(Counts { groups, cursor }: Counts, archived_until: Option<u64>) -> io::Result<Vec<u8>> {

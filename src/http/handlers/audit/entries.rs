@@ -13,8 +13,8 @@ use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use uuid::Uuid;
 
-use tallykeep_api_types::Logged;
-use tallykeep_machine::{Answered, Operation, Outcome, Snapshot};
+use tallykeep_api_types::LogResponse;
+use tallykeep_machine::{Operation, OperationResult, Outcome, Snapshot};
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::page;
 use tallykeep_query::{Cursor, Page, Scope, archived_until};
@@ -24,62 +24,62 @@ use crate::base::budget::Claim;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, Problem};
 use crate::base::json;
-use crate::base::parameters::named;
-use crate::base::response::{json_response, response_of};
-use crate::bounds::{ANSWER_BYTES_FREE, EXPORT_CHUNK_BYTES};
+use crate::base::parameters::parse_params;
+use crate::base::response::{json_response, raw_json_response};
+use crate::bounds::{EXPORT_CHUNK_BYTES, RESPONSE_BYTES_FREE};
 use crate::context::api::Api;
-use crate::context::idempotency::{KeyHeader, mark};
-use crate::context::place::Place;
+use crate::context::idempotency::{KeyHeader, mark_replayed};
+use crate::context::place::ObjectScope;
 use crate::middleware::auth::{filter_details, with_details};
 
-/// `POST /log`: logs to the path's shard, or, at the root, to the shard of the day on which the leader stamps the
-/// entry.
+/// `POST /log`: appends an entry to the shard in the path or, at the root, to the daily shard for the timestamp that
+/// the leader assigns.
 ///
-/// At the root, the scope of an `Idempotency-Key` is not that shard, so a retry after midnight is still recognized.
+/// At the root, an `Idempotency-Key` is not scoped to the daily shard, so a retry after midnight is still recognized.
 pub(crate) async fn log(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
-    api.guard.record.check_foreign(Some(place.namespace.id()), place.object.as_ref())?;
-    let key = header.key(|| place.scope(), &body);
-    let mapping = json::Mapping::of_one(uri.query().unwrap_or_default())?;
+    api.guard.record.check_writable(Some(place.namespace.id()), place.object.as_ref())?;
+    let key = header.to_key(|| place.key_scope(), &body);
+    let mapping = json::Mapping::parse(uri.query().unwrap_or_default())?;
     let tenants = place.tenants();
-    let read = |body: &[u8]| mapping.entry(body, tenants);
+    let read = |body: &[u8]| mapping.map_event(body, tenants);
     let entry = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
     let operation = Operation::Log(entry.for_shard(place.shard()));
-    let Answered { outcome, replayed } = api.proposer.execute(key, operation).await?;
+    let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;
     match outcome {
-        Outcome::Logged { id } => Ok(mark(json_response(&logged(id)), replayed)),
-        other => Err(Problem(error::unexpected(&other))),
+        Outcome::Logged { id } => Ok(mark_replayed(json_response(&log_response(id)), replayed)),
+        other => Err(Problem(error::from_outcome(&other))),
     }
 }
 
 /// `POST /query`: reads the path's shard, or all shards in the time range.
 pub(crate) async fn query(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let mut query = body.parse(json::query)?;
-    let scope = place.entries(&mut query.filter)?;
+    let scope = place.query_scope(&mut query.filter)?;
     let what = filter_details(&query.filter);
-    let page = read(&api, client_budget, scope, query).await;
+    let page = read_page(&api, client_budget, scope, query).await;
     Ok(with_details(page, what))
 }
 
-/// The answer to a logged entry.
-pub(crate) fn logged(id: [u8; 16]) -> Logged {
-    Logged { success: true, id: Uuid::from_bytes(id).hyphenated().to_string() }
+/// Builds the response for a stored entry with this id.
+pub(crate) fn log_response(id: [u8; 16]) -> LogResponse {
+    LogResponse { success: true, id: Uuid::from_bytes(id).hyphenated().to_string() }
 }
 
-async fn read(
+async fn read_page(
     api: &Api,
     ClientBudget { client, memory }: ClientBudget,
     scope: Scope,
@@ -87,15 +87,15 @@ async fn read(
 ) -> Result<Response> {
     let json::QueryBody { filter, limit, cursor } = body;
     let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter)).transpose()?;
-    let (node, mut room) = (api.cluster.clone(), Room::new(memory));
+    let (node, mut room) = (api.cluster.clone(), PageBudget::new(memory));
     let read = move |snapshot: &dyn Snapshot| {
         let page = page(snapshot, &scope, &filter, limit, cursor.as_ref(), &mut |bytes| {
-            room.is_for(bytes)
+            room.try_reserve(bytes)
         });
         let page = page.map_err(Error::unreadable)?;
         let archived_ms =
             archived_until(node.state(), &scope, &filter).map_err(Error::unreadable)?;
-        match room.refusal.filter(|_| page.entries.is_empty()) {
+        match room.error.filter(|_| page.entries.is_empty()) {
             Some(refusal) => Err(refusal),
             None => Ok((page, archived_ms)),
         }
@@ -104,36 +104,36 @@ async fn read(
     Ok(page_response(page, archived_ms))
 }
 
-/// The memory for a page. When no more can be claimed, the page ends, and its cursor continues from there.
-pub(super) struct Room {
+/// The memory budget of a page of results. When the budget cannot grow, the page ends early and returns a cursor.
+pub(super) struct PageBudget {
     memory: Arc<Claim>,
-    /// Bytes that the page may use so far.
+    /// Number of bytes reserved for the page so far.
     bytes: usize,
-    /// Why the last claim for more memory was refused.
-    pub(super) refusal: Option<Error>,
+    /// The error from the last attempt to reserve more memory, if it failed.
+    pub(super) error: Option<Error>,
 }
 
-impl Room {
+impl PageBudget {
     pub(super) fn new(memory: Arc<Claim>) -> Self {
-        Self { memory, bytes: ANSWER_BYTES_FREE, refusal: None }
+        Self { memory, bytes: RESPONSE_BYTES_FREE, error: None }
     }
 
-    /// Whether the page may have this many bytes.
-    pub(super) fn is_for(&mut self, bytes: usize) -> bool {
+    /// Reserves memory for a page of `bytes` in total. Returns false if the memory is not available.
+    pub(super) fn try_reserve(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {
             return true;
         }
         // Claims memory in chunks, not for each entry.
         let more = bytes.next_multiple_of(EXPORT_CHUNK_BYTES) - self.bytes;
-        self.refusal = self.memory.grow(more).err();
-        if self.refusal.is_none() {
+        self.error = self.memory.grow(more).err();
+        if self.error.is_none() {
             self.bytes += more;
         }
-        self.refusal.is_none()
+        self.error.is_none()
     }
 }
 
-/// `{"entries":[…],"count":n,"cursor":"…","archivedUntil":ms}`: the entries' bytes as they were logged.
+/// Builds the response `{"entries":[…],"count":n,"cursor":"…","archivedUntil":ms}`, with the entries' stored bytes.
 fn page_response(Page { entries, cursor }: Page, archived_ms: Option<u64>) -> Response {
     let mut rest = String::new();
     if let Some(cursor) = cursor {
@@ -146,23 +146,24 @@ fn page_response(Page { entries, cursor }: Page, archived_ms: Option<u64>) -> Re
     entries_response(entries, &rest)
 }
 
-/// `{"entries":[…],"count":n` and then `rest`: further members, each after a comma.
-pub(super) fn entries_response(entries: Vec<Bytes>, rest: &str) -> Response {
+/// Builds the response `{"entries":[…],"count":n…}`. `extra_fields` contains further JSON fields, each preceded by a
+/// comma.
+pub(super) fn entries_response(entries: Vec<Bytes>, extra_fields: &str) -> Response {
     let begin = br#"{"entries":["#.to_vec();
-    let end = format!(r#"],"count":{}{rest}}}"#, entries.len());
+    let end = format!(r#"],"count":{}{extra_fields}}}"#, entries.len());
     let commas = entries.len().saturating_sub(1);
     let entry_bytes: usize = entries.iter().map(Bytes::len).sum();
     let left = begin.len() + entry_bytes + commas + end.len();
-    response_of(Body::new(PageBody { begin, entries: entries.into_iter(), end, left }))
+    raw_json_response(Body::new(PageBody { begin, entries: entries.into_iter(), end, left }))
 }
 
-/// A page that is serialized while it is sent, so that a long page is in memory only once.
+/// A response body that is serialized while it is sent, so that a large page is in memory only once.
 struct PageBody {
     /// The text before the first entry; empty once sent.
     begin: Vec<u8>,
     entries: std::vec::IntoIter<Bytes>,
     end: String,
-    /// Bytes that are still to be sent.
+    /// Number of bytes that remain to be sent.
     left: usize,
 }
 

@@ -1,7 +1,7 @@
 //! `GET /export`: an audit log, or one shard of it, as JSON, NDJSON or CSV.
 //!
 //! One thread reads a snapshot. Another formats the entries, and sends them through a short queue to the response
-//! (`base/stream.rs`). So memory use is constant, however long the log and however slow the client.
+//! (`base/stream.rs`). So memory use is constant, regardless of the log's size and the client's speed.
 
 use std::io;
 use std::sync::Arc;
@@ -21,15 +21,15 @@ use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::{Csv, Filter, Order, Scope, Walk};
 use tallykeep_runtime::background;
 
-use super::proof::{self, Log};
+use super::proof::{self, TargetLog};
 use crate::base::budget::Claim;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
-use crate::base::parameters::{Format, Parameters, named, parameters};
-use crate::base::stream::{self, ClientError, DetectsTruncation, Pieces};
+use crate::base::parameters::{ExportParameters, Format, parse_export, parse_params};
+use crate::base::stream::{self, ChunkSender, ClientError, DetectsTruncation};
 use crate::bounds::EXPORT_CHUNK_BYTES;
 use crate::context::api::Api;
-use crate::context::place::Place;
+use crate::context::place::ObjectScope;
 
 /// `X-Csv-Escape`: how cells that a spreadsheet would execute are escaped.
 const CSV_ESCAPE: HeaderName = HeaderName::from_static("x-csv-escape");
@@ -42,54 +42,55 @@ type Chunk = io::Result<Option<Vec<Bytes>>>;
 /// `GET /export`: exports the path's shard, or all shards in the time range.
 pub(crate) async fn export(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     client_budget: ClientBudget,
     _: DetectsTruncation,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let mut parameters = parameters(uri.query().unwrap_or_default())?;
-    let scope = place.entries(&mut parameters.filter)?;
-    start(&api, &client_budget, scope, parameters).await
+    let mut parameters = parse_export(uri.query().unwrap_or_default())?;
+    let scope = place.query_scope(&mut parameters.filter)?;
+    start_export(&api, &client_budget, scope, parameters).await
 }
 
-/// `GET /ledger`: the whole ledger, oldest entry first.
+/// `GET /ledger`: exports the whole ledger, oldest entry first.
 pub(crate) async fn ledger(
     State(api): State<Arc<Api>>,
     client_budget: ClientBudget,
     _: DetectsTruncation,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let filter = Filter { order: Order::Asc, ..Filter::default() };
-    let parameters = Parameters { format: Format::Ndjson, filter };
-    start(&api, &client_budget, Scope::Object(ledger::object()), parameters).await
+    let parameters = ExportParameters { format: Format::Ndjson, filter };
+    start_export(&api, &client_budget, Scope::Object(ledger::object()), parameters).await
 }
 
-/// Compresses exports for clients that accept it. Uses the fastest level, because checks need the same CPU cores.
+/// Returns a layer that compresses exports for clients that accept gzip. Uses the fastest level, because checks need
+/// the same CPU cores.
 pub(crate) fn gzip() -> CompressionLayer {
     CompressionLayer::new().quality(CompressionLevel::Fastest)
 }
 
 /// Opens a snapshot and starts to stream its entries.
-async fn start(
+async fn start_export(
     api: &Api,
     client_budget: &ClientBudget,
     scope: Scope,
-    parameters: Parameters,
+    parameters: ExportParameters,
 ) -> Result<Response, Problem> {
     let claim = api.work.exports.claim(client_budget.client, 1)?;
     let snapshot = api.cluster.reads().snapshot().await?;
-    let Parameters { format, filter } = parameters;
+    let ExportParameters { format, filter } = parameters;
     let archived_ms = tallykeep_query::archived_until(api.cluster.state(), &scope, &filter);
     let archived_ms = archived_ms.map_err(Error::unreadable)?;
     let mut walk = Walk::new(&scope, filter);
-    // The thread that reads may end after the one that writes, and must not outlive the claim.
+    // The reader thread may exit after the writer thread, and must not outlive the claim.
     let reading = claim.clone();
-    let mut next = ahead(move || {
+    let mut next = prefetch(move || {
         let _claim = &reading;
         walk.next_chunk(&*snapshot)
     });
-    let mut response = stream(claim, format, move || {
+    let mut response = stream_response(claim, format, move || {
         let chunk = next()?;
         Ok(chunk.map(|chunk| chunk.into_iter().map(|found| found.text).collect()))
     });
@@ -97,8 +98,8 @@ async fn start(
     Ok(response)
 }
 
-/// Calls `next` on another thread, one chunk ahead.
-fn ahead<T: Send + 'static>(
+/// Runs `next` on a background thread, one chunk ahead. Returns a function that receives the chunks.
+fn prefetch<T: Send + 'static>(
     mut next: impl FnMut() -> io::Result<Option<T>> + Send + 'static,
 ) -> impl FnMut() -> io::Result<Option<T>> + Send {
     let (sender, chunks) = sync_channel(1);
@@ -106,7 +107,7 @@ fn ahead<T: Send + 'static>(
         loop {
             let chunk = next();
             let goes_on = matches!(chunk, Ok(Some(_)));
-            // Nobody receives it if the client has disconnected.
+            // Sending fails if the client has disconnected.
             if sender.send(chunk).is_err() || !goes_on {
                 return;
             }
@@ -115,33 +116,33 @@ fn ahead<T: Send + 'static>(
     move || chunks.recv().unwrap_or_else(|_| Err(io::Error::other("the reader thread stopped")))
 }
 
-/// `…/tlog/bundle`: a whole log, with what is needed to verify it without a node.
+/// `…/tlog/bundle`: exports a whole log, with everything that is needed to verify it offline.
 pub(crate) async fn bundle(
     State(api): State<Arc<Api>>,
-    Log(object): Log,
+    TargetLog(object): TargetLog,
     client_budget: ClientBudget,
     _: DetectsTruncation,
 ) -> Result<Response, Problem> {
     let claim = api.work.exports.claim(client_budget.client, 1)?;
     let bundle = api.cosign.bundle(&object, 0).await?;
-    let mut bundle = bundle.ok_or_else(proof::no_shard)?;
-    Ok(stream(claim, Format::Ndjson, move || bundle.read()))
+    let mut bundle = bundle.ok_or_else(proof::shard_not_found)?;
+    Ok(stream_response(claim, Format::Ndjson, move || bundle.next_lines()))
 }
 
-/// The answer with the chunks of lines or entries that `next` returns.
-fn stream(
+/// Builds a response that streams the chunks of lines or entries that `next` returns.
+fn stream_response(
     claim: Arc<Claim>,
     format: Format,
     next: impl FnMut() -> Chunk + Send + 'static,
 ) -> Response {
-    let body = stream::body(move |pieces| {
+    let body = stream::spawn_body(move |pieces| {
         let _claim = claim;
-        write(format, next, pieces);
+        write_export(format, next, pieces);
     });
-    respond(format, body)
+    export_response(format, body)
 }
 
-fn respond(format: Format, body: Body) -> Response {
+fn export_response(format: Format, body: Body) -> Response {
     let (content_type, disposition) = match format {
         Format::Json => ("application/json", "attachment; filename=\"audit-log.json\""),
         Format::Ndjson => ("application/x-ndjson", "attachment; filename=\"audit-log.ndjson\""),
@@ -161,9 +162,9 @@ fn respond(format: Format, body: Body) -> Response {
 }
 
 /// Writes the chunks that `next` returns, until there are no more or the client has disconnected. Blocks.
-fn write(format: Format, next: impl FnMut() -> Chunk, pieces: Pieces) {
+fn write_export(format: Format, next: impl FnMut() -> Chunk, pieces: ChunkSender) {
     let Err(error) = try_write(format, next, pieces) else { return };
-    match ClientError::of(&error) {
+    match ClientError::from_io(&error) {
         // A client may disconnect early. That is not an error.
         Some(ClientError::Disconnected) => tracing::debug!("the client of an export disconnected"),
         Some(ClientError::TooSlow) => tracing::warn!("an export was cut off: {error}"),
@@ -174,7 +175,7 @@ fn write(format: Format, next: impl FnMut() -> Chunk, pieces: Pieces) {
 fn try_write(
     format: Format,
     mut next: impl FnMut() -> Chunk,
-    mut pieces: Pieces,
+    mut pieces: ChunkSender,
 ) -> io::Result<()> {
     let mut out = match format {
         Format::Json => br#"{"entries":["#.to_vec(),
@@ -186,9 +187,9 @@ fn try_write(
     };
     let mut count = 0;
     while let Some(entries) = next()? {
-        // While a walk finds nothing, it sends nothing, and would not notice that the client has disconnected.
+        // A scan that matches nothing sends nothing, and would not notice that the client has disconnected.
         pieces.check_connected()?;
-        // With a comma or a line break each.
+        // Each entry is followed by a comma or a line break.
         out.reserve(entries.iter().map(|entry| entry.len() + 1).sum());
         match format {
             Format::Json => {
@@ -218,7 +219,7 @@ fn try_write(
     if !out.is_empty() {
         pieces.send(out)?;
     }
-    pieces.end()
+    pieces.finish()
 }
 
 #[cfg(test)]
@@ -235,13 +236,15 @@ mod tests {
     use crate::bounds::STREAM_QUEUE_MAX;
     use crate::tests::header;
 
-    /// What a client gets from an export whose walk returns `chunks`.
-    async fn exported(
+    /// Returns the body that a client receives from an export of `chunks`.
+    async fn export_text(
         format: Format,
         chunks: Vec<io::Result<Vec<Bytes>>>,
     ) -> std::result::Result<String, axum::Error> {
         let mut chunks = chunks.into_iter();
-        let body = stream::body(move |pieces| write(format, || chunks.next().transpose(), pieces));
+        let body = stream::spawn_body(move |pieces| {
+            write_export(format, || chunks.next().transpose(), pieces)
+        });
         let bytes = to_bytes(body, usize::MAX).await?;
         Ok(String::from_utf8(bytes.into()).unwrap())
     }
@@ -253,26 +256,26 @@ mod tests {
 
     #[tokio::test]
     async fn json_is_one_object_with_its_count_last() {
-        let whole = exported(Format::Json, chunks()).await.unwrap();
+        let whole = export_text(Format::Json, chunks()).await.unwrap();
         assert_eq!(whole, r#"{"entries":[{"a":1},{"b":2},{"c":3}],"count":3}"#);
-        let empty = exported(Format::Json, vec![]).await.unwrap();
+        let empty = export_text(Format::Json, vec![]).await.unwrap();
         assert_eq!(empty, r#"{"entries":[],"count":0}"#);
     }
 
     #[tokio::test]
     async fn ndjson_is_one_entry_a_line() {
-        let whole = exported(Format::Ndjson, chunks()).await.unwrap();
+        let whole = export_text(Format::Ndjson, chunks()).await.unwrap();
         assert_eq!(whole, "{\"a\":1}\n{\"b\":2}\n{\"c\":3}\n");
-        assert_eq!(exported(Format::Ndjson, vec![]).await.unwrap(), "");
+        assert_eq!(export_text(Format::Ndjson, vec![]).await.unwrap(), "");
     }
 
     #[tokio::test]
     async fn csv_begins_with_its_header() {
         let format = Format::Csv { escape: true, bom: false };
         let header = "id,timestamp,type,action,userId,ip,details,other\r\n";
-        assert_eq!(exported(format, vec![]).await.unwrap(), header);
+        assert_eq!(export_text(format, vec![]).await.unwrap(), header);
         let entry = r#"{"id":"i","timestamp":0,"type":"=t","action":"a","details":{}}"#;
-        let whole = exported(format, vec![Ok(vec![entry.into()])]).await.unwrap();
+        let whole = export_text(format, vec![Ok(vec![entry.into()])]).await.unwrap();
         let row = "i,1970-01-01T00:00:00.000Z,'=t,a,,,\"{}\",\r\n";
         assert_eq!(whole, format!("{header}{row}"));
     }
@@ -282,7 +285,7 @@ mod tests {
         let entry = Bytes::from(vec![b'x'; EXPORT_CHUNK_BYTES]);
         let many = 3 * STREAM_QUEUE_MAX;
         let chunks = (0..many).map(|_| Ok(vec![entry.clone()])).collect();
-        let whole = exported(Format::Ndjson, chunks).await.unwrap();
+        let whole = export_text(Format::Ndjson, chunks).await.unwrap();
         assert_eq!(whole.len(), many * (EXPORT_CHUNK_BYTES + 1));
     }
 
@@ -290,7 +293,7 @@ mod tests {
     async fn an_export_that_fails_on_its_way_does_not_end_cleanly() {
         let mut chunks = chunks();
         chunks.push(Err(io::Error::other("disk")));
-        assert!(exported(Format::Ndjson, chunks).await.is_err());
+        assert!(export_text(Format::Ndjson, chunks).await.is_err());
     }
 
     #[tokio::test]
@@ -298,8 +301,8 @@ mod tests {
         for found in [vec![], vec![Bytes::from(vec![b'x'; EXPORT_CHUNK_BYTES])]] {
             let (ended, end) = oneshot::channel();
             let endless = move || Ok(Some(found.clone()));
-            let body = stream::body(move |pieces| {
-                write(Format::Json, endless, pieces);
+            let body = stream::spawn_body(move |pieces| {
+                write_export(Format::Json, endless, pieces);
                 ended.send(()).unwrap();
             });
             drop(body);
@@ -307,17 +310,17 @@ mod tests {
         }
     }
 
-    /// The answer to a client that accepts gzip. The export succeeds, or fails at its end.
-    async fn compressed(ends_well: bool) -> Response {
+    /// Returns the response for a client that accepts gzip. The export succeeds, or fails at its end.
+    async fn gzip_response(ends_well: bool) -> Response {
         let export = get(move || async move {
-            let body = stream::body(move |pieces| {
+            let body = stream::spawn_body(move |pieces| {
                 let mut chunks = chunks().into_iter().map(Some);
                 let end = if ends_well { Ok(None) } else { Err(io::Error::other("disk")) };
                 let mut end = Some(end);
                 let next = || chunks.next().map_or_else(|| end.take().unwrap(), Option::transpose);
-                write(Format::Ndjson, next, pieces);
+                write_export(Format::Ndjson, next, pieces);
             });
-            respond(Format::Ndjson, body)
+            export_response(Format::Ndjson, body)
         });
         let request = Request::get("/").header(ACCEPT_ENCODING, "gzip").body(Body::empty());
         let router = Router::new().route("/", export.layer(gzip()));
@@ -326,20 +329,20 @@ mod tests {
 
     #[tokio::test]
     async fn gzip_is_given_to_those_who_take_it_and_hides_no_failure() {
-        let whole = compressed(true).await;
+        let whole = gzip_response(true).await;
         assert_eq!(header(&whole, "content-encoding"), "gzip");
         assert_eq!(header(&whole, "content-type"), "application/x-ndjson");
         assert!(to_bytes(whole.into_body(), usize::MAX).await.unwrap().starts_with(b"\x1f\x8b"));
-        assert!(to_bytes(compressed(false).await.into_body(), usize::MAX).await.is_err());
+        assert!(to_bytes(gzip_response(false).await.into_body(), usize::MAX).await.is_err());
     }
 
     #[test]
     fn headers_name_the_format_and_the_escape() {
-        let csv = |escape| respond(Format::Csv { escape, bom: false }, Body::empty());
+        let csv = |escape| export_response(Format::Csv { escape, bom: false }, Body::empty());
         assert_eq!(header(&csv(true), "content-type"), "text/csv; charset=utf-8; header=present");
         assert_eq!(header(&csv(true), "x-csv-escape"), "apostrophe-v1");
         assert_eq!(header(&csv(false), "x-csv-escape"), "none");
-        let json = respond(Format::Json, Body::empty());
+        let json = export_response(Format::Json, Body::empty());
         assert_eq!(header(&json, "content-type"), "application/json");
         let disposition = "attachment; filename=\"audit-log.json\"";
         assert_eq!(header(&json, "content-disposition"), disposition);

@@ -1,7 +1,7 @@
-//! `POST /feed`: the entries of all logs of a binding, in the order of commit.
+//! `POST /feed`: the entries of all logs of a binding, in commit order.
 //!
-//! A request reads a page as a query does. If there is nothing to send, it gives back its turn, waits until the feed
-//! grows on this node, and reads again.
+//! A request reads a page, like a query. If the page is empty, the request releases its query slot, waits for new
+//! entries on this node, and reads again.
 
 use std::sync::Arc;
 
@@ -19,45 +19,45 @@ use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::audit::feed::{self, Cursor, Feed, Sink, Start};
 use tallykeep_runtime::deadline;
 
-use super::entries::{Room, entries_response};
+use super::entries::{PageBudget, entries_response};
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::json::{self, FeedBody};
-use crate::base::parameters::named;
+use crate::base::parameters::parse_params;
 use crate::bounds::FEED_PAUSE;
 use crate::context::api::Api;
-use crate::context::place::Place;
+use crate::context::place::ObjectScope;
 use crate::middleware::auth::{VisibleLogs, filter_details, with_details};
-use crate::middleware::traffic::Waited;
+use crate::middleware::traffic::LongPollTime;
 
 /// The action with which the admin audit log records a request for a feed.
-const OWN_ACTION: &str = "feed.post";
+const FEED_ACTION: &str = "feed.post";
 
-/// `POST /feed`.
+/// `POST /feed`: returns the next page of the feed, optionally waiting for new entries.
 pub(crate) async fn feed(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
     headers: HeaderMap,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let mut body = body.parse(json::feed)?;
     let namespace = place.namespace.clone();
-    place.entries(&mut body.filter)?;
+    place.query_scope(&mut body.filter)?;
     let what = filter_details(&body.filter);
     let began = Instant::now();
     let mut read_at = began;
-    let page = follow(&api, &namespace, &client_budget, &headers, body, &mut read_at).await;
+    let page = long_poll(&api, &namespace, &client_budget, &headers, body, &mut read_at).await;
     let mut response = with_details(page, what);
-    response.extensions_mut().insert(Waited(read_at - began));
+    response.extensions_mut().insert(LongPollTime(read_at - began));
     Ok(response)
 }
 
-/// Reads until there is something to send, or the wait is over. `read_at` is set to the end of each wait.
-async fn follow(
+/// Reads the feed until there are entries to send, or the wait times out. Sets `read_at` to the end of the latest wait.
+async fn long_poll(
     api: &Api,
     namespace: &Namespace,
     client_budget: &ClientBudget,
@@ -67,9 +67,9 @@ async fn follow(
 ) -> Result<Response> {
     let until = Instant::now() + body.wait;
     loop {
-        // Each time, because a token may end while its request waits.
+        // Checked on each iteration, because a token may expire or be revoked while its request waits.
         let logs = api.guard.visible_logs(headers)?;
-        let page = deadline::scope(read(api, namespace, client_budget, logs, &body));
+        let page = deadline::scope(read_page(api, namespace, client_budget, logs, &body));
         let Page { items, cursor, more } = page.await?;
         if items.is_empty() && !more && Instant::now() < until {
             let _waiting = api.work.feeds.claim(client_budget.client, 1)?;
@@ -77,7 +77,7 @@ async fn follow(
                 biased;
                 () = api.tail.ended() => false,
                 () = sleep_until(until) => false,
-                grown = grown(api, &cursor) => grown.map(|()| true)?,
+                grown = wait_for_entries(api, &cursor) => grown.map(|()| true)?,
             };
             *read_at = Instant::now();
             if has_grown {
@@ -90,8 +90,8 @@ async fn follow(
     }
 }
 
-/// Completes when this node has applied an entry after `cursor`.
-async fn grown(api: &Api, cursor: &Cursor) -> Result<()> {
+/// Waits until this node has applied an entry after `cursor`.
+async fn wait_for_entries(api: &Api, cursor: &Cursor) -> Result<()> {
     let mut progress = api.cluster.progress();
     loop {
         sleep(FEED_PAUSE).await;
@@ -108,11 +108,11 @@ struct Page {
     /// `{"log":…,"entry":…}` for each entry.
     items: Vec<Bytes>,
     cursor: Cursor,
-    /// Whether the page ends before the feed does.
+    /// Whether more entries are available after this page.
     more: bool,
 }
 
-async fn read(
+async fn read_page(
     api: &Api,
     namespace: &Namespace,
     ClientBudget { client, memory }: &ClientBudget,
@@ -120,14 +120,15 @@ async fn read(
     body: &FeedBody,
 ) -> Result<Page> {
     let (node, FeedBody { filter, limit, start, .. }) = (api.cluster.clone(), body.clone());
-    let (namespace, room) = (namespace.clone(), Room::new(memory.clone()));
-    let mut sink = Items { namespace, logs, limit, room, items: Vec::new(), bytes: 0 };
+    let (namespace, room) = (namespace.clone(), PageBudget::new(memory.clone()));
+    let mut sink =
+        PageBuilder { namespace, logs, limit, budget: room, items: Vec::new(), bytes: 0 };
     let read = move |snapshot: &dyn Snapshot| {
         let incarnation = node.identity().incarnation().map_or(0, u128::from).to_be_bytes();
         let feed = Feed { namespace: sink.namespace.id(), incarnation };
         let cursor = feed::page(snapshot, feed, start, &filter, &mut sink)?;
         let more = cursor.is_behind(snapshot).map_err(Error::unreadable)?;
-        match sink.room.refusal.filter(|_| sink.items.is_empty()) {
+        match sink.budget.error.filter(|_| sink.items.is_empty()) {
             Some(refusal) => Err(refusal),
             None => Ok(Page { items: sink.items, cursor, more }),
         }
@@ -135,19 +136,19 @@ async fn read(
     api.query(*client, read).await
 }
 
-/// Collects the items of a page, within its bounds.
-struct Items {
+/// Collects the items of a feed page, up to the limits on count, size and memory.
+struct PageBuilder {
     namespace: Namespace,
     logs: VisibleLogs,
     limit: usize,
-    room: Room,
+    budget: PageBudget,
     items: Vec<Bytes>,
-    /// The size of `items`.
+    /// The total size of `items`, in bytes.
     bytes: usize,
 }
 
-impl Sink for Items {
-    fn wants(&self, log: &ObjectRef) -> bool {
+impl Sink for PageBuilder {
+    fn accepts_log(&self, log: &ObjectRef) -> bool {
         self.logs.contains(log)
     }
 
@@ -160,7 +161,10 @@ impl Sink for Items {
         let name = serde_json::to_vec(&name).expect("a string serializes to JSON");
         let item = [&br#"{"log":"#[..], &name, br#","entry":"#, &text, b"}"].concat();
         let bytes = self.bytes + item.len();
-        if self.items.len() == self.limit || bytes > QUERY_BYTES_MAX || !self.room.is_for(bytes) {
+        if self.items.len() == self.limit
+            || bytes > QUERY_BYTES_MAX
+            || !self.budget.try_reserve(bytes)
+        {
             return false;
         }
         self.bytes = bytes;
@@ -169,11 +173,11 @@ impl Sink for Items {
     }
 }
 
-/// Whether an entry of the admin audit log is about a request for a feed.
+/// Returns true if an entry of the admin audit log records a feed request.
 fn records_a_feed_request(text: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Recorded<'a> {
         action: &'a str,
     }
-    serde_json::from_slice(text).is_ok_and(|Recorded { action }| action == OWN_ACTION)
+    serde_json::from_slice(text).is_ok_and(|Recorded { action }| action == FEED_ACTION)
 }

@@ -8,7 +8,7 @@ use axum::response::Response;
 use serde_json::json;
 
 use tallykeep_api_types as api;
-use tallykeep_api_types::{Deleted, Done, NewLegalHold};
+use tallykeep_api_types::{DeleteResponse, NewLegalHold, SuccessResponse};
 use tallykeep_machine::audit::legal_hold;
 use tallykeep_machine::{LegalHold, Operation, Outcome, SetLegalHold};
 use tallykeep_primitives::bounded::TimeMs;
@@ -23,7 +23,7 @@ use crate::base::response::json_response;
 use crate::context::api::Api;
 use crate::middleware::auth::with_details;
 
-/// `GET /admin/holds`.
+/// `GET /admin/holds`: lists the active legal holds.
 pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     let holds = api.cluster.read(legal_hold::list).await?;
     let holds = holds.into_iter().map(|(name, hold)| {
@@ -33,7 +33,7 @@ pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Proble
     Ok(json_response(&api::LegalHolds { holds: holds.collect() }))
 }
 
-/// `PUT /admin/holds/{name}`.
+/// `PUT /admin/holds/{name}`: creates or replaces a legal hold.
 pub(crate) async fn put(
     State(api): State<Arc<Api>>,
     uri: Uri,
@@ -48,24 +48,24 @@ pub(crate) async fn put(
         return Err(Problem(Error::new(Code::InvalidRange, why)));
     }
     let hold = LegalHold { start_ms, end_ms, reason: new.reason.into() };
-    let set = set(&api, &uri, Some(hold)).await;
-    Ok(with_details(set.map(|_| json_response(&Done { success: true })), what))
+    let set = set_hold(&api, &uri, Some(hold)).await;
+    Ok(with_details(set.map(|_| json_response(&SuccessResponse { success: true })), what))
 }
 
-/// `DELETE /admin/holds/{name}`.
+/// `DELETE /admin/holds/{name}`: ends a legal hold.
 pub(crate) async fn delete(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let existed = set(&api, &uri, None).await?;
-    Ok(json_response(&Deleted { success: true, existed }))
+    let existed = set_hold(&api, &uri, None).await?;
+    Ok(json_response(&DeleteResponse { success: true, existed }))
 }
 
-/// Puts a hold into force, or ends it. Returns whether there was one with this name before.
-async fn set(api: &Api, uri: &Uri, hold: Option<LegalHold>) -> Result<bool> {
+/// Stores the hold named in the path, or removes it if `hold` is `None`. Returns true if it existed before.
+async fn set_hold(api: &Api, uri: &Uri, hold: Option<LegalHold>) -> Result<bool> {
     let name = uri.path().rsplit('/').next().unwrap_or_default();
-    let name = percent_decode(name, "the hold's name")?;
-    check_name("the hold's name", &name)?;
+    let name = percent_decode(name, "the legal hold's name")?;
+    check_name("the legal hold's name", &name)?;
     let set = Operation::SetLegalHold(SetLegalHold { name, hold });
     match api.proposer.execute(None, set).await?.outcome {
-        Outcome::Set { existed } => Ok(existed),
-        other => Err(error::unexpected(&other)),
+        Outcome::LegalHoldSet { existed } => Ok(existed),
+        other => Err(error::from_outcome(&other)),
     }
 }

@@ -1,8 +1,8 @@
 //! `/admin/redactions`: removes the texts of audit entries, and leaves the proofs of all entries valid.
 //!
-//! One request redacts any number of entries, so that the admin audit log has it as one action. It does that in small
-//! commands, between which checks are served. The nodes then erase the texts from their files, and clients poll for that
-//! with a request that is not recorded.
+//! One request redacts any number of entries, so that the admin audit log records it as one action. The request
+//! proposes small commands, so that checks are served in between. The nodes then erase the text from their files, and
+//! clients poll for completion with a request that is not recorded.
 
 use std::sync::Arc;
 
@@ -18,56 +18,66 @@ use tallykeep_api_types::{
 use tallykeep_machine::audit::{legal_hold, redaction};
 use tallykeep_machine::format::REDACT_ENTRIES_MAX;
 use tallykeep_machine::{
-    Field, Namespace, ObjectRef, Operation, Outcome, Redact, Redacted, Refusal, keys,
+    Field, Namespace, ObjectRef, Operation, Outcome, Redact, RedactStatus, Rejection, keys,
 };
 use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::bounds::REDACT_LOGS_MAX;
-use tallykeep_query::{Filter, Scope, Selected, Selection};
+use tallykeep_query::{Filter, Scope, SelectedEntries, Selection};
 use tallykeep_runtime::deadline;
 use tallykeep_tlog::RedactedEntry;
 
-use super::proof::{Log, find};
+use super::proof::{TargetLog, find_entry};
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, Problem};
 use crate::base::json;
-use crate::base::parameters::{invalid, named};
+use crate::base::parameters::{invalid, parse_params};
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::context::api::Api;
 use crate::middleware::auth::{filter_details, with_details};
 
-/// `POST /admin/redactions/{object}`: redacts one entry. A repetition erases its text again, if that may have come back.
+/// `POST /admin/redactions/{object}`: redacts one entry. Repeating the request erases the text again if it may have
+/// reappeared.
 pub(crate) async fn redact(
     State(api): State<Arc<Api>>,
-    Log(object): Log,
+    TargetLog(object): TargetLog,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
-    api.guard.record.check_foreign(None, Some(&object))?;
-    let [] = named(uri.query().unwrap_or_default(), [])?;
+    api.guard.record.check_writable(None, Some(&object))?;
+    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let new: NewRedaction = body.read_exactly()?;
     let what = json!(&new);
     let redaction = async {
         let at_ms = new.timestamp.map(TimeMs::get);
-        let found =
-            find(&api, &client_budget, Scope::Object(object), Filter::default(), &new.id, at_ms)
-                .await?;
+        let found = find_entry(
+            &api,
+            &client_budget,
+            Scope::Object(object),
+            Filter::default(),
+            &new.id,
+            at_ms,
+        )
+        .await?;
         let entry = RedactedEntry { index: found.sequence, id: new.id.to_string() };
-        let ledger = match redact_first(&api, &found.object, vec![entry]).await?[0] {
-            Redacted::Now { ledger } | Redacted::Earlier { ledger } => ledger,
-            Redacted::Refused(refusal) => {
-                return Err(error::refused(refusal));
+        let ledger = match redact_batch(&api, &found.object, vec![entry]).await?[0] {
+            RedactStatus::Now { ledger } | RedactStatus::Earlier { ledger } => ledger,
+            RedactStatus::Rejected(refusal) => {
+                return Err(error::from_rejection(refusal));
             }
         };
-        let erasure = erase(&api).await.map_err(interrupted)?;
-        let pending_archive =
-            api.cluster.read(tallykeep_query::is_erasing).await.map_err(interrupted)?;
-        let pending_nodes = api.cosign.not_erased(erasure).await.into_iter().collect();
+        let erasure = start_erasure(&api).await.map_err(incomplete_error)?;
+        let pending_archive = api
+            .cluster
+            .read(tallykeep_query::is_archive_erasing)
+            .await
+            .map_err(incomplete_error)?;
+        let pending_nodes = api.cosign.nodes_pending_erasure(erasure).await.into_iter().collect();
         Ok(json_response(&api::Redaction { ledger, erasure, pending_nodes, pending_archive }))
     };
     Ok(with_details(redaction.await, what))
@@ -80,38 +90,38 @@ pub(crate) async fn redact_matching(
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let source = Source::new(body.bytes());
-    let new: FilteredRedaction<'_> = api::read_exactly(source.text().as_bytes())?;
+    let new: FilteredRedaction<'_> = api::parse_strict(source.text().as_bytes())?;
     let filter = json::filter(&source, new.filter())?;
-    check_narrow(&filter)?;
-    let binding = api.bindings.choose(Class::AuditLogger, new.binding.as_deref())?;
+    validate_filter(&filter)?;
+    let binding = api.bindings.resolve(Class::AuditLogger, new.binding.as_deref())?;
     let mut what = filter_details(&filter);
     what["reason"] = json!(new.reason);
     what["dryRun"] = json!(new.dry_run);
     what["binding"] = json!(binding.name);
     what["log"] = json!(new.log);
-    let selection = select(&api, &binding.namespace, new.log.as_deref(), filter.clone())?;
+    let selection = new_selection(&api, &binding.namespace, new.log.as_deref(), filter.clone())?;
     // An object without a name may be a day or another log.
     let any_log = ObjectRef { name: None, ..binding.namespace.object("") };
     let scope =
         Scope::Object(new.log.as_deref().map_or(any_log, |log| binding.namespace.object(log)));
-    let mut tally = Tally::default();
+    let mut tally = Summary::default();
     tally.total.archived_until = api
         .cluster
         .read(move |view| tallykeep_query::archived_until(view, &scope, &filter))
         .await?;
     let done = redact_selected(&api, &client_budget, selection, new.dry_run, &mut tally).await;
-    Ok(tally.answer(done, new.dry_run, what))
+    Ok(tally.into_response(done, new.dry_run, what))
 }
 
-/// `POST /admin/redactions/repeat`: redacts the entries that an earlier ledger names.
+/// `POST /admin/redactions/repeat`: redacts the entries that are listed in an earlier ledger.
 pub(crate) async fn repeat(
     State(api): State<Arc<Api>>,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let RepeatedRedactions { entries, reason } = body.read_exactly()?;
     if entries.len() > BATCH_ITEMS_MAX {
         let why = format!("entries: expected at most {} items", BATCH_ITEMS_MAX);
@@ -122,39 +132,42 @@ pub(crate) async fn repeat(
         let object = hex::decode(&entries[0].object).ok().and_then(|key| keys::split_object(&key));
         let why = "object: expected 48 hexadecimal digits";
         let object = object.ok_or_else(|| Error::invalid_field(why))?;
-        api.guard.record.check_foreign(None, Some(&object))?;
+        api.guard.record.check_writable(None, Some(&object))?;
         let entry = |it: &api::RedactedEntry| RedactedEntry {
             index: it.index.get(),
             id: it.id.to_string(),
         };
         logs.push((object, entries.iter().map(entry).collect::<Vec<_>>()));
     }
-    let mut tally = Tally::default();
+    let mut tally = Summary::default();
     let redaction = async {
         for (object, entries) in &logs {
             redact_all(&api, object, entries, &mut tally).await?;
         }
-        erase(&api).await.map(Some)
+        start_erasure(&api).await.map(Some)
     };
     let done = redaction.await;
-    Ok(tally.answer(done, false, json!({"reason": reason})))
+    Ok(tally.into_response(done, false, json!({"reason": reason})))
 }
 
-/// `GET /admin/redactions[?erasure=N]`: the nodes that have not done an erasure, by default the newest.
-pub(crate) async fn erasure(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let [erasure] = named(uri.query().unwrap_or_default(), ["erasure"])?;
+/// `GET /admin/redactions[?erasure=N]`: lists the nodes that have not completed an erasure, by default the latest.
+pub(crate) async fn erasure_status(
+    State(api): State<Arc<Api>>,
+    uri: Uri,
+) -> Result<Response, Problem> {
+    let [erasure] = parse_params(uri.query().unwrap_or_default(), ["erasure"])?;
     let erasure = match erasure {
         Some(text) => (text.parse::<i64>().ok().and_then(|number| number.try_into().ok()))
             .ok_or_else(|| invalid("erasure must be a whole number"))?,
         None => api.cluster.read(redaction::newest_erasure).await?,
     };
-    let pending_archive = api.cluster.read(tallykeep_query::is_erasing).await?;
-    let pending_nodes = api.cosign.not_erased(erasure).await.into_iter().collect();
+    let pending_archive = api.cluster.read(tallykeep_query::is_archive_erasing).await?;
+    let pending_nodes = api.cosign.nodes_pending_erasure(erasure).await.into_iter().collect();
     Ok(json_response(&Erasure { erasure, pending_nodes, pending_archive }))
 }
 
-/// Refuses a filter that is likely to select more than was meant.
-fn check_narrow(filter: &Filter) -> Result<()> {
+/// Rejects a filter that is likely to match more entries than intended.
+fn validate_filter(filter: &Filter) -> Result<()> {
     let has_times = filter.start_ms.and(filter.end_ms).is_some();
     if filter.texts.is_empty() && filter.details.is_empty() && !has_times {
         let fields = Field::ALL.map(Field::name).join(", ");
@@ -174,7 +187,7 @@ fn check_narrow(filter: &Filter) -> Result<()> {
     Ok(())
 }
 
-fn select(
+fn new_selection(
     api: &Api,
     namespace: &Namespace,
     log: Option<&str>,
@@ -182,7 +195,7 @@ fn select(
 ) -> Result<Selection> {
     let Some(log) = log else { return Ok(Selection::in_namespace(namespace.id(), filter)) };
     let object = namespace.object(log);
-    api.guard.record.check_foreign(None, Some(&object))?;
+    api.guard.record.check_writable(None, Some(&object))?;
     Ok(Selection::in_log(&object, filter))
 }
 
@@ -192,7 +205,7 @@ async fn redact_selected(
     client_budget: &ClientBudget,
     mut selection: Selection,
     is_dry_run: bool,
-    tally: &mut Tally,
+    tally: &mut Summary,
 ) -> Result<Option<u64>> {
     let holds = api.cluster.read(legal_hold::list).await?;
     while !selection.is_done() {
@@ -201,84 +214,86 @@ async fn redact_selected(
             Ok((selected.map_err(Error::unreadable)?, selection))
         });
         let selected;
-        // Each step has the time of a whole request.
+        // Each step gets a full request timeout.
         (selected, selection) = deadline::scope(step).await?;
-        let Some(Selected { object, entries }) = selected else { continue };
-        if api.guard.record.check_foreign(None, Some(&object)).is_err() {
+        let Some(SelectedEntries { object, entries }) = selected else { continue };
+        if api.guard.record.check_writable(None, Some(&object)).is_err() {
             continue;
         }
         if is_dry_run {
             for (_, at_ms) in entries {
-                tally.count(&object, legal_hold::is_held(&holds, at_ms, at_ms));
+                tally.add_entry(&object, legal_hold::is_held(&holds, at_ms, at_ms));
             }
         } else {
             let entries: Vec<_> = entries.into_iter().map(|(entry, _)| entry).collect();
             redact_all(api, &object, &entries, tally).await?;
         }
     }
-    if is_dry_run { Ok(None) } else { erase(api).await.map(Some) }
+    if is_dry_run { Ok(None) } else { start_erasure(api).await.map(Some) }
 }
 
-/// Redacts entries of one log, with as many commands as that takes.
+/// Redacts entries of one log, using as many commands as necessary.
 async fn redact_all(
     api: &Api,
     object: &ObjectRef,
     mut entries: &[RedactedEntry],
-    tally: &mut Tally,
+    tally: &mut Summary,
 ) -> Result<()> {
     while !entries.is_empty() {
         let next = entries.iter().take(REDACT_ENTRIES_MAX).cloned().collect();
-        let results = redact_first(api, object, next).await?;
+        let results = redact_batch(api, object, next).await?;
         entries = &entries[results.len()..];
         for result in results {
             match result {
-                Redacted::Now { .. } => tally.count(object, false),
-                Redacted::Refused(Refusal::Held) => tally.count(object, true),
-                Redacted::Earlier { .. } | Redacted::Refused(_) => {}
+                RedactStatus::Now { .. } => tally.add_entry(object, false),
+                RedactStatus::Rejected(Rejection::UnderLegalHold) => tally.add_entry(object, true),
+                RedactStatus::Earlier { .. } | RedactStatus::Rejected(_) => {}
             }
         }
     }
     Ok(())
 }
 
-/// Proposes one command. Returns the results of the entries that it has got to, which are at least one.
-async fn redact_first(
+/// Proposes one redaction command. Returns the results for the entries that it processed: a non-empty prefix of
+/// `entries`.
+async fn redact_batch(
     api: &Api,
     object: &ObjectRef,
     entries: Vec<RedactedEntry>,
-) -> Result<Vec<Redacted>> {
+) -> Result<Vec<RedactStatus>> {
     let sent = entries.len();
     let redact = Operation::Redact(Redact { object: object.clone(), entries });
     match deadline::scope(api.proposer.execute(None, redact)).await?.outcome {
         Outcome::Redacted(results) if (1..=sent).contains(&results.len()) => Ok(results),
-        other => Err(error::unexpected(&other)),
+        other => Err(error::from_outcome(&other)),
     }
 }
 
-/// Returns the number of the erasure after which no node has a redacted text.
-async fn erase(api: &Api) -> Result<u64> {
+/// Starts an erasure of redacted text from the nodes' files, and returns its number.
+async fn start_erasure(api: &Api) -> Result<u64> {
     match deadline::scope(api.proposer.execute(None, Operation::Erase)).await?.outcome {
         Outcome::Erasing { erasure } => Ok(erasure),
-        other => Err(error::unexpected(&other)),
+        other => Err(error::from_outcome(&other)),
     }
 }
 
-/// The error for a request that fails after it has redacted something. Most errors promise that nothing was changed.
-fn interrupted(error: Error) -> Error {
+/// Converts an error that occurred after some entries were redacted, because most error codes imply that nothing
+/// changed.
+fn incomplete_error(error: Error) -> Error {
     let message = format!("the redaction is incomplete, so send it again: {}", error.message);
     Error::new(Code::UnknownOutcome, message)
 }
 
-/// Counts the entries of a request, which come log by log.
+/// Counts the redacted and held entries of a request. Entries must arrive grouped by log.
 #[derive(Default)]
-struct Tally {
+struct Summary {
     total: Redactions,
-    /// The log of the last entry.
+    /// The log of the most recently counted entry.
     log: Option<ObjectRef>,
 }
 
-impl Tally {
-    fn count(&mut self, object: &ObjectRef, is_held: bool) {
+impl Summary {
+    fn add_entry(&mut self, object: &ObjectRef, is_held: bool) {
         let total = &mut self.total;
         if self.log.as_ref().is_none_or(|log| log.id != object.id) {
             self.log = Some(object.clone());
@@ -295,21 +310,22 @@ impl Tally {
         }
     }
 
-    /// The answer to a request that has ended with this erasure or error. The admin audit log gets `what`, and the sums.
-    fn answer(
+    /// Builds the response from the erasure number or error in `result`. Records `details` and the totals in the admin
+    /// audit log.
+    fn into_response(
         self,
-        done: Result<Option<u64>>,
+        result: Result<Option<u64>>,
         is_dry_run: bool,
-        mut what: serde_json::Value,
+        mut details: serde_json::Value,
     ) -> Response {
         let total = self.total;
-        what["redacted"] = json!(total.redacted);
-        what["held"] = json!(total.held);
-        let answer = match done {
+        details["redacted"] = json!(total.redacted);
+        details["held"] = json!(total.held);
+        let response = match result {
             Ok(erasure) => Ok(json_response(&Redactions { erasure, ..total })),
-            Err(error) if !is_dry_run && total.redacted > 0 => Err(interrupted(error)),
+            Err(error) if !is_dry_run && total.redacted > 0 => Err(incomplete_error(error)),
             Err(error) => Err(error),
         };
-        with_details(answer, what)
+        with_details(response, details)
     }
 }

@@ -8,17 +8,17 @@ use axum::http::HeaderValue;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::response::Response;
 
-use tallykeep_api_types::bounds::BACKUP_PIECE_BYTES;
+use tallykeep_api_types::bounds::BACKUP_CHUNK_BYTES;
 use tallykeep_api_types::cluster::backup;
 use tallykeep_primitives::error::Result;
 use tallykeep_raft::Backup;
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
-use crate::base::stream::{self, ClientError, Pieces};
+use crate::base::stream::{self, ChunkSender, ClientError};
 use crate::context::api::Api;
 
-/// Makes a backup and starts to stream it. Its disk space is freed when it is sent, or the client has disconnected.
+/// Creates a backup and starts streaming it. Its disk space is freed when it has been sent, or the client disconnects.
 pub(crate) async fn backup(
     State(api): State<Arc<Api>>,
     client_budget: ClientBudget,
@@ -28,10 +28,10 @@ pub(crate) async fn backup(
     let backup = claim.run(|_| async move { cluster.backup().await }).await?;
     let contents = backup.contents();
     let name = format!("attachment; filename=\"tallykeep-{}.tar\"", contents.applied);
-    let (bytes, name) = (contents.archive_bytes(), HeaderValue::try_from(name));
-    let body = stream::body(move |pieces| {
+    let (bytes, name) = (contents.tar_bytes(), HeaderValue::try_from(name));
+    let body = stream::spawn_body(move |pieces| {
         let _claim = claim;
-        write(&backup, pieces);
+        send_backup(&backup, pieces);
     });
     let mut response = Response::new(body);
     let headers = response.headers_mut();
@@ -41,33 +41,33 @@ pub(crate) async fn backup(
     Ok(response)
 }
 
-/// Sends the backup until its end, or until the client disconnects. Blocks.
-fn write(backup: &Backup, pieces: Pieces) {
-    let mut written = Written { pieces, piece: Vec::new() };
+/// Streams the backup until it is complete or the client disconnects. Blocks the calling thread.
+fn send_backup(backup: &Backup, pieces: ChunkSender) {
+    let mut written = ChunkWriter { pieces, piece: Vec::new() };
     match backup::write(backup.contents(), |file| backup.open(file), &mut written) {
         Ok(()) => {
             tracing::info!(applied = backup.contents().applied, "a backup was sent");
             // A client that has received all announced bytes may disconnect before this.
-            let _ = written.pieces.end();
+            let _ = written.pieces.finish();
         }
         // As with an export, a client may disconnect at any time.
-        Err(error) if matches!(ClientError::of(&error), Some(ClientError::Disconnected)) => {
+        Err(error) if matches!(ClientError::from_io(&error), Some(ClientError::Disconnected)) => {
             tracing::info!("the client of a backup disconnected");
         }
         Err(error) => tracing::warn!(%error, "a backup was cut off"),
     }
 }
 
-/// Sends what is written in pieces of at least [`BACKUP_PIECE_BYTES`], except the last one.
-struct Written {
-    pieces: Pieces,
+/// A writer that sends its output in chunks of at least [`BACKUP_CHUNK_BYTES`], except for the last chunk.
+struct ChunkWriter {
+    pieces: ChunkSender,
     piece: Vec<u8>,
 }
 
-impl Write for Written {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.piece.extend_from_slice(bytes);
-        if self.piece.len() >= BACKUP_PIECE_BYTES {
+        if self.piece.len() >= BACKUP_CHUNK_BYTES {
             self.flush()?;
         }
         Ok(bytes.len())

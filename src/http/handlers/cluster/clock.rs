@@ -19,12 +19,12 @@ use crate::base::response::json_response;
 use crate::context::api::Api;
 use crate::middleware::auth::with_details;
 
-/// `GET /admin/clock`. It needs no leader.
+/// `GET /admin/clock`: reports the cluster's clock and the wall clocks. Works without a leader.
 pub(crate) async fn show(State(api): State<Arc<Api>>) -> Response {
     json_response(&api.cluster.clock_report())
 }
 
-/// `POST /admin/clock/set`.
+/// `POST /admin/clock/set`: sets the cluster's clock to the wall-clock time on which a majority agrees.
 pub(crate) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     api.cluster.reads().barrier(deadline::current()).await?;
     let before = api.cluster.fresh_clock_report().await;
@@ -37,25 +37,25 @@ pub(crate) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem
         return Ok(json_response(&before));
     }
     let what = json!({"fromTime": before.time, "toTime": to_ms});
-    Ok(with_details(change(&api, Operation::SetClock { to_ms }).await, what))
+    Ok(with_details(change_clock(&api, Operation::SetClock { to_ms }).await, what))
 }
 
-/// `POST /admin/clock/confirm`.
+/// `POST /admin/clock/confirm`: confirms a forward jump of the cluster's clock, so that deletion resumes.
 pub(crate) async fn confirm(
     State(api): State<Arc<Api>>,
     body: Payload,
 ) -> Result<Response, Problem> {
     let asked: ConfirmClock = body.read_exactly()?;
     let confirm = Operation::ConfirmClock { at_ms: asked.time.get() };
-    Ok(with_details(change(&api, confirm).await, json!(asked)))
+    Ok(with_details(change_clock(&api, confirm).await, json!(asked)))
 }
 
-/// Applies an operation, and answers with the clock after it.
-async fn change(api: &Api, operation: Operation) -> Result<Response> {
+/// Executes a clock operation, and responds with the resulting clock report.
+async fn change_clock(api: &Api, operation: Operation) -> Result<Response> {
     match api.proposer.execute(None, operation).await?.outcome {
         Outcome::Done => {}
-        other => return Err(error::unexpected(&other)),
+        other => return Err(error::from_outcome(&other)),
     }
-    api.cluster.reads().barrier(deadline::current()).await.map_err(|_| Error::unknown())?;
+    api.cluster.reads().barrier(deadline::current()).await.map_err(|_| Error::unknown_outcome())?;
     Ok(json_response(&api.cluster.clock_report()))
 }

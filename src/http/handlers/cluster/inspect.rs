@@ -1,4 +1,4 @@
-//! `/admin/bindings` and `/admin/objects`: what objects there are, and what each one holds.
+//! `/admin/bindings` and `/admin/objects`: lists the objects, and shows their contents.
 //!
 //! These are linearizable reads. They read many rows, so the number of concurrent ones is limited.
 
@@ -10,27 +10,27 @@ use axum::response::Response;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
-use tallykeep_api_types::{Bindings, Object, Objects, Row, ShownObject};
+use tallykeep_api_types::{Bindings, Object, ObjectDetails, Objects, Row};
 use tallykeep_machine::cluster::quota;
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{NamespaceId, Quota, Settings, View, View as StateView};
 use tallykeep_primitives::bounds::{OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX};
 use tallykeep_primitives::error::{Error, Result};
-use tallykeep_query::objects::{self, Cursor, List, Listed, Shown, Sizes};
+use tallykeep_query::objects::{self, Cursor, ObjectContents, ObjectPage, ObjectSummary, Sizes};
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
-use crate::base::parameters::{invalid, limit, named};
+use crate::base::parameters::{invalid, parse_limit, parse_params};
 use crate::base::response::json_response;
 use crate::bindings::Binding;
 use crate::bounds::OBJECTS_LIMIT_DEFAULT;
 use crate::context::api::Api;
 use crate::routing::target::Target;
 
-/// `GET /admin/bindings`.
+/// `GET /admin/bindings`: lists the bindings, with their storage use and quotas.
 pub(crate) async fn bindings(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let [] = named(uri.query().unwrap_or_default(), [])?;
-    let read = |view: &dyn StateView| Ok((quota::usage(view)?, Settings::load(view)?.quotas));
+    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+    let read = |view: &dyn StateView| Ok((quota::load_sizes(view)?, Settings::load(view)?.quotas));
     let (usage, quotas) = api.cluster.read(read).await?;
     let views = api.bindings.iter().map(|binding| {
         let namespace = binding.namespace.id();
@@ -48,14 +48,14 @@ pub(crate) async fn bindings(State(api): State<Arc<Api>>, uri: Uri) -> Result<Re
     Ok(json_response(&Bindings { bindings: views.collect() }))
 }
 
-/// `GET /admin/objects`: the objects of a binding, in the order of their ids.
+/// `GET /admin/objects`: lists the objects of a binding, ordered by id.
 pub(crate) async fn list(
     State(api): State<Arc<Api>>,
     client_budget: ClientBudget,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let names = ["binding", "prefix", "limit", "cursor"];
-    let [binding, prefix, most, cursor] = named(uri.query().unwrap_or_default(), names)?;
+    let [binding, prefix, most, cursor] = parse_params(uri.query().unwrap_or_default(), names)?;
     let binding = binding.ok_or_else(|| invalid("binding is required"))?;
     let binding = api.bindings.find(&binding)?;
     let prefix = prefix.unwrap_or_default();
@@ -63,30 +63,33 @@ pub(crate) async fn list(
         let most = OBJECT_NAME_BYTES_MAX;
         return Err(Problem(invalid(format!("prefix may have at most {most} bytes"))));
     }
-    let most = limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;
+    let most = parse_limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;
     let cursor = cursor.as_deref().map(Cursor::parse).transpose()?;
     let namespace = binding.namespace.id();
-    let (retention_ms, quota) = settings_of(&api, namespace).await?;
-    let List { objects, cursor } = api
+    let (retention_ms, quota) = retention_and_quota(&api, namespace).await?;
+    let ObjectPage { objects, cursor } = api
         .inspect(&client_budget, move |source, _| {
             objects::list(source, namespace, &prefix, most, cursor.as_ref(), retention_ms)
         })
         .await?;
-    let views = objects.into_iter().map(|Listed { id, name, sizes }| {
-        view(binding, binding.namespace.hex(id), name, sizes, quota)
+    let views = objects.into_iter().map(|ObjectSummary { id, name, sizes }| {
+        object_summary(binding, binding.namespace.hex(id), name, sizes, quota)
     });
     let cursor = cursor.map(|cursor| cursor.to_text());
     Ok(json_response(&Objects { objects: views.collect(), cursor }))
 }
 
-/// The retention of a namespace in ms, and its quota.
-async fn settings_of(api: &Api, namespace: NamespaceId) -> Result<(u64, Option<Quota>), Error> {
+/// Reads the retention (in ms) and the quota of a namespace.
+async fn retention_and_quota(
+    api: &Api,
+    namespace: NamespaceId,
+) -> Result<(u64, Option<Quota>), Error> {
     let quota =
         |view: &dyn View| Settings::load(view).map(|all| all.quotas.get(&namespace).copied());
-    api.cluster.read(|view| Ok((usage_log::retention_ms_of(view, namespace)?, quota(view)?))).await
+    api.cluster.read(|view| Ok((usage_log::log_retention_ms(view, namespace)?, quota(view)?))).await
 }
 
-/// `GET /admin/objects/{binding}/…`: one object, with a page of its storage.
+/// `GET /admin/objects/{binding}/…`: returns one object, with a page of its storage.
 pub(crate) async fn show(
     State(api): State<Arc<Api>>,
     client_budget: ClientBudget,
@@ -94,32 +97,32 @@ pub(crate) async fn show(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let (object, binding) = target.object(&api.bindings)?;
-    let [most, cursor] = named(uri.query().unwrap_or_default(), ["limit", "cursor"])?;
-    let most = limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;
+    let [most, cursor] = parse_params(uri.query().unwrap_or_default(), ["limit", "cursor"])?;
+    let most = parse_limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;
     let cursor = cursor.as_deref().map(Cursor::parse).transpose()?;
     let id = binding.namespace.hex(object.id);
     let asked = object.name.clone();
-    let (retention_ms, quota) = settings_of(&api, object.namespace).await?;
+    let (retention_ms, quota) = retention_and_quota(&api, object.namespace).await?;
     let shown = api
         .inspect(&client_budget, move |source, _| {
             objects::show(source, &object, most, cursor.as_ref(), retention_ms)
         })
         .await?;
-    let Shown { name, sizes, storage, cursor } = shown.ok_or_else(|| {
+    let ObjectContents { name, sizes, storage, cursor } = shown.ok_or_else(|| {
         let is_id =
             asked.as_ref().is_some_and(|name| name.len() == 64 && hex::decode(name).is_ok());
         let hint = if is_id { "; for an id, use --id, or /id/ in the path" } else { "" };
         let key = if asked.is_some() { "name" } else { "id" };
         Error::not_found(format!("{} has no object of this {key}{hint}", binding.name))
     })?;
-    let object = view(binding, id, name.or(asked), sizes, quota);
-    let storage = storage.into_iter().map(row).collect::<Result<_>>()?;
+    let object = object_summary(binding, id, name.or(asked), sizes, quota);
+    let storage = storage.into_iter().map(to_row).collect::<Result<_>>()?;
     let cursor = cursor.map(|cursor| cursor.to_text());
-    Ok(json_response(&ShownObject { object, storage, cursor }))
+    Ok(json_response(&ObjectDetails { object, storage, cursor }))
 }
 
-/// The value as it is stored, so that numbers and the order of members stay as the client sent them.
-fn row((key, value): (String, Bytes)) -> Result<Row> {
+/// Converts a stored key and value to a row. The value stays raw JSON, to preserve number formats and field order.
+fn to_row((key, value): (String, Bytes)) -> Result<Row> {
     let invalid =
         |why: String| Error::internal(format!("{key} is not stored as valid JSON: {why}"));
     let text = String::from_utf8(value.into()).map_err(|error| invalid(error.to_string()))?;
@@ -127,7 +130,7 @@ fn row((key, value): (String, Bytes)) -> Result<Row> {
     Ok(Row { key, value })
 }
 
-fn view(
+fn object_summary(
     binding: &Binding,
     id: String,
     name: Option<String>,

@@ -1,7 +1,7 @@
-//! `/admin/join-tokens` and `/admin/join`: makes a machine a node. Decision 0066 has the reasons.
+//! `/admin/join-tokens` and `/admin/join`: adds a machine to the cluster as a node. See decision 0066.
 //!
-//! The machine first gets its id and its files. It then starts its node, and asks to be promoted until that has caught
-//! up. Both requests can be repeated, but only by the machine that has used the token first.
+//! The machine first receives its id and its files. It then starts its node, and requests promotion until the node has
+//! caught up. Both requests can be repeated, but only by the machine that first used the token.
 
 use std::sync::Arc;
 
@@ -12,10 +12,12 @@ use serde_json::json;
 
 use tallykeep_api_types::bounds::{JOIN_SECRET_BYTES_MIN, JOIN_TOKEN_TTL_MS_DEFAULT};
 use tallykeep_api_types::cluster::secret;
-use tallykeep_api_types::{Admission, Candidate, Change, Changed, CreatedJoinToken, JoinToken};
-use tallykeep_api_types::{Member, NewJoinToken, Place};
+use tallykeep_api_types::{
+    Admission, Candidate, Change, JoinToken, JoinTokenResponse, MembersResponse,
+};
+use tallykeep_api_types::{Member, NewJoinToken, NodeAssignment};
 use tallykeep_machine::audit::signers::signers;
-use tallykeep_machine::cluster::token::{Claim, Join, Purpose};
+use tallykeep_machine::cluster::token::{JoinScope, TokenClaim, TokenPurpose};
 use tallykeep_machine::{Operation, Outcome, Token};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::scopes::Scopes;
@@ -28,7 +30,7 @@ use crate::base::response::json_response;
 use crate::context::api::Api;
 use crate::middleware::auth::{SharedFiles, with_details};
 
-/// `POST /admin/join-tokens`
+/// `POST /admin/join-tokens`: creates a join token. Requires the operator's token.
 pub(crate) async fn create_token(
     State(api): State<Arc<Api>>,
     headers: HeaderMap,
@@ -37,15 +39,15 @@ pub(crate) async fn create_token(
     let mut what = json!({});
     let created = async {
         let NewJoinToken { replaces, ttl_ms } = body.read_exactly()?;
-        let (_, ca_sha256) = shared(&api)?;
-        // Whoever joins gets the CA's key, and with it more than the scope `admin` allows.
+        let (_, ca_sha256) = shared_files(&api)?;
+        // A joining machine receives the CA's key, which grants more than the scope `admin`.
         if !api.guard.is_operator(&headers) {
             let message = "only the operator's token can create a join token";
             return Err(Error::new(Code::OperatorNeeded, message));
         }
-        let members = members(&api).await?;
-        check_member(&members, replaces)?;
-        // The node that is replaced stops answering before the new one has its last answer.
+        let members = current_members(&api).await?;
+        require_member(&members, replaces)?;
+        // The replaced node stops responding before the new node has received its last response.
         let rank = |member: &Member| (Some(member.id) == replaces, member.id != api.cluster.id());
         let address = members.into_iter().min_by_key(rank).map(|member| member.http);
 
@@ -56,7 +58,7 @@ pub(crate) async fn create_token(
             name: format!("join-{}", hex::encode(id.0)),
             scopes: Scopes::JOIN,
             expires_ms: Some(expires_time),
-            purpose: Purpose::Join(Box::new(Join {
+            purpose: TokenPurpose::Join(Box::new(JoinScope {
                 incarnation: incarnation(&api),
                 replaces,
                 holder: None,
@@ -67,12 +69,13 @@ pub(crate) async fn create_token(
         let (_, secret) = tokens::store(&api, id, token).await?;
         let token = JoinToken { secret: secret.text().to_owned(), ca_sha256 }.to_string();
         let address = address.unwrap_or_default();
-        Ok(tokens::secret_response(&CreatedJoinToken { address, token, expires_time }))
+        Ok(tokens::secret_response(&JoinTokenResponse { address, token, expires_time }))
     };
     with_details(created.await, what)
 }
 
-/// `POST /admin/join`: uses the token up, and changes nothing else.
+/// `POST /admin/join`: claims the join token, and returns the new node's id, settings and files. The membership does
+/// not change.
 pub(crate) async fn admit(
     State(api): State<Arc<Api>>,
     headers: HeaderMap,
@@ -82,13 +85,14 @@ pub(crate) async fn admit(
     let admitted = async {
         let candidate: Candidate = body.read_exactly()?;
         what = json!({"http": candidate.http, "peer": candidate.peer});
-        let (shared, _) = shared(&api)?;
+        let (shared, _) = shared_files(&api)?;
         let files = shared.read().await.map_err(|why| Error::new(Code::CannotJoin, why))?;
-        let Claimed { id, replaces, mut members } = claim(&api, &headers, &candidate).await?;
+        let JoinGrant { id, replaces, mut members } =
+            claim_token(&api, &headers, &candidate).await?;
         what["id"] = id.into();
         members.retain(|member| member.id != id && Some(member.id) != replaces);
         let settings = shared.settings.clone();
-        let place = Place { id, incarnation: format!("{:032x}", incarnation(&api)) };
+        let place = NodeAssignment { id, incarnation: format!("{:032x}", incarnation(&api)) };
         Ok(tokens::secret_response(&Admission { place, members, settings, files }))
     };
     with_details(admitted.await, what)
@@ -103,7 +107,7 @@ pub(crate) async fn promote(
     let mut what = json!({});
     let promoted = async {
         let candidate: Candidate = body.read_exactly()?;
-        let Claimed { id, replaces, members } = claim(&api, &headers, &candidate).await?;
+        let JoinGrant { id, replaces, members } = claim_token(&api, &headers, &candidate).await?;
         what = json!({"id": id, "replaces": replaces});
         let remove = replaces.map(|id| Change::Remove { id, force: false });
         // No address may occur twice.
@@ -114,32 +118,32 @@ pub(crate) async fn promote(
             remove.clone().filter(|_| has_address),
             Some(Change::Add { id, http, peer }),
             Some(Change::Promote { id, instead_of: replaces, force: false }),
-            // It is still there if it had no vote.
+            // The replaced node is still a member if it had no vote.
             remove,
         ];
-        let mut changed = Changed { members };
+        let mut changed = MembersResponse { members };
         for step in steps.into_iter().flatten() {
-            changed = api.cluster.change(step).await?;
+            changed = api.cluster.change_membership(step).await?;
         }
         Ok(json_response(&changed))
     };
     with_details(promoted.await, what)
 }
 
-/// What a join token gives to its holder.
-struct Claimed {
+/// The result of claiming a join token: the new node's id, the node that it replaces, and the current members.
+struct JoinGrant {
     id: u64,
     replaces: Option<u64>,
     members: Vec<Member>,
 }
 
-/// Binds the request's join token to the candidate, if there is a place for it.
-async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<Claimed> {
-    let (token, Join { incarnation: made_in, replaces, holder }) = api
+/// Binds the request's join token to the candidate, if the cluster can admit the candidate.
+async fn claim_token(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<JoinGrant> {
+    let (token, JoinScope { incarnation: made_in, replaces, holder }) = api
         .guard
         .join_token(headers)
         .ok_or_else(|| Error::new(Code::ScopeMissing, "only a join token lets a machine join"))?;
-    check(candidate).map_err(|why| Error::new(Code::InvalidChange, why))?;
+    validate_candidate(candidate).map_err(|why| Error::new(Code::InvalidChange, why))?;
     let sha256 = secret::sha256(&candidate.secret);
     let is_of_another = holder.is_some_and(|holder| !secret::is_equal(&holder.sha256, &sha256));
     if is_of_another || made_in != incarnation(api) {
@@ -147,18 +151,18 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
     }
     let asked = candidate.place.as_ref().map(|place| place.id);
     let own = holder.map(|holder| holder.node).or(asked);
-    let is_of_this = |place: &Place| {
+    let is_of_this = |place: &NodeAssignment| {
         own == Some(place.id) && u128::from_str_radix(&place.incarnation, 16) == Ok(made_in)
     };
     if !candidate.place.as_ref().is_none_or(is_of_this) {
         let message = "an unfinished join has set this machine up for another cluster: stop its node, and move its \
-            configuration's folder and its data away";
+            configuration's directory and its data away";
         return Err(Error::new(Code::NodeNotEmpty, message));
     }
-    let members = members(api).await?;
-    // Later, the holder may have removed it.
+    let members = current_members(api).await?;
+    // On a repeated request, the token's holder may already have removed the replaced node.
     if own.is_none() {
-        check_member(&members, replaces)?;
+        require_member(&members, replaces)?;
     }
     let others = || members.iter().filter(|it| Some(it.id) != own && Some(it.id) != replaces);
     if let Some(Member { id, peer, .. }) = others().find(|it| shares_address(it, candidate)) {
@@ -175,22 +179,22 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
     // Nodes that were added by hand and removed again have left their keys.
     let enrolled = api.cluster.read(signers).await?.nodes.into_keys();
     let known_max = enrolled.chain(members.iter().map(|member| member.id)).max().unwrap_or(0);
-    let claim = Claim { token, sha256, node: asked, known_max };
+    let claim = TokenClaim { token, sha256, node: asked, known_max };
     match api.proposer.execute(None, Operation::ClaimToken(claim)).await?.outcome {
         Outcome::TokenClaimed { node } if Some(node) != replaces => {
             // So that a repeated request finds the holder.
             api.guard.refresh().await?;
-            Ok(Claimed { id: node, replaces, members })
+            Ok(JoinGrant { id: node, replaces, members })
         }
         Outcome::TokenClaimed { .. } => Err(Error::new(
             Code::AlreadyMember,
             "this machine is the node that the token replaces: use a token without --replace",
         )),
-        other => Err(error::unexpected(&other)),
+        other => Err(error::from_outcome(&other)),
     }
 }
 
-fn check_member(members: &[Member], id: Option<u64>) -> Result<()> {
+fn require_member(members: &[Member], id: Option<u64>) -> Result<()> {
     let is_unknown = |id: &u64| members.iter().all(|member| member.id != *id);
     let Some(id) = id.filter(is_unknown) else { return Ok(()) };
     Err(Error::new(
@@ -199,7 +203,9 @@ fn check_member(members: &[Member], id: Option<u64>) -> Result<()> {
     ))
 }
 
-fn check(Candidate { secret, place, http, peer }: &Candidate) -> std::result::Result<(), String> {
+fn validate_candidate(
+    Candidate { secret, place, http, peer }: &Candidate,
+) -> std::result::Result<(), String> {
     if secret.len() < JOIN_SECRET_BYTES_MIN {
         return Err(format!("secret must have at least {JOIN_SECRET_BYTES_MIN} bytes"));
     }
@@ -207,8 +213,8 @@ fn check(Candidate { secret, place, http, peer }: &Candidate) -> std::result::Re
     tallykeep_raft::check_change(&Change::Add { id, http, peer })
 }
 
-/// What new nodes get from this one, and the fingerprint of the CA by which they recognize it.
-fn shared(api: &Api) -> Result<(&SharedFiles, [u8; 32])> {
+/// Returns the files that this node shares with new nodes, and the CA fingerprint with which they authenticate it.
+fn shared_files(api: &Api) -> Result<(&SharedFiles, [u8; 32])> {
     let clients = api.monitored.certificates.iter().find(|one| one.listener() == "clients");
     let pin = clients.and_then(|clients| clients.expiry().issued).map(|issued| issued.ca_sha256);
     api.guard.shared.as_ref().zip(pin).ok_or_else(|| {
@@ -218,8 +224,8 @@ fn shared(api: &Api) -> Result<(&SharedFiles, [u8; 32])> {
     })
 }
 
-/// The members, with all changes that were acknowledged.
-async fn members(api: &Api) -> Result<Vec<Member>> {
+/// Returns the cluster's members, reflecting all acknowledged changes.
+async fn current_members(api: &Api) -> Result<Vec<Member>> {
     api.cluster.read(|_| Ok(())).await?;
     Ok(api.cluster.report().await.nodes.into_iter().map(|node| node.member).collect())
 }

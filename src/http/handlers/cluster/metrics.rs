@@ -18,37 +18,37 @@ use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::context::api::Api;
 
-/// Held while metrics are collected and written. Some gauges are reset each time, so if two servers asked at once, one
-/// of them could miss these gauges.
-static LOOKING: Mutex<()> = Mutex::const_new(());
+/// Held while metrics are collected and encoded. Each scrape resets some gauges, so a concurrent scrape could miss
+/// them.
+static SCRAPE_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Updates the gauges, and returns all metrics.
 pub(crate) async fn metrics(
     State(api): State<Arc<Api>>,
     client_budget: ClientBudget,
 ) -> Result<Response, Problem> {
-    let turn = api.work.metrics.turn(client_budget.client).await?;
-    let text = turn.run(|_| async move { look(&api).await }).await?;
+    let turn = api.work.metrics.acquire(client_budget.client).await?;
+    let text = turn.run(|_| async move { collect_metrics(&api).await }).await?;
     let mut response = Response::new(Body::from(text));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(metrics::CONTENT_TYPE));
     Ok(response)
 }
 
-async fn look(api: &Arc<Api>) -> Result<Vec<u8>> {
+async fn collect_metrics(api: &Arc<Api>) -> Result<Vec<u8>> {
     // This also sets the gauges of the stores and of overdue alarms.
     let mut findings = health::report(api).await.findings;
     // Each node exports its own findings, so that an alert names the right instance.
     findings.retain(|finding| finding.node.is_none_or(|id| id == api.cluster.id()));
-    let _looking = LOOKING.lock().await;
+    let _guard = SCRAPE_LOCK.lock().await;
     health::set_gauges(|kind| findings.iter().any(|finding| finding.kind == kind.code()));
     let gauges = gauges();
     gauges.build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
-    api.proposer.observe();
-    api.cluster.observe().await?;
+    api.proposer.update_gauges();
+    api.cluster.update_gauges().await?;
     observe_objects(api)?;
     for certificate in &api.monitored.certificates {
         let expiry = certificate.expiry();
-        // Nobody has to renew what the node issues, until its CA expires.
+        // The node renews the certificates that it issues, so only the expiry of their CA needs an operator.
         let ends_s = expiry.issued.and(expiry.ca_ms).unwrap_or(expiry.certificate_ms) / 1000;
         let listener = certificate.listener();
         let ends_s = i64::try_from(ends_s).unwrap_or(i64::MAX);
@@ -57,9 +57,9 @@ async fn look(api: &Arc<Api>) -> Result<Vec<u8>> {
     metrics::text()
 }
 
-/// Sets the gauges of objects, from the state that this node has applied.
+/// Updates the gauges for object counts and sizes from this node's local state.
 fn observe_objects(api: &Api) -> Result<()> {
-    let usage = quota::usage(api.cluster.state()).map_err(Error::unreadable)?;
+    let usage = quota::load_sizes(api.cluster.state()).map_err(Error::unreadable)?;
     for binding in api.bindings.iter() {
         let used = usage.get(&binding.namespace.id()).copied().unwrap_or_default();
         let gauge_value = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);

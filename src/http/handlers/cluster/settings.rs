@@ -1,7 +1,7 @@
 //! `/admin/settings`: the cluster's retention, archive, idempotency keys and quotas.
 //!
-//! A change is judged by the settings that were read, and applied only if they still have that revision. So what an
-//! operator confirms is what happens, whatever another one does meanwhile.
+//! A change is validated against the settings that were read, and applied only if their revision is unchanged. So an
+//! operator confirms exactly what is applied, even if another operator changes the settings concurrently.
 
 use std::sync::Arc;
 
@@ -14,29 +14,29 @@ use tallykeep_api_types as api;
 use tallykeep_api_types::{HOW_TO_CONFIRM, SettingsChange};
 use tallykeep_archive::Archive;
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{Outcome, Refusal, Settings, SettingsRecord};
+use tallykeep_machine::{Outcome, Rejection, Settings, SettingsRecord};
 use tallykeep_primitives::bounded::Integer;
 use tallykeep_primitives::duration::format_ms;
 use tallykeep_primitives::error::{Code, Error, Result};
-use tallykeep_query::Expiring;
+use tallykeep_query::ExpiryPreview;
 
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, Problem};
-use crate::base::parameters::named;
-use crate::base::response::{iso, json_response};
+use crate::base::parameters::parse_params;
+use crate::base::response::{iso_time, json_response};
 use crate::context::api::Api;
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::with_details;
 
-/// `GET /admin/settings`.
+/// `GET /admin/settings`: returns the cluster's settings.
 pub(crate) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let [] = named(uri.query().unwrap_or_default(), [])?;
-    let (record, usage_ms) = read(&api).await?;
-    Ok(answer(&api, &record.settings, usage_ms, record.revision))
+    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+    let (record, usage_ms) = read_settings(&api).await?;
+    Ok(settings_response(&api, &record.settings, usage_ms, record.revision))
 }
 
-/// `POST /admin/settings`. Returns the settings after the change.
+/// `POST /admin/settings`: changes the cluster's settings, and returns the new settings.
 pub(crate) async fn change(
     State(api): State<Arc<Api>>,
     client_budget: ClientBudget,
@@ -44,29 +44,29 @@ pub(crate) async fn change(
     headers: HeaderMap,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let change: SettingsChange = body.read_exactly()?;
     let expected = expected_revision(&headers)?;
     if let Some(Some(url)) = &change.archive_url {
         let invalid = |why| Error::invalid_field(format!("archiveUrl: {why}"));
-        Archive::at(url).map_err(invalid)?.check_folder().map_err(invalid)?;
+        Archive::open(url).map_err(invalid)?.check_dir().map_err(invalid)?;
     }
-    Ok(with_details(apply(&api, &client_budget, &change, expected).await, json!(&change)))
+    Ok(with_details(apply_change(&api, &client_budget, &change, expected).await, json!(&change)))
 }
 
-async fn apply(
+async fn apply_change(
     api: &Api,
     client_budget: &ClientBudget,
     change: &SettingsChange,
     expected: Option<u64>,
 ) -> Result<Response> {
-    let (before, usage_before_ms) = read(api).await?;
+    let (before, usage_before_ms) = read_settings(api).await?;
     if expected.is_some_and(|expected| expected != before.revision) {
         return Err(Code::RevisionChanged.into());
     }
-    let after = changed(api, before.settings.clone(), change)?;
+    let after = merge_change(api, before.settings.clone(), change)?;
     let usage_ms = change.usage_retention_ms.map_or(usage_before_ms, Integer::get);
-    if before.settings.forbids(&after)
+    if before.settings.lock_forbids(&after)
         || (before.settings.retention_locked && usage_ms < usage_before_ms)
     {
         return Err(Code::RetentionLocked.into());
@@ -74,7 +74,8 @@ async fn apply(
     let is_confirmed = change.confirm && expected.is_some();
     if !is_confirmed
         && let Some(what) =
-            irreversible(api, client_budget, &before, &after, [usage_before_ms, usage_ms]).await?
+            irreversible_effects(api, client_budget, &before, &after, [usage_before_ms, usage_ms])
+                .await?
     {
         let how = format!("send it with \"confirm\":true and If-Match: \"{}\".", before.revision);
         let message = format!("{what}{HOW_TO_CONFIRM}{how}");
@@ -82,23 +83,24 @@ async fn apply(
     }
     let new_usage_ms = (usage_ms != usage_before_ms).then_some(usage_ms);
     match api.proposer.configure(after.clone(), new_usage_ms, before.revision).await? {
-        Outcome::Configured { revision } => Ok(answer(api, &after, usage_ms, revision)),
-        Outcome::Refused(Refusal::RevisionChanged) => {
+        Outcome::Configured { revision } => Ok(settings_response(api, &after, usage_ms, revision)),
+        Outcome::Rejected(Rejection::RevisionChanged) => {
             let message = "the settings were changed in the meantime; nothing was changed";
             Err(Error::new(Code::RevisionChanged, message))
         }
-        other => Err(error::unexpected(&other)),
+        other => Err(error::from_outcome(&other)),
     }
 }
 
-/// The settings in force, and the retention of the usage logs in ms. This node's files have had their say, so there is a quota for each of its bindings.
-async fn read(api: &Api) -> Result<(SettingsRecord, u64)> {
-    api.proposer.seed().await?;
+/// Reads the current settings, and the retention of the usage logs in ms. First seeds the settings from this node's
+/// configuration, so that each of its bindings has a quota.
+async fn read_settings(api: &Api) -> Result<(SettingsRecord, u64)> {
+    api.proposer.seed_settings().await?;
     api.cluster.read(|view| Ok((SettingsRecord::load(view)?, usage_log::retention_ms(view)?))).await
 }
 
-/// `settings` with a change.
-fn changed(api: &Api, mut settings: Settings, change: &SettingsChange) -> Result<Settings> {
+/// Returns `settings` with `change` applied.
+fn merge_change(api: &Api, mut settings: Settings, change: &SettingsChange) -> Result<Settings> {
     settings.retention_ms = change.retention_ms.map_or(settings.retention_ms, Integer::get);
     settings.retention_locked = change.retention_locked.unwrap_or(settings.retention_locked);
     if let Some(url) = &change.archive_url {
@@ -109,7 +111,7 @@ fn changed(api: &Api, mut settings: Settings, change: &SettingsChange) -> Result
     keys.answers_max = change.idempotency_answers_max.map_or(keys.answers_max, Integer::get);
     for (binding, change) in &change.quotas {
         if binding == usage_log::NAME {
-            let why = format!("quotas: {binding} has none, because no statement may be refused");
+            let why = format!("quotas: {binding} has none, because no statement may be rejected");
             return Err(Error::invalid_field(why));
         }
         let quota = settings.quotas.entry(api.bindings.find(binding)?.namespace.id()).or_default();
@@ -123,8 +125,8 @@ fn changed(api: &Api, mut settings: Settings, change: &SettingsChange) -> Result
     Ok(settings)
 }
 
-/// What a change does that cannot be undone, in sentences; `None` if there is nothing.
-async fn irreversible(
+/// Describes the irreversible effects of a change for the operator. Returns `None` if there are none.
+async fn irreversible_effects(
     api: &Api,
     client_budget: &ClientBudget,
     before: &SettingsRecord,
@@ -132,45 +134,53 @@ async fn irreversible(
     [usage_before_ms, usage_ms]: [u64; 2],
 ) -> Result<Option<String>> {
     let retention = format_ms(after.retention_ms);
-    let mut said = Vec::new();
+    let mut effects = Vec::new();
     if after.retention_ms < before.expiry_ms() {
-        said.push(format!("Audit entries will be deleted when they are {retention} old."));
+        effects.push(format!("Audit entries will be deleted when they are {retention} old."));
     }
     if before.settings.archive.is_some() && after.archive.is_none() {
-        said.push("Audit entries will be deleted without being archived.".to_owned());
+        effects.push("Audit entries will be deleted without being archived.".to_owned());
     }
-    if !said.is_empty() {
+    if !effects.is_empty() {
         let settings = after.clone();
-        let count = move |source: &dyn tallykeep_query::Source, now_ms| {
-            let count = || tallykeep_query::expiring(&*source.whole()?, &settings, now_ms);
+        let count = move |source: &dyn tallykeep_query::SnapshotSource, now_ms| {
+            let count =
+                || tallykeep_query::preview_expiry(&*source.full_snapshot()?, &settings, now_ms);
             count().map_err(Error::unreadable)
         };
-        let Expiring { until_ms, entries, logs, unarchived, held } =
+        let ExpiryPreview { until_ms, entries, logs, unarchived, held } =
             api.inspect(client_budget, count).await?;
-        let until = iso(until_ms)?;
-        said.push(format!(
+        let until = iso_time(until_ms)?;
+        effects.push(format!(
             "This deletes {entries} entries in {logs} logs now, up to {until}; {unarchived} of them are in no archive."
         ));
-        said.extend(
+        effects.extend(
             (held > 0).then(|| format!("Legal holds keep {held} more entries of that time.")),
         );
     }
     let lock = |of: &Settings| of.retention_locked.then_some(of.retention_ms);
     if lock(after) != lock(&before.settings) {
-        said.push(format!("Nobody can ever make the retention shorter than {retention} again."));
+        effects.push(format!("The retention can never again be shorter than {retention}."));
     }
     let usage_retention = format_ms(usage_ms);
     if usage_ms < usage_before_ms {
-        said.push(format!("Usage statements will be deleted when they are {usage_retention} old."));
+        effects
+            .push(format!("Usage statements will be deleted when they are {usage_retention} old."));
     }
     if after.retention_locked && (usage_ms != usage_before_ms || !before.settings.retention_locked)
     {
-        said.push(format!("Usage statements can never be kept for less than {usage_retention}."));
+        effects
+            .push(format!("Usage statements can never be kept for less than {usage_retention}."));
     }
-    Ok((!said.is_empty()).then(|| said.join(" ")))
+    Ok((!effects.is_empty()).then(|| effects.join(" ")))
 }
 
-fn answer(api: &Api, settings: &Settings, usage_retention_ms: u64, revision: u64) -> Response {
+fn settings_response(
+    api: &Api,
+    settings: &Settings,
+    usage_retention_ms: u64,
+    revision: u64,
+) -> Response {
     let quotas = api.bindings.iter().map(|binding| {
         let tallykeep_machine::Quota { object_bytes_max, objects_max, .. } =
             settings.quotas.get(&binding.namespace.id()).copied().unwrap_or_default();

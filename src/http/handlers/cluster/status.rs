@@ -18,42 +18,42 @@ use crate::base::response::json_response;
 use crate::context::api::Api;
 use crate::middleware::auth::with_details;
 
-/// `GET /healthz`: the process is alive.
+/// `GET /healthz`: reports that the process is alive.
 pub(crate) async fn healthz() -> Response {
     json_response(&Health { status: "ok" })
 }
 
-/// `GET /readyz`: the node can serve requests, or an error says why not.
+/// `GET /readyz`: succeeds if the node can serve requests, and otherwise returns the reason as an error.
 pub(crate) async fn readyz(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     api.cluster.ready().map_err(Error::unavailable)?;
-    api.guard.ready()?;
+    api.guard.check_ready()?;
     Ok(json_response(&Health { status: "ready" }))
 }
 
-/// `GET /admin/cluster`: the cluster as this node sees it, and what only this node knows of itself.
+/// `GET /admin/cluster`: returns the cluster's status as seen by this node, and the node's local status.
 pub(crate) async fn cluster(State(api): State<Arc<Api>>) -> Response {
     json_response(&health::report(&api).await)
 }
 
-/// `POST /admin/members`: one step of a membership change, see [`Change`]. Returns the members after that step.
-pub(crate) async fn members(
+/// `POST /admin/members`: executes one step of a membership change, see [`Change`]. Returns the resulting members.
+pub(crate) async fn change_members(
     State(api): State<Arc<Api>>,
     body: Payload,
 ) -> Result<Response, Problem> {
     let change: Change = body.read_exactly()?;
     tallykeep_raft::check_change(&change).map_err(|why| Error::new(Code::InvalidChange, why))?;
     let what = json!(change);
-    let changed = api.cluster.change(change).await;
+    let changed = api.cluster.change_membership(change).await;
     Ok(with_details(changed.map(|changed| json_response(&changed)), what))
 }
 
 /// `GET /admin/hash`: SHA-256 of this node's whole state, and the log index up to which it was applied. This is a full
 /// scan: for comparing replicas, not for health probes.
-pub(crate) async fn hash(
+pub(crate) async fn state_hash(
     State(api): State<Arc<Api>>,
     client_budget: ClientBudget,
 ) -> Result<Response, Problem> {
-    let turn = api.work.hashes.turn(client_budget.client).await?;
+    let turn = api.work.hashes.acquire(client_budget.client).await?;
     let cluster = api.cluster.clone();
     let work = |is_gone: CancellationToken| async move {
         cluster.content_hash(move || !is_gone.is_cancelled()).await

@@ -1,7 +1,7 @@
 //! `/admin/tokens`: creates, lists and revokes API tokens.
 //!
-//! The node that gets the request generates the token's secret, and returns it only in this one answer. The log only
-//! has its hash.
+//! The node that receives the request generates the token's secret, and returns it only in that response. The Raft log
+//! contains only its hash.
 
 use std::io;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use tallykeep_api_types as api;
-use tallykeep_api_types::bounds::TOKEN_PLACES_MAX;
+use tallykeep_api_types::bounds::TOKEN_RESTRICTIONS_MAX;
 use tallykeep_api_types::cluster::secret::{self, Secret};
-use tallykeep_api_types::{CreatedToken, Deleted, Tokens};
+use tallykeep_api_types::{DeleteResponse, TokenResponse, Tokens};
 use tallykeep_machine::cluster::token;
-use tallykeep_machine::{NewToken, Operation, Outcome, Purpose, StoredToken, Token, TokenId};
+use tallykeep_machine::{NewToken, Operation, Outcome, StoredToken, Token, TokenId, TokenPurpose};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::scopes::Scopes;
@@ -30,38 +30,38 @@ use crate::bindings::Class;
 use crate::context::api::Api;
 use crate::middleware::auth::with_details;
 
-/// `GET /admin/tokens`: all tokens, including expired ones.
+/// `GET /admin/tokens`: lists all tokens, including expired ones.
 pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     let stored = api.cluster.read(token::list).await?;
     let views = stored
         .into_iter()
-        .map(|StoredToken { id, record }| view(id, record.token, record.created_ms));
+        .map(|StoredToken { id, record }| to_api_token(id, record.token, record.created_ms));
     Ok(json_response(&Tokens { tokens: views.collect() }))
 }
 
-/// `POST /admin/tokens`: the token, with its secret as `token`, which is never shown again.
+/// `POST /admin/tokens`: creates a token. The response contains its secret, which is never shown again.
 pub(crate) async fn create(State(api): State<Arc<Api>>, body: Payload) -> Response {
     let mut what = Value::Null;
     let created = async {
         let now_ms = api.cluster.now_ms();
-        let (token, id) = (token(&api, body.read_exactly()?, now_ms)?, new_id()?);
-        let mut view = view(id, token.clone(), now_ms);
+        let (token, id) = (build_token(&api, body.read_exactly()?, now_ms)?, new_id()?);
+        let mut view = to_api_token(id, token.clone(), now_ms);
         what = json!(view);
         let (created_ms, secret) = store(&api, id, token).await?;
         view.created_time = created_ms;
         what = json!(view);
-        Ok(secret_response(&CreatedToken { view, token: Some(secret.text().to_owned()) }))
+        Ok(secret_response(&TokenResponse { view, token: Some(secret.text().to_owned()) }))
     };
     with_details(created.await, what)
 }
 
 pub(super) fn new_id() -> Result<TokenId> {
-    secret::new_id().map(TokenId).map_err(|error| randomness(&error))
+    secret::new_id().map(TokenId).map_err(|error| rng_error(&error))
 }
 
 /// Stores a token with a new secret. Returns when it was stored, in ms since the Unix epoch, and the secret.
 pub(super) async fn store(api: &Api, id: TokenId, token: Token) -> Result<(u64, Secret)> {
-    let secret = Secret::generate(&hex::encode(id.0)).map_err(|error| randomness(&error))?;
+    let secret = Secret::generate(&hex::encode(id.0)).map_err(|error| rng_error(&error))?;
     let new = NewToken { id, token: Token { sha256: secret.sha256(), ..token } };
     match api.proposer.execute(None, Operation::CreateToken(new)).await?.outcome {
         Outcome::TokenCreated { created_ms } => {
@@ -70,67 +70,70 @@ pub(super) async fn store(api: &Api, id: TokenId, token: Token) -> Result<(u64, 
             let _ = api.guard.refresh().await;
             Ok((created_ms, secret))
         }
-        other => Err(error::unexpected(&other)),
+        other => Err(error::from_outcome(&other)),
     }
 }
 
-/// An answer with a secret, which no cache may keep.
+/// Builds a JSON response that contains a secret, and so must not be cached.
 pub(super) fn secret_response(body: &impl Serialize) -> Response {
     let mut response = json_response(body);
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
 
-/// `DELETE /admin/tokens/{id}`. From the answer on, this node refuses the token. Other nodes refuse it as soon as they
-/// have applied the change.
+/// `DELETE /admin/tokens/{id}`: revokes a token. This node rejects the token once it has responded. Other nodes reject
+/// it as soon as they have applied the change.
 pub(crate) async fn revoke(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let id = uri.path().rsplit('/').next().unwrap_or_default();
     let mut bytes = [0; 8];
     hex::decode_to_slice(id, &mut bytes)
-        .map_err(|_| invalid("a token id must be 16 hexadecimal digits"))?;
+        .map_err(|_| invalid_token("a token id must be 16 hexadecimal digits"))?;
     match api.proposer.execute(None, Operation::RevokeToken(TokenId(bytes))).await?.outcome {
         Outcome::TokenRevoked { existed } => {
             // The token is revoked, but this node may still accept it.
-            api.guard.refresh().await.map_err(|_| Error::unknown())?;
-            Ok(json_response(&Deleted { success: true, existed }))
+            api.guard.refresh().await.map_err(|_| Error::unknown_outcome())?;
+            Ok(json_response(&DeleteResponse { success: true, existed }))
         }
-        other => Err(Problem(error::unexpected(&other))),
+        other => Err(Problem(error::from_outcome(&other))),
     }
 }
 
-/// The requested token, without its secret.
-fn token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> {
+/// Validates a request for a token, and builds the token without its secret.
+fn build_token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> {
     let api::NewToken { name, scopes, bindings, name_prefixes, tenant, ttl_ms, .. } = request;
     if scopes == Scopes::default() {
-        return Err(invalid("scopes must not be empty"));
+        return Err(invalid_token("scopes must not be empty"));
     }
-    if scopes.has_any_of(Scopes::JOIN) {
-        return Err(invalid(
+    if scopes.intersects(Scopes::JOIN) {
+        return Err(invalid_token(
             "the scope join is only for the tokens of `tallykeep members join-token`",
         ));
     }
     for (field, texts) in [("bindings", &bindings), ("namePrefixes", &name_prefixes)] {
-        if texts.len() > TOKEN_PLACES_MAX {
-            return Err(invalid(format!("{field} must be at most {TOKEN_PLACES_MAX}")));
+        if texts.len() > TOKEN_RESTRICTIONS_MAX {
+            return Err(invalid_token(format!("{field} must be at most {TOKEN_RESTRICTIONS_MAX}")));
         }
     }
     if let Some(unknown) = bindings.iter().find(|name| api.bindings.get(name).is_none()) {
-        return Err(invalid(format!("there is no binding {unknown:?}")));
+        return Err(invalid_token(format!("there is no binding {unknown:?}")));
     }
     check_aliases(api, &bindings)?;
-    check_reach(api, scopes, &bindings, &name_prefixes)?;
+    check_scopes(api, scopes, &bindings, &name_prefixes)?;
     let is_prefix = |text: &String| (1..=OBJECT_NAME_BYTES_MAX).contains(&text.len());
     if !name_prefixes.iter().all(is_prefix) {
-        return Err(invalid(format!("a prefix must have 1 to {OBJECT_NAME_BYTES_MAX} bytes")));
+        return Err(invalid_token(format!(
+            "a prefix must have 1 to {OBJECT_NAME_BYTES_MAX} bytes"
+        )));
     }
-    let others = Scopes(!Scopes::LOG.and(Scopes::READ).0);
-    if tenant.is_some() && (scopes.has_any_of(others) || !name_prefixes.is_empty()) {
-        return Err(invalid(
+    let others = Scopes(!Scopes::LOG.union(Scopes::READ).0);
+    if tenant.is_some() && (scopes.intersects(others) || !name_prefixes.is_empty()) {
+        return Err(invalid_token(
             "a token with a tenant can only have the scopes log and read, and no namePrefixes",
         ));
     }
     Ok(Token {
-        purpose: tenant.map_or(Purpose::General, |name| Purpose::Tenant(String::from(name).into())),
+        purpose: tenant
+            .map_or(TokenPurpose::General, |name| TokenPurpose::Tenant(String::from(name).into())),
         name: name.into(),
         scopes,
         bindings,
@@ -141,11 +144,11 @@ fn token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> {
     })
 }
 
-/// Refuses bindings that seem to keep a token from objects which it reaches under another name.
+/// Rejects a list of bindings that omits an alias, because the token could still access the alias's objects.
 fn check_aliases(api: &Api, bindings: &[String]) -> Result<()> {
     for binding in bindings.iter().filter_map(|name| api.bindings.get(name)) {
         if let Some(alias) = api.bindings.aliases(binding).find(|it| !bindings.contains(&it.name)) {
-            return Err(invalid(format!(
+            return Err(invalid_token(format!(
                 "the bindings {} and {} have the same objects: name both, or give each its own script_name in the \
                  wrangler file",
                 binding.name, alias.name
@@ -155,16 +158,16 @@ fn check_aliases(api: &Api, bindings: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Refuses scopes that are useless with these bindings and prefixes.
-fn check_reach(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[String]) -> Result<()> {
+/// Rejects scopes that are useless with these bindings and prefixes.
+fn check_scopes(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[String]) -> Result<()> {
     let of_cluster = [Scopes::ADMIN, Scopes::METRICS, Scopes::BACKUP];
-    if let Some(scope) = of_cluster.into_iter().find(|scope| scopes.has_any_of(*scope))
+    if let Some(scope) = of_cluster.into_iter().find(|scope| scopes.intersects(*scope))
         && !(bindings.is_empty() && prefixes.is_empty())
     {
         let scope = scope.names().collect::<String>();
-        return Err(invalid(format!(
-            "the scope {scope} is for the whole cluster: leave out bindings and namePrefixes, or make a token of \
-             its own for it"
+        return Err(invalid_token(format!(
+            "the scope {scope} is for the whole cluster: leave out bindings and namePrefixes, or create a separate \
+             token for it"
         )));
     }
     let classes: Vec<Class> =
@@ -175,9 +178,9 @@ fn check_reach(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[Strin
         (Scopes::READ, Class::AuditLogger),
         (Scopes::VERIFY, Class::AuditLogger),
     ] {
-        if scopes.has_any_of(scope) && !classes.is_empty() && !classes.contains(&class) {
+        if scopes.intersects(scope) && !classes.is_empty() && !classes.contains(&class) {
             let (scope, class) = (scope.names().collect::<String>(), class.name());
-            return Err(invalid(format!(
+            return Err(invalid_token(format!(
                 "the scope {scope} needs a binding of the class {class}, and there is none among bindings"
             )));
         }
@@ -185,7 +188,7 @@ fn check_reach(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[Strin
     Ok(())
 }
 
-fn view(id: TokenId, token: Token, created_ms: u64) -> api::Token {
+fn to_api_token(id: TokenId, token: Token, created_ms: u64) -> api::Token {
     api::Token {
         id: hex::encode(id.0),
         tenant: token.tenant().map(str::to_owned),
@@ -199,10 +202,10 @@ fn view(id: TokenId, token: Token, created_ms: u64) -> api::Token {
     }
 }
 
-fn invalid(message: impl Into<String>) -> Error {
+fn invalid_token(message: impl Into<String>) -> Error {
     Error::new(Code::InvalidToken, message)
 }
 
-fn randomness(error: &io::Error) -> Error {
+fn rng_error(error: &io::Error) -> Error {
     Error::internal(format!("cannot get random bytes from the system: {error}"))
 }

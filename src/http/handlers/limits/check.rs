@@ -9,11 +9,11 @@ use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
 use tallykeep_api_types as api;
-use tallykeep_api_types::Done;
+use tallykeep_api_types::SuccessResponse;
 use tallykeep_machine::limits::policy::{self, Exception};
 use tallykeep_machine::{
-    Answered, Check, CheckLimits, Decision, LimitDecision, Operation, Outcome, Refund, RefundScope,
-    Refusal, Reset,
+    Check, CheckLimits, Decision, LimitDecision, Operation, OperationResult, Outcome, Refund,
+    RefundScope, Rejection, Reset,
 };
 use tallykeep_primitives::bounds::TIME_MS_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -22,119 +22,128 @@ use tallykeep_runtime::deadline;
 
 use crate::base::body::Payload;
 use crate::base::error::{self, Problem};
-use crate::base::response::{iso, json_response};
+use crate::base::response::{iso_time, json_response};
 use crate::context::api::Api;
-use crate::context::idempotency::{KeyHeader, mark};
-use crate::context::place::Place;
+use crate::context::idempotency::{KeyHeader, mark_replayed};
+use crate::context::place::ObjectScope;
 use crate::context::standard_headers::StandardHeaders;
 use crate::middleware::tail;
 
 /// `X-RateLimit-Limit`: the limit that was applied.
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
-/// `X-RateLimit-Remaining`: requests that the limit still admits now.
+/// `X-RateLimit-Remaining`: the number of requests that the limit still allows.
 const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
 /// `X-RateLimit-Reset`: when all requests are available again, as JavaScript's `toISOString` writes it.
 const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
-/// `X-RateLimit-Existed`: whether a reset has found a count. A header, because the body is the guide's.
+/// `X-RateLimit-Existed`: whether a reset found a count. It is a header because the body must match the Durable Objects
+/// guide.
 const EXISTED: HeaderName = HeaderName::from_static("x-ratelimit-existed");
 
-/// `POST /check`: checks the path's limiter, or the one of the body's `type` and `identifier`. Without a `config`, the
-/// policy of the `type` is the limit.
+/// `POST /check`: checks the limiter in the path, or the limiter for the body's `type` and `identifier`. Without a
+/// `config`, the policy of the `type` applies.
 pub(crate) async fn check(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     header: KeyHeader,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let key = header.key(|| place.scope(), &body);
-    let check = command(&place, body.read()?)?;
+    let key = header.to_key(|| place.key_scope(), &body);
+    let check = build_check(&place, body.read()?)?;
     let subject = api.tail.subject(&check.object, &check.identifier);
-    let type_ = policy_of(&check);
+    let type_ = policy_type(&check);
     let answered = api.proposer.check(key, check).await;
-    Ok(tail::about(subject, counted(&api, answered, type_).into_response()))
+    Ok(tail::attach_subjects(subject, check_response(&api, answered, type_).into_response()))
 }
 
-/// `POST /charge`: counts like a check, but also beyond the limits.
+/// `POST /charge`: counts a cost like a check, even if it exceeds the limits.
 pub(crate) async fn charge(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     header: KeyHeader,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let key = header.key(|| place.scope(), &body);
-    let charge = command(&place, body.read_exactly()?)?;
-    let charge = Check { cost: charge.cost.of_named_only(), ..charge };
+    let key = header.to_key(|| place.key_scope(), &body);
+    let charge = build_check(&place, body.read_exactly()?)?;
+    let charge = Check { cost: charge.cost.named_only(), ..charge };
     let subject = api.tail.subject(&charge.object, &charge.identifier);
-    let type_ = policy_of(&charge);
+    let type_ = policy_type(&charge);
     let answered = api.proposer.execute(key, Operation::Charge(charge)).await;
-    Ok(tail::about(subject, counted(&api, answered, type_).into_response()))
+    Ok(tail::attach_subjects(subject, check_response(&api, answered, type_).into_response()))
 }
 
-/// `POST /refund`: gives back requests that a check or a charge has counted.
+/// `POST /refund`: refunds requests that a check or a charge has counted.
 pub(crate) async fn refund(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     header: KeyHeader,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let key = header.key(|| place.scope(), &body);
+    let key = header.to_key(|| place.key_scope(), &body);
     let api::Refund { identifier, r#type, amount } = body.read_exactly()?;
     let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
-    // A refund says which limits the policy has.
+    // The response to a refund reveals the policy's limit names.
     r#type.as_ref().map_or(Ok(()), |type_| place.check_policy(type_, &identifier))?;
     let subject = api.tail.subject(&object, &identifier);
     let refund = Refund {
         scope: RefundScope::All(r#type.map(Into::into)),
         object,
         identifier: identifier.into(),
-        amount: amount.of_named_only(),
+        amount: amount.named_only(),
     };
     let answered = api.proposer.execute(key, Operation::Refund(refund)).await;
-    Ok(tail::about(subject, refunded(answered).into_response()))
+    Ok(tail::attach_subjects(subject, refund_response(answered).into_response()))
 }
 
 /// `POST /reset`: resets the limiter that a check would use.
 pub(crate) async fn reset(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     header: KeyHeader,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let key = header.key(|| place.scope(), &body);
+    let key = header.to_key(|| place.key_scope(), &body);
     let api::Reset { identifier, r#type } = body.read()?;
     let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
     let subject = api.tail.subject(&object, &identifier);
     let reset = Reset { object, identifier: identifier.into() };
     let answered = api.proposer.execute(key, Operation::Reset(reset)).await;
-    Ok(tail::about(subject, reset_response(answered, place.object.is_none()).into_response()))
+    Ok(tail::attach_subjects(
+        subject,
+        reset_response(answered, place.object.is_none()).into_response(),
+    ))
 }
 
-/// The answer to a check or a charge. `type_` is the type whose policy has the limits, if the request had none.
-fn counted(
+/// Builds the response to a check or a charge. `type_` is the policy's type, if the request specified no limits.
+fn check_response(
     api: &Api,
-    answered: Result<Answered>,
+    result: Result<OperationResult>,
     type_: Option<String>,
 ) -> Result<Response, Problem> {
-    let Answered { outcome, replayed } = answered?;
+    let OperationResult { outcome, replayed } = result?;
     match outcome {
-        Outcome::Checked(decision) => Ok(mark(answer(api.standard_headers, &decision)?, replayed)),
-        Outcome::Refused(Refusal::NoPolicy) => Err(Problem(no_policy(&type_.unwrap_or_default()))),
-        other => Err(Problem(error::unexpected(&other))),
-    }
-}
-
-fn refunded(answered: Result<Answered>) -> Result<Response, Problem> {
-    let Answered { outcome, replayed } = answered?;
-    match outcome {
-        Outcome::Refunded { requests, unmatched } => {
-            Ok(mark(json_response(&api::Refunded { refunded: requests, unmatched }), replayed))
+        Outcome::Checked(decision) => {
+            Ok(mark_replayed(decision_response(api.standard_headers, &decision)?, replayed))
         }
-        other => Err(Problem(error::unexpected(&other))),
+        Outcome::Rejected(Rejection::NoPolicy) => {
+            Err(Problem(no_policy_error(&type_.unwrap_or_default())))
+        }
+        other => Err(Problem(error::from_outcome(&other))),
     }
 }
 
-/// Makes the command for a check or a charge.
-pub(crate) fn command(place: &Place, body: api::Check) -> Result<Check> {
+fn refund_response(result: Result<OperationResult>) -> Result<Response, Problem> {
+    let OperationResult { outcome, replayed } = result?;
+    match outcome {
+        Outcome::Refunded { requests, unmatched } => Ok(mark_replayed(
+            json_response(&api::RefundResponse { refunded: requests, unmatched }),
+            replayed,
+        )),
+        other => Err(Problem(error::from_outcome(&other))),
+    }
+}
+
+/// Validates the body of a check or a charge, and builds its command.
+pub(crate) fn build_check(place: &ObjectScope, body: api::Check) -> Result<Check> {
     let api::Check { identifier, r#type, config, cost } = body;
     let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
     let limits = match (config, r#type) {
@@ -152,20 +161,23 @@ pub(crate) fn command(place: &Place, body: api::Check) -> Result<Check> {
     Ok(Check { object, identifier: identifier.into(), cost, limits })
 }
 
-/// The type whose policy is the limit, if the check has no limit of its own.
-pub(crate) fn policy_of(check: &Check) -> Option<String> {
+/// Returns the type whose policy applies, or `None` if the check specifies its own limits.
+pub(crate) fn policy_type(check: &Check) -> Option<String> {
     match &check.limits {
         CheckLimits::Policy(type_) => Some(type_.clone()),
         CheckLimits::Own(_) => None,
     }
 }
 
-/// The limits that apply to those of `checks` that have none of their own: each type's once, and each identifier's
-/// exceptions once, from the top down.
+/// Returns the policy limits for the `checks` that specify no limits. Each type is listed once, and so are each
+/// identifier's exceptions, in order of precedence.
 ///
-/// They are read from this node's state, which may be a moment behind. A client counts by them in an outage, so a policy
-/// that seems not to exist is looked up again, in the newest state.
-pub(crate) async fn policies(api: &Api, checks: Vec<&Check>) -> Result<Vec<api::AppliedLimits>> {
+/// The limits are read from this node's state, which may be slightly stale. Clients enforce them during an outage, so a
+/// policy that appears to be missing is looked up again after a read barrier.
+pub(crate) async fn applied_limits(
+    api: &Api,
+    checks: Vec<&Check>,
+) -> Result<Vec<api::AppliedLimits>> {
     let (applied, is_complete) = local_policies(api, &checks)?;
     if is_complete {
         return Ok(applied);
@@ -174,7 +186,7 @@ pub(crate) async fn policies(api: &Api, checks: Vec<&Check>) -> Result<Vec<api::
     Ok(local_policies(api, &checks)?.0)
 }
 
-/// Also returns whether every type has a policy.
+/// Looks up the policies for `checks` in local state. The flag is false if a policy is missing.
 fn local_policies(api: &Api, checks: &[&Check]) -> Result<(Vec<api::AppliedLimits>, bool)> {
     let (state, now_ms) = (api.cluster.state(), api.cluster.now_ms());
     let (mut applied, mut has_exceptions) = (BTreeMap::new(), BTreeMap::new());
@@ -184,7 +196,8 @@ fn local_policies(api: &Api, checks: &[&Check]) -> Result<(Vec<api::AppliedLimit
         if has_exceptions.get(type_) == Some(&false) {
             continue;
         }
-        let found = policy::layers(state, object.namespace, type_, identifier, now_ms);
+        let found =
+            policy::find_with_exceptions(state, object.namespace, type_, identifier, now_ms);
         let Some((policy, exceptions)) = found.map_err(Error::unreadable)? else {
             is_complete = false;
             continue;
@@ -211,8 +224,8 @@ fn local_policies(api: &Api, checks: &[&Check]) -> Result<(Vec<api::AppliedLimit
     Ok((applied.into_values().flatten().collect(), is_complete))
 }
 
-/// The error for a check that has no limit, of a type that has no policy.
-pub(crate) fn no_policy(type_: &str) -> Error {
+/// Returns the error for a check that specifies no limits, and whose type has no policy.
+pub(crate) fn no_policy_error(type_: &str) -> Error {
     let message = format!(
         "no policy is stored for the type {type_:?}: send a config, or store one with \
          PUT /admin/policies"
@@ -220,57 +233,61 @@ pub(crate) fn no_policy(type_: &str) -> Error {
     Error::new(Code::NoPolicy, message)
 }
 
-/// An object's own route answers exactly as the guide's. Only `at_root` can a forgotten `type` miss the limiter.
-fn reset_response(answered: Result<Answered>, at_root: bool) -> Result<Response, Problem> {
-    let Answered { outcome, replayed } = answered?;
+/// Builds the response to a reset. An object's own route responds exactly as in the Durable Objects guide.
+/// `X-RateLimit-Existed` is added only `at_root`, where an omitted `type` can select the wrong limiter.
+fn reset_response(result: Result<OperationResult>, at_root: bool) -> Result<Response, Problem> {
+    let OperationResult { outcome, replayed } = result?;
     match outcome {
         Outcome::Reset { existed } => {
-            let mut response = json_response(&Done { success: true });
+            let mut response = json_response(&SuccessResponse { success: true });
             let existed = HeaderValue::from_static(if existed { "true" } else { "false" });
             response.headers_mut().extend(at_root.then_some((EXISTED, existed)));
-            Ok(mark(response, replayed))
+            Ok(mark_replayed(response, replayed))
         }
-        other => Err(Problem(error::unexpected(&other))),
+        other => Err(Problem(error::from_outcome(&other))),
     }
 }
 
-fn answer(standard: Option<StandardHeaders>, decision: &Decision) -> Result<Response, Problem> {
-    let shown = shown(decision);
-    with_headers(standard, json_response(&shown), decision, &shown)
+fn decision_response(
+    standard_headers: Option<StandardHeaders>,
+    decision: &Decision,
+) -> Result<Response, Problem> {
+    let shown = to_api_decision(decision);
+    with_headers(standard_headers, json_response(&shown), decision, &shown)
 }
 
-/// Adds the status and the headers of a decision to its answer.
+/// Adds the status and the rate limit headers of a decision to its response.
 pub(super) fn with_headers(
     standard: Option<StandardHeaders>,
     mut response: Response,
     decision: &Decision,
-    shown: &api::Decision,
+    body: &api::Decision,
 ) -> Result<Response, Problem> {
     let headers = response.headers_mut();
     let limit = decision.limit_decision.limit;
     if let Some(standard) = standard {
-        standard.add(headers, limit, shown, decision.now_ms);
+        standard.add(headers, limit, body, decision.now_ms);
     }
     headers.insert(LIMIT, limit.into());
-    headers.insert(REMAINING, shown.limit_decision.remaining.into());
-    let reset = iso(shown.limit_decision.reset_time)?;
+    headers.insert(REMAINING, body.limit_decision.remaining.into());
+    let reset = iso_time(body.limit_decision.reset_time)?;
     headers.insert(RESET, HeaderValue::try_from(reset).expect("a date is ASCII"));
-    if let Some(seconds) = shown.limit_decision.retry_after {
+    if let Some(seconds) = body.limit_decision.retry_after {
         headers.insert(RETRY_AFTER, seconds.into());
         *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
     }
     Ok(response)
 }
 
-/// A decision as clients see it.
-pub(crate) fn shown(decision: &Decision) -> api::Decision {
+/// Converts a decision of the state machine to its API representation.
+pub(crate) fn to_api_decision(decision: &Decision) -> api::Decision {
     let shown = |limit_decision: &LimitDecision| {
         let LimitDecision { allowed, remaining, reset_ms, retry_ms, .. } = *limit_decision;
         // Rounded up, and at least one second.
         let seconds =
             || retry_ms.min(TIME_MS_MAX).saturating_sub(decision.now_ms).div_ceil(1000).max(1);
         let retry_after = (!allowed).then(seconds);
-        // After a large charge, a limit may need longer than a calendar has years.
+        // After a large charge, the reset time may exceed the largest representable date.
         let reset_time = reset_ms.min(TIME_MS_MAX);
         api::LimitDecision { allowed, remaining, reset_time, retry_after }
     };
@@ -282,7 +299,7 @@ pub(crate) fn shown(decision: &Decision) -> api::Decision {
     api::Decision {
         limit_decision: shown(&decision.limit_decision),
         limits: named.collect(),
-        would_refuse: decision.would_refuse,
+        would_refuse: decision.would_deny,
     }
 }
 
@@ -302,19 +319,19 @@ mod tests {
             retry_ms: 1_634_567_845_001,
         },
         limits: Vec::new(),
-        would_refuse: false,
+        would_deny: false,
         now_ms: 1_634_567_845_001,
     };
 
-    fn refused() -> LimitDecision {
+    fn denial() -> LimitDecision {
         let retry_ms = ALLOWED.limit_decision.reset_ms;
         LimitDecision { allowed: false, remaining: 0, retry_ms, ..ALLOWED.limit_decision }
     }
 
     #[tokio::test]
-    async fn a_refused_check_is_a_429_with_whole_seconds_rounded_up() {
-        let refused = Decision { limit_decision: refused(), ..ALLOWED };
-        let response = answer(None, &refused).unwrap();
+    async fn a_denied_check_is_a_429_with_whole_seconds_rounded_up() {
+        let refused = Decision { limit_decision: denial(), ..ALLOWED };
+        let response = decision_response(None, &refused).unwrap();
         assert_eq!(response.status(), 429);
         assert_eq!(header(&response, "x-ratelimit-limit"), "100");
         assert_eq!(header(&response, "x-ratelimit-remaining"), "0");
@@ -325,18 +342,18 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_never_told_to_wait_less_than_a_second() {
+    fn retry_after_is_at_least_one_second() {
         let reset_ms = ALLOWED.limit_decision.reset_ms;
         for now_ms in [reset_ms - 1, reset_ms, reset_ms + 5_000] {
-            let refused = Decision { limit_decision: refused(), now_ms, ..ALLOWED };
-            assert_eq!(header(&answer(None, &refused).unwrap(), "retry-after"), "1");
+            let refused = Decision { limit_decision: denial(), now_ms, ..ALLOWED };
+            assert_eq!(header(&decision_response(None, &refused).unwrap(), "retry-after"), "1");
         }
     }
 
     #[tokio::test]
     async fn several_limits_are_shown_by_name() {
-        let limits = vec![(None, ALLOWED.limit_decision), (Some("day".to_owned()), refused())];
-        let decision = Decision { limit_decision: refused(), limits, ..ALLOWED };
+        let limits = vec![(None, ALLOWED.limit_decision), (Some("day".to_owned()), denial())];
+        let decision = Decision { limit_decision: denial(), limits, ..ALLOWED };
         let body = json!({
             "allowed": false, "remaining": 0, "resetTime": 1_634_567_890_000_u64, "retryAfter": 45,
             "limits": [
@@ -345,6 +362,6 @@ mod tests {
                     "retryAfter": 45},
             ],
         });
-        assert_eq!(serde_json::to_value(shown(&decision)).unwrap(), body);
+        assert_eq!(serde_json::to_value(to_api_decision(&decision)).unwrap(), body);
     }
 }

@@ -1,4 +1,4 @@
-//! `POST /admin/policies`: makes some of Envoy's domains equal to a list of policies, in one step.
+//! `POST /admin/policies`: atomically replaces all policies of some Envoy domains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tallykeep_api_types::{Domains, PolicyChange, PolicyChanges};
 use tallykeep_machine::format::POLICIES_MAX;
 use tallykeep_machine::limits::policy::{self, StoredPolicy};
 use tallykeep_machine::{
-    DomainPolicy, NamespaceId, NewPolicy, Operation, Outcome, Refusal, SetDomains, View,
+    DomainPolicy, NamespaceId, NewPolicy, Operation, Outcome, Rejection, SetDomains, View,
 };
 use tallykeep_primitives::descriptor::DescriptorType;
 use tallykeep_primitives::error::{Error, Result};
@@ -22,11 +22,11 @@ use crate::base::body::Payload;
 use crate::base::error::{self, Problem};
 use crate::base::response::json_response;
 use crate::context::api::Api;
-use crate::context::trees::order;
+use crate::context::trees::match_order;
 use crate::handlers::limits::policies;
 use crate::middleware::auth::with_details;
 
-/// Answers with the difference.
+/// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes.
 pub(crate) async fn import(
     State(api): State<Arc<Api>>,
     uri: Uri,
@@ -34,46 +34,46 @@ pub(crate) async fn import(
 ) -> Result<Response, Problem> {
     let domains: Domains = body.read_exactly()?;
     let mut what = json!({"domains": domains.domains, "dryRun": domains.dry_run});
-    let changes = replace(&api, &uri, domains).await;
+    let changes = replace_policies(&api, &uri, domains).await;
     if let Ok(changes) = &changes {
         what["changes"] = json!(changes);
     }
     Ok(with_details(changes.map(|changes| json_response(&PolicyChanges { changes })), what))
 }
 
-async fn replace(api: &Api, uri: &Uri, domains: Domains) -> Result<Vec<PolicyChange>> {
-    policies::refuse_flags(uri)?;
+async fn replace_policies(api: &Api, uri: &Uri, domains: Domains) -> Result<Vec<PolicyChange>> {
+    policies::reject_flags(uri)?;
     let dry_run = domains.dry_run;
-    let set = command(policies::binding(api, uri)?.namespace.id(), domains)?;
+    let set = build_command(policies::resolve_binding(api, uri)?.namespace.id(), domains)?;
     let mut stored = api.cluster.read(|view: &dyn View| policy::list(view)).await?;
     let all = stored.len();
     stored.retain(|one| set.replaces(one));
-    // The machine would refuse it, too. But a dry run has to say so.
+    // The state machine would reject this too, but a dry run must also report it.
     if (all - stored.len() + set.policies.len()) as u64 > POLICIES_MAX {
-        return Err(error::refused(Refusal::PoliciesFull));
+        return Err(error::from_rejection(Rejection::PoliciesFull));
     }
-    let changes = difference(stored, &set.policies);
+    let changes = diff_policies(stored, &set.policies);
     if dry_run {
         return Ok(changes);
     }
     match api.proposer.execute(None, Operation::SetDomains(set)).await?.outcome {
         Outcome::Done => Ok(changes),
-        other => Err(error::unexpected(&other)),
+        other => Err(error::from_outcome(&other)),
     }
 }
 
-fn command(namespace: NamespaceId, domains: Domains) -> Result<SetDomains> {
+fn build_command(namespace: NamespaceId, domains: Domains) -> Result<SetDomains> {
     let invalid = |why| Err(Error::invalid_field(why));
     if domains.domains.len() as u64 > POLICIES_MAX {
         return invalid(format!("domains: expected at most {POLICIES_MAX}"));
     }
     let names = domains.domains.into_iter().map(String::from);
-    let prefixes = names.map(|name| DescriptorType::of_domain(name.as_bytes()).prefix());
+    let prefixes = names.map(|name| DescriptorType::from_domain(name.as_bytes()).prefix());
     let mut set = SetDomains { namespace, prefixes: prefixes.collect(), policies: Vec::new() };
     let (mut seen, mut patterns) = (BTreeSet::new(), 0);
     for tallykeep_api_types::DomainPolicy { r#type, limits, shadow } in domains.policies {
         let type_ = String::from(r#type);
-        if !set.has(&type_) {
+        if !set.contains_type(&type_) {
             return invalid(format!("policies: the type {type_:?} is in none of the domains"));
         }
         if !seen.insert(type_.clone()) {
@@ -92,12 +92,12 @@ fn has_pattern(type_: &str) -> bool {
     type_.contains('*')
 }
 
-fn difference(mut stored: Vec<StoredPolicy>, new: &[DomainPolicy]) -> Vec<PolicyChange> {
+fn diff_policies(mut stored: Vec<StoredPolicy>, new: &[DomainPolicy]) -> Vec<PolicyChange> {
     let text = |limits: &Limits, is_shadow| match is_shadow {
         true => format!("{limits} (shadow)"),
         false => limits.to_string(),
     };
-    stored.sort_by_key(|old| order(&old.record));
+    stored.sort_by_key(|old| match_order(&old.record));
     let staying = stored.iter().map(|old| &old.type_);
     let staying =
         staying.filter(|type_| has_pattern(type_) && new.iter().any(|new| new.type_ == **type_));

@@ -1,4 +1,4 @@
-//! `/admin/limiters`: shows a limiter without a check, and lists the limiters that refuse most.
+//! `/admin/limiters`: shows a limiter without a check, and lists the limiters with the most denials.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use axum::http::Uri;
 use axum::response::Response;
 
 use tallykeep_api_types::{LimitCount, Limiter, TopLimiter, TopLimiters};
-use tallykeep_machine::limits::limiter::{Count, Counters, Origin, Rule, Tally};
+use tallykeep_machine::limits::limiter::{CountMode, Counters, LimitCounter, Origin, Rule};
 use tallykeep_primitives::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_primitives::limit::Limit;
@@ -15,7 +15,7 @@ use tallykeep_query::objects::{LimiterStatus, status};
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
-use crate::base::parameters::{check_name, limit, named};
+use crate::base::parameters::{check_name, parse_limit, parse_params};
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::context::api::Api;
@@ -23,8 +23,8 @@ use crate::routing::target::Target;
 
 /// `GET /admin/limiters/{binding}/…`: shows a limiter without counting a request.
 ///
-/// The limit is the policy of `type` or, without a `type`, of the part of the object's name before the identifier, with the
-/// identifier's exceptions. Other counts are shown with the limit that has last counted there.
+/// The limits come from the policy of `type` and the identifier's exceptions. By default, `type` is the part of the
+/// object's name before the identifier. Other counts are shown with the limit that last updated them.
 pub(crate) async fn show(
     State(api): State<Arc<Api>>,
     client_budget: ClientBudget,
@@ -32,7 +32,8 @@ pub(crate) async fn show(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let (object, binding) = target.object(&api.bindings)?;
-    let [identifier, type_] = named(uri.query().unwrap_or_default(), ["identifier", "type"])?;
+    let [identifier, type_] =
+        parse_params(uri.query().unwrap_or_default(), ["identifier", "type"])?;
     if let Some(identifier) = &identifier {
         check_name("identifier", identifier)?;
     }
@@ -46,18 +47,18 @@ pub(crate) async fn show(
         })
         .await?;
     let LimiterStatus { name, identifier, cell } = status;
-    let type_ = type_.or_else(|| type_of(name.as_deref()?, identifier.as_deref()?));
+    let type_ = type_.or_else(|| type_from_name(name.as_deref()?, identifier.as_deref()?));
     let rule = match &type_ {
         Some(type_) => {
             let (state, identifier) = (api.cluster.state(), identifier.as_deref().unwrap_or(""));
-            Rule::stored(state, binding.namespace.id(), type_, identifier, now_ms)
+            Rule::load(state, binding.namespace.id(), type_, identifier, now_ms)
                 .map_err(Error::unreadable)?
         }
         None => None,
     };
     let mut cell = cell.unwrap_or_default();
-    cell.correct(&api.cluster.progress().borrow().clock);
-    let mut limits = counts(&cell.counters, rule.as_ref(), now_ms);
+    cell.correct_times(&api.cluster.progress().borrow().clock);
+    let mut limits = limit_counts(&cell.counters, rule.as_ref(), now_ms);
     if rule.as_ref().is_some_and(Rule::is_blocked) {
         limits.iter_mut().for_each(|limit| limit.remaining = Some(0));
     }
@@ -72,13 +73,14 @@ pub(crate) async fn show(
     }))
 }
 
-/// `GET /admin/limiters/top`: the limiters that have refused most on this node, approximately.
+/// `GET /admin/limiters/top`: lists the limiters with the most denials on this node. The counts are approximate.
 pub(crate) async fn top(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let [binding, most] = named(uri.query().unwrap_or_default(), ["binding", "limit"])?;
-    let binding = binding.map(|name| api.bindings.choose(Class::RateLimiter, Some(&name)));
+    let [binding, most] = parse_params(uri.query().unwrap_or_default(), ["binding", "limit"])?;
+    let binding = binding.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
     let binding = binding.transpose()?;
-    let most = limit(most.as_deref(), TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX)?;
-    let (since_ms, top) = api.proposer.top(binding.map(|binding| binding.namespace.id()), most);
+    let most = parse_limit(most.as_deref(), TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX)?;
+    let (since_ms, top) =
+        api.proposer.top_denied(binding.map(|binding| binding.namespace.id()), most);
     let views = top.iter().filter_map(|one| {
         let mut bindings = api.bindings.iter();
         let binding = bindings.find(|binding| binding.namespace.id() == one.object.namespace)?;
@@ -87,8 +89,8 @@ pub(crate) async fn top(State(api): State<Arc<Api>>, uri: Uri) -> Result<Respons
             name: one.object.name.clone(),
             id: binding.namespace.hex(one.object.id),
             identifier: one.identifier.clone(),
-            refused: one.refused,
-            refused_min: one.refused_min,
+            refused: one.denied,
+            refused_min: one.denied_min,
         })
     });
     let limiters = views.collect();
@@ -96,14 +98,14 @@ pub(crate) async fn top(State(api): State<Arc<Api>>, uri: Uri) -> Result<Respons
     Ok(json_response(&TopLimiters { node, since_time: since_ms, limiters }))
 }
 
-/// `type` of the name `type:identifier`.
-fn type_of(name: &str, identifier: &str) -> Option<String> {
+/// Extracts the type from an object name of the form `type:identifier`.
+fn type_from_name(name: &str, identifier: &str) -> Option<String> {
     Some(name.strip_suffix(identifier)?.strip_suffix(':')?.to_owned())
 }
 
-/// What the limits of a policy have counted, and what other limits have.
-fn counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCount> {
-    let shown = |limit: &Limit, tally: Option<&Tally>| LimitCount {
+/// Returns the count of each limit of `rule`, followed by the active counts of other limits.
+fn limit_counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCount> {
+    let shown = |limit: &Limit, tally: Option<&LimitCounter>| LimitCount {
         name: limit.name.clone(),
         algorithm: limit.algorithm,
         rule: limit.to_string(),
@@ -112,8 +114,8 @@ fn counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCou
         limit: None,
         remaining: None,
     };
-    let policy = rule.map_or_else(Vec::new, |rule| rule.look(counters, now_ms));
-    let origin = rule.map_or(Origin::Config, |rule| rule.origin(Count::Checked));
+    let policy = rule.map_or_else(Vec::new, |rule| rule.peek(counters, now_ms));
+    let origin = rule.map_or(Origin::Config, |rule| rule.origin(CountMode::Checked));
     let of_policy = policy.iter().map(|(limit, limit_decision)| {
         let shown = shown(limit, counters.get(limit, origin, now_ms));
         let count = if limit_decision.remaining > 0 {
@@ -146,10 +148,10 @@ mod tests {
     fn a_policy_says_when_the_window_ends_and_what_is_left() {
         let window = Window { count: 3, start_ms: 1_000, ends_ms: 2_000, ..Window::default() };
         let (limit, counter) = (Limit::new(5, 1_000), Counter::FixedWindow(window));
-        let counters = Counters(vec![Tally { limit, origin: Origin::Config, counter }]);
+        let counters = Counters(vec![LimitCounter { limit, origin: Origin::Config, counter }]);
         let numbers = |limits: &[Limit], now_ms| -> Vec<_> {
             let limits = tallykeep_primitives::limit::Limits::new(limits.to_vec()).ok();
-            let counts = counts(&counters, limits.as_ref().map(Rule::Own).as_ref(), now_ms);
+            let counts = limit_counts(&counters, limits.as_ref().map(Rule::Own).as_ref(), now_ms);
             counts.iter().map(|one| (one.count, one.reset_time, one.remaining)).collect()
         };
         let other = (3, Some(2_000), None);
@@ -163,9 +165,9 @@ mod tests {
 
     #[test]
     fn a_type_is_what_stands_before_the_identifier() {
-        assert_eq!(type_of("wix:u", "u").as_deref(), Some("wix"));
-        assert_eq!(type_of("a:b:::1", "::1").as_deref(), Some("a:b"));
-        assert_eq!(type_of("u", "u"), None);
-        assert_eq!(type_of("shared", "u"), None);
+        assert_eq!(type_from_name("wix:u", "u").as_deref(), Some("wix"));
+        assert_eq!(type_from_name("a:b:::1", "::1").as_deref(), Some("a:b"));
+        assert_eq!(type_from_name("u", "u"), None);
+        assert_eq!(type_from_name("shared", "u"), None);
     }
 }

@@ -1,7 +1,8 @@
-//! Reservations, and checks that are counted together: `POST /reserve`, `/reservations/{reservation}`, and
-//! `POST /check/batch` with `atomic`.
+//! Reservations and atomic checks: `POST /reserve`, `/reservations/{reservation}`, and `POST /check/batch` with
+//! `atomic`.
 //!
-//! A commit or a release has no `Idempotency-Key`. To repeat it changes nothing: see [`tallykeep_machine::limits::reservation`].
+//! A commit or a release needs no `Idempotency-Key`, because repeating it changes nothing: see
+//! [`tallykeep_machine::limits::reservation`].
 
 use std::sync::Arc;
 
@@ -11,13 +12,13 @@ use axum::response::{IntoResponse, Response};
 use uuid::Uuid;
 
 use tallykeep_api_types as api;
-use tallykeep_api_types::{CheckResult, Together};
+use tallykeep_api_types::{AtomicDecision, CheckResult};
 use tallykeep_machine::format::RESERVATION_KEPT_MS;
 use tallykeep_machine::limits::reservation;
-use tallykeep_machine::limits::reservation::{Part, ReservationRecord};
+use tallykeep_machine::limits::reservation::{ReservationRecord, ReservedCounts};
 use tallykeep_machine::{
-    Answered, Check, CheckAll, Decision, IdempotencyKey, LimitDecision, NewReservation, Operation,
-    Outcome, Refusal, ReservationState, Reserve, Settle, Settlement, View,
+    Check, CheckAll, Decision, IdempotencyKey, LimitDecision, NewReservation, Operation,
+    OperationResult, Outcome, Rejection, ReservationState, Reserve, Settle, Settlement, View,
 };
 use tallykeep_primitives::error::{Code, Error, Result};
 
@@ -28,19 +29,19 @@ use crate::base::error::{self, Problem};
 use crate::base::response::json_response;
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::context::api::Api;
-use crate::context::idempotency::{KeyHeader, mark};
-use crate::context::place::Place;
+use crate::context::idempotency::{KeyHeader, mark_replayed};
+use crate::context::place::ObjectScope;
 use crate::middleware::tail;
 
-/// `POST /reserve`: counts like a check. The real cost is set later.
+/// `POST /reserve`: counts an estimated cost like a check. A later commit sets the actual cost.
 pub(crate) async fn reserve(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let mut key = header.key(|| place.scope(), &body);
+    let mut key = header.to_key(|| place.key_scope(), &body);
     let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } =
         body.read_exactly()?;
     let invalid = |why: &str| Problem(Error::invalid_field(why));
@@ -48,9 +49,11 @@ pub(crate) async fn reserve(
     let (checks, is_single) = match (identifier, checks) {
         (Some(identifier), None) => {
             let one = api::Check { identifier, r#type, config, cost };
-            (vec![check::command(&place, one)?], true)
+            (vec![check::build_check(&place, one)?], true)
         }
-        (None, Some(checks)) if !has_more => (commands(&place, checks.into_iter().map(Ok))?, false),
+        (None, Some(checks)) if !has_more => {
+            (build_checks(&place, checks.into_iter().map(Ok))?, false)
+        }
         (None, None) => return Err(invalid("missing field `identifier`, or `checks`")),
         (_, Some(_)) => {
             let why = "checks: not allowed with identifier, type, config or cost";
@@ -63,18 +66,18 @@ pub(crate) async fn reserve(
         on_expiry: on_expiry.unwrap_or_default(),
     };
     if let Some(key) = &mut key {
-        // A later retry would get a reservation that is forgotten.
+        // A later retry would return a reservation that has been removed.
         let kept_ms = reserve.ttl_ms + RESERVATION_KEPT_MS;
         key.ttl_ms = Some(key.ttl_ms.map_or(kept_ms, |ttl_ms| ttl_ms.min(kept_ms)));
     }
     let subjects = api.tail.subjects(checks.iter().map(Some));
-    let answer = together(&api, key, checks, Some(reserve), is_single).await;
-    Ok(tail::about(subjects, answer.into_response()))
+    let answer = check_atomically(&api, key, checks, Some(reserve), is_single).await;
+    Ok(tail::attach_subjects(subjects, answer.into_response()))
 }
 
-/// The commands for checks that are counted together.
-pub(crate) fn commands(
-    place: &Place,
+/// Validates the checks of an atomic request, and builds their commands.
+pub(crate) fn build_checks(
+    place: &ObjectScope,
     checks: impl ExactSizeIterator<Item = Result<api::Check>>,
 ) -> Result<Vec<Check>> {
     if !(1..=ATOMIC_CHECKS_MAX).contains(&checks.len()) {
@@ -82,101 +85,108 @@ pub(crate) fn commands(
         return Err(Error::invalid_field(why));
     }
     let command = |(at, one): (usize, Result<api::Check>)| {
-        one.and_then(|one| check::command(place, one)).map_err(|error| of_check(at, error))
+        one.and_then(|one| check::build_check(place, one))
+            .map_err(|error| with_check_index(at, error))
     };
     checks.enumerate().map(command).collect()
 }
 
-/// The error of one of several checks, which stops all.
-fn of_check(at: usize, error: Error) -> Error {
-    Error { message: format!("checks[{at}]: {}", error.message), ..error }
+/// Prefixes an error's message with the index of the check that caused it.
+fn with_check_index(index: usize, error: Error) -> Error {
+    Error { message: format!("checks[{index}]: {}", error.message), ..error }
 }
 
-/// Counts all checks or none, and answers like a single check.
-pub(crate) async fn together(
+/// Counts all checks or none, and responds in the format of a single check.
+pub(crate) async fn check_atomically(
     api: &Api,
     key: Option<IdempotencyKey>,
     checks: Vec<Check>,
     reserve: Option<Reserve>,
     is_single: bool,
 ) -> Result<Response, Problem> {
-    let types: Vec<_> = checks.iter().map(check::policy_of).collect();
-    let policies = check::policies(api, checks.iter().collect()).await?;
+    let types: Vec<_> = checks.iter().map(check::policy_type).collect();
+    let policies = check::applied_limits(api, checks.iter().collect()).await?;
     let operation = Operation::CheckAll(CheckAll { checks, reserve });
-    let Answered { outcome, replayed } = api.proposer.execute(key, operation).await?;
+    let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;
     let (decisions, reservation) = match outcome {
         Outcome::CheckedAll { decisions, reservation } => (decisions, reservation),
-        Outcome::CheckRefused { position, refusal } => {
+        Outcome::CheckRejected { position, rejection: refusal } => {
             let at = position as usize;
             let error = match refusal {
-                Refusal::NoPolicy => check::no_policy(types[at].as_deref().unwrap_or_default()),
-                refusal => error::refused(refusal),
+                Rejection::NoPolicy => {
+                    check::no_policy_error(types[at].as_deref().unwrap_or_default())
+                }
+                refusal => error::from_rejection(refusal),
             };
-            return Err(Problem(if is_single { error } else { of_check(at, error) }));
+            return Err(Problem(if is_single { error } else { with_check_index(at, error) }));
         }
-        other => return Err(Problem(error::unexpected(&other))),
+        other => return Err(Problem(error::from_outcome(&other))),
     };
-    let deciding = LimitDecision::deciding(&decisions, |decision| &decision.limit_decision);
-    let result =
-        |one: &Decision| CheckResult::decided(one.limit_decision.limit, check::shown(one), false);
-    let shown = Together {
-        decision: check::shown(deciding),
+    let deciding = LimitDecision::strictest(&decisions, |decision| &decision.limit_decision);
+    let result = |one: &Decision| {
+        CheckResult::from_decision(one.limit_decision.limit, check::to_api_decision(one), false)
+    };
+    let shown = AtomicDecision {
+        decision: check::to_api_decision(deciding),
         results: if is_single { Vec::new() } else { decisions.iter().map(result).collect() },
         policies,
         reservation: reservation.map(|NewReservation { id, expires_ms }| {
-            shown(id, tallykeep_machine::Reservation { state: ReservationState::Held, expires_ms })
+            to_api_reservation(
+                id,
+                tallykeep_machine::Reservation { state: ReservationState::Active, expires_ms },
+            )
         }),
     };
     let response = json_response(&shown);
     let response = check::with_headers(api.standard_headers, response, deciding, &shown.decision)?;
-    Ok(mark(response, replayed))
+    Ok(mark_replayed(response, replayed))
 }
 
-/// `GET /reservations/{reservation}`.
+/// `GET /reservations/{reservation}`: returns the state of a reservation.
 pub(crate) async fn show(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let (id, namespace) = (allowed_id(&api, &place, &uri).await?, place.namespace.id());
+    let (id, namespace) = (authorized_id(&api, &place, &uri).await?, place.namespace.id());
     let object = place.object.map(|object| object.id);
     let read = |view: &dyn View| {
         let clock = api.cluster.progress().borrow().clock;
-        reservation::show(view, namespace, object, &id, api.cluster.steady_ms(), &clock)
+        reservation::read_status(view, namespace, object, &id, api.cluster.steady_ms(), &clock)
     };
-    let found = api.cluster.read(read).await?.ok_or_else(unknown)?;
-    Ok(json_response(&shown(id, found)))
+    let found = api.cluster.read(read).await?.ok_or_else(unknown_reservation)?;
+    Ok(json_response(&to_api_reservation(id, found)))
 }
 
-/// `POST /reservations/{reservation}/commit`: sets what the request has really cost.
+/// `POST /reservations/{reservation}/commit`: sets the actual cost of the request.
 pub(crate) async fn commit(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
     // Nothing is required, so the body may be missing.
     let cost = match body.bytes() {
         [] => None,
-        // A misspelt `cost` would charge what was reserved, for good.
+        // Ignoring a misspelled `cost` would irreversibly charge the reserved cost.
         _ => body.read_exactly::<api::Commit>()?.cost,
     };
     settle(&api, place, &uri, Settlement::Commit { cost }).await
 }
 
-/// `POST /reservations/{reservation}/release`: gives everything back.
+/// `POST /reservations/{reservation}/release`: refunds the whole reserved cost.
 pub(crate) async fn release(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     uri: Uri,
 ) -> Result<Response, Problem> {
     settle(&api, place, &uri, Settlement::Release).await
 }
 
-/// `POST /reservations/{reservation}/extend`.
+/// `POST /reservations/{reservation}/extend`: sets a new expiry time.
 pub(crate) async fn extend(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
@@ -186,23 +196,24 @@ pub(crate) async fn extend(
 
 async fn settle(
     api: &Api,
-    place: Place,
+    place: ObjectScope,
     uri: &Uri,
     settlement: Settlement,
 ) -> Result<Response, Problem> {
-    let (id, namespace) = (allowed_id(api, &place, uri).await?, place.namespace.id());
+    let (id, namespace) = (authorized_id(api, &place, uri).await?, place.namespace.id());
     let object = place.object.map(|object| object.id);
     let settle = Settle { namespace, object, id, settlement };
     match api.proposer.execute(None, Operation::Settle(settle)).await?.outcome {
-        Outcome::Settled(reservation) => Ok(json_response(&shown(id, reservation))),
-        other => Err(Problem(error::unexpected(&other))),
+        Outcome::Settled(reservation) => Ok(json_response(&to_api_reservation(id, reservation))),
+        other => Err(Problem(error::from_outcome(&other))),
     }
 }
 
-/// The id in the path, if the request's token has made that reservation or allows all its limiters, which are known until it
-/// is settled. For another token it does not exist.
-async fn allowed_id(api: &Api, place: &Place, uri: &Uri) -> Result<[u8; 16]> {
-    let id = id(uri)?;
+/// Returns the reservation id in the path, if the request's token created the reservation or may access all its
+/// limiters. The limiters are known only until the reservation is settled. For any other token, the reservation does
+/// not exist.
+async fn authorized_id(api: &Api, place: &ObjectScope, uri: &Uri) -> Result<[u8; 16]> {
+    let id = parse_id(uri)?;
     let (None, Some(own)) = (&place.object, place.restrictions.client_with_prefixes()) else {
         return Ok(id);
     };
@@ -212,29 +223,32 @@ async fn allowed_id(api: &Api, place: &Place, uri: &Uri) -> Result<[u8; 16]> {
         None => api.cluster.read(find).await?,
         found => found,
     };
-    let ReservationRecord { client, open, .. } = record.ok_or_else(unknown)?;
+    let ReservationRecord { client, open, .. } = record.ok_or_else(unknown_reservation)?;
     let is_allowed =
-        |part: &Part| place.restrictions.check_name(part.object.name.as_deref()).is_ok();
+        |part: &ReservedCounts| place.restrictions.check_name(part.object.name.as_deref()).is_ok();
     let allows_all = open.is_some_and(|open| open.parts.iter().all(is_allowed));
-    if own.bytes() == client || allows_all { Ok(id) } else { Err(unknown()) }
+    if own.bytes() == client || allows_all { Ok(id) } else { Err(unknown_reservation()) }
 }
 
-/// The id in the path. A text that is no id is one that no reservation has.
-fn id(uri: &Uri) -> Result<[u8; 16]> {
+/// Parses the reservation id in the path. A malformed id is reported as an unknown reservation.
+fn parse_id(uri: &Uri) -> Result<[u8; 16]> {
     let behind = uri.path().rsplit_once("/reservations/").map_or("", |(_, behind)| behind);
     let text = behind.split('/').next().unwrap_or_default();
-    Uuid::try_parse(text).map(Uuid::into_bytes).map_err(|_| unknown())
+    Uuid::try_parse(text).map(Uuid::into_bytes).map_err(|_| unknown_reservation())
 }
 
-fn unknown() -> Error {
+fn unknown_reservation() -> Error {
     Code::UnknownReservation.into()
 }
 
-/// A reservation as clients see it.
-fn shown(id: [u8; 16], reservation: tallykeep_machine::Reservation) -> api::Reservation {
+/// Converts a reservation of the state machine to its API representation.
+fn to_api_reservation(
+    id: [u8; 16],
+    reservation: tallykeep_machine::Reservation,
+) -> api::Reservation {
     let tallykeep_machine::Reservation { state, expires_ms } = reservation;
     let (state, cost) = match state {
-        ReservationState::Held => (api::ReservationState::Held, None),
+        ReservationState::Active => (api::ReservationState::Held, None),
         ReservationState::Expired => (api::ReservationState::Expired, None),
         ReservationState::Committed { cost } => (api::ReservationState::Committed, cost),
         ReservationState::Released => (api::ReservationState::Released, None),

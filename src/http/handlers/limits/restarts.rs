@@ -1,26 +1,26 @@
-//! Says which counts a change of a policy or an exception starts from zero, before it does.
+//! Determines which counts would restart from zero, before a change of a policy or an exception is applied.
 
-use tallykeep_api_types::Stored;
+use tallykeep_api_types::StoreResponse;
 use tallykeep_primitives::descriptor;
 use tallykeep_primitives::duration::DAY_MS;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::{Algorithm, Limit};
 
-/// A count over no more than this time would soon start from zero anyway, in ms.
-const BRIEF_MS: u64 = 60_000;
+/// Windows up to this length, in ms, need no confirmation, because their counts soon restart anyway.
+const SHORT_WINDOW_MS: u64 = 60_000;
 
-/// The answer to a change from the limits `before` to those `after`.
+/// Checks a change from the limits `before` to `after`, and lists the limits that start from zero.
 ///
-/// A limit over quite another time is plainly a new one, and is only listed. But where a limit takes the place of a
-/// similar one, the operator has probably meant to keep its count, and has forgotten a name.
+/// A limit with a very different window is clearly new, and is only listed. But if a limit replaces a similar one, the
+/// operator probably meant to keep its count, and omitted a name.
 ///
 /// # Errors
-/// [`Code::ConfirmationRequired`] in that case, unless it `is_confirmed`.
+/// [`Code::ConfirmationRequired`] if a limit replaces a similar one, unless `is_confirmed` is set.
 pub(crate) fn check_change(
     before: &[Limit],
     after: &[Limit],
     is_confirmed: bool,
-) -> Result<Stored> {
+) -> Result<StoreResponse> {
     let is_in = |limits: &[Limit], limit| limits.iter().any(|one| one.shares_count(limit));
     let new = after.iter().filter(|limit| !before.is_empty() && !is_in(before, limit));
     for new in new.clone().filter(|_| !is_confirmed) {
@@ -33,26 +33,27 @@ pub(crate) fn check_change(
             return Err(Error::new(Code::ConfirmationRequired, message));
         }
     }
-    Ok(Stored { success: true, from_zero: new.map(Limit::to_string).collect() })
+    Ok(StoreResponse { success: true, from_zero: new.map(Limit::to_string).collect() })
 }
 
-/// The answer to the first policy of a type. Its limits go on with what configs have counted, except for token buckets. A
-/// type that requires a value takes descriptors from another type, and none of their counts.
-pub(crate) fn first(type_: &str, limits: &[Limit]) -> Stored {
+/// Lists the limits that start from zero when a type gets its first policy. Limits inherit the counts of earlier checks
+/// with a `config`, except for token buckets. A type that requires a value takes over descriptors from another type,
+/// but not their counts.
+pub(crate) fn first_policy_response(type_: &str, limits: &[Limit]) -> StoreResponse {
     let is_new =
         |limit: &&Limit| limit.algorithm == Algorithm::TokenBucket || descriptor::has_value(type_);
-    Stored {
+    StoreResponse {
         success: true,
         from_zero: limits.iter().filter(is_new).map(Limit::to_string).collect(),
     }
 }
 
-/// Whether both windows are long, and neither is more than twice as long as the other.
+/// Returns true if both windows are long, and neither is more than twice as long as the other.
 fn are_similar(one: &Limit, other: &Limit) -> bool {
     let length_ms =
         |limit: &Limit| limit.period.map_or(limit.window_ms, |period| period.days_max() * DAY_MS);
     let (one_ms, other_ms) = (length_ms(one), length_ms(other));
-    one_ms.min(other_ms) > BRIEF_MS && one_ms.max(other_ms) <= 2 * one_ms.min(other_ms)
+    one_ms.min(other_ms) > SHORT_WINDOW_MS && one_ms.max(other_ms) <= 2 * one_ms.min(other_ms)
 }
 
 #[cfg(test)]
@@ -62,8 +63,11 @@ mod tests {
     #[test]
     fn a_first_policy_lists_what_cannot_go_on_with_a_count() {
         let limits = ["5/1h", "5/1h,token-bucket"].map(|limit| limit.parse().unwrap());
-        assert_eq!(first("web/path", &limits).from_zero, ["5/1h,token-bucket"]);
-        assert_eq!(first("web/path=a*", &limits).from_zero, ["5/1h", "5/1h,token-bucket"]);
+        assert_eq!(first_policy_response("web/path", &limits).from_zero, ["5/1h,token-bucket"]);
+        assert_eq!(
+            first_policy_response("web/path=a*", &limits).from_zero,
+            ["5/1h", "5/1h,token-bucket"]
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `GET /usage`: what identifiers have used of metered limits, in open and closed periods.
+//! `GET /usage`: the usage of metered limits by identifier, in open and closed periods.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 
 use tallykeep_api_types::{UsagePage, UsagePeriod, UsageStatus};
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{Namespace, shard_of};
+use tallykeep_machine::{Namespace, daily_shard};
 use tallykeep_primitives::bounds::{ALERT_PERCENT_MAX, QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::limits::usage::{self, Cursor, Period, Query};
@@ -18,16 +18,16 @@ use tallykeep_runtime::deadline;
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
-use crate::base::parameters::{check_name, invalid, limit, named, time};
-use crate::base::response::{iso, json_response};
+use crate::base::parameters::{check_name, invalid, parse_limit, parse_params, parse_time_ms};
+use crate::base::response::{iso_time, json_response};
 use crate::base::stream::DetectsTruncation;
 use crate::context::api::Api;
-use crate::context::place::Place;
+use crate::context::place::ObjectScope;
 
-/// A page as JSON, or all periods as CSV.
+/// `GET /usage`: returns a page of usage periods as JSON, or all periods as CSV.
 pub(crate) async fn usage(
     State(api): State<Arc<Api>>,
-    place: Place,
+    place: ObjectScope,
     client_budget: ClientBudget,
     request: Request,
 ) -> Result<Response, Problem> {
@@ -35,7 +35,7 @@ pub(crate) async fn usage(
     #[rustfmt::skip]
     let names = ["type", "identifier", "status", "minPercent", "startTime", "endTime", "format", "limit", "cursor"];
     let [type_, identifier, status, percent, start, end, format, most, cursor] =
-        named(parts.uri.query().unwrap_or_default(), names)?;
+        parse_params(parts.uri.query().unwrap_or_default(), names)?;
     for (name, value) in [("type", &type_), ("identifier", &identifier)] {
         value.as_ref().map_or(Ok(()), |value| check_name(name, value))?;
     }
@@ -58,24 +58,24 @@ pub(crate) async fn usage(
             invalid(format!("minPercent must be an integer from 0 to {ALERT_PERCENT_MAX}"))
         })
     });
-    let start_ms = start.map_or(Ok(0), |text| time("startTime", &text))?;
-    let last_ms = start_ms..=end.map_or(Ok(u64::MAX), |text| time("endTime", &text))?;
+    let start_ms = start.map_or(Ok(0), |text| parse_time_ms("startTime", &text))?;
+    let last_ms = start_ms..=end.map_or(Ok(u64::MAX), |text| parse_time_ms("endTime", &text))?;
     if last_ms.is_empty() {
         return Err(Error::new(Code::InvalidRange, "startTime is after endTime").into());
     }
     let (namespace, percent_min) = (place.namespace.id(), percent_min.transpose()?);
-    let pages = Pages {
+    let pages = UsageReader {
         api,
         client_budget,
         query: Query { namespace, type_, identifier, last_ms, is_open, percent_min },
     };
     match format.as_deref() {
         None | Some("json") => {
-            let most = limit(most.as_deref(), QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX)?;
+            let most = parse_limit(most.as_deref(), QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX)?;
             let bad =
                 || Error::new(Code::BadCursor, "invalid cursor: use one that /usage returned");
             let cursor = cursor.map(|text| Cursor::parse(&text).ok_or_else(bad)).transpose()?;
-            let (periods, cursor) = pages.read(most, cursor).await?;
+            let (periods, cursor) = pages.read_page(most, cursor).await?;
             Ok(json_response(&UsagePage { periods, cursor: cursor.as_ref().map(Cursor::to_text) }))
         }
         Some("csv") if most.is_none() && cursor.is_none() => {
@@ -87,55 +87,56 @@ pub(crate) async fn usage(
     }
 }
 
-struct Pages {
+struct UsageReader {
     api: Arc<Api>,
     client_budget: ClientBudget,
     query: Query,
 }
 
-impl Pages {
-    async fn read(
+impl UsageReader {
+    async fn read_page(
         &self,
         limit: usize,
         cursor: Option<Cursor>,
     ) -> Result<(Vec<UsagePeriod>, Option<Cursor>)> {
         let (query, node) = (self.query.clone(), self.api.cluster.clone());
-        let read = move |source: &dyn tallykeep_query::Source, now_ms| {
+        let read = move |source: &dyn tallykeep_query::SnapshotSource, now_ms| {
             let page = usage::page((source, node.state(), now_ms), &query, limit, cursor);
             let (periods, cursor) = page.map_err(Error::unreadable)?;
-            Ok((periods.into_iter().map(shown).collect(), cursor))
+            Ok((periods.into_iter().map(to_api_period).collect(), cursor))
         };
         self.api.inspect(&self.client_budget, read).await
     }
 
-    /// After the first page, an error cuts the body off. Each page is read when the client has taken the one before.
+    /// Streams all periods as CSV, reading each page after the client has consumed the previous one. An error after the
+    /// first page aborts the body.
     async fn into_csv(self) -> Result<Body> {
-        let (periods, cursor) = self.read(USAGE_LIMIT_MAX, None).await?;
-        let first = csv(Some(UsagePeriod::COLUMNS), &periods);
+        let (periods, cursor) = self.read_page(USAGE_LIMIT_MAX, None).await?;
+        let first = to_csv(Some(UsagePeriod::COLUMNS), &periods);
         let rest = stream::try_unfold((self, cursor), async |(pages, cursor)| {
             let Some(cursor) = cursor else { return Ok::<_, Error>(None) };
             let (periods, cursor) =
-                deadline::scope(pages.read(USAGE_LIMIT_MAX, Some(cursor))).await?;
-            Ok(Some((csv(None, &periods), (pages, cursor))))
+                deadline::scope(pages.read_page(USAGE_LIMIT_MAX, Some(cursor))).await?;
+            Ok(Some((to_csv(None, &periods), (pages, cursor))))
         });
         Ok(Body::from_stream(stream::iter([Ok(first)]).chain(rest)))
     }
 }
 
-fn csv(header: Option<[&str; 12]>, periods: &[UsagePeriod]) -> Vec<u8> {
+fn to_csv(header: Option<[&str; 12]>, periods: &[UsagePeriod]) -> Vec<u8> {
     let mut writer =
         csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(Vec::new());
-    let rows = periods.iter().map(|period| period.cells(|ms| iso(ms).unwrap_or_default()));
+    let rows = periods.iter().map(|period| period.to_row(|ms| iso_time(ms).unwrap_or_default()));
     for row in header.map(|names| names.map(str::to_owned)).into_iter().chain(rows) {
         writer.write_record(row).expect("writing to a Vec cannot fail");
     }
     writer.into_inner().expect("writing to a Vec cannot fail")
 }
 
-fn shown(period: Period) -> UsagePeriod {
+fn to_api_period(period: Period) -> UsagePeriod {
     let Period { start_ms, end_ms, granted, refunded, reset, late, entries, .. } = period;
     let receipts = entries.iter().map(|id| {
-        let day = shard_of(&Namespace::new(usage_log::NAME), end_ms).0.name.unwrap_or_default();
+        let day = daily_shard(&Namespace::new(usage_log::NAME), end_ms).0.name.unwrap_or_default();
         format!("/do/{}/name/{day}/proof?id={id}", usage_log::NAME)
     });
     UsagePeriod {

@@ -1,10 +1,11 @@
-//! Records admin requests, and reads if they are to be recorded, in the admin audit log: an entry before the request is carried out, and one with its result.
+//! Records admin requests, and optionally reads, in the admin audit log: one entry before the request is executed, and
+//! one with its result.
 //!
-//! If the first entry cannot be written, the request is refused. If the second cannot be written, or the node dies
-//! before, the first stands alone: the request may have been carried out.
+//! If the first entry cannot be written, the request is rejected. If the second cannot be written, or the node crashes
+//! first, only the first entry exists: the request may or may not have been executed.
 //!
-//! The admin audit log cannot be redacted. So it gets no text that somebody has searched for: whoever erases a user looks
-//! for that user first.
+//! The admin audit log cannot be redacted. So search terms are never recorded: an operator who erases a user's data
+//! searches for that user first.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,14 +19,14 @@ use uuid::Uuid;
 use tallykeep_primitives::error::{Code, Error};
 use tallykeep_query::Filter;
 
-use super::record::Record;
+use super::record::AdminLog;
 use super::table::Bearer;
 use crate::base::error::Problem;
 use crate::base::request_id::RequestId;
 use crate::bounds::RECORDED_TARGET_BYTES_MAX;
 use crate::routing::route::Route;
 
-/// Stands for a value that is not recorded.
+/// The placeholder for a value that is not recorded.
 const HIDDEN: &str = "hidden";
 
 /// The parameters whose values are recorded. None of them is compared with the text of an entry.
@@ -46,7 +47,8 @@ const RECORDED_PARAMETERS: [&str; 14] = [
     "timestamp",
 ];
 
-/// A filter for the details of an audit entry: its times, and which other filters it has.
+/// Describes a filter for the admin audit log: its time range, and the names of its other conditions without their
+/// values.
 pub(crate) fn filter_details(filter: &Filter) -> Value {
     let times = [("startTime", filter.start_ms), ("endTime", filter.end_ms)];
     let times = times.into_iter().filter_map(|(name, ms)| Some((name, json!(ms?))));
@@ -55,8 +57,9 @@ pub(crate) fn filter_details(filter: &Filter) -> Value {
     times.chain(others.map(|name| (name, json!(HIDDEN)))).collect()
 }
 
-/// The path and the parameters of a request, as they are recorded. That is before the route has checked them.
-fn target(uri: &Uri) -> String {
+/// Formats a request's path and query for the admin audit log, with sensitive values hidden. The route has not
+/// validated them yet.
+fn redacted_target(uri: &Uri) -> String {
     let parameter = |pair: &str| match pair.split_once('=') {
         Some((name, _)) if RECORDED_PARAMETERS.contains(&name) => pair.to_owned(),
         Some((name, _)) if name.bytes().all(|byte| byte.is_ascii_alphabetic()) => {
@@ -76,30 +79,30 @@ fn target(uri: &Uri) -> String {
 #[derive(Clone)]
 struct AuditDetails(pub(crate) Value);
 
-/// A response of a route under `/admin`, successful or not, with details for the audit entry.
+/// Converts a handler's result into a response, and attaches `details` for the request's entry in the admin audit log.
 pub(crate) fn with_details(
     response: tallykeep_primitives::error::Result<Response>,
-    what: Value,
+    details: Value,
 ) -> Response {
     let mut response = response.map_err(Problem).into_response();
-    response.extensions_mut().insert(AuditDetails(what));
+    response.extensions_mut().insert(AuditDetails(details));
     response
 }
 
 /// A request that is recorded in the admin audit log.
-pub(crate) struct Action {
-    record: Arc<Record>,
-    /// The members that both entries have.
+pub(crate) struct AuditedRequest {
+    record: Arc<AdminLog>,
+    /// The fields that both entries share.
     entry: Value,
-    /// `None` until the request is answered.
+    /// The response's status. `None` until the handler has responded.
     status: Option<u16>,
     what: Option<Value>,
     is_begun: bool,
 }
 
-impl Action {
+impl AuditedRequest {
     pub(super) fn new(
-        record: Arc<Record>,
+        record: Arc<AdminLog>,
         id: &RequestId,
         route: &Route,
         uri: &Uri,
@@ -113,7 +116,7 @@ impl Action {
         // Such as `policies.put`. There are only a few actions, so entries can be searched by them.
         let action = format!("{subject}.{}", route.method.as_str().to_ascii_lowercase());
         // Clients can choose the request id, and use it twice. The operation id is unique.
-        let mut details = json!({"operation": Uuid::now_v7().to_string(), "request": id.text(), "target": target(uri)});
+        let mut details = json!({"operation": Uuid::now_v7().to_string(), "request": id.as_str(), "target": redacted_target(uri)});
         let mut entry = json!({"type": type_, "action": action, "ip": source});
         if let Some(Bearer { id, token, .. }) = bearer {
             entry["userId"] = json!(id);
@@ -124,14 +127,14 @@ impl Action {
     }
 
     /// Writes the first entry, awaits `response`, and keeps its status and details for the second entry.
-    pub(crate) async fn around(
+    pub(crate) async fn run(
         mut self: Box<Self>,
         response: impl Future<Output = Response>,
     ) -> Response {
         let mut entry = self.entry.clone();
         entry["details"]["phase"] = json!("begun");
         if let Err(error) = self.record.write(&entry).await {
-            return Problem(refused(error)).into_response();
+            return Problem(not_recorded(error)).into_response();
         }
         self.is_begun = true;
         let mut response = response.await;
@@ -141,8 +144,8 @@ impl Action {
     }
 }
 
-/// The error for a request that could not be recorded.
-fn refused(error: Error) -> Error {
+/// Returns the error for a request that could not be recorded.
+fn not_recorded(error: Error) -> Error {
     match error.code {
         // These errors already mean that nothing was changed.
         Code::NoLeader | Code::NotYetSupported | Code::Overloaded => error,
@@ -156,8 +159,8 @@ fn refused(error: Error) -> Error {
     }
 }
 
-/// Writes the second entry, also if the client has disconnected before the answer.
-impl Drop for Action {
+/// Writes the second entry, even if the client disconnected before the response.
+impl Drop for AuditedRequest {
     fn drop(&mut self) {
         if !self.is_begun {
             return;
@@ -165,7 +168,7 @@ impl Drop for Action {
         let mut entry = self.entry.take();
         let details = &mut entry["details"];
         details["phase"] = json!("ended");
-        // `null` if the client disconnected before the answer: the request may have been carried out, or not.
+        // `null` if the client disconnected before the response: the request may or may not have been executed.
         details["status"] = json!(self.status);
         if let Some(what) = self.what.take() {
             details["what"] = what;

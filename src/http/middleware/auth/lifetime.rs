@@ -1,8 +1,8 @@
-//! Cuts off streamed answers when their token ends.
+//! Aborts streamed responses when their token is revoked or expires.
 //!
-//! A token is checked when the request arrives, but an export, a backup or a tail may go on for hours after that. So
-//! its body is cut off as soon as the token is revoked or expires. The body ends in an error, so that no client takes
-//! it for complete.
+//! A token is checked when the request arrives, but an export, a backup or a tail may continue for hours. So its body
+//! is aborted as soon as the token is revoked or expires. The body ends in an error, so that no client mistakes it for
+//! complete.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -19,17 +19,20 @@ use tallykeep_raft::Node;
 use super::table::Bearer;
 use crate::bounds::TOKEN_EXPIRY_INTERVAL;
 
-/// Cuts off a streamed answer when the token of `bearer` ends. An answer that is not streamed is sent completely.
-pub(super) fn bound(response: Response, bearer: Arc<Bearer>, node: &Node) -> Response {
+/// Aborts a streamed response when the token of `bearer` is revoked or expires. Other responses are always sent in
+/// full.
+pub(super) fn limit_to_token(response: Response, bearer: Arc<Bearer>, node: &Node) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
     }
     let node = node.clone();
-    response.map(|body| until(body, async move { over(&bearer, || node.now_ms()).await }))
+    response.map(|body| {
+        abort_when(body, async move { wait_until_invalid(&bearer, || node.now_ms()).await })
+    })
 }
 
 /// Completes when the token is revoked, or expires by the cluster's clock.
-async fn over(bearer: &Bearer, now_ms: impl Fn() -> u64) {
+async fn wait_until_invalid(bearer: &Bearer, now_ms: impl Fn() -> u64) {
     let expired = async {
         let Some(expires_ms) = bearer.token.expires_ms else { return pending().await };
         loop {
@@ -47,8 +50,8 @@ async fn over(bearer: &Bearer, now_ms: impl Fn() -> u64) {
     }
 }
 
-/// The same body, cut off with an error when `over` completes.
-fn until(body: Body, over: impl Future<Output = ()> + Send + 'static) -> Body {
+/// Wraps `body`, so that it ends in an error when `over` completes.
+fn abort_when(body: Body, over: impl Future<Output = ()> + Send + 'static) -> Body {
     let state = Some((body.into_data_stream(), Box::pin(over)));
     let pieces = stream::unfold(state, |state| async {
         let (mut pieces, mut over) = state?;
@@ -69,14 +72,14 @@ mod tests {
     use tokio::sync::oneshot;
     use tokio::time::timeout;
 
-    use tallykeep_machine::{Purpose, Token};
+    use tallykeep_machine::{Token, TokenPurpose};
     use tallykeep_primitives::scopes::Scopes;
 
     use super::*;
 
     fn bearer(expires_ms: Option<u64>) -> Bearer {
         let token = Token {
-            purpose: Purpose::General,
+            purpose: TokenPurpose::General,
             name: "n".to_owned(),
             scopes: Scopes::READ,
             bindings: Vec::new(),
@@ -95,25 +98,25 @@ mod tests {
         let hour = Duration::from_secs(3600);
         let (endless, ending) = (bearer(None), bearer(Some(2_000)));
         for token in [&endless, &ending] {
-            assert!(timeout(hour, over(token, now_ms)).await.is_err());
+            assert!(timeout(hour, wait_until_invalid(token, now_ms)).await.is_err());
         }
         now.store(2_000, Ordering::Relaxed);
-        assert!(timeout(hour, over(&endless, now_ms)).await.is_err());
-        timeout(hour, over(&ending, now_ms)).await.unwrap();
+        assert!(timeout(hour, wait_until_invalid(&endless, now_ms)).await.is_err());
+        timeout(hour, wait_until_invalid(&ending, now_ms)).await.unwrap();
         endless.revoke();
-        timeout(hour, over(&endless, now_ms)).await.unwrap();
+        timeout(hour, wait_until_invalid(&endless, now_ms)).await.unwrap();
     }
 
     #[tokio::test]
     async fn a_body_is_whole_or_ends_in_an_error() {
         let body = || Body::from_stream(stream::iter([Ok::<_, axum::Error>("some"), Ok("thing")]));
-        let whole = to_bytes(until(body(), pending()), usize::MAX).await.unwrap();
+        let whole = to_bytes(abort_when(body(), pending()), usize::MAX).await.unwrap();
         assert_eq!(whole, "something");
         let (end, ended) = oneshot::channel::<()>();
         let endless = Body::from_stream(
             stream::iter([Ok::<_, axum::Error>("some")]).chain(stream::pending()),
         );
-        let mut pieces = until(endless, async { drop(ended.await) }).into_data_stream();
+        let mut pieces = abort_when(endless, async { drop(ended.await) }).into_data_stream();
         assert_eq!(pieces.next().await.unwrap().unwrap(), "some");
         drop(end);
         assert!(pieces.next().await.unwrap().is_err());

@@ -1,14 +1,14 @@
 //! Authenticates and authorizes requests by their heads. Only the names of limiters and the tenants of entries are
 //! left to the handlers: see [`Restrictions`].
 //!
-//! With `[auth]` in the configuration, a request needs a token: one of the configuration, or one that is stored in the
-//! cluster ([`tallykeep_machine::cluster::token`]) and replicated to this node. The tokens are in memory, so a request costs one hash and
-//! one lookup, and an atomic update if its token has a rate limit. Without `[auth]`, every client that can connect may
-//! do everything, except web pages of other sites (`same_origin.rs`).
+//! With `[auth]` in the configuration, a request needs a token: either a configured token, or one that is stored in the
+//! cluster ([`tallykeep_machine::cluster::token`]) and replicated to this node. The tokens are in memory, so a request
+//! costs one hash and one lookup, and an atomic update if its token has a rate limit. Without `[auth]`, every client
+//! that can connect may do everything, except web pages of other sites (`same_origin.rs`).
 //!
 //! A node that has just started does not know which tokens were revoked while it was down. Until it has caught up with
-//! the cluster, it accepts the tokens of the configuration, and answers 503 to all others. If it stops getting the log
-//! later, a stored token can only read what the node knows by itself, such as its metrics.
+//! the cluster, it accepts the configured tokens, and responds to all others with 503. If it later stops receiving the
+//! Raft log, a stored token can only read node-local data, such as metrics.
 
 mod action;
 mod lifetime;
@@ -29,7 +29,7 @@ use axum::response::Response;
 use tokio::time::sleep;
 
 use tallykeep_machine::cluster::token;
-use tallykeep_machine::{ObjectRef, Purpose, Token, TokenId, named_day};
+use tallykeep_machine::{ObjectRef, Token, TokenId, TokenPurpose, parse_day};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_propose::Proposer;
 use tallykeep_raft::{Leadership, Node};
@@ -38,7 +38,7 @@ use tallykeep_runtime::metrics::metrics;
 
 use crate::base::budget::Client;
 use crate::base::request_id::RequestId;
-use crate::bindings::{Bindings, Class, RECORD};
+use crate::bindings::{ADMIN_LOG, Bindings, Class};
 use crate::routing::route::{Access, Route};
 use crate::routing::target::Target;
 
@@ -46,20 +46,20 @@ pub(crate) use action::{filter_details, with_details};
 pub use same_origin::HostNames;
 pub use shared::SharedFiles;
 
-use action::Action;
-use record::Record;
-use refused::Refused;
-use table::{Bearer, Found, Table};
+use action::AuditedRequest;
+use record::AdminLog;
+use refused::RejectedLogins;
+use table::{Bearer, TokenMatch, TokenTable};
 
 /// How long a node that has just started waits before it tries again to catch up with the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The result for an allowed request.
+/// The result of authorizing a request.
 #[derive(Default)]
 pub(crate) struct Admitted {
-    /// Present if the request is to be recorded.
-    pub(crate) action: Option<Box<Action>>,
-    /// The holder of the request's token. `None` if the request needs no token.
+    /// Set if the request must be recorded in the admin audit log.
+    pub(crate) action: Option<Box<AuditedRequest>>,
+    /// The request's authenticated token. `None` if the request needs no token.
     pub(crate) bearer: Option<Arc<Bearer>>,
 }
 
@@ -68,8 +68,8 @@ pub(crate) struct Admitted {
 pub(crate) struct Restrictions(Option<Arc<Bearer>>);
 
 impl Restrictions {
-    /// Returns `None` if the token is unrestricted.
-    pub(crate) fn of(bearer: &Arc<Bearer>) -> Option<Self> {
+    /// Returns the restrictions of a token, or `None` if it is unrestricted.
+    pub(crate) fn from_bearer(bearer: &Arc<Bearer>) -> Option<Self> {
         let is_restricted =
             !bearer.token.name_prefixes.is_empty() || bearer.token.tenant().is_some();
         is_restricted.then(|| Self(Some(bearer.clone())))
@@ -95,11 +95,11 @@ impl Restrictions {
     }
 }
 
-/// The logs of a binding that a request may read, if it may use the binding.
+/// Decides which audit logs a request may read, within a binding that it may use.
 pub(crate) struct VisibleLogs {
     /// `None` if the request needs no token.
     bearer: Option<Arc<Bearer>>,
-    record: Arc<Record>,
+    record: Arc<AdminLog>,
 }
 
 impl VisibleLogs {
@@ -107,50 +107,51 @@ impl VisibleLogs {
     pub(crate) fn contains(&self, log: &ObjectRef) -> bool {
         let Some(Bearer { token, .. }) = self.bearer.as_deref() else { return true };
         if token.tenant().is_some() {
-            return log.name.as_deref().and_then(named_day).is_some();
+            return log.name.as_deref().and_then(parse_day).is_some();
         }
         let is_limited = !token.bindings.is_empty() || !token.name_prefixes.is_empty();
-        !(is_limited && self.record.is(log)) && check_name(token, log.name.as_deref()).is_ok()
+        !(is_limited && self.record.matches(log)) && check_name(token, log.name.as_deref()).is_ok()
     }
 
-    /// Whether this is the admin audit log. In another binding, clients can write to a log with the same name.
+    /// Returns true if `log` is the admin audit log. The name is not enough: clients can create a log with that name in
+    /// another binding.
     pub(crate) fn is_admin_log(&self, log: &ObjectRef) -> bool {
-        self.record.is(log)
+        self.record.matches(log)
     }
 }
 
-/// What a node needs if its clients need tokens.
+/// The settings for token authentication.
 #[derive(Clone, Copy, Debug)]
 pub struct Auth<'a> {
     /// The SHA-256 hashes of operators' tokens.
     pub operators: &'a [[u8; 32]],
-    /// Whether the admin audit log records who has read entries.
+    /// Whether reads of audit entries are recorded in the admin audit log.
     pub record_reads: bool,
-    /// What the holder of a join token gets; `None` if machines cannot join through this node.
+    /// The settings and files that are sent to a joining machine. `None` if machines cannot join through this node.
     pub shared: Option<&'a SharedFiles>,
 }
 
-/// Decides which requests are allowed, and records admin requests and refused logins.
+/// Authenticates and authorizes requests, and records admin requests and rejected logins.
 pub struct Guard {
     node: Node,
     proposer: Proposer,
     bindings: Bindings,
     /// `None` if clients need no tokens.
-    table: Option<Table>,
+    table: Option<TokenTable>,
     record_reads: bool,
     /// The host names that requests may use if clients need no tokens.
     hosts: HostNames,
     /// Whether this node has applied everything that was acknowledged before it started.
     is_current: AtomicBool,
-    refused: Refused,
+    refused: RejectedLogins,
     /// See [`Auth::shared`].
     pub(crate) shared: Option<SharedFiles>,
     /// The admin audit log.
-    pub(crate) record: Arc<Record>,
+    pub(crate) record: Arc<AdminLog>,
 }
 
 impl Guard {
-    /// Clients need tokens if there is an `auth`.
+    /// Creates a guard. Clients need tokens if `auth` is set.
     pub(crate) fn new(
         node: Node,
         proposer: Proposer,
@@ -158,8 +159,8 @@ impl Guard {
         auth: Option<Auth<'_>>,
         hosts: HostNames,
     ) -> Self {
-        let record = Arc::new(Record::new(proposer.clone(), &bindings));
-        let table = auth.map(|auth| Table::new(auth.operators));
+        let record = Arc::new(AdminLog::new(proposer.clone(), &bindings));
+        let table = auth.map(|auth| TokenTable::new(auth.operators));
         Self {
             node,
             proposer,
@@ -168,7 +169,7 @@ impl Guard {
             record_reads: auth.is_some_and(|auth| auth.record_reads),
             hosts,
             is_current: AtomicBool::new(false),
-            refused: Refused::default(),
+            refused: RejectedLogins::default(),
             shared: auth.and_then(|auth| auth.shared.cloned()),
             record,
         }
@@ -179,69 +180,69 @@ impl Guard {
         self.table.is_some()
     }
 
-    /// Whether a request has a token of the configuration.
+    /// Returns true if the request carries an operator's token from the configuration.
     pub(crate) fn is_operator(&self, headers: &HeaderMap) -> bool {
-        matches!(self.find(headers), Some(Found::Operator(_)))
+        matches!(self.find_token(headers), Some(TokenMatch::Operator(_)))
     }
 
-    /// The join token of a request, if it has one.
-    pub(crate) fn join_token(&self, headers: &HeaderMap) -> Option<(TokenId, token::Join)> {
-        let Found::Stored(bearer) = self.find(headers)? else { return None };
-        let Purpose::Join(join) = &bearer.token.purpose else { return None };
+    /// Returns the id and the settings of the request's join token, if it carries one.
+    pub(crate) fn join_token(&self, headers: &HeaderMap) -> Option<(TokenId, token::JoinScope)> {
+        let TokenMatch::Stored(bearer) = self.find_token(headers)? else { return None };
+        let TokenPurpose::Join(join) = &bearer.token.purpose else { return None };
         Some((TokenId(hex::FromHex::from_hex(&bearer.id).ok()?), **join))
     }
 
-    /// The logs that an admitted request may read now.
+    /// Returns the audit logs that an authorized request may currently read.
     ///
     /// # Errors
     /// [`Code::Unauthenticated`] if its token has been revoked or has expired since.
     pub(crate) fn visible_logs(&self, headers: &HeaderMap) -> Result<VisibleLogs> {
-        let bearer = match self.find(headers) {
-            Some(Found::Operator(bearer) | Found::Stored(bearer)) => Some(bearer),
+        let bearer = match self.find_token(headers) {
+            Some(TokenMatch::Operator(bearer) | TokenMatch::Stored(bearer)) => Some(bearer),
             None if self.needs_tokens() => return Err(unauthenticated()),
             None => None,
         };
         Ok(VisibleLogs { bearer, record: self.record.clone() })
     }
 
-    fn find(&self, headers: &HeaderMap) -> Option<Found> {
+    fn find_token(&self, headers: &HeaderMap) -> Option<TokenMatch> {
         self.table.as_ref()?.find(headers, || self.node.now_ms()).ok()
     }
 
     /// Whether this node is the leader.
-    pub(super) fn leads(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         matches!(self.node.leadership(), Leadership::Local { .. })
     }
 
-    /// Checks that this node knows which tokens are valid, and has the cluster's bindings.
+    /// Checks that this node's tokens are up to date, and that its bindings match the cluster's.
     ///
     /// # Errors
-    /// [`Code::NoLeader`] if the node has just started, or has other bindings.
-    pub(crate) fn ready(&self) -> Result<()> {
+    /// [`Code::NoLeader`] if the node has just started, or its bindings differ.
+    pub(crate) fn check_ready(&self) -> Result<()> {
         if self.needs_tokens() && !self.is_current.load(Ordering::Acquire) {
             return Err(not_current());
         }
         self.proposer.check_bindings()
     }
 
-    /// Keeps the tokens in memory in sync with the state, and records refused logins. Runs until dropped.
-    pub async fn watch(&self) {
+    /// Keeps the tokens in memory in sync with the state, and records rejected logins. Runs until dropped.
+    pub async fn run(&self) {
         let Some(table) = &self.table else { return std::future::pending().await };
-        tokio::join!(self.follow(table), self.refused.record(&self.record));
+        tokio::join!(self.sync_tokens(table), self.refused.run(&self.record));
     }
 
-    /// Writes an entry about something that the node did by itself to the admin audit log. Warns if that fails.
-    pub async fn record_own(&self, entry: serde_json::Value) {
+    /// Records an action that the node initiated itself in the admin audit log. Logs a warning on failure.
+    pub async fn record_node_event(&self, entry: serde_json::Value) {
         if let Err(error) = self.record.write(&entry).await {
             tracing::warn!(%error, "cannot write to the admin audit log: {entry}");
         }
     }
 
-    async fn follow(&self, table: &Table) {
+    async fn sync_tokens(&self, table: &TokenTable) {
         let mut changes = self.node.token_changes();
         loop {
             changes.borrow_and_update();
-            self.replace(table);
+            self.reload_tokens(table);
             if self.is_current.load(Ordering::Relaxed) {
                 if changes.changed().await.is_err() {
                     return;
@@ -250,7 +251,7 @@ impl Guard {
             }
             match self.node.reads().barrier(deadline::current()).await {
                 Ok(_) => {
-                    self.replace(table);
+                    self.reload_tokens(table);
                     self.is_current.store(true, Ordering::Release);
                 }
                 Err(_) => sleep(POLL_INTERVAL).await,
@@ -262,15 +263,15 @@ impl Guard {
     /// leader has applied the change by then, but this node may not have.
     ///
     /// # Errors
-    /// As [`tallykeep_raft::Reads::barrier`]. [`Self::watch`] then updates the tokens later.
+    /// See [`tallykeep_raft::Reads::barrier`]. [`Self::run`] then updates the tokens later.
     pub(crate) async fn refresh(&self) -> Result<()> {
         let Some(table) = &self.table else { return Ok(()) };
         self.node.reads().barrier(deadline::current()).await?;
-        self.replace(table);
+        self.reload_tokens(table);
         Ok(())
     }
 
-    fn replace(&self, table: &Table) {
+    fn reload_tokens(&self, table: &TokenTable) {
         if let Err(error) = table.replace(|| token::list(self.node.state())) {
             // Other code stops the node if its state cannot be read.
             tracing::error!(%error, "cannot read the tokens");
@@ -280,9 +281,9 @@ impl Guard {
     /// Checks that a request for `target` is allowed. `id` is the request's id.
     ///
     /// # Errors
-    /// [`Code::Unauthenticated`], [`Code::TokenRateLimited`], or a 403; [`Code::NoLeader`] if this node
-    /// may not know all tokens, or has other bindings than the cluster.
-    pub(crate) fn admit<B>(
+    /// [`Code::Unauthenticated`], [`Code::TokenRateLimited`], or a 403; [`Code::NoLeader`] if this node's tokens may be
+    /// stale, or its bindings differ from the cluster's.
+    pub(crate) fn authorize<B>(
         &self,
         request: &Request<B>,
         target: &Target,
@@ -291,67 +292,67 @@ impl Guard {
     ) -> Result<Admitted> {
         let (uri, headers) = (request.uri(), request.headers());
         // Unknown paths need a token too. Otherwise clients without one could find out which routes exist.
-        let access = target.nearest().map_or(Access::AnyToken, |route| route.access);
+        let access = target.path_route().map_or(Access::AnyToken, |route| route.access);
         let bearer = match &self.table {
             _ if access == Access::Open => None,
             None => self.hosts.check(uri, headers).map(|()| None)?,
-            Some(table) => Some(self.bearer(table, request, target, source)?),
+            Some(table) => Some(self.check_token(table, request, target, source)?),
         };
-        if access != Access::Open && !target.route().is_some_and(|route| route.is_of_node) {
+        if access != Access::Open && !target.route().is_some_and(|route| route.is_node_local) {
             self.proposer.check_bindings()?;
         }
         let is_recorded =
-            |route: &&Route| route.is_recorded || (self.record_reads && route.shows_entries);
+            |route: &&Route| route.is_recorded || (self.record_reads && route.returns_entries);
         let action = target.route().filter(is_recorded).map(|route| {
             let record = self.record.clone();
-            Box::new(Action::new(record, id, route, uri, source, bearer.as_deref()))
+            Box::new(AuditedRequest::new(record, id, route, uri, source, bearer.as_deref()))
         });
         Ok(Admitted { action, bearer })
     }
 
-    /// The answer to a request of `bearer`. If it is streamed, it is cut off when the token ends.
-    pub(crate) fn bound(&self, response: Response, bearer: Arc<Bearer>) -> Response {
-        lifetime::bound(response, bearer, &self.node)
+    /// Aborts a streamed response when the token of `bearer` is revoked or expires.
+    pub(crate) fn limit_to_token(&self, response: Response, bearer: Arc<Bearer>) -> Response {
+        lifetime::limit_to_token(response, bearer, &self.node)
     }
 
-    fn bearer<B>(
+    fn check_token<B>(
         &self,
-        table: &Table,
+        table: &TokenTable,
         request: &Request<B>,
         target: &Target,
         source: IpAddr,
     ) -> Result<Arc<Bearer>> {
         let found = table.find(request.headers(), || self.node.now_ms());
         let has_started = || self.is_current.load(Ordering::Acquire);
-        let is_of_node = target.route().is_some_and(|route| route.is_of_node);
+        let is_of_node = target.route().is_some_and(|route| route.is_node_local);
         let is_current = || has_started() && self.node.reads().check_recent().is_ok();
         let bearer = match found {
-            Ok(Found::Operator(bearer)) => bearer,
-            Ok(Found::Stored(bearer)) if is_current() || has_started() && is_of_node => bearer,
-            Err(why) if why == table::Unknown::Missing || is_current() => {
-                self.refused.login(source, why);
+            Ok(TokenMatch::Operator(bearer)) => bearer,
+            Ok(TokenMatch::Stored(bearer)) if is_current() || has_started() && is_of_node => bearer,
+            Err(why) if why == table::AuthFailure::Missing || is_current() => {
+                self.refused.count_unauthenticated(source, why);
                 return Err(unauthenticated());
             }
-            Ok(Found::Stored(_)) | Err(_) => return Err(not_current()),
+            Ok(TokenMatch::Stored(_)) | Err(_) => return Err(not_current()),
         };
-        // Refused requests count towards the rate limit too, because checking them costs work.
-        if let Err(most) = bearer.take() {
+        // Rejected requests count towards the rate limit too, because checking them costs work.
+        if let Err(most) = bearer.check_rate() {
             metrics().http_token_limited.inc();
-            return Err(too_often(&bearer, most));
+            return Err(rate_limited(&bearer, most));
         }
-        if let Some(route) = target.nearest()
-            && let Err(error) = self.check(&bearer.token, route, target)
+        if let Some(route) = target.path_route()
+            && let Err(error) = self.check_access(&bearer.token, route, target)
         {
-            self.refused.request(source, &bearer);
+            self.refused.count_forbidden(source, &bearer);
             return Err(error);
         }
         Ok(bearer)
     }
 
     /// Checks that a token has the scope for a route, and allows the route, the binding and the object of the request.
-    fn check(&self, token: &Token, route: &Route, target: &Target) -> Result<()> {
-        // A tenant names no log: it could find out which ones exist, and use up the quota of objects.
-        if token.tenant().is_some() && (!route.is_for_tenants || target.names_object()) {
+    fn check_access(&self, token: &Token, route: &Route, target: &Target) -> Result<()> {
+        // A tenant may not name a log: it could discover which logs exist, and exhaust the quota of objects.
+        if token.tenant().is_some() && (!route.allows_tenants || target.names_object()) {
             let message = format!(
                 "the token {:?} is bound to a tenant, and cannot use this route",
                 token.name
@@ -359,7 +360,7 @@ impl Guard {
             return Err(Error::new(Code::TenantNotAllowed, message));
         }
         let Access::Scopes(scopes) = route.access else { return Ok(()) };
-        if !token.scopes.has_any_of(scopes) {
+        if !token.scopes.intersects(scopes) {
             let scopes = scopes.names().collect::<Vec<_>>().join(" or ");
             let message = format!("the token {:?} does not have the scope {scopes}", token.name);
             return Err(Error::new(Code::ScopeMissing, message));
@@ -373,9 +374,9 @@ impl Guard {
             (None, _) => None,
             (Some(_), Ok(Some(name))) => Some(name),
             (Some(class), Ok(None)) => {
-                self.bindings.at_root(class).map(|binding| binding.name.as_str())
+                self.bindings.root_binding(class).map(|binding| binding.name.as_str())
             }
-            // The path is badly encoded. The route finds the same error, and refuses the request.
+            // The path is badly encoded. The route detects the same error, and rejects the request.
             (Some(_), Err(_)) => return Ok(()),
         };
         let is_in = |binding: &str| {
@@ -387,10 +388,10 @@ impl Guard {
         }
         // The admin audit log is about the whole cluster, like `/admin`. Its binding is only where it is stored.
         if route.class == Some(Class::AuditLogger)
-            && target.object(&self.bindings).is_ok_and(|(object, _)| self.record.is(&object))
+            && target.object(&self.bindings).is_ok_and(|(object, _)| self.record.matches(&object))
         {
             let message = format!(
-                "{RECORD} covers the whole cluster, but the token {:?} is limited to some bindings or names",
+                "{ADMIN_LOG} covers the whole cluster, but the token {:?} is limited to some bindings or names",
                 token.name
             );
             return Err(Error::new(Code::ReservedObject, message));
@@ -420,17 +421,17 @@ fn check_name(token: &Token, name: Option<&str>) -> Result<()> {
 }
 
 fn not_current() -> Error {
-    let message = "this node is behind the cluster, and cannot tell which tokens are valid";
+    let message = "this node is behind the cluster, and cannot determine which tokens are valid";
     Error::unavailable(message)
 }
 
-/// The same error for every cause, so that it reveals nothing about existing tokens.
+/// Returns the 401 error. It is identical for every cause, so that it reveals nothing about existing tokens.
 fn unauthenticated() -> Error {
     let message = "a valid token is needed: Authorization: Bearer tk_…";
     Error::new(Code::Unauthenticated, message)
 }
 
-fn too_often(bearer: &Bearer, max: u32) -> Error {
+fn rate_limited(bearer: &Bearer, max: u32) -> Error {
     let name = &bearer.token.name;
     let message = format!("the token {name:?} is limited to {max} requests a second on each node");
     Error::new(Code::TokenRateLimited, message)
@@ -448,12 +449,12 @@ mod tests {
 
     use super::*;
     use crate::routes::{ROUTER, routes};
-    use crate::tests::lonely_node;
+    use crate::tests::isolated_node;
 
     const SOURCE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     async fn guard(dir: &std::path::Path, operators: Option<&[[u8; 32]]>) -> Guard {
-        let node = lonely_node(dir).await;
+        let node = isolated_node(dir).await;
         let proposals = tallykeep_propose::start(&node, tallykeep_propose::NodeFile::default());
         let (bindings, hosts) = (Bindings::default_for("script"), HostNames::default());
         let auth = operators.map(|operators| Auth { operators, record_reads: true, shared: None });
@@ -470,11 +471,11 @@ mod tests {
             expires_ms: None,
             requests_per_second: None,
             sha256: [0; 32],
-            purpose: Purpose::General,
+            purpose: TokenPurpose::General,
         }
     }
 
-    /// The error's code, if the request is refused.
+    /// Returns the error code if the request is rejected.
     fn admit(
         guard: &Guard,
         method: Method,
@@ -490,7 +491,7 @@ mod tests {
 
     fn passes(guard: &Guard, request: &Request<()>) -> Result<Admitted> {
         let target = ROUTER.find(request.method(), request.uri().path());
-        guard.admit(request, &target, SOURCE, &RequestId::new())
+        guard.authorize(request, &target, SOURCE, &RequestId::new())
     }
 
     #[tokio::test]
@@ -510,10 +511,10 @@ mod tests {
         }
         assert_eq!(admit(&guard, Method::GET, "/readyz", None), None);
         assert_eq!(admit(&guard, Method::GET, "/healthz", Some("anything")), None);
-        assert_eq!(guard.ready().unwrap_err().code, Code::NoLeader);
+        assert_eq!(guard.check_ready().unwrap_err().code, Code::NoLeader);
         // It was ready, and has lost contact since.
         guard.is_current.store(true, Ordering::Relaxed);
-        assert_eq!(guard.ready(), Ok(()));
+        assert_eq!(guard.check_ready(), Ok(()));
         let known = Secret::generate("8899aabbccddeeff").unwrap();
         let id = TokenId(hex::decode("8899aabbccddeeff").unwrap().try_into().unwrap());
         let token = Token { sha256: known.sha256(), ..token(Scopes::ALL, &[], &[]) };
@@ -529,10 +530,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_tokens_are_off_only_what_is_recorded_is_looked_at() {
+    async fn without_tokens_admin_changes_are_still_recorded() {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), None).await;
-        assert_eq!(guard.ready(), Ok(()));
+        assert_eq!(guard.check_ready(), Ok(()));
         let admit = |method: Method, path: &str| {
             let request = Request::builder().method(method).uri(path).body(()).unwrap();
             passes(&guard, &request).unwrap().action
@@ -547,16 +548,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), Some(&[])).await;
         let namespace = &guard.bindings.audit().unwrap().namespace;
-        let id = namespace.hex(namespace.object(RECORD).id);
+        let id = namespace.hex(namespace.object(ADMIN_LOG).id);
         let restricted =
             [token(Scopes::ALL, &["AUDIT_LOGGER"], &[]), token(Scopes::ALL, &[], &["tally"])];
         for route in routes().filter(|route| route.class != Some(Class::RateLimiter)) {
             for (path, _) in route.paths().into_iter().filter(|(_, by)| by.is_some()) {
                 let path = path.replace("{binding}", "AUDIT_LOGGER").replace("{id}", &id);
-                let target = ROUTER.find(&route.method, &path.replace("{name}", RECORD));
-                assert_eq!(guard.check(&token(Scopes::ALL, &[], &[]), route, &target), Ok(()));
+                let target = ROUTER.find(&route.method, &path.replace("{name}", ADMIN_LOG));
+                assert_eq!(
+                    guard.check_access(&token(Scopes::ALL, &[], &[]), route, &target),
+                    Ok(())
+                );
                 for token in &restricted {
-                    assert!(guard.check(token, route, &target).is_err(), "{path}");
+                    assert!(guard.check_access(token, route, &target).is_err(), "{path}");
                 }
             }
         }
@@ -569,20 +573,20 @@ mod tests {
         for (scope, path) in [(Scopes::METRICS, "/metrics"), (Scopes::BACKUP, "/admin/backup")] {
             let token = token(scope, &[], &[]);
             let closed = routes().filter(|route| matches!(route.access, Access::Scopes(_)));
-            let opened =
-                closed.filter(|route| guard.check(&token, route, &Target::default()).is_ok());
+            let opened = closed
+                .filter(|route| guard.check_access(&token, route, &Target::default()).is_ok());
             assert_eq!(opened.map(|route| route.path).collect::<Vec<_>>(), [path]);
         }
     }
 
     #[tokio::test]
-    async fn a_token_is_good_for_its_places_alone() {
+    async fn a_token_is_limited_to_its_scopes_bindings_and_names() {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), Some(&[])).await;
         let check = |token: &Token, method: Method, path: &str| {
             let target = ROUTER.find(&method, path);
             let route = target.route().unwrap();
-            guard.check(token, route, &target).err().map(|error| error.code.as_str())
+            guard.check_access(token, route, &target).err().map(|error| error.code.as_str())
         };
         let post = |token: &Token, path: &str| check(token, Method::POST, path);
         let any = token(Scopes::CHECK, &[], &[]);

@@ -1,8 +1,8 @@
-//! The rate limit of a token on this node: a number of requests per second, and as many at once.
+//! The rate limit of a token on this node: a number of requests per second, with a burst of the same size.
 //!
-//! This is the generic cell rate algorithm (ITU-T I.371, annex A). It keeps one number: the time at which all accepted
-//! requests are paid off at the rate. A request that would move this time more than a second ahead is refused, and does
-//! not move it. So a client that sends too many requests still gets its full rate.
+//! This is the generic cell rate algorithm (ITU-T I.371, annex A). It stores one number: the time at which all accepted
+//! requests are paid off at the rate. A request that would move this time more than a second ahead is rejected, and
+//! does not move it. So a client that sends too many requests still gets its full rate.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,7 +12,7 @@ const SECOND_NS: u64 = 1_000_000_000;
 
 /// The state of a token's rate limit.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct TokenLimiter {
     began: Instant,
     /// Time between two requests at the rate, in ns.
     interval_ns: u64,
@@ -22,8 +22,8 @@ pub(super) struct Pace {
     paid_ns: AtomicU64,
 }
 
-impl Pace {
-    /// An unused limit, of at least one request per second.
+impl TokenLimiter {
+    /// Creates a rate limiter with full capacity. The minimum rate is 1/s.
     pub(super) fn new(requests_per_second: u32) -> Self {
         let rate = u64::from(requests_per_second).clamp(1, SECOND_NS);
         let interval_ns = SECOND_NS / rate;
@@ -31,8 +31,9 @@ impl Pace {
         Self { began, interval_ns, burst_ns: interval_ns * rate, paid_ns }
     }
 
-    /// Accepts or refuses a request at `now`. After a refusal, a request is accepted again within a second.
-    pub(super) fn take(&self, now: Instant) -> bool {
+    /// Counts a request at `now`, and returns true if it is within the limit. After a rejection, capacity is available
+    /// again within a second.
+    pub(super) fn try_acquire(&self, now: Instant) -> bool {
         let now_ns = now.saturating_duration_since(self.began).as_nanos();
         let now_ns = u64::try_from(now_ns).unwrap_or(u64::MAX);
         let after = |paid_ns: u64| {
@@ -50,14 +51,14 @@ mod tests {
     use super::*;
 
     /// How many of `tries` requests are accepted at `now`.
-    fn taken(pace: &Pace, now: Instant, tries: usize) -> usize {
-        (0..tries).filter(|_| pace.take(now)).count()
+    fn taken(pace: &TokenLimiter, now: Instant, tries: usize) -> usize {
+        (0..tries).filter(|_| pace.try_acquire(now)).count()
     }
 
     #[tokio::test]
     async fn a_second_s_worth_at_once_and_then_the_rate() {
         for rate in [1, 3, 50, 999, 1_000_000] {
-            let pace = Pace::new(rate);
+            let pace = TokenLimiter::new(rate);
             let began = pace.began;
             let rate = usize::try_from(rate).unwrap();
             assert_eq!(taken(&pace, began, rate + 10), rate);
@@ -68,7 +69,7 @@ mod tests {
             let later = later + Duration::from_secs(3600);
             assert_eq!(taken(&pace, later, rate + 10), rate, "{rate}");
         }
-        let pace = Pace::new(10);
+        let pace = TokenLimiter::new(10);
         assert_eq!(taken(&pace, pace.began, 99), 10);
         for tenth in 1..20 {
             let then = pace.began + Duration::from_millis(100 * tenth);
@@ -79,7 +80,7 @@ mod tests {
 
     #[tokio::test]
     async fn threads_share_what_there_is() {
-        let pace = Pace::new(1000);
+        let pace = TokenLimiter::new(1000);
         let now = pace.began;
         let total: usize = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..4).map(|_| scope.spawn(|| taken(&pace, now, 1000))).collect();

@@ -1,8 +1,8 @@
-//! The admin audit log: admin requests and refused logins.
+//! The admin audit log, which records admin requests and rejected logins.
 //!
-//! It is the object [`RECORD`] of the binding that the root's `/log` uses. Only nodes write to it, and only tokens for
-//! the whole cluster read it. Without such a binding, its entries are only in the node's log. No quota applies to it:
-//! otherwise a client that filled it could lock operators out.
+//! It is the object [`ADMIN_LOG`] in the binding of the root route `/log`. Only nodes write to it, and only
+//! cluster-wide tokens read it. Without such a binding, its entries appear only in the node's log. No quota applies to
+//! it: otherwise a client that filled it could lock operators out.
 
 use serde_json::Value;
 
@@ -12,54 +12,54 @@ use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_propose::Proposer;
 
 use crate::base::{error, json};
-use crate::bindings::{Bindings, RECORD};
+use crate::bindings::{ADMIN_LOG, Bindings};
 
 /// Writes the admin audit log.
-pub(crate) struct Record {
+pub(crate) struct AdminLog {
     proposer: Proposer,
     shard: Option<(ObjectRef, [u8; 32])>,
 }
 
-impl Record {
+impl AdminLog {
     pub(super) fn new(proposer: Proposer, bindings: &Bindings) -> Self {
         let shard = bindings
             .audit()
-            .map(|binding| (binding.namespace.object(RECORD), *binding.namespace.key()));
+            .map(|binding| (binding.namespace.object(ADMIN_LOG), *binding.namespace.key()));
         Self { proposer, shard }
     }
 
-    /// Writes an entry, in the form in which clients send entries.
+    /// Appends an entry, given in the format of a `/log` request.
     ///
     /// # Errors
-    /// As [`Proposer::record`].
+    /// See [`Proposer::append_admin_entry`].
     pub(super) async fn write(&self, entry: &Value) -> Result<()> {
         tracing::info!(target: "tallykeep::record", "{entry}");
         let Some((object, key)) = &self.shard else { return Ok(()) };
         let entry = json::entry(&serde_json::to_vec(entry).expect("a value serializes to JSON"))?;
         let shard = ShardRef::Object { object: object.clone(), key: *key };
-        match self.proposer.record(entry.for_shard(shard)).await? {
+        match self.proposer.append_admin_entry(entry.for_shard(shard)).await? {
             Outcome::Logged { .. } => Ok(()),
-            other => Err(error::unexpected(&other)),
+            other => Err(error::from_outcome(&other)),
         }
     }
 
-    /// Whether this object is the admin audit log, by its name or by its id.
-    pub(super) fn is(&self, object: &ObjectRef) -> bool {
+    /// Returns true if `object` is the admin audit log, whether it is addressed by name or by id.
+    pub(super) fn matches(&self, object: &ObjectRef) -> bool {
         let id = |object: &ObjectRef| (object.namespace, object.id);
         self.shard.as_ref().is_some_and(|(own, _)| id(own) == id(object))
     }
 
-    /// Keeps clients from writing to the admin audit log and the usage logs, whatever their tokens allow.
+    /// Rejects clients' writes to the admin audit log and the usage logs, regardless of their tokens.
     ///
     /// # Errors
     /// [`Code::ReservedObject`] if `object` is the admin audit log, or `namespace` is that of the usage logs.
-    pub(crate) fn check_foreign(
+    pub(crate) fn check_writable(
         &self,
         namespace: Option<NamespaceId>,
         object: Option<&ObjectRef>,
     ) -> Result<()> {
         let name = match object {
-            Some(object) if self.is(object) => RECORD,
+            Some(object) if self.matches(object) => ADMIN_LOG,
             _ if namespace == Some(usage_log::NAMESPACE) => usage_log::NAME,
             _ => return Ok(()),
         };

@@ -1,7 +1,7 @@
-//! Counts refused logins, and records them: one entry per source and minute, however many there are.
+//! Counts rejected logins, and records them in at most one entry per source and minute.
 //!
-//! So a flood of them is visible, but does not fill the disk. Counts that could not be written are part of the next
-//! entry.
+//! A flood of them is therefore visible, but does not fill the disk. Counts that could not be written are carried over
+//! to the next entry.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -11,19 +11,21 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::record::Record;
-use super::table::{Bearer, Unknown};
-use crate::bounds::{REFUSED_LOGINS_INTERVAL, REFUSED_LOGINS_LINGER, REFUSED_LOGINS_SOURCES_MAX};
+use super::record::AdminLog;
+use super::table::{AuthFailure, Bearer};
+use crate::bounds::{
+    REJECTED_LOGINS_INTERVAL, REJECTED_LOGINS_LINGER, REJECTED_LOGINS_SOURCES_MAX,
+};
 
-/// The refused requests of one source, by reason.
+/// The number of rejected requests from one source, by reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Counts {
     missing: u64,
     invalid: u64,
     expired: u64,
-    /// The token is valid, but does not allow the request.
+    /// Requests whose token is valid, but does not allow them.
     forbidden: u64,
-    /// The id and the name of the last such token.
+    /// The id and the name of the token of the last forbidden request.
     bearer: Option<(String, String)>,
 }
 
@@ -36,8 +38,8 @@ impl Counts {
         self.bearer = other.bearer.or(self.bearer.take());
     }
 
-    /// The audit entry.
-    fn entry(&self, source: Option<IpAddr>) -> Value {
+    /// Builds the audit entry for these counts.
+    fn to_entry(&self, source: Option<IpAddr>) -> Value {
         let Self { missing, invalid, expired, forbidden, bearer } = self;
         let count = missing + invalid + expired + forbidden;
         let mut details = json!({"count": count, "missing": missing, "invalid": invalid,
@@ -56,17 +58,17 @@ impl Counts {
     }
 }
 
-/// The refused requests since the last entries were written.
+/// The rejected requests that have not been recorded yet.
 #[derive(Default)]
-struct Seen {
+struct PendingCounts {
     sources: HashMap<IpAddr, Counts>,
-    /// The counts of all sources beyond [`REFUSED_LOGINS_SOURCES_MAX`].
+    /// The combined counts of all sources beyond [`REJECTED_LOGINS_SOURCES_MAX`].
     others: Counts,
 }
 
-impl Seen {
+impl PendingCounts {
     fn add(&mut self, source: Option<IpAddr>, counts: Counts) {
-        let is_room = self.sources.len() < REFUSED_LOGINS_SOURCES_MAX;
+        let is_room = self.sources.len() < REJECTED_LOGINS_SOURCES_MAX;
         match source.filter(|ip| is_room || self.sources.contains_key(ip)) {
             Some(ip) => self.sources.entry(ip).or_default().add(counts),
             None => self.others.add(counts),
@@ -80,54 +82,54 @@ impl Seen {
     }
 }
 
-/// The refused logins of a node.
+/// Aggregates a node's rejected logins for the admin audit log.
 #[derive(Default)]
-pub(super) struct Refused {
-    seen: Mutex<Seen>,
-    some: Notify,
+pub(super) struct RejectedLogins {
+    pending: Mutex<PendingCounts>,
+    added: Notify,
 }
 
-impl Refused {
+impl RejectedLogins {
     /// Counts a request without a valid token.
-    pub(super) fn login(&self, source: IpAddr, why: Unknown) {
+    pub(super) fn count_unauthenticated(&self, source: IpAddr, reason: AuthFailure) {
         let mut counts = Counts::default();
-        match why {
-            Unknown::Missing => counts.missing = 1,
-            Unknown::Invalid => counts.invalid = 1,
-            Unknown::Expired => counts.expired = 1,
+        match reason {
+            AuthFailure::Missing => counts.missing = 1,
+            AuthFailure::Invalid => counts.invalid = 1,
+            AuthFailure::Expired => counts.expired = 1,
         }
-        self.count(Some(source), counts);
+        self.add_counts(Some(source), counts);
     }
 
     /// Counts a request that its token does not allow.
-    pub(super) fn request(&self, source: IpAddr, bearer: &Bearer) {
+    pub(super) fn count_forbidden(&self, source: IpAddr, bearer: &Bearer) {
         let bearer = Some((bearer.id.clone(), bearer.token.name.clone()));
-        self.count(Some(source), Counts { forbidden: 1, bearer, ..Counts::default() });
+        self.add_counts(Some(source), Counts { forbidden: 1, bearer, ..Counts::default() });
     }
 
-    fn count(&self, source: Option<IpAddr>, counts: Counts) {
-        self.seen().add(source, counts);
-        self.some.notify_one();
+    fn add_counts(&self, source: Option<IpAddr>, counts: Counts) {
+        self.lock().add(source, counts);
+        self.added.notify_one();
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, PendingCounts> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes the counts to the admin audit log, as long as the node runs.
-    pub(super) async fn record(&self, record: &Record) {
+    /// Periodically writes the counts to the admin audit log. Never returns.
+    pub(super) async fn run(&self, record: &AdminLog) {
         loop {
-            self.some.notified().await;
-            sleep(REFUSED_LOGINS_LINGER).await;
-            let seen = self.seen().take();
+            self.added.notified().await;
+            sleep(REJECTED_LOGINS_LINGER).await;
+            let seen = self.lock().take();
             for (source, counts) in seen {
-                let written = record.write(&counts.entry(source)).await;
+                let written = record.write(&counts.to_entry(source)).await;
                 if let Err(error) = written {
-                    tracing::warn!(%error, "cannot write refused logins to the audit log yet");
-                    self.count(source, counts);
+                    tracing::warn!(%error, "cannot write rejected logins to the audit log yet");
+                    self.add_counts(source, counts);
                 }
             }
-            sleep(REFUSED_LOGINS_INTERVAL).await;
+            sleep(REJECTED_LOGINS_INTERVAL).await;
         }
     }
 }
@@ -142,24 +144,24 @@ mod tests {
 
     #[test]
     fn a_flood_comes_to_few_entries_and_nothing_is_lost() {
-        let refused = Refused::default();
+        let refused = RejectedLogins::default();
         for number in 0..1000 {
-            refused.login(ip(number % 100), Unknown::Invalid);
-            refused.login(ip(0), Unknown::Missing);
+            refused.count_unauthenticated(ip(number % 100), AuthFailure::Invalid);
+            refused.count_unauthenticated(ip(0), AuthFailure::Missing);
         }
-        let seen = refused.seen().take();
-        assert_eq!(seen.len(), REFUSED_LOGINS_SOURCES_MAX + 1);
+        let seen = refused.lock().take();
+        assert_eq!(seen.len(), REJECTED_LOGINS_SOURCES_MAX + 1);
         let sum = |of: fn(&Counts) -> u64| seen.iter().map(|(_, counts)| of(counts)).sum::<u64>();
         assert_eq!((sum(|one| one.missing), sum(|one| one.invalid)), (1000, 1000));
         let first = seen.iter().find(|(source, _)| *source == Some(ip(0))).unwrap();
         assert_eq!((first.1.missing, first.1.invalid), (1000, 10));
-        assert!(refused.seen().take().is_empty());
+        assert!(refused.lock().take().is_empty());
         // Counts that are put back are added to the new ones.
-        refused.login(ip(0), Unknown::Expired);
+        refused.count_unauthenticated(ip(0), AuthFailure::Expired);
         for (source, counts) in seen {
-            refused.count(source, counts);
+            refused.add_counts(source, counts);
         }
-        let again = refused.seen().take();
+        let again = refused.lock().take();
         let first = again.iter().find(|(source, _)| *source == Some(ip(0))).unwrap();
         assert_eq!((first.1.missing, first.1.expired), (1000, 1));
     }
@@ -171,8 +173,8 @@ mod tests {
         let expected = json!({"type": "login", "action": "refused", "userId": "00ff",
             "ip": "10.0.0.7", "details": {"count": 3, "missing": 0, "invalid": 2, "expired": 0,
             "forbidden": 1, "tokenName": "ci"}});
-        assert_eq!(counts.entry(Some(ip(7))), expected);
-        let entry = Counts { missing: 1, ..Counts::default() }.entry(None);
+        assert_eq!(counts.to_entry(Some(ip(7))), expected);
+        let entry = Counts { missing: 1, ..Counts::default() }.to_entry(None);
         assert!(entry.get("ip").is_none() && entry.get("userId").is_none(), "{entry}");
     }
 }

@@ -1,10 +1,10 @@
-//! Refuses requests that browsers send for other sites' pages, on a node without API tokens.
+//! Rejects cross-site browser requests, on a node without API tokens.
 //!
-//! A browser that can reach the node sends requests for any page that is open in it. The page cannot read the answer,
-//! but the node would have carried out the request. A page whose own host name resolves to the node (DNS rebinding)
-//! could read the answer too. Headers that no page can forge reveal both: after DNS rebinding, `Host` is the page's own
-//! name, and `Origin` and `Sec-Fetch-Site` say which page sent the request. Clients other than browsers send neither of
-//! these two.
+//! A browser that can reach the node sends requests for any page that is open in it. The page cannot read the response,
+//! but the node would have executed the request. A page whose own host name resolves to the node (DNS rebinding) could
+//! read the response too. Headers that no page can forge reveal both attacks: after DNS rebinding, `Host` is the page's
+//! own name, and `Origin` and `Sec-Fetch-Site` identify the page that sent the request. Only browsers send these two
+//! headers.
 //!
 //! With API tokens, these checks are not needed: no browser adds a token by itself.
 
@@ -16,11 +16,11 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use tallykeep_primitives::error::{Code, Error, Result};
 
-/// Says whether the page that sends the request belongs to the same site (W3C Fetch Metadata). Set by the browser.
+/// The header in which a browser reports whether the requesting page belongs to the same site (W3C Fetch Metadata).
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Characters of a client's header that an error message repeats, at most.
-const SHOWN_CHARS_MAX: usize = 256;
+/// Maximum number of characters of a client's header that an error message quotes.
+const QUOTED_CHARS_MAX: usize = 256;
 
 /// The host names by which clients reach this node, without ports.
 #[derive(Clone, Debug, Default)]
@@ -32,20 +32,20 @@ pub struct HostNames {
 }
 
 impl HostNames {
-    /// Refuses requests to a foreign host name, and those that a browser sends for another site's page.
+    /// Rejects requests to an unknown host name, and cross-site browser requests.
     ///
     /// # Errors
     /// [`Code::HostNotAllowed`] or [`Code::CrossOrigin`]. The message says what to configure.
     pub(super) fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<()> {
         // HTTP/2 sends `:authority`, which is in the URI, and may also send `Host`.
         let hosts = || {
-            let header = headers.get_all(HOST).iter().map(text);
+            let header = headers.get_all(HOST).iter().map(header_str);
             uri.authority().map(Authority::as_str).into_iter().chain(header)
         };
-        if let Some(foreign) = hosts().find(|host| !self.is_own(split(host).0)) {
+        if let Some(foreign) = hosts().find(|host| !self.is_allowed_host(split_port(host).0)) {
             return Err(host_not_allowed(foreign));
         }
-        let origin = headers.get(ORIGIN).map(text);
+        let origin = headers.get(ORIGIN).map(header_str);
         let is_own_page = |site: &HeaderValue| matches!(site.as_bytes(), b"same-origin" | b"none");
         let is_foreign = headers.get_all(SEC_FETCH_SITE).iter().any(|site| !is_own_page(site))
             || origin.is_some_and(|origin| !self.is_same_origin(origin, hosts().next()));
@@ -54,7 +54,7 @@ impl HostNames {
 
     /// Whether `host` is a name of this node, or one that DNS rebinding cannot use. An address is not resolved at all,
     /// a name without a dot is not in the public DNS, and browsers resolve `localhost` by themselves.
-    fn is_own(&self, host: &str) -> bool {
+    fn is_allowed_host(&self, host: &str) -> bool {
         let host = host.strip_suffix('.').unwrap_or(host);
         let is_address = || match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
             Some(host) => host.parse::<Ipv6Addr>().is_ok(),
@@ -67,34 +67,34 @@ impl HostNames {
             let last = host.rsplit_once('.').map(|(_, last)| last);
             last.is_some_and(|last| last.eq_ignore_ascii_case("localhost"))
         };
-        is_localhost() || is_among(&self.nodes, host) || is_among(&self.allowed, host)
+        is_localhost() || contains_host(&self.nodes, host) || contains_host(&self.allowed, host)
     }
 
     /// Whether a page of `origin` was loaded from `host`, or through a proxy whose name is allowed here.
     fn is_same_origin(&self, origin: &str, host: Option<&str>) -> bool {
         let Some((scheme, authority)) = origin.split_once("://") else { return false };
-        let (name, port) = split(authority);
-        if is_among(&self.allowed, name) {
+        let (name, port) = split_port(authority);
+        if contains_host(&self.allowed, name) {
             return true;
         }
         let default = if scheme == "https" { "443" } else { "80" };
-        host.map(split).is_some_and(|(host, asked)| {
+        host.map(split_port).is_some_and(|(host, asked)| {
             name.eq_ignore_ascii_case(host) && port.unwrap_or(default) == asked.unwrap_or(default)
         })
     }
 }
 
-fn is_among(names: &[String], host: &str) -> bool {
+fn contains_host(names: &[String], host: &str) -> bool {
     names.iter().any(|name| name.eq_ignore_ascii_case(host))
 }
 
-/// A header's value. If it is not ASCII, a text that is no host's name.
-fn text(value: &HeaderValue) -> &str {
+/// Returns a header's value or, if it is not ASCII, a placeholder that matches no host name.
+fn header_str(value: &HeaderValue) -> &str {
     value.to_str().unwrap_or("not.ascii")
 }
 
 /// Splits `host:port`. An IPv6 address is in brackets.
-fn split(authority: &str) -> (&str, Option<&str>) {
+fn split_port(authority: &str) -> (&str, Option<&str>) {
     match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => {
             (host, Some(port).filter(|port| !port.is_empty()))
@@ -103,23 +103,23 @@ fn split(authority: &str) -> (&str, Option<&str>) {
     }
 }
 
-fn shown(text: &str) -> String {
-    text.chars().take(SHOWN_CHARS_MAX).collect()
+fn truncate(text: &str) -> String {
+    text.chars().take(QUOTED_CHARS_MAX).collect()
 }
 
 fn host_not_allowed(host: &str) -> Error {
     let message = format!(
         "unknown host {:?}: add the name to allowed_hosts in the node's configuration, or use API tokens ([auth])",
-        shown(host)
+        truncate(host)
     );
     Error::new(Code::HostNotAllowed, message)
 }
 
 fn cross_origin(origin: Option<&str>) -> Error {
     let message = format!(
-        "requests from web pages of other sites ({}) are refused while the node needs no API tokens. Configure \
+        "requests from web pages of other sites ({}) are rejected while the node needs no API tokens. Configure \
          [auth], or, if the page is this node's behind a proxy, add the proxy's name to allowed_hosts",
-        origin.map_or_else(|| "unnamed".to_owned(), shown)
+        origin.map_or_else(|| "unnamed".to_owned(), truncate)
     );
     Error::new(Code::CrossOrigin, message)
 }
@@ -128,8 +128,8 @@ fn cross_origin(origin: Option<&str>) -> Error {
 mod tests {
     use super::*;
 
-    /// The error's code, if a request with these headers is refused.
-    fn refusal(uri: &str, headers: &[(&str, &str)]) -> Option<&'static str> {
+    /// Returns the error code if a request with these headers is rejected.
+    fn rejection(uri: &str, headers: &[(&str, &str)]) -> Option<&'static str> {
         let known = HostNames {
             nodes: vec!["One.Example".to_owned()],
             allowed: vec!["tally.example".to_owned()],
@@ -161,7 +161,7 @@ mod tests {
             "tally.example",
             "",
         ] {
-            assert_eq!(refusal("/check", &[("host", own)]), None, "{own}");
+            assert_eq!(rejection("/check", &[("host", own)]), None, "{own}");
         }
         for foreign in [
             "evil.example",
@@ -174,17 +174,17 @@ mod tests {
             "1.2.3.4.5",
         ] {
             let refused = Some("host_not_allowed");
-            assert_eq!(refusal("/check", &[("host", foreign)]), refused, "{foreign}");
+            assert_eq!(rejection("/check", &[("host", foreign)]), refused, "{foreign}");
             // HTTP/2 has the host in the URI. A foreign one is refused whatever `Host` says.
             let uri = format!("http://{foreign}/check");
             if !foreign.starts_with('[') {
-                assert_eq!(refusal(&uri, &[("host", "localhost")]), refused, "{foreign}");
+                assert_eq!(rejection(&uri, &[("host", "localhost")]), refused, "{foreign}");
             }
         }
-        assert_eq!(refusal("/check", &[]), None, "HTTP/1.0 needs no host");
-        assert_eq!(refusal("https://[::1]:7001/check", &[]), None);
+        assert_eq!(rejection("/check", &[]), None, "HTTP/1.0 needs no host");
+        assert_eq!(rejection("https://[::1]:7001/check", &[]), None);
         let twice = [("host", "localhost"), ("host", "evil.example")];
-        assert_eq!(refusal("/check", &twice), Some("host_not_allowed"));
+        assert_eq!(rejection("/check", &twice), Some("host_not_allowed"));
     }
 
     #[test]
@@ -212,15 +212,18 @@ mod tests {
             (&[("sec-fetch-site", "same-site")], false),
         ];
         for (headers, passes) in cases {
-            let refused = refusal("/check", &[&[host], headers].concat());
+            let refused = rejection("/check", &[&[host], headers].concat());
             assert_eq!(refused, (!passes).then_some("cross_origin"), "{headers:?}");
         }
         // Default ports.
         for origin in ["http://10.0.0.1", "https://10.0.0.1"] {
-            assert_eq!(refusal("/check", &[("host", "10.0.0.1"), ("origin", origin)]), None);
+            assert_eq!(rejection("/check", &[("host", "10.0.0.1"), ("origin", origin)]), None);
         }
         let tls = [("host", "10.0.0.1:443"), ("origin", "https://10.0.0.1")];
-        assert_eq!(refusal("/check", &tls), None);
-        assert_eq!(refusal("https://[::1]:7001/check", &[("origin", "https://[::1]:7001")]), None);
+        assert_eq!(rejection("/check", &tls), None);
+        assert_eq!(
+            rejection("https://[::1]:7001/check", &[("origin", "https://[::1]:7001")]),
+            None
+        );
     }
 }

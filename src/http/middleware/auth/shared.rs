@@ -1,19 +1,20 @@
-//! What the holder of a join token gets.
+//! The settings and files that a machine with a join token receives.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// The settings that all nodes share, and the files that these name.
+/// The settings that all nodes share, and the files that those settings refer to.
 #[derive(Clone, Debug, Default)]
 pub struct SharedFiles {
     /// The settings, in TOML.
     pub settings: String,
-    /// Where this node has each file, by the name that it has in `settings`.
+    /// The local path of each file, keyed by its name in `settings`.
     pub paths: BTreeMap<String, PathBuf>,
 }
 
 impl SharedFiles {
-    /// The files' contents by their names. They are read now, because a CA can be replaced while the node runs.
+    /// Reads the files, and returns their contents by name. They are not cached, because a CA can be replaced while the
+    /// node runs.
     pub(crate) async fn read(&self) -> Result<BTreeMap<String, String>, String> {
         let mut files = BTreeMap::new();
         for (name, path) in &self.paths {

@@ -10,13 +10,13 @@ use tokio_util::sync::CancellationToken;
 
 use tallykeep_api_types::bounds::TOKEN_BYTES_MAX;
 use tallykeep_api_types::cluster::secret;
-use tallykeep_machine::{Purpose, StoredToken, Token, TokenId};
+use tallykeep_machine::{StoredToken, Token, TokenId, TokenPurpose};
 use tallykeep_primitives::scopes::Scopes;
 
-use super::pace::Pace;
+use super::pace::TokenLimiter;
 use crate::base::budget::Client;
 
-/// The holder of a token.
+/// A valid token in memory, with its rate limiter and revocation signal.
 #[derive(Debug)]
 pub(crate) struct Bearer {
     /// The token's id, or [`secret::OPERATOR`].
@@ -24,14 +24,14 @@ pub(crate) struct Bearer {
     pub(super) token: Token,
     /// The client whose share of each resource the requests use.
     pub(crate) client: Client,
-    pace: Option<Pace>,
+    pace: Option<TokenLimiter>,
     revoked: CancellationToken,
 }
 
 impl Bearer {
     pub(super) fn new(id: String, token: Token) -> Self {
-        let pace = token.requests_per_second.map(Pace::new);
-        let client = Client::of_token(*token.sha256.first_chunk().expect("32 bytes"));
+        let pace = token.requests_per_second.map(TokenLimiter::new);
+        let client = Client::from_token(*token.sha256.first_chunk().expect("32 bytes"));
         Self { id, token, client, pace, revoked: CancellationToken::new() }
     }
 
@@ -40,7 +40,7 @@ impl Bearer {
         self.revoked.cancelled().await;
     }
 
-    /// Completes [`Self::revoked`].
+    /// Marks the token as revoked, which completes [`Self::revoked`].
     pub(super) fn revoke(&self) {
         self.revoked.cancel();
     }
@@ -48,10 +48,10 @@ impl Bearer {
     /// Counts a request towards the token's rate limit.
     ///
     /// # Errors
-    /// The limit in requests per second, if it is exceeded.
-    pub(super) fn take(&self) -> Result<(), u32> {
+    /// Returns the token's limit in requests per second, if the request exceeds it.
+    pub(super) fn check_rate(&self) -> Result<(), u32> {
         match (&self.pace, self.token.requests_per_second) {
-            (Some(pace), Some(max)) if !pace.take(Instant::now()) => Err(max),
+            (Some(pace), Some(max)) if !pace.try_acquire(Instant::now()) => Err(max),
             _ => Ok(()),
         }
     }
@@ -59,7 +59,7 @@ impl Bearer {
 
 /// Why a request has no valid token. The client gets the same error in each case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unknown {
+pub(super) enum AuthFailure {
     /// The request has no `Authorization` header.
     Missing,
     /// The token is malformed or unknown, or was revoked.
@@ -68,29 +68,29 @@ pub(super) enum Unknown {
     Expired,
 }
 
-/// Where a request's token was found.
+/// A request's valid token, by where it is defined.
 #[derive(Debug)]
-pub(super) enum Found {
-    /// In this node's configuration.
+pub(super) enum TokenMatch {
+    /// An operator's token from this node's configuration.
     Operator(Arc<Bearer>),
-    /// In the cluster's state.
+    /// A token that is stored in the cluster's state.
     Stored(Arc<Bearer>),
 }
 
-/// The tokens of the configuration, and those of the state that this node has applied.
-pub(super) struct Table {
+/// All valid tokens: those in the configuration, and those in this node's copy of the state.
+pub(super) struct TokenTable {
     operators: Vec<Arc<Bearer>>,
     stored: RwLock<HashMap<TokenId, Arc<Bearer>>>,
     /// Held while the state is read, so that older tokens never replace newer ones.
     replacing: Mutex<()>,
 }
 
-impl Table {
-    /// A table of the operators' tokens with these hashes. It has no stored tokens yet.
+impl TokenTable {
+    /// Creates a table with the operators' tokens, given by their hashes, and no stored tokens.
     pub(super) fn new(operators: &[[u8; 32]]) -> Self {
         let bearer = |sha256: &[u8; 32]| {
             let token = Token {
-                purpose: Purpose::General,
+                purpose: TokenPurpose::General,
                 // The beginning of the hash in the configuration, to tell several operators' tokens apart.
                 name: format!("{}-{}", secret::OPERATOR, hex::encode(&sha256[..4])),
                 scopes: Scopes::ALL,
@@ -132,16 +132,16 @@ impl Table {
         Ok(())
     }
 
-    /// Finds the holder of a request's token. `now_ms` is only called for a token that can expire.
+    /// Looks up the token in a request's headers. `now_ms` is only called for a token that can expire.
     pub(super) fn find(
         &self,
         headers: &HeaderMap,
         now_ms: impl FnOnce() -> u64,
-    ) -> Result<Found, Unknown> {
-        let text = bearer(headers)?;
+    ) -> Result<TokenMatch, AuthFailure> {
+        let text = parse_bearer(headers)?;
         // Hashed before any lookup, so that every token takes the same time.
         let sha256 = secret::sha256(text);
-        let id = secret::id_of(text).ok_or(Unknown::Invalid)?;
+        let id = secret::parse_id(text).ok_or(AuthFailure::Invalid)?;
         if id == secret::OPERATOR {
             let mut found = None;
             for operator in &self.operators {
@@ -149,35 +149,35 @@ impl Table {
                     found = Some(operator);
                 }
             }
-            return found.cloned().map(Found::Operator).ok_or(Unknown::Invalid);
+            return found.cloned().map(TokenMatch::Operator).ok_or(AuthFailure::Invalid);
         }
         let mut bytes = [0; 8];
-        hex::decode_to_slice(id, &mut bytes).map_err(|_| Unknown::Invalid)?;
+        hex::decode_to_slice(id, &mut bytes).map_err(|_| AuthFailure::Invalid)?;
         let stored = self.stored.read().unwrap_or_else(PoisonError::into_inner);
-        let bearer = stored.get(&TokenId(bytes)).cloned().ok_or(Unknown::Invalid)?;
+        let bearer = stored.get(&TokenId(bytes)).cloned().ok_or(AuthFailure::Invalid)?;
         drop(stored);
         if !secret::is_equal(&bearer.token.sha256, &sha256) {
-            return Err(Unknown::Invalid);
+            return Err(AuthFailure::Invalid);
         }
         if bearer.token.expires_ms.is_some() && bearer.token.is_expired(now_ms()) {
-            return Err(Unknown::Expired);
+            return Err(AuthFailure::Expired);
         }
-        Ok(Found::Stored(bearer))
+        Ok(TokenMatch::Stored(bearer))
     }
 }
 
-/// The token of `Authorization: Bearer …` (RFC 6750, section 2.1).
-fn bearer(headers: &HeaderMap) -> Result<&str, Unknown> {
+/// Extracts the token from `Authorization: Bearer …` (RFC 6750, section 2.1).
+fn parse_bearer(headers: &HeaderMap) -> Result<&str, AuthFailure> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
-    let value = values.next().ok_or(Unknown::Missing)?;
+    let value = values.next().ok_or(AuthFailure::Missing)?;
     if values.next().is_some() {
-        return Err(Unknown::Invalid);
+        return Err(AuthFailure::Invalid);
     }
-    let text = value.to_str().map_err(|_| Unknown::Invalid)?;
-    let (scheme, token) = text.split_once(' ').ok_or(Unknown::Invalid)?;
+    let text = value.to_str().map_err(|_| AuthFailure::Invalid)?;
+    let (scheme, token) = text.split_once(' ').ok_or(AuthFailure::Invalid)?;
     let token = token.trim_matches(' ');
     if !scheme.eq_ignore_ascii_case("bearer") || token.len() > TOKEN_BYTES_MAX {
-        return Err(Unknown::Invalid);
+        return Err(AuthFailure::Invalid);
     }
     Ok(token)
 }
@@ -195,7 +195,7 @@ mod tests {
 
     fn stored(id: [u8; 8], secret: &Secret, expires_ms: Option<u64>) -> StoredToken {
         let token = Token {
-            purpose: Purpose::General,
+            purpose: TokenPurpose::General,
             name: "n".to_owned(),
             scopes: Scopes::CHECK,
             bindings: Vec::new(),
@@ -216,28 +216,28 @@ mod tests {
         headers
     }
 
-    fn id(found: Result<Found, Unknown>) -> Result<String, Unknown> {
+    fn id(found: Result<TokenMatch, AuthFailure>) -> Result<String, AuthFailure> {
         found.map(|found| match found {
-            Found::Operator(bearer) | Found::Stored(bearer) => bearer.id.clone(),
+            TokenMatch::Operator(bearer) | TokenMatch::Stored(bearer) => bearer.id.clone(),
         })
     }
 
     #[test]
     fn a_token_is_known_by_its_hash_until_it_is_over_or_gone() {
         let operator = Secret::generate(secret::OPERATOR).unwrap();
-        let table = Table::new(&[[0; 32], operator.sha256()]);
+        let table = TokenTable::new(&[[0; 32], operator.sha256()]);
         let secret = Secret::generate(&hex::encode([1; 8])).unwrap();
         let find =
             |text: &str, now_ms| id(table.find(&headers(&[&format!("Bearer {text}")]), || now_ms));
         assert_eq!(find(operator.text(), 0).unwrap(), "operator");
-        assert_eq!(find(secret.text(), 0), Err(Unknown::Invalid));
+        assert_eq!(find(secret.text(), 0), Err(AuthFailure::Invalid));
         let replace = |all: Vec<StoredToken>| table.replace(|| Ok::<_, Infallible>(all)).unwrap();
         replace(vec![stored([1; 8], &secret, Some(100)), stored([2; 8], &operator, None)]);
         assert_eq!(find(secret.text(), 99).unwrap(), "0101010101010101");
-        assert_eq!(find(secret.text(), 100), Err(Unknown::Expired));
+        assert_eq!(find(secret.text(), 100), Err(AuthFailure::Expired));
         // Another secret with the same id, then the right secret with other ids.
         let other = Secret::generate(&hex::encode([1; 8])).unwrap();
-        assert_eq!(find(other.text(), 0), Err(Unknown::Invalid));
+        assert_eq!(find(other.text(), 0), Err(AuthFailure::Invalid));
         let digits = secret.text().rsplit_once('_').unwrap().1;
         for wrong in [
             format!("tk_{}_{digits}", hex::encode([2; 8])),
@@ -247,21 +247,23 @@ mod tests {
             secret.text().to_uppercase(),
             format!("{}0", secret.text()),
         ] {
-            assert_eq!(find(&wrong, 0), Err(Unknown::Invalid), "{wrong}");
+            assert_eq!(find(&wrong, 0), Err(AuthFailure::Invalid), "{wrong}");
         }
         let header = headers(&[&format!("Bearer {}", secret.text())]);
-        let Ok(Found::Stored(found)) = table.find(&header, || 0) else { panic!("it is stored") };
+        let Ok(TokenMatch::Stored(found)) = table.find(&header, || 0) else {
+            panic!("it is stored")
+        };
         replace(vec![stored([1; 8], &secret, Some(100))]);
         assert!(found.revoked().now_or_never().is_none(), "another one went");
         replace(Vec::new());
         assert!(found.revoked().now_or_never().is_some());
-        assert_eq!(find(secret.text(), 0), Err(Unknown::Invalid));
+        assert_eq!(find(secret.text(), 0), Err(AuthFailure::Invalid));
         assert_eq!(find(operator.text(), 0).unwrap(), "operator");
     }
 
     #[test]
     fn what_a_token_has_taken_outlives_changes_of_others() {
-        let table = Table::new(&[]);
+        let table = TokenTable::new(&[]);
         let secret = Secret::generate(&hex::encode([1; 8])).unwrap();
         let header = headers(&[&format!("Bearer {}", secret.text())]);
         let replace = |all: Vec<StoredToken>| table.replace(|| Ok::<_, Infallible>(all)).unwrap();
@@ -271,7 +273,7 @@ mod tests {
             stored
         };
         let take = || match table.find(&header, || 0).unwrap() {
-            Found::Operator(bearer) | Found::Stored(bearer) => bearer.take(),
+            TokenMatch::Operator(bearer) | TokenMatch::Stored(bearer) => bearer.check_rate(),
         };
         replace(vec![limited(Some(1))]);
         assert_eq!(take(), Ok(()));
@@ -289,13 +291,13 @@ mod tests {
     #[test]
     fn a_token_comes_in_one_header_of_its_form() {
         let operator = Secret::generate(secret::OPERATOR).unwrap();
-        let table = Table::new(&[operator.sha256()]);
+        let table = TokenTable::new(&[operator.sha256()]);
         let find = |values: &[&str]| id(table.find(&headers(values), || 0));
         let text = operator.text();
         for good in ["Bearer", "bearer", "BEARER "] {
             assert!(find(&[&format!("{good} {text}")]).is_ok(), "{good}");
         }
-        assert_eq!(find(&[]), Err(Unknown::Missing));
+        assert_eq!(find(&[]), Err(AuthFailure::Missing));
         let right = format!("Bearer {text}");
         let long = format!("Bearer {}", "a".repeat(TOKEN_BYTES_MAX + 1));
         for wrong in [
@@ -307,7 +309,7 @@ mod tests {
             &[&right, &right],
             &[&long],
         ] {
-            assert_eq!(find(wrong), Err(Unknown::Invalid), "{wrong:?}");
+            assert_eq!(find(wrong), Err(AuthFailure::Invalid), "{wrong:?}");
         }
     }
 }

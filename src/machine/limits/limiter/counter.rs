@@ -8,8 +8,8 @@ use super::concurrency::{self, Concurrency};
 use super::fixed_window::{self, Window};
 use super::sliding_window::{self, SlidingWindow};
 use super::token_bucket::{self, TokenBucket};
-use super::{Mark, Request};
-use crate::cluster::clock::Correction;
+use super::{Request, ReservationRef};
+use crate::cluster::clock::ClockCorrection;
 use crate::outcome::LimitDecision;
 
 /// The stored state of one limit, as its algorithm defines it.
@@ -26,7 +26,7 @@ pub enum Counter {
 }
 
 impl Counter {
-    /// When the counter expires, in ms since the Unix epoch.
+    /// Returns when the counter expires, in ms since the Unix epoch.
     pub fn ends_ms(&self) -> u64 {
         match self {
             Self::FixedWindow(window) => window.ends_ms,
@@ -36,11 +36,12 @@ impl Counter {
         }
     }
 
-    /// Moves the counter back if it began in the future, see [`super::Cell::correct`].
-    pub(super) fn correct(&mut self, correction: Correction) {
+    /// Shifts the counter back if it started in the future, see [`super::Cell::correct_times`].
+    pub(super) fn correct_times(&mut self, correction: ClockCorrection) {
         match self {
             Self::FixedWindow(window) => {
-                window.ends_ms = window.ends_ms.saturating_sub(correction.of(window.start_ms));
+                window.ends_ms =
+                    window.ends_ms.saturating_sub(correction.shift_ms(window.start_ms));
                 correction.apply(&mut window.start_ms);
             }
             Self::SlidingWindow(window) => correction.apply(&mut window.start_ms),
@@ -55,7 +56,7 @@ impl Counter {
         }
     }
 
-    /// The number of requests that count at `now_ms`, rounded up.
+    /// Returns the number of requests that count at `now_ms`, rounded up.
     pub fn count_at(&self, now_ms: u64) -> u64 {
         match self {
             Self::FixedWindow(window) if now_ms < window.ends_ms => window.count,
@@ -66,44 +67,50 @@ impl Counter {
         }
     }
 
-    /// Whether it knows this open reservation.
-    pub(super) fn has(&self, Mark { number, .. }: Mark) -> bool {
+    /// Returns true if the counter still tracks this open reservation.
+    pub(super) fn tracks(&self, ReservationRef { number, .. }: ReservationRef) -> bool {
         match self {
-            Self::FixedWindow(window) => window.holds.has(number),
+            Self::FixedWindow(window) => window.pending.contains(number),
             Self::SlidingWindow(window) => {
-                window.holds.has(number) || window.previous_holds.has(number)
+                window.pending.contains(number) || window.previous_pending.contains(number)
             }
-            Self::TokenBucket(bucket) => bucket.holds.has(number),
+            Self::TokenBucket(bucket) => bucket.pending.contains(number),
             Self::Concurrency(state) => state.first <= number,
         }
     }
 
-    /// Subtracts at most `amount` requests and returns how many. Reservations of [`Algorithm::Concurrency`] end only by
-    /// themselves.
-    pub(super) fn give_back(&mut self, amount: u64, now_ms: u64) -> u64 {
+    /// Subtracts at most `amount` requests, and returns the number subtracted. A refund does not affect
+    /// [`Algorithm::Concurrency`], whose reservations must be settled or expire.
+    pub(super) fn refund(&mut self, amount: u64, now_ms: u64) -> u64 {
         match self {
-            Self::FixedWindow(window) => window.give_back(amount),
-            Self::SlidingWindow(window) => window.give_back(amount, now_ms),
-            Self::TokenBucket(bucket) => bucket.give_back(amount, now_ms),
+            Self::FixedWindow(window) => window.refund(amount),
+            Self::SlidingWindow(window) => window.refund(amount, now_ms),
+            Self::TokenBucket(bucket) => bucket.refund(amount, now_ms),
             Self::Concurrency(_) => 0,
         }
     }
 
-    /// Ends a reservation of `reserved` requests, and gives back `surplus` of them, as far as they still count. Returns
-    /// how many.
-    pub(super) fn end(&mut self, mark: Mark, reserved: u64, surplus: u64, now_ms: u64) -> u64 {
+    /// Settles a reservation of `reserved` requests, and refunds `surplus` of them as far as they still count. Returns
+    /// the number refunded.
+    pub(super) fn settle(
+        &mut self,
+        mark: ReservationRef,
+        reserved: u64,
+        surplus: u64,
+        now_ms: u64,
+    ) -> u64 {
         match self {
-            Self::FixedWindow(window) => window.end(mark.number, reserved, surplus),
-            Self::SlidingWindow(window) => window.end(mark.number, reserved, surplus, now_ms),
-            Self::TokenBucket(bucket) => bucket.end(mark.number, reserved, surplus, now_ms),
-            Self::Concurrency(state) => state.give_back(mark, surplus),
+            Self::FixedWindow(window) => window.settle(mark.number, reserved, surplus),
+            Self::SlidingWindow(window) => window.settle(mark.number, reserved, surplus, now_ms),
+            Self::TokenBucket(bucket) => bucket.settle(mark.number, reserved, surplus, now_ms),
+            Self::Concurrency(state) => state.release(mark, surplus),
         }
     }
 }
 
-/// Decides whether the limit admits a request; a charge is always admitted. `counter` is the limit's own, and has not
-/// expired. Also returns the counter to store, or `None` if the stored one does not change.
-pub(super) fn take(
+/// Decides whether the limit admits a request; a charge is always admitted. `counter` must belong to the limit and be
+/// unexpired. Returns the decision and the counter to store, or `None` if the stored counter does not change.
+pub(super) fn acquire(
     counter: Option<&Counter>,
     limit: &Limit,
     request: Request,
@@ -114,7 +121,7 @@ pub(super) fn take(
                 Some(Counter::$algorithm(state)) => Some(state.clone()),
                 _ => None,
             };
-            let (limit_decision, state) = $module::take(state, limit, request);
+            let (limit_decision, state) = $module::acquire(state, limit, request);
             (limit_decision, state.map(Counter::$algorithm))
         }};
     }

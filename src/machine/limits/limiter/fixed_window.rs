@@ -1,15 +1,16 @@
 //! The fixed window of the Durable Objects guide.
 //!
 //! A window starts at its first admitted request and ends when `now >= start + windowMs`. A limit with a calendar
-//! period has the period as its window. Each request is decided by its own limit and window, even if those of the last
-//! request were different ([`super::counters`] says when they can be). A refused request is not counted and does not move the window.
+//! period uses the period as its window. Each request is decided by its own limit and window, even if those of the
+//! previous request were different (see [`super::counters`]). A denied request is not counted and does not move the
+//! window.
 
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::limit::Limit;
 
-use super::reserved::Holds;
-use super::{Count, Request, calendar};
+use super::reserved::OpenReservations;
+use super::{CountMode, Request, calendar};
 use crate::outcome::LimitDecision;
 
 /// The stored state of a window.
@@ -19,19 +20,19 @@ pub struct Window {
     pub count: u64,
     /// When the window started, in ms since the Unix epoch.
     pub start_ms: u64,
-    /// The latest end that an answer has reported, in ms since the Unix epoch. From then on, the window counts as
+    /// The latest reset time reported to a client, in ms since the Unix epoch. From then on, the window counts as
     /// absent, whether or not a tick has removed it.
     pub ends_ms: u64,
-    /// Its open reservations.
-    pub holds: Holds,
+    /// The window's open reservations.
+    pub pending: OpenReservations,
 }
 
 impl Window {
-    /// The window of a request at `now_ms`, if no other is open.
+    /// Creates an empty window for a request at `now_ms`.
     fn new(limit: &Limit, now_ms: u64) -> Self {
         let ends_ms = match calendar::period(limit, now_ms) {
             Some((_, ends_ms)) => ends_ms,
-            // The bounds of limits in the log are not checked again.
+            // Limits in the Raft log are not validated again, so the window may be 0.
             None => now_ms.saturating_add(limit.window_ms.max(1)),
         };
         Self { start_ms: now_ms, ends_ms, ..Self::default() }
@@ -46,34 +47,34 @@ impl Window {
             }
     }
 
-    /// Counts requests, for a reservation with this number or for good.
+    /// Counts `cost` requests: for the reservation with the given number, or permanently if that is `None`.
     pub(super) fn add(&mut self, cost: u64, reservation: Option<u64>) {
-        self.holds.rise(self.count.into(), cost.into(), reservation);
+        self.pending.add(self.count.into(), cost.into(), reservation);
         self.count = self.count.saturating_add(cost);
     }
 
-    /// See [`super::Counter::end`]. A window that only released reservations have used is over, as if they had never
-    /// opened it.
-    pub(super) fn end(&mut self, number: u64, reserved: u64, surplus: u64) -> u64 {
-        let has_it = self.holds.has(number);
-        let given = self.holds.end_whole(&mut self.count, number, reserved, surplus);
-        if has_it && self.count == 0 && self.holds.is_empty() {
+    /// Settles a reservation, see [`super::Counter::settle`]. A window that was used only by released reservations
+    /// expires, as if it had never been opened.
+    pub(super) fn settle(&mut self, number: u64, reserved: u64, surplus: u64) -> u64 {
+        let is_tracked = self.pending.contains(number);
+        let refunded = self.pending.settle_count(&mut self.count, number, reserved, surplus);
+        if is_tracked && self.count == 0 && self.pending.is_empty() {
             self.ends_ms = 0;
         }
-        given
+        refunded
     }
 
-    /// Subtracts at most `amount` requests and returns how many. The window keeps its end even if its count is 0 then,
-    /// because earlier answers have reported that end.
-    pub(super) fn give_back(&mut self, amount: u64) -> u64 {
-        let given = self.count.min(amount);
-        self.count -= given;
-        given
+    /// Subtracts at most `amount` requests, and returns the number subtracted. The window keeps its end even if its
+    /// count drops to 0, because that end has been reported to clients.
+    pub(super) fn refund(&mut self, amount: u64) -> u64 {
+        let refunded = self.count.min(amount);
+        self.count -= refunded;
+        refunded
     }
 }
 
-/// See [`super::counter::take`].
-pub(super) fn take(
+/// Applies a request to a fixed window. See [`super::counter::acquire`].
+pub(super) fn acquire(
     window: Option<Window>,
     limit: &Limit,
     Request { cost, count, now_ms, .. }: Request,
@@ -84,12 +85,12 @@ pub(super) fn take(
         (None, Some(open)) => open.start_ms.saturating_add(limit.window_ms.max(1)),
         _ => new.ends_ms,
     };
-    // A request that is not counted is written only if its answer reports a later end than all earlier answers.
+    // An uncounted request causes a write only if its decision reports a later end than all earlier decisions.
     let is_longer = open.as_ref().is_some_and(|open| open.ends_ms < reset_ms);
     let mut window = open.unwrap_or(new);
     window.ends_ms = window.ends_ms.max(reset_ms);
     let fits = window.count.saturating_add(cost.max(1)) <= limit.requests;
-    let allowed = count == Count::Charged || fits;
+    let allowed = count == CountMode::Charged || fits;
     let is_counted = allowed && cost > 0;
     if is_counted {
         window.add(cost, count.reservation());

@@ -1,14 +1,16 @@
-//! Meters: what an identifier was granted under a metered limit, in one period. See decision 0070.
+//! Meters: the usage granted to an identifier under a metered limit in one period. See decision 0070.
 //!
-//! A meter is no counter. It belongs to a policy's type and not to a limiter, it outlasts a reset, and it also counts what no
-//! limit counts: the requests of an unlimited identifier, and those that a shadow policy would refuse.
+//! A meter differs from a counter. It belongs to a policy's type rather than to a limiter, it survives a reset, and it
+//! also records requests that no limit counts: those of an unlimited identifier, and those that a shadow policy would
+//! deny.
 //!
 //! Invariants:
-//! - A granted request is in one meter for each metered name. A reservation gets there with its real cost, when it is
-//!   settled, and belongs to the period in which it was made.
-//! - The write that removes a meter logs its statement. That is due by the confirmed date, so a clock that jumps ahead
-//!   closes no period. No answer depends on whether a tick or a request finds it.
-//! - An identifier has a row exactly while it has meters, and then one alarm, at the first of their ends.
+//! - A granted request is recorded in one meter for each metered name. A reservation is recorded with its actual cost
+//!   when it is settled, in the period in which it was created.
+//! - The write that removes a meter logs its statement. Statements are due by the confirmed date, so a clock that jumps
+//!   ahead closes no period. No outcome depends on whether a tick or a request closes the meter.
+//! - An identifier has a row and one alarm exactly while it has meters. The alarm is at the earliest end of their
+//!   periods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,29 +22,29 @@ use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::Limit;
 use tallykeep_tlog::usage::{Action, Period, Reason, UsageEntry};
 
-use super::{Count, Counters, Hold, Origin, Rule, calendar, is_forgotten};
+use super::{CountMode, Counters, LimitClaim, Origin, Rule, calendar, is_dropped};
 use crate::cluster::quota::Quotas;
 use crate::command::{Check, CheckLimits, Refund, RefundScope, Reset};
 use crate::format::COUNTS_MAX;
 use crate::keys::{self, Alarm};
-use crate::limits::reservation::Part;
+use crate::limits::reservation::ReservedCounts;
 use crate::limits::usage_log;
 use crate::object::{NamespaceId, ObjectRef};
-use crate::outcome::Refusal;
-use crate::table::{Table, View, damaged, read};
+use crate::outcome::Rejection;
+use crate::table::{Table, View, corrupt, read};
 use crate::{Transaction, audit};
 
-/// The hash that stands for a policy's type in keys and counters.
+/// Returns the hash that represents a policy's type in keys and counters.
 pub fn type_hash(type_: &str) -> u64 {
-    audit::term(type_)
+    audit::term_hash(type_)
 }
 
 /// The bounds of a period, in ms since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
-    /// When it begins.
+pub struct TimeSpan {
+    /// The start of the period, inclusive.
     pub start_ms: u64,
-    /// When the next one begins.
+    /// The end of the period, exclusive.
     pub end_ms: u64,
 }
 
@@ -51,61 +53,62 @@ pub struct Span {
 pub struct Meters {
     /// The policy's type.
     pub type_: String,
-    /// No two have the same name and span.
+    /// The open meters. No two have the same name and span.
     pub open: Vec<Meter>,
 }
 
-/// One limit in one period. All sums stop at [`REQUESTS_MAX`].
+/// The usage under one limit in one period. All sums saturate at [`REQUESTS_MAX`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meter {
-    /// The limit that has set the period.
+    /// The limit that defined the period.
     pub limit: Limit,
     /// The period.
-    pub span: Span,
-    /// [`Rule::quota`] at the last request.
+    pub span: TimeSpan,
+    /// The [`Rule::allowance`] at the time of the last request.
     pub quota: Option<u64>,
     /// The cost of the granted requests.
     pub granted: u64,
-    /// How much of it was refunded.
+    /// The part of `granted` that was refunded.
     pub refunded: u64,
-    /// How much of it resets have taken out of the count.
+    /// The part of `granted` that resets removed from the count.
     pub reset: u64,
-    /// The total at which the last alert was due. One that is due at no more than this is not logged again.
+    /// The threshold of the last alert. Alerts with a threshold up to this value are not logged again.
     pub alerted: u64,
-    /// Whether the clock was set back, so that the period may have its statement already.
+    /// Whether the period may already have a statement, because the clock was set back.
     pub may_repeat: bool,
 }
 
 impl Meter {
-    /// What is to be billed.
+    /// Returns the billable usage: the granted cost minus refunds and resets.
     pub fn total(&self) -> u64 {
         self.granted.saturating_sub(self.refunded).saturating_sub(self.reset)
     }
 
-    fn is_for(&self, limit: &Limit, span: Span) -> bool {
+    fn is_for(&self, limit: &Limit, span: TimeSpan) -> bool {
         self.span == span && self.limit.name == limit.name
     }
 }
 
-/// The register of all meters.
+/// The stored state that all meters share.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetersRecord {
-    /// The retention of the usage logs, in ms; `None` until the ledger has one.
+    /// The retention of the usage logs, in ms; `None` until one is recorded in the ledger.
     pub retention_ms: Option<u64>,
-    /// No meter has an alarm with a smaller key; `None` if there has never been a meter. A time would not do: at the end of a
-    /// month, each tick would step over all alarms that the earlier ones have deleted.
+    /// Lower bound for the keys of meter alarms; `None` if there has never been a meter. A time would be too coarse: at
+    /// the end of a month, each tick would step over all alarms that earlier ticks have deleted.
     pub from: Option<Vec<u8>>,
-    /// No statement is for a period with a later end, in ms since the Unix epoch.
+    /// The latest end of any period with a statement, in ms since the Unix epoch.
     pub closed_until_ms: u64,
-    /// The number of rows by namespace. Its quota of objects bounds them, because a meter can outlast its limiter.
+    /// The number of meter rows by namespace. The namespace's object quota also bounds them, because a meter can
+    /// outlive its limiter.
     pub rows: BTreeMap<NamespaceId, u64>,
 }
 
 impl MetersRecord {
-    /// Reads the register.
+    /// Reads the shared state of the meters.
     ///
     /// # Errors
-    /// If the view cannot be read or is damaged.
+    /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View) -> io::Result<Self> {
         Ok(read(view, Table::Register, keys::METERS)?.unwrap_or_default())
     }
@@ -114,8 +117,8 @@ impl MetersRecord {
         tx.rows.write(Table::Register, keys::METERS.to_vec(), self);
     }
 
-    /// The first `limit` alarms up to the date `until_ms`.
-    fn due(&self, view: &dyn View, until_ms: u64, limit: usize) -> io::Result<Vec<Vec<u8>>> {
+    /// Returns the keys of the first `limit` meter alarms up to the date `until_ms`.
+    fn due_alarms(&self, view: &dyn View, until_ms: u64, limit: usize) -> io::Result<Vec<Vec<u8>>> {
         let (_, to) = keys::alarms_between(Alarm::Meter, 0, until_ms);
         let Some(from) = self.from.as_ref().filter(|from| **from < to) else {
             return Ok(Vec::new());
@@ -123,14 +126,17 @@ impl MetersRecord {
         Ok(view.scan(Table::Alarm, from, &to, limit)?.into_iter().map(|(alarm, _)| alarm).collect())
     }
 
-    /// When the first meter ends, if that is by the date `until_ms`.
+    /// Returns the earliest end of any meter's period, or `None` if none ends by the date `until_ms`.
     pub(crate) fn first_end_ms(&self, view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
-        Ok(self.due(view, until_ms, 1)?.first().and_then(|alarm| Some(keys::split_alarm(alarm)?.0)))
+        Ok(self
+            .due_alarms(view, until_ms, 1)?
+            .first()
+            .and_then(|alarm| Some(keys::split_alarm(alarm)?.0)))
     }
 }
 
-/// An identifier's meters in the course of an operation. Nothing changes before [`Self::write`].
-struct Place<'a> {
+/// An identifier's meters, loaded for an operation. Changes take effect only in [`Self::write`].
+struct LoadedMeters<'a> {
     namespace: NamespaceId,
     identifier: &'a str,
     key: Vec<u8>,
@@ -139,11 +145,11 @@ struct Place<'a> {
     meters: Meters,
     /// The meters whose statements are due. They are no longer in `meters`.
     ended: Vec<Meter>,
-    /// What to log after those.
+    /// The usage events to log after the statements.
     actions: Vec<Action>,
 }
 
-impl<'a> Place<'a> {
+impl<'a> LoadedMeters<'a> {
     fn read(
         tx: &Transaction,
         namespace: NamespaceId,
@@ -157,16 +163,16 @@ impl<'a> Place<'a> {
         Ok(Self { namespace, identifier, key, alarm_ms, meters, ended, actions: Vec::new() })
     }
 
-    /// Checks must go on while nobody confirms the clock. So if `wanted` more meters would not fit, those end that are over
-    /// by the date alone.
-    fn make_room(&mut self, wanted: usize, now_ms: u64) {
-        if self.meters.open.len() + wanted > COUNTS_MAX {
+    /// Closes the meters that have ended by the unconfirmed date, if `needed` more meters would not fit. This keeps
+    /// checks working while the clock awaits confirmation.
+    fn ensure_capacity(&mut self, needed: usize, now_ms: u64) {
+        if self.meters.open.len() + needed > COUNTS_MAX {
             self.ended.extend(self.meters.open.extract_if(.., |meter| meter.span.end_ms <= now_ms));
         }
     }
 
-    /// The position of the meter in which `limit` counts at `now_ms`, or else the period of a new one.
-    fn find(&self, limit: &Limit, now_ms: u64) -> Result<usize, Span> {
+    /// Returns the index of the meter for `limit` at `now_ms`, or as the error the period that a new meter would have.
+    fn find(&self, limit: &Limit, now_ms: u64) -> Result<usize, TimeSpan> {
         let is_current = |meter: &Meter| {
             (meter.span.start_ms..meter.span.end_ms).contains(&now_ms)
                 && meter.limit.shares_count(limit)
@@ -176,13 +182,14 @@ impl<'a> Place<'a> {
         }
         let window = (now_ms, now_ms.saturating_add(limit.window_ms.max(1)));
         let (start_ms, end_ms) = calendar::period(limit, now_ms).unwrap_or(window);
-        let span = Span { start_ms, end_ms };
+        let span = TimeSpan { start_ms, end_ms };
         // Two time zones can have the same period.
         self.meters.open.iter().position(|meter| meter.is_for(limit, span)).ok_or(span)
     }
 
-    /// The position of the meter in which `limit` counts now. Opens one if there is none, and there is room.
-    fn current(&mut self, tx: &Transaction, limit: &Limit) -> io::Result<Option<usize>> {
+    /// Returns the index of the current meter for `limit`, and opens one if needed. Returns `None` if there is no
+    /// capacity for it.
+    fn find_or_open(&mut self, tx: &Transaction, limit: &Limit) -> io::Result<Option<usize>> {
         let (found, open) = (self.find(limit, tx.now_ms()), &mut self.meters.open);
         let span = match found {
             Ok(at) => {
@@ -212,12 +219,12 @@ impl<'a> Place<'a> {
         Ok(Some(open.len() - 1))
     }
 
-    /// Adds to the meter at a position, and notes the alerts that it reaches.
-    fn add(&mut self, at: usize, cost: u64, rule: Option<&Rule>) {
-        let meter = &mut self.meters.open[at];
+    /// Adds `cost` to the meter at `index`, and queues an alert for each threshold that it reaches.
+    fn add(&mut self, index: usize, cost: u64, rule: Option<&Rule>) {
+        let meter = &mut self.meters.open[index];
         meter.granted = meter.granted.saturating_add(cost).min(REQUESTS_MAX);
         let Some(rule) = rule else { return };
-        meter.quota = rule.quota(&meter.limit);
+        meter.quota = rule.allowance(&meter.limit);
         let alerting = rule
             .limits()
             .find(|one| one.name == meter.limit.name && !one.alert_percents.is_empty());
@@ -227,16 +234,16 @@ impl<'a> Place<'a> {
             let due = quota.saturating_mul(percent.into()).div_ceil(100).max(1);
             if alerted < due && due <= total {
                 meter.alerted = due;
-                let period = period(self.namespace, &meter.limit, meter.span);
+                let period = to_period(self.namespace, &meter.limit, meter.span);
                 self.actions.push(Action::Threshold { period, percent, quota, total });
             }
         }
     }
 
-    /// Takes back what was granted to an expired reservation. A correction that has taken it off already is undone: as far as
-    /// the total shows that, or fully if the reservation `was_corrected`.
-    fn subtract(&mut self, at: usize, cost: u64, was_corrected: bool) {
-        let meter = &mut self.meters.open[at];
+    /// Subtracts the cost that was metered for an expired reservation. A correction that already subtracted this cost
+    /// is reversed: fully if `was_corrected`, otherwise as far as the total would become negative.
+    fn subtract(&mut self, index: usize, cost: u64, was_corrected: bool) {
+        let meter = &mut self.meters.open[index];
         let mut twice = if was_corrected { cost } else { cost.saturating_sub(meter.total()) };
         meter.granted = meter.granted.saturating_sub(cost);
         for (reason, sum) in
@@ -245,7 +252,7 @@ impl<'a> Place<'a> {
             let undone = twice.min(*sum);
             if undone > 0 {
                 (*sum, twice) = (*sum - undone, twice - undone);
-                let period = period(self.namespace, &meter.limit, meter.span);
+                let period = to_period(self.namespace, &meter.limit, meter.span);
                 self.actions.push(Action::Correction {
                     period,
                     reason,
@@ -255,8 +262,8 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// Takes up to `amount` off the meters in which a request would count now. Returns how much, by name.
-    fn correct(
+    /// Subtracts up to `amount` from each current meter. Returns the subtracted amounts by limit name.
+    fn apply_correction(
         mut self,
         tx: &mut Transaction,
         reason: Reason,
@@ -267,11 +274,11 @@ impl<'a> Place<'a> {
             return Ok(by_name);
         }
         let rule =
-            Rule::stored(&tx.rows, self.namespace, &self.meters.type_, self.identifier, now_ms)?;
-        for limit in rule.iter().flat_map(Rule::metered) {
+            Rule::load(&tx.rows, self.namespace, &self.meters.type_, self.identifier, now_ms)?;
+        for limit in rule.iter().flat_map(Rule::metered_limits) {
             let Ok(at) = self.find(limit, now_ms) else { continue };
             let meter = &mut self.meters.open[at];
-            let period = period(self.namespace, &meter.limit, meter.span);
+            let period = to_period(self.namespace, &meter.limit, meter.span);
             let taken = amount(&meter.limit).min(meter.total());
             by_name.insert(period.limit.clone(), taken);
             if taken > 0 {
@@ -290,7 +297,7 @@ impl<'a> Place<'a> {
         Ok(by_name)
     }
 
-    /// Logs what is due, and stores or removes the row.
+    /// Logs the due statements and queued events, and stores or removes the row.
     fn write(self, tx: &mut Transaction) -> io::Result<()> {
         let Self { namespace, identifier, key, alarm_ms, meters, ended, actions } = self;
         let entry = |action| UsageEntry {
@@ -300,7 +307,7 @@ impl<'a> Place<'a> {
         };
         for meter in ended {
             let Meter { span, quota, granted, refunded, reset, .. } = meter;
-            let (period, total) = (period(namespace, &meter.limit, span), meter.total());
+            let (period, total) = (to_period(namespace, &meter.limit, span), meter.total());
             let is_repeated = meter.may_repeat
                 && usage_log::has_statement(&tx.rows, &meters.type_, identifier, &period)?;
             let action = match is_repeated {
@@ -349,13 +356,13 @@ fn first_end_ms(meters: &Meters) -> Option<u64> {
     meters.open.iter().map(|meter| meter.span.end_ms).min()
 }
 
-fn period(namespace: NamespaceId, limit: &Limit, span: Span) -> Period {
+fn to_period(namespace: NamespaceId, limit: &Limit, span: TimeSpan) -> Period {
     let (namespace, limit) = (hex::encode(namespace.0), limit.name.clone().unwrap_or_default());
     Period { namespace, limit, start_time: span.start_ms, end_time: span.end_ms }
 }
 
-/// Whether a granted request would need a new row of meters, for which the quota of objects has no room.
-pub(super) fn is_full(
+/// Returns true if granting the check would need a new meter row that exceeds the namespace's object quota.
+pub(super) fn exceeds_quota(
     view: &dyn View,
     quotas: &Quotas,
     check: &Check,
@@ -364,142 +371,156 @@ pub(super) fn is_full(
     let namespace = check.object.namespace;
     let max = quotas.get(&namespace).and_then(|quota| quota.objects_max);
     let (Some(max), Rule::Policy(.., Origin::Policy(hash))) = (max, rule) else { return Ok(false) };
-    Ok(!rule.metered().is_empty()
+    Ok(!rule.metered_limits().is_empty()
         && MetersRecord::load(view)?.rows.get(&namespace) >= Some(&max)
         && view.get(Table::Cell, &keys::meters(namespace, *hash, &check.identifier))?.is_none())
 }
 
-/// An admitted request whose meters have room for it.
+/// The prepared meter update for an admitted request.
 pub(super) struct Grant<'a> {
-    place: Place<'a>,
+    loaded: LoadedMeters<'a>,
     rule: &'a Rule<'a>,
     cost: &'a Cost,
-    /// The positions of its meters.
+    /// The indexes of the request's meters.
     positions: Vec<usize>,
 }
 
 impl<'a> Grant<'a> {
-    /// Changes nothing. Returns `None` if no limit is metered.
+    /// Finds or opens the meters for a check, without writing anything. Returns `None` if no limit is metered.
     pub(super) fn prepare(
         tx: &Transaction,
         check: &'a Check,
         rule: &'a Rule<'a>,
-    ) -> io::Result<Result<Option<Self>, Refusal>> {
+    ) -> io::Result<Result<Option<Self>, Rejection>> {
         let (CheckLimits::Policy(type_), Rule::Policy(.., Origin::Policy(hash))) =
             (&check.limits, rule)
         else {
             return Ok(Ok(None));
         };
-        let limits = rule.metered();
+        let limits = rule.metered_limits();
         if limits.is_empty() {
             return Ok(Ok(None));
         }
-        if is_full(&tx.rows, &tx.settings.quotas, check, rule)? {
-            return Ok(Err(Refusal::ObjectsFull));
+        if exceeds_quota(&tx.rows, &tx.settings.quotas, check, rule)? {
+            return Ok(Err(Rejection::ObjectsFull));
         }
-        let mut place = Place::read(tx, check.object.namespace, *hash, &check.identifier)?;
-        place.meters.type_.clone_from(type_);
-        place.make_room(limits.len(), tx.now_ms());
+        let mut loaded = LoadedMeters::read(tx, check.object.namespace, *hash, &check.identifier)?;
+        loaded.meters.type_.clone_from(type_);
+        loaded.ensure_capacity(limits.len(), tx.now_ms());
         let positions: Option<_> =
-            limits.iter().map(|limit| place.current(tx, limit)).collect::<io::Result<_>>()?;
+            limits.iter().map(|limit| loaded.find_or_open(tx, limit)).collect::<io::Result<_>>()?;
         let grant =
-            positions.map(|positions| Some(Self { place, rule, cost: &check.cost, positions }));
-        Ok(grant.ok_or(Refusal::LimitsFull))
+            positions.map(|positions| Some(Self { loaded, rule, cost: &check.cost, positions }));
+        Ok(grant.ok_or(Rejection::LimitsFull))
     }
 
-    /// Meters the request. For a reservation, it only opens the meters, and returns the holds that [`settle`] needs.
-    pub(super) fn apply(mut self, tx: &mut Transaction, count: Count) -> io::Result<Vec<Hold>> {
-        let mut holds = Vec::new();
+    /// Records the request's usage. For a reservation, only opens the meters, and returns the claims that [`settle`]
+    /// needs.
+    pub(super) fn apply(
+        mut self,
+        tx: &mut Transaction,
+        count: CountMode,
+    ) -> io::Result<Vec<LimitClaim>> {
+        let mut claims = Vec::new();
         for at in self.positions {
-            let Meter { limit, span, .. } = &self.place.meters.open[at];
-            let mut cost = self.cost.of(limit);
+            let Meter { limit, span, .. } = &self.loaded.meters.open[at];
+            let mut cost = self.cost.for_limit(limit);
             if count.reservation().is_some() {
                 let (limit, origin, reserved) =
                     (limit.clone(), Origin::Meter(*span), std::mem::take(&mut cost));
-                holds.push(Hold { limit, origin, reserved, requests: 0, mark: None });
+                claims.push(LimitClaim { limit, origin, reserved, requests: 0, mark: None });
             }
-            self.place.add(at, cost, Some(self.rule));
+            self.loaded.add(at, cost, Some(self.rule));
         }
-        self.place.write(tx)?;
-        Ok(holds)
+        self.loaded.write(tx)?;
+        Ok(claims)
     }
 }
 
-/// Meters an expired reservation that has asked to be charged.
-pub(crate) fn charge(tx: &mut Transaction, part: &mut Part) -> io::Result<()> {
-    // It was not metered when these counters lost it, so that was no correction.
-    let lost = lost(tx, part, |_| true)?;
-    for hold in part.holds.iter_mut().filter(|hold| lost.contains(&hold.limit)) {
-        hold.mark = None;
+/// Records the usage of an expired reservation that is charged on expiry.
+pub(crate) fn charge_expired(tx: &mut Transaction, part: &mut ReservedCounts) -> io::Result<()> {
+    // The reservation was not yet metered when these counters dropped it, so that did not correct any meter.
+    let lost = dropped_limits(tx, part, |_| true)?;
+    for claim in part.claims.iter_mut().filter(|claim| lost.contains(&claim.limit)) {
+        claim.mark = None;
     }
-    settle(tx, part, &[], |hold| hold.reserved)
+    settle(tx, part, &[], |claim| claim.reserved)
 }
 
-/// The limits in which a reset or a refund has taken all of a reservation off the meter since [`charge`].
-pub(super) fn corrected(tx: &Transaction, part: &Part) -> io::Result<Vec<Limit>> {
-    lost(tx, part, |meter| meter.requests > 0)
+/// Returns the limits in which a reset or a refund has subtracted the whole reservation from the meter since
+/// [`charge_expired`].
+pub(super) fn corrected_limits(tx: &Transaction, part: &ReservedCounts) -> io::Result<Vec<Limit>> {
+    dropped_limits(tx, part, |meter| meter.requests > 0)
 }
 
-/// The limits of the `chosen` meters whose counters have lost a reservation before its time.
-fn lost(tx: &Transaction, part: &Part, chosen: impl Fn(&Hold) -> bool) -> io::Result<Vec<Limit>> {
+/// Returns the limits whose counters have dropped the reservation early, among those whose meter claim matches
+/// `filter`.
+fn dropped_limits(
+    tx: &Transaction,
+    part: &ReservedCounts,
+    filter: impl Fn(&LimitClaim) -> bool,
+) -> io::Result<Vec<Limit>> {
     let mut lost = Vec::new();
-    for hold in part.holds.iter().filter(|hold| hold.mark.is_some()) {
-        let is_its_meter = |one: &Hold| {
+    for claim in part.claims.iter().filter(|claim| claim.mark.is_some()) {
+        let is_its_meter = |one: &LimitClaim| {
             matches!(one.origin, Origin::Meter(_))
-                && one.limit.shares_count(&hold.limit)
-                && chosen(one)
+                && one.limit.shares_count(&claim.limit)
+                && filter(one)
         };
-        if part.holds.iter().any(is_its_meter) {
-            let alone = Part { holds: vec![hold.clone()], ..part.clone() };
-            if is_forgotten(&tx.rows, tx.clock(), &alone, tx.now_ms())? {
-                lost.push(hold.limit.clone());
+        if part.claims.iter().any(is_its_meter) {
+            let alone = ReservedCounts { claims: vec![claim.clone()], ..part.clone() };
+            if is_dropped(&tx.rows, tx.clock(), &alone, tx.now_ms())? {
+                lost.push(claim.limit.clone());
             }
         }
     }
     Ok(lost)
 }
 
-/// Meters the real cost of a reservation. If it has expired before, that may be less than was metered then. Pass what
-/// [`corrected`] returned before the counters were settled.
+/// Records the actual cost of a reservation. If the reservation expired earlier, the cost may be less than what was
+/// metered then. `corrected` is the result of [`corrected_limits`] from before the counters were settled.
 pub(super) fn settle(
     tx: &mut Transaction,
-    part: &mut Part,
+    part: &mut ReservedCounts,
     corrected: &[Limit],
-    cost: impl Fn(&Hold) -> u64,
+    cost: impl Fn(&LimitClaim) -> u64,
 ) -> io::Result<()> {
-    let Part { object, identifier, policy: Some(type_), holds } = part else { return Ok(()) };
-    for hold in holds {
-        let Origin::Meter(span) = hold.origin else { continue };
-        let cost = cost(hold).min(REQUESTS_MAX);
-        let amount = cost.cast_signed() - std::mem::replace(&mut hold.requests, cost).cast_signed();
+    let ReservedCounts { object, identifier, policy: Some(type_), claims } = part else {
+        return Ok(());
+    };
+    for claim in claims {
+        let Origin::Meter(span) = claim.origin else { continue };
+        let cost = cost(claim).min(REQUESTS_MAX);
+        let amount =
+            cost.cast_signed() - std::mem::replace(&mut claim.requests, cost).cast_signed();
         if amount == 0 {
             continue;
         }
-        let mut place = Place::read(tx, object.namespace, type_hash(type_), identifier)?;
-        place.meters.type_.clone_from(type_);
-        let rule = || Rule::stored(&tx.rows, object.namespace, type_, identifier, tx.now_ms());
-        match place.meters.open.iter().position(|meter| meter.is_for(&hold.limit, span)) {
-            Some(at) if amount > 0 => place.add(at, amount.unsigned_abs(), rule()?.as_ref()),
+        let mut loaded = LoadedMeters::read(tx, object.namespace, type_hash(type_), identifier)?;
+        loaded.meters.type_.clone_from(type_);
+        let rule = || Rule::load(&tx.rows, object.namespace, type_, identifier, tx.now_ms());
+        match loaded.meters.open.iter().position(|meter| meter.is_for(&claim.limit, span)) {
+            Some(at) if amount > 0 => loaded.add(at, amount.unsigned_abs(), rule()?.as_ref()),
             Some(at) => {
-                // A period that the customer has left is not corrected.
-                let is_this = |limit: &Limit| limit.shares_count(&hold.limit);
+                // A period that no longer applies to the customer is not corrected.
+                let is_this = |limit: &Limit| limit.shares_count(&claim.limit);
                 let was_corrected = corrected.iter().any(is_this)
-                    && rule()?.iter().flat_map(Rule::metered).any(is_this);
-                place.subtract(at, amount.unsigned_abs(), was_corrected);
+                    && rule()?.iter().flat_map(Rule::metered_limits).any(is_this);
+                loaded.subtract(at, amount.unsigned_abs(), was_corrected);
             }
             None => {
-                let period = period(object.namespace, &hold.limit, span);
-                place.actions.push(Action::LateCorrection { period, amount });
+                let period = to_period(object.namespace, &claim.limit, span);
+                loaded.actions.push(Action::LateCorrection { period, amount });
             }
         }
-        place.write(tx)?;
+        loaded.write(tx)?;
     }
     Ok(())
 }
 
-/// The hashes of the types whose meters a change of an identifier in a limiter is about: the type in the limiter's name, and
-/// those whose policies have counted there.
-fn types(
+/// Returns the hashes of the types whose meters a reset or refund of an identifier affects: the type in the limiter's
+/// name, and the types whose policies have counters there.
+fn affected_types(
     tx: &Transaction,
     object: &ObjectRef,
     identifier: &str,
@@ -515,18 +536,18 @@ fn types(
     counted.chain(named.map(type_hash)).collect()
 }
 
-/// Whether there has ever been a meter. If not, nobody has to look for one on the disk.
-fn is_used(tx: &Transaction) -> io::Result<bool> {
+/// Returns true if a meter may ever have been created. If not, the disk lookup can be skipped.
+fn is_metering_used(tx: &Transaction) -> io::Result<bool> {
     Ok(tx.rows.get(Table::Register, keys::METERS)?.is_some())
 }
 
-/// Corrects the meters by what a reset has taken out of these counters.
+/// Subtracts from the meters the requests that a reset has removed from `counters`.
 pub(super) fn reset(
     tx: &mut Transaction,
     Reset { object, identifier }: &Reset,
     counters: &Counters,
 ) -> io::Result<()> {
-    if !is_used(tx)? {
+    if !is_metering_used(tx)? {
         return Ok(());
     }
     let now_ms = tx.now_ms();
@@ -535,49 +556,55 @@ pub(super) fn reset(
             .get(limit, Origin::Config, now_ms)
             .map_or(0, |tally| tally.counter.count_at(now_ms))
     };
-    for hash in types(tx, object, identifier, counters) {
-        Place::read(tx, object.namespace, hash, identifier)?.correct(tx, Reason::Reset, count)?;
+    for hash in affected_types(tx, object, identifier, counters) {
+        LoadedMeters::read(tx, object.namespace, hash, identifier)?.apply_correction(
+            tx,
+            Reason::Reset,
+            count,
+        )?;
     }
     Ok(())
 }
 
-/// Corrects the meters by a refund. `counters` are as before it. Returns what the meters have given back, by name.
+/// Subtracts a refund from the meters. `counters` is the state before the refund. Returns the subtracted amounts by
+/// limit name.
 pub(super) fn refund(
     tx: &mut Transaction,
     refund: &Refund,
     counters: &Counters,
 ) -> io::Result<BTreeMap<String, u64>> {
     let Refund { scope, object, identifier, amount } = refund;
-    let mut given = BTreeMap::new();
+    let mut refunded = BTreeMap::new();
     let hashes = match scope {
-        _ if !is_used(tx)? => return Ok(given),
-        RefundScope::Charged(CheckLimits::Own(_)) => return Ok(given),
+        _ if !is_metering_used(tx)? => return Ok(refunded),
+        RefundScope::Charged(CheckLimits::Own(_)) => return Ok(refunded),
         RefundScope::All(Some(type_)) | RefundScope::Charged(CheckLimits::Policy(type_)) => {
             [type_hash(type_)].into()
         }
-        RefundScope::All(None) => types(tx, object, identifier, counters),
+        RefundScope::All(None) => affected_types(tx, object, identifier, counters),
     };
     for hash in hashes {
-        let place = Place::read(tx, object.namespace, hash, identifier)?;
-        given.extend(place.correct(tx, Reason::Refund, |limit| amount.of(limit))?);
+        let loaded = LoadedMeters::read(tx, object.namespace, hash, identifier)?;
+        refunded
+            .extend(loaded.apply_correction(tx, Reason::Refund, |limit| amount.for_limit(limit))?);
     }
-    Ok(given)
+    Ok(refunded)
 }
 
 /// Writes the statements of at most `max` identifiers. Returns whether more may be due.
 pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<bool> {
     let all = MetersRecord::load(&tx.rows)?;
-    let due = all.due(&tx.rows, tx.confirmed_ms(), max)?;
+    let due = all.due_alarms(&tx.rows, tx.confirmed_ms(), max)?;
     let Some(last) = due.last() else { return Ok(false) };
     MetersRecord { from: Some(last.clone()), ..all }.store(tx);
     for alarm in &due {
         let found = keys::split_alarm(alarm).and_then(|(_, key)| keys::split_meters(key));
-        let (namespace, hash, identifier) = found.ok_or_else(|| damaged("invalid alarm key"))?;
-        let place = Place::read(tx, namespace, hash, identifier)?;
-        if place.ended.is_empty() {
-            return Err(damaged("an alarm refers to a missing meter"));
+        let (namespace, hash, identifier) = found.ok_or_else(|| corrupt("invalid alarm key"))?;
+        let loaded = LoadedMeters::read(tx, namespace, hash, identifier)?;
+        if loaded.ended.is_empty() {
+            return Err(corrupt("an alarm refers to a missing meter"));
         }
-        place.write(tx)?;
+        loaded.write(tx)?;
     }
     Ok(due.len() == max)
 }

@@ -1,12 +1,13 @@
 //! Limiters: counters of requests, by object and identifier.
 //!
-//! A cell has the counters of one identifier. `rule.rs` says which limits apply to a check, and `counters.rs` which counter
-//! belongs to a limit. Each algorithm has a file of its own, and computes a counter's new state. This file stores the cells,
-//! and removes them when they expire. `meter.rs` adds up what metered limits have granted.
+//! A cell contains the counters of one identifier. `rule.rs` determines which limits apply to a check, and
+//! `counters.rs` which counter belongs to a limit. Each algorithm has its own file, and computes a counter's new state.
+//! This file stores the cells, and removes them when they expire. `meter.rs` sums the usage that metered limits have
+//! granted.
 //!
 //! Invariants:
 //! - A cell exists exactly while one alarm row names it, at [`Cell::alarm_ms`].
-//! - From [`Counter::ends_ms`] on, a counter counts as absent, whether or not a tick has removed it. So no answer
+//! - From [`Counter::ends_ms`] on, a counter counts as absent, whether or not a tick has removed it. So no outcome
 //!   depends on when ticks run.
 //! - An object has a row exactly while it has cells. The row contains their size in bytes.
 
@@ -30,44 +31,45 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit};
 
-use self::rule::Decided;
-use super::reservation::Part;
+use self::rule::RuleDecision;
+use super::reservation::ReservedCounts;
 use crate::Transaction;
 use crate::cluster::clock::Clock;
 use crate::cluster::quota::KEY_BYTES;
 use crate::command::{Check, CheckLimits, Refund, RefundScope, Reset};
 use crate::keys::{self, Alarm, split_cell};
-use crate::object::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState};
-use crate::outcome::{Decision, Outcome, Refusal};
-use crate::table::{Table, View, damaged, read};
+use crate::object::{LimiterSize, ObjectRecord, ObjectRef, ObjectState};
+use crate::outcome::{Decision, Outcome, Rejection};
+use crate::table::{Table, View, corrupt, read};
 
 pub use concurrency::Concurrency;
 pub use counter::Counter;
-pub use counters::{Counters, Origin, Tally};
+pub use counters::{Counters, LimitCounter, Origin};
 pub use fixed_window::Window;
-pub use meter::{Meter, Meters, MetersRecord, Span, type_hash};
-pub use rates::{Rates, Source};
-pub use reserved::Holds;
+pub use meter::{Meter, Meters, MetersRecord, TimeSpan, type_hash};
+pub use rates::{RateSource, Rates};
+pub use reserved::OpenReservations;
 pub use rule::Rule;
 pub use sliding_window::SlidingWindow;
-pub(crate) use together::{never_fits, wait_for_all};
+pub(crate) use together::{extend_retry_time, find_unsatisfiable};
 pub use token_bucket::TokenBucket;
 
 /// How a request is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Count {
-    /// If its limits admit it.
+pub enum CountMode {
+    /// The request is counted if its limits admit it.
     Checked,
-    /// The same, but a limit of concurrent requests is no error: it needs room, and counts nothing.
+    /// Like [`CountMode::Checked`], for a gateway: a concurrency limit is allowed, must have free capacity, and counts
+    /// nothing.
     Hit,
-    /// Even if it is over its limits.
+    /// The request is counted even if it is over its limits.
     Charged,
-    /// Like [`Count::Checked`], for a reservation.
-    Reserved(Mark),
+    /// Like [`CountMode::Checked`], for a reservation.
+    Reserved(ReservationRef),
 }
 
-impl Count {
-    /// The number of the reservation, if the request is one.
+impl CountMode {
+    /// Returns the reservation's number, if the request is a reservation.
     fn reservation(self) -> Option<u64> {
         match self {
             Self::Reserved(mark) => Some(mark.number),
@@ -76,13 +78,13 @@ impl Count {
     }
 }
 
-/// How counters know a reservation, so that it is given back where it was counted and nowhere else.
+/// Identifies a reservation in a counter, so that it is refunded only where it was counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mark {
-    /// Later reservations have greater numbers.
+pub struct ReservationRef {
+    /// The reservation's number. Later reservations have greater numbers.
     pub number: u64,
-    /// When it expires, in ms since the Unix epoch. In the hold of a window or a bucket: until when time alone leaves some
-    /// of it in the count.
+    /// When the reservation expires, in ms since the Unix epoch. In a claim on a window or a bucket, this is instead
+    /// the time until which part of the reservation still counts, barring resets and refunds.
     pub until_ms: u64,
 }
 
@@ -90,26 +92,26 @@ pub struct Mark {
 #[derive(Clone, Copy, Debug)]
 struct Request<'a> {
     cost: u64,
-    count: Count,
+    count: CountMode,
     now_ms: u64,
-    /// Where the limit comes from, if that is known.
+    /// The rule that the limit belongs to, if known.
     rule: Option<&'a Rule<'a>>,
 }
 
-/// What a reservation has counted in one limit.
+/// The requests that a reservation has counted in one limit or meter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
-    /// The limit, as it was when the reservation was made.
+pub struct LimitClaim {
+    /// The limit, as it was when the reservation was created.
     #[serde(with = "tallykeep_primitives::limit::stored")]
     pub limit: Limit,
-    /// Where that limit has come from.
+    /// The source of the limit.
     pub origin: Origin,
-    /// How many requests were reserved.
+    /// Number of reserved requests.
     pub reserved: u64,
-    /// How many of them are counted and not given back.
+    /// Number of requests that are currently counted, that is, not refunded.
     pub requests: u64,
-    /// `None` if there is nothing to give back any more.
-    pub mark: Option<Mark>,
+    /// Identifies the reservation in its counter; `None` if nothing is left to refund.
+    pub mark: Option<ReservationRef>,
 }
 
 /// The stored state of one identifier in a limiter.
@@ -119,237 +121,245 @@ pub struct Cell {
     pub alarm_ms: u64,
     /// [`Clock::offset_ms`] when the counters were written.
     pub offset_ms: i64,
-    /// What the identifier's limits have counted.
+    /// The counters of the identifier's limits.
     pub counters: Counters,
 }
 
 impl Cell {
-    /// If the clock was set back since the cell was written, moves back the counters that began in the future. So they
-    /// last as long as they should. No row has to be rewritten when the clock is set.
-    pub fn correct(&mut self, clock: &Clock) {
+    /// Shifts back the counters that started in the future, if the clock was set back since the cell was written, so
+    /// that they keep their duration. Because this happens on read, setting the clock rewrites no rows.
+    pub fn correct_times(&mut self, clock: &Clock) {
         let Some(correction) = clock.correction(self.offset_ms) else { return };
-        self.counters.0.iter_mut().for_each(|tally| tally.counter.correct(correction));
+        self.counters.0.iter_mut().for_each(|tally| tally.counter.correct_times(correction));
         self.offset_ms = clock.offset_ms;
     }
 
-    /// The steady time at which the last counter ends, in ms.
+    /// Returns the steady time at which the last counter expires, in ms.
     fn ends_ms(&self) -> Option<u64> {
         Some(self.counters.ends_ms()?.saturating_sub_signed(self.offset_ms))
     }
 
-    /// The cell's size in bytes, for its object's quota: see [`crate::cluster::quota`].
+    /// Returns the cell's size in bytes, as counted by its object's quota: see [`crate::cluster::quota`].
     pub fn bytes(&self, identifier: &str) -> u64 {
         let names = self.counters.0.iter().map(|tally| tally.limit.name.as_ref().map(String::len));
         let (unnamed, named) = names.fold((0, 0), |(unnamed, named), name| match name {
             Some(bytes) => (unnamed, named + KEY_BYTES + bytes as u64),
             None => (unnamed + KEY_BYTES, named),
         });
-        // The guide stores one count under the identifier itself.
+        // The Durable Objects guide stores one count under the identifier itself.
         unnamed.max(KEY_BYTES) + identifier.len() as u64 + named
     }
 }
 
-/// The decision on a request, and what a reservation has counted; or why it cannot be decided.
-type Counted = Result<(Decision, Vec<Hold>), Refusal>;
+/// The decision on a request and, for a reservation, its claims; or the reason why the request was rejected.
+type CheckResult = Result<(Decision, Vec<LimitClaim>), Rejection>;
 
 /// Decides a request, and counts it if all its limits admit it. A charge is always counted.
 ///
-/// A check with cost 0 changes nothing. But its real cost may be charged later, so it needs the room to count one request.
-pub(crate) fn check(tx: &mut Transaction, check: &Check, count: Count) -> io::Result<Counted> {
-    let is_look = matches!(count, Count::Checked | Count::Hit) && check.cost.is_zero();
-    decide(tx, check, count, if is_look { Access::Probe } else { Access::Grant })
-}
-
-/// What the limits say to the next request, whether or not there is room to count it. Changes nothing.
-pub(crate) fn look(tx: &mut Transaction, check: &Check) -> io::Result<Result<Decision, Refusal>> {
-    let next = Check { cost: Cost::new(0), ..check.clone() };
-    Ok(decide(tx, &next, Count::Checked, Access::Read)?.map(|(decision, _)| decision))
-}
-
-/// Decides the next request, and leaves what a refused `check` leaves: the guide's window may have got a later end.
-pub(crate) fn refuse(
+/// A check with cost 0 (a peek) changes nothing. But its actual cost may be charged later, so it is rejected if there
+/// is no storage to count one request.
+pub(crate) fn check(
     tx: &mut Transaction,
     check: &Check,
-    count: Count,
-) -> io::Result<Result<Decision, Refusal>> {
+    count: CountMode,
+) -> io::Result<CheckResult> {
+    let is_peek = matches!(count, CountMode::Checked | CountMode::Hit) && check.cost.is_zero();
+    decide(tx, check, count, if is_peek { Access::Probe } else { Access::Grant })
+}
+
+/// Returns the decision that the next request would get, ignoring storage quotas. Changes nothing.
+pub(crate) fn peek(tx: &mut Transaction, check: &Check) -> io::Result<Result<Decision, Rejection>> {
+    let next = Check { cost: Cost::new(0), ..check.clone() };
+    Ok(decide(tx, &next, CountMode::Checked, Access::Read)?.map(|(decision, _)| decision))
+}
+
+/// Returns the decision for the next request, with the side effect of a denied `check`: a fixed window in the guide's
+/// form may be extended.
+pub(crate) fn peek_after_denial(
+    tx: &mut Transaction,
+    check: &Check,
+    count: CountMode,
+) -> io::Result<Result<Decision, Rejection>> {
     let next = Check { cost: Cost::new(0), ..check.clone() };
     Ok(decide(tx, &next, count, Access::Write)?.map(|(decision, _)| decision))
 }
 
-/// What a decision does with its cell.
+/// How a decision accesses its cell.
 #[derive(Clone, Copy)]
 enum Access {
     Read,
-    /// Reads it, and is refused if a request could not be written.
+    /// Reads the cell, and rejects the check if a request could not be stored.
     Probe,
     Write,
-    /// Writes it, and meters a request that is admitted.
+    /// Writes the cell, and meters the request if it is admitted.
     Grant,
 }
 
 fn decide(
     tx: &mut Transaction,
     check: &Check,
-    count: Count,
+    count: CountMode,
     access: Access,
-) -> io::Result<Counted> {
+) -> io::Result<CheckResult> {
     let now_ms = tx.now_ms();
-    let Some(rule) = Rule::read(&tx.rows, check, now_ms)? else {
-        return Ok(Err(Refusal::NoPolicy));
+    let Some(rule) = Rule::for_check(&tx.rows, check, now_ms)? else {
+        return Ok(Err(Rejection::NoPolicy));
     };
-    let mut place = Place::read(tx, &check.object, &check.identifier)?;
-    let Decided { decision, is_changed, mut holds } =
-        match rule.decide(&mut place.cell.counters, &check.cost, count, now_ms) {
+    let mut loaded = LoadedCell::read(tx, &check.object, &check.identifier)?;
+    let RuleDecision { decision, is_changed, mut claims } =
+        match rule.decide(&mut loaded.cell.counters, &check.cost, count, now_ms) {
             Ok(decided) => decided,
-            Err(refusal) => return Ok(Err(refusal)),
+            Err(rejection) => return Ok(Err(rejection)),
         };
-    // If a shadow policy would refuse a hit, the caller decides how it is counted.
+    // If a shadow policy would deny a gateway's check, the caller decides how it is metered.
     let is_granted = matches!(access, Access::Grant)
         && decision.limit_decision.allowed
-        && !(count == Count::Hit && decision.would_refuse);
+        && !(count == CountMode::Hit && decision.would_deny);
     let grant = match is_granted
         .then(|| meter::Grant::prepare(tx, check, &rule))
         .transpose()?
         .transpose()
     {
         Ok(grant) => grant.flatten(),
-        Err(refusal) => return Ok(Err(refusal)),
+        Err(rejection) => return Ok(Err(rejection)),
     };
-    let refusal = match access {
-        Access::Write | Access::Grant if is_changed => place.write(tx)?,
+    let rejection = match access {
+        Access::Write | Access::Grant if is_changed => loaded.write(tx)?,
         Access::Write | Access::Grant | Access::Read => None,
         Access::Probe
             if decision.limit_decision.allowed
-                && meter::is_full(&tx.rows, &tx.settings.quotas, check, &rule)? =>
+                && meter::exceeds_quota(&tx.rows, &tx.settings.quotas, check, &rule)? =>
         {
-            Some(Refusal::ObjectsFull)
+            Some(Rejection::ObjectsFull)
         }
-        Access::Probe => match place.growth(&rule, now_ms) {
-            Ok(Some(bytes)) => room(tx, &check.object, bytes)?.err(),
+        Access::Probe => match loaded.growth(&rule, now_ms) {
+            Ok(Some(bytes)) => check_quota(tx, &check.object, bytes)?.err(),
             other => other.err(),
         },
     };
-    if let Some(grant) = grant.filter(|_| refusal.is_none()) {
-        holds.extend(grant.apply(tx, count)?);
+    if let Some(grant) = grant.filter(|_| rejection.is_none()) {
+        claims.extend(grant.apply(tx, count)?);
     }
-    Ok(refusal.map_or(Ok((decision, holds)), Err))
+    Ok(rejection.map_or(Ok((decision, claims)), Err))
 }
 
-/// Meters a hit that only its shadow policy has admitted.
-pub(crate) fn meter_hit(tx: &mut Transaction, check: &Check) -> io::Result<()> {
-    if let Some(rule) = Rule::read(&tx.rows, check, tx.now_ms())?
+/// Records usage for an Envoy request that was over the limit, but allowed by shadow mode.
+pub(crate) fn meter_shadowed(tx: &mut Transaction, check: &Check) -> io::Result<()> {
+    if let Some(rule) = Rule::for_check(&tx.rows, check, tx.now_ms())?
         && let Ok(Some(grant)) = meter::Grant::prepare(tx, check, &rule)?
     {
-        grant.apply(tx, Count::Hit)?;
+        grant.apply(tx, CountMode::Hit)?;
     }
     Ok(())
 }
 
-/// Ends what a reservation holds of an identifier: `cost` is what it really costs in each limit. Requests that it has
-/// counted too many are given back, as far as they still count. Those that it has counted too few are charged now,
-/// to the same limit.
-/// Returns the reason if that is refused.
-pub(crate) fn end_reservation(
+/// Settles a reservation's claims for one identifier. `cost` returns the actual cost for each claim. A surplus is
+/// refunded as far as it still counts, and a shortfall is charged to the same limit. Returns the rejection if that
+/// fails.
+pub(crate) fn settle_claims(
     tx: &mut Transaction,
-    part: &mut Part,
-    cost: impl Fn(&Hold) -> u64,
-) -> io::Result<Option<Refusal>> {
-    let corrected = meter::corrected(tx, part)?;
-    let refusal = end_in_counters(tx, part, &cost)?;
-    if refusal.is_none() {
+    part: &mut ReservedCounts,
+    cost: impl Fn(&LimitClaim) -> u64,
+) -> io::Result<Option<Rejection>> {
+    let corrected = meter::corrected_limits(tx, part)?;
+    let rejection = settle_counters(tx, part, &cost)?;
+    if rejection.is_none() {
         meter::settle(tx, part, &corrected, cost)?;
     }
-    Ok(refusal)
+    Ok(rejection)
 }
 
-fn end_in_counters(
+fn settle_counters(
     tx: &mut Transaction,
-    Part { object, identifier, policy, holds }: &mut Part,
-    cost: impl Fn(&Hold) -> u64,
-) -> io::Result<Option<Refusal>> {
+    ReservedCounts { object, identifier, policy, claims }: &mut ReservedCounts,
+    cost: impl Fn(&LimitClaim) -> u64,
+) -> io::Result<Option<Rejection>> {
     let now_ms = tx.now_ms();
-    let mut place = Place::read(tx, object, identifier)?;
-    let holds = holds.iter_mut().filter(|hold| !matches!(hold.origin, Origin::Meter(_)));
-    let holds: Vec<_> = holds.collect();
-    let has_more = holds.iter().any(|hold| cost(hold) > hold.requests);
+    let mut loaded = LoadedCell::read(tx, object, identifier)?;
+    let claims = claims.iter_mut().filter(|claim| !matches!(claim.origin, Origin::Meter(_)));
+    let claims: Vec<_> = claims.collect();
+    let has_more = claims.iter().any(|claim| cost(claim) > claim.requests);
     let rule = match policy.as_ref().filter(|_| has_more) {
-        Some(type_) => Rule::stored(&tx.rows, object.namespace, type_, identifier, now_ms)?,
+        Some(type_) => Rule::load(&tx.rows, object.namespace, type_, identifier, now_ms)?,
         None => None,
     };
-    let counters = &mut place.cell.counters;
-    // Otherwise the answer would depend on when ticks run.
-    counters.remove_ended(now_ms);
+    let counters = &mut loaded.cell.counters;
+    // Otherwise the outcome would depend on when ticks run.
+    counters.remove_expired(now_ms);
     let before = counters.clone();
-    for hold in holds {
-        let cost = cost(hold);
-        if let (Some(mark), Some(counter)) = (hold.mark, counters.of_hold(hold, now_ms)) {
-            let surplus = hold.requests.saturating_sub(cost);
-            hold.requests -= counter.end(mark, hold.requests, surplus, now_ms);
+    for claim in claims {
+        let cost = cost(claim);
+        if let (Some(mark), Some(counter)) = (claim.mark, counters.for_claim(claim, now_ms)) {
+            let surplus = claim.requests.saturating_sub(cost);
+            claim.requests -= counter.settle(mark, claim.requests, surplus, now_ms);
             if let (Counter::TokenBucket(bucket), Origin::Config, 1..) =
-                (counter, hold.origin, cost)
+                (counter, claim.origin, cost)
             {
-                // From here on it is a counted request like any other, see `token_bucket::take`.
-                bucket.requests = hold.limit.requests.max(1);
+                // From now on the reservation counts like any other request, see `token_bucket::acquire`.
+                bucket.requests = claim.limit.requests.max(1);
             }
         }
-        hold.mark = None;
-        if cost > hold.requests
-            && let Err(refusal) = counters.charge(hold, rule.as_ref(), cost - hold.requests, now_ms)
+        claim.mark = None;
+        if cost > claim.requests
+            && let Err(rejection) =
+                counters.charge(claim, rule.as_ref(), cost - claim.requests, now_ms)
         {
-            return Ok(Some(refusal));
+            return Ok(Some(rejection));
         }
     }
     if *counters == before {
         return Ok(None);
     }
-    counters.remove_ended(now_ms);
-    place.write(tx)
+    counters.remove_expired(now_ms);
+    loaded.write(tx)
 }
 
-/// Whether an identifier's counters have lost a reservation before its time: by a reset, or a refund that has emptied them.
-pub(crate) fn is_forgotten(
+/// Returns true if an identifier's counters have dropped a reservation early, because of a reset or a refund that
+/// emptied them.
+pub(crate) fn is_dropped(
     view: &dyn View,
     clock: &Clock,
-    Part { object, identifier, holds, .. }: &Part,
+    ReservedCounts { object, identifier, claims, .. }: &ReservedCounts,
     now_ms: u64,
 ) -> io::Result<bool> {
-    if !holds.iter().filter_map(|hold| hold.mark).any(|mark| now_ms < mark.until_ms) {
+    if !claims.iter().filter_map(|claim| claim.mark).any(|mark| now_ms < mark.until_ms) {
         return Ok(false);
     }
-    let mut cell = Place::uncorrected(view, object, identifier)?.cell;
-    cell.correct(clock);
-    let has = |hold: &Hold| {
-        let tally = cell.counters.get(&hold.limit, hold.origin, now_ms);
-        hold.mark.zip(tally).is_some_and(|(mark, tally)| tally.counter.has(mark))
+    let mut cell = LoadedCell::read_raw(view, object, identifier)?.cell;
+    cell.correct_times(clock);
+    let has = |claim: &LimitClaim| {
+        let tally = cell.counters.get(&claim.limit, claim.origin, now_ms);
+        claim.mark.zip(tally).is_some_and(|(mark, tally)| tally.counter.tracks(mark))
     };
-    Ok(!holds.iter().any(has))
+    Ok(!claims.iter().any(has))
 }
 
-/// Lets the concurrent requests of a reservation count until `until_ms`.
-pub(crate) fn extend(
+/// Moves the expiry of a reservation's claims on concurrency limits to `until_ms`.
+pub(crate) fn extend_claims(
     tx: &mut Transaction,
     object: &ObjectRef,
     identifier: &str,
-    holds: &mut [Hold],
+    claims: &mut [LimitClaim],
     until_ms: u64,
-) -> io::Result<Option<Refusal>> {
-    if !holds.iter().any(|hold| hold.limit.algorithm == Algorithm::Concurrency) {
+) -> io::Result<Option<Rejection>> {
+    if !claims.iter().any(|claim| claim.limit.algorithm == Algorithm::Concurrency) {
         return Ok(None);
     }
-    let mut place = Place::read(tx, object, identifier)?;
-    for hold in holds {
-        if let Some(Counter::Concurrency(state)) = place.cell.counters.of_hold(hold, tx.now_ms())
-            && let Some(mark) = &mut hold.mark
+    let mut loaded = LoadedCell::read(tx, object, identifier)?;
+    for claim in claims {
+        if let Some(Counter::Concurrency(state)) =
+            loaded.cell.counters.for_claim(claim, tx.now_ms())
+            && let Some(mark) = &mut claim.mark
         {
-            state.extend(*mark, hold.requests, until_ms);
+            state.extend(*mark, claim.requests, until_ms);
             mark.until_ms = until_ms;
         }
     }
-    place.write(tx)
+    loaded.write(tx)
 }
 
-/// A cell in the course of an operation.
-struct Place<'a> {
+/// A limiter cell, loaded for an operation.
+struct LoadedCell<'a> {
     object: &'a ObjectRef,
     identifier: &'a str,
     key: Vec<u8>,
@@ -358,62 +368,59 @@ struct Place<'a> {
     cell: Cell,
 }
 
-impl<'a> Place<'a> {
+impl<'a> LoadedCell<'a> {
     fn read(tx: &Transaction, object: &'a ObjectRef, identifier: &'a str) -> io::Result<Self> {
-        let mut place = Self::uncorrected(&tx.rows, object, identifier)?;
-        place.cell.correct(tx.clock());
-        Ok(place)
+        let mut loaded = Self::read_raw(&tx.rows, object, identifier)?;
+        loaded.cell.correct_times(tx.clock());
+        Ok(loaded)
     }
 
-    /// The caller has to call [`Cell::correct`].
-    fn uncorrected(
-        view: &dyn View,
-        object: &'a ObjectRef,
-        identifier: &'a str,
-    ) -> io::Result<Self> {
+    /// Reads a cell without adjusting for clock changes. The caller must call [`Cell::correct_times`].
+    fn read_raw(view: &dyn View, object: &'a ObjectRef, identifier: &'a str) -> io::Result<Self> {
         let key = keys::cell(object, identifier);
         let cell: Option<Cell> = read(view, Table::Cell, &key)?;
         let stored = cell.as_ref().map(|cell| (cell.alarm_ms, cell.bytes(identifier)));
         Ok(Self { object, identifier, key, stored, cell: cell.unwrap_or_default() })
     }
 
-    /// By how many bytes one more request would let the cell grow, if it does; or why it could not be counted.
-    fn growth(mut self, rule: &Rule, now_ms: u64) -> Result<Option<u64>, Refusal> {
-        let Decided { decision, is_changed, .. } =
-            rule.decide(&mut self.cell.counters, &Cost::new(1), Count::Hit, now_ms)?;
+    /// Returns the number of bytes by which one more request would grow the cell, if any, or the reason why the request
+    /// could not be counted.
+    fn growth(mut self, rule: &Rule, now_ms: u64) -> Result<Option<u64>, Rejection> {
+        let RuleDecision { decision, is_changed, .. } =
+            rule.decide(&mut self.cell.counters, &Cost::new(1), CountMode::Hit, now_ms)?;
         let before = self.stored.map_or(0, |(_, bytes)| bytes);
         let growth = self.cell.bytes(self.identifier).saturating_sub(before);
         Ok((decision.limit_decision.allowed && is_changed && growth > 0).then_some(growth))
     }
 
-    /// Stores the cell, or removes it if nothing counts. Returns the reason if that is refused.
-    fn write(self, tx: &mut Transaction) -> io::Result<Option<Refusal>> {
+    /// Stores the cell, or removes it if it has no counters. Returns the rejection if the cell cannot be stored.
+    fn write(self, tx: &mut Transaction) -> io::Result<Option<Rejection>> {
         let Self { object, identifier, key, stored, cell } = self;
         let bytes_before = stored.map(|(_, bytes)| bytes);
         if cell.counters == Counters::default() {
             if let Some((alarm_ms, bytes)) = stored {
-                remove(tx, key, alarm_ms, bytes)?;
+                remove_cell(tx, key, alarm_ms, bytes)?;
             }
             return Ok(None);
         }
         let bytes = cell.bytes(identifier);
         match bytes_before {
-            Some(before) if bytes <= before => shrink(tx, &key, before, Some(bytes))?,
+            Some(before) if bytes <= before => shrink_object(tx, &key, before, Some(bytes))?,
             _ => {
-                if let Some(refusal) = grow(tx, object, bytes_before, bytes)? {
-                    return Ok(Some(refusal));
+                if let Some(rejection) = grow_object(tx, object, bytes_before, bytes)? {
+                    return Ok(Some(rejection));
                 }
             }
         }
-        write(tx, key, cell, stored.map(|(alarm_ms, _)| alarm_ms));
+        write_cell(tx, key, cell, stored.map(|(alarm_ms, _)| alarm_ms));
         Ok(None)
     }
 }
 
 /// Stores a cell with counters. `alarm_ms` is the time in its alarm row, if it has one.
-fn write(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<u64>) {
+fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<u64>) {
     cell.offset_ms = tx.clock().offset_ms;
-    // Ticks do not look for alarms in the past.
+    // Ticks do not scan for alarms in the past.
     let ends_ms = cell.ends_ms().unwrap_or_default().max(tx.steady_ms().saturating_add(1));
     cell.alarm_ms = match alarm_ms {
         // The tick at the alarm's time moves the alarm to the end. That is cheaper than moving it here.
@@ -431,35 +438,37 @@ fn write(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<u6
 
 /// Removes all counters of an identifier, under all limits.
 pub(crate) fn reset(tx: &mut Transaction, reset: &Reset) -> io::Result<Outcome> {
-    let Place { key, stored, cell, .. } = Place::read(tx, &reset.object, &reset.identifier)?;
+    let LoadedCell { key, stored, cell, .. } =
+        LoadedCell::read(tx, &reset.object, &reset.identifier)?;
     if let Some((alarm_ms, bytes)) = stored {
-        remove(tx, key, alarm_ms, bytes)?;
+        remove_cell(tx, key, alarm_ms, bytes)?;
     }
     meter::reset(tx, reset, &cell.counters)?;
     Ok(Outcome::Reset { existed: cell.counters.ends_ms() > Some(tx.now_ms()) })
 }
 
-fn remove(tx: &mut Transaction, key: Vec<u8>, alarm_ms: u64, bytes: u64) -> io::Result<()> {
+fn remove_cell(tx: &mut Transaction, key: Vec<u8>, alarm_ms: u64, bytes: u64) -> io::Result<()> {
     tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Window, alarm_ms, &key));
-    shrink(tx, &key, bytes, None)?;
+    shrink_object(tx, &key, bytes, None)?;
     tx.rows.delete(Table::Cell, key);
     Ok(())
 }
 
 /// Subtracts requests from an identifier's counters. The counts stop at 0.
 ///
-/// Only a policy can tell a misspelt name from one whose count has ended. Without one, both are reported, and not refused.
+/// Only a rule can distinguish a misspelt limit name from one whose counter has expired. Without a rule, both are
+/// reported as unmatched, and not rejected.
 pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcome> {
     let now_ms = tx.now_ms();
     let Refund { scope, object, identifier, amount } = refund;
-    let mut place = Place::read(tx, object, identifier)?;
-    let counters = &mut place.cell.counters;
-    // Otherwise the answer would depend on when ticks run.
-    counters.remove_ended(now_ms);
+    let mut loaded = LoadedCell::read(tx, object, identifier)?;
+    let counters = &mut loaded.cell.counters;
+    // Otherwise the outcome would depend on when ticks run.
+    counters.remove_expired(now_ms);
     let has_count = |name| counters.0.iter().any(|tally| tally.limit.name.as_ref() == Some(name));
     let mut unmatched: Vec<_> =
         amount.by_name.keys().filter(|name| !has_count(name)).cloned().collect();
-    let stored = |type_| Rule::stored(&tx.rows, object.namespace, type_, identifier, now_ms);
+    let stored = |type_| Rule::load(&tx.rows, object.namespace, type_, identifier, now_ms);
     let rule = match scope {
         RefundScope::Charged(CheckLimits::Own(limits)) => Some(Rule::Own(limits)),
         RefundScope::Charged(CheckLimits::Policy(type_)) => stored(type_)?,
@@ -467,28 +476,28 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
         RefundScope::All(_) => None,
     };
     if rule.as_ref().is_some_and(|rule| !unmatched.iter().all(|name| rule.has_limit(name))) {
-        return Ok(Outcome::Refused(Refusal::UnknownLimit));
+        return Ok(Outcome::Rejected(Rejection::UnknownLimit));
     }
     let before = counters.clone();
-    let is_meant = |tally: &Tally| match scope {
+    let in_scope = |tally: &LimitCounter| match scope {
         RefundScope::All(_) => true,
-        RefundScope::Charged(_) => rule.as_ref().is_some_and(|rule| rule.charges(tally)),
+        RefundScope::Charged(_) => rule.as_ref().is_some_and(|rule| rule.charges_counter(tally)),
     };
-    let requests = counters.refund(amount, is_meant, now_ms);
+    let requests = counters.refund(amount, in_scope, now_ms);
     if *counters != before {
         // A sliding window or a bucket may have ended now.
-        counters.remove_ended(now_ms);
-        if let Some(refusal) = place.write(tx)? {
-            return Ok(Outcome::Refused(refusal));
+        counters.remove_expired(now_ms);
+        if let Some(rejection) = loaded.write(tx)? {
+            return Ok(Outcome::Rejected(rejection));
         }
     }
-    // Without a limit, and beyond a shadow policy's, only the meter has counted.
+    // Requests of an unlimited identifier, or over a shadow policy's limit, were counted only in the meter.
     let metered = meter::refund(tx, refund, &before)?;
     unmatched.retain(|name| !metered.contains_key(name));
     Ok(Outcome::Refunded { requests: metered.into_values().fold(requests, u64::max), unmatched })
 }
 
-/// Handles at most `max` due alarms. Returns how many cells ended, and whether more alarms may be due.
+/// Handles at most `max` due cell alarms. Returns the number of expired cells, and whether more alarms may be due.
 pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> {
     let now_ms = tx.steady_ms();
     let (from, to) = keys::alarms_between(Alarm::Window, tx.registers.windows_from_ms, now_ms);
@@ -497,26 +506,26 @@ pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
     tx.registers.windows_from_ms = now_ms.saturating_add(1);
     let mut ended = 0;
     for (alarm, _) in &due {
-        let (_, key) = keys::split_alarm(alarm).ok_or_else(|| damaged("invalid alarm key"))?;
+        let (_, key) = keys::split_alarm(alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
         let before: Option<Cell> = read(&tx.rows, Table::Cell, key)?;
-        let before = before.ok_or_else(|| damaged("an alarm refers to a missing cell"))?;
+        let before = before.ok_or_else(|| corrupt("an alarm refers to a missing cell"))?;
         tx.rows.delete(Table::Alarm, alarm.clone());
-        let (_, _, identifier) = split_cell(key).ok_or_else(|| damaged("invalid cell key"))?;
+        let (_, _, identifier) = split_cell(key).ok_or_else(|| corrupt("invalid cell key"))?;
         let bytes = before.bytes(identifier);
         let mut cell = before;
-        cell.correct(tx.clock());
+        cell.correct_times(tx.clock());
         // Time that was skipped since the cell was written does not count: the clock may be set back.
-        cell.counters.remove_ended(now_ms.saturating_add_signed(cell.offset_ms));
+        cell.counters.remove_expired(now_ms.saturating_add_signed(cell.offset_ms));
         match cell.ends_ms() {
             Some(ends_ms) => {
                 // The cell was used again since. Its next alarm is at the end of its last counter.
-                shrink(tx, key, bytes, Some(cell.bytes(identifier)))?;
+                shrink_object(tx, key, bytes, Some(cell.bytes(identifier)))?;
                 tx.rows.put(Table::Alarm, keys::alarm(Alarm::Window, ends_ms, key), Vec::new());
                 cell.alarm_ms = ends_ms;
                 tx.rows.write(Table::Cell, key.to_vec(), &cell);
             }
             None => {
-                shrink(tx, key, bytes, None)?;
+                shrink_object(tx, key, bytes, None)?;
                 tx.rows.delete(Table::Cell, key.to_vec());
                 ended += 1;
             }
@@ -524,45 +533,45 @@ pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
     }
     let more = due.len() == max;
     if let Some((last, _)) = due.last().filter(|_| more) {
-        let (last_ms, _) = keys::split_alarm(last).ok_or_else(|| damaged("invalid alarm key"))?;
+        let (last_ms, _) = keys::split_alarm(last).ok_or_else(|| corrupt("invalid alarm key"))?;
         tx.registers.windows_from_ms = last_ms;
     }
     Ok((ended, more))
 }
 
-/// The row of a limiter that may grow by `bytes`, unless it is new; or why it may not.
-fn room(
+/// Checks that a limiter may grow by `bytes`. Returns its record (`None` if it is new), or the rejection.
+fn check_quota(
     tx: &mut Transaction,
     object: &ObjectRef,
     bytes: u64,
-) -> io::Result<Result<Option<ObjectRecord>, Refusal>> {
+) -> io::Result<Result<Option<ObjectRecord>, Rejection>> {
     let known: Option<ObjectRecord> = read(&tx.rows, Table::Object, &keys::object(object))?;
     let before = match known.as_ref().map(|record| &record.state) {
         Some(ObjectState::Limiter(limiter)) => Some(limiter.bytes),
-        Some(_) => return Ok(Err(Refusal::OtherClass)),
+        Some(_) => return Ok(Err(Rejection::OtherClass)),
         None => None,
     };
     let after = before.unwrap_or(0).saturating_add(bytes);
-    Ok(tx.usage.refusal(&tx.settings.quotas, object, before, after).map_or(Ok(known), Err))
+    Ok(tx.usage.check_growth(&tx.settings.quotas, object, before, after).map_or(Ok(known), Err))
 }
 
-/// Updates the object's row for a cell that is new or has grown. Returns the reason if that is refused.
-fn grow(
+/// Updates the object's row for a cell that is new or has grown. Returns the rejection if the object may not grow.
+fn grow_object(
     tx: &mut Transaction,
     object: &ObjectRef,
     cell_before: Option<u64>,
     cell_after: u64,
-) -> io::Result<Option<Refusal>> {
+) -> io::Result<Option<Rejection>> {
     let bytes = cell_after - cell_before.unwrap_or(0);
-    let known = match room(tx, object, bytes)? {
+    let known = match check_quota(tx, object, bytes)? {
         Ok(known) => known,
-        Err(refusal) => return Ok(Some(refusal)),
+        Err(rejection) => return Ok(Some(rejection)),
     };
     let before = known.as_ref().map(|record| record.state.bytes());
     let mut record = known.unwrap_or_else(|| ObjectRecord {
         name: None,
         created_ms: tx.now_ms(),
-        state: ObjectState::Limiter(LimiterUsage::default()),
+        state: ObjectState::Limiter(LimiterSize::default()),
     });
     let ObjectState::Limiter(usage) = &mut record.state else {
         unreachable!("only limiters have cells");
@@ -578,7 +587,7 @@ fn grow(
 }
 
 /// Updates the object's row for a cell that shrinks to `after` bytes or is removed. The last cell removes the row too.
-fn shrink(
+fn shrink_object(
     tx: &mut Transaction,
     cell_key: &[u8],
     before: u64,
@@ -587,11 +596,11 @@ fn shrink(
     if after == Some(before) {
         return Ok(());
     }
-    let (object, namespace, _) = split_cell(cell_key).ok_or_else(|| damaged("invalid cell key"))?;
+    let (object, namespace, _) = split_cell(cell_key).ok_or_else(|| corrupt("invalid cell key"))?;
     let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, object)?;
-    let mut record = record.ok_or_else(|| damaged("the object of a cell is missing"))?;
+    let mut record = record.ok_or_else(|| corrupt("the object of a cell is missing"))?;
     let ObjectState::Limiter(usage) = &mut record.state else {
-        return Err(damaged("a cell belongs to an audit shard"));
+        return Err(corrupt("a cell belongs to an audit shard"));
     };
     let object_before = usage.bytes;
     usage.cells -= u64::from(after.is_none());

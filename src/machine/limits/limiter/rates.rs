@@ -1,6 +1,6 @@
-//! At which rates token buckets were refilled.
+//! The history of token buckets' refill rates.
 //!
-//! A change of a policy cannot visit its buckets. So policies and exceptions remember the rates that have ended, and a
+//! A policy change cannot update all of the policy's buckets. So policies and exceptions store their past rates, and a
 //! bucket catches up when it is next used.
 
 use std::ops::Range;
@@ -9,65 +9,65 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::limit::{Algorithm, Limit};
 
-/// Rates that have ended, and that a policy remembers, or an identifier of its exceptions.
+/// Maximum number of past rates stored for a policy, or for an identifier's exceptions.
 const PAST_MAX: usize = 16;
 
-/// Where a rate comes from. Of two at the same time, the greater one applies.
+/// The source of a refill rate. If two rates overlap in time, the one with the greater source applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Source {
-    /// The slowest of several that are no longer remembered one by one. No faster rate applies during it.
+pub enum RateSource {
+    /// The slowest of several past rates that were merged. No faster rate applies during its time range.
     Merged,
     /// The policy.
     Policy,
-    /// An exception without an end.
+    /// A permanent exception.
     Lasting,
-    /// An exception with an end.
+    /// An exception with an expiry time.
     Timed {
-        /// When it was stored, in ms since the Unix epoch.
+        /// When the exception was stored, in ms since the Unix epoch.
         updated_ms: u64,
-        /// Its revision.
+        /// The exception's revision.
         revision: u64,
     },
 }
 
-/// A limit, for some time.
+/// A token bucket's limit, with the time range in which it applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Rate<L = Limit> {
     pub(super) limit: L,
-    /// In ms since the Unix epoch.
+    /// The time range, in ms since the Unix epoch.
     pub(super) during_ms: Range<u64>,
-    pub(super) source: Source,
+    pub(super) source: RateSource,
 }
 
 impl Rate {
-    /// Takes in the time of a rate of the same bucket that has ended earlier.
+    /// Merges an older rate of the same bucket into this one, keeping the slower rate and covering both time ranges.
     fn merge(&mut self, older: &Self) {
         if (older.source, older.during_ms.end) != (self.source, self.during_ms.start) {
-            self.source = Source::Merged;
+            self.source = RateSource::Merged;
         }
         self.limit.requests = self.limit.requests.min(older.limit.requests);
         self.during_ms.start = self.during_ms.start.min(older.during_ms.start);
     }
 }
 
-/// Limits of buckets, each with the time in which it applies.
+/// A history of token bucket limits, each with the time range in which it applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rates(Vec<Rate>);
 
 impl Rates {
-    /// Whether there are none.
+    /// Returns true if the history is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Adds the buckets among `limits`.
-    fn add(&mut self, limits: &[Limit], during_ms: &Range<u64>, source: Source) {
+    /// Adds the token bucket limits among `limits`, for the time range `during_ms`.
+    fn add(&mut self, limits: &[Limit], during_ms: &Range<u64>, source: RateSource) {
         let is_bucket = |limit: &&Limit| limit.algorithm == Algorithm::TokenBucket;
         for limit in limits.iter().filter(is_bucket).filter(|_| !during_ms.is_empty()) {
-            let goes_on = |one: &&mut Rate| {
+            let is_contiguous = |one: &&mut Rate| {
                 (&one.limit, one.source, one.during_ms.end) == (limit, source, during_ms.start)
             };
-            match self.0.iter_mut().find(goes_on) {
+            match self.0.iter_mut().find(is_contiguous) {
                 Some(before) => before.during_ms.end = during_ms.end,
                 None => {
                     self.0.push(Rate { limit: limit.clone(), during_ms: during_ms.clone(), source })
@@ -76,9 +76,14 @@ impl Rates {
         }
     }
 
-    /// The same for limits that have ended. If there are too many, old ones are merged, so that a bucket may get too
-    /// little, and not too much.
-    pub(crate) fn add_past(&mut self, limits: &[Limit], during_ms: &Range<u64>, source: Source) {
+    /// Adds the token bucket limits among `limits`, which no longer apply. If the history gets too long, old rates are
+    /// merged, so a bucket may be refilled too little, but never too much.
+    pub(crate) fn add_past(
+        &mut self,
+        limits: &[Limit],
+        during_ms: &Range<u64>,
+        source: RateSource,
+    ) {
         self.add(limits, during_ms, source);
         self.0.sort_by_key(|rate| rate.during_ms.end);
         while self.0.len() > PAST_MAX {
@@ -105,13 +110,13 @@ impl Rates {
     }
 }
 
-/// What the bucket of `limit` has got from `rates` in this time, in units of 1/`windowMs` request. Where no rate is known,
-/// it gets `otherwise` in each ms.
-pub(super) fn refilled<'a>(
+/// Returns how much `rates` refill the bucket of `limit` in the time range `during_ms`, in units of 1/`windowMs`
+/// request. Where no rate is known, the bucket gains `default_rate` units per ms.
+pub(super) fn total_refill<'a>(
     rates: impl Iterator<Item = Rate<&'a Limit>> + Clone,
     limit: &Limit,
     during_ms: &Range<u64>,
-    otherwise: u64,
+    default_rate: u64,
 ) -> u128 {
     let rates =
         rates.filter(|rate| during_ms.start < rate.during_ms.end && rate.limit.shares_count(limit));
@@ -121,9 +126,9 @@ pub(super) fn refilled<'a>(
         let to_ms = changes.filter(|at_ms| from_ms < *at_ms).fold(during_ms.end, u64::min);
         let then = rates.clone().filter(|one| one.during_ms.contains(&from_ms));
         let top = then.clone().max_by_key(|one| one.source);
-        let merged = then.filter(|one| one.source == Source::Merged);
+        let merged = then.filter(|one| one.source == RateSource::Merged);
         let requests = merged.chain(top).map(|rate| rate.limit.requests.max(1)).min();
-        let requests = u128::from(requests.unwrap_or(otherwise));
+        let requests = u128::from(requests.unwrap_or(default_rate));
         refilled = refilled.saturating_add(u128::from(to_ms - from_ms) * requests);
         from_ms = to_ms;
     }

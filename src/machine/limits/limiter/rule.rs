@@ -1,4 +1,4 @@
-//! What applies to a check: its own limits, or a policy with the identifier's exceptions lying over it.
+//! The rule for a check: either its own limits, or a policy overridden by the identifier's exceptions.
 
 use std::io;
 
@@ -6,25 +6,25 @@ use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits};
 
-use super::counters::{Counters, Origin, Tally};
-use super::rates::{Rate, Source};
-use super::{Count, Hold};
+use super::counters::{Counters, LimitCounter, Origin};
+use super::rates::{Rate, RateSource};
+use super::{CountMode, LimitClaim};
 use crate::command::{Check, CheckLimits};
 use crate::limits::policy::{self, Exception, Exceptions, PolicyRecord};
 use crate::object::NamespaceId;
-use crate::outcome::{Decision, LimitDecision, Refusal};
+use crate::outcome::{Decision, LimitDecision, Rejection};
 use crate::table::View;
 
-/// Where the limits of a check come from.
+/// The limits that govern a check: its own, or a policy with the identifier's exceptions.
 #[derive(Debug)]
 pub enum Rule<'a> {
     /// The check's `config`.
     Own(&'a Limits),
-    /// The policy of its type, the identifier's exceptions, and the origin that stands for the type.
+    /// The policy of the check's type, the identifier's exceptions, and the origin that represents the type.
     Policy(Box<PolicyRecord>, Exceptions, Origin),
 }
 
-/// What applies until a time, in ms since the Unix epoch, unless another layer lies over it.
+/// An exception or policy that applies until `until_ms` (ms since the Unix epoch), unless a higher layer overrides it.
 #[derive(Clone, Copy)]
 struct Layer<'a> {
     effect: Effect<'a>,
@@ -39,45 +39,50 @@ enum Effect<'a> {
 }
 
 impl<'a> Effect<'a> {
-    fn of(limits: &'a Limits) -> Self {
+    fn from_limits(limits: &'a Limits) -> Self {
         if limits.is_empty() { Self::Unlimited } else { Self::Limits(limits) }
     }
 }
 
-/// A decision, with what it has done to the counters.
-pub(super) struct Decided {
+/// A decision, with its effect on the counters.
+pub(super) struct RuleDecision {
     pub(super) decision: Decision,
     pub(super) is_changed: bool,
-    /// What a reservation has counted.
-    pub(super) holds: Vec<Hold>,
+    /// The claims, if the request is a reservation.
+    pub(super) claims: Vec<LimitClaim>,
 }
 
 impl<'a> Rule<'a> {
-    /// Returns `None` if the check refers to a policy that is not stored.
-    pub(super) fn read(view: &dyn View, check: &'a Check, now_ms: u64) -> io::Result<Option<Self>> {
+    /// Resolves the rule for a check. Returns `None` if the check refers to a policy that does not exist.
+    pub(super) fn for_check(
+        view: &dyn View,
+        check: &'a Check,
+        now_ms: u64,
+    ) -> io::Result<Option<Self>> {
         let type_ = match &check.limits {
             CheckLimits::Own(limits) => return Ok(Some(Self::Own(limits))),
             CheckLimits::Policy(type_) => type_,
         };
-        Self::stored(view, check.object.namespace, type_, &check.identifier, now_ms)
+        Self::load(view, check.object.namespace, type_, &check.identifier, now_ms)
     }
 
-    /// The rule for an identifier of a type, if that has a policy.
+    /// Loads the rule for an identifier from the type's policy and exceptions. Returns `None` if the type has no
+    /// policy.
     ///
     /// # Errors
-    /// If the view cannot be read or is damaged.
-    pub fn stored(
+    /// If the view cannot be read or is corrupt.
+    pub fn load(
         view: &dyn View,
         namespace: NamespaceId,
         type_: &str,
         identifier: &str,
         now_ms: u64,
     ) -> io::Result<Option<Self>> {
-        let found = policy::layers(view, namespace, type_, identifier, now_ms)?;
+        let found = policy::find_with_exceptions(view, namespace, type_, identifier, now_ms)?;
         Ok(found.map(|(record, all)| Self::Policy(Box::new(record), all, Origin::policy(type_))))
     }
 
-    /// From the top down. The last one is no block, and has no end.
+    /// Returns the layers from the top down. The last layer is never a block, and never expires.
     fn layers(&self) -> impl Iterator<Item = Layer<'_>> {
         let (exceptions, limits) = match self {
             Self::Own(limits) => (&[][..], *limits),
@@ -89,13 +94,13 @@ impl<'a> Rule<'a> {
             }
             Exception::Unlimited => Layer { effect: Effect::Unlimited, until_ms: record.ends_ms() },
             Exception::Limits(limits) => {
-                Layer { effect: Effect::of(limits), until_ms: record.ends_ms() }
+                Layer { effect: Effect::from_limits(limits), until_ms: record.ends_ms() }
             }
         });
-        exceptions.chain([Layer { effect: Effect::of(limits), until_ms: u64::MAX }])
+        exceptions.chain([Layer { effect: Effect::from_limits(limits), until_ms: u64::MAX }])
     }
 
-    /// The limits of all layers.
+    /// Returns the limits of all layers.
     pub(super) fn limits(&self) -> impl Iterator<Item = &Limit> {
         self.layers().flat_map(|layer| match layer.effect {
             Effect::Limits(limits) => &limits[..],
@@ -103,14 +108,14 @@ impl<'a> Rule<'a> {
         })
     }
 
-    /// Whether any layer has a limit of this name. An exception need not have all limits of what lies beneath it.
+    /// Returns true if any layer has a limit with this name. An exception may omit limits of the layers beneath it.
     pub(super) fn has_limit(&self, name: &str) -> bool {
         self.limits().any(|limit| limit.name.as_deref() == Some(name))
     }
 
-    /// Where the limits of a request come from. A reservation is never in the guide's form, because its release could not
-    /// bring back the window that it has ended.
-    pub fn origin(&self, count: Count) -> Origin {
+    /// Returns the origin of a request's limits. A reservation never has [`Origin::Guide`], because releasing it could
+    /// not restore a window that it had replaced.
+    pub fn origin(&self, count: CountMode) -> Origin {
         let is_plain = |limits: &[Limit]| matches!(limits, [limit] if limit.is_plain());
         match self {
             Self::Own(limits) if is_plain(limits) && count.reservation().is_none() => Origin::Guide,
@@ -119,10 +124,10 @@ impl<'a> Rule<'a> {
         }
     }
 
-    /// The rates of its limits, now and earlier; `None` for a `config`, whose past is not known.
+    /// Returns the current and past rates of the rule's limits, or `None` for a `config`, which has no history.
     pub(super) fn rates(&self) -> Option<impl Iterator<Item = Rate<&Limit>> + Clone> {
         let Self::Policy(policy, Exceptions { layers, past }, _) = self else { return None };
-        let own = (&policy.limits[..], policy.updated_ms..u64::MAX, Source::Policy);
+        let own = (&policy.limits[..], policy.updated_ms..u64::MAX, RateSource::Policy);
         let layers = layers.iter().map(|layer| {
             (layer.exception.limits(), layer.updated_ms..layer.ends_ms(), layer.source())
         });
@@ -132,24 +137,24 @@ impl<'a> Rule<'a> {
         Some(policy.past.iter().chain(past.iter()).chain(present))
     }
 
-    /// The limits that apply, or that would without a block, and what each would say to the next request at `now_ms`.
-    pub fn look(&self, counters: &Counters, now_ms: u64) -> Vec<(&Limit, LimitDecision)> {
-        let Effect::Limits(limits) = self.beneath_blocks().effect else { return Vec::new() };
-        let look = |limit| counters.limit_decision(self, limit, (0, Count::Checked), now_ms).0;
-        limits.iter().map(|limit| (limit, look(limit))).collect()
+    /// Returns the limits that apply, ignoring blocks, each with its decision for the next request at `now_ms`.
+    pub fn peek(&self, counters: &Counters, now_ms: u64) -> Vec<(&Limit, LimitDecision)> {
+        let Effect::Limits(limits) = self.top_unblocked().effect else { return Vec::new() };
+        let decide = |limit| counters.evaluate(self, limit, (0, CountMode::Checked), now_ms).0;
+        limits.iter().map(|limit| (limit, decide(limit))).collect()
     }
 
-    /// The limits that apply; `None` if the identifier is blocked, or has no limit.
-    pub fn applying(&self) -> Option<&Limits> {
-        match self.top().effect {
+    /// Returns the limits that currently apply, or `None` if the identifier is blocked or unlimited.
+    pub fn active_limits(&self) -> Option<&Limits> {
+        match self.top_layer().effect {
             Effect::Limits(limits) => Some(limits),
             Effect::Unlimited | Effect::Blocked => None,
         }
     }
 
-    /// The limits that say in which periods requests are metered: one for each name that a layer marks as metered. It is
-    /// the topmost one of that name that has a period, so a customer's plan can have its own anchor day.
-    pub(super) fn metered(&self) -> Vec<&Limit> {
+    /// Returns the limits that define the metering periods: one for each name that a layer marks as metered. The
+    /// topmost limit of that name with a period is used, so a customer's plan can have its own anchor day.
+    pub(super) fn metered_limits(&self) -> Vec<&Limit> {
         let mut found = Vec::<&Limit>::new();
         for Limit { name, .. } in self.limits().filter(|limit| limit.metered) {
             if found.iter().all(|limit| limit.name != *name) {
@@ -162,32 +167,32 @@ impl<'a> Rule<'a> {
         found
     }
 
-    /// The requests that are admitted in a period of this limit; `None` if no such limit applies.
-    pub fn quota(&self, limit: &Limit) -> Option<u64> {
-        let Effect::Limits(limits) = self.beneath_blocks().effect else { return None };
+    /// Returns the number of requests admitted per period of `limit`, or `None` if no such limit applies.
+    pub fn allowance(&self, limit: &Limit) -> Option<u64> {
+        let Effect::Limits(limits) = self.top_unblocked().effect else { return None };
         limits.iter().find(|one| one.shares_count(limit)).map(|one| one.requests)
     }
 
-    /// Whether a charge counts in `tally`.
-    pub(super) fn charges(&self, tally: &Tally) -> bool {
-        let Effect::Limits(limits) = self.beneath_blocks().effect else { return false };
-        limits.iter().any(|limit| tally.belongs_to(limit, self.origin(Count::Charged)))
+    /// Returns true if a charge under this rule would be counted in `counter`.
+    pub(super) fn charges_counter(&self, counter: &LimitCounter) -> bool {
+        let Effect::Limits(limits) = self.top_unblocked().effect else { return false };
+        limits.iter().any(|limit| counter.belongs_to(limit, self.origin(CountMode::Charged)))
     }
 
-    /// Whether a block applies.
+    /// Returns true if the identifier is currently blocked.
     pub fn is_blocked(&self) -> bool {
-        matches!(self.top().effect, Effect::Blocked)
+        matches!(self.top_layer().effect, Effect::Blocked)
     }
 
-    fn top(&self) -> Layer<'_> {
+    fn top_layer(&self) -> Layer<'_> {
         self.layers().next().expect("there is a last layer")
     }
 
-    fn beneath_blocks(&self) -> Layer<'_> {
+    fn top_unblocked(&self) -> Layer<'_> {
         let mut layers = self.layers();
         layers
             .find(|one| !matches!(one.effect, Effect::Blocked))
-            .expect("the last layer is no block")
+            .expect("the last layer is not a block")
     }
 
     fn is_shadow(&self) -> bool {
@@ -199,11 +204,11 @@ impl<'a> Rule<'a> {
         &self,
         counters: &mut Counters,
         cost: &Cost,
-        count: Count,
+        count: CountMode,
         now_ms: u64,
-    ) -> Result<Decided, Refusal> {
-        // What has happened is charged beneath a block.
-        let top = if count == Count::Charged { self.beneath_blocks() } else { self.top() };
+    ) -> Result<RuleDecision, Rejection> {
+        // A charge records usage that has already happened, so it ignores blocks.
+        let top = if count == CountMode::Charged { self.top_unblocked() } else { self.top_layer() };
         let fixed = |allowed, limit, at_ms| {
             let limit_decision = LimitDecision {
                 allowed,
@@ -212,39 +217,42 @@ impl<'a> Rule<'a> {
                 reset_ms: at_ms,
                 retry_ms: at_ms,
             };
-            (Decision { limit_decision, limits: Vec::new(), would_refuse: false, now_ms }, false)
+            (Decision { limit_decision, limits: Vec::new(), would_deny: false, now_ms }, false)
         };
-        let mut holds = Vec::new();
+        let mut claims = Vec::new();
         let (mut decision, is_changed) = match top.effect {
             Effect::Unlimited => fixed(true, REQUESTS_MAX, now_ms),
             Effect::Blocked => fixed(false, 0, top.until_ms),
             Effect::Limits(limits) => {
-                self.check(limits, cost, count)?;
-                let taken = counters.take(self, limits, cost, count, now_ms)?;
-                if let (Count::Reserved(mark), true) = (count, taken.0.limit_decision.allowed) {
+                self.validate(limits, cost, count)?;
+                let taken = counters.acquire(self, limits, cost, count, now_ms)?;
+                if let (CountMode::Reserved(mark), true) = (count, taken.0.limit_decision.allowed) {
                     let origin = self.origin(count);
-                    let hold = |limit| counters.hold((limit, origin), cost.of(limit), mark, now_ms);
-                    holds.extend(limits.iter().map(hold));
+                    let claim = |limit| {
+                        counters.new_claim((limit, origin), cost.for_limit(limit), mark, now_ms)
+                    };
+                    claims.extend(limits.iter().map(claim));
                 }
                 taken
             }
         };
-        let Decision { limit_decision, would_refuse, .. } = &mut decision;
+        let Decision { limit_decision, would_deny, .. } = &mut decision;
         if !limit_decision.allowed && self.is_shadow() {
-            (limit_decision.allowed, limit_decision.retry_ms, *would_refuse) = (true, now_ms, true);
+            (limit_decision.allowed, limit_decision.retry_ms, *would_deny) = (true, now_ms, true);
         } else if !limit_decision.allowed
             && retry_at_ms(limit_decision.retry_ms, now_ms) >= top.until_ms
         {
             limit_decision.retry_ms = self.retry_ms(counters, (cost, count), top.until_ms, now_ms);
         }
-        Ok(Decided { decision, is_changed, holds })
+        Ok(RuleDecision { decision, is_changed, claims })
     }
 
-    /// When the layers that are left at `from_ms` admit a request, if no others come. It was refused at `now_ms`.
+    /// Returns the earliest time from `from_ms` on at which a request that was denied at `now_ms` is admitted, if no
+    /// other requests arrive.
     fn retry_ms(
         &self,
         counters: &Counters,
-        (cost, count): (&Cost, Count),
+        (cost, count): (&Cost, CountMode),
         mut from_ms: u64,
         now_ms: u64,
     ) -> u64 {
@@ -253,11 +261,11 @@ impl<'a> Rule<'a> {
                 _ if until_ms <= from_ms => continue,
                 Effect::Unlimited => from_ms,
                 Effect::Blocked => until_ms,
-                // Waiting does not help a cost that can never fit. It gets its error then.
+                // Waiting does not help a cost that can never fit. The retry gets an error instead.
                 Effect::Limits(limits) if !can_admit(limits, cost) => from_ms,
                 Effect::Limits(limits) => {
                     let rule = |limit| {
-                        counters.limit_decision(self, limit, (cost.of(limit), count), from_ms)
+                        counters.evaluate(self, limit, (cost.for_limit(limit), count), from_ms)
                     };
                     limits.iter().map(|limit| rule(limit).0.retry_ms).fold(from_ms, u64::max)
                 }
@@ -270,31 +278,34 @@ impl<'a> Rule<'a> {
         from_ms
     }
 
-    /// Checks that `limits` can decide a request with this cost. A shadow policy decides every request.
-    fn check(&self, limits: &[Limit], cost: &Cost, count: Count) -> Result<(), Refusal> {
+    /// Validates that `limits` can decide a request with this cost and mode. A shadow policy accepts any cost with
+    /// known limit names.
+    fn validate(&self, limits: &[Limit], cost: &Cost, count: CountMode) -> Result<(), Rejection> {
         if !cost.by_name.keys().all(|name| self.has_limit(name)) {
-            return Err(Refusal::UnknownLimit);
+            return Err(Rejection::UnknownLimit);
         }
-        // A check has no end. But it may look.
-        let needs_end = |one: &Limit| one.algorithm == Algorithm::Concurrency && cost.of(one) > 0;
+        // A plain check is never released, so it may only peek at a concurrency limit.
+        let needs_end =
+            |one: &Limit| one.algorithm == Algorithm::Concurrency && cost.for_limit(one) > 0;
         match count {
             _ if self.is_shadow() => Ok(()),
-            Count::Checked if limits.iter().any(needs_end) => Err(Refusal::OnlyReserved),
+            CountMode::Checked if limits.iter().any(needs_end) => Err(Rejection::OnlyReserved),
             // The other limits count it.
-            Count::Charged if limits.iter().all(needs_end) => Err(Refusal::OnlyReserved),
-            Count::Charged => Ok(()),
+            CountMode::Charged if limits.iter().all(needs_end) => Err(Rejection::OnlyReserved),
+            CountMode::Charged => Ok(()),
             _ if can_admit(limits, cost) => Ok(()),
-            _ => Err(Refusal::CostExceedsLimit),
+            _ => Err(Rejection::CostExceedsLimit),
         }
     }
 }
 
-/// The time at which a client retries: `now_ms` plus `Retry-After`, which rounds the wait until `retry_ms` up to seconds.
+/// Returns the time at which a client retries: `now_ms` plus `Retry-After`, which is the wait until `retry_ms` rounded
+/// up to seconds.
 pub(super) fn retry_at_ms(retry_ms: u64, now_ms: u64) -> u64 {
     let seconds = retry_ms.saturating_sub(now_ms).div_ceil(1000).max(1);
     now_ms.saturating_add(seconds.saturating_mul(1000))
 }
 
 fn can_admit(limits: &[Limit], cost: &Cost) -> bool {
-    limits.iter().all(|limit| limit.can_admit(cost.of(limit)))
+    limits.iter().all(|limit| limit.can_admit(cost.for_limit(limit)))
 }

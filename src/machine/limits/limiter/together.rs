@@ -1,52 +1,55 @@
-//! When checks that are counted together, and were refused, are admitted.
+//! Computes when a denied set of atomic checks will be admitted.
 //!
-//! Their longest wait is not enough: checks of one identifier take room from each other, and an exception can end
-//! meanwhile. So they are tried on copies of their counters, at each time that a refusal names.
+//! The longest individual wait is not enough: checks of one identifier compete for capacity, and an exception can
+//! expire in the meantime. So the checks are simulated on copies of their counters, at each retry time that a denial
+//! reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::rule::retry_at_ms;
-use super::{Count, Counter, Counters, Place, Rule};
+use super::{CountMode, Counter, Counters, LoadedCell, Rule};
 use crate::Transaction;
 use crate::command::Check;
 use crate::object::ObjectId;
 use crate::outcome::Decision;
 use crate::table::View;
 
-/// Two trials are enough, and one or two more for each exception that ends meanwhile. But one bucket under two rates may
-/// need any number. So after this many, each of as many more doubles the wait.
+/// Maximum number of simulations at exact retry times. Two are enough, plus one or two for each exception that expires
+/// in the meantime, but one bucket under two rates may need any number. As many simulations again follow, each doubling
+/// the wait.
 const EXACT_TRIALS_MAX: usize = 24;
 
 /// Counters by limiter and identifier.
 type Cells<'a> = BTreeMap<(ObjectId, &'a str), Counters>;
 
-/// A check that is refused for a while.
+/// A check that is denied until `retry_ms`.
 struct Wait {
     position: u32,
     retry_ms: u64,
     is_blocked: bool,
 }
 
-/// The position of a check for which the earlier ones leave no room at `at_ms`, even if nothing else is counted.
-pub(crate) fn never_fits(
+/// Returns the index of a check that cannot fit after the earlier checks at `at_ms`, even with empty counters.
+pub(crate) fn find_unsatisfiable(
     view: &dyn View,
     checks: &[Check],
-    count: Count,
+    count: CountMode,
     at_ms: u64,
 ) -> io::Result<Option<u32>> {
-    if checks.iter().map(cell).collect::<BTreeSet<_>>().len() == checks.len() {
+    if checks.iter().map(cell_key).collect::<BTreeSet<_>>().len() == checks.len() {
         return Ok(None);
     }
-    let waits = trial(view, checks, Cells::new(), count, at_ms)?;
+    let waits = simulate(view, checks, Cells::new(), count, at_ms)?;
     Ok(waits.iter().find(|wait| !wait.is_blocked).map(|wait| wait.position))
 }
 
-/// Lets the longest wait of the refused `decisions` last until all `checks` are admitted, if no others come.
-pub(crate) fn wait_for_all(
+/// Extends the longest wait among the denied `decisions` to the time at which all `checks` are admitted, if no other
+/// requests arrive.
+pub(crate) fn extend_retry_time(
     tx: &Transaction,
     checks: &[Check],
-    count: Count,
+    count: CountMode,
     decisions: &mut [Decision],
 ) -> io::Result<()> {
     if checks.len() == 1 {
@@ -54,22 +57,22 @@ pub(crate) fn wait_for_all(
     }
     let mut cells = Cells::new();
     for check in checks {
-        let mut counters = Place::read(tx, &check.object, &check.identifier)?.cell.counters;
-        // Nobody waits for these: a request can end at any moment.
+        let mut counters = LoadedCell::read(tx, &check.object, &check.identifier)?.cell.counters;
+        // Concurrency limits are ignored, because a running request can end at any moment.
         counters.0.retain(|tally| !matches!(tally.counter, Counter::Concurrency(_)));
-        cells.insert(cell(check), counters);
+        cells.insert(cell_key(check), counters);
     }
     let limit_decisions = decisions.iter_mut().map(|decision| &mut decision.limit_decision);
-    let refused = limit_decisions.filter(|limit_decision| !limit_decision.allowed);
-    let Some(longest) = refused.max_by_key(|limit_decision| limit_decision.retry_ms) else {
+    let denied = limit_decisions.filter(|limit_decision| !limit_decision.allowed);
+    let Some(longest) = denied.max_by_key(|limit_decision| limit_decision.retry_ms) else {
         return Ok(());
     };
     for trials in 0..2 * EXACT_TRIALS_MAX {
         let at_ms = retry_at_ms(longest.retry_ms, tx.now_ms());
-        let waits = trial(&tx.rows, checks, cells.clone(), count, at_ms)?;
+        let waits = simulate(&tx.rows, checks, cells.clone(), count, at_ms)?;
         let next_ms = waits.iter().map(|wait| wait.retry_ms).fold(at_ms, u64::max);
-        // Waiting does not help what can never fit. It gets its error then.
-        if next_ms == at_ms || never_fits(&tx.rows, checks, count, at_ms)?.is_some() {
+        // Waiting does not help checks that can never fit. The retry gets an error instead.
+        if next_ms == at_ms || find_unsatisfiable(&tx.rows, checks, count, at_ms)?.is_some() {
             break;
         }
         let least_ms = if trials < EXACT_TRIALS_MAX { 0 } else { at_ms - tx.now_ms() };
@@ -78,22 +81,23 @@ pub(crate) fn wait_for_all(
     Ok(())
 }
 
-fn cell(check: &Check) -> (ObjectId, &str) {
+fn cell_key(check: &Check) -> (ObjectId, &str) {
     (check.object.id, &check.identifier)
 }
 
-/// The checks that have to wait at `at_ms`; none if they get an error. Waiting for a limit of 0 is of no use.
-fn trial<'a>(
+/// Simulates the checks at `at_ms`, and returns those that must wait, or none if any is rejected. Checks with a limit
+/// of 0 are omitted, because waiting does not help them.
+fn simulate<'a>(
     view: &dyn View,
     checks: &'a [Check],
     mut cells: Cells<'a>,
-    count: Count,
+    count: CountMode,
     at_ms: u64,
 ) -> io::Result<Vec<Wait>> {
     let mut waits = Vec::new();
     for (position, check) in (0..).zip(checks) {
-        let Some(rule) = Rule::read(view, check, at_ms)? else { return Ok(Vec::new()) };
-        let counters = cells.entry(cell(check)).or_default();
+        let Some(rule) = Rule::for_check(view, check, at_ms)? else { return Ok(Vec::new()) };
+        let counters = cells.entry(cell_key(check)).or_default();
         let Ok(decided) = rule.decide(counters, &check.cost, count, at_ms) else {
             return Ok(Vec::new());
         };
@@ -102,9 +106,9 @@ fn trial<'a>(
             continue;
         }
         waits.push(Wait { position, retry_ms: limit_decision.retry_ms, is_blocked });
-        // The later checks wait for its cost too. If it cannot be counted, the next trial finds that.
+        // Later checks must also wait for this check's cost. If the charge fails, the next simulation detects that.
         if !is_blocked {
-            drop(rule.decide(counters, &check.cost, Count::Charged, at_ms));
+            drop(rule.decide(counters, &check.cost, CountMode::Charged, at_ms));
         }
     }
     Ok(waits)

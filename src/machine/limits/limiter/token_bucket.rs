@@ -1,43 +1,43 @@
 //! A token bucket: `requests` are refilled evenly over `windowMs`, and at most `burst` are admitted at once.
 //!
-//! The state is what is used, not what is left, so that an unused bucket needs no state. It is an integer in units of
-//! 1/`windowMs` request. In each ms, `requests` units are refilled, so nothing is ever rounded.
+//! The state stores the used amount rather than the remaining one, so that an unused bucket needs no state. It is an
+//! integer in units of 1/`windowMs` request. Each ms refills `requests` units, so nothing is ever rounded.
 //!
-//! A request that is over the limit takes nothing. Only a counted request brings the state up to date, because only
-//! its rule knows the rates. Giving back needs no rate: it comes to the same whether that is before a refill or after it.
+//! A request that is over the limit consumes nothing. Only a counted request applies the refill, because only its rule
+//! has the rates. A refund needs no rate: the result is the same before or after a refill.
 
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::limit::Limit;
 
-use super::reserved::Holds;
-use super::{Count, Request, Rule, rates};
+use super::reserved::OpenReservations;
+use super::{CountMode, Request, Rule, rates};
 use crate::outcome::LimitDecision;
 
-/// The longest time for which a refilled bucket is kept in case its rate is lowered, in ms. See [`TokenBucket::is_kept`].
+/// Maximum time for which a refilled bucket is kept in case its rate is lowered, in ms. See [`TokenBucket::is_kept`].
 const KEPT_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
 /// The stored state of a token bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenBucket {
-    /// What was used at `at_ms`, in units of 1/`window_ms` request.
+    /// The used amount at `at_ms`, in units of 1/`window_ms` request.
     pub used: u128,
     /// When a request was last counted, in ms since the Unix epoch.
     pub at_ms: u64,
     /// The limit's window, in ms.
     pub window_ms: u64,
-    /// The `requests` of that request's limit, at least 1.
+    /// The refill per window under the last counted request's limit, at least 1.
     pub requests: u64,
-    /// Whether it is kept until a rate of 1 would have refilled it, in case its rate is lowered. True once a policy, or a
-    /// limit with a `burst`, has counted here.
+    /// Whether the bucket is kept until a rate of 1 would have refilled it, in case its rate is lowered. True once a
+    /// policy, or a limit with a `burst`, has used the bucket.
     pub is_kept: bool,
-    /// Its open reservations.
-    pub holds: Holds,
+    /// The bucket's open reservations.
+    pub pending: OpenReservations,
 }
 
 impl TokenBucket {
-    /// When the bucket counts as full, in ms since the Unix epoch. That is after a window at the earliest: a high rate
-    /// that has applied for a moment must not refill what a lower one has counted.
+    /// Returns when the bucket counts as full, in ms since the Unix epoch. That is after one window at the earliest, so
+    /// that a briefly applied high rate does not refill what a lower rate has counted.
     pub fn ends_ms(&self) -> u64 {
         if self.used == 0 {
             return 0;
@@ -47,77 +47,81 @@ impl TokenBucket {
         self.at_ms.saturating_add(kept_ms)
     }
 
-    /// The number of requests that are used at `now_ms`, rounded up, if the rate has not changed.
+    /// Returns the number of requests used at `now_ms`, rounded up, assuming that the rate has not changed.
     pub fn count_at(&self, now_ms: u64) -> u64 {
-        let used = self.used.saturating_sub(refilled(self.at_ms, now_ms, self.requests));
+        let used = self.used.saturating_sub(refill_units(self.at_ms, now_ms, self.requests));
         u64::try_from(used.div_ceil(self.window_ms.into())).unwrap_or(u64::MAX)
     }
 
-    /// How long it takes to refill `requests` at the stored rate, in ms.
+    /// Returns how long it takes to refill `requests` at the stored rate, in ms.
     pub(super) fn refill_ms(&self, requests: u64) -> u64 {
-        ms_to_refill(self.units(requests), self.requests)
+        ms_to_refill(self.to_units(requests), self.requests)
     }
 
-    fn units(&self, requests: u64) -> u128 {
+    fn to_units(&self, requests: u64) -> u128 {
         u128::from(requests) * u128::from(self.window_ms)
     }
 
-    /// See [`super::Counter::end`].
-    pub(super) fn end(&mut self, number: u64, reserved: u64, surplus: u64, now_ms: u64) -> u64 {
+    /// Settles a reservation, and returns the number of refunded requests. See [`super::Counter::settle`].
+    pub(super) fn settle(&mut self, number: u64, reserved: u64, surplus: u64, now_ms: u64) -> u64 {
         let before = self.count_at(now_ms);
-        self.used = self.holds.end(self.used, number, self.units(reserved), self.units(surplus));
+        self.used =
+            self.pending.settle(self.used, number, self.to_units(reserved), self.to_units(surplus));
         (before - self.count_at(now_ms)).min(surplus)
     }
 
-    /// Puts back at most `amount` requests and returns how many. A request that is partly refilled counts as one.
-    pub(super) fn give_back(&mut self, amount: u64, now_ms: u64) -> u64 {
-        let given = self.count_at(now_ms).min(amount);
-        self.used = self.used.saturating_sub(self.units(amount));
-        given
+    /// Refunds at most `amount` requests, and returns the number refunded. A partly refilled request counts as one.
+    pub(super) fn refund(&mut self, amount: u64, now_ms: u64) -> u64 {
+        let refunded = self.count_at(now_ms).min(amount);
+        self.used = self.used.saturating_sub(self.to_units(amount));
+        refunded
     }
 }
 
-/// The units that are refilled between two times.
-fn refilled(from_ms: u64, to_ms: u64, requests: u64) -> u128 {
+/// Returns the units refilled between two times, at a rate of `requests` per window.
+fn refill_units(from_ms: u64, to_ms: u64, requests: u64) -> u128 {
     u128::from(to_ms.saturating_sub(from_ms)) * u128::from(requests)
 }
 
-/// How long it takes to refill `units`, in ms.
+/// Returns how long it takes to refill `units` at a rate of `requests` per window, in ms.
 fn ms_to_refill(units: u128, requests: u64) -> u64 {
     u64::try_from(units.div_ceil(requests.into())).unwrap_or(u64::MAX)
 }
 
-/// See [`super::counter::take`].
-pub(super) fn take(
+/// Applies a request to a token bucket. See [`super::counter::acquire`].
+pub(super) fn acquire(
     state: Option<TokenBucket>,
     limit: &Limit,
     Request { cost, count, now_ms, rule }: Request,
 ) -> (LimitDecision, Option<TokenBucket>) {
     let mut bucket = state.unwrap_or_default();
     let ends_ms = bucket.ends_ms().max(now_ms);
-    // The bounds of limits in the log are not checked again.
+    // Limits in the Raft log are not validated again, so these values may be 0.
     let (window_ms, mut requests) = (limit.window_ms.max(1), limit.requests.max(1));
     let rates = rule.and_then(Rule::rates);
     let is_policy = rates.is_some();
-    // A `config` applies its rate to the past. A release could not undo that, so a reservation raises no rate before its
-    // commit. Nor does a late cost without a rule, whose limit may be old.
+    // A `config` applies its rate retroactively. A release could not undo that, so a reservation cannot raise the rate
+    // before its commit. Neither can a late charge without a rule, whose limit may be outdated.
     let is_tentative = !is_policy && (count.reservation().is_some() || rule.is_none());
-    if is_tentative && bucket.used > refilled(bucket.at_ms, now_ms, bucket.requests) {
+    if is_tentative && bucket.used > refill_units(bucket.at_ms, now_ms, bucket.requests) {
         requests = requests.min(bucket.requests);
     }
     let refill = match rates {
-        Some(rates) if bucket.used > 0 => {
-            rates::refilled(rates, limit, &(bucket.at_ms..now_ms), bucket.requests.min(requests))
-        }
-        _ => refilled(bucket.at_ms, now_ms, requests),
+        Some(rates) if bucket.used > 0 => rates::total_refill(
+            rates,
+            limit,
+            &(bucket.at_ms..now_ms),
+            bucket.requests.min(requests),
+        ),
+        _ => refill_units(bucket.at_ms, now_ms, requests),
     };
     let before = bucket.used.saturating_sub(refill);
     bucket.is_kept |= is_policy || limit.burst.is_some();
     (bucket.at_ms, bucket.window_ms, bucket.requests) = (now_ms, window_ms, requests);
 
-    let capacity = bucket.units(limit.capacity());
-    let after = before.saturating_add(bucket.units(cost.max(1)));
-    let allowed = count == Count::Charged || after <= capacity;
+    let capacity = bucket.to_units(limit.capacity());
+    let after = before.saturating_add(bucket.to_units(cost.max(1)));
+    let allowed = count == CountMode::Charged || after <= capacity;
     let is_counted = allowed && cost > 0;
     let refilled_ms = |units| now_ms.saturating_add(ms_to_refill(units, requests));
     let retry_ms = match limit.requests {
@@ -133,7 +137,7 @@ pub(super) fn take(
     let limit_decision =
         LimitDecision { allowed, limit: limit.capacity(), remaining, reset_ms, retry_ms };
     if is_counted {
-        bucket.holds.rise(before, after - before, count.reservation());
+        bucket.pending.add(before, after - before, count.reservation());
     }
     (limit_decision, is_counted.then_some(bucket))
 }

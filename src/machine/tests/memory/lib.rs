@@ -16,7 +16,7 @@ pub struct Memory {
 
 impl Memory {
     /// Applies the writes, in order.
-    pub fn make(&mut self, effects: &Effects) {
+    pub fn apply(&mut self, effects: &Effects) {
         for write in effects.writes.iter().cloned() {
             match write {
                 Write::Put { table, key, value } => self.put(table, key, value),
@@ -78,7 +78,7 @@ impl Snapshot for Memory {
         Ok(self.range(table, from, to).rev().take(limit).collect())
     }
 
-    fn each_of(
+    fn visit_keys(
         &self,
         table: Table,
         keys: &[Vec<u8>],

@@ -1,7 +1,7 @@
-//! Everything that was admitted under one limit, and what `docs/guide/limits.md` says that this adds up to.
+//! A record of all requests admitted under one limit, and the count that `docs/guide/limits.md` specifies for them.
 //!
-//! Nothing is ever summed up in advance. A settlement corrects its reservation's line, as if the real cost had been known
-//! from the start, and each count is worked out anew from all lines.
+//! Nothing is summed in advance. A settlement corrects its reservation's line, as if the actual cost had been known
+//! from the start, and each count is recomputed from all lines.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -185,7 +185,7 @@ impl Book {
         self.lines.push(Line { at_ms: now_ms, window_ends_ms, requests, reservation });
     }
 
-    /// A sliding window gives back from its current window first.
+    /// Refunds requests. A sliding window refunds from its current window first.
     pub(super) fn refund(&mut self, now_ms: u64, amount: u64) {
         let (mut amount, ends_ms) = (amount.cast_signed(), self.window_ends_ms(now_ms));
         let before_ms = ends_ms - self.limit.window_ms;

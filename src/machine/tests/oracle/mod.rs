@@ -1,10 +1,11 @@
-//! An oracle that knows what `docs/guide/limits.md` and `docs/reference/counting.md` promise, and sees only requests and
-//! answers.
+//! An oracle that checks the guarantees of `docs/guide/limits.md` and `docs/reference/counting.md`, and sees only
+//! requests and outcomes.
 //!
-//! - No request is admitted beyond a limit, and none is refused while there is room. `remaining` is true.
-//! - So units are conserved, and looks and refusals change nothing: the oracle notes neither ([`book`]).
-//! - A refused request is admitted at its retry time, which a copy of the machine is asked.
-//! - A repeated reservation is never said to be held after its end, nor while a reset has taken it out of its count.
+//! - No request is admitted beyond a limit, and none is denied while there is capacity. `remaining` is accurate.
+//! - So units are conserved, and peeks and denials change nothing: the oracle records neither ([`book`]).
+//! - A denied request is admitted at its retry time, which is tested on a copy of the machine.
+//! - A retried reservation is never reported as active after it has ended, or after a reset has removed it from its
+//!   counter.
 //!
 //! `.ci/full oracle` runs it for a million operations.
 
@@ -114,7 +115,7 @@ impl Server {
     fn apply(&mut self, group: Group) -> Outcome {
         let batch = Batch { at_ms: self.now_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
         let (mut outcomes, effects) = self.machine.apply(&self.rows, &batch).unwrap();
-        self.rows.make(&effects);
+        self.rows.apply(&effects);
         let GroupOutcome::Done(mut outcomes) = outcomes.remove(0) else { panic!("no outcome") };
         outcomes.pop().unwrap()
     }
@@ -128,26 +129,27 @@ impl Server {
         (self.session, self.sequence) = (session, 0);
     }
 
-    fn ask(&mut self, key: Option<IdempotencyKey>, operation: Operation) -> Outcome {
+    fn execute(&mut self, key: Option<IdempotencyKey>, operation: Operation) -> Outcome {
         self.sequence += 1;
         let commands = Arc::new(vec![Command::Several { key, operations: vec![operation] }]);
         let Self { session, sequence, .. } = *self;
-        match self.apply(Group { session, sequence, answered_below: sequence, commands }) {
+        match self.apply(Group { session, sequence, acked_below: sequence, commands }) {
             Outcome::Several(mut answered) => answered.remove(0).outcome,
             refused => refused,
         }
     }
 }
 
-/// A reservation, as its client knows it.
-struct Made {
+/// A reservation, as seen by its client.
+struct KnownReservation {
     id: [u8; 16],
     request: (IdempotencyKey, Operation),
     made_ms: u64,
     expires_ms: u64,
     on_expiry: OnExpiry,
     state: ReservationState,
-    /// For each identifier and limit: what was reserved, what its expiry has given back, and whether it is a `config`.
+    /// For each identifier and limit: the reserved amount, the amount refunded on expiry, and whether the limit is from
+    /// a `config`.
     holds: Vec<(u8, Limit, u64, Between, bool)>,
     /// For each identifier: until when it surely counts, unless it is reset.
     counts_until_ms: [u64; 2],
@@ -157,12 +159,12 @@ struct Made {
     may_be_missing: bool,
 }
 
-impl Made {
-    /// Judges whether the reservation was said to be held.
-    fn judge_held(&self, is_held: bool, now_ms: u64) -> Verdict {
-        let may = self.state == ReservationState::Held && self.missing_until_ms <= now_ms;
-        prop_assert!(may || !is_held, "held after its end");
-        prop_assert!(is_held || !may || self.may_be_missing, "not held before its end");
+impl KnownReservation {
+    /// Checks whether the reservation was correctly reported as active or not.
+    fn judge_active(&self, is_active: bool, now_ms: u64) -> Verdict {
+        let may = self.state == ReservationState::Active && self.missing_until_ms <= now_ms;
+        prop_assert!(may || !is_active, "held after its end");
+        prop_assert!(is_active || !may || self.may_be_missing, "not held before its end");
         Ok(())
     }
 }
@@ -174,7 +176,7 @@ struct Oracle {
     /// The exceptions of each identifier with their ends, the one that applies last.
     exceptions: [Vec<(Exception, Option<u64>)>; 2],
     books: [BTreeMap<Title, Book>; 2],
-    reservations: Vec<Made>,
+    reservations: Vec<KnownReservation>,
 }
 
 fn namespace() -> Namespace {
@@ -234,7 +236,7 @@ impl Oracle {
             Step::Repeat { back } => self.repeat(back)?,
             Step::Refund { identifier, amount } => {
                 for book in self.books[usize::from(identifier)].values_mut() {
-                    book.refund(now_ms, amount.of(book.limit()));
+                    book.refund(now_ms, amount.for_limit(book.limit()));
                 }
                 for made in &mut self.reservations {
                     made.may_be_missing |= made.holds.iter().any(|(of, limit, ..)| {
@@ -244,7 +246,7 @@ impl Oracle {
                     });
                 }
                 let (object, identifier) = place(identifier);
-                self.server.ask(
+                self.server.execute(
                     None,
                     Operation::Refund(Refund {
                         scope: RefundScope::All(None),
@@ -262,7 +264,7 @@ impl Oracle {
                     made.may_be_missing |= made.holds.iter().any(|(of, ..)| *of == identifier);
                 }
                 let (object, identifier) = place(identifier);
-                self.server.ask(None, Operation::Reset(Reset { object, identifier }));
+                self.server.execute(None, Operation::Reset(Reset { object, identifier }));
             }
             Step::Policy { limits, is_shadow } => {
                 self.policy = limits.clone().map(|limits| (limits, is_shadow));
@@ -272,7 +274,7 @@ impl Oracle {
                 let policy = limits.map(|limits| NewPolicy { limits, is_shadow });
                 let (namespace, type_) = (namespace().id(), TYPE.to_owned());
                 let set = SetPolicy { namespace, type_, policy, revision: None };
-                self.server.ask(None, Operation::SetPolicy(set));
+                self.server.execute(None, Operation::SetPolicy(set));
             }
             Step::Except { identifier, exception, lasts_ms } => {
                 self.except(identifier, exception, lasts_ms.map(|ms| now_ms + ms));
@@ -290,7 +292,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Tells each book which of its limits is on top from `at_ms` on.
+    /// Records in each book which of its limits applies from `at_ms` on.
     fn note_in_force(&mut self, at_ms: u64) {
         for (books, exceptions) in self.books.iter_mut().zip(&self.exceptions) {
             for (title, book) in books {
@@ -312,7 +314,7 @@ impl Oracle {
             self.note_in_force(end_ms);
         }
         let mut due: Vec<_> = self.reservations.iter_mut().enumerate().collect();
-        due.retain(|(_, made)| made.state == ReservationState::Held && made.expires_ms <= now_ms);
+        due.retain(|(_, made)| made.state == ReservationState::Active && made.expires_ms <= now_ms);
         let are_several = due.len() > 1;
         for (number, made) in due {
             made.state = ReservationState::Expired;
@@ -362,7 +364,7 @@ impl Oracle {
             until_ms: until,
             revision: None,
         };
-        self.server.ask(None, Operation::SetException(set));
+        self.server.execute(None, Operation::SetException(set));
     }
 
     /// What applies to a request, and whether it is a shadow. A charge is counted beneath a block.
@@ -384,17 +386,19 @@ impl Oracle {
         book
     }
 
-    /// Sends checks, a charge or a reservation, judges the answer, and notes what was admitted.
+    /// Sends checks, a charge or a reservation, verifies the outcome, and records what was admitted.
     fn count(&mut self, operation: Operation, requests: &[Request]) -> Verdict {
         let (now_ms, number) = (self.server.now_ms, self.reservations.len());
         let is_charge = matches!(operation, Operation::Charge(_));
         let reserve = if let Operation::CheckAll(all) = &operation { all.reserve } else { None };
         let id = (number as u128).to_be_bytes();
         let key = IdempotencyKey { id, client: [0; 16], fingerprint: [0; 16], ttl_ms: None };
-        let outcome = self.server.ask(reserve.map(|_| key), operation.clone());
-        if let Outcome::Refused(refusal) | Outcome::CheckRefused { refusal, .. } = outcome {
+        let outcome = self.server.execute(reserve.map(|_| key), operation.clone());
+        if let Outcome::Rejected(refusal) | Outcome::CheckRejected { rejection: refusal, .. } =
+            outcome
+        {
             let is_due = |request| self.is_invalid(request, refusal, is_charge, reserve.is_some());
-            let is_too_much = refusal == Refusal::CostExceedsLimit && self.is_too_much(requests);
+            let is_too_much = refusal == Rejection::CostExceedsLimit && self.is_too_much(requests);
             prop_assert!(
                 is_too_much || requests.iter().any(is_due),
                 "{refusal:?} for {requests:?}"
@@ -408,9 +412,9 @@ impl Oracle {
             let is_again =
                 requests[..position].iter().any(|one| one.identifier == request.identifier);
             let (rule, is_shadow) = self.rule(request, is_charge).expect("a policy");
-            let has_room = decision.limit_decision.allowed && !decision.would_refuse;
+            let has_room = decision.limit_decision.allowed && !decision.would_deny;
             prop_assert!(decision.limit_decision.allowed || !is_shadow, "a shadow policy refuses");
-            prop_assert!(is_shadow || !decision.would_refuse);
+            prop_assert!(is_shadow || !decision.would_deny);
             let Exception::Limits(limits) = &rule else {
                 prop_assert_eq!(has_room, rule == Exception::Unlimited);
                 continue;
@@ -423,12 +427,12 @@ impl Oracle {
                     book.note_in_force(now_ms, None);
                 }
                 if is_again && !is_admitted {
-                    // Its answer has seen costs that were not counted in the end. Only the retry time is judged.
+                    // The outcome reflects costs that were rolled back, so only the retry time is verified.
                     must_fit = false;
                     continue;
                 }
-                let (cost, most) = (request.cost.of(limit), limit.capacity().cast_signed());
-                // With another identifier's refusal, the answer shows what the next request would get.
+                let (cost, most) = (request.cost.for_limit(limit), limit.capacity().cast_signed());
+                // If another identifier was denied, the outcome shows what the next request would get.
                 let wanted =
                     if is_admitted || !decision.limit_decision.allowed { cost.max(1) } else { 1 };
                 let count = book.count(now_ms);
@@ -477,8 +481,8 @@ impl Oracle {
             (&outcome, reserve)
         {
             let (id, expires_ms, on_expiry) = (new.id, new.expires_ms, reserve.on_expiry);
-            let (request, state) = ((key, operation), ReservationState::Held);
-            let made = Made {
+            let (request, state) = ((key, operation), ReservationState::Active);
+            let made = KnownReservation {
                 id,
                 request,
                 made_ms: now_ms,
@@ -492,23 +496,30 @@ impl Oracle {
             };
             self.reservations.push(made);
         } else if !is_admitted {
-            let deciding = LimitDecision::deciding(decisions, |decision| &decision.limit_decision);
+            let deciding = LimitDecision::strictest(decisions, |decision| &decision.limit_decision);
             self.judge_retry(&operation, requests, deciding.limit_decision.retry_ms)?;
         }
         Ok(())
     }
 
-    fn is_invalid(&self, request: &Request, why: Refusal, is_charge: bool, has_end: bool) -> bool {
+    fn is_invalid(
+        &self,
+        request: &Request,
+        why: Rejection,
+        is_charge: bool,
+        has_end: bool,
+    ) -> bool {
         let Some((rule, _)) = self.rule(request, is_charge) else {
-            return why == Refusal::NoPolicy;
+            return why == Rejection::NoPolicy;
         };
         let Exception::Limits(limits) = rule else { return false };
         let has = |name| limits.iter().any(|limit| limit.name.as_ref() == Some(name));
         match why {
-            Refusal::UnknownLimit => !request.cost.by_name.keys().all(has),
-            Refusal::OnlyReserved => !has_end && limits.iter().any(is_concurrent),
-            Refusal::CostExceedsLimit => {
-                !is_charge && limits.iter().any(|one| request.cost.of(one) > one.capacity().max(1))
+            Rejection::UnknownLimit => !request.cost.by_name.keys().all(has),
+            Rejection::OnlyReserved => !has_end && limits.iter().any(is_concurrent),
+            Rejection::CostExceedsLimit => {
+                !is_charge
+                    && limits.iter().any(|one| request.cost.for_limit(one) > one.capacity().max(1))
             }
             _ => false,
         }
@@ -523,20 +534,20 @@ impl Oracle {
                 let sum = sums
                     .entry((request.identifier, Book::title(limit, request.config.is_some())))
                     .or_default();
-                let (before, cost) = (*sum, request.cost.of(limit));
+                let (before, cost) = (*sum, request.cost.for_limit(limit));
                 *sum += cost;
                 before > 0 && before + cost.max(1) > limit.capacity()
             })
         })
     }
 
-    /// A refused request is admitted at its retry time, and not before, unless a reservation ends.
+    /// Verifies that a denied request is admitted at its retry time, and not before unless a reservation ends.
     fn judge_retry(&self, operation: &Operation, requests: &[Request], retry_ms: u64) -> Verdict {
         // `None` if the request has become invalid, because other limits apply.
         let is_admitted = |at_ms| {
             let mut server = self.server.clone();
             server.wait_until(at_ms);
-            let outcome = server.ask(None, operation.clone());
+            let outcome = server.execute(None, operation.clone());
             decisions(&outcome).iter().map(|one| one.limit_decision.allowed).min()
         };
         let exceptions =
@@ -554,7 +565,7 @@ impl Oracle {
         let (now_ms, unit_ms) = (self.server.now_ms, if is_plain { 1 } else { 1000 });
         let retry_ms = now_ms + (retry_ms - now_ms).max(1).next_multiple_of(unit_ms);
         prop_assert_ne!(is_admitted(retry_ms), Some(false), "at its retry time, {}", retry_ms);
-        let is_held = |made: &Made| made.state == ReservationState::Held;
+        let is_held = |made: &KnownReservation| made.state == ReservationState::Active;
         // One bucket under two rates at once may be told to wait for the slower one.
         let is_mixed = |one: &Request| {
             requests
@@ -573,7 +584,7 @@ impl Oracle {
     fn settle(&mut self, back: usize, settlement: Settlement) -> Verdict {
         let Some(number) = self.reservations.len().checked_sub(back + 1) else { return Ok(()) };
         let (now_ms, made) = (self.server.now_ms, &mut self.reservations[number]);
-        let is_open = matches!(made.state, ReservationState::Held | ReservationState::Expired);
+        let is_open = matches!(made.state, ReservationState::Active | ReservationState::Expired);
         let is_unsure = |(_, limit, _, given, _): &(u8, Limit, u64, Between, bool)| {
             given.least != given.most && limit.algorithm != Algorithm::TokenBucket
         };
@@ -582,10 +593,10 @@ impl Oracle {
         }
         let (namespace, id) = (namespace().id(), made.id);
         let settle = Settle { namespace, object: None, id, settlement: settlement.clone() };
-        let outcome = self.server.ask(None, Operation::Settle(settle));
+        let outcome = self.server.execute(None, Operation::Settle(settle));
         let is_extension = matches!(settlement, Settlement::Extend { .. });
         if is_extension {
-            made.judge_held(matches!(outcome, Outcome::Settled(_)), now_ms)?;
+            made.judge_active(matches!(outcome, Outcome::Settled(_)), now_ms)?;
         }
         let (Outcome::Settled(settled), true) = (&outcome, is_open) else {
             prop_assert!(!is_open || is_extension, "{outcome:?}");
@@ -620,12 +631,12 @@ impl Oracle {
             return Ok(());
         }
         let (key, operation) = made.request.clone();
-        let told = match self.server.ask(Some(key), operation) {
+        let told = match self.server.execute(Some(key), operation) {
             Outcome::CheckedAll { reservation, .. } => reservation,
             _ => None,
         };
         let held = NewReservation { id: made.id, expires_ms: made.expires_ms };
         prop_assert!(told.is_none_or(|told| told == held), "{told:?}");
-        made.judge_held(told.is_some(), self.server.now_ms)
+        made.judge_active(told.is_some(), self.server.now_ms)
     }
 }

@@ -1,4 +1,4 @@
-//! The machine answers as the clients' count in the process does, where `tests/vectors.json` says so.
+//! Checks that the machine decides like the clients' in-process fallback, for the cases in `tests/vectors.json`.
 
 #[path = "../../../../tests/vectors/mod.rs"]
 #[allow(dead_code, reason = "these cases have no long values")]
@@ -27,7 +27,7 @@ fn the_fallback_of_the_clients_answers_as_the_machine_does() {
                 limits: CheckLimits::Own(from_value(limits).unwrap()),
             };
             let limit_decision =
-                decisions(&server.ask(None, Operation::Check(check)))[0].limit_decision;
+                decisions(&server.execute(None, Operation::Check(check)))[0].limit_decision;
             let wait_s = || (limit_decision.retry_ms - now_ms).div_ceil(1000).max(1);
             let got = json!([
                 limit_decision.allowed,

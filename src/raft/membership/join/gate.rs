@@ -1,5 +1,5 @@
-//! The current state of joining. Nobody sees a step before its record is on disk, so a node announces nothing that it has
-//! not stored.
+//! The current join state. A step becomes visible only once its record is on disk, so a node never announces anything
+//! that it has not stored.
 
 use std::io;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use tokio::sync::{Mutex, watch};
 use tallykeep_peer::Identity;
 use tallykeep_storage::LogStorage;
 
-use super::{DurableWatermark, Event, Join, Note, Phase};
+use super::{DurableWatermark, Event, Join, Notice, Phase};
 use crate::membership::metadata::Metadata;
 
-/// Refuses votes and entries until the node has joined its cluster.
+/// Rejects votes and entries until the node has joined its cluster.
 pub(crate) struct Gate {
     join: watch::Sender<Join>,
     /// A copy of the metadata on disk. The lock is held for a whole step of the join state machine.
@@ -22,7 +22,7 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// The gate of the node `identity`, which has `found` these promises and this `metadata` in its log.
+    /// Creates the gate of the node `identity`, from the `metadata` and the watermark `found` in its log at startup.
     pub(crate) fn new(
         metadata: Metadata,
         found: DurableWatermark,
@@ -33,22 +33,22 @@ impl Gate {
         Self { join: watch::Sender::new(join), stored: Mutex::new(metadata), log, identity }
     }
 
-    /// The current state. Steps wait while it is borrowed.
-    pub(crate) fn join(&self) -> watch::Ref<'_, Join> {
+    /// Borrows the current join state. Steps block while it is borrowed.
+    pub(crate) fn state(&self) -> watch::Ref<'_, Join> {
         self.join.borrow()
     }
 
     /// Whether this node has joined: it votes, follows, and may stand for election.
     pub(crate) fn is_open(&self) -> bool {
-        self.join().may_vote()
+        self.state().may_vote()
     }
 
     /// Checks that this node has joined.
     ///
     /// # Errors
-    /// What it waits for.
+    /// A message that describes what the node is waiting for.
     pub(crate) fn check_open(&self) -> Result<(), &'static str> {
-        let join = self.join();
+        let join = self.state();
         match join.phase {
             Phase::Member => Ok(()),
             Phase::Founding { .. } if join.record.restored.is_some() => {
@@ -67,19 +67,19 @@ impl Gate {
 
     /// Checks that this node may accept entries or a snapshot from the leader of `term`.
     pub(crate) fn check_may_follow(&self, term: u64) -> io::Result<()> {
-        match self.join().may_follow(term) {
+        match self.state().may_follow(term) {
             true => Ok(()),
             false => Err(io::Error::other("this node may not follow this leader yet")),
         }
     }
 
-    /// Makes a step. Storing its record syncs everything else in the log too.
+    /// Applies `event` to the join state machine. Storing the new record also syncs the rest of the log.
     ///
     /// # Errors
     /// If the log cannot be written. Nothing has changed then.
-    pub(crate) async fn step(&self, event: Event<'_>) -> io::Result<Option<Note>> {
+    pub(crate) async fn step(&self, event: Event<'_>) -> io::Result<Option<Notice>> {
         let mut stored = self.stored.lock().await;
-        let (next, note) = self.join().step(event);
+        let (next, note) = self.state().step(event);
         if next.record != stored.join {
             let mut metadata = stored.clone();
             metadata.join = next.record.clone();

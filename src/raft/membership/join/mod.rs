@@ -1,15 +1,15 @@
-//! Joining, as a pure state machine: whether this node may vote and follow a leader.
+//! The join protocol as a pure state machine, which decides whether this node may vote and follow a leader.
 //!
-//! Raft is safe only if a node remembers its votes and the entries that it has acknowledged. No disk can tell whether it
-//! does: an empty one may be new or replaced, and a complete one may be an old copy. So at every start a node asks its
-//! peers first. `docs/internals/protocol.md` has the transitions as a table, and why they are safe.
+//! Raft is safe only if a node retains its votes and the entries that it has acknowledged. The disk alone cannot prove
+//! that: an empty disk may be new or replaced, and a complete disk may be an old copy. So a node queries its peers at
+//! every start. `docs/internals/protocol.md` lists the transitions, and explains why they are safe.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `mod.rs` | [`Join::step`], without I/O, time or randomness |
-//! | `gate.rs` | the current [`Join`]: each step is stored before anybody sees it |
-//! | `run.rs` | does what [`Join::action`] asks for, and turns the result into an [`Event`] |
-//! | `watermark.rs` | what nodes remember of their peers' disks |
+//! | `gate.rs` | the current [`Join`]: each step is stored before it becomes visible |
+//! | `run.rs` | executes [`Join::action`], and turns the result into an [`Event`] |
+//! | `watermark.rs` | each node's record of what is on its peers' disks |
 //! | `model.rs` | three nodes, in every order of steps and faults, for a model checker |
 
 mod gate;
@@ -29,54 +29,55 @@ use tallykeep_peer::Incarnation;
 use super::members::Members;
 
 pub(crate) use gate::Gate;
-pub use run::Ended;
+pub use run::JoinExit;
 pub(crate) use run::run;
 pub(crate) use watermark::PeerWatermarks;
-pub use watermark::{DurableWatermark, Memory};
+pub use watermark::{DurableWatermark, PeerRecord};
 
-/// How many rounds a node waits for a silent peer, if a majority answers.
+/// Number of rounds that a node waits for an unresponsive peer, if a majority replies.
 const ROUNDS_MAX: u8 = 3;
 
-/// How far the data folder of a node has joined its cluster.
+/// The persistent state of a node in the join protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum JoinState {
-    /// It has never voted: it is empty, or was restored from a backup.
+    /// The node has never voted: its data directory is empty, or was restored from a backup.
     #[default]
     New,
-    /// It has lost votes or entries, and has not caught up yet.
+    /// The node has lost votes or entries, and has not caught up yet.
     Rejoining,
-    /// It is a full member, unless a peer remembers more than is on its disk.
+    /// The node is a full member, unless a peer's record shows that its disk is outdated.
     Member,
 }
 
-/// The folder id of each node with which a cluster began, by node id.
+/// The data directory id of each node that bootstrapped a cluster, by node id.
 pub type Founders = BTreeMap<u64, u128>;
 
-/// What a node stores about joining.
+/// The data that a node stores on disk for the join protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct Record {
-    /// The data folder's random id.
+pub(crate) struct JoinRecord {
+    /// The data directory's random id.
     pub folder: u128,
-    /// The id of the backup from which the folder was restored, if it was.
+    /// The id of the backup from which the data directory was restored, if any.
     pub restored: Option<String>,
     pub state: JoinState,
     /// `None` before the node belongs to a cluster.
     pub incarnation: Option<Incarnation>,
-    /// Empty unless this folder is one of them.
+    /// The cluster's founders. Empty unless this data directory is one of them.
     pub founders: Founders,
     /// The number of the last start in which the node could vote, see [`DurableWatermark::starts`].
     pub starts: u64,
-    /// The greatest start number that the node may have announced. It may have stopped before it could vote, so this
-    /// says nothing about its votes and entries.
+    /// The greatest start number that the node may have announced. The node may have stopped before it could vote, so
+    /// this implies nothing about its votes and entries.
     pub claimed: u64,
-    /// Whether an operator has made this node the only one of its cluster. Its configuration may still list others.
+    /// Whether an operator has made this node the only member of its cluster. Its configuration may still list other
+    /// nodes.
     pub is_alone: bool,
 }
 
-impl Record {
-    /// Makes this folder one of those with which a cluster begins.
-    pub fn begin(&mut self, founders: Founders) {
-        // All founders arrive at the same id, and it is as random as their folders' ids.
+impl JoinRecord {
+    /// Records that this data directory is one of the `founders` of a new cluster.
+    pub fn set_founders(&mut self, founders: Founders) {
+        // All founders compute the same id, which is as random as their directory ids.
         let incarnation = founders.values().fold(0, |id, folder| id ^ folder);
         self.incarnation = Some(incarnation.into());
         self.founders = founders;
@@ -84,63 +85,63 @@ impl Record {
     }
 }
 
-/// What a node reports to its peers about joining.
+/// A node's join state, as reported to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Report {
-    /// Its data folder's id.
+pub struct JoinReport {
+    /// The id of the node's data directory.
     pub folder: u128,
-    /// The id of the backup from which its data was restored, if it was.
+    /// The id of the backup from which the node's data was restored, if any.
     pub restored: Option<String>,
-    /// How far it has joined.
+    /// The node's persistent join state.
     pub state: JoinState,
-    /// The folders with which its cluster began, if its own is one of them.
+    /// The founders of the node's cluster. Empty unless its data directory is one of them.
     pub founders: Founders,
 }
 
-/// One process of a node, on its way into the cluster.
+/// The join state machine of one process of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Join {
     id: u64,
-    /// What was on the disk when the process started.
+    /// The watermark of the data on disk when the process started.
     found: DurableWatermark,
-    /// Must be on disk before anything else of this value is acted on.
-    pub record: Record,
-    /// The start number that this process announces. Peers then refuse processes of this node with a smaller one.
+    /// The persistent part of the state. It must be on disk before any other field is acted on.
+    pub record: JoinRecord,
+    /// The start number that this process announces. Peers then reject processes of this node with a smaller number.
     pub start: Option<u64>,
     pub phase: Phase,
 }
 
-/// The states of a process.
+/// The phase of a process in the join protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Phase {
-    /// It has never voted, and finds out whether the cluster is new too.
+    /// The node has never voted, and is determining whether the cluster is new too.
     Founding {
-        /// The folders of all nodes, if all were new in the last round.
+        /// The directory ids of all nodes, if all were new in the last round.
         seen: Option<Founders>,
     },
-    /// It has data, and asks whether a peer remembers more.
+    /// The node has data, and is checking with its peers whether that data is outdated.
     Returning { rounds: u8 },
-    /// It has lost data, and waits for a leader's grant.
+    /// The node has lost data, and is waiting for a leader's grant.
     Rejoining {
-        /// Whether a leader has answered in the last round.
+        /// Whether a leader replied in the last round.
         is_led: bool,
     },
-    /// It follows the leader of the grant, or a later one, without a vote.
+    /// The node follows the leader that issued the grant, or a later leader, but does not vote.
     CatchingUp(Grant),
-    /// It votes and follows.
+    /// The node votes and follows.
     Member,
-    /// It takes no further part.
-    Ended(End),
+    /// The process no longer participates, and must exit.
+    Ended(ExitReason),
 }
 
-/// Why a process ends.
+/// The reason why a process must exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum End {
+pub(crate) enum ExitReason {
     /// A later process runs as this node.
     Superseded,
-    /// A later process has run as this node, and is gone. The next start catches up.
+    /// A later process has run as this node, and has exited. This node catches up at its next start.
     Outdated,
-    /// This node was restored from a backup, and the cluster of `peer` did not begin with that.
+    /// This node was restored from a backup, and the cluster of `peer` did not start from that backup.
     OtherCluster { peer: u64 },
 }
 
@@ -149,62 +150,63 @@ pub(crate) enum End {
 pub struct Grant {
     /// The leader's term.
     pub term: u64,
-    /// The last index of the leader's log. Not its commit index: it may still count acknowledgements of the lost disk.
+    /// The last index of the leader's log. The commit index would not suffice, because the leader may still count
+    /// acknowledgements from the lost disk.
     pub index: u64,
     /// The incarnation of the leader's cluster.
     pub incarnation: Option<Incarnation>,
 }
 
 impl Grant {
-    /// Whether a node that has applied the entry `index` of `term` has everything that it may have acknowledged, as far
-    /// as that was or will be committed.
+    /// Returns true if a node that has applied entry `index` of `term` has every entry that it may have acknowledged
+    /// and that was or will be committed.
     pub(crate) fn is_met(&self, term: u64, index: u64) -> bool {
         (term, index) >= (self.term, self.index)
     }
 }
 
-/// A peer's answer in a [`Round`].
+/// A peer's reply in a [`Round`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Answer {
-    pub report: Report,
-    /// What it knows of this node.
-    pub memory: Memory,
-    /// Whether its list of members is this node's.
+pub(crate) struct PeerReply {
+    pub report: JoinReport,
+    /// The peer's record of this node.
+    pub memory: PeerRecord,
+    /// Whether the peer has the same list of members as this node.
     pub has_same_members: bool,
-    /// Whether it has another history than this node. Its memory is then about other data, and it is not part of any
-    /// majority with this node.
+    /// Whether the peer's history differs from this node's. If so, its record describes other data, and it does not
+    /// count towards a majority with this node.
     pub differs: bool,
     pub is_leader: bool,
     pub is_ready: bool,
-    /// Whether it follows a leader with this node's id.
+    /// Whether the peer follows a leader with this node's id.
     pub follows_this_node: bool,
 }
 
-/// The result of asking all peers once.
+/// The result of one status request to every peer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Round<'a> {
-    /// All nodes that were asked, and the voters by this node's log.
+    /// All nodes that were queried, and the voters according to this node's log.
     pub members: &'a Members,
-    /// The nodes that this node's configuration lists, and that its peers have named.
+    /// The nodes that this node's configuration lists, or that its peers have reported.
     pub listed: &'a Members,
-    /// By node id. Silent peers are missing.
-    pub answers: &'a BTreeMap<u64, Answer>,
+    /// The replies by node id. Peers that did not reply are missing.
+    pub answers: &'a BTreeMap<u64, PeerReply>,
 }
 
-/// What happens to a process.
+/// An input to the join state machine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Event<'a> {
-    /// The result of [`Action::AskPeers`].
-    Answered(Round<'a>),
-    /// The result of [`Action::AskLeader`].
+    /// The result of [`Action::QueryPeers`].
+    Replied(Round<'a>),
+    /// The result of [`Action::RequestGrant`].
     Granted(Option<Grant>),
     /// The result of [`Action::CatchUp`].
     CaughtUp,
-    /// A peer has refused this process, because it knows of a later start of this node.
-    Refused {
-        /// The number of that start.
+    /// A peer has rejected this process, because it has seen a later start of this node.
+    Rejected {
+        /// The number of the later start.
         start: u64,
-        /// Whether that process still runs.
+        /// Whether the later process is still running.
         is_running: bool,
         /// Whether a majority works with this process nonetheless.
         has_majority: bool,
@@ -213,24 +215,24 @@ pub(crate) enum Event<'a> {
     LeftAlone,
 }
 
-/// What a process does next.
+/// The next action that the join state machine requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Ask all peers for their status.
-    AskPeers,
-    /// Ask the leader for a grant.
-    AskLeader,
+    /// Request the status of all peers.
+    QueryPeers,
+    /// Request a grant from the leader.
+    RequestGrant,
     /// Wait until the grant [is met](Grant::is_met).
     CatchUp(Grant),
     /// Take part in Raft.
     Serve,
     /// End the process.
-    Exit(End),
+    Exit(ExitReason),
 }
 
-/// What a step has to say to operators: what has changed, or what the node waits for.
+/// A message for the operator's log: what a step has changed, or what the node is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Note {
+pub(crate) enum Notice {
     Founded,
     NoData,
     OldData { peer: Option<u64> },
@@ -242,7 +244,8 @@ pub(crate) enum Note {
     WaitsForLeader,
 }
 
-/// Why a cluster cannot begin with a peer. Of several reasons, the first is reported: it does not go away by waiting.
+/// The reason why a cluster cannot be bootstrapped with a peer. If several apply, the first variant is reported,
+/// because waiting does not resolve it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Mismatch {
     OtherBackup,
@@ -253,8 +256,8 @@ pub(crate) enum Mismatch {
 }
 
 impl Join {
-    /// A process of node `id` that has just started.
-    pub(crate) fn new(id: u64, record: Record, found: DurableWatermark) -> Self {
+    /// Creates the initial state for a process of node `id`. `found` is the watermark of its data on disk.
+    pub(crate) fn new(id: u64, record: JoinRecord, found: DurableWatermark) -> Self {
         let phase = match record.state {
             JoinState::New => Phase::Founding { seen: None },
             JoinState::Rejoining => Phase::Rejoining { is_led: false },
@@ -277,16 +280,16 @@ impl Join {
         }
     }
 
-    pub(crate) fn report(&self) -> Report {
-        let Record { folder, restored, state, founders, .. } = self.record.clone();
-        Report { folder, restored, state, founders }
+    pub(crate) fn report(&self) -> JoinReport {
+        let JoinRecord { folder, restored, state, founders, .. } = self.record.clone();
+        JoinReport { folder, restored, state, founders }
     }
 
     pub(crate) fn action(&self) -> Action {
         match self.phase {
-            Phase::Rejoining { is_led: true } => Action::AskLeader,
+            Phase::Rejoining { is_led: true } => Action::RequestGrant,
             Phase::Founding { .. } | Phase::Returning { .. } | Phase::Rejoining { .. } => {
-                Action::AskPeers
+                Action::QueryPeers
             }
             Phase::CatchingUp(grant) => Action::CatchUp(grant),
             Phase::Member => Action::Serve,
@@ -294,29 +297,32 @@ impl Join {
         }
     }
 
-    /// The state after `event`. An event that does not fit the phase changes nothing.
-    pub(crate) fn step(&self, event: Event) -> (Self, Option<Note>) {
+    /// Returns the state after `event`, and an optional log message. An event that does not fit the phase changes
+    /// nothing.
+    pub(crate) fn step(&self, event: Event) -> (Self, Option<Notice>) {
         let mut next = self.clone();
         let note = match (&self.phase, event) {
             (Phase::Ended(_), _) => None,
-            (Phase::Founding { seen }, Event::Answered(round)) => next.found(seen.as_ref(), round),
-            (Phase::Returning { rounds }, Event::Answered(round)) => next.resume(*rounds, round),
-            (Phase::Rejoining { .. }, Event::Answered(round)) => next.find_leader(round),
+            (Phase::Founding { seen }, Event::Replied(round)) => {
+                next.bootstrap(seen.as_ref(), round)
+            }
+            (Phase::Returning { rounds }, Event::Replied(round)) => next.resume(*rounds, round),
+            (Phase::Rejoining { .. }, Event::Replied(round)) => next.find_leader(round),
             (Phase::Rejoining { .. }, Event::Granted(None)) => {
                 next.phase = Phase::Rejoining { is_led: false };
-                Some(Note::WaitsForLeader)
+                Some(Notice::WaitsForLeader)
             }
             (Phase::Rejoining { is_led: true }, Event::Granted(Some(grant))) => {
                 next.record.incarnation = grant.incarnation;
                 next.phase = Phase::CatchingUp(grant);
-                Some(Note::Admitted)
+                Some(Notice::Admitted)
             }
             (Phase::CatchingUp(_), Event::CaughtUp) => {
-                next.open();
-                Some(Note::CaughtUp)
+                next.become_voter();
+                Some(Notice::CaughtUp)
             }
-            (_, Event::Refused { start, is_running, has_majority }) => {
-                next.give_way(start, is_running, has_majority)
+            (_, Event::Rejected { start, is_running, has_majority }) => {
+                next.on_superseded(start, is_running, has_majority)
             }
             (_, Event::LeftAlone) => {
                 next.record.is_alone = true;
@@ -335,8 +341,9 @@ impl Join {
         (next, note)
     }
 
-    /// For a node that has never voted: begins a cluster with all others, or finds that there is one.
-    fn found(&mut self, seen: Option<&Founders>, round: Round) -> Option<Note> {
+    /// Handles a round on a node that has never voted: bootstraps a cluster with all other nodes, or discovers an
+    /// existing cluster.
+    fn bootstrap(&mut self, previous: Option<&Founders>, round: Round) -> Option<Notice> {
         self.phase = Phase::Founding { seen: None };
         let own = self.report();
         let members = || {
@@ -348,52 +355,54 @@ impl Join {
                 && founders.keys().eq(round.members.nodes.keys())
         };
         if let Some(founders) = members().map(|(_, it)| &it.founders).find(names_this_folder) {
-            return self.begin(founders.clone());
+            return self.become_founder(founders.clone());
         }
         if own.restored.is_some()
             && let Some((peer, _)) = members().find(|(_, it)| it.restored != own.restored)
         {
-            self.phase = Phase::Ended(End::OtherCluster { peer });
+            self.phase = Phase::Ended(ExitReason::OtherCluster { peer });
             return None;
         }
         if members().next().is_some() {
-            self.lose_data();
-            return Some(Note::NoData);
+            self.mark_data_lost();
+            return Some(Notice::NoData);
         }
-        let reasons = round.answers.iter().filter_map(|(id, it)| Some((mismatch(&own, it)?, *id)));
+        let reasons =
+            round.answers.iter().filter_map(|(id, it)| Some((find_mismatch(&own, it)?, *id)));
         if let Some((why, peer)) = reasons.min() {
-            return Some(Note::WaitsForPeer { peer, why });
+            return Some(Notice::WaitsForPeer { peer, why });
         }
         if round.answers.len() + 1 < round.members.nodes.len() {
-            return Some(Note::WaitsForAll);
+            return Some(Notice::WaitsForAll);
         }
         let folders = round.answers.iter().map(|(peer, answer)| (*peer, answer.report.folder));
         let founders: Founders = folders.chain([(self.id, own.folder)]).collect();
-        // The answers of one round are of different moments. If two rounds agree, all of these folders were new at one
-        // moment between them.
-        if seen == Some(&founders) {
-            return self.begin(founders);
+        // The replies of one round date from different moments. If two rounds agree, all of these data directories were
+        // new at one moment between the rounds.
+        if previous == Some(&founders) {
+            return self.become_founder(founders);
         }
         self.phase = Phase::Founding { seen: Some(founders) };
         None
     }
 
-    fn begin(&mut self, founders: Founders) -> Option<Note> {
-        self.record.begin(founders);
-        // The folder may be an old copy, from before the cluster began.
+    fn become_founder(&mut self, founders: Founders) -> Option<Notice> {
+        self.record.set_founders(founders);
+        // The data directory may be an old copy, from before the cluster was bootstrapped.
         self.phase = Phase::Returning { rounds: 0 };
-        Some(Note::Founded)
+        Some(Notice::Founded)
     }
 
-    /// For a node with data: votes again, or learns that its data is old.
-    fn resume(&mut self, rounds: u8, round: Round) -> Option<Note> {
+    /// Handles a round on a node with data: the node resumes voting, or learns that its data is outdated.
+    fn resume(&mut self, rounds: u8, round: Round) -> Option<Notice> {
         let same = || round.answers.iter().filter(|(_, answer)| !answer.differs);
-        if let Some((peer, _)) = same().find(|(_, answer)| answer.memory.exceeds(&self.found)) {
-            self.lose_data();
-            return Some(Note::OldData { peer: Some(*peer) });
+        if let Some((peer, _)) = same().find(|(_, answer)| answer.memory.is_ahead_of(&self.found)) {
+            self.mark_data_lost();
+            return Some(Notice::OldData { peer: Some(*peer) });
         }
         if same().any(|(_, answer)| answer.memory.may_run_twice) {
-            // If an earlier process still runs, this one may lack what that one has acknowledged.
+            // If an earlier process is still running, this process may lack entries that the earlier process has
+            // acknowledged.
             return None;
         }
         let rounds = ROUNDS_MAX.min(rounds + 1);
@@ -403,66 +412,77 @@ impl Join {
             rounds == ROUNDS_MAX || round.members.nodes.keys().copied().all(is_present);
         // The members may have changed since this node stopped. A ready leader has a majority of the current ones.
         let is_led = same().any(|(_, answer)| answer.is_leader && answer.is_ready);
-        // By its log, this node may need nobody. But that log may be a copy from before others were added.
+        // According to its log, this node may be a majority by itself. But the log may be a copy from before other
+        // nodes were added.
         let needs_listed =
             round.members.has_quorum(|node| node == self.id) && !self.record.is_alone;
         let has_majority = round.members.has_quorum(is_present)
             && (!needs_listed || round.listed.has_quorum(is_present));
         if !have_all_had_time || !(is_led || has_majority) {
-            return Some(Note::WaitsForMajority);
+            return Some(Notice::WaitsForMajority);
         }
         match self.start {
             // Peers now disconnect any earlier process, and the next round shows whether there was one.
-            None => self.claim(round.start_max()),
-            Some(_) => self.open(),
+            None => self.claim_start_number(round.start_max()),
+            Some(_) => self.become_voter(),
         }
         None
     }
 
-    /// For a node that has lost data: looks for a leader to ask.
-    fn find_leader(&mut self, round: Round) -> Option<Note> {
+    /// Handles a round on a node that has lost data: looks for a leader that can issue a grant.
+    fn find_leader(&mut self, round: Round) -> Option<Notice> {
         let same = || round.answers.values().filter(|answer| !answer.differs);
         let is_led = same().any(|answer| answer.is_leader);
-        // If an earlier process of this node leads, the claim ends it, and the others elect another leader.
+        // If an earlier process of this node is the leader, the new start number makes it exit, and the other nodes
+        // elect a new leader.
         let is_led_by_earlier = same().any(|answer| answer.follows_this_node && answer.is_ready);
         if self.start.is_none() && (is_led || is_led_by_earlier) {
-            self.claim(round.start_max());
+            self.claim_start_number(round.start_max());
         }
         self.phase = Phase::Rejoining { is_led };
-        (!is_led).then_some(Note::WaitsForLeader)
+        (!is_led).then_some(Notice::WaitsForLeader)
     }
 
-    /// A peer knows of the later `start`.
-    fn give_way(&mut self, start: u64, is_running: bool, has_majority: bool) -> Option<Note> {
+    /// Handles a rejection by a peer that has seen the later start number `start` for this node.
+    fn on_superseded(
+        &mut self,
+        start: u64,
+        is_running: bool,
+        has_majority: bool,
+    ) -> Option<Notice> {
         let was_member = self.may_vote();
         if was_member && has_majority && !is_running {
-            // The cluster has gone on with this process. It is the peer that has missed something.
-            self.claim(start);
-            self.open();
+            // The cluster has continued with this process, so the peer is outdated.
+            self.claim_start_number(start);
+            self.become_voter();
             return None;
         }
-        self.lose_data();
+        self.mark_data_lost();
         if is_running || was_member {
-            // Raft cannot forget that it has voted or led, except by a restart.
-            self.phase = Phase::Ended(if is_running { End::Superseded } else { End::Outdated });
+            // Only a restart clears Raft's in-memory state of having voted or led.
+            self.phase = Phase::Ended(if is_running {
+                ExitReason::Superseded
+            } else {
+                ExitReason::Outdated
+            });
             return None;
         }
-        self.claim(start);
-        Some(Note::OldData { peer: None })
+        self.claim_start_number(start);
+        Some(Notice::OldData { peer: None })
     }
 
-    fn lose_data(&mut self) {
+    fn mark_data_lost(&mut self) {
         self.record.state = JoinState::Rejoining;
         self.phase = Phase::Rejoining { is_led: false };
     }
 
-    /// Takes a start number above `known`, and above all that this folder has had.
-    fn claim(&mut self, known: u64) {
-        self.record.claimed = self.record.claimed.max(known).saturating_add(1);
+    /// Claims a start number above `known_max` and above every number that this data directory has used.
+    fn claim_start_number(&mut self, known_max: u64) {
+        self.record.claimed = self.record.claimed.max(known_max).saturating_add(1);
         self.start = Some(self.record.claimed);
     }
 
-    fn open(&mut self) {
+    fn become_voter(&mut self) {
         self.record.state = JoinState::Member;
         self.record.starts = self.record.claimed;
         self.phase = Phase::Member;
@@ -470,14 +490,14 @@ impl Join {
 }
 
 impl Round<'_> {
-    /// The greatest start number of this node that a peer knows.
+    /// Returns the greatest start number of this node that any peer has seen.
     fn start_max(&self) -> u64 {
         self.answers.values().map(|answer| answer.memory.start).max().unwrap_or(0)
     }
 }
 
-/// Why the node with the report `own` cannot begin a cluster with a peer, if there is a reason.
-fn mismatch(own: &Report, peer: &Answer) -> Option<Mismatch> {
+/// Returns the reason, if any, why the node with the report `own` cannot bootstrap a cluster with `peer`.
+fn find_mismatch(own: &JoinReport, peer: &PeerReply) -> Option<Mismatch> {
     match (&own.restored, &peer.report.restored) {
         (None, Some(_)) => Some(Mismatch::Restored),
         (Some(_), None) => Some(Mismatch::NotRestored),

@@ -1,8 +1,9 @@
 //! Three nodes with the real [`Join`] and a small Raft, in every order of their steps and faults, for the model checker
 //! [Stateright](https://www.stateright.rs).
 //!
-//! Any peer may be silent in any round, and a founding node gets its answers at different moments. A vote or an acknowledgement reaches the
-//! candidate or the leader at once, but is counted in a later step, so its sender may have lost its disk by then.
+//! Any peer may be silent in any round, and a founding node gets its replies at different moments. A vote or an
+//! acknowledgement reaches the candidate or the leader immediately, but is counted in a later step, so its sender may
+//! have lost its disk by then.
 //!
 //! Not in the model: second processes, backups (see `tests.rs`), changes of the members, and snapshots.
 
@@ -15,19 +16,20 @@ use crate::types::NodeAddress;
 
 const NODES: [usize; 3] = [0, 1, 2];
 
-static MEMBERS: LazyLock<Members> =
-    LazyLock::new(|| Members::all(&NODES.map(|id| (id as u64, NodeAddress::default())).into()));
+static MEMBERS: LazyLock<Members> = LazyLock::new(|| {
+    Members::all_voters(&NODES.map(|id| (id as u64, NodeAddress::default())).into())
+});
 
 /// The first state, and the bounds of a search.
 #[derive(Clone, Copy, Default)]
 struct Scenario {
-    /// Whether all folders are empty at first. Otherwise node 0 leads in term 1.
+    /// Whether all data directories are initially empty. Otherwise node 0 leads in term 1.
     is_new: bool,
     /// What may happen to one disk, once.
     fault: DiskFault,
     crashes_max: u8,
     terms_max: u8,
-    /// The most entries in a log.
+    /// Maximum number of entries in a log.
     entries_max: usize,
     planted: Option<Planted>,
 }
@@ -53,12 +55,12 @@ enum Planted {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Disk {
-    record: Record,
+    record: JoinRecord,
     term: u8,
     vote: Option<usize>,
     /// The term of each entry.
     log: Vec<u8>,
-    /// What it remembers of the node with the faulty disk.
+    /// This node's record of the node with the faulty disk.
     memory: DurableWatermark,
 }
 
@@ -66,8 +68,8 @@ struct Disk {
 struct Node {
     disk: Disk,
     join: Join,
-    /// The first peer's answer, in the middle of a round.
-    asked: Option<Answer>,
+    /// The first peer's reply, in the middle of a round.
+    asked: Option<PeerReply>,
     role: Role,
     committed: usize,
 }
@@ -102,7 +104,7 @@ struct World {
 enum Step {
     Crash(usize),
     DiskFault(usize),
-    /// A founding node gets its first peer's answer ahead of the rest of the round.
+    /// A founding node gets its first peer's reply ahead of the rest of the round.
     AskFirst(usize),
     Ask {
         node: usize,
@@ -135,7 +137,7 @@ fn peers(node: usize) -> [usize; 2] {
 
 impl Disk {
     fn empty(folder: u128) -> Self {
-        Self { record: Record { folder, ..Record::default() }, ..Self::default() }
+        Self { record: JoinRecord { folder, ..JoinRecord::default() }, ..Self::default() }
     }
 
     fn watermark(&self) -> DurableWatermark {
@@ -156,8 +158,8 @@ impl Node {
         self.disk.record = self.join.record.clone();
     }
 
-    fn answered(&mut self, answers: &BTreeMap<u64, Answer>) {
-        self.step(Event::Answered(Round { members: &MEMBERS, listed: &MEMBERS, answers }));
+    fn answered(&mut self, answers: &BTreeMap<u64, PeerReply>) {
+        self.step(Event::Replied(Round { members: &MEMBERS, listed: &MEMBERS, answers }));
     }
 
     fn see_term(&mut self, term: u8) {
@@ -176,7 +178,7 @@ impl Node {
         self.reaches(leader) && self.join.may_follow(term.into()) && self.disk.term <= term
     }
 
-    /// Nodes of two clusters refuse each other's connections.
+    /// Nodes of different clusters reject each other's connections.
     fn reaches(&self, other: &Node) -> bool {
         let (own, other) = (self.disk.record.incarnation, other.disk.record.incarnation);
         own.is_none() || other.is_none() || own == other
@@ -184,18 +186,18 @@ impl Node {
 }
 
 impl World {
-    /// What `peer` answers to `node`.
-    fn answer(&self, node: usize, peer: usize) -> Option<Answer> {
+    /// Returns the reply of `peer` to `node`.
+    fn answer(&self, node: usize, peer: usize) -> Option<PeerReply> {
         let peer = &self.nodes[peer];
         let watermark =
             if self.faulty == Some(node) { peer.disk.memory } else { DurableWatermark::default() };
-        peer.reaches(&self.nodes[node]).then(|| Answer {
+        peer.reaches(&self.nodes[node]).then(|| PeerReply {
             report: peer.join.report(),
-            memory: Memory { watermark, start: watermark.starts, ..Memory::default() },
+            memory: PeerRecord { watermark, start: watermark.starts, ..PeerRecord::default() },
             has_same_members: true,
             is_leader: peer.is_leader(),
             is_ready: peer.is_leader(),
-            ..Answer::default()
+            ..PeerReply::default()
         })
     }
 }
@@ -282,7 +284,7 @@ impl Scenario {
                 };
                 let had = nodes[node].disk.watermark();
                 if let DiskFault::OldCopy = self.fault {
-                    only_if(had.exceed(&disk.watermark()))?;
+                    only_if(had.is_ahead_of(&disk.watermark()))?;
                     if self.planted != Some(Planted::NoMemory) {
                         peers(node).into_iter().for_each(|peer| nodes[peer].disk.memory = had);
                     }
@@ -296,17 +298,17 @@ impl Scenario {
                 world.nodes[node].asked = Some(world.answer(node, peers(node)[0])?);
             }
             Step::Ask { node, answering } => {
-                only_if(nodes[node].join.action() == Action::AskPeers)?;
+                only_if(nodes[node].join.action() == Action::QueryPeers)?;
                 let earlier = nodes[node].asked.take();
                 let asked = peers(node).into_iter().zip(answering).filter(|(_, answers)| *answers);
                 let answers =
                     asked.filter_map(|(id, _)| Some((id as u64, world.answer(node, id)?)));
-                let mut answers: BTreeMap<u64, Answer> = answers.collect();
+                let mut answers: BTreeMap<u64, PeerReply> = answers.collect();
                 answers.extend(earlier.map(|answer| (peers(node)[0] as u64, answer)));
                 world.nodes[node].answered(&answers);
             }
             Step::AskLeader { node, leader } => {
-                only_if(nodes[node].join.action() == Action::AskLeader)?;
+                only_if(nodes[node].join.action() == Action::RequestGrant)?;
                 let grant = leader.and_then(|leader| self.grant(nodes, leader));
                 nodes[node].step(Event::Granted(grant));
             }

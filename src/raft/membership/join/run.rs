@@ -1,4 +1,4 @@
-//! Does what [`Join::action`](super::Join::action) asks for, and turns each result into an [`Event`]. Decides nothing.
+//! Executes [`Join::action`](super::Join::action), and turns each result into an [`Event`]. Makes no decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,122 +12,129 @@ use tokio::time::{Instant, sleep};
 use tallykeep_api_types::Role;
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
-use super::{Action, Answer, End, Event, Grant, JoinState, Mismatch, Note, Round};
+use super::{Action, Event, ExitReason, Grant, JoinState, Mismatch, Notice, PeerReply, Round};
 use crate::membership::members::{Members, last_members};
 use crate::types::NodeAddress;
 use crate::{Inner, Leadership, Progress, Reads};
 
 /// The time between two rounds.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// To wait for a majority or a leader is ordinary. It is logged if it takes this long.
+/// Waiting for a majority or a leader is normal, and is logged only after this long.
 const LOG_WAIT_AFTER: Duration = Duration::from_secs(5);
 
-/// Why a process must end. Its data is marked as old, so the next start catches up before it votes.
+/// The reason why this process must exit. Its data is marked as outdated, so at its next start the node catches up
+/// before it votes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
-    /// The message of the peer that has refused it.
+pub struct JoinExit {
+    /// The message from the peer that rejected this process.
     pub why: String,
-    /// Whether a later process of the same node still runs. A restart would then end that one.
+    /// Whether a later process of the same node is still running. A restart would then make that process exit.
     pub is_superseded: bool,
 }
 
-/// Joins the cluster, and stays in it until this process must end.
+/// Joins the cluster, and returns only when this process must exit.
 ///
 /// # Errors
 /// If the log cannot be written, if Raft has stopped, or if this node was restored from a backup and another node's
-/// cluster did not begin with that backup.
-pub(crate) async fn run(inner: &Inner, reads: &Reads) -> io::Result<Ended> {
-    let has_lost_data = inner.gate.join().record.state == JoinState::Rejoining;
+/// cluster did not start from that backup.
+pub(crate) async fn run(inner: &Inner, reads: &Reads) -> io::Result<JoinExit> {
+    let has_lost_data = inner.gate.state().record.state == JoinState::Rejoining;
     let named = if has_lost_data { last_members(&inner.settings.dir) } else { BTreeMap::new() };
     let mut runner = Runner { inner, named, logged: BTreeSet::new(), began: Instant::now() };
     let mut why = String::new();
     loop {
-        let action = inner.gate.join().action();
+        let action = inner.gate.state().action();
         let note = match action {
-            Action::Exit(End::OtherCluster { peer }) => return Err(other_cluster(peer)),
-            Action::Exit(end) => return Ok(Ended { why, is_superseded: end == End::Superseded }),
+            Action::Exit(ExitReason::OtherCluster { peer }) => {
+                return Err(other_cluster_error(peer));
+            }
+            Action::Exit(end) => {
+                return Ok(JoinExit { why, is_superseded: end == ExitReason::Superseded });
+            }
             _ => tokio::select! {
                 biased;
-                (later, message) = inner.identity.refused() => {
+                (later, message) = inner.identity.wait_until_superseded() => {
                     why = message;
                     let deadline = Instant::now() + REQUEST_TIMEOUT;
                     let has_majority = !later.is_running
                         && inner.ready().is_ok()
                         && reads.barrier(deadline).await.is_ok();
                     let (start, is_running) = (later.start, later.is_running);
-                    inner.gate.step(Event::Refused { start, is_running, has_majority }).await?
+                    inner.gate.step(Event::Rejected { start, is_running, has_majority }).await?
                 }
                 result = runner.perform(action) => runner.step(result?).await?,
             },
         };
-        runner.log(note);
+        runner.log_notice(note);
     }
 }
 
 struct Runner<'a> {
     inner: &'a Inner,
-    /// The members that other nodes have named.
+    /// The members that other nodes have reported.
     named: BTreeMap<u64, NodeAddress>,
-    /// Each note is logged once.
-    logged: BTreeSet<Note>,
+    /// The notices that were already logged. Each is logged once.
+    logged: BTreeSet<Notice>,
     began: Instant,
 }
 
 /// The result of an action.
-enum Performed {
-    Asked { members: Members, listed: Members, answers: BTreeMap<u64, Answer> },
+enum ActionResult {
+    Queried { members: Members, listed: Members, answers: BTreeMap<u64, PeerReply> },
     Granted(Option<Grant>),
     CaughtUp,
 }
 
 impl Runner<'_> {
-    async fn perform(&mut self, action: Action) -> io::Result<Performed> {
+    async fn perform(&mut self, action: Action) -> io::Result<ActionResult> {
         let inner = self.inner;
         match action {
-            Action::AskPeers => Ok(self.ask_peers().await),
-            Action::AskLeader => {
-                // Meanwhile, `Peers::watch` may have forgotten the nodes that are not in this node's log.
+            Action::QueryPeers => Ok(self.query_peers().await),
+            Action::RequestGrant => {
+                // In the meantime, `Peers::monitor` may have removed the nodes that are not in this node's log.
                 inner.peers.set_members(&self.members().0);
-                Ok(Performed::Granted(inner.peers.ask_to_rejoin(inner.settings.version_max).await))
+                Ok(ActionResult::Granted(
+                    inner.peers.request_rejoin(inner.settings.version_max).await,
+                ))
             }
             Action::CatchUp(grant) => {
                 let is_met = |at: &Progress| at.applied.is_some_and(|it| grant.is_met(at.term, it));
                 inner.progress.clone().wait_for(is_met).await.map_err(io::Error::other)?;
-                Ok(Performed::CaughtUp)
+                Ok(ActionResult::CaughtUp)
             }
             Action::Serve | Action::Exit(_) => std::future::pending().await,
         }
     }
 
-    async fn step(&self, performed: Performed) -> io::Result<Option<Note>> {
+    async fn step(&self, performed: ActionResult) -> io::Result<Option<Notice>> {
         let Inner { gate, raft, .. } = self.inner;
         let note = match &performed {
-            Performed::Asked { members, listed, answers } => {
-                gate.step(Event::Answered(Round { members, listed, answers })).await?
+            ActionResult::Queried { members, listed, answers } => {
+                gate.step(Event::Replied(Round { members, listed, answers })).await?
             }
-            Performed::Granted(grant) => gate.step(Event::Granted(*grant)).await?,
-            Performed::CaughtUp => gate.step(Event::CaughtUp).await?,
+            ActionResult::Granted(grant) => gate.step(Event::Granted(*grant)).await?,
+            ActionResult::CaughtUp => gate.step(Event::CaughtUp).await?,
         };
-        let action = gate.join().action();
+        let action = gate.state().action();
         if action == Action::Serve {
             self.initialize().await?;
             raft.runtime_config().elect(true);
-        } else if action == Action::AskPeers && !self.needs_nobody() {
+        } else if action == Action::QueryPeers && !self.needs_no_peers() {
             sleep(POLL_INTERVAL).await;
         }
         Ok(note)
     }
 
-    /// Whether the next round will get further without anybody's help.
-    fn needs_nobody(&self) -> bool {
-        let has_lost_data = self.inner.gate.join().record.state == JoinState::Rejoining;
+    /// Returns true if the next round can make progress without any peer.
+    fn needs_no_peers(&self) -> bool {
+        let has_lost_data = self.inner.gate.state().record.state == JoinState::Rejoining;
         !has_lost_data && self.members().0.nodes.len() == 1
     }
 
-    /// Writes the first membership, unless the log has one. All founders write the same.
+    /// Writes the initial membership, unless the log already has one. All founders write the same membership.
     async fn initialize(&self) -> io::Result<()> {
         let Inner { raft, settings, log, state, .. } = self.inner;
-        if log.last()?.is_some() || state.marks().index.is_some() {
+        if log.last()?.is_some() || state.position().index.is_some() {
             return Ok(());
         }
         match raft.initialize(settings.members.clone()).await {
@@ -137,29 +144,29 @@ impl Runner<'_> {
         }
     }
 
-    /// The nodes to ask, and those among them that the configuration lists or other nodes have named. The log may be from
-    /// a time when this node was alone, and all of its members may have been replaced since.
+    /// Returns the nodes to query, and the subset that the configuration lists or other nodes have reported. The log
+    /// may date from when this node was the only member, and all of the log's members may have been replaced since.
     fn members(&self) -> (Members, Members) {
         let mut listed = self.named.clone();
         listed.extend(self.inner.settings.members.clone());
         let mut members = self.inner.members();
-        if self.inner.gate.join().record.state != JoinState::New || !self.named.is_empty() {
+        if self.inner.gate.state().record.state != JoinState::New || !self.named.is_empty() {
             members.nodes = listed.clone().into_iter().chain(members.nodes).collect();
         }
-        (members, Members::all(&listed))
+        (members, Members::all_voters(&listed))
     }
 
-    async fn ask_peers(&mut self) -> Performed {
+    async fn query_peers(&mut self) -> ActionResult {
         let Inner { peers, settings, history, .. } = self.inner;
-        self.ask_strangers().await;
+        self.query_unknown_callers().await;
         let (members, _) = self.members();
         peers.set_members(&members);
         let mut answers = BTreeMap::new();
-        for status in peers.ask_all().await.into_iter().flatten() {
+        for status in peers.refresh_all().await.into_iter().flatten() {
             if status.join.state == JoinState::Member {
                 self.named.extend(status.members.clone());
             }
-            let answer = Answer {
+            let answer = PeerReply {
                 has_same_members: status.members == members.nodes,
                 differs: history.differs_from(status.id) != Some(false),
                 is_leader: status.role == Role::Leader,
@@ -170,22 +177,25 @@ impl Runner<'_> {
             };
             answers.insert(status.id, answer);
         }
-        // `Peers::watch` may have added nodes meanwhile.
+        // `Peers::monitor` may have added nodes in the meantime.
         answers.retain(|peer, _| members.nodes.contains_key(peer));
-        Performed::Asked { members, listed: self.members().1, answers }
+        ActionResult::Queried { members, listed: self.members().1, answers }
     }
 
-    /// Learns the members from unknown nodes that call this one: all that it knows may have been replaced.
-    async fn ask_strangers(&mut self) {
+    /// Learns the members from unknown nodes that have called this node, because all nodes that it knows may have been
+    /// replaced.
+    async fn query_unknown_callers(&mut self) {
         let Inner { addresses, gate, peers, settings, .. } = self.inner;
-        let record = gate.join().record.clone();
+        let record = gate.state().record.clone();
         if record.state == JoinState::New && record.restored.is_some() {
-            // It begins a cluster with the nodes of its file, even if some of the old cluster still call.
+            // A restored node bootstraps a cluster with its configured nodes, even if nodes of the old cluster still
+            // call it.
             return;
         }
         let mut strangers = addresses.take_unknown_callers();
         strangers.retain(|id, _| !self.named.contains_key(id));
-        let statuses = join_all(strangers.iter().map(|(id, node)| peers.status_at(*id, node)));
+        let statuses =
+            join_all(strangers.iter().map(|(id, node)| peers.fetch_status_at(*id, node)));
         for status in statuses.await.into_iter().flatten() {
             if status.join.state == JoinState::Member && status.members.contains_key(&settings.id) {
                 self.named.extend(status.members);
@@ -193,42 +203,42 @@ impl Runner<'_> {
         }
     }
 
-    fn log(&mut self, note: Option<Note>) {
+    fn log_notice(&mut self, note: Option<Notice>) {
         let Some(note) = note else { return };
-        let is_ordinary = matches!(note, Note::WaitsForMajority | Note::WaitsForLeader);
+        let is_ordinary = matches!(note, Notice::WaitsForMajority | Notice::WaitsForLeader);
         if is_ordinary && self.began.elapsed() < LOG_WAIT_AFTER || !self.logged.insert(note) {
             return;
         }
         let id = self.inner.settings.id;
         match note {
-            Note::Founded => {
+            Notice::Founded => {
                 let incarnation = self.inner.identity.incarnation().map(|id| id.to_string());
                 tracing::info!(id, incarnation, "started a new cluster");
             }
-            Note::NoData => tracing::warn!(
+            Notice::NoData => tracing::warn!(
                 id,
                 "this node has no data, but its cluster does: it will catch up from the others"
             ),
-            Note::OldData { peer } => tracing::warn!(
+            Notice::OldData { peer } => tracing::warn!(
                 id,
                 peer,
                 "this node's data is older than a peer remembers (its disk may be an old copy, or a copy of \
                  a running machine): it will catch up from the others before it votes"
             ),
-            Note::Admitted => {
+            Notice::Admitted => {
                 tracing::info!(
                     id,
                     "admitted to the cluster, without a vote until it has caught up"
                 );
             }
-            Note::CaughtUp => tracing::info!(id, "this node has caught up and votes again"),
-            Note::WaitsForAll => {
+            Notice::CaughtUp => tracing::info!(id, "this node has caught up and votes again"),
+            Notice::WaitsForAll => {
                 tracing::info!(
                     id,
                     "waiting for all nodes: the first start of a cluster needs them"
                 );
             }
-            Note::WaitsForPeer { peer, why } => {
+            Notice::WaitsForPeer { peer, why } => {
                 let why = match why {
                     Mismatch::HasLostData => "the peer has lost the data of an existing cluster",
                     Mismatch::Restored => {
@@ -240,11 +250,11 @@ impl Runner<'_> {
                 };
                 tracing::warn!(id, peer, "the cluster cannot start: {why}");
             }
-            Note::WaitsForMajority => tracing::info!(
+            Notice::WaitsForMajority => tracing::info!(
                 id,
                 "waiting for a majority of the nodes, including those that only the configuration lists"
             ),
-            Note::WaitsForLeader => tracing::warn!(
+            Notice::WaitsForLeader => tracing::warn!(
                 id,
                 "no leader has admitted this node yet: start the other nodes, if they are down. A new node has to \
                  be added (tallykeep join, or tallykeep members add). With more than three voters, a node that lost its data \
@@ -254,16 +264,17 @@ impl Runner<'_> {
     }
 }
 
-fn other_cluster(peer: u64) -> io::Error {
+fn other_cluster_error(peer: u64) -> io::Error {
     io::Error::other(format!(
         "this node was restored from a backup, and node {peer} has data that is not from that backup. Restore all \
-         nodes of a cluster, or none. If only this node has lost its data, empty its data folder and start it"
+         nodes of a cluster, or none. If only this node has lost its data, empty its data directory and start it"
     ))
 }
 
 impl Inner {
-    /// If this node leads, lets node `from` rejoin after a loss of data. First confirms its leadership with a majority.
-    /// `from` is not part of it, because it refuses appends. Returns `None` if `from` may not rejoin.
+    /// Grants node `from` permission to rejoin after a loss of data. First confirms this node's leadership with a
+    /// majority, which excludes `from` because it rejects appends. Returns `None` if this node is not the leader, or if
+    /// `from` may not rejoin.
     pub(crate) async fn grant_rejoin(
         &self,
         from: u64,
@@ -287,7 +298,7 @@ impl Inner {
         let committed = self.read_index_as_leader().await?;
         let logged = self.raft.metrics().borrow_watched().last_log_index;
         let index = committed.max(logged.unwrap_or(0));
-        // Otherwise openraft would not believe that the node's log has become shorter.
+        // Otherwise openraft would not accept that the node's log has become shorter.
         let allowed = self.raft.trigger().allow_next_revert(&from, true).await;
         allowed.map_err(io::Error::other)?.map_err(io::Error::other)?;
         if self.leadership() != was {

@@ -4,26 +4,27 @@ use super::*;
 use crate::types::NodeAddress;
 
 fn members(ids: &[u64]) -> Members {
-    Members::all(&ids.iter().map(|id| (*id, NodeAddress::default())).collect())
+    Members::all_voters(&ids.iter().map(|id| (*id, NodeAddress::default())).collect())
 }
 
 /// Node 1 at its start.
 fn node(state: JoinState, restored: Option<&str>) -> Join {
     let restored = restored.map(str::to_owned);
-    let record = Record { folder: 1, restored, state, starts: 4, claimed: 4, ..Record::default() };
+    let record =
+        JoinRecord { folder: 1, restored, state, starts: 4, claimed: 4, ..JoinRecord::default() };
     Join::new(1, record, DurableWatermark { starts: 4, term: 2, committed: 9 })
 }
 
-fn peer(id: u64, state: JoinState, restored: Option<&str>) -> (u64, Answer) {
+fn peer(id: u64, state: JoinState, restored: Option<&str>) -> (u64, PeerReply) {
     let restored = restored.map(str::to_owned);
-    let report = Report { folder: 1 << id, restored, state, founders: Founders::new() };
-    (id, Answer { report, has_same_members: true, ..Answer::default() })
+    let report = JoinReport { folder: 1 << id, restored, state, founders: Founders::new() };
+    (id, PeerReply { report, has_same_members: true, ..PeerReply::default() })
 }
 
-/// The state after `rounds` rounds with these answers, and the last note.
-fn after(join: &Join, rounds: usize, answers: &[(u64, Answer)]) -> (Join, Option<Note>) {
+/// Returns the state after `rounds` rounds with these replies, and the last notice.
+fn after(join: &Join, rounds: usize, answers: &[(u64, PeerReply)]) -> (Join, Option<Notice>) {
     let (members, answers) = (&members(&[1, 2, 3]), &answers.iter().cloned().collect());
-    let round = Event::Answered(Round { members, listed: members, answers });
+    let round = Event::Replied(Round { members, listed: members, answers });
     (0..rounds).fold((join.clone(), None), |(join, _), _| join.step(round))
 }
 
@@ -37,19 +38,19 @@ fn member() -> Join {
 fn a_restored_cluster_begins_when_all_are_of_one_backup_and_one_list() {
     let own = node(JoinState::New, Some("a"));
     let same = |id| peer(id, JoinState::New, Some("a"));
-    assert_eq!(after(&own, 2, &[same(2), same(3)]).1, Some(Note::Founded));
-    assert_eq!(after(&own, 9, &[same(2)]), (own.clone(), Some(Note::WaitsForAll)));
-    let other_list = (3, Answer { has_same_members: false, ..same(3).1 });
+    assert_eq!(after(&own, 2, &[same(2), same(3)]).1, Some(Notice::Founded));
+    assert_eq!(after(&own, 9, &[same(2)]), (own.clone(), Some(Notice::WaitsForAll)));
+    let other_list = (3, PeerReply { has_same_members: false, ..same(3).1 });
     for (third, why) in [
         (peer(3, JoinState::New, None), Mismatch::NotRestored),
         (peer(3, JoinState::New, Some("b")), Mismatch::OtherBackup),
         (peer(3, JoinState::Rejoining, Some("a")), Mismatch::HasLostData),
         (other_list, Mismatch::OtherMembers),
     ] {
-        let waits = Some(Note::WaitsForPeer { peer: 3, why });
+        let waits = Some(Notice::WaitsForPeer { peer: 3, why });
         assert_eq!(after(&own, 9, &[same(2), third]), (own.clone(), waits));
     }
-    let waits = Some(Note::WaitsForPeer { peer: 2, why: Mismatch::Restored });
+    let waits = Some(Notice::WaitsForPeer { peer: 2, why: Mismatch::Restored });
     assert_eq!(after(&node(JoinState::New, None), 9, &[same(2), same(3)]).1, waits);
 }
 
@@ -60,7 +61,7 @@ fn a_restored_node_follows_only_a_cluster_that_began_with_its_backup() {
     assert_eq!(late.record.state, JoinState::Rejoining);
     for backup in [None, Some("b")] {
         let (join, _) = after(&own, 1, &[begun.clone(), peer(3, JoinState::Member, backup)]);
-        assert_eq!(join.action(), Action::Exit(End::OtherCluster { peer: 3 }));
+        assert_eq!(join.action(), Action::Exit(ExitReason::OtherCluster { peer: 3 }));
         assert_eq!(join.record, own.record);
     }
 }
@@ -68,8 +69,8 @@ fn a_restored_node_follows_only_a_cluster_that_began_with_its_backup() {
 #[test]
 fn a_log_from_a_time_alone_needs_the_listed_nodes_unless_an_operator_left_it_alone() {
     let members = &Members { voters: vec![[1].into()], ..members(&[1, 2, 3]) };
-    let (listed, answers) = (&Members::all(&members.nodes), &BTreeMap::new());
-    let round = Event::Answered(Round { members, listed, answers });
+    let (listed, answers) = (&Members::all_voters(&members.nodes), &BTreeMap::new());
+    let round = Event::Replied(Round { members, listed, answers });
     let run = |join: Join| (0..9).fold(join, |join, _| join.step(round).0);
     let own = node(JoinState::Member, None);
     assert!(!run(own.clone()).may_vote());
@@ -79,10 +80,10 @@ fn a_log_from_a_time_alone_needs_the_listed_nodes_unless_an_operator_left_it_alo
 #[test]
 fn a_peer_with_another_history_is_neither_believed_nor_counted() {
     let watermark = DurableWatermark { starts: 7, term: 9, committed: 99 };
-    let memory = Memory { watermark, start: 7, ..Memory::default() };
-    let other = (3, Answer { memory, differs: true, ..peer(3, JoinState::Member, None).1 });
+    let memory = PeerRecord { watermark, start: 7, ..PeerRecord::default() };
+    let other = (3, PeerReply { memory, differs: true, ..peer(3, JoinState::Member, None).1 });
     let own = node(JoinState::Member, None);
-    assert_eq!(after(&own, 9, std::slice::from_ref(&other)).1, Some(Note::WaitsForMajority));
+    assert_eq!(after(&own, 9, std::slice::from_ref(&other)).1, Some(Notice::WaitsForMajority));
     let (join, _) = after(&own, 9, &[peer(2, JoinState::Member, None), other]);
     assert!(join.may_vote());
     assert_eq!(join.start, Some(8), "that peer would refuse a smaller number");
@@ -90,27 +91,32 @@ fn a_peer_with_another_history_is_neither_believed_nor_counted() {
 
 #[test]
 fn a_process_waits_while_an_earlier_one_may_run_and_catches_up_if_it_did() {
-    let with = |memory| [(2, Answer { memory, ..peer(2, JoinState::Member, None).1 })];
+    let with = |memory| [(2, PeerReply { memory, ..peer(2, JoinState::Member, None).1 })];
     let own = node(JoinState::Member, None);
-    let unsure = with(Memory { may_run_twice: true, ..Memory::default() });
+    let unsure = with(PeerRecord { may_run_twice: true, ..PeerRecord::default() });
     assert_eq!(after(&own, 9, &unsure).0, own);
-    let (join, _) = after(&own, 1, &with(Memory { displaced: Some(4), ..Memory::default() }));
+    let (join, _) =
+        after(&own, 1, &with(PeerRecord { displaced: Some(4), ..PeerRecord::default() }));
     assert_eq!(join.record.state, JoinState::Rejoining);
-    assert!(after(&own, 9, &with(Memory { displaced: Some(3), ..Memory::default() })).0.may_vote());
+    assert!(
+        after(&own, 9, &with(PeerRecord { displaced: Some(3), ..PeerRecord::default() }))
+            .0
+            .may_vote()
+    );
 }
 
 #[test]
 fn only_a_second_running_process_needs_a_person() {
     let refused = |join: &Join, is_running, has_majority| {
-        join.step(Event::Refused { start: 8, is_running, has_majority }).0
+        join.step(Event::Rejected { start: 8, is_running, has_majority }).0
     };
     let superseded = refused(&member(), true, true);
-    assert_eq!(superseded.action(), Action::Exit(End::Superseded));
+    assert_eq!(superseded.action(), Action::Exit(ExitReason::Superseded));
     assert_eq!(superseded.record.state, JoinState::Rejoining);
     assert_eq!(superseded.step(Event::CaughtUp).0, superseded, "it does not come back");
 
     let outdated = refused(&member(), false, false);
-    assert_eq!(outdated.action(), Action::Exit(End::Outdated));
+    assert_eq!(outdated.action(), Action::Exit(ExitReason::Outdated));
     assert_eq!(outdated.record.state, JoinState::Rejoining);
 
     let current = refused(&member(), false, true);
@@ -121,5 +127,5 @@ fn only_a_second_running_process_needs_a_person() {
         after(&node(JoinState::Member, None), 3, &[peer(2, JoinState::Member, None)]);
     let old = refused(&claimed, false, false);
     assert_eq!((old.record.state, old.start), (JoinState::Rejoining, Some(9)));
-    assert_eq!(old.action(), Action::AskPeers);
+    assert_eq!(old.action(), Action::QueryPeers);
 }

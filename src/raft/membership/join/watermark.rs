@@ -1,10 +1,11 @@
-//! What each node remembers of its peers' disks, so that a node that runs on an old copy of its disk is detected.
+//! Each node's record of what is on its peers' disks, which detects a node that runs on an old copy of its disk.
 //!
-//! An old copy of a data folder is complete and valid, and nothing in it says that it is old. But its node has voted
-//! and acknowledged entries since. If it votes without them, an acknowledged entry may be lost. So each node reports to
-//! its peers what is on its disk. They store it, and the node asks them before it votes again after a restart.
+//! An old copy of a data directory is complete and valid, and nothing in it shows that it is old. But its node has
+//! since voted and acknowledged entries. If the node votes without them, an acknowledged entry may be lost. So each
+//! node reports to its peers what is on its disk. The peers store the report, and the node queries them before it votes
+//! again after a restart.
 //!
-//! This is best effort: reports are made twice a second, and the peers that have them may be down.
+//! This is best effort: reports are sent twice a second, and the peers that stored them may be down.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,75 +17,76 @@ use tokio::sync::watch;
 use tallykeep_peer::{Identity, Start};
 use tallykeep_storage::{LogStorage, Meta};
 
-use crate::consensus::log::{get_stored, put_synced};
+use crate::consensus::log::{put_synced, read_meta};
 use crate::records::PEERS;
 
-/// What is durable on a node's disk. Later data of the same node never holds less.
+/// A summary of what is durable on a node's disk. It never decreases for the same node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DurableWatermark {
-    /// The number of its last start in which it could vote.
+    /// The number of the node's last start in which it could vote.
     pub starts: u64,
-    /// The term of its vote.
+    /// The term of the node's vote.
     pub term: u64,
-    /// It has all committed entries up to this index.
+    /// The index up to which the node has all committed entries.
     pub committed: u64,
 }
 
 impl DurableWatermark {
-    /// Whether a disk that holds `found` lacks some of these promises.
-    pub(super) fn exceed(&self, found: &Self) -> bool {
-        self.starts > found.starts
-            || self.starts == found.starts
-                && (self.term > found.term || self.committed > found.committed)
+    /// Returns true if a disk with the watermark `on_disk` lacks data that this watermark covers.
+    pub(super) fn is_ahead_of(&self, on_disk: &Self) -> bool {
+        self.starts > on_disk.starts
+            || self.starts == on_disk.starts
+                && (self.term > on_disk.term || self.committed > on_disk.committed)
     }
 
-    fn add(&mut self, said: &Self) {
-        if said.starts > self.starts {
-            *self = *said;
-        } else if said.starts == self.starts {
-            self.term = self.term.max(said.term);
-            self.committed = self.committed.max(said.committed);
+    fn merge(&mut self, reported: &Self) {
+        if reported.starts > self.starts {
+            *self = *reported;
+        } else if reported.starts == self.starts {
+            self.term = self.term.max(reported.term);
+            self.committed = self.committed.max(reported.committed);
         }
     }
 }
 
-/// What a node knows of the peer that asks for its status.
+/// A node's record of one peer, which it returns when that peer requests its status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Memory {
-    /// The most that the peer has had on its disk.
+pub struct PeerRecord {
+    /// The highest watermark that the peer has had on its disk.
     pub watermark: DurableWatermark,
     /// The greatest start number that the peer has announced.
     pub start: u64,
-    /// The start number of the peer's last process that still ran when a later one replaced it.
+    /// The start number of the peer's last process that was still running when a later process replaced it.
     pub displaced: Option<u64>,
     /// Whether an earlier process of the peer was disconnected a moment ago, and may still run.
     pub may_run_twice: bool,
 }
 
-impl Memory {
-    /// Whether a disk that holds `found` lacks something. A process that was displaced has gone on after its disk was
-    /// copied, so the copy lacks something even if no report shows that.
-    pub(super) fn exceeds(&self, found: &DurableWatermark) -> bool {
-        self.watermark.exceed(found) || self.displaced >= Some(found.starts)
+impl PeerRecord {
+    /// Returns true if a disk with the watermark `on_disk` is outdated. A displaced process kept running after its disk
+    /// was copied, so the copy is outdated even if no report shows it.
+    pub(super) fn is_ahead_of(&self, on_disk: &DurableWatermark) -> bool {
+        self.watermark.is_ahead_of(on_disk) || self.displaced >= Some(on_disk.starts)
     }
 }
 
-/// What this node remembers of its peers' disks.
+/// The watermarks that this node has recorded for its peers.
 pub(crate) struct PeerWatermarks {
     log: Arc<dyn LogStorage>,
-    /// What peers have reported.
+    /// The watermarks that peers have reported.
     reported: watch::Sender<BTreeMap<u64, DurableWatermark>>,
-    /// The part of that which is synced here. Only this counts.
+    /// The reported watermarks that this node has synced to disk. Only these are used.
     stored: Mutex<BTreeMap<u64, DurableWatermark>>,
 }
 
 impl PeerWatermarks {
-    /// Reads the promises in `log`. Records the peers' starts in `identity`, which then refuses outdated processes.
+    /// Reads the stored watermarks from `log`. Records the peers' start numbers in `identity`, which then rejects
+    /// outdated processes.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// If the watermarks cannot be read.
     pub(crate) fn open(log: Arc<dyn LogStorage>, identity: &Identity) -> io::Result<Self> {
-        let nodes = get_stored(&*log, Meta::Peers, PEERS)?;
+        let nodes = read_meta(&*log, Meta::Peers, PEERS)?;
         let nodes: BTreeMap<u64, DurableWatermark> = nodes.unwrap_or_default();
         for (node, watermark) in &nodes {
             identity.record_start(*node, Start::earliest(watermark.starts));
@@ -92,35 +94,38 @@ impl PeerWatermarks {
         Ok(Self { log, reported: watch::Sender::new(nodes.clone()), stored: Mutex::new(nodes) })
     }
 
-    /// The last promises that `node` has reported, if any.
-    pub(crate) fn of(&self, node: u64) -> Option<DurableWatermark> {
-        self.stored().get(&node).copied()
+    /// Returns the last stored watermark of `node`, if any.
+    pub(crate) fn get(&self, node: u64) -> Option<DurableWatermark> {
+        self.lock_stored().get(&node).copied()
     }
 
-    /// Adds what nodes have reported. Does not wait for the disk: a node whose disk hangs still has to watch its peers.
-    pub(crate) fn add(&self, said: &BTreeMap<u64, DurableWatermark>) {
+    /// Merges newly reported watermarks. Does not wait for the disk, because a node whose disk hangs must still monitor
+    /// its peers.
+    pub(crate) fn merge(&self, update: &BTreeMap<u64, DurableWatermark>) {
         self.reported.send_modify(|reported| {
-            said.iter().for_each(|(node, said)| reported.entry(*node).or_default().add(said));
+            update
+                .iter()
+                .for_each(|(node, update)| reported.entry(*node).or_default().merge(update));
         });
     }
 
-    /// Stores what is added. Runs until dropped.
-    pub(crate) async fn keep(&self) {
+    /// Writes the reported watermarks to disk whenever they change. Runs until dropped.
+    pub(crate) async fn persist_changes(&self) {
         let mut reported = self.reported.subscribe();
         while reported.changed().await.is_ok() {
             let next = reported.borrow_and_update().clone();
-            if *self.stored() == next {
+            if *self.lock_stored() == next {
                 continue;
             }
             match put_synced(&*self.log, Meta::Peers, PEERS, &next).await {
-                Ok(()) => *self.stored() = next,
+                Ok(()) => *self.lock_stored() = next,
                 // The log cannot be written, so the node stops by itself.
                 Err(error) => tracing::warn!(%error, "cannot store the peers' watermarks"),
             }
         }
     }
 
-    fn stored(&self) -> MutexGuard<'_, BTreeMap<u64, DurableWatermark>> {
+    fn lock_stored(&self) -> MutexGuard<'_, BTreeMap<u64, DurableWatermark>> {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -137,21 +142,21 @@ mod tests {
     fn data_of_an_earlier_start_or_with_less_of_the_same_is_old() {
         let known = watermark(3, 7, 100);
         for old in [watermark(2, 9, 900), watermark(3, 6, 100), watermark(3, 7, 99)] {
-            assert!(known.exceed(&old), "{old:?}");
+            assert!(known.is_ahead_of(&old), "{old:?}");
         }
         for good in [known, watermark(3, 8, 120), watermark(4, 0, 0)] {
-            assert!(!known.exceed(&good), "{good:?}");
+            assert!(!known.is_ahead_of(&good), "{good:?}");
         }
     }
 
     #[test]
     fn what_is_remembered_never_shrinks_within_a_start() {
         let mut known = watermark(3, 7, 100);
-        known.add(&watermark(3, 8, 50));
+        known.merge(&watermark(3, 8, 50));
         assert_eq!(known, watermark(3, 8, 100));
-        known.add(&watermark(2, 9, 900));
+        known.merge(&watermark(2, 9, 900));
         assert_eq!(known, watermark(3, 8, 100), "an old copy says nothing new");
-        known.add(&watermark(4, 8, 60));
+        known.merge(&watermark(4, 8, 60));
         assert_eq!(known, watermark(4, 8, 60), "it began anew");
     }
 }

@@ -1,7 +1,7 @@
-//! One client's requests to one node, and their answers, over all restarts of that node.
+//! One client's requests to one node, and their responses, over all restarts of that node.
 //!
 //! A client sends one request after another, so it always knows what must hold: an acknowledged entry exists, and a
-//! limiter's count is one of a few, depending on requests whose outcome is unknown. An answer that contradicts this
+//! limiter's count is one of a few, depending on requests whose outcome is unknown. A response that contradicts this
 //! fails the test at once.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Api, check_body};
+use crate::support::{Api, Response, check_body};
 
 /// The node of a cluster of one.
 const NODE: u64 = 1;
@@ -26,7 +26,7 @@ const FILLING_BYTES: usize = 700;
 /// The state that the clients of a load share.
 #[derive(Default)]
 pub struct Desk {
-    /// Requests that were answered.
+    /// Number of requests that got a response.
     pub answered: AtomicUsize,
     /// Set when the clients must stop.
     pub closed: AtomicBool,
@@ -44,9 +44,9 @@ pub struct Book {
     turns: usize,
 }
 
-/// An answer or, without one, whether the request may have been carried out.
+/// A response or, without one, whether the request may have been applied.
 enum Fate {
-    Answered(Answer),
+    Answered(Response),
     Unchanged,
     Unknown,
 }
@@ -62,7 +62,7 @@ impl Book {
         }
     }
 
-    /// Alternately sends an entry and a request to a limiter, until the desk is closed or a request gets no answer.
+    /// Alternately sends an entry and a request to a limiter, until the desk is closed or a request gets no response.
     pub async fn send(&mut self, api: &Api, desk: &Desk) {
         while !desk.closed.load(Ordering::Relaxed) {
             if !self.log(api).await || !self.limit(api).await {
@@ -78,7 +78,8 @@ impl Book {
             assert!(self.log(api).await && self.limit(api).await, "the node serves again");
         }
         let path = format!("/export?format=ndjson&order=asc&type={}", self.name);
-        let export = Answer::of(api.request(Method::GET, NODE, &path)).await.expect("an export");
+        let export =
+            Response::fetch(api.request(Method::GET, NODE, &path)).await.expect("an export");
         let text = export.text();
         let mut found = BTreeMap::<usize, Vec<String>>::new();
         let (mut last_id, mut last_ms) = (String::new(), 0);
@@ -116,21 +117,20 @@ impl Book {
         let details = json!({"number": number, "filling": filling(number)});
         let body = json!({"type": self.name, "action": "entry", "details": details});
         let fate = post(api, "/log", body.to_string()).await;
-        if let Fate::Answered(answer) = &fate {
-            assert_eq!(answer.status, 200, "{}", answer.text());
-            let id = answer.json()["id"].as_str().expect("an id").to_owned();
+        if let Fate::Answered(response) = &fate {
+            assert_eq!(response.status, 200, "{}", response.text());
+            let id = response.json()["id"].as_str().expect("an id").to_owned();
             self.entries.push(Some(id));
             return true;
         }
-        // An entry that was not carried out must not exist. The next one has the same number, so `verify` would find
-        // two.
+        // An entry that was not applied must not exist. The next entry has the same number, so `verify` would find two.
         if matches!(fate, Fate::Unknown) {
             self.entries.push(None);
         }
         false
     }
 
-    /// Checks or resets the next limiter. Returns whether there was an answer.
+    /// Checks or resets the next limiter. Returns whether there was a response.
     async fn limit(&mut self, api: &Api) -> bool {
         self.turns += 1;
         let (position, is_reset) =
@@ -153,12 +153,12 @@ impl Book {
                 counts.extend(more);
                 return false;
             }
-            (Fate::Answered(answer), true) => {
-                assert_eq!(answer.status, 200, "{}", answer.text());
+            (Fate::Answered(response), true) => {
+                assert_eq!(response.status, 200, "{}", response.text());
                 0
             }
-            (Fate::Answered(answer), false) if answer.status == 200 => {
-                let remaining = answer.json()["remaining"].as_u64().expect("a remaining");
+            (Fate::Answered(response), false) if response.status == 200 => {
+                let remaining = response.json()["remaining"].as_u64().expect("a remaining");
                 let count = limit - remaining;
                 assert!(
                     counts.contains(&(count - 1)),
@@ -166,8 +166,8 @@ impl Book {
                 );
                 count
             }
-            (Fate::Answered(answer), false) => {
-                assert_eq!(answer.status, 429, "{}", answer.text());
+            (Fate::Answered(response), false) => {
+                assert_eq!(response.status, 429, "{}", response.text());
                 assert!(counts.contains(&limit), "{identifier} refused after {counts:?}");
                 limit
             }
@@ -185,14 +185,14 @@ fn filling(number: usize) -> String {
 
 async fn post(api: &Api, path: &str, body: String) -> Fate {
     match api.try_post(NODE, path, body).await {
-        Ok(answer) if answer.status == 503 => {
-            match answer.json()["code"].as_str() {
+        Ok(response) if response.status == 503 => {
+            match response.json()["code"].as_str() {
                 // The node says that it has not begun.
                 Some("no_leader" | "overloaded") => Fate::Unchanged,
                 _ => Fate::Unknown,
             }
         }
-        Ok(answer) => Fate::Answered(answer),
+        Ok(response) => Fate::Answered(response),
         Err(error) if error.is_connect() => Fate::Unchanged,
         Err(_) => Fate::Unknown,
     }

@@ -14,8 +14,8 @@ const SETTINGS: &str = "snapshot_log_bytes = 65536";
 const WORKERS: usize = 2;
 /// Requests that come after the snapshot, or while the node starts again.
 const SOME: u64 = 40;
-/// With this step, a node's folder is its own. Every node makes the steps before it at its first start. The steps after
-/// it are those of a node that finds out that it has lost its data.
+/// With this step, a node's directory is its own. Every node makes the steps before it at its first start. The steps
+/// after it are those of a node that finds out that it has lost its data.
 const OWN: &str = "rename snapshots/FOLDER_ID";
 
 /// Three nodes that serve. Each time a follower loses its data, not always the same one.
@@ -47,7 +47,8 @@ impl Joiner {
         self.cluster.restart(id);
         self.cluster.wait_ready_one(id).await;
         let steps = self.traces(id).steps();
-        let own = steps.iter().position(|step| step.starts_with(OWN)).expect("a folder of its own");
+        let own =
+            steps.iter().position(|step| step.starts_with(OWN)).expect("a directory of its own");
         let installs = steps.iter().any(|step| step == "rename snapshots/N");
         assert!(installs, "no snapshot was received: {steps:?}");
         (steps, own)
@@ -65,12 +66,12 @@ impl Joiner {
             self.cluster.restart(gone);
             self.cluster.wait_ready().await;
         }
-        self.cluster.equal_state().await;
+        self.cluster.assert_equal_state().await;
         let follower = self.cluster.a_follower().await;
         for record in &self.records {
             record.verify(self.cluster.api(), follower, false).await;
         }
-        self.cluster.equal_state().await;
+        self.cluster.assert_equal_state().await;
     }
 
     /// One run of a follower without data. It ends at the point, or is stopped after it has joined and taken part for a
@@ -90,7 +91,7 @@ impl Joiner {
         load.progress(SOME).await;
         self.records.push(load.stop().await);
         // It may have ended since.
-        let status = match ended.or_else(|| self.cluster.ended(id)) {
+        let status = match ended.or_else(|| self.cluster.exit_status(id)) {
             Some(status) => status,
             None => self.cluster.terminate(id).await.0,
         };
@@ -112,7 +113,7 @@ impl Subject for Joiner {
         self.traces(id).lose(point.loss);
         self.cluster.restart(id);
         self.cluster.wait_ready_one(id).await;
-        self.cluster.equal_state().await;
+        self.cluster.assert_equal_state().await;
         for (id, told) in self.cluster.ids().into_iter().zip(told) {
             is_well(&self.cluster.log(id)[told..]);
         }

@@ -27,7 +27,7 @@ const REQUESTS_FIRST: usize = 60;
 /// What a node does when it is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
-    /// It starts in an empty folder, serves a little, and stops.
+    /// It starts in an empty directory, serves a little, and stops.
     First,
     /// It starts after it was killed, with a log that every snapshot now cuts, serves, makes
     /// snapshots, and stops.
@@ -74,7 +74,7 @@ impl Lane {
         serve(&mut cluster, &mut books, REQUESTS_BEFORE, 0).await;
         cluster.kill(NODE);
         let before = cluster.dir().join("before");
-        fs::rename(&data, &before).expect("a folder of ours");
+        fs::rename(&data, &before).expect("a directory of ours");
         let traces = Traces::of(&data);
         Self { shim, cluster, data, traces, before: (before, books) }
     }
@@ -95,7 +95,7 @@ impl Lane {
         point: Option<&Point>,
     ) -> (ExitStatus, Books) {
         if self.data.exists() {
-            fs::remove_dir_all(&self.data).expect("a folder of ours");
+            fs::remove_dir_all(&self.data).expect("a directory of ours");
         }
         let (requests, snapshots, mut books) = match scenario {
             Scenario::First => (REQUESTS_FIRST, 0, [Book::new("one"), Book::new("two")]),
@@ -110,7 +110,7 @@ impl Lane {
         let cluster = &mut self.cluster;
         cluster.wait_ready_or_ended(NODE).await;
         serve(cluster, &mut books, requests, snapshots).await;
-        let status = match cluster.ended(NODE) {
+        let status = match cluster.exit_status(NODE) {
             Some(status) => status,
             None => cluster.terminate(NODE).await.0,
         };
@@ -138,8 +138,8 @@ impl Subject for Lane {
     }
 }
 
-/// Lets the clients send until `requests` are answered and `snapshots` are made, or the node has
-/// ended.
+/// Lets the clients send until they have `requests` responses and `snapshots` snapshots are built, or the node has
+/// exited.
 async fn serve(cluster: &mut TestCluster, books: &mut Books, requests: usize, snapshots: usize) {
     let api = cluster.api().clone();
     let desk = Desk::default();
@@ -149,7 +149,7 @@ async fn serve(cluster: &mut TestCluster, books: &mut Books, requests: usize, sn
         let answered = desk.answered.load(Ordering::Relaxed);
         let made = made(cluster) - before;
         let is_enough = answered >= requests && made >= snapshots;
-        if is_enough || cluster.ended(NODE).is_some() {
+        if is_enough || cluster.exit_status(NODE).is_some() {
             desk.closed.store(true, Ordering::Relaxed);
             return Ok(());
         }
@@ -160,8 +160,8 @@ async fn serve(cluster: &mut TestCluster, books: &mut Books, requests: usize, sn
 }
 
 fn copy(from: &Path, to: &Path) {
-    fs::create_dir(to).expect("a new folder");
-    for entry in fs::read_dir(from).expect("a folder") {
+    fs::create_dir(to).expect("a new directory");
+    for entry in fs::read_dir(from).expect("a directory") {
         let from = entry.expect("an entry").path();
         let to = to.join(from.file_name().expect("a name"));
         if from.is_dir() {

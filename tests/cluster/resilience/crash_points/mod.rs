@@ -7,9 +7,9 @@
 //!
 //! `steps.c` is a [`Shim`], loaded into a node by `LD_PRELOAD`: it counts the steps, kills the node at one of them, and
 //! records what a power cut would undo ([`power`]). A [`Point`] is a step and how the node ends there. A [`Subject`] is
-//! tested at one point after another: [`Lane`] is a single node, and a [`Book`] has the answers that a client got from
-//! it, which must hold afterwards; [`Joiner`] is a node of three that has lost its data; [`Restorer`] is one that is
-//! restored from a backup. [`Results`] has the outcomes of all points.
+//! tested at one point after another: [`Lane`] is a single node, and a [`Book`] has the responses that a client got
+//! from it, which must hold afterwards; [`Joiner`] is a node of three that has lost its data; [`Restorer`] is one that
+//! is restored from a backup. [`Results`] has the outcomes of all points.
 
 mod book;
 mod joiner;

@@ -23,8 +23,8 @@ const WAYS: usize = 9;
 pub enum Loss {
     /// Nothing: only the process ends.
     Killed,
-    /// A power cut: each file and folder loses its changes since its last sync, all of them with
-    /// the seed 0, else those after a random moment.
+    /// A power cut: each file and directory loses its changes since its last sync, all of them with the seed 0, else
+    /// those after a random moment.
     Unplugged(u64),
 }
 

@@ -1,16 +1,16 @@
 //! Simulates a power cut on the files of a killed node.
 //!
 //! `steps.c` has recorded each change, and each sync with the changes that it covers. Changes that the last sync of a
-//! file or a folder does not cover are undone, the newest first: back to that sync or, because a disk may have written
-//! more by itself, to a random moment after it. Each file and each folder has its own moment, so a later change may
-//! survive while an earlier one elsewhere does not. A disk does not write the pages of a file in order either: in half
-//! of the files, random later pages survive, with zeros between them.
+//! file or a directory does not cover are undone, the newest first: back to that sync or, because a disk may have
+//! written more by itself, to a random moment after it. Each file and each directory has its own moment, so a later
+//! change may survive while an earlier one elsewhere does not. A disk does not write the pages of a file in order
+//! either: in half of the files, random later pages survive, with zeros between them.
 //!
-//! A name belongs to its folder, not to its file. This is the strictest reading of POSIX: a synced file may vanish if
-//! its folder was not synced. A rename survives if one of its two folders has kept it.
+//! A name belongs to its directory, not to its file. This is the strictest reading of POSIX: a synced file may vanish
+//! if its directory was not synced. A rename survives if one of its two directories has kept it.
 //!
 //! Files are identified by inodes, because their names change. A file's inode is not reused, because a link to each
-//! removed file is kept. A folder's inode may be reused, so it has a generation.
+//! removed file is kept. A directory's inode may be reused, so it has a generation.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// A file or a folder: its inode, and how many folders had that inode before.
+/// A file or a directory: its inode, and how many directories had that inode before.
 type Key = (u64, u32);
 
 /// A disk writes a page completely or not at all.
@@ -43,8 +43,8 @@ enum Change {
     Renamed { what: Key, folder: Key, name: String, to: Key, next: String },
 }
 
-/// Simulates a power cut. `data` is the folder of a killed node, `undo` has the journal. With `seed` 0, everything is
-/// lost that may be.
+/// Simulates a power cut. `data` is the directory of a killed node, `undo` has the journal. With `seed` 0, everything
+/// is lost that may be.
 pub fn cut(data: &Path, undo: &Path, seed: u64) {
     let journal = fs::read(undo.join("journal")).expect("a journal: the shim was loaded");
     let (changes, generations) = read(&journal);
@@ -109,7 +109,7 @@ fn open(path: &Path) -> File {
     File::options().write(true).open(path).expect("a file of the node")
 }
 
-/// For each file and folder, the position of the first change that it has lost.
+/// For each file and directory, the position of the first change that it has lost.
 fn kept(changes: &[Change], seed: u64) -> BTreeMap<Key, usize> {
     let mut unsynced = BTreeMap::<Key, Vec<usize>>::new();
     for (position, change) in changes.iter().enumerate() {
@@ -130,7 +130,7 @@ fn kept(changes: &[Change], seed: u64) -> BTreeMap<Key, usize> {
 }
 
 impl Change {
-    /// The files and folders whose sync makes the change durable.
+    /// The files and directories whose sync makes the change durable.
     fn owners(&self) -> Vec<Key> {
         match self {
             Change::Data { file, .. } => vec![*file],
@@ -179,9 +179,9 @@ fn read(mut journal: &[u8]) -> (Vec<Change>, HashMap<u64, u32>) {
     (changes, generations)
 }
 
-/// Calls `each` with the path and the inode of everything below `dir`, and whether it is a folder.
+/// Calls `each` with the path and the inode of everything below `dir`, and whether it is a directory.
 fn walk(dir: &Path, each: &mut impl FnMut(&Path, u64, bool)) {
-    for entry in fs::read_dir(dir).expect("a folder") {
+    for entry in fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
         let found = path.symlink_metadata().expect("a file that nobody removes");
         each(&path, found.ino(), found.is_dir());
@@ -191,12 +191,12 @@ fn walk(dir: &Path, each: &mut impl FnMut(&Path, u64, bool)) {
     }
 }
 
-/// Undoes changes of names below a node's folder.
+/// Undoes changes of names below a node's directory.
 struct Names<'a> {
     data: &'a Path,
     undo: &'a Path,
     generations: HashMap<u64, u32>,
-    /// Removed folders that were created again, with their new inodes.
+    /// Removed directories that were created again, with their new inodes.
     remade: HashMap<Key, u64>,
 }
 
@@ -205,7 +205,7 @@ impl Names<'_> {
         match change {
             Change::Data { .. } | Change::Sync { .. } => {}
             Change::Added { what, folder, name } => {
-                // It may have a new name by now, or its folder may be gone.
+                // It may have a new name by now, or its directory may be gone.
                 if let Some(path) = self.path(*folder, name)
                     && self.is_at(*what, &path)
                 {
@@ -223,8 +223,8 @@ impl Names<'_> {
                 if let Some(kept) = kept {
                     fs::hard_link(self.undo.join(kept.to_string()), path).expect("a new link");
                 } else {
-                    fs::create_dir(&path).expect("a new folder");
-                    let inode = path.symlink_metadata().expect("a new folder").ino();
+                    fs::create_dir(&path).expect("a new directory");
+                    let inode = path.symlink_metadata().expect("a new directory").ino();
                     self.remade.insert(*what, inode);
                 }
             }
@@ -248,10 +248,10 @@ impl Names<'_> {
         self.remade.get(&key).copied().or(is_newest.then_some(key.0))
     }
 
-    /// The path of `name` in a folder, if that folder exists.
+    /// The path of `name` in a directory, if that directory exists.
     fn path(&self, folder: Key, name: &str) -> Option<PathBuf> {
         let wanted = self.inode(folder)?;
-        if self.data.symlink_metadata().expect("the data folder").ino() == wanted {
+        if self.data.symlink_metadata().expect("the data directory").ino() == wanted {
             return Some(self.data.join(name));
         }
         let mut found = None;

@@ -51,16 +51,17 @@ impl Restorer {
         self.traces.steps()
     }
 
-    /// Runs a restore into a new folder, until it ends.
+    /// Runs a restore into a new directory, until it ends.
     async fn restore(&mut self, point: Option<&Point>) -> ExitStatus {
         let data = self.cluster.data(NODE);
         if data.exists() {
-            fs::remove_dir_all(&data).expect("a folder of ours");
+            fs::remove_dir_all(&data).expect("a directory of ours");
         }
         self.traces.clear();
         let environment = self.traces.environment(&self.shim, point);
         let mut exit = run_with(&self.arguments(), &borrowed(&environment));
-        wait_until("the restore ends", async || exit.ended().ok_or_else(|| exit.stderr())).await
+        wait_until("the restore ends", async || exit.exit_status().ok_or_else(|| exit.stderr()))
+            .await
     }
 
     fn arguments(&mut self) -> [String; 4] {
@@ -104,9 +105,9 @@ async fn content(cluster: &TestCluster) -> String {
     for path in
         ["/export", "/admin/objects?binding=RATE_LIMITER", "/admin/objects?binding=AUDIT_LOGGER"]
     {
-        let answer = cluster.api().get(NODE, path).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        content += &answer.text();
+        let response = cluster.api().get(NODE, path).await;
+        assert_eq!(response.status, 200, "{}", response.text());
+        content += &response.text();
     }
     content
 }

@@ -21,9 +21,9 @@ pub fn is_killed(status: ExitStatus) -> bool {
     is_killed
 }
 
-/// Asserts that a node's log reports neither an error nor damage.
+/// Asserts that a node's log reports neither an error nor corruption.
 pub fn is_well(log: &str) {
-    let words = [" ERROR ", "panicked", "damaged"];
+    let words = [" ERROR ", "panicked", "corrupt"];
     let bad = log.lines().find(|line| words.iter().any(|word| line.contains(word)));
     assert!(bad.is_none(), "the node told of an error: {bad:?}");
 }

@@ -16,11 +16,11 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// The traces of the node whose data folder is `data`.
+    /// The traces of the node whose data directory is `data`.
     pub fn of(data: &Path) -> Self {
-        let parent = data.parent().expect("a data folder is in a folder");
+        let parent = data.parent().expect("a data directory is in a directory");
         // The kernel names files by their true paths, the node by the configured ones.
-        let real = parent.canonicalize().expect("a folder that is there");
+        let real = parent.canonicalize().expect("a directory that is there");
         assert_eq!(real, parent, "TMPDIR must be without symbolic links");
         Self { data: data.to_owned(), steps: parent.join("steps"), undo: parent.join("undo") }
     }
@@ -28,9 +28,9 @@ impl Traces {
     /// Deletes the traces of an earlier run.
     pub fn clear(&self) {
         if self.undo.exists() {
-            fs::remove_dir_all(&self.undo).expect("a folder of ours");
+            fs::remove_dir_all(&self.undo).expect("a directory of ours");
         }
-        fs::create_dir(&self.undo).expect("a new folder");
+        fs::create_dir(&self.undo).expect("a new directory");
         fs::write(&self.steps, "").expect("a file of ours");
     }
 

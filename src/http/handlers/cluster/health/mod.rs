@@ -17,12 +17,12 @@ use tallykeep_runtime::metrics::{self, gauges};
 
 use crate::bounds::HEALTH_READ_TIMEOUT;
 use crate::context::api::Api;
-use rules::{Observations, Stored};
+use rules::{DiskObservations, Observations};
 
-/// Returns the cluster as this node sees it, with the findings.
+/// Returns the cluster's status as seen by this node, including the health findings.
 pub(crate) async fn report(api: &Arc<Api>) -> Cluster {
     let (node, monitored) = (&api.cluster, &api.monitored);
-    let (view, stored) = tokio::join!(node.report(), read_stored(api));
+    let (view, stored) = tokio::join!(node.report(), observe_disk(api));
     let expiries: Vec<_> =
         monitored.certificates.iter().map(|one| (one.listener(), one.expiry())).collect();
     let certificates = expiries.iter().map(|(listener, expiry)| Certificate {
@@ -39,7 +39,7 @@ pub(crate) async fn report(api: &Arc<Api>) -> Cluster {
         backups: monitored.backups.as_ref().map(|backups| backups.report()),
         findings: Vec::new(),
     };
-    let near_quota = api.proposer.near_quota();
+    let near_quota = api.proposer.namespaces_near_quota();
     let quotas = api.bindings.iter().filter_map(|binding| {
         Some((binding.name.clone(), *near_quota.get(&binding.namespace.id())?))
     });
@@ -55,23 +55,24 @@ pub(crate) async fn report(api: &Arc<Api>) -> Cluster {
         witnesses: api.cosign.witness_reports(),
         archive_error: monitored.archive_error.borrow().clone(),
         backup_age_ms: monitored.backups.as_ref().map_or(0, |it| it.age_ms(node.now_ms())),
-        stored: stored.map_err(|error| error.to_string()),
+        disk: stored.map_err(|error| error.to_string()),
     };
     Cluster { findings: rules::evaluate(&cluster, &observed), ..cluster }
 }
 
-/// Makes the observations that may wait for the disk. If the disk hangs, this times out, and only one thread is stuck.
-async fn read_stored(api: &Arc<Api>) -> io::Result<Stored> {
+/// Collects the observations that may block on the disk. If the disk hangs, this times out, and only one thread is
+/// stuck.
+async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
     let api = api.clone();
     let read = async move {
         let lock = api.work.health.clone().lock_owned().await;
         blocking(move || {
             let _lock = lock;
-            Ok(Stored {
+            Ok(DiskObservations {
                 settings_warnings: api.proposer.settings_warnings()?,
                 expiry_delay_ms: api.proposer.expiry_delay_ms()?,
                 quarantined_copies: api.cluster.count_quarantined_copies()?,
-                are_writes_stopped: api.cluster.observe_stores()?,
+                are_writes_stopped: api.cluster.update_store_gauges()?,
                 has_signing_keys: api.cosign.has_all_keys(),
                 is_erasure_pending: api.cosign.is_erasure_pending()?,
                 descriptors_percent: metrics::descriptors_percent(),

@@ -5,27 +5,27 @@ use std::time::Duration;
 
 use tallykeep_api_types::FindingKind::{self, *};
 use tallykeep_api_types::{Backups, Clock, Cluster, Disk, Finding, Role, View};
-use tallykeep_cosign::WitnessFailure::{self, Conflict, Refused, Silent};
+use tallykeep_cosign::WitnessFailure::{self, Conflict, Rejected, Unavailable};
 use tallykeep_primitives::duration::format_ms;
 use tallykeep_tls::{Expiry, Urgency};
 
-/// How many entries a node's log may be behind the leader's, and its state behind its log.
+/// Maximum number of entries by which a node's log may lag behind the leader's, or its state behind its log.
 const LAG_ENTRIES_MAX: u64 = 10_000;
-/// How long expired data may wait for its removal.
+/// Maximum delay before expired data is removed.
 const EXPIRY_DELAY_MS_MAX: u64 = 60_000;
-/// How long the ledger may wait for a witness: twice the longest pause between two requests to it.
+/// Maximum time that the ledger may wait for a witness: twice the longest interval between two requests to it.
 const WITNESS_LAG_MAX: Duration = Duration::from_secs(60);
-/// How full the proposal queue may be.
+/// Maximum fill level of the proposal queue.
 const QUEUE_PERCENT_MAX: usize = 50;
-/// How much of its limit of file descriptors the process may use.
+/// Maximum share of the file descriptor limit that the process may use.
 const DESCRIPTORS_PERCENT_MAX: u64 = 80;
 
-/// What a node knows about itself, in addition to its [`Cluster`].
+/// A node's local health observations, which supplement its [`Cluster`] report.
 pub(super) struct Observations {
     /// Why the node cannot serve requests; `None` if it can.
     pub(super) not_ready: Option<String>,
     pub(super) reaches_majority: bool,
-    /// Whether its data is corrupt or has diverged.
+    /// Whether the node's data is corrupt or has diverged.
     pub(super) is_untrusted: bool,
     pub(super) clock: Clock,
     /// The name of each listener with TLS, and when its certificates expire.
@@ -34,17 +34,17 @@ pub(super) struct Observations {
     /// Each binding that is near a quota, and whether the quota has recently rejected a write.
     pub(super) quotas: Vec<(String, bool)>,
     pub(super) audit_differences: u64,
-    /// See [`tallykeep_cosign::Cosign::witness_reports`].
+    /// The name, lag and latest failure of each witness.
     pub(super) witnesses: Vec<(String, Duration, Option<WitnessFailure>)>,
     pub(super) archive_error: Option<String>,
     pub(super) backup_age_ms: u64,
-    /// The error says why the data folder cannot be read.
-    pub(super) stored: Result<Stored, String>,
+    /// The observations from disk, or the reason why the data directory cannot be read.
+    pub(super) disk: Result<DiskObservations, String>,
 }
 
-/// The observations that may wait for the disk.
+/// The observations that may block on the disk.
 #[derive(Default)]
-pub(super) struct Stored {
+pub(super) struct DiskObservations {
     pub(super) settings_warnings: Vec<String>,
     pub(super) expiry_delay_ms: u64,
     pub(super) quarantined_copies: usize,
@@ -62,7 +62,7 @@ pub(super) fn evaluate(cluster: &Cluster, observed: &Observations) -> Vec<Findin
     if let Some(backups) = &cluster.backups {
         findings.check_backups(cluster.view.id, backups, observed.backup_age_ms);
     }
-    // A node that is cut off or catching up has an old state, and knows no other clock.
+    // A node that is partitioned or catching up has stale state, and no readings of the other nodes' clocks.
     if observed.not_ready.is_none() {
         findings.check_shared_state(observed);
     }
@@ -78,7 +78,7 @@ impl Findings {
         self.0.push(kind.to_finding(node.into(), message.into()));
     }
 
-    /// Checks what the members report to each other. So each node also lists these findings for its peers.
+    /// Checks the status that the members report to each other, so that each node also lists findings about its peers.
     fn check_members(&mut self, view: &View, observed: &Observations) {
         // A node stays ready during an ordinary election.
         if observed.not_ready.is_some() && (view.leader.is_none() || !observed.reaches_majority) {
@@ -92,7 +92,7 @@ impl Findings {
                 continue;
             }
             if !node.ready && id != view.id {
-                self.add(NotReady, id, "not ready (its /readyz says why)");
+                self.add(NotReady, id, "not ready (its /readyz gives the reason)");
             }
             if !node.member.voter {
                 self.add(NonVoter, id, "a member without a vote");
@@ -120,7 +120,7 @@ impl Findings {
         }
     }
 
-    /// Checks what only this node knows.
+    /// Checks the conditions that only this node can observe.
     fn check_own_node(&mut self, id: u64, observed: &Observations) {
         let Observations { queue_percent, audit_differences, .. } = *observed;
         if let Some(why) = &observed.not_ready {
@@ -140,21 +140,24 @@ impl Findings {
             self.add(ArchiveFails, id, message);
         }
         for (listener, expiry) in &observed.expiries {
-            let (kind, message) = match expiry.at(observed.clock.wall_time) {
+            let (kind, message) = match expiry.urgency_at(observed.clock.wall_time) {
                 (Urgency::None, _) => continue,
                 (Urgency::Warn, message) => (CertificateExpires, message),
                 (Urgency::Error, message) => (CertificateExpiresSoon, message),
             };
             self.add(kind, id, format!("{message} (for {listener})"));
         }
-        match &observed.stored {
-            Ok(stored) => self.check_stored(id, stored),
-            Err(error) => self.add(DiskFails, id, format!("cannot read the data folder ({error})")),
+        match &observed.disk {
+            Ok(stored) => self.check_disk(id, stored),
+            Err(error) => {
+                self.add(DiskFails, id, format!("cannot read the data directory ({error})"))
+            }
         }
     }
 
-    fn check_stored(&mut self, id: u64, stored: &Stored) {
-        let Stored { quarantined_copies: copies, descriptors_percent: percent, .. } = *stored;
+    fn check_disk(&mut self, id: u64, stored: &DiskObservations) {
+        let DiskObservations { quarantined_copies: copies, descriptors_percent: percent, .. } =
+            *stored;
         stored.settings_warnings.iter().for_each(|warning| self.add(SettingsDiffer, id, warning));
         if stored.expiry_delay_ms > EXPIRY_DELAY_MS_MAX {
             let delay = format_ms(stored.expiry_delay_ms);
@@ -174,7 +177,7 @@ impl Findings {
         }
     }
 
-    /// Checks what is meaningful only if this node's state is current.
+    /// Checks the conditions that are meaningful only if this node's state is up to date.
     fn check_shared_state(&mut self, observed: &Observations) {
         if let Some(warning) = observed.clock.skew_warning() {
             self.add(ClockOff, observed.clock.node, warning);
@@ -182,7 +185,7 @@ impl Findings {
         if let Some(warning) = observed.clock.deletion_warning() {
             self.add(DeletionWaits, None, warning);
         }
-        if observed.stored.as_ref().is_ok_and(|stored| !stored.has_signing_keys) {
+        if observed.disk.as_ref().is_ok_and(|stored| !stored.has_signing_keys) {
             self.add(SigningKeysMissing, None, "a voter has no signing key yet, so proofs fail");
         }
         for (binding, has_rejected) in &observed.quotas {
@@ -210,11 +213,11 @@ impl Findings {
         for (name, lag, failure) in &observed.witnesses {
             let (kind, what, why) = match failure {
                 Some(Conflict(why)) => (WitnessConflict, "contradicts the ledger", &**why),
-                Some(Refused(why)) => (WitnessRefuses, "refuses to cosign", &**why),
+                Some(Rejected(why)) => (WitnessRefuses, "declines to cosign", &**why),
                 // It is enough that one node reaches a witness: the cosignature ends the lag on all that are ready.
                 _ if *lag <= WITNESS_LAG_MAX || observed.not_ready.is_some() => continue,
-                Some(Silent(why)) => (WitnessSilent, "does not cosign", &**why),
-                None => (WitnessSilent, "does not cosign", "it was not asked"),
+                Some(Unavailable(why)) => (WitnessSilent, "does not cosign", &**why),
+                None => (WitnessSilent, "does not cosign", "it was not contacted"),
             };
             self.add(kind, None, format!("the witness {name} {what} ({why})"));
         }

@@ -15,12 +15,12 @@ const DAY_MS: u64 = 86_400_000;
 const NOW_MS: u64 = 1_798_761_600_000;
 
 /// Everything that node 1, the leader of three, has observed.
-struct Seen {
+struct Fixture {
     cluster: Cluster,
     own: Observations,
 }
 
-impl Seen {
+impl Fixture {
     /// A healthy cluster. Each value is at its threshold.
     fn healthy() -> Self {
         let node = |id: u64| {
@@ -46,11 +46,11 @@ impl Seen {
             witnesses: vec![("w".into(), Duration::from_secs(60), None)],
             archive_error: None,
             backup_age_ms: 2 * DAY_MS,
-            stored: Ok(Stored {
+            disk: Ok(DiskObservations {
                 expiry_delay_ms: 60_000,
                 descriptors_percent: 80,
                 has_signing_keys: true,
-                ..Stored::default()
+                ..DiskObservations::default()
             }),
         };
         Self { cluster: serde_json::from_value(cluster).unwrap(), own }
@@ -60,8 +60,8 @@ impl Seen {
         &mut self.cluster.view.nodes[1]
     }
 
-    fn stored(&mut self) -> &mut Stored {
-        self.own.stored.as_mut().unwrap()
+    fn stored(&mut self) -> &mut DiskObservations {
+        self.own.disk.as_mut().unwrap()
     }
 
     fn backups(&mut self) -> &mut Backups {
@@ -77,7 +77,7 @@ impl Seen {
     }
 }
 
-type Cause = fn(&mut Seen);
+type Cause = fn(&mut Fixture);
 
 /// A cause, and the one finding that follows: its kind, its node, and a part of its message.
 #[rustfmt::skip]
@@ -92,7 +92,7 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.peer().disk = Some(Disk::Filling), DiskFilling, Some(2), "filling"),
     (|it| it.peer().disk = Some(Disk::Low), DiskReserveReached, Some(2), "nearly full"),
     (|it| it.peer().disk_hangs = Some(true), DiskFails, Some(2), "hangs"),
-    (|it| it.own.stored = Err("timed out".into()), DiskFails, Some(1), "timed out"),
+    (|it| it.own.disk = Err("timed out".into()), DiskFails, Some(1), "timed out"),
     (|it| it.own.clock.wall_time -= 6000, ClockOff, Some(1), "this node's wall clock"),
     (|it| it.own.clock.unconfirmed_ms = 1, DeletionWaits, None, "deletion"),
     (|it| it.own.queue_percent += 1, ProposalQueueFull, Some(1), "51 %"),
@@ -113,7 +113,7 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.backups().error = Some("why".into()), BackupFails, Some(1), "(why)"),
     (|it| it.own.backup_age_ms += 1, BackupOld, Some(1), "in b is overdue"),
     (|it| it.own.witnesses[0].1 *= 2, WitnessSilent, None, "witness w"),
-    (|it| it.fail_witness(WitnessFailure::Refused), WitnessRefuses, None, "(why)"),
+    (|it| it.fail_witness(WitnessFailure::Rejected), WitnessRefuses, None, "(why)"),
     (|it| it.fail_witness(WitnessFailure::Conflict), WitnessConflict, None, "(why)"),
 ];
 
@@ -122,7 +122,7 @@ fn each_cause_has_exactly_one_finding() {
     // It never comes alone, and has its own test.
     let mut tested = BTreeSet::from([NoLeader.code()]);
     for (cause, kind, node, part) in CASES {
-        let mut seen = Seen::healthy();
+        let mut seen = Fixture::healthy();
         cause(&mut seen);
         let findings = rules::evaluate(&seen.cluster, &seen.own);
         let [finding] = &findings[..] else { panic!("{kind:?}: {findings:?}") };
@@ -135,17 +135,17 @@ fn each_cause_has_exactly_one_finding() {
 
 #[test]
 fn routine_events_have_no_finding() {
-    let mut seen = Seen::healthy();
+    let mut seen = Fixture::healthy();
     seen.cluster.view.leader = None;
     seen.backups().newest_time = None;
     // Another node reaches the witness.
-    seen.fail_witness(WitnessFailure::Silent);
+    seen.fail_witness(WitnessFailure::Unavailable);
     assert_eq!(seen.kinds(), [""; 0]);
 }
 
 #[test]
 fn a_node_that_is_cut_off_reports_nothing_from_its_old_state() {
-    let mut seen = Seen::healthy();
+    let mut seen = Fixture::healthy();
     (seen.own.not_ready, seen.own.reaches_majority) = (Some("why".into()), false);
     seen.own.clock.majority_time = None;
     seen.own.witnesses[0].1 *= 2;
@@ -154,7 +154,7 @@ fn a_node_that_is_cut_off_reports_nothing_from_its_old_state() {
 
 #[test]
 fn a_failing_first_backup_is_a_problem() {
-    let mut seen = Seen::healthy();
+    let mut seen = Fixture::healthy();
     (seen.backups().newest_time, seen.backups().error) = (None, Some("why".into()));
     assert_eq!(seen.kinds(), ["backup_old", "backup_fails"]);
 }

@@ -1,13 +1,13 @@
-//! Which requests a tail client wants.
+//! The filter that selects the requests which `/admin/tail` streams to a client.
 
 use std::ops::RangeInclusive;
 
 use tallykeep_api_types::TailedRequest;
 use tallykeep_primitives::error::Result;
 
-use crate::base::parameters::{invalid, named};
+use crate::base::parameters::{invalid, parse_params};
 
-/// The conditions for events.
+/// The conditions that a request must match to be sent to a tail client.
 pub(super) struct Filter {
     binding: Option<String>,
     name: Option<String>,
@@ -23,7 +23,7 @@ impl Filter {
     /// Parses a query string.
     pub(super) fn parse(query: &str) -> Result<Self> {
         let names = ["binding", "name", "endpoint", "status", "sample"];
-        let [binding, name, endpoint, statuses, part] = named(query, names)?;
+        let [binding, name, endpoint, statuses, part] = parse_params(query, names)?;
         let statuses = match &statuses {
             None => Vec::new(),
             Some(list) => list.split(',').map(parse_status).collect::<Result<_>>()?,
@@ -39,13 +39,13 @@ impl Filter {
         Ok(Self { binding, name, endpoint, statuses, sample_rate: part, sample_credit: 0.0 })
     }
 
-    /// The binding in the filter.
+    /// Returns the binding that the filter selects, if any.
     pub(super) fn binding(&self) -> Option<&str> {
         self.binding.as_deref()
     }
 
-    /// Whether an event passes the filter.
-    pub(super) fn takes(&mut self, event: &TailedRequest) -> bool {
+    /// Returns true if an event matches the filter and is included in the sample.
+    pub(super) fn accepts(&mut self, event: &TailedRequest) -> bool {
         let is = |wanted: &Option<String>, text: Option<&str>| {
             wanted.as_deref().is_none_or(|wanted| Some(wanted) == text)
         };
@@ -53,7 +53,7 @@ impl Filter {
             // Clients send their checks and entries in batches.
             && (is(&self.endpoint, Some(&event.endpoint)) || is(&self.endpoint, event.endpoint.strip_suffix("/batch")))
             && self.name.as_deref().is_none_or(|pattern| {
-                event.name.as_deref().is_some_and(|name| matches(pattern, name))
+                event.name.as_deref().is_some_and(|name| matches_glob(pattern, name))
             })
             && (self.statuses.is_empty()
                 || self.statuses.iter().any(|status| status.contains(&event.status)))
@@ -83,8 +83,8 @@ fn parse_status(text: &str) -> Result<RangeInclusive<u16>> {
     status.ok_or_else(|| invalid("status must be a list of codes or classes, such as 429 or 4xx"))
 }
 
-/// Whether `text` matches `pattern`, in which `*` stands for any characters.
-fn matches(pattern: &str, text: &str) -> bool {
+/// Returns true if `text` matches `pattern`, in which `*` matches any sequence of characters.
+fn matches_glob(pattern: &str, text: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return pattern == text };
     let Some(mut text) = text.strip_prefix(first) else { return false };
     let mut pieces: Vec<&str> = rest.split('*').collect();
@@ -135,13 +135,14 @@ mod tests {
             ("*é*", "日é本", true),
             ("*:1", "::1", true),
         ] {
-            assert_eq!(matches(pattern, text), is_so, "{pattern} {text}");
+            assert_eq!(matches_glob(pattern, text), is_so, "{pattern} {text}");
         }
     }
 
     #[test]
-    fn all_that_is_asked_has_to_be_so() {
-        let takes = |query: &str, event: &TailedRequest| Filter::parse(query).unwrap().takes(event);
+    fn all_conditions_must_match() {
+        let takes =
+            |query: &str, event: &TailedRequest| Filter::parse(query).unwrap().accepts(event);
         let refused = event("B", Some("wix:u"), 429);
         for (query, is_so) in [
             ("", true),
@@ -180,7 +181,7 @@ mod tests {
     fn a_sample_is_spread_evenly() {
         let mut filter = Filter::parse("sample=0.25").unwrap();
         let event = event("B", None, 200);
-        let taken: Vec<bool> = (0..12).map(|_| filter.takes(&event)).collect();
+        let taken: Vec<bool> = (0..12).map(|_| filter.accepts(&event)).collect();
         assert_eq!(taken.iter().filter(|taken| **taken).count(), 3);
         assert!(taken.chunks(4).all(|four| four.iter().filter(|taken| **taken).count() == 1));
     }

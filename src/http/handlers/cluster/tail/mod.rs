@@ -1,7 +1,7 @@
-//! `GET /admin/tail`: the requests that this node answers, as server-sent events (WHATWG HTML, section 9.2).
+//! `GET /admin/tail`: streams the requests that this node serves, as server-sent events (WHATWG HTML, section 9.2).
 //!
 //! A `request` event is a request as JSON. A `dropped` event is `{"count":n}`: the number of lost events, before any
-//! filter. While the node answers no requests, comments show that it is still there.
+//! filter. While there are no events, comments serve as heartbeats.
 
 mod filter;
 
@@ -27,14 +27,14 @@ use tallykeep_runtime::metrics::metrics;
 use self::filter::Filter;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
-use crate::bounds::{STREAM_QUEUE_MAX, TAIL_HEARTBEAT_INTERVAL, TAIL_PIECE_BYTES, TAIL_QUEUE_MAX};
+use crate::bounds::{STREAM_QUEUE_MAX, TAIL_CHUNK_BYTES, TAIL_HEARTBEAT_INTERVAL, TAIL_QUEUE_MAX};
 use crate::context::api::Api;
 use crate::middleware::tail::Watcher;
 
 /// A comment in the stream, which clients ignore.
 const HEARTBEAT: &[u8] = b":\n\n";
 
-/// `GET /admin/tail`.
+/// `GET /admin/tail`: streams the requests that match the filter in the query string.
 pub(crate) async fn tail(
     State(api): State<Arc<Api>>,
     client_budget: ClientBudget,
@@ -45,9 +45,9 @@ pub(crate) async fn tail(
         // With a mistyped name, the client would wait forever.
         api.bindings.find(name)?;
     }
-    let watcher = api.tail.watch(client_budget.client)?;
+    let watcher = api.tail.subscribe(client_budget.client)?;
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
-    tokio::spawn(follow(watcher, filter, sender));
+    tokio::spawn(stream_events(watcher, filter, sender));
     let pieces = stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async move {
         Some((Ok::<_, Infallible>(receiver.recv().await?), receiver))
     });
@@ -55,14 +55,14 @@ pub(crate) async fn tail(
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    // nginx would keep the events until it has a few KiB.
+    // nginx would otherwise buffer the events until it has a few KiB.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
 }
 
 /// Sends the events that pass `filter`, until the client disconnects or reads nothing for too long, or the node stops.
-async fn follow(mut watcher: Watcher, mut filter: Filter, sender: mpsc::Sender<Bytes>) {
-    let ended = watcher.ended();
+async fn stream_events(mut watcher: Watcher, mut filter: Filter, sender: mpsc::Sender<Bytes>) {
+    let ended = watcher.shutdown_token();
     // Sent at once, so that the client knows that it gets every request from now on.
     let mut text = HEARTBEAT.to_vec();
     let mut heartbeat_at = Instant::now();
@@ -88,33 +88,33 @@ async fn follow(mut watcher: Watcher, mut filter: Filter, sender: mpsc::Sender<B
         };
         match next {
             Err(_) => continue,
-            Ok(Ok(event)) => tell(&mut text, &mut filter, &event),
-            Ok(Err(RecvError::Lagged(count))) => dropped(&mut text, count),
+            Ok(Ok(event)) => write_event(&mut text, &mut filter, &event),
+            Ok(Err(RecvError::Lagged(count))) => write_dropped(&mut text, count),
             Ok(Err(RecvError::Closed)) => return,
         }
         // Adds the events that have arrived meanwhile.
         for _ in 0..TAIL_QUEUE_MAX {
-            if text.len() >= TAIL_PIECE_BYTES {
+            if text.len() >= TAIL_CHUNK_BYTES {
                 break;
             }
             match watcher.events.try_recv() {
-                Ok(event) => tell(&mut text, &mut filter, &event),
-                Err(TryRecvError::Lagged(count)) => dropped(&mut text, count),
+                Ok(event) => write_event(&mut text, &mut filter, &event),
+                Err(TryRecvError::Lagged(count)) => write_dropped(&mut text, count),
                 Err(TryRecvError::Empty | TryRecvError::Closed) => break,
             }
         }
     }
 }
 
-fn tell(text: &mut Vec<u8>, filter: &mut Filter, event: &TailedRequest) {
-    if filter.takes(event) {
+fn write_event(text: &mut Vec<u8>, filter: &mut Filter, event: &TailedRequest) {
+    if filter.accepts(event) {
         text.extend_from_slice(b"event: request\ndata: ");
         serde_json::to_writer(&mut *text, event).expect("an event serializes to JSON");
         text.extend_from_slice(b"\n\n");
     }
 }
 
-fn dropped(text: &mut Vec<u8>, count: u64) {
+fn write_dropped(text: &mut Vec<u8>, count: u64) {
     metrics().tail_dropped.inc_by(count);
     text.extend_from_slice(format!("event: dropped\ndata: {{\"count\":{count}}}\n\n").as_bytes());
 }
@@ -135,16 +135,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_whose_filter_rejects_all_requests_gets_heartbeats() {
         let tail = Tail::new(1, || 0);
-        let watcher = tail.watch(Client::at([10, 0, 0, 1].into())).unwrap();
+        let watcher = tail.subscribe(Client::from_address([10, 0, 0, 1].into())).unwrap();
         let (sender, mut pieces) = mpsc::channel(1);
         let requests = async {
             let request = Request::post("/check").body(()).unwrap();
             loop {
                 sleep(Duration::from_secs(1)).await;
-                let seen = tail.see(&request, &ROUTER.find(request.method(), "/check")).unwrap();
+                let seen =
+                    tail.capture(&request, &ROUTER.find(request.method(), "/check")).unwrap();
                 let labels = ["", "", "/check"];
                 let mut response = Response::new(Body::empty());
-                tail.answered(seen, labels, Duration::ZERO, &RequestId::new(), &mut response);
+                tail.publish(seen, labels, Duration::ZERO, &RequestId::new(), &mut response);
             }
         };
         let heartbeats = async {
@@ -155,7 +156,7 @@ mod tests {
             began.elapsed()
         };
         let elapsed = select! {
-            () = follow(watcher, Filter::parse("status=500").unwrap(), sender) => unreachable!(),
+            () = stream_events(watcher, Filter::parse("status=500").unwrap(), sender) => unreachable!(),
             () = requests => unreachable!(),
             elapsed = heartbeats => elapsed,
         };

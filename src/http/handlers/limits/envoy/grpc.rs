@@ -1,4 +1,4 @@
-//! gRPC calls with one message and one answer.
+//! Unary gRPC calls: one request message and one response message.
 
 use std::convert::Infallible;
 use std::sync::OnceLock;
@@ -21,16 +21,16 @@ use super::messages::{self, CommitResponse, RateLimitResponse, ReserveResponse};
 use crate::base::body::Payload;
 use crate::base::error::{self, Cause, LoggedStatus, Problem};
 
-/// An answer's message.
-pub(super) trait Answer: Message + Sized + 'static {
-    /// Whether the request is over a limit.
+/// The response message of a gRPC rate limit call.
+pub(super) trait GrpcResponse: Message + Sized + 'static {
+    /// Returns true if the response reports that the request is over a limit.
     fn is_over_limit(&self) -> bool;
 
-    /// The answer that refuses a request, if the call can.
+    /// Returns a response that denies the request, or `None` if this call cannot deny requests.
     fn over_limit() -> Option<Self>;
 }
 
-impl Answer for RateLimitResponse {
+impl GrpcResponse for RateLimitResponse {
     fn is_over_limit(&self) -> bool {
         self.overall_code() == messages::Code::OverLimit
     }
@@ -40,7 +40,7 @@ impl Answer for RateLimitResponse {
     }
 }
 
-impl Answer for ReserveResponse {
+impl GrpcResponse for ReserveResponse {
     fn is_over_limit(&self) -> bool {
         self.code() == messages::Code::OverLimit
     }
@@ -50,7 +50,7 @@ impl Answer for ReserveResponse {
     }
 }
 
-impl Answer for CommitResponse {
+impl GrpcResponse for CommitResponse {
     fn is_over_limit(&self) -> bool {
         false
     }
@@ -60,7 +60,7 @@ impl Answer for CommitResponse {
     }
 }
 
-/// A call that is not yet decoded.
+/// A gRPC request that is not yet decoded.
 pub(crate) struct Call {
     headers: HeaderMap,
     /// The body, or why it was not read.
@@ -76,59 +76,59 @@ impl<S: Send + Sync> FromRequest<S> for Call {
     }
 }
 
-/// Answers a call with the result of `handle`. A call that is too large is over the limit, because an end user's headers
-/// can make it so. Logs and metrics have the error.
-pub(super) async fn answer<M, A, F>(
+/// Serves a unary gRPC call with `handle`. An oversized request is reported as over the limit, because an end user can
+/// cause it with large headers. Logs and metrics record the actual error.
+pub(super) async fn serve_unary<M, A, F>(
     Call { headers, body }: Call,
     handle: impl Fn(M) -> F,
 ) -> Response
 where
     M: Message + Default + 'static,
-    A: Answer,
+    A: GrpcResponse,
     F: Future<Output = Result<A>>,
 {
     let (message, unread) = match body {
         // A copy, so that the connection gets its buffer back.
         Ok(body) => (Bytes::copy_from_slice(body.bytes()), None),
-        // An empty message stands in for it.
+        // An empty message replaces the unreadable body.
         Err(Problem(error)) => (Bytes::from_static(&[0; 5]), Some(error)),
     };
     let mut request = Request::new(Body::from(message));
     *request.headers_mut() = headers;
-    let meant = OnceLock::new();
+    let logged = OnceLock::new();
     let service = service_fn(|request: tonic::Request<M>| {
-        let (answer, meant, unread) = (handle(request.into_inner()), &meant, unread.clone());
+        let (answer, logged, unread) = (handle(request.into_inner()), &logged, unread.clone());
         async move {
             let answer = match unread {
                 Some(error) => Err(error),
                 None => answer.await,
             };
-            let _ = meant.set(match &answer {
+            let _ = logged.set(match &answer {
                 Ok(answer) if answer.is_over_limit() => (StatusCode::TOO_MANY_REQUESTS, None),
                 Ok(_) => (StatusCode::OK, None),
-                Err(error) => (error::status(error.code), Some(Cause::of(error))),
+                Err(error) => (error::status(error.code), Some(Cause::from_error(error))),
             });
             let answer = answer.or_else(|error| match error.code {
                 Code::BodyTooLarge => A::over_limit().ok_or(error),
                 _ => Err(error),
             });
-            answer.map(tonic::Response::new).map_err(status)
+            answer.map(tonic::Response::new).map_err(to_grpc_status)
         }
     });
     let codec = ProstCodec::<A, M>::default();
     let mut grpc = Grpc::new(codec).max_decoding_message_size(BODY_BYTES_MAX);
     let mut response = grpc.unary(service, request).await.map(Body::new);
-    // A message that cannot be read is not handled.
-    let (meant, cause) = meant.into_inner().unwrap_or((StatusCode::BAD_REQUEST, None));
-    response.extensions_mut().insert(LoggedStatus(meant));
+    // `handle` is not called for a message that cannot be decoded.
+    let (logged, cause) = logged.into_inner().unwrap_or((StatusCode::BAD_REQUEST, None));
+    response.extensions_mut().insert(LoggedStatus(logged));
     if let Some(cause) = cause {
         response.extensions_mut().insert(cause);
     }
     response
 }
 
-/// The gRPC status of an error.
-fn status(error: Error) -> Status {
+/// Converts an error to a gRPC status.
+fn to_grpc_status(error: Error) -> Status {
     let with_message = match error.code.status() {
         401 => Status::unauthenticated,
         403 => Status::permission_denied,

@@ -9,7 +9,7 @@ pub(super) struct RateLimitRequest {
     pub domain: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
     pub descriptors: Vec<Descriptor>,
-    /// The cost in descriptors that have none of their own. 0 means 1.
+    /// The cost for descriptors that specify none. 0 means 1.
     #[prost(uint32, tag = "3")]
     pub hits_addend: u32,
 }
@@ -19,13 +19,13 @@ pub(super) struct RateLimitRequest {
 pub(super) struct Descriptor {
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<Entry>,
-    /// The limit, instead of that of a policy.
+    /// A limit that overrides the policy.
     #[prost(message, optional, tag = "2")]
     pub limit: Option<Limit>,
-    /// The cost. 0 only looks.
+    /// The cost. 0 peeks at the limiter without counting.
     #[prost(message, optional, tag = "3")]
     pub hits_addend: Option<u64>,
-    /// Whether the cost is given back instead of counted.
+    /// Whether the cost is refunded instead of counted.
     #[prost(bool, tag = "4")]
     pub is_negative_hits: bool,
 }
@@ -56,7 +56,7 @@ pub(super) struct Limit {
 pub(super) struct RateLimitResponse {
     #[prost(enumeration = "Code", tag = "1")]
     pub overall_code: i32,
-    /// One for each descriptor, in the same order.
+    /// One status for each descriptor of the request, in the same order.
     #[prost(message, repeated, tag = "2")]
     pub statuses: Vec<DescriptorStatus>,
 }
@@ -109,12 +109,13 @@ pub(super) struct ReserveRequest {
 pub(super) struct ReserveResponse {
     #[prost(enumeration = "Code", tag = "1")]
     pub code: i32,
-    /// Only with [`Code::Ok`], and empty if no policy applies.
+    /// The reservation's id. Set only with [`Code::Ok`], and empty if no policy applies.
     #[prost(string, tag = "2")]
     pub reservation_id: String,
 }
 
-/// `kuadrant.service.ratelimit.v1.CommitRequest`. The reservation knows its domain and descriptors.
+/// `kuadrant.service.ratelimit.v1.CommitRequest`. The domain and descriptors are used only if the reservation is
+/// unknown.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct CommitRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -135,15 +136,15 @@ pub(super) struct CommitResponse {
 }
 
 impl Duration {
-    /// A length in ms, rounded up to whole seconds: Envoy drops a fraction.
-    pub(super) fn at_least(ms: u64) -> Self {
-        /// The longest that protobuf allows: 10,000 years.
+    /// Creates a duration from ms, rounded up to whole seconds because Envoy truncates fractions.
+    pub(super) fn from_ms_ceil(ms: u64) -> Self {
+        /// The longest duration that protobuf allows: 10,000 years.
         const SECONDS_MAX: u64 = 315_576_000_000;
         Self { seconds: ms.div_ceil(1000).min(SECONDS_MAX).cast_signed(), nanos: 0 }
     }
 
-    /// In ms; 0 if it is negative.
-    pub(super) fn ms(self) -> u64 {
+    /// Returns the duration in ms, or 0 if it is negative.
+    pub(super) fn to_ms(self) -> u64 {
         let part = |number: i64| u64::try_from(number).unwrap_or(0);
         part(self.seconds).saturating_mul(1000).saturating_add(part(self.nanos.into()) / 1_000_000)
     }

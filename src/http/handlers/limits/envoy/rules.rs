@@ -1,4 +1,4 @@
-//! From the descriptors of a request to checks, and from their decisions to the answer.
+//! Converts the descriptors of an Envoy request to checks, and their decisions to the response.
 
 use std::io;
 
@@ -8,43 +8,43 @@ use tallykeep_machine::{
 };
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::descriptor::{self, DescriptorType, Found, Unit};
+use tallykeep_primitives::descriptor::{self, DescriptorType, PolicyMatch, Unit};
 use tallykeep_primitives::limit::Limits;
 
 use super::messages::{
     Code, Descriptor, DescriptorStatus, Duration, Limit, RateLimitRequest, RateLimitResponse,
 };
-use crate::context::place::Place;
-use crate::context::trees::Trees;
+use crate::context::place::ObjectScope;
+use crate::context::trees::TreeCache;
 
-/// What applies to the descriptors of a request.
+/// The rate limit rules that apply to the descriptors of a request.
 pub(super) struct Rules {
-    /// For each descriptor; none if it is not limited.
-    all: Vec<Vec<Rule>>,
+    /// The rules of each descriptor; empty for a descriptor that is not limited.
+    by_descriptor: Vec<Vec<Rule>>,
 }
 
 /// One policy for a descriptor, or the descriptor's own limit.
 struct Rule {
     check: Check,
-    /// The requests that the descriptor gives back.
+    /// The number of requests that the descriptor refunds.
     refund: u64,
-    /// The limits that apply, for the answer.
+    /// The effective limits, which the response reports.
     limits: Limits,
 }
 
 impl Rules {
-    /// Finds what applies to the descriptors of a request; `None` if there are more than `max` rules.
+    /// Finds the rules for the descriptors of a request. Returns `None` if there are more than `max` rules.
     pub(super) fn find(
         view: &dyn View,
-        trees: &Trees,
-        place: &Place,
+        trees: &TreeCache,
+        place: &ObjectScope,
         request: &RateLimitRequest,
         max: usize,
         now_ms: u64,
     ) -> io::Result<Option<Self>> {
         let RateLimitRequest { domain, descriptors, hits_addend } = request;
         let namespace = place.namespace.id();
-        let tree = trees.of(view, namespace)?;
+        let tree = trees.get_or_build(view, namespace)?;
         let (mut all, mut count) = (Vec::with_capacity(descriptors.len()), 0);
         for descriptor in descriptors {
             let cost = descriptor.hits_addend.unwrap_or((*hits_addend).max(1).into());
@@ -58,17 +58,17 @@ impl Rules {
             let entries = descriptor.entries.iter().map(|one| (&one.key[..], &one.value[..]));
             let entries: Vec<_> = entries.collect();
             let mut rules = Vec::new();
-            if let Some(limits) = own_limits(descriptor) {
+            if let Some(limits) = limit_override(descriptor) {
                 let (keys, values): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
                 let type_ = keys
                     .into_iter()
-                    .fold(DescriptorType::of_domain(domain), DescriptorType::with_key);
-                let type_ = descriptor::name(type_.to_string().as_bytes());
+                    .fold(DescriptorType::from_domain(domain), DescriptorType::with_key);
+                let type_ = descriptor::name_or_hash(type_.to_string().as_bytes());
                 let source = CheckLimits::Own(limits.clone());
                 rules.push(rule(&type_, descriptor::identifier(&values), source, limits));
             } else {
                 for found in tree.find(domain, &entries) {
-                    if let Some(limits) = limits(view, namespace, &found, now_ms)? {
+                    if let Some(limits) = effective_limits(view, namespace, &found, now_ms)? {
                         let source = CheckLimits::Policy(found.type_.to_owned());
                         rules.push(rule(found.type_, found.identifier, source, limits));
                     }
@@ -80,20 +80,20 @@ impl Rules {
             }
             all.push(rules);
         }
-        Ok(Some(Self { all }))
+        Ok(Some(Self { by_descriptor: all }))
     }
 
-    /// Whether each descriptor has a rule.
-    pub(super) fn limit_all(&self) -> bool {
-        self.all.iter().all(|rules| !rules.is_empty())
+    /// Returns true if every descriptor has at least one rule.
+    pub(super) fn cover_all_descriptors(&self) -> bool {
+        self.by_descriptor.iter().all(|rules| !rules.is_empty())
     }
 
     pub(super) fn checks(&self) -> Vec<Check> {
-        self.all.iter().flatten().map(|rule| rule.check.clone()).collect()
+        self.by_descriptor.iter().flatten().map(|rule| rule.check.clone()).collect()
     }
 
     pub(super) fn refunds(&self) -> Vec<Operation> {
-        let giving = self.all.iter().flatten().filter(|rule| rule.refund > 0);
+        let giving = self.by_descriptor.iter().flatten().filter(|rule| rule.refund > 0);
         let refunds = giving.map(|Rule { check, refund, .. }| Refund {
             scope: RefundScope::Charged(check.limits.clone()),
             object: check.object.clone(),
@@ -103,57 +103,65 @@ impl Rules {
         refunds.map(Operation::Refund).collect()
     }
 
-    /// The answer, by the decisions on [`Self::checks`].
-    pub(super) fn answer(&self, decisions: &[Decision]) -> RateLimitResponse {
+    /// Builds the response from the decisions on [`Self::checks`].
+    pub(super) fn to_response(&self, decisions: &[Decision]) -> RateLimitResponse {
         let is_allowed = decisions.iter().all(|decision| decision.limit_decision.allowed);
         let waits =
             decisions.iter().map(|one| one.limit_decision.retry_ms.saturating_sub(one.now_ms));
         let wait_ms = waits.max().filter(|_| !is_allowed);
         let mut decisions = decisions.iter();
-        let statuses = self.all.iter().map(|rules| {
+        let statuses = self.by_descriptor.iter().map(|rules| {
             let decided: Vec<_> = rules.iter().zip(&mut decisions).collect();
             if decided.is_empty() {
-                return DescriptorStatus { code: code(true), ..DescriptorStatus::default() };
+                return DescriptorStatus {
+                    code: response_code(true),
+                    ..DescriptorStatus::default()
+                };
             }
             let (rule, decision) =
-                LimitDecision::deciding(&decided, |(_, decision)| &decision.limit_decision);
-            status(&rule.limits, decision, wait_ms)
+                LimitDecision::strictest(&decided, |(_, decision)| &decision.limit_decision);
+            descriptor_status(&rule.limits, decision, wait_ms)
         });
-        RateLimitResponse { statuses: statuses.collect(), overall_code: code(is_allowed) }
+        RateLimitResponse { statuses: statuses.collect(), overall_code: response_code(is_allowed) }
     }
 }
 
-/// The limit that a descriptor has itself. One with an unknown unit does not replace the policy.
-fn own_limits(descriptor: &Descriptor) -> Option<Limits> {
+/// Returns the descriptor's limit override, if any. An override with an unknown unit is ignored.
+fn limit_override(descriptor: &Descriptor) -> Option<Limits> {
     let Limit { requests_per_unit, unit, .. } = descriptor.limit.as_ref()?;
-    let mut limit = Unit::numbered(*unit)?.limit((*requests_per_unit).into());
-    // Without a name it would be the guide's window, which a request with a shorter unit ends.
+    let mut limit = Unit::from_number(*unit)?.limit((*requests_per_unit).into());
+    // An unnamed limit would use the window of the Durable Objects guide, which a request with a shorter unit resets.
     limit.name = Some("override".to_owned());
     Some(limit.into())
 }
 
-/// The limits of a policy for its identifier; `None` if there is nothing to decide.
-fn limits(
+/// Returns the effective limits of a policy for an identifier, or `None` if it has neither limits nor exceptions.
+fn effective_limits(
     view: &dyn View,
     namespace: NamespaceId,
-    Found { type_, identifier }: &Found,
+    PolicyMatch { type_, identifier }: &PolicyMatch,
     now_ms: u64,
 ) -> io::Result<Option<Limits>> {
-    let Some(rule) = limiter::Rule::stored(view, namespace, type_, identifier, now_ms)? else {
-        // The policy has just been removed. The log will say so, and the request is matched again.
+    let Some(rule) = limiter::Rule::load(view, namespace, type_, identifier, now_ms)? else {
+        // The policy has just been removed. The state machine will report this, and the request is matched again.
         return Ok(Some(Limits::NONE));
     };
     let is_void = matches!(&rule, limiter::Rule::Policy(policy, exceptions, _)
         if policy.limits.is_empty() && exceptions.layers.is_empty());
-    Ok((!is_void).then(|| rule.applying().cloned().unwrap_or(Limits::NONE)))
+    Ok((!is_void).then(|| rule.active_limits().cloned().unwrap_or(Limits::NONE)))
 }
 
-fn code(is_allowed: bool) -> i32 {
+fn response_code(is_allowed: bool) -> i32 {
     if is_allowed { Code::Ok.into() } else { Code::OverLimit.into() }
 }
 
-/// `wait_ms` is the time after which the whole request is admitted, if it is refused.
-fn status(limits: &Limits, decision: &Decision, wait_ms: Option<u64>) -> DescriptorStatus {
+/// Builds the status of one descriptor. If the request is denied, `wait_ms` is the time until all of it would be
+/// allowed.
+fn descriptor_status(
+    limits: &Limits,
+    decision: &Decision,
+    wait_ms: Option<u64>,
+) -> DescriptorStatus {
     let Decision { limit_decision, limits: each, now_ms, .. } = decision;
     let counts = |one: &LimitDecision| (one.limit, one.remaining, one.reset_ms);
     let deciding =
@@ -161,19 +169,19 @@ fn status(limits: &Limits, decision: &Decision, wait_ms: Option<u64>) -> Descrip
     let number = |number| u32::try_from(number).unwrap_or(u32::MAX);
     let limit = limits.get(deciding).map(|limit| Limit {
         requests_per_unit: number(limit.requests),
-        unit: Unit::of(limit).map_or(0, |unit| unit as i32),
+        unit: Unit::from_limit(limit).map_or(0, |unit| unit as i32),
         name: limit.name.clone().unwrap_or_default(),
     });
-    // Envoy tells the client the time of the status with the least left, among those that have a limit.
+    // Envoy reports the reset time of the status with the fewest remaining requests, among those that have a limit.
     let remaining = if limit_decision.allowed { limit_decision.remaining } else { 0 };
     let until_ms = match wait_ms {
         Some(wait_ms) if remaining == 0 => wait_ms.max(1),
         _ => limit_decision.reset_ms.saturating_sub(*now_ms),
     };
     DescriptorStatus {
-        code: code(limit_decision.allowed),
+        code: response_code(limit_decision.allowed),
         current_limit: limit.or_else(|| (!limit_decision.allowed).then(Limit::default)),
         limit_remaining: number(remaining),
-        duration_until_reset: Some(Duration::at_least(until_ms)),
+        duration_until_reset: Some(Duration::from_ms_ceil(until_ms)),
     }
 }

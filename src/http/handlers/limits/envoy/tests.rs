@@ -7,7 +7,7 @@ use tallykeep_primitives::descriptor::Unit;
 
 use super::messages::{Entry, Limit};
 use super::*;
-use crate::tests::{ask, header};
+use crate::tests::{header, send_request};
 
 fn descriptor(entries: &[(&str, &str)]) -> Descriptor {
     let entry = |&(key, value): &(&str, &str)| Entry { key: key.into(), value: value.into() };
@@ -15,13 +15,13 @@ fn descriptor(entries: &[(&str, &str)]) -> Descriptor {
 }
 
 /// A message as gRPC frames it: not compressed, with its length.
-fn framed(message: &impl Message) -> Vec<u8> {
+fn grpc_frame(message: &impl Message) -> Vec<u8> {
     let length = u32::try_from(message.encoded_len()).unwrap();
     [&[0][..], &length.to_be_bytes(), &message.encode_to_vec()].concat()
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_decide_is_unavailable_and_a_bad_message_is_refused() {
+async fn a_node_that_cannot_decide_is_unavailable_and_a_bad_message_is_rejected() {
     let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
     let limit = Limit { requests_per_unit: 1, unit: Unit::Second as i32, name: String::new() };
     let limited = Descriptor { limit: Some(limit.clone()), ..descriptor(&[("a", "b")]) };
@@ -29,16 +29,17 @@ async fn a_node_that_cannot_decide_is_unavailable_and_a_bad_message_is_refused()
     let request =
         |descriptors| RateLimitRequest { domain: "d".into(), descriptors, hits_addend: 0 };
     let cases = [
-        (framed(&request(vec![limited])), "14"),
-        (framed(&request(vec![descriptor(&[("a", "b")])])), "14"),
-        (framed(&request(vec![unknown])), "14"),
-        (framed(&request(vec![descriptor(&[("a", "b"); 1000])])), "14"),
-        (framed(&RateLimitRequest::default()), "3"),
+        (grpc_frame(&request(vec![limited])), "14"),
+        (grpc_frame(&request(vec![descriptor(&[("a", "b")])])), "14"),
+        (grpc_frame(&request(vec![unknown])), "14"),
+        (grpc_frame(&request(vec![descriptor(&[("a", "b"); 1000])])), "14"),
+        (grpc_frame(&RateLimitRequest::default()), "3"),
         (vec![0, 0, 0, 0, 1, 0xff], "13"),
     ];
     // Side by side, because some wait for a leader until their deadline.
-    let answers =
-        cases.map(|(body, status)| async move { (ask(Method::POST, path, body).await, status) });
+    let answers = cases.map(|(body, status)| async move {
+        (send_request(Method::POST, path, body).await, status)
+    });
     for (response, status) in join_all(answers).await {
         assert_eq!((response.status().as_u16(), header(&response, "grpc-status")), (200, status));
         assert!(to_bytes(response.into_body(), 100).await.unwrap().is_empty());
@@ -48,7 +49,7 @@ async fn a_node_that_cannot_decide_is_unavailable_and_a_bad_message_is_refused()
 #[test]
 fn a_duration_is_rounded_up_to_seconds() {
     for (ms, rounded_ms) in [(0, 0), (1, 1000), (1000, 1000), (1001, 2000)] {
-        assert_eq!(Duration::at_least(ms).ms(), rounded_ms);
+        assert_eq!(Duration::from_ms_ceil(ms).to_ms(), rounded_ms);
     }
-    assert_eq!(Duration { seconds: -1, nanos: 0 }.ms(), 0);
+    assert_eq!(Duration { seconds: -1, nanos: 0 }.to_ms(), 0);
 }
