@@ -24,7 +24,7 @@ use tallykeep_http::bindings::Bindings;
 use tallykeep_http::{self, Api, Auth, ConnectionLimits, HostNames, Monitored, Telemetry};
 use tallykeep_peer::{self, Dial, DnsCache, ResolvingDial, Router, Tcp, TlsDial, TlsListener};
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_propose::{self, NodeFile};
 use tallykeep_raft::{JoinExit, Node, NodeAddress, RaftSettings, Stores};
 use tallykeep_runtime::clock::SystemClock;

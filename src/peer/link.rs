@@ -12,8 +12,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 use tallykeep_primitives::codec;
-use tallykeep_runtime::essential::TaskMonitor;
 use tallykeep_runtime::log_throttle::LogThrottle;
+use tallykeep_runtime::task_monitor::TaskMonitor;
 
 use crate::WELCOME;
 

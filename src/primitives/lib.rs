@@ -14,7 +14,7 @@ pub mod cost;
 pub mod descriptor;
 pub mod duration;
 pub mod error;
-pub mod finding;
+pub mod integrity;
 pub mod limit;
 pub mod scopes;
 pub mod spreadsheet;

@@ -11,8 +11,8 @@ use tokio::time::{Instant, timeout_at};
 use tallykeep_machine::{Batch, Command, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES};
 use tallykeep_primitives::codec;
 use tallykeep_raft::{BatchTime, Leadership, Node, ProposeError};
-use tallykeep_runtime::essential::Tasks;
 use tallykeep_runtime::metrics::metrics;
+use tallykeep_runtime::task_monitor::Tasks;
 
 use super::window::Window;
 use crate::bounds::{BATCH_BYTES_MAX, BATCH_GROUPS_MAX, GATHER_TIMEOUT, LEADER_QUEUE_MAX};

@@ -48,8 +48,8 @@ use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
-use tallykeep_runtime::essential::Tasks;
 use tallykeep_runtime::metrics::gauges;
+use tallykeep_runtime::task_monitor::Tasks;
 use tallykeep_trace::{self, RequestSpan};
 
 use crate::bounds::{

@@ -25,9 +25,9 @@ use tallykeep_primitives::codec::Record;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::clock::Clock;
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::deadline;
-use tallykeep_runtime::essential::TaskMonitor;
+use tallykeep_runtime::task_monitor::TaskMonitor;
 use tallykeep_storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
 
 use super::clock::Timekeeper;

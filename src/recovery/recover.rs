@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_storage::Quarantine;
 
 use crate::config::Settings;

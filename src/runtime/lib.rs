@@ -4,9 +4,9 @@
 
 pub mod background;
 pub mod clock;
-pub mod damage;
+pub mod corruption;
 pub mod deadline;
-pub mod essential;
 pub mod log_throttle;
 pub mod metrics;
 pub mod partial;
+pub mod task_monitor;

@@ -10,7 +10,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
 use tallykeep_http::Telemetry;
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_storage::Quarantine;
 use tallykeep_trace::Tracer;
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::bounds::SNAPSHOT_FILES_MAX;
 use tallykeep_primitives::codec::{self, Format};
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 
 use super::files;
 use super::verify::{self, VerifyingReader};

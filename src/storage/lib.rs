@@ -34,7 +34,7 @@
 //! 6. A directory becomes a snapshot, or the current state, only once it is complete and synced. The last step is the
 //!    rename of one file or directory.
 //! 7. A table file in a snapshot or a backup has the checksum from when it was written (`verify.rs`). A read that finds
-//!    corruption returns a [`tallykeep_primitives::corruption::Corruption`], and reports it ([`tallykeep_runtime::damage`]).
+//!    corruption returns a [`tallykeep_primitives::corruption::Corruption`], and reports it ([`tallykeep_runtime::corruption`]).
 //!
 //! # Deliberately absent
 //!
@@ -45,8 +45,8 @@
 mod background;
 pub mod bounds;
 mod checkpoint;
+mod dir_id;
 mod files;
-mod folder_id;
 mod format;
 mod log;
 mod observe;

@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tallykeep_primitives::corruption::Corruption;
 
 use super::checkpoint::{self, FileEntry, Manifest};
+use super::dir_id;
 use super::files;
-use super::folder_id;
 
 const COMPLETE: &str = "snapshots";
 const INCOMING: &str = "incoming";
@@ -114,7 +114,7 @@ impl Snapshots {
     /// # Errors
     /// If the snapshot directory cannot be read.
     pub fn is_initialized(&self) -> io::Result<bool> {
-        Ok(self.newest().is_some() || folder_id::read(&self.shared.complete)?.is_some())
+        Ok(self.newest().is_some() || dir_id::read(&self.shared.complete)?.is_some())
     }
 
     /// Removes the snapshots unless they belong to the data directory `id`. This is safe because the state does not
@@ -124,7 +124,7 @@ impl Snapshots {
     /// If a directory cannot be read or written.
     pub fn remove_foreign(&self, id: u128) -> io::Result<()> {
         let folder = &self.shared.complete;
-        let known = match folder_id::read(folder) {
+        let known = match dir_id::read(folder) {
             Err(error) if Corruption::from_io(&error).is_some() => None,
             known => known?,
         };
@@ -138,7 +138,7 @@ impl Snapshots {
             }
             files::remove_dir(other.path())?;
         }
-        folder_id::write(folder, id)
+        dir_id::write(folder, id)
     }
 
     /// The newest complete snapshot, if there is any.

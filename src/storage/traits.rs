@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use tallykeep_machine::{Effects, Machine, SnapshotSource, Table, View};
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 
 use super::log::Meta;
 use super::log::sync::SyncCallback;

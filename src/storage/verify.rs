@@ -13,7 +13,7 @@ use crc_fast::{CrcAlgorithm, Digest};
 use librocksdb_sys as ffi;
 use rocksdb::{AsRawPtr, DB};
 
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 
 use super::checkpoint::FileEntry;
 use super::{files, rocks};

@@ -21,7 +21,7 @@ mod files;
 mod name;
 mod peers;
 mod pin;
-mod refusal;
+mod rejection;
 #[cfg(test)]
 mod tests;
 mod trust;
@@ -36,6 +36,6 @@ pub use files::{Error, FileContents, Files, Issuance};
 pub use name::{check_cluster_name, check_host, node_name};
 pub use peers::{InboundStream, OutboundStream, PeerCertificate, PeerTls};
 pub use pin::{Fingerprint, fetch_pinned_ca};
-pub use refusal::TlsRejection;
+pub use rejection::TlsRejection;
 pub use trust::{Trust, TrustedStream};
 pub use watch::{Reloadable, watch};

@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::answer::Answer;
 use crate::error::{Error, Result};
 use crate::fallback::Policy;
 use crate::limiter::{Cost, Limit, check_integer, check_limits, check_name};
 use crate::outside::{self, NAME_BYTES_MAX};
 use crate::request::{Hedge, Request, json};
+use crate::response::Answer;
 
 const TTL_MS_MAX: u64 = 86_400_000;
 

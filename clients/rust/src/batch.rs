@@ -8,9 +8,9 @@ use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::answer::Answer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fallback::Policy;
+use crate::response::Answer;
 
 /// Maximum number of items that a node accepts in a batch.
 const ITEMS_MAX: usize = 1_000;

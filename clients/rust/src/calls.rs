@@ -8,7 +8,6 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
-use crate::answer::Answer;
 use crate::api::{Api, Check, Kind};
 use crate::batch::{self, Batch, Outcome, Queue};
 use crate::error::{Error, Result};
@@ -17,6 +16,7 @@ use crate::fallback::FallbackLimiter;
 use crate::lock;
 use crate::outage::Outage;
 use crate::request::Request;
+use crate::response::Answer;
 use crate::transport::Transport;
 
 /// Maximum number of unbatched requests in flight. Each needs its own connection.

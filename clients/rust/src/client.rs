@@ -7,7 +7,6 @@ use std::time::Duration;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use crate::answer::Answer;
 use crate::api::{self, Check, Kind};
 use crate::batch::{self, Outcome};
 use crate::builder::Builder;
@@ -20,6 +19,7 @@ use crate::fallback::{Fallback, LOCAL_PREFIX};
 use crate::filter::{Filter, Query};
 use crate::limiter::{Cost, Decision, Limit, Reserved};
 use crate::request::{Request, json};
+use crate::response::Answer;
 use crate::stream::Stream;
 
 const KEY_BYTES_MAX: usize = 255;

@@ -4,8 +4,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
+use crate::fields::RawFields;
 use crate::fit::{ENTRY_BYTES_MAX, shrink_to_limit};
-use crate::members::RawFields;
 
 /// An entry to log.
 ///

@@ -10,10 +10,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
-use crate::answer::Answer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::lock;
 use crate::request::{Hedge, Request};
+use crate::response::Answer;
 use crate::transport::{Failure, Retry, Transport};
 
 /// How long [`Hedge::Soon`] waits for a node.

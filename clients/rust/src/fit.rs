@@ -6,7 +6,7 @@
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::members::RawFields;
+use crate::fields::RawFields;
 use crate::outside::{sanitize_name, sha256, truncate};
 
 /// Maximum size of an entry's JSON. A node accepts 1 MiB.

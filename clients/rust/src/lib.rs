@@ -6,7 +6,6 @@
 
 #![warn(missing_docs)]
 
-mod answer;
 mod api;
 mod batch;
 mod builder;
@@ -18,13 +17,14 @@ mod error;
 mod export;
 mod failover;
 mod fallback;
+mod fields;
 mod filter;
 mod fit;
 mod limiter;
-mod members;
 mod outage;
 mod outside;
 mod request;
+mod response;
 mod retry_after;
 mod stream;
 #[cfg(feature = "rustls")]
@@ -33,7 +33,6 @@ mod transport;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use answer::Answer;
 pub use builder::Builder;
 pub use client::Client;
 pub use entry::{Entry, NewEntry, Page};
@@ -43,6 +42,7 @@ pub use fallback::Fallback;
 pub use filter::{Filter, Order, Query};
 pub use limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Period, Reserved};
 pub use request::Request;
+pub use response::Answer;
 pub use stream::Stream;
 
 /// Ignores poisoning: a panic in one call must not make all later ones panic.

@@ -8,9 +8,9 @@ use reqwest::Response;
 use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, IF_MATCH};
 use serde::de::IgnoredAny;
 
-use crate::answer::Answer;
 use crate::error::{Error, ErrorKind, root_cause};
 use crate::request::Request;
+use crate::response::Answer;
 use crate::retry_after::retry_after;
 
 /// Maximum number of bytes that are read from a 5xx response, for its message.

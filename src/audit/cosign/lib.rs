@@ -52,8 +52,8 @@ use tallykeep_query::audit::tree::{self, LocatedEntry};
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::deadline;
-use tallykeep_runtime::essential::Tasks;
 use tallykeep_runtime::metrics::metrics;
+use tallykeep_runtime::task_monitor::Tasks;
 use tallykeep_tlog::{
     Checkpoint, Hash, KeyKind, NO_SALT, Origin, Proof, SignedCheckpoint, TrustPolicy, VerifierKey,
 };

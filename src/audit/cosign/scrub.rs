@@ -16,7 +16,7 @@ use tallykeep_machine::keys::{self, Alarm};
 use tallykeep_machine::{ObjectRef, SettingsRecord, Shard, Table};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_query::audit::tree;
 use tallykeep_raft::Node;
 use tallykeep_runtime::background;

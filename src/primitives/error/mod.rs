@@ -8,7 +8,7 @@ mod codes;
 pub use codes::Code;
 
 use crate::corruption::Corruption;
-use crate::finding::IntegrityFault;
+use crate::integrity::IntegrityFault;
 
 /// An error that is returned to an API client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,7 +6,7 @@ use std::io;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
 
 use tallykeep_api_types::Disk;
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 
 use super::apply::Progress;
 use super::snapshot::{BeginSnapshot, EndSnapshot};

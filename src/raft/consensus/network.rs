@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 
 use tallykeep_peer::bounds::{APPENDS_IN_FLIGHT_MAX, PEER_LINE_INTERVAL};
 use tallykeep_peer::{Call, Link, Message};
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::log_throttle::LogThrottle;
 
 use super::apply::Progress;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use tallykeep_peer::Link;
 use tallykeep_runtime::background::blocking;
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{Manifest, SnapshotDir, Snapshots, StateStorage, VerifyingReader};
 

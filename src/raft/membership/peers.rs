@@ -18,7 +18,7 @@ use tallykeep_api_types::{Disk, Role};
 use tallykeep_peer::{Addresses, Dial, Identity, Link};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_runtime::clock::Clock;
-use tallykeep_runtime::essential::TaskMonitor;
+use tallykeep_runtime::task_monitor::TaskMonitor;
 
 use super::addresses::AddressBook;
 use super::join::{DurableWatermark, Grant, JoinReport, PeerRecord, PeerWatermarks};

@@ -6,7 +6,7 @@ use tallykeep_api_types::Disk;
 use tallykeep_api_types::cluster::backup::{self, BackupManifest};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::background::blocking;
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::deadline;
 use tallykeep_storage::{FileEntry, TempCheckpoint, VerifyingReader};
 

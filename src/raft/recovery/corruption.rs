@@ -1,4 +1,4 @@
-//! How a node recovers once its data cannot be trusted ([`tallykeep_runtime::damage`]).
+//! How a node recovers once its data cannot be trusted ([`tallykeep_runtime::corruption`]).
 //!
 //! 1. It immediately stops serving clients, proposing and sending snapshots.
 //! 2. The supervisor transfers leadership, and the node stops Raft ([`Node::wait_until_dispensable`]).
@@ -21,10 +21,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tallykeep_peer::{Dial, Identity, Link};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_primitives::error::{Error, Result};
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_runtime::background::blocking;
-use tallykeep_runtime::damage::CorruptionMonitor;
-use tallykeep_runtime::essential::TaskMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
+use tallykeep_runtime::task_monitor::TaskMonitor;
 use tallykeep_storage::Quarantine;
 
 use crate::RaftSettings;

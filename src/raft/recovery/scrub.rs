@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use tallykeep_primitives::corruption::Corruption;
 use tallykeep_runtime::background::blocking;
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{FileEntry, LogStorage, StateStorage, TableFiles, VerifyingReader};
 

@@ -7,7 +7,7 @@ use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 
 use super::{Action, Observation, Supervisor, TICK, TRANSFER_TICKS};
 use crate::consensus::network::REPLY_TIMEOUT;

@@ -19,7 +19,7 @@ use rocksdb::{
     Options, ReadOptions, WriteBatch,
 };
 
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::metrics::metrics;
 
 use self::sizes::SizeIndex;

@@ -14,7 +14,7 @@ use rocksdb::{
 };
 
 use tallykeep_machine::{Machine, Row, Table, View};
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::metrics::gauges;
 
 use super::StateOptions;

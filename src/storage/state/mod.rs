@@ -22,7 +22,7 @@ use rocksdb::ReadOptions;
 use tallykeep_machine::{
     CellSnapshot, Effects, Machine, Row, Snapshot, SnapshotSource, Table, View, Write,
 };
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::metrics::gauges;
 
 use self::current::{CacheLookup, CurrentState};
@@ -32,8 +32,8 @@ use self::snapshot::StateSnapshot;
 use crate::background::Background;
 use crate::bounds::{LOAD_CELLS, WRITE_BACK_CELLS};
 use crate::checkpoint;
+use crate::dir_id;
 use crate::files;
-use crate::folder_id;
 use crate::rocks;
 use crate::traits::{EraseError, KeyRange, StateStorage};
 use crate::verify::{self, TableFiles};
@@ -248,11 +248,11 @@ impl StateStorage for StateStore {
     }
 
     fn data_dir_id(&self) -> io::Result<Option<u128>> {
-        folder_id::read(&self.shared().dir)
+        dir_id::read(&self.shared().dir)
     }
 
     fn set_data_dir_id(&self, id: u128) -> io::Result<()> {
-        folder_id::write(&self.shared().dir, id)
+        dir_id::write(&self.shared().dir, id)
     }
 
     fn content_hash(&self, keep_going: &dyn Fn() -> bool) -> io::Result<(StatePosition, [u8; 32])> {

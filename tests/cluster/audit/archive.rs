@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::resilience::crash_points::{Traces, borrowed};
-use crate::resilience::folders::copy;
+use crate::resilience::directories::copy;
 use crate::support::{Api, Setup, Shim, TestCluster, iso, now_ms, run, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;

@@ -13,7 +13,7 @@ use tallykeep_machine::format::REMOVE_EXTENTS_MAX;
 use tallykeep_primitives::bounds::FEED_WAIT_MS_MAX;
 
 use crate::operations::backup::{backup, restored};
-use crate::resilience::folders::copy;
+use crate::resilience::directories::copy;
 use crate::support::{Api, Process, Response, Setup, TestCluster, iso, now_ms, run, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::resilience::folders::copy;
+use crate::resilience::directories::copy;
 use crate::support::{Load, Setup, TestCluster, run, wait_until};
 
 /// Workers of a load.

@@ -22,7 +22,7 @@ use tokio_rustls::TlsConnector;
 use tallykeep_peer::{Call, CallError, Connection, Dial, Identity, Link, Tcp};
 use tallykeep_raft::NodeAddress;
 use tallykeep_raft::calls::{APPEND, READ_INDEX, SNAPSHOT_BEGIN, STATUS, VOTE};
-use tallykeep_runtime::essential::TaskMonitor;
+use tallykeep_runtime::task_monitor::TaskMonitor;
 use tallykeep_tls::{Certificate, node_name};
 
 use crate::support::wait_until;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use crate::resilience::folders::copy;
+use crate::resilience::directories::copy;
 use crate::support::{Setup, TestCluster, run, wait_until};
 
 const ENTRIES: usize = 500;

@@ -5,6 +5,6 @@ mod bad_input;
 mod clock;
 pub mod corruption;
 pub mod crash_points;
+pub mod directories;
 mod faults;
-pub mod folders;
 mod overload;

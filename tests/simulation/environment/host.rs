@@ -14,10 +14,10 @@ use tallykeep_archive::{self as archive, Archive};
 use tallykeep_cosign::Cosign;
 use tallykeep_machine::VERSION_MAX;
 use tallykeep_peer::{self as peer, DnsCache, ResolvedNames, ResolvingDial, Router};
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_propose::{self as propose, Proposals, Proposer};
 use tallykeep_raft::{JoinExit, Node, NodeAddress, RaftSettings, Survivor};
-use tallykeep_runtime::essential::Tasks;
+use tallykeep_runtime::task_monitor::Tasks;
 use tallykeep_storage::Snapshots;
 
 use crate::environment::clock::NodeClock;

@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_storage::{EraseError, Flushed, LogStorage, Meta, StateStorage, SyncCallback};
 
 use crate::environment::disk::{Disk, DiskPart, LogDisk, LogWrite};

@@ -13,7 +13,7 @@ use tallykeep_machine::{
 };
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_storage::{EraseError, Flushed, KeyRange, StatePosition, StateStorage};
 
 use crate::environment::disk::{Commit, Disk, DiskPart, StateImage};

@@ -12,16 +12,16 @@ use rand::Rng;
 use tokio::time::{sleep, timeout};
 
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_raft::Leadership;
-use tallykeep_runtime::damage::CorruptionMonitor;
+use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_storage::Quarantine;
 
 use crate::environment::disk::{Disk, DiskPart};
 use crate::environment::host::{Host, NODES};
 use crate::environment::network::Network;
 use crate::environment::world::{World, lock};
-use crate::faults::folders::Operator;
+use crate::faults::directories::Operator;
 use crate::faults::planted::Planted;
 use crate::invariants::liveness;
 use crate::run::in_simulated_time;

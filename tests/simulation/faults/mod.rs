@@ -1,7 +1,7 @@
 //! Injects the random faults of a run, as chosen by its seed, and heals them afterwards.
 
 pub mod corruption;
-pub mod folders;
+pub mod directories;
 pub mod lasting;
 pub mod membership;
 pub mod planted;
@@ -19,7 +19,7 @@ use crate::environment::disk::DiskPart;
 use crate::environment::host::{Host, NODES};
 use crate::environment::network::Network;
 use crate::environment::world::World;
-use crate::faults::folders::{DirectoryFault, Operator};
+use crate::faults::directories::{DirectoryFault, Operator};
 use crate::faults::membership::Plan;
 
 const HOUR_MS: i64 = 60 * 60 * 1000;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use tallykeep_machine::{Snapshot, Table, keys};
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_query::{Filter, Walk};
 use tallykeep_storage::Quarantine;
 

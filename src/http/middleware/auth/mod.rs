@@ -14,7 +14,7 @@ mod action;
 mod lifetime;
 mod pace;
 mod record;
-mod refused;
+mod rejected;
 mod same_origin;
 mod shared;
 mod table;
@@ -48,7 +48,7 @@ pub use shared::SharedFiles;
 
 use action::AuditedRequest;
 use record::AdminLog;
-use refused::RejectedLogins;
+use rejected::RejectedLogins;
 use table::{Bearer, TokenMatch, TokenTable};
 
 /// How long a node that has just started waits before it tries again to catch up with the cluster.

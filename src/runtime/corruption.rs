@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_primitives::finding::IntegrityFault;
+use tallykeep_primitives::integrity::IntegrityFault;
 
 /// Records the first finding that a node's data is corrupt or has diverged. The finding is never cleared. Clones share
 /// it.
