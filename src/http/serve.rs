@@ -126,7 +126,7 @@ pub(crate) fn dispatcher(api: Arc<Api>) -> Dispatcher {
     Arc::new(move |target: Target, mut request: Request| {
         let is_head = request.method() == Method::HEAD;
         let api = Arc::clone(&api);
-        let answer: ResponseFuture = if let Some(route) = target.route() {
+        let response: ResponseFuture = if let Some(route) = target.route() {
             target.strip_binding_param(request.uri_mut());
             request.extensions_mut().insert(target);
             routes::dispatch(route, request, api)
@@ -134,7 +134,7 @@ pub(crate) fn dispatcher(api: Arc<Api>) -> Dispatcher {
             // The error is built when the future is polled, because only then is the request's id available.
             Box::pin(async move { target.reject(request.method(), request.uri(), &api.bindings) })
         };
-        if is_head { Box::pin(answer.map(without_body)) } else { answer }
+        if is_head { Box::pin(response.map(without_body)) } else { response }
     })
 }
 

@@ -365,8 +365,8 @@ mod tests {
         let mut waiting: Vec<_> =
             (0..WAITERS_MAX / 2).map(|_| Box::pin(budget.acquire(client(1)))).collect();
         assert!(waiting.iter_mut().all(|turn| turn.as_mut().now_or_never().is_none()));
-        let refused = budget.acquire(client(1)).now_or_never().unwrap();
-        assert_eq!(refused.err().unwrap().code.as_str(), "overloaded");
+        let rejected = budget.acquire(client(1)).now_or_never().unwrap();
+        assert_eq!(rejected.err().unwrap().code.as_str(), "overloaded");
         assert!(budget.acquire(client(2)).now_or_never().is_none());
     }
 

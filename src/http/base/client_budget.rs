@@ -173,11 +173,11 @@ mod tests {
     async fn a_large_response_is_rejected_only_if_nothing_was_changed() {
         let memory = Budget::new("bytes", MOST);
         let client = Client::from_address([10, 0, 0, 1].into());
-        let held = |bytes, may_refuse| {
-            ClientBudget::new(client, &memory).charge_response(response_of_size(bytes), may_refuse)
+        let held = |bytes, may_reject| {
+            ClientBudget::new(client, &memory).charge_response(response_of_size(bytes), may_reject)
         };
         let short: Vec<_> = (0..100).map(|_| held(RESPONSE_BYTES_FREE, true)).collect();
-        assert!(short.iter().all(|answer| answer.status() == StatusCode::OK));
+        assert!(short.iter().all(|response| response.status() == StatusCode::OK));
         assert_eq!(held(MOST, true).status(), StatusCode::SERVICE_UNAVAILABLE);
         let changed = held(MOST, false);
         assert_eq!(changed.status(), StatusCode::OK);

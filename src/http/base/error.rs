@@ -164,7 +164,7 @@ fn raw_response(error: &Error, headers: &str) -> Vec<u8> {
 /// Converts an outcome that the command's caller does not handle into an API error.
 pub(crate) fn from_outcome(outcome: &Outcome) -> Error {
     match outcome {
-        Outcome::Rejected(refusal) => from_rejection(*refusal),
+        Outcome::Rejected(rejection) => from_rejection(*rejection),
         _ => Error::internal(format!("unexpected outcome {outcome:?}")),
     }
 }

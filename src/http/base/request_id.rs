@@ -115,7 +115,7 @@ mod tests {
         let text = || current().map(|id| id.as_str().to_owned());
         let inner = of(&[b"inner"]).scope(async { text() });
         let outer = of(&[b"outer"]).scope(async { (text(), inner.await, text()) });
-        let told = |text: &str| Some(text.to_owned());
-        assert_eq!(outer.await, (told("outer"), told("inner"), told("outer")));
+        let id_of = |text: &str| Some(text.to_owned());
+        assert_eq!(outer.await, (id_of("outer"), id_of("inner"), id_of("outer")));
     }
 }

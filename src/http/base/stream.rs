@@ -164,13 +164,13 @@ mod tests {
 
     #[tokio::test]
     async fn only_clients_that_see_a_bodys_end_get_one() {
-        for (version, is_refused) in
+        for (version, is_rejected) in
             [(Version::HTTP_10, true), (Version::HTTP_11, false), (Version::HTTP_2, false)]
         {
             let request = Request::builder().version(version).body(()).unwrap();
-            let refused =
+            let result =
                 DetectsTruncation::from_request_parts(&mut request.into_parts().0, &()).await;
-            assert_eq!(refused.is_err(), is_refused, "{version:?}");
+            assert_eq!(result.is_err(), is_rejected, "{version:?}");
         }
     }
 

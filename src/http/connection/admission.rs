@@ -71,11 +71,11 @@ impl Acceptor {
         }
         // A dual-stack listener reports an IPv4 address as an IPv4-mapped IPv6 address.
         let from = from.ip().to_canonical();
-        let Ok(place) = self.claim_slot(from) else {
+        let Ok(slot) = self.claim_slot(from) else {
             self.reject(&stream, true);
             return;
         };
-        let admission = ConnectionPermit { _permit: permit, _place: place };
+        let admission = ConnectionPermit { _permit: permit, _slot: slot };
         let server = Arc::clone(&self.server);
         match &self.tls {
             None => self.connections.spawn(server.serve_plain(stream, from, admission)),
@@ -94,9 +94,9 @@ impl Acceptor {
         let client = Client::from_address(from);
         let ConnectionLimits { max, max_per_address } = self.server.bounds.connections;
         if self.address_budget.used_by(client) < max_per_address.unwrap_or(max)
-            && let Ok(place) = self.address_budget.claim(client, 1)
+            && let Ok(slot) = self.address_budget.claim(client, 1)
         {
-            return Ok(Some(place));
+            return Ok(Some(slot));
         }
         metrics().http_address_refused_connections.inc();
         if self.address_lines.allow().is_some() {

@@ -24,7 +24,7 @@ pub struct ConnectionLimits {
 /// The permits that a connection keeps while it is open.
 pub(super) struct ConnectionPermit {
     pub(super) _permit: OwnedSemaphorePermit,
-    pub(super) _place: Option<Arc<Claim>>,
+    pub(super) _slot: Option<Arc<Claim>>,
 }
 
 /// Connection limits and timeouts. Tests override them.

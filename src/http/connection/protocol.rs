@@ -185,12 +185,12 @@ impl Server {
         let service = service_fn(|request: hyper::Request<Incoming>| {
             activity.record_request(request.version());
             let taken = (request.version() == Version::HTTP_2).then(|| activity.taken.clone());
-            let unanswered = activity.pending.clone();
+            let pending = activity.pending.clone();
             let (request, unread) = discard_body::lend(request);
             let server = Arc::clone(self);
             async move {
                 let mut response = server.requests.handle(request, from).await;
-                drop(unanswered);
+                drop(pending);
                 let is_read = unread.discard().await;
                 match taken {
                     // HTTP/2 announces the close in a frame of its own.
@@ -270,8 +270,8 @@ impl Server {
                 }
             } else if activity.is_http2.load(Ordering::Relaxed) {
                 while idleness.as_mut().poll(context).is_ready() {
-                    let is_answered = Arc::strong_count(&activity.pending) == 1;
-                    if !activity.has_recent_request.swap(false, Ordering::Relaxed) && is_answered {
+                    let is_idle = Arc::strong_count(&activity.pending) == 1;
+                    if !activity.has_recent_request.swap(false, Ordering::Relaxed) && is_idle {
                         return Poll::Ready(Err(CloseReason::Idle));
                     }
                     idleness.as_mut().reset(Instant::now() + self.bounds.idle);

@@ -115,14 +115,14 @@ async fn start_as(bounds: ServerOptions, tls: Option<Arc<ClientTls>>) -> TestSer
 
 /// Reads until the response ends with `end`.
 async fn read_until(stream: &mut TcpStream, end: &str) -> String {
-    let mut answer = String::new();
-    while !answer.ends_with(end) {
+    let mut response = String::new();
+    while !response.ends_with(end) {
         let mut piece = [0; 1024];
         let read = stream.read(&mut piece).await.unwrap();
-        assert!(read > 0, "the connection ended after {answer:?}");
-        answer.push_str(std::str::from_utf8(&piece[..read]).unwrap());
+        assert!(read > 0, "the connection ended after {response:?}");
+        response.push_str(std::str::from_utf8(&piece[..read]).unwrap());
     }
-    answer
+    response
 }
 
 /// Opens a connection, and completes one request on it.
@@ -134,9 +134,9 @@ async fn served_client(running: &TestServer) -> TcpStream {
 }
 
 async fn read_to_end(stream: &mut TcpStream) -> String {
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
@@ -157,8 +157,8 @@ async fn a_stop_finishes_what_is_under_way_and_closes_what_is_idle() {
     assert_eq!(read_to_end(&mut idle).await, "");
     assert!(TcpStream::connect(running.address).await.is_err());
     running.let_go.notify_one();
-    let answer = read_to_end(&mut busy).await;
-    assert!(answer.contains("connection: close") && answer.ends_with("slow"), "{answer}");
+    let response = read_to_end(&mut busy).await;
+    assert!(response.contains("connection: close") && response.ends_with("slow"), "{response}");
     drop((idle, busy, late));
     running.server.await.unwrap();
 }
@@ -170,8 +170,8 @@ async fn a_client_that_is_asked_to_close_cannot_reconnect() {
     running.stop.send(()).unwrap();
     loop {
         client.write_all(ASK).await.unwrap();
-        let answer = read_until(&mut client, "now").await;
-        if answer.contains("connection: close") {
+        let response = read_until(&mut client, "now").await;
+        if response.contains("connection: close") {
             break;
         }
     }
@@ -197,8 +197,8 @@ async fn a_body_that_breaks_off_never_looks_complete() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(b"GET /broken HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-    let answer = read_until(&mut client, "some\r\n").await;
-    assert!(answer.contains("transfer-encoding: chunked"), "{answer}");
+    let response = read_until(&mut client, "some\r\n").await;
+    assert!(response.contains("transfer-encoding: chunked"), "{response}");
     running.let_go.notify_one();
     // The connection closes without the last, empty chunk.
     assert_eq!(read_to_end(&mut client).await, "");
@@ -209,16 +209,16 @@ async fn an_early_rejection_keeps_the_connection_usable_or_announces_the_close()
     let running = start(10, LONG).await;
     for (path, status) in [("/nothing", "404 Not Found"), ("/now", "405 Method Not Allowed")] {
         let head = |headers: &str| format!("POST {path} HTTP/1.1\r\nhost: x\r\n{headers}\r\n");
-        let refused = format!("HTTP/1.1 {status}\r\n");
+        let rejected = format!("HTTP/1.1 {status}\r\n");
         // The body follows the head in a separate write, as many clients send it.
         let mut client = TcpStream::connect(running.address).await.unwrap();
         for _ in 0..3 {
             client.write_all(head("content-length: 4\r\n").as_bytes()).await.unwrap();
             client.write_all(b"body").await.unwrap();
             client.write_all(ASK).await.unwrap();
-            let answers = read_until(&mut client, "now").await;
-            assert!(answers.starts_with(&refused), "{answers}");
-            assert!(!answers.contains("connection: close"), "{answers}");
+            let responses = read_until(&mut client, "now").await;
+            assert!(responses.starts_with(&rejected), "{responses}");
+            assert!(!responses.contains("connection: close"), "{responses}");
         }
         // The body does not arrive, is too long to wait for, or waits for `100 Continue`.
         let long = vec![b'x'; CLIENT_UNREAD_BYTES_MAX + 1];
@@ -230,9 +230,9 @@ async fn an_early_rejection_keeps_the_connection_usable_or_announces_the_close()
             let mut client = TcpStream::connect(running.address).await.unwrap();
             client.write_all(head(&headers).as_bytes()).await.unwrap();
             client.write_all(body).await.unwrap();
-            let answer = read_to_end(&mut client).await;
-            assert!(answer.starts_with(&refused), "{headers}: {answer}");
-            assert!(answer.contains("\r\nconnection: close\r\n"), "{headers}: {answer}");
+            let response = read_to_end(&mut client).await;
+            assert!(response.starts_with(&rejected), "{headers}: {response}");
+            assert!(response.contains("\r\nconnection: close\r\n"), "{headers}: {response}");
         }
     }
 }
@@ -242,9 +242,9 @@ async fn an_excess_connection_gets_503_until_a_slot_is_free() {
     let running = start(1, LONG).await;
     let first = served_client(&running).await;
     let mut second = TcpStream::connect(running.address).await.unwrap();
-    let answer = read_to_end(&mut second).await;
-    assert!(answer.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{answer}");
-    assert!(answer.contains("\r\nretry-after: 1\r\n"), "{answer}");
+    let response = read_to_end(&mut second).await;
+    assert!(response.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{response}");
+    assert!(response.contains("\r\nretry-after: 1\r\n"), "{response}");
     drop(first);
     while status_of_another(&running).await.as_deref() != Some("HTTP/1.1 200") {}
 }
@@ -265,17 +265,17 @@ async fn an_address_has_its_share_of_connections() {
         let connections = ConnectionLimits { max, max_per_address };
         let running =
             start_as(ServerOptions { connections, shares: |_| true, ..bounds(10) }, None).await;
-        let refused = || metrics().http_address_refused_connections.get();
-        let before = refused();
+        let rejected = || metrics().http_address_refused_connections.get();
+        let before = rejected();
         let mut held = Vec::new();
         for _ in 0..share {
             held.push(served_client(&running).await);
         }
         let mut next = TcpStream::connect(running.address).await.unwrap();
-        let answer = read_to_end(&mut next).await;
-        assert!(answer.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{answer}");
-        assert!(answer.contains("this address has too many connections"), "{answer}");
-        assert!(refused() > before);
+        let response = read_to_end(&mut next).await;
+        assert!(response.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{response}");
+        assert!(response.contains("this address has too many connections"), "{response}");
+        assert!(rejected() > before);
         held.pop();
         while status_of_another(&running).await.as_deref() != Some("HTTP/1.1 200") {}
     }
@@ -357,10 +357,10 @@ async fn a_tls_client_is_served_and_closed_cleanly() {
     let mut client = trust.connect("127.0.0.1", stream).await.unwrap();
     for _ in 0..2 {
         client.write_all(ASK).await.unwrap();
-        let mut answer = vec![0; 1024];
+        let mut response = vec![0; 1024];
         let mut length = 0;
-        while !answer[..length].ends_with(b"now") {
-            length += client.read(&mut answer[length..]).await.unwrap();
+        while !response[..length].ends_with(b"now") {
+            length += client.read(&mut response[length..]).await.unwrap();
         }
     }
     running.stop.send(()).unwrap();
@@ -376,9 +376,9 @@ async fn plain_http_on_a_tls_port_gets_an_error() {
     let running = start_as(bounds, clients).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(ASK).await.unwrap();
-    let answer = read_to_end(&mut client).await;
-    assert!(answer.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{answer}");
-    assert!(answer.contains("not_tls") && answer.contains("https://"), "{answer}");
+    let response = read_to_end(&mut client).await;
+    assert!(response.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{response}");
+    assert!(response.contains("not_tls") && response.contains("https://"), "{response}");
 }
 
 #[tokio::test]
@@ -422,9 +422,9 @@ async fn an_excess_tls_connection_is_closed_until_a_slot_is_free() {
         let next = TcpStream::connect(running.address).await.unwrap();
         let Ok(mut next) = trust.connect("127.0.0.1", next).await else { continue };
         next.write_all(ASK).await.unwrap();
-        let mut answer = [0; 12];
-        next.read_exact(&mut answer).await.unwrap();
-        assert_eq!(&answer, b"HTTP/1.1 200");
+        let mut response = [0; 12];
+        next.read_exact(&mut response).await.unwrap();
+        assert_eq!(&response, b"HTTP/1.1 200");
         break;
     }
 }

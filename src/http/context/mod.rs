@@ -2,6 +2,6 @@
 
 pub(crate) mod api;
 pub(crate) mod idempotency;
-pub(crate) mod place;
+pub(crate) mod scope;
 pub(crate) mod standard_headers;
 pub(crate) mod trees;

@@ -35,17 +35,17 @@ use crate::base::response::json_response;
 use crate::bounds::EVENTS_BYTES_MAX;
 use crate::context::api::Api;
 use crate::context::idempotency::KeyHeader;
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 use crate::middleware::tail;
 
 /// `POST /check/batch`: decides several checks, independently or atomically.
 pub(crate) async fn check(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     header: KeyHeader,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let key = header.to_key(|| place.key_scope(), &body);
+    let key = header.to_key(|| scope.key_scope(), &body);
     let mut is_atomic = false;
     let items: Vec<Result<api::Check>> = body.parse(|body| {
         let items = json::items(body, |text| {
@@ -56,21 +56,21 @@ pub(crate) async fn check(
         Ok(items.into_iter().map(api::parse_object).collect())
     })?;
     if is_atomic {
-        let checks = reserve::build_checks(&place, items.into_iter())?;
+        let checks = reserve::build_checks(&scope, items.into_iter())?;
         let subjects = api.tail.subjects(checks.iter().map(Some));
-        let answer = reserve::check_atomically(&api, key, checks, None, false).await;
-        return Ok(tail::attach_subjects(subjects, answer.into_response()));
+        let response = reserve::check_atomically(&api, key, checks, None, false).await;
+        return Ok(tail::attach_subjects(subjects, response.into_response()));
     }
-    let command = |item: Result<_>| item.and_then(|item| check::build_check(&place, item));
+    let command = |item: Result<_>| item.and_then(|item| check::build_check(&scope, item));
     let items: Vec<Result<Check>> = items.into_iter().map(command).collect();
     let mut subjects = api.tail.subjects(items.iter().map(|item| item.as_ref().ok()));
-    let answer = check_each(&api, key, items).await.map(|(results, policies)| {
+    let response = check_each(&api, key, items).await.map(|(results, policies)| {
         for (subject, result) in subjects.iter_mut().zip(&results) {
             subject.status = Some(result.status());
         }
         json_response(&CheckResults::Each { results, policies })
     });
-    Ok(tail::attach_subjects(subjects, answer.into_response()))
+    Ok(tail::attach_subjects(subjects, response.into_response()))
 }
 
 /// Decides each check independently. Also returns the policy limits for the checks that specify no limits.
@@ -82,11 +82,11 @@ async fn check_each(
     let types: Vec<_> = items.iter().flatten().map(check::policy_type).collect();
     let policies = check::applied_limits(api, items.iter().flatten().collect()).await?;
     let items = items.into_iter().map(|check| check.map(Operation::Check));
-    let answered = execute_batch(api, key, items.collect()).await?;
+    let results = execute_batch(api, key, items.collect()).await?;
     let mut types = types.into_iter();
-    let results = answered.into_iter().map(|answered| {
-        let type_ = answered.as_ref().ok().and_then(|_| types.next().flatten());
-        check_result(answered, type_.as_deref())
+    let results = results.into_iter().map(|result| {
+        let type_ = result.as_ref().ok().and_then(|_| types.next().flatten());
+        check_result(result, type_.as_deref())
     });
     Ok((results.collect(), policies))
 }
@@ -98,16 +98,16 @@ async fn check_each(
 /// larger. Some shippers accept only short responses.
 pub(crate) async fn log(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload<EVENTS_BYTES_MAX>,
 ) -> Result<Response, Problem> {
-    api.guard.record.check_writable(Some(place.namespace.id()), place.object.as_ref())?;
-    let key = header.to_key(|| place.key_scope(), &body);
+    api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
+    let key = header.to_key(|| scope.key_scope(), &body);
     let mapping = json::Mapping::parse_batch(uri.query().unwrap_or_default())?;
-    let (shard, tenants) = (place.shard(), place.tenants());
+    let (shard, tenants) = (scope.shard(), scope.tenants());
     let parse = |body: &[u8]| {
         let json::Entries { items, is_batch } = json::entries(mapping.select_events(body)?)?;
         if is_batch && body.len() > BODY_BYTES_MAX {
@@ -131,9 +131,9 @@ pub(crate) async fn log(
         return Ok(json_response(&LogResults::All(SuccessResponse { success: true })));
     }
     let items = items.into_iter().map(|item| item.map(Operation::Log)).collect();
-    let results = execute_batch(&api, key, items).await?.into_iter().map(|answered| {
+    let results = execute_batch(&api, key, items).await?.into_iter().map(|result| {
         let failed = |error| LogResult::Failed(error::item_problem(&error));
-        to_log_result(answered).unwrap_or_else(failed)
+        to_log_result(result).unwrap_or_else(failed)
     });
     Ok(json_response(&LogResults::Each(Results { results: results.collect() })))
 }
@@ -163,9 +163,9 @@ async fn log_in_parts(
             break;
         }
         let key = key.map(|key| key.for_part(number));
-        let answered = execute_batch(api, key, part).await;
-        let done = answered.and_then(|answered| {
-            let results: Vec<_> = answered.into_iter().map(to_log_result).collect();
+        let results = execute_batch(api, key, part).await;
+        let done = results.and_then(|results| {
+            let results: Vec<_> = results.into_iter().map(to_log_result).collect();
             logged_count += results.iter().flatten().count();
             require_all_ok(&results)
         });
@@ -212,17 +212,17 @@ async fn execute_batch(
     let items: Vec<Result<()>> =
         items.into_iter().map(|item| item.map(|operation| operations.push(operation))).collect();
     let count = operations.len();
-    let answered = match count {
+    let results = match count {
         0 => Vec::new(),
         _ => match api.proposer.execute_all(key, operations).await? {
-            Outcome::Several(answered) if answered.len() == count => answered,
+            Outcome::Several(results) if results.len() == count => results,
             other => return Err(error::from_outcome(&other)),
         },
     };
-    let mut answered = answered.into_iter();
-    let in_place =
-        |item: Result<()>| item.map(|()| answered.next().expect("an outcome for each item"));
-    Ok(items.into_iter().map(in_place).collect())
+    let mut results = results.into_iter();
+    let next_result =
+        |item: Result<()>| item.map(|()| results.next().expect("an outcome for each item"));
+    Ok(items.into_iter().map(next_result).collect())
 }
 
 /// Converts the outcome of a check to its batch result. `type_` is the policy's type, if the check specified no limits.
@@ -276,8 +276,8 @@ mod tests {
             would_deny: false,
             now_ms: 1_000,
         };
-        let refused = LimitDecision { allowed: false, remaining: 0, ..limit_decision };
-        let answered = |outcome, replayed| Ok(OperationResult { outcome, replayed });
+        let denied = LimitDecision { allowed: false, remaining: 0, ..limit_decision };
+        let executed = |outcome, replayed| Ok(OperationResult { outcome, replayed });
         let problem = |status: u16, title: &str, code: &str, detail: &str| {
             json!({"type": "about:blank", "title": title, "status": status, "detail": detail, "code": code,
                 "error": title})
@@ -286,26 +286,26 @@ mod tests {
         let no_policy = check::no_policy_error("wix").message;
         for (result, expected) in [
             (
-                answered(Outcome::Checked(decision(limit_decision)), true),
+                executed(Outcome::Checked(decision(limit_decision)), true),
                 json!({"status": 200, "limit": 2, "allowed": true, "remaining": 1, "resetTime": 5000, "replayed": true}),
             ),
             (
-                answered(Outcome::Checked(decision(refused)), false),
+                executed(Outcome::Checked(decision(denied)), false),
                 json!({"status": 429, "limit": 2, "allowed": false, "remaining": 0, "resetTime": 5000, "retryAfter": 4}),
             ),
             (
-                answered(Outcome::Rejected(Rejection::NoPolicy), false),
+                executed(Outcome::Rejected(Rejection::NoPolicy), false),
                 problem(400, "Bad Request", "no_policy", &no_policy),
             ),
             (
-                answered(Outcome::Rejected(Rejection::ObjectFull), false),
+                executed(Outcome::Rejected(Rejection::ObjectFull), false),
                 problem(507, "Insufficient Storage", "object_full", &full),
             ),
             (Err(Error::invalid_field("why")), problem(400, "Bad Request", "invalid_field", "why")),
         ] {
             assert_eq!(json!(check_result(result, Some("wix"))), expected);
         }
-        let entry = answered(Outcome::Logged { id: [0x11; 16] }, false);
+        let entry = executed(Outcome::Logged { id: [0x11; 16] }, false);
         assert_eq!(
             json!(to_log_result(entry).unwrap()),
             json!({"status": 200, "success": true, "id": "11111111-1111-1111-1111-111111111111"})

@@ -22,7 +22,7 @@ pub(super) struct RequestLog {
     faulty: LogThrottle,
     failed: LogThrottle,
     late: LogThrottle,
-    refused: LogThrottle,
+    rejected: LogThrottle,
 }
 
 /// The fields of a completed request's log line.
@@ -62,7 +62,13 @@ macro_rules! write_line {
 impl RequestLog {
     /// Creates a request log that treats requests that take at least `slow` as slow.
     pub(crate) fn new(slow: Duration) -> Self {
-        Self { slow, faulty: throttle(), failed: throttle(), late: throttle(), refused: throttle() }
+        Self {
+            slow,
+            faulty: throttle(),
+            failed: throttle(),
+            late: throttle(),
+            rejected: throttle(),
+        }
     }
 
     /// Whether a request has to be logged. Called for every request.
@@ -71,22 +77,22 @@ impl RequestLog {
     }
 
     /// Logs a request if it failed, was slow, or was a rejected admin request.
-    pub(crate) fn log(&self, answered: &CompletedRequest<'_>) {
-        let CompletedRequest { status, elapsed, endpoint, cause, .. } = *answered;
+    pub(crate) fn log(&self, completed: &CompletedRequest<'_>) {
+        let CompletedRequest { status, elapsed, endpoint, cause, .. } = *completed;
         if is_failed(status, endpoint) {
             if let Some(fault) = cause.and_then(|cause| cause.fault.as_deref()) {
                 let Some(left_out) = self.faulty.allow() else { return };
-                write_line!(error, answered, left_out, "a request failed: {fault}");
+                write_line!(error, completed, left_out, "a request failed: {fault}");
             } else {
                 let Some(left_out) = self.failed.allow() else { return };
-                write_line!(warn, answered, left_out, "a request could not be served");
+                write_line!(warn, completed, left_out, "a request could not be served");
             }
         } else if is_rejected(status, endpoint) {
-            let Some(left_out) = self.refused.allow() else { return };
-            write_line!(warn, answered, left_out, "an admin request was rejected");
+            let Some(left_out) = self.rejected.allow() else { return };
+            write_line!(warn, completed, left_out, "an admin request was rejected");
         } else if elapsed >= self.slow {
             let Some(left_out) = self.late.allow() else { return };
-            write_line!(warn, answered, left_out, "a request was slow");
+            write_line!(warn, completed, left_out, "a request was slow");
         }
     }
 }
@@ -151,7 +157,7 @@ mod tests {
         }
     }
 
-    fn answered(status: u16, elapsed_ms: u64, endpoint: &str) -> CompletedRequest<'_> {
+    fn completed(status: u16, elapsed_ms: u64, endpoint: &str) -> CompletedRequest<'_> {
         CompletedRequest {
             method: "POST",
             endpoint,
@@ -175,29 +181,29 @@ mod tests {
                 [(200, 99, "/check"), (429, 0, "/check"), (401, 0, "/check"), (503, 0, "/readyz")]
             {
                 let (status, elapsed_ms, endpoint) = quiet;
-                let answered = answered(status, elapsed_ms, endpoint);
-                assert!(!request_log.is_notable(answered.status, answered.elapsed, endpoint));
-                request_log.log(&answered);
+                let completed = completed(status, elapsed_ms, endpoint);
+                assert!(!request_log.is_notable(completed.status, completed.elapsed, endpoint));
+                request_log.log(&completed);
             }
-            for told in [
+            for notable in [
                 CompletedRequest {
                     cause: Some(&fault),
                     binding: "B",
-                    ..answered(500, 1, "/query")
+                    ..completed(500, 1, "/query")
                 },
                 CompletedRequest {
                     cause: Some(&busy),
                     trace_id: Some("t"),
-                    ..answered(503, 1, "/check")
+                    ..completed(503, 1, "/check")
                 },
-                CompletedRequest { cause: Some(&forbidden), ..answered(403, 1, "/admin/members") },
-                answered(200, 100, "/export"),
+                CompletedRequest { cause: Some(&forbidden), ..completed(403, 1, "/admin/members") },
+                completed(200, 100, "/export"),
             ] {
-                assert!(request_log.is_notable(told.status, told.elapsed, told.endpoint));
-                request_log.log(&told);
+                assert!(request_log.is_notable(notable.status, notable.elapsed, notable.endpoint));
+                request_log.log(&notable);
             }
         });
-        let told = |line: &Value| {
+        let summarize = |line: &Value| {
             let fields = &line["fields"];
             let text = |name: &str| fields[name].as_str().unwrap_or("-").to_owned();
             let names = ["method", "endpoint", "binding", "code", "request_id", "trace_id"];
@@ -205,9 +211,9 @@ mod tests {
             let level = line["level"].as_str().unwrap();
             format!("{level} {} {} {}", fields["status"], fields["duration_ms"], texts.join(" "))
         };
-        let told: Vec<String> = lines.iter().map(told).collect();
+        let summaries: Vec<String> = lines.iter().map(summarize).collect();
         assert_eq!(
-            told,
+            summaries,
             [
                 "ERROR 500 1.0 POST /query B internal r - a request failed: the disk",
                 "WARN 503 1.0 POST /check - overloaded r t a request could not be served",

@@ -63,7 +63,7 @@ pub(crate) struct Subject {
 pub(crate) struct Watcher {
     tail: Tail,
     pub(crate) events: broadcast::Receiver<Arc<TailedRequest>>,
-    _place: Arc<Claim>,
+    _slot: Arc<Claim>,
 }
 
 impl Tail {
@@ -172,11 +172,11 @@ impl Tail {
 
     /// Subscribes a tail client. Fails if the client exceeds its share of subscriptions.
     pub(crate) fn subscribe(&self, client: Client) -> Result<Watcher> {
-        let place = self.shared.slots.claim(client, 1)?;
+        let slot = self.shared.slots.claim(client, 1)?;
         let events = self.shared.events.subscribe();
         self.shared.watchers.fetch_add(1, Ordering::Relaxed);
         metrics().tail_clients.inc();
-        Ok(Watcher { tail: self.clone(), events, _place: place })
+        Ok(Watcher { tail: self.clone(), events, _slot: slot })
     }
 }
 
@@ -245,15 +245,15 @@ mod tests {
             &id,
             &mut Response::new(Body::empty()),
         );
-        let mut told = || {
+        let mut next_event = || {
             let event = watcher.events.try_recv().unwrap();
             assert_eq!(event.request_id, id.as_str());
             (event.name.clone(), event.identifier.clone(), event.binding.clone(), event.status)
         };
         let text = |text: &str| Some(text.to_owned());
-        assert_eq!(told(), (text("w/x"), None, text("B"), 200));
-        assert_eq!(told(), (text("wix:u"), text("u"), text("B"), 429));
-        assert_eq!(told(), (None, None, None, 200));
+        assert_eq!(next_event(), (text("w/x"), None, text("B"), 200));
+        assert_eq!(next_event(), (text("wix:u"), text("u"), text("B"), 429));
+        assert_eq!(next_event(), (None, None, None, 200));
         assert!(see("/admin/tail").is_none());
         drop(watcher);
         assert!(see("/check").is_none());

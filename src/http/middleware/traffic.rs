@@ -155,14 +155,14 @@ impl Traffic {
         }
         if let Some(traced) = traced {
             let names = || [binding, class].map(str::to_owned);
-            let answered = tallykeep_trace::RequestInfo {
+            let info = tallykeep_trace::RequestInfo {
                 method: method_label(&method),
                 endpoint: name.to_owned(),
                 binding: (!binding.is_empty()).then(names),
                 status: status.as_u16(),
                 request_id: id.as_str().to_owned(),
             };
-            self.tracer.end(traced, answered);
+            self.tracer.end(traced, info);
         }
         match status {
             StatusCode::OK => endpoint.ok.inc(),
@@ -180,9 +180,9 @@ impl Traffic {
     fn endpoint_index(&self, target: &Target) -> Option<(usize, usize)> {
         let route = target.path_route()?;
         let Some(class) = route.object_class() else { return Some((route.index, 0)) };
-        let wanted = target.binding(&self.bindings)?;
+        let requested = target.binding(&self.bindings)?;
         let mut of_class = self.bindings.iter().filter(|binding| binding.class == class);
-        Some((route.index, of_class.position(|binding| ptr::eq(binding, wanted))?))
+        Some((route.index, of_class.position(|binding| ptr::eq(binding, requested))?))
     }
 
     fn endpoint(&self, index: Option<(usize, usize)>) -> &Endpoint {
@@ -275,9 +275,9 @@ mod tests {
             ("", "", "other"),
         ] {
             for method in [Method::GET, Method::POST] {
-                let place = traffic.endpoint_index(&ROUTER.find(&method, path));
-                let [found, _, place] = &traffic.endpoint(place).labels;
-                assert_eq!((found.as_str(), place.as_str()), (binding, endpoint), "{path}");
+                let index = traffic.endpoint_index(&ROUTER.find(&method, path));
+                let [found, _, index] = &traffic.endpoint(index).labels;
+                assert_eq!((found.as_str(), index.as_str()), (binding, endpoint), "{path}");
             }
         }
         let metrics = String::from_utf8(tallykeep_runtime::metrics::text().unwrap()).unwrap();
@@ -290,7 +290,7 @@ mod tests {
             let request = Request::post(path).body(()).unwrap();
             traffic.begin(&request, &ROUTER.find(request.method(), path))
         };
-        let answer = |status| {
+        let response_with = |status| {
             let mut response = Response::new(axum::body::Body::empty());
             *response.status_mut() = status;
             response
@@ -299,9 +299,9 @@ mod tests {
         let [at_check, at_log] =
             [&check, &log].map(|in_flight| traffic.endpoint(in_flight.endpoint));
         let before = at_check.too_many.get();
-        traffic.end(check, &mut answer(StatusCode::TOO_MANY_REQUESTS));
+        traffic.end(check, &mut response_with(StatusCode::TOO_MANY_REQUESTS));
         assert!(at_check.too_many.get() > before);
-        traffic.end(log, &mut answer(StatusCode::BAD_REQUEST));
+        traffic.end(log, &mut response_with(StatusCode::BAD_REQUEST));
         assert!(at_log.status_counter(StatusCode::BAD_REQUEST).get() > 0);
     }
 
@@ -324,15 +324,15 @@ mod tests {
     #[test]
     fn admin_endpoints_have_specific_names_in_logs() {
         let traffic = traffic();
-        for (path, told) in [
+        for (path, expected) in [
             ("/admin/members", "/admin/members"),
             ("/admin/objects/B/name/secret", "/admin/objects"),
             ("/admin/limiters/top", "/admin/limiters"),
             ("/admin/secret", "other"),
             ("/check", "/check"),
         ] {
-            let place = traffic.endpoint_index(&ROUTER.find(&Method::GET, path));
-            assert_eq!(traffic.endpoint(place).name, told, "{path}");
+            let index = traffic.endpoint_index(&ROUTER.find(&Method::GET, path));
+            assert_eq!(traffic.endpoint(index).name, expected, "{path}");
         }
         assert_eq!(method_label(&Method::PUT), "PUT");
         assert_eq!(method_label(&"SECRET".parse().unwrap()), "_OTHER");

@@ -234,14 +234,14 @@ fn add_security(operation: &mut Value, access: Access, needs_tokens: bool) {
     }
     match responses.get_mut("429") {
         // A check has a 429 of its own.
-        Some(refused) => {
+        Some(denial) => {
             let problem = problem_response(429);
-            refused["description"] = json!(format!(
+            denial["description"] = json!(format!(
                 "{} Or: {}",
-                refused["description"].as_str().unwrap_or_default(),
+                denial["description"].as_str().unwrap_or_default(),
                 problem["description"].as_str().unwrap_or_default(),
             ));
-            refused["content"]["application/problem+json"] =
+            denial["content"]["application/problem+json"] =
                 problem["content"]["application/problem+json"].clone();
         }
         None => responses["429"] = problem_ref(429),

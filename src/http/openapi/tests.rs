@@ -109,9 +109,9 @@ async fn every_route_says_what_of_a_token_it_needs() {
     }
     assert_eq!(free, ["/healthz", "/readyz"]);
     // A check's 429 is a refused check, or the rate limit of its token.
-    let refused = &document["paths"]["/check"]["post"]["responses"]["429"]["content"];
-    assert!(refused["application/json"].is_object(), "{refused}");
-    assert!(refused["application/problem+json"].is_object(), "{refused}");
+    let denial = &document["paths"]["/check"]["post"]["responses"]["429"]["content"];
+    assert!(denial["application/json"].is_object(), "{denial}");
+    assert!(denial["application/problem+json"].is_object(), "{denial}");
     let cluster = &document["paths"]["/admin/cluster"]["get"]["security"];
     assert_eq!(*cluster, serde_json::json!([{"token": ["read"]}, {"token": ["admin"]}]));
     assert_eq!(document["components"]["securitySchemes"]["token"]["scheme"], "bearer");
@@ -237,10 +237,10 @@ async fn a_cached_document_is_not_sent_again() {
         document.respond(&HeaderMap::from_iter([(IF_NONE_MATCH, value)]))
     };
     for value in [&etag, "*", &format!("W/{etag}"), &format!("\"other\", {etag}")] {
-        let answer = ask(value);
-        assert_eq!(answer.status(), 304, "{value}");
-        assert_eq!(answer.headers()[ETAG], etag.as_str());
-        assert!(to_bytes(answer.into_body(), usize::MAX).await.unwrap().is_empty());
+        let response = ask(value);
+        assert_eq!(response.status(), 304, "{value}");
+        assert_eq!(response.headers()[ETAG], etag.as_str());
+        assert!(to_bytes(response.into_body(), usize::MAX).await.unwrap().is_empty());
     }
     assert_eq!(ask("\"other\"").status(), 200);
 }
@@ -294,13 +294,13 @@ fn the_page_has_every_route_and_every_code() {
         .map(|code| format!("| {} | `{}` | {} |", code.status(), code.as_str(), code.meaning()))
         .collect();
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/api.md");
-    let told = fs::read_to_string(&path).unwrap();
-    let page = with_table(&told, "| route | what it does | scope |", &routes);
+    let current = fs::read_to_string(&path).unwrap();
+    let page = with_table(&current, "| route | what it does | scope |", &routes);
     let page = with_table(&page, "| status | `code` | what happened |", &codes);
     // The same variable updates the golden scripts.
     if std::env::var("UPDATE_GOLDENFILES").as_deref() == Ok("1") {
         fs::write(&path, page).unwrap();
         return;
     }
-    assert!(told == page, "UPDATE_GOLDENFILES=1 writes the tables of docs/reference/api.md");
+    assert!(current == page, "UPDATE_GOLDENFILES=1 writes the tables of docs/reference/api.md");
 }

@@ -73,7 +73,7 @@ impl<'a> Entry<'a> {
     /// See [`EntryError`].
     pub fn parse(source: &'a Source<'a>, default_tenant: Option<&str>) -> Result<Self, EntryError> {
         let mut members = EntryBuilder::new(source);
-        let mut places: [Option<Range<usize>>; KNOWN_FIELDS.len()] =
+        let mut slots: [Option<Range<usize>>; KNOWN_FIELDS.len()] =
             [const { None }; KNOWN_FIELDS.len()];
         let mut further = Vec::new();
         let text = source.text();
@@ -84,21 +84,21 @@ impl<'a> Entry<'a> {
             if is_huge && !INDEXED_FIELDS.contains(&&*key.text) && key.text != TENANT {
                 continue;
             }
-            let place = KNOWN_FIELDS.iter().position(|(theirs, _)| *theirs == key.text);
-            let Some(place) = place else {
+            let index = KNOWN_FIELDS.iter().position(|(theirs, _)| *theirs == key.text);
+            let Some(index) = index else {
                 further.push((key, value));
                 continue;
             };
-            let (theirs, ours) = KNOWN_FIELDS[place];
+            let (theirs, ours) = KNOWN_FIELDS[index];
             if OPTIONAL.contains(&theirs) && &source.text()[value.clone()] == "null" {
                 continue;
             }
             // If a name occurs several times, the first value gets the position, because programs write their own
             // values before those from their users. But a valid `type` or `action` replaces an invalid one.
             let is_usable = |value: &Range<usize>| {
-                place > 1 || is_nonempty_string(&source.text()[value.clone()])
+                index > 1 || is_nonempty_string(&source.text()[value.clone()])
             };
-            match &mut places[place] {
+            match &mut slots[index] {
                 Some(first) if is_usable(first) || !is_usable(&value) => {
                     further.push((Key::new(ours), value))
                 }
@@ -106,7 +106,7 @@ impl<'a> Entry<'a> {
                 free => *free = Some(value),
             }
         }
-        for ((_, ours), value) in KNOWN_FIELDS.into_iter().zip(places) {
+        for ((_, ours), value) in KNOWN_FIELDS.into_iter().zip(slots) {
             match value {
                 Some(value) => members.add(Key::new(ours), value)?,
                 None if ours == DETAILS => members.add_empty_details(),
@@ -138,18 +138,18 @@ impl<'a> Entry<'a> {
         let (mut others, mut is_tenant_altered) = (Vec::new(), false);
         for (name, value) in source.field_ranges().map_err(EntryError::Malformed)? {
             let key = Key::read(source, name);
-            let Some(place) = given.iter().position(|(name, _)| *name == key.text) else {
+            let Some(index) = given.iter().position(|(name, _)| *name == key.text) else {
                 others.push((key, value));
                 continue;
             };
             let text = &source.text()[value.clone()];
             is_tenant_altered |=
-                given[place].0 == ALTERED && Changes::contains_path(text, "/tenant");
-            let is_own = given[place].0 != ALTERED || Changes::parse(text).is_some();
-            if is_own && own[place].is_none() {
-                own[place] = Some(text);
+                given[index].0 == ALTERED && Changes::contains_path(text, "/tenant");
+            let is_own = given[index].0 != ALTERED || Changes::parse(text).is_some();
+            if is_own && own[index].is_none() {
+                own[index] = Some(text);
             } else {
-                others.push((Key::new(given[place].1), value));
+                others.push((Key::new(given[index].1), value));
             }
         }
         let [timestamp, id, altered] = own;

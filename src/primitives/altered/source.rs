@@ -71,7 +71,7 @@ impl<'a> Source<'a> {
         let mut values = [None; N];
         for (name, value) in self.field_ranges()? {
             let name = Key::read(self, name).text;
-            if let Some(index) = names.iter().position(|wanted| *wanted == name) {
+            if let Some(index) = names.iter().position(|candidate| *candidate == name) {
                 values[index].get_or_insert(&self.text[value]);
             }
         }

@@ -357,7 +357,7 @@ mod tests {
         /// Whatever values an attacker chooses, the entry is logged, can be found by those values, and can be imported
         /// as it was exported.
         #[test]
-        fn nobody_can_stay_out_of_the_log(
+        fn no_client_can_stay_out_of_the_log(
             [user_id, _] in json(),
             [ip, _] in json(),
             [details, _] in json(),
@@ -384,8 +384,8 @@ mod tests {
                 let value = if matches!(value[0], b'"' | b'-' | b'0'..=b'9') { value } else { &stored };
                 let query = [b"{\"", name.as_bytes(), b"\":", value, b"}"].concat();
                 let filter = super::super::query(&query).unwrap().filter;
-                let wanted = filter.texts.into_values().flatten().next();
-                prop_assert_eq!(wanted, Some(kept));
+                let searched = filter.texts.into_values().flatten().next();
+                prop_assert_eq!(searched, Some(kept));
             }
 
             let exported = [&br#"{"id":"a","timestamp":1,"#[..], &members, b"}"].concat();

@@ -57,10 +57,10 @@ async fn read_frame(client: &mut TcpStream) -> Option<Frame> {
 }
 
 /// The next frame of this kind.
-async fn next_frame(client: &mut TcpStream, wanted: u8) -> Option<Frame> {
+async fn next_frame(client: &mut TcpStream, kind: u8) -> Option<Frame> {
     loop {
         let frame = read_frame(client).await?;
-        if frame.kind == wanted {
+        if frame.kind == kind {
             return Some(frame);
         }
     }
@@ -79,9 +79,9 @@ fn get_now(stream: u32, further_bytes: usize) -> Vec<u8> {
         fields.extend([&b"\0\x01x\x63"[..], &[b'x'; 99]].concat());
     }
     let pieces: Vec<&[u8]> = fields.chunks(16 * 1024).collect();
-    let frames = pieces.iter().enumerate().map(|(place, piece)| {
-        let end_headers = if place + 1 == pieces.len() { END_HEADERS } else { 0 };
-        match place {
+    let frames = pieces.iter().enumerate().map(|(index, piece)| {
+        let end_headers = if index + 1 == pieces.len() { END_HEADERS } else { 0 };
+        match index {
             0 => frame(HEADERS, END_STREAM | end_headers, stream, piece),
             _ => frame(CONTINUATION, end_headers, stream, piece),
         }
@@ -130,8 +130,8 @@ async fn a_head_is_bounded() {
     // The last request shows that the connection survives. The refused one gets a 431.
     for (stream, further_bytes, is_taken) in [(1, most / 2, true), (3, most, false), (5, 0, true)] {
         client.write_all(&get_now(stream, further_bytes)).await.unwrap();
-        let answer = next_frame(&mut client, HEADERS).await.unwrap();
-        assert_eq!((answer.stream, answer.payload[0] == OK), (stream, is_taken));
+        let response = next_frame(&mut client, HEADERS).await.unwrap();
+        assert_eq!((response.stream, response.payload[0] == OK), (stream, is_taken));
     }
 }
 
@@ -146,16 +146,16 @@ async fn a_client_that_takes_nothing_is_not_kept() {
     for (hello, is_taken) in [(HELLO, true), (&no_window, false)] {
         let mut client = TcpStream::connect(running.address).await.unwrap();
         client.write_all(&[hello, &get_now(1, 0)].concat()).await.unwrap();
-        let (mut told, mut data) = (false, false);
+        let (mut got_goaway, mut data) = (false, false);
         while let Some(frame) = read_frame(&mut client).await {
-            told |= frame.kind == GOAWAY;
+            got_goaway |= frame.kind == GOAWAY;
             data |= frame.kind == DATA;
             if frame.kind == PING && !is_taken {
                 // The server may just have closed the connection.
                 let _ = client.write_all(&self::frame(PING, ACK, 0, &frame.payload)).await;
             }
         }
-        assert_eq!((told, data), (true, is_taken));
+        assert_eq!((got_goaway, data), (true, is_taken));
     }
 }
 
@@ -165,8 +165,8 @@ async fn an_idle_connection_is_closed_and_says_so() {
     let running = start_as(ServerOptions { idle, ..bounds(10) }, None).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(&[HELLO, &get_now(1, 0)].concat()).await.unwrap();
-    let answer = next_frame(&mut client, HEADERS).await.unwrap();
-    assert_eq!((answer.stream, answer.payload[0]), (1, OK));
+    let response = next_frame(&mut client, HEADERS).await.unwrap();
+    assert_eq!((response.stream, response.payload[0]), (1, OK));
     assert!(next_frame(&mut client, GOAWAY).await.is_some());
     // The server waits for the reply to a ping, which shows that the client has seen the GOAWAY.
     while let Some(frame) = read_frame(&mut client).await {
@@ -186,6 +186,6 @@ async fn a_connection_with_a_pending_request_is_not_idle() {
     running.asked.notified().await;
     sleep(10 * idle).await;
     running.let_go.notify_one();
-    let answer = next_frame(&mut client, HEADERS).await.expect("the connection is still there");
-    assert_eq!((answer.stream, answer.payload[0]), (1, OK));
+    let response = next_frame(&mut client, HEADERS).await.expect("the connection is still there");
+    assert_eq!((response.stream, response.payload[0]), (1, OK));
 }

@@ -21,20 +21,20 @@ use crate::base::parameters::parse_params;
 use crate::base::response::raw_json_response;
 use crate::bounds::RESPONSE_BYTES_FREE;
 use crate::context::api::Api;
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 use crate::middleware::auth::{filter_details, with_details};
 
 /// `POST /count`: counts the entries of the path's shard, or of all shards in the time range.
 pub(crate) async fn count(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
     let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let mut body = body.parse(json::count)?;
-    let scope = place.query_scope(&mut body.filter)?;
+    let scope = scope.query_scope(&mut body.filter)?;
     let what = filter_details(&body.filter);
     Ok(with_details(count_entries(&api, client_budget, scope, body).await, what))
 }

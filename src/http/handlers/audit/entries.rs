@@ -29,7 +29,7 @@ use crate::base::response::{json_response, raw_json_response};
 use crate::bounds::{EXPORT_CHUNK_BYTES, RESPONSE_BYTES_FREE};
 use crate::context::api::Api;
 use crate::context::idempotency::{KeyHeader, mark_replayed};
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 use crate::middleware::auth::{filter_details, with_details};
 
 /// `POST /log`: appends an entry to the shard in the path or, at the root, to the daily shard for the timestamp that
@@ -38,19 +38,19 @@ use crate::middleware::auth::{filter_details, with_details};
 /// At the root, an `Idempotency-Key` is not scoped to the daily shard, so a retry after midnight is still recognized.
 pub(crate) async fn log(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
-    api.guard.record.check_writable(Some(place.namespace.id()), place.object.as_ref())?;
-    let key = header.to_key(|| place.key_scope(), &body);
+    api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
+    let key = header.to_key(|| scope.key_scope(), &body);
     let mapping = json::Mapping::parse(uri.query().unwrap_or_default())?;
-    let tenants = place.tenants();
+    let tenants = scope.tenants();
     let read = |body: &[u8]| mapping.map_event(body, tenants);
     let entry = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
-    let operation = Operation::Log(entry.for_shard(place.shard()));
+    let operation = Operation::Log(entry.for_shard(scope.shard()));
     let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;
     match outcome {
         Outcome::Logged { id } => Ok(mark_replayed(json_response(&log_response(id)), replayed)),
@@ -61,14 +61,14 @@ pub(crate) async fn log(
 /// `POST /query`: reads the path's shard, or all shards in the time range.
 pub(crate) async fn query(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
     let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let mut query = body.parse(json::query)?;
-    let scope = place.query_scope(&mut query.filter)?;
+    let scope = scope.query_scope(&mut query.filter)?;
     let what = filter_details(&query.filter);
     let page = read_page(&api, client_budget, scope, query).await;
     Ok(with_details(page, what))
@@ -87,16 +87,16 @@ async fn read_page(
 ) -> Result<Response> {
     let json::QueryBody { filter, limit, cursor } = body;
     let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter)).transpose()?;
-    let (node, mut room) = (api.cluster.clone(), PageBudget::new(memory));
+    let (node, mut budget) = (api.cluster.clone(), PageBudget::new(memory));
     let read = move |snapshot: &dyn Snapshot| {
         let page = page(snapshot, &scope, &filter, limit, cursor.as_ref(), &mut |bytes| {
-            room.try_reserve(bytes)
+            budget.try_reserve(bytes)
         });
         let page = page.map_err(Error::unreadable)?;
         let archived_ms =
             archived_until(node.state(), &scope, &filter).map_err(Error::unreadable)?;
-        match room.error.filter(|_| page.entries.is_empty()) {
-            Some(refusal) => Err(refusal),
+        match budget.error.filter(|_| page.entries.is_empty()) {
+            Some(rejection) => Err(rejection),
             None => Ok((page, archived_ms)),
         }
     };

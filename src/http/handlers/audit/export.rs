@@ -29,7 +29,7 @@ use crate::base::parameters::{ExportParameters, Format, parse_export, parse_para
 use crate::base::stream::{self, ChunkSender, ClientError, DetectsTruncation};
 use crate::bounds::EXPORT_CHUNK_BYTES;
 use crate::context::api::Api;
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 
 /// `X-Csv-Escape`: how cells that a spreadsheet would execute are escaped.
 const CSV_ESCAPE: HeaderName = HeaderName::from_static("x-csv-escape");
@@ -42,13 +42,13 @@ type Chunk = io::Result<Option<Vec<Bytes>>>;
 /// `GET /export`: exports the path's shard, or all shards in the time range.
 pub(crate) async fn export(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     client_budget: ClientBudget,
     _: DetectsTruncation,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let mut parameters = parse_export(uri.query().unwrap_or_default())?;
-    let scope = place.query_scope(&mut parameters.filter)?;
+    let scope = scope.query_scope(&mut parameters.filter)?;
     start_export(&api, &client_budget, scope, parameters).await
 }
 

@@ -27,7 +27,7 @@ use crate::base::json::{self, FeedBody};
 use crate::base::parameters::parse_params;
 use crate::bounds::FEED_PAUSE;
 use crate::context::api::Api;
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 use crate::middleware::auth::{VisibleLogs, filter_details, with_details};
 use crate::middleware::traffic::LongPollTime;
 
@@ -37,7 +37,7 @@ const FEED_ACTION: &str = "feed.post";
 /// `POST /feed`: returns the next page of the feed, optionally waiting for new entries.
 pub(crate) async fn feed(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
     headers: HeaderMap,
@@ -45,8 +45,8 @@ pub(crate) async fn feed(
 ) -> Result<Response, Problem> {
     let [] = parse_params(uri.query().unwrap_or_default(), [])?;
     let mut body = body.parse(json::feed)?;
-    let namespace = place.namespace.clone();
-    place.query_scope(&mut body.filter)?;
+    let namespace = scope.namespace.clone();
+    scope.query_scope(&mut body.filter)?;
     let what = filter_details(&body.filter);
     let began = Instant::now();
     let mut read_at = began;
@@ -120,16 +120,15 @@ async fn read_page(
     body: &FeedBody,
 ) -> Result<Page> {
     let (node, FeedBody { filter, limit, start, .. }) = (api.cluster.clone(), body.clone());
-    let (namespace, room) = (namespace.clone(), PageBudget::new(memory.clone()));
-    let mut sink =
-        PageBuilder { namespace, logs, limit, budget: room, items: Vec::new(), bytes: 0 };
+    let (namespace, budget) = (namespace.clone(), PageBudget::new(memory.clone()));
+    let mut sink = PageBuilder { namespace, logs, limit, budget, items: Vec::new(), bytes: 0 };
     let read = move |snapshot: &dyn Snapshot| {
         let incarnation = node.identity().incarnation().map_or(0, u128::from).to_be_bytes();
         let feed = Feed { namespace: sink.namespace.id(), incarnation };
         let cursor = feed::page(snapshot, feed, start, &filter, &mut sink)?;
         let more = cursor.is_behind(snapshot).map_err(Error::unreadable)?;
         match sink.budget.error.filter(|_| sink.items.is_empty()) {
-            Some(refusal) => Err(refusal),
+            Some(rejection) => Err(rejection),
             None => Ok(Page { items: sink.items, cursor, more }),
         }
     };

@@ -138,8 +138,8 @@ fn to_import_result(placed: ImportStatus) -> ImportResult {
     match placed {
         ImportStatus::Added => ImportResult::Imported { status: 200, imported: true },
         ImportStatus::Present => ImportResult::Imported { status: 200, imported: false },
-        ImportStatus::Rejected(refusal) => {
-            ImportResult::Failed(error::item_problem(&error::from_rejection(refusal)))
+        ImportStatus::Rejected(rejection) => {
+            ImportResult::Failed(error::item_problem(&error::from_rejection(rejection)))
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::parameters::{invalid, parse_params, parse_time_ms};
 use crate::context::api::Api;
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 use crate::routing::target::Target;
 
 /// One year in seconds: the conventional maximum for `max-age`.
@@ -33,12 +33,12 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// `GET /proof`: returns an inclusion proof for the entry with the given id.
 pub(crate) async fn proof(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let mut filter = Filter::default();
-    let scope = place.query_scope(&mut filter)?;
+    let scope = scope.query_scope(&mut filter)?;
     prove(&api, &client_budget, scope, filter, &uri).await
 }
 

@@ -67,8 +67,8 @@ pub(crate) async fn redact(
         let entry = RedactedEntry { index: found.sequence, id: new.id.to_string() };
         let ledger = match redact_batch(&api, &found.object, vec![entry]).await?[0] {
             RedactStatus::Now { ledger } | RedactStatus::Earlier { ledger } => ledger,
-            RedactStatus::Rejected(refusal) => {
-                return Err(error::from_rejection(refusal));
+            RedactStatus::Rejected(rejection) => {
+                return Err(error::from_rejection(rejection));
             }
         };
         let erasure = start_erasure(&api).await.map_err(incomplete_error)?;

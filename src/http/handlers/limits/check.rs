@@ -25,7 +25,7 @@ use crate::base::error::{self, Problem};
 use crate::base::response::{iso_time, json_response};
 use crate::context::api::Api;
 use crate::context::idempotency::{KeyHeader, mark_replayed};
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 use crate::context::standard_headers::StandardHeaders;
 use crate::middleware::tail;
 
@@ -43,46 +43,46 @@ const EXISTED: HeaderName = HeaderName::from_static("x-ratelimit-existed");
 /// `config`, the policy of the `type` applies.
 pub(crate) async fn check(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     header: KeyHeader,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let key = header.to_key(|| place.key_scope(), &body);
-    let check = build_check(&place, body.read()?)?;
+    let key = header.to_key(|| scope.key_scope(), &body);
+    let check = build_check(&scope, body.read()?)?;
     let subject = api.tail.subject(&check.object, &check.identifier);
     let type_ = policy_type(&check);
-    let answered = api.proposer.check(key, check).await;
-    Ok(tail::attach_subjects(subject, check_response(&api, answered, type_).into_response()))
+    let result = api.proposer.check(key, check).await;
+    Ok(tail::attach_subjects(subject, check_response(&api, result, type_).into_response()))
 }
 
 /// `POST /charge`: counts a cost like a check, even if it exceeds the limits.
 pub(crate) async fn charge(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     header: KeyHeader,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let key = header.to_key(|| place.key_scope(), &body);
-    let charge = build_check(&place, body.read_exactly()?)?;
+    let key = header.to_key(|| scope.key_scope(), &body);
+    let charge = build_check(&scope, body.read_exactly()?)?;
     let charge = Check { cost: charge.cost.named_only(), ..charge };
     let subject = api.tail.subject(&charge.object, &charge.identifier);
     let type_ = policy_type(&charge);
-    let answered = api.proposer.execute(key, Operation::Charge(charge)).await;
-    Ok(tail::attach_subjects(subject, check_response(&api, answered, type_).into_response()))
+    let result = api.proposer.execute(key, Operation::Charge(charge)).await;
+    Ok(tail::attach_subjects(subject, check_response(&api, result, type_).into_response()))
 }
 
 /// `POST /refund`: refunds requests that a check or a charge has counted.
 pub(crate) async fn refund(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     header: KeyHeader,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let key = header.to_key(|| place.key_scope(), &body);
+    let key = header.to_key(|| scope.key_scope(), &body);
     let api::Refund { identifier, r#type, amount } = body.read_exactly()?;
-    let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
+    let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     // The response to a refund reveals the policy's limit names.
-    r#type.as_ref().map_or(Ok(()), |type_| place.check_policy(type_, &identifier))?;
+    r#type.as_ref().map_or(Ok(()), |type_| scope.check_policy(type_, &identifier))?;
     let subject = api.tail.subject(&object, &identifier);
     let refund = Refund {
         scope: RefundScope::All(r#type.map(Into::into)),
@@ -90,26 +90,26 @@ pub(crate) async fn refund(
         identifier: identifier.into(),
         amount: amount.named_only(),
     };
-    let answered = api.proposer.execute(key, Operation::Refund(refund)).await;
-    Ok(tail::attach_subjects(subject, refund_response(answered).into_response()))
+    let result = api.proposer.execute(key, Operation::Refund(refund)).await;
+    Ok(tail::attach_subjects(subject, refund_response(result).into_response()))
 }
 
 /// `POST /reset`: resets the limiter that a check would use.
 pub(crate) async fn reset(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     header: KeyHeader,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let key = header.to_key(|| place.key_scope(), &body);
+    let key = header.to_key(|| scope.key_scope(), &body);
     let api::Reset { identifier, r#type } = body.read()?;
-    let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
+    let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     let subject = api.tail.subject(&object, &identifier);
     let reset = Reset { object, identifier: identifier.into() };
-    let answered = api.proposer.execute(key, Operation::Reset(reset)).await;
+    let result = api.proposer.execute(key, Operation::Reset(reset)).await;
     Ok(tail::attach_subjects(
         subject,
-        reset_response(answered, place.object.is_none()).into_response(),
+        reset_response(result, scope.object.is_none()).into_response(),
     ))
 }
 
@@ -143,16 +143,16 @@ fn refund_response(result: Result<OperationResult>) -> Result<Response, Problem>
 }
 
 /// Validates the body of a check or a charge, and builds its command.
-pub(crate) fn build_check(place: &ObjectScope, body: api::Check) -> Result<Check> {
+pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check> {
     let api::Check { identifier, r#type, config, cost } = body;
-    let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
+    let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     let limits = match (config, r#type) {
         (Some(limits), _) if limits.iter().any(|limit| limit.metered) => {
             return Err(Error::invalid_field("config: only a policy's limit can be metered"));
         }
         (Some(limits), _) => CheckLimits::Own(limits),
         (None, Some(type_)) => {
-            place.check_policy(&type_, &identifier)?;
+            scope.check_policy(&type_, &identifier)?;
             CheckLimits::Policy(type_.into())
         }
         (None, None) => return Err(Code::ConfigRequired.into()),
@@ -330,8 +330,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_denied_check_is_a_429_with_whole_seconds_rounded_up() {
-        let refused = Decision { limit_decision: denial(), ..ALLOWED };
-        let response = decision_response(None, &refused).unwrap();
+        let denied = Decision { limit_decision: denial(), ..ALLOWED };
+        let response = decision_response(None, &denied).unwrap();
         assert_eq!(response.status(), 429);
         assert_eq!(header(&response, "x-ratelimit-limit"), "100");
         assert_eq!(header(&response, "x-ratelimit-remaining"), "0");
@@ -345,8 +345,8 @@ mod tests {
     fn retry_after_is_at_least_one_second() {
         let reset_ms = ALLOWED.limit_decision.reset_ms;
         for now_ms in [reset_ms - 1, reset_ms, reset_ms + 5_000] {
-            let refused = Decision { limit_decision: denial(), now_ms, ..ALLOWED };
-            assert_eq!(header(&decision_response(None, &refused).unwrap(), "retry-after"), "1");
+            let denied = Decision { limit_decision: denial(), now_ms, ..ALLOWED };
+            assert_eq!(header(&decision_response(None, &denied).unwrap(), "retry-after"), "1");
         }
     }
 

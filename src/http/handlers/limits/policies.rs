@@ -39,13 +39,13 @@ const PARAMETERS: [&str; 3] = ["binding", "dryRun", "confirm"];
 
 /// `GET /admin/policies`: lists the policies of all bindings, or of one.
 pub(crate) async fn list(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let wanted =
+    let requested =
         binding_parameter(&uri)?.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
-    let wanted = wanted.transpose()?;
+    let requested = requested.transpose()?;
     let stored = api.cluster.read(policy::list).await?;
-    let stored = stored
-        .into_iter()
-        .filter(|stored| wanted.is_none_or(|binding| binding.namespace.id() == stored.namespace));
+    let stored = stored.into_iter().filter(|stored| {
+        requested.is_none_or(|binding| binding.namespace.id() == stored.namespace)
+    });
     let policies = stored.map(|stored| to_api_policy(&api, stored)).collect();
     Ok(json_response(&Policies { policies }))
 }

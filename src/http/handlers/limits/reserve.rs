@@ -30,18 +30,18 @@ use crate::base::response::json_response;
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::context::api::Api;
 use crate::context::idempotency::{KeyHeader, mark_replayed};
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 use crate::middleware::tail;
 
 /// `POST /reserve`: counts an estimated cost like a check. A later commit sets the actual cost.
 pub(crate) async fn reserve(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let mut key = header.to_key(|| place.key_scope(), &body);
+    let mut key = header.to_key(|| scope.key_scope(), &body);
     let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } =
         body.read_exactly()?;
     let invalid = |why: &str| Problem(Error::invalid_field(why));
@@ -49,10 +49,10 @@ pub(crate) async fn reserve(
     let (checks, is_single) = match (identifier, checks) {
         (Some(identifier), None) => {
             let one = api::Check { identifier, r#type, config, cost };
-            (vec![check::build_check(&place, one)?], true)
+            (vec![check::build_check(&scope, one)?], true)
         }
         (None, Some(checks)) if !has_more => {
-            (build_checks(&place, checks.into_iter().map(Ok))?, false)
+            (build_checks(&scope, checks.into_iter().map(Ok))?, false)
         }
         (None, None) => return Err(invalid("missing field `identifier`, or `checks`")),
         (_, Some(_)) => {
@@ -71,13 +71,13 @@ pub(crate) async fn reserve(
         key.ttl_ms = Some(key.ttl_ms.map_or(kept_ms, |ttl_ms| ttl_ms.min(kept_ms)));
     }
     let subjects = api.tail.subjects(checks.iter().map(Some));
-    let answer = check_atomically(&api, key, checks, Some(reserve), is_single).await;
-    Ok(tail::attach_subjects(subjects, answer.into_response()))
+    let response = check_atomically(&api, key, checks, Some(reserve), is_single).await;
+    Ok(tail::attach_subjects(subjects, response.into_response()))
 }
 
 /// Validates the checks of an atomic request, and builds their commands.
 pub(crate) fn build_checks(
-    place: &ObjectScope,
+    scope: &ObjectScope,
     checks: impl ExactSizeIterator<Item = Result<api::Check>>,
 ) -> Result<Vec<Check>> {
     if !(1..=ATOMIC_CHECKS_MAX).contains(&checks.len()) {
@@ -85,7 +85,7 @@ pub(crate) fn build_checks(
         return Err(Error::invalid_field(why));
     }
     let command = |(at, one): (usize, Result<api::Check>)| {
-        one.and_then(|one| check::build_check(place, one))
+        one.and_then(|one| check::build_check(scope, one))
             .map_err(|error| with_check_index(at, error))
     };
     checks.enumerate().map(command).collect()
@@ -110,13 +110,13 @@ pub(crate) async fn check_atomically(
     let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;
     let (decisions, reservation) = match outcome {
         Outcome::CheckedAll { decisions, reservation } => (decisions, reservation),
-        Outcome::CheckRejected { position, rejection: refusal } => {
+        Outcome::CheckRejected { position, rejection } => {
             let at = position as usize;
-            let error = match refusal {
+            let error = match rejection {
                 Rejection::NoPolicy => {
                     check::no_policy_error(types[at].as_deref().unwrap_or_default())
                 }
-                refusal => error::from_rejection(refusal),
+                rejection => error::from_rejection(rejection),
             };
             return Err(Problem(if is_single { error } else { with_check_index(at, error) }));
         }
@@ -145,11 +145,11 @@ pub(crate) async fn check_atomically(
 /// `GET /reservations/{reservation}`: returns the state of a reservation.
 pub(crate) async fn show(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let (id, namespace) = (authorized_id(&api, &place, &uri).await?, place.namespace.id());
-    let object = place.object.map(|object| object.id);
+    let (id, namespace) = (authorized_id(&api, &scope, &uri).await?, scope.namespace.id());
+    let object = scope.object.map(|object| object.id);
     let read = |view: &dyn View| {
         let clock = api.cluster.progress().borrow().clock;
         reservation::read_status(view, namespace, object, &id, api.cluster.steady_ms(), &clock)
@@ -161,7 +161,7 @@ pub(crate) async fn show(
 /// `POST /reservations/{reservation}/commit`: sets the actual cost of the request.
 pub(crate) async fn commit(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
@@ -171,37 +171,37 @@ pub(crate) async fn commit(
         // Ignoring a misspelled `cost` would irreversibly charge the reserved cost.
         _ => body.read_exactly::<api::Commit>()?.cost,
     };
-    settle(&api, place, &uri, Settlement::Commit { cost }).await
+    settle(&api, scope, &uri, Settlement::Commit { cost }).await
 }
 
 /// `POST /reservations/{reservation}/release`: refunds the whole reserved cost.
 pub(crate) async fn release(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    settle(&api, place, &uri, Settlement::Release).await
+    settle(&api, scope, &uri, Settlement::Release).await
 }
 
 /// `POST /reservations/{reservation}/extend`: sets a new expiry time.
 pub(crate) async fn extend(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
     let api::Extend { ttl_ms } = body.read_exactly()?;
-    settle(&api, place, &uri, Settlement::Extend { ttl_ms: ttl_ms.get() }).await
+    settle(&api, scope, &uri, Settlement::Extend { ttl_ms: ttl_ms.get() }).await
 }
 
 async fn settle(
     api: &Api,
-    place: ObjectScope,
+    scope: ObjectScope,
     uri: &Uri,
     settlement: Settlement,
 ) -> Result<Response, Problem> {
-    let (id, namespace) = (authorized_id(api, &place, uri).await?, place.namespace.id());
-    let object = place.object.map(|object| object.id);
+    let (id, namespace) = (authorized_id(api, &scope, uri).await?, scope.namespace.id());
+    let object = scope.object.map(|object| object.id);
     let settle = Settle { namespace, object, id, settlement };
     match api.proposer.execute(None, Operation::Settle(settle)).await?.outcome {
         Outcome::Settled(reservation) => Ok(json_response(&to_api_reservation(id, reservation))),
@@ -212,12 +212,12 @@ async fn settle(
 /// Returns the reservation id in the path, if the request's token created the reservation or may access all its
 /// limiters. The limiters are known only until the reservation is settled. For any other token, the reservation does
 /// not exist.
-async fn authorized_id(api: &Api, place: &ObjectScope, uri: &Uri) -> Result<[u8; 16]> {
+async fn authorized_id(api: &Api, scope: &ObjectScope, uri: &Uri) -> Result<[u8; 16]> {
     let id = parse_id(uri)?;
-    let (None, Some(own)) = (&place.object, place.restrictions.client_with_prefixes()) else {
+    let (None, Some(own)) = (&scope.object, scope.restrictions.client_with_prefixes()) else {
         return Ok(id);
     };
-    let find = |view: &dyn View| reservation::find(view, place.namespace.id(), None, &id);
+    let find = |view: &dyn View| reservation::find(view, scope.namespace.id(), None, &id);
     // Client and limiters never change, so a record on this node is as good as the leader's.
     let record = match find(api.cluster.state()).map_err(Error::unreadable)? {
         None => api.cluster.read(find).await?,
@@ -225,7 +225,7 @@ async fn authorized_id(api: &Api, place: &ObjectScope, uri: &Uri) -> Result<[u8;
     };
     let ReservationRecord { client, open, .. } = record.ok_or_else(unknown_reservation)?;
     let is_allowed =
-        |part: &ReservedCounts| place.restrictions.check_name(part.object.name.as_deref()).is_ok();
+        |part: &ReservedCounts| scope.restrictions.check_name(part.object.name.as_deref()).is_ok();
     let allows_all = open.is_some_and(|open| open.parts.iter().all(is_allowed));
     if own.bytes() == client || allows_all { Ok(id) } else { Err(unknown_reservation()) }
 }

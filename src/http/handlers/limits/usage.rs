@@ -22,12 +22,12 @@ use crate::base::parameters::{check_name, invalid, parse_limit, parse_params, pa
 use crate::base::response::{iso_time, json_response};
 use crate::base::stream::DetectsTruncation;
 use crate::context::api::Api;
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 
 /// `GET /usage`: returns a page of usage periods as JSON, or all periods as CSV.
 pub(crate) async fn usage(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     client_budget: ClientBudget,
     request: Request,
 ) -> Result<Response, Problem> {
@@ -43,7 +43,7 @@ pub(crate) async fn usage(
         .as_ref()
         .zip(identifier.as_ref())
         .map(|(type_, identifier)| format!("{type_}:{identifier}"));
-    place.restrictions.check_name(name.as_deref())?;
+    scope.restrictions.check_name(name.as_deref())?;
     let is_open = match status.as_deref() {
         None => None,
         Some("open") => Some(true),
@@ -63,7 +63,7 @@ pub(crate) async fn usage(
     if last_ms.is_empty() {
         return Err(Error::new(Code::InvalidRange, "startTime is after endTime").into());
     }
-    let (namespace, percent_min) = (place.namespace.id(), percent_min.transpose()?);
+    let (namespace, percent_min) = (scope.namespace.id(), percent_min.transpose()?);
     let pages = UsageReader {
         api,
         client_budget,

@@ -68,8 +68,8 @@ fn redacted_target(uri: &Uri) -> String {
         _ => HIDDEN.to_owned(),
     };
     let mut target = uri.path().to_owned();
-    for (place, pair) in uri.query().into_iter().flat_map(|query| query.split('&')).enumerate() {
-        target.push(if place == 0 { '?' } else { '&' });
+    for (index, pair) in uri.query().into_iter().flat_map(|query| query.split('&')).enumerate() {
+        target.push(if index == 0 { '?' } else { '&' });
         target += &parameter(pair);
     }
     target.chars().take(RECORDED_TARGET_BYTES_MAX).collect()

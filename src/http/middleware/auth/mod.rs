@@ -143,7 +143,7 @@ pub struct Guard {
     hosts: HostNames,
     /// Whether this node has applied everything that was acknowledged before it started.
     is_current: AtomicBool,
-    refused: RejectedLogins,
+    rejected_logins: RejectedLogins,
     /// See [`Auth::shared`].
     pub(crate) shared: Option<SharedFiles>,
     /// The admin audit log.
@@ -169,7 +169,7 @@ impl Guard {
             record_reads: auth.is_some_and(|auth| auth.record_reads),
             hosts,
             is_current: AtomicBool::new(false),
-            refused: RejectedLogins::default(),
+            rejected_logins: RejectedLogins::default(),
             shared: auth.and_then(|auth| auth.shared.cloned()),
             record,
         }
@@ -228,7 +228,7 @@ impl Guard {
     /// Keeps the tokens in memory in sync with the state, and records rejected logins. Runs until dropped.
     pub async fn run(&self) {
         let Some(table) = &self.table else { return std::future::pending().await };
-        tokio::join!(self.sync_tokens(table), self.refused.run(&self.record));
+        tokio::join!(self.sync_tokens(table), self.rejected_logins.run(&self.record));
     }
 
     /// Records an action that the node initiated itself in the admin audit log. Logs a warning on failure.
@@ -330,7 +330,7 @@ impl Guard {
             Ok(TokenMatch::Operator(bearer)) => bearer,
             Ok(TokenMatch::Stored(bearer)) if is_current() || has_started() && is_of_node => bearer,
             Err(why) if why == table::AuthFailure::Missing || is_current() => {
-                self.refused.count_unauthenticated(source, why);
+                self.rejected_logins.count_unauthenticated(source, why);
                 return Err(unauthenticated());
             }
             Ok(TokenMatch::Stored(_)) | Err(_) => return Err(not_current()),
@@ -343,7 +343,7 @@ impl Guard {
         if let Some(route) = target.path_route()
             && let Err(error) = self.check_access(&bearer.token, route, target)
         {
-            self.refused.count_forbidden(source, &bearer);
+            self.rejected_logins.count_forbidden(source, &bearer);
             return Err(error);
         }
         Ok(bearer)
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_leader_operators_pass_and_nobody_else_is_known() {
+    async fn without_a_leader_only_operators_are_authenticated() {
         let dir = tempfile::tempdir().unwrap();
         let operator = Secret::generate(OPERATOR).unwrap();
         let guard = guard(dir.path(), Some(&[operator.sha256()])).await;

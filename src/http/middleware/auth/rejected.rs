@@ -144,24 +144,24 @@ mod tests {
 
     #[test]
     fn a_flood_comes_to_few_entries_and_nothing_is_lost() {
-        let refused = RejectedLogins::default();
+        let logins = RejectedLogins::default();
         for number in 0..1000 {
-            refused.count_unauthenticated(ip(number % 100), AuthFailure::Invalid);
-            refused.count_unauthenticated(ip(0), AuthFailure::Missing);
+            logins.count_unauthenticated(ip(number % 100), AuthFailure::Invalid);
+            logins.count_unauthenticated(ip(0), AuthFailure::Missing);
         }
-        let seen = refused.lock().take();
+        let seen = logins.lock().take();
         assert_eq!(seen.len(), REJECTED_LOGINS_SOURCES_MAX + 1);
         let sum = |of: fn(&Counts) -> u64| seen.iter().map(|(_, counts)| of(counts)).sum::<u64>();
         assert_eq!((sum(|one| one.missing), sum(|one| one.invalid)), (1000, 1000));
         let first = seen.iter().find(|(source, _)| *source == Some(ip(0))).unwrap();
         assert_eq!((first.1.missing, first.1.invalid), (1000, 10));
-        assert!(refused.lock().take().is_empty());
+        assert!(logins.lock().take().is_empty());
         // Counts that are put back are added to the new ones.
-        refused.count_unauthenticated(ip(0), AuthFailure::Expired);
+        logins.count_unauthenticated(ip(0), AuthFailure::Expired);
         for (source, counts) in seen {
-            refused.add_counts(source, counts);
+            logins.add_counts(source, counts);
         }
-        let again = refused.lock().take();
+        let again = logins.lock().take();
         let first = again.iter().find(|(source, _)| *source == Some(ip(0))).unwrap();
         assert_eq!((first.1.missing, first.1.expired), (1000, 1));
     }

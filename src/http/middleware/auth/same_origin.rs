@@ -173,12 +173,12 @@ mod tests {
             "[::1].evil.example",
             "1.2.3.4.5",
         ] {
-            let refused = Some("host_not_allowed");
-            assert_eq!(rejection("/check", &[("host", foreign)]), refused, "{foreign}");
+            let rejected = Some("host_not_allowed");
+            assert_eq!(rejection("/check", &[("host", foreign)]), rejected, "{foreign}");
             // HTTP/2 has the host in the URI. A foreign one is refused whatever `Host` says.
             let uri = format!("http://{foreign}/check");
             if !foreign.starts_with('[') {
-                assert_eq!(rejection(&uri, &[("host", "localhost")]), refused, "{foreign}");
+                assert_eq!(rejection(&uri, &[("host", "localhost")]), rejected, "{foreign}");
             }
         }
         assert_eq!(rejection("/check", &[]), None, "HTTP/1.0 needs no host");
@@ -212,8 +212,8 @@ mod tests {
             (&[("sec-fetch-site", "same-site")], false),
         ];
         for (headers, passes) in cases {
-            let refused = rejection("/check", &[&[host], headers].concat());
-            assert_eq!(refused, (!passes).then_some("cross_origin"), "{headers:?}");
+            let rejected = rejection("/check", &[&[host], headers].concat());
+            assert_eq!(rejected, (!passes).then_some("cross_origin"), "{headers:?}");
         }
         // Default ports.
         for origin in ["http://10.0.0.1", "https://10.0.0.1"] {

@@ -46,8 +46,8 @@ impl Filter {
 
     /// Returns true if an event matches the filter and is included in the sample.
     pub(super) fn accepts(&mut self, event: &TailedRequest) -> bool {
-        let is = |wanted: &Option<String>, text: Option<&str>| {
-            wanted.as_deref().is_none_or(|wanted| Some(wanted) == text)
+        let is = |expected: &Option<String>, text: Option<&str>| {
+            expected.as_deref().is_none_or(|expected| Some(expected) == text)
         };
         is(&self.binding, event.binding.as_deref())
             // Clients send their checks and entries in batches.
@@ -143,7 +143,7 @@ mod tests {
     fn all_conditions_must_match() {
         let takes =
             |query: &str, event: &TailedRequest| Filter::parse(query).unwrap().accepts(event);
-        let refused = event("B", Some("wix:u"), 429);
+        let denied = event("B", Some("wix:u"), 429);
         for (query, is_so) in [
             ("", true),
             ("binding=B&name=wix:*&status=429&endpoint=/check", true),
@@ -153,7 +153,7 @@ mod tests {
             ("name=gamma*", false),
             ("endpoint=/log", false),
         ] {
-            assert_eq!(takes(query, &refused), is_so, "{query}");
+            assert_eq!(takes(query, &denied), is_so, "{query}");
         }
         assert!(!takes("name=*", &event("B", None, 200)), "without a name");
         for query in [

@@ -97,22 +97,22 @@ where
     *request.headers_mut() = headers;
     let logged = OnceLock::new();
     let service = service_fn(|request: tonic::Request<M>| {
-        let (answer, logged, unread) = (handle(request.into_inner()), &logged, unread.clone());
+        let (response, logged, unread) = (handle(request.into_inner()), &logged, unread.clone());
         async move {
-            let answer = match unread {
+            let response = match unread {
                 Some(error) => Err(error),
-                None => answer.await,
+                None => response.await,
             };
-            let _ = logged.set(match &answer {
-                Ok(answer) if answer.is_over_limit() => (StatusCode::TOO_MANY_REQUESTS, None),
+            let _ = logged.set(match &response {
+                Ok(response) if response.is_over_limit() => (StatusCode::TOO_MANY_REQUESTS, None),
                 Ok(_) => (StatusCode::OK, None),
                 Err(error) => (error::status(error.code), Some(Cause::from_error(error))),
             });
-            let answer = answer.or_else(|error| match error.code {
+            let response = response.or_else(|error| match error.code {
                 Code::BodyTooLarge => A::over_limit().ok_or(error),
                 _ => Err(error),
             });
-            answer.map(tonic::Response::new).map_err(to_grpc_status)
+            response.map(tonic::Response::new).map_err(to_grpc_status)
         }
     });
     let codec = ProstCodec::<A, M>::default();

@@ -39,7 +39,7 @@ use crate::base::client_budget::ClientBudget;
 use crate::base::error;
 use crate::bounds::{ATOMIC_CHECKS_MAX, HITS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::context::api::Api;
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 
 /// Maximum number of attempts to match a request's policies, in case one is removed before the request is decided.
 const ATTEMPTS: usize = 3;
@@ -49,24 +49,24 @@ const ATTEMPTS: usize = 3;
 /// the result.
 pub(crate) async fn should_rate_limit(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     call: Call,
 ) -> Response {
-    let (api, place) = (&*api, &place);
+    let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request: RateLimitRequest| async move {
         let states_cost = |one: &Descriptor| !one.is_negative_hits && one.hits_addend > Some(0);
         let is_charged = request.hits_addend > 1 || request.descriptors.iter().any(states_cost);
-        count_request(api, place, &request, is_charged).await
+        count_request(api, scope, &request, is_charged).await
     })
     .await
 }
 
 /// `kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit`: reports whether a request would be allowed, without
 /// counting it.
-pub(crate) async fn check(State(api): State<Arc<Api>>, place: ObjectScope, call: Call) -> Response {
-    let (api, place) = (&*api, &place);
+pub(crate) async fn check(State(api): State<Arc<Api>>, scope: ObjectScope, call: Call) -> Response {
+    let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request: RateLimitRequest| async move {
-        count_request(api, place, &request_with_cost(request.domain, request.descriptors, 0), false)
+        count_request(api, scope, &request_with_cost(request.domain, request.descriptors, 0), false)
             .await
     })
     .await
@@ -75,15 +75,15 @@ pub(crate) async fn check(State(api): State<Arc<Api>>, place: ObjectScope, call:
 /// Kuadrant's `Report`: counts a request even if it exceeds the limits, and never denies it.
 pub(crate) async fn report(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     call: Call,
 ) -> Response {
-    let (api, place) = (&*api, &place);
+    let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request| async move {
-        let mut answer = count_request(api, place, &request, true).await?;
-        answer.set_overall_code(messages::Code::Ok);
-        answer.statuses.iter_mut().for_each(|status| status.set_code(messages::Code::Ok));
-        Ok(answer)
+        let mut response = count_request(api, scope, &request, true).await?;
+        response.set_overall_code(messages::Code::Ok);
+        response.statuses.iter_mut().for_each(|status| status.set_code(messages::Code::Ok));
+        Ok(response)
     })
     .await
 }
@@ -91,11 +91,11 @@ pub(crate) async fn report(
 /// Kuadrant's `Reserve`: reserves an estimated amount, until [`commit`] sets the actual amount.
 pub(crate) async fn reserve(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     client_budget: ClientBudget,
     call: Call,
 ) -> Response {
-    let (api, place) = (&*api, &place);
+    let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request: ReserveRequest| async move {
         let ReserveRequest { domain, descriptors, amount, ttl } = request;
         let reserve = Some(Reserve {
@@ -108,7 +108,7 @@ pub(crate) async fn reserve(
         });
         let request = request_with_cost(domain, descriptors, amount);
         let (_, id) =
-            decide_with_retry(api, place, &request, ATOMIC_CHECKS_MAX, |checks| async move {
+            decide_with_retry(api, scope, &request, ATOMIC_CHECKS_MAX, |checks| async move {
                 if checks.is_empty() {
                     return Ok(Some(Some(String::new())));
                 }
@@ -132,16 +132,16 @@ pub(crate) async fn reserve(
 /// as in [`report`].
 pub(crate) async fn commit(
     State(api): State<Arc<Api>>,
-    place: ObjectScope,
+    scope: ObjectScope,
     call: Call,
 ) -> Response {
-    let (api, place) = (&*api, &place);
+    let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request: CommitRequest| async move {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = request;
         if let Ok(id) = Uuid::try_parse(&reservation_id) {
             let cost = Some(Cost::new(actual_amount.min(REQUESTS_MAX)));
             let settle = Settle {
-                namespace: place.namespace.id(),
+                namespace: scope.namespace.id(),
                 object: None,
                 id: id.into_bytes(),
                 settlement: Settlement::Commit { cost },
@@ -152,7 +152,7 @@ pub(crate) async fn commit(
                 other => return Err(error::from_outcome(&other)),
             }
         }
-        count_request(api, place, &request_with_cost(domain, descriptors, actual_amount), true)
+        count_request(api, scope, &request_with_cost(domain, descriptors, actual_amount), true)
             .await?;
         Ok(CommitResponse { reservation_released: false })
     })
@@ -208,18 +208,18 @@ fn request_with_cost(
 /// limits.
 async fn count_request(
     api: &Api,
-    place: &ObjectScope,
+    scope: &ObjectScope,
     request: &RateLimitRequest,
     is_charged: bool,
 ) -> Result<RateLimitResponse> {
     if request.descriptors.iter().any(|one| one.is_negative_hits) {
-        let refunds = find_rules(api, place, request, HITS_MAX, true).await?.refunds();
+        let refunds = find_rules(api, scope, request, HITS_MAX, true).await?.refunds();
         if !refunds.is_empty() {
             api.proposer.execute_all(None, refunds).await?;
         }
     }
     let decide = |checks| decide(api, GatewayChecks { checks, is_charged });
-    let decided = decide_with_retry(api, place, request, HITS_MAX, decide).await;
+    let decided = decide_with_retry(api, scope, request, HITS_MAX, decide).await;
     if let (Err(error), true) = (&decided, is_charged) {
         report_uncounted(None, error);
     }
@@ -251,8 +251,8 @@ async fn decide(api: &Api, mut hits: GatewayChecks) -> Result<Option<Vec<Decisio
     let names: Vec<_> = charged.map(|check| check.object.name.clone()).collect();
     match api.proposer.execute(None, Operation::Hit(hits)).await?.outcome {
         Outcome::Hit { decisions, uncounted, .. } => {
-            if let Some((position, refusal)) = uncounted {
-                let error = error::from_rejection(refusal);
+            if let Some((position, rejection)) = uncounted {
+                let error = error::from_rejection(rejection);
                 report_uncounted(names[position as usize].as_deref(), &error);
             }
             Ok(Some(decisions))
@@ -266,13 +266,13 @@ async fn decide(api: &Api, mut hits: GatewayChecks) -> Result<Option<Vec<Decisio
 /// policy was removed.
 async fn decide_with_retry<T, F: Future<Output = Result<Option<T>>>>(
     api: &Api,
-    place: &ObjectScope,
+    scope: &ObjectScope,
     request: &RateLimitRequest,
     rules_max: usize,
     decide: impl Fn(Vec<Check>) -> F,
 ) -> Result<(Rules, T)> {
     for attempt in 0..ATTEMPTS {
-        let rules = find_rules(api, place, request, rules_max, attempt > 0).await?;
+        let rules = find_rules(api, scope, request, rules_max, attempt > 0).await?;
         if let Some(decided) = decide(rules.checks()).await? {
             return Ok((rules, decided));
         }
@@ -283,7 +283,7 @@ async fn decide_with_retry<T, F: Future<Output = Result<Option<T>>>>(
 /// Finds the rules that apply to a request. Fails if there are more than `rules_max`.
 async fn find_rules(
     api: &Api,
-    place: &ObjectScope,
+    scope: &ObjectScope,
     request: &RateLimitRequest,
     rules_max: usize,
     needs_newest: bool,
@@ -292,7 +292,7 @@ async fn find_rules(
         return Err(Error::invalid_field("expected a domain"));
     }
     let now_ms = api.cluster.now_ms();
-    let find = |view: &dyn View| Rules::find(view, &api.trees, place, request, rules_max, now_ms);
+    let find = |view: &dyn View| Rules::find(view, &api.trees, scope, request, rules_max, now_ms);
     // This node's state may be stale. The leader applies the latest version of a policy, but never sees a descriptor
     // for which this node found no limit.
     let rules = match find(api.cluster.state()).map_err(Error::unreadable)? {

@@ -14,7 +14,7 @@ use tallykeep_primitives::limit::Limits;
 use super::messages::{
     Code, Descriptor, DescriptorStatus, Duration, Limit, RateLimitRequest, RateLimitResponse,
 };
-use crate::context::place::ObjectScope;
+use crate::context::scope::ObjectScope;
 use crate::context::trees::TreeCache;
 
 /// The rate limit rules that apply to the descriptors of a request.
@@ -37,13 +37,13 @@ impl Rules {
     pub(super) fn find(
         view: &dyn View,
         trees: &TreeCache,
-        place: &ObjectScope,
+        scope: &ObjectScope,
         request: &RateLimitRequest,
         max: usize,
         now_ms: u64,
     ) -> io::Result<Option<Self>> {
         let RateLimitRequest { domain, descriptors, hits_addend } = request;
-        let namespace = place.namespace.id();
+        let namespace = scope.namespace.id();
         let tree = trees.get_or_build(view, namespace)?;
         let (mut all, mut count) = (Vec::with_capacity(descriptors.len()), 0);
         for descriptor in descriptors {
@@ -51,7 +51,7 @@ impl Rules {
             let cost = cost.min(REQUESTS_MAX);
             let (cost, refund) = if descriptor.is_negative_hits { (0, cost) } else { (cost, 0) };
             let rule = |type_: &str, identifier: String, source, limits| {
-                let object = place.limiter(Some(type_), &identifier);
+                let object = scope.limiter(Some(type_), &identifier);
                 let check = Check { object, identifier, cost: Cost::new(cost), limits: source };
                 Rule { check, refund, limits }
             };

@@ -37,10 +37,10 @@ async fn a_node_that_cannot_decide_is_unavailable_and_a_bad_message_is_rejected(
         (vec![0, 0, 0, 0, 1, 0xff], "13"),
     ];
     // Side by side, because some wait for a leader until their deadline.
-    let answers = cases.map(|(body, status)| async move {
+    let responses = cases.map(|(body, status)| async move {
         (send_request(Method::POST, path, body).await, status)
     });
-    for (response, status) in join_all(answers).await {
+    for (response, status) in join_all(responses).await {
         assert_eq!((response.status().as_u16(), header(&response, "grpc-status")), (200, status));
         assert!(to_bytes(response.into_body(), 100).await.unwrap().is_empty());
     }
