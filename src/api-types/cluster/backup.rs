@@ -77,9 +77,8 @@ impl BackupManifest {
     pub fn tar_bytes(&self) -> u64 {
         let contents = self.to_json().len() as u64;
         let files = self.files.iter().map(|file| padded_len(file.bytes));
-        let sums = self
-            .checksummed_paths()
-            .map(|name| SUM_CHARS + "  \n".len() as u64 + name.len() as u64);
+        let paths = self.checksummed_paths();
+        let sums = paths.map(|name| SUM_CHARS + "  \n".len() as u64 + name.len() as u64);
         let headers = self.files.len() as u64 + 2;
         let blocks = (headers + END_BLOCKS) * BLOCK as u64;
         blocks + padded_len(contents) + files.sum::<u64>() + padded_len(sums.sum())

@@ -74,6 +74,9 @@ fn problem(error: &Error, request_id: Option<&RequestId>) -> api::Problem {
 #[derive(Debug)]
 pub(crate) struct Problem(pub(crate) Error);
 
+/// The result of a handler: a response, or an error to send as problem details.
+pub(crate) type HttpResult = Result<Response, Problem>;
+
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         Self(error)

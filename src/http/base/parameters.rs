@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use axum::http::Uri;
+
 use tallykeep_machine::Field;
 use tallykeep_primitives::altered::Name;
 use tallykeep_primitives::bounded;
@@ -96,6 +98,14 @@ pub(crate) fn parse_params<const N: usize>(
     names: [&str; N],
 ) -> Result<[Option<String>; N]> {
     parse_with_repeated(text, names, &[], |_, _| Ok(()))
+}
+
+/// Parses the query string of `uri` with [`parse_params`].
+pub(crate) fn parse_query<const N: usize>(
+    uri: &Uri,
+    names: [&str; N],
+) -> Result<[Option<String>; N]> {
+    parse_params(uri.query().unwrap_or_default(), names)
 }
 
 /// Parses a query string like [`parse_params`], but also accepts the parameters in `repeated` any number of times.

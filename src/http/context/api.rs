@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use axum::extract::State;
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +29,9 @@ use crate::bounds::{
 };
 use crate::middleware::auth::Guard;
 use crate::middleware::tail::Tail;
+
+/// The extractor through which a handler receives the [`Api`].
+pub(crate) type ApiState = State<Arc<Api>>;
 
 /// The state that all handlers share.
 pub struct Api {

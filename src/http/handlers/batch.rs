@@ -7,11 +7,9 @@
 //!
 //! With `atomic`, either all checks are counted or none.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
@@ -29,22 +27,22 @@ use super::audit::entries;
 use super::limits::{check, reserve};
 use crate::base::body::{Payload, too_large};
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::{self, Problem};
+use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
 use crate::base::response::json_response;
 use crate::bounds::EVENTS_BYTES_MAX;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::context::idempotency::KeyHeader;
 use crate::context::scope::ObjectScope;
 use crate::middleware::tail;
 
 /// `POST /check/batch`: decides several checks, independently or atomically.
 pub(crate) async fn check(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
     let mut is_atomic = false;
     let items: Vec<Result<api::Check>> = body.parse(|body| {
@@ -97,13 +95,13 @@ async fn check_each(
 /// or an exceeded quota fails the whole request. Their batch size cannot be controlled, so their requests may be
 /// larger. Some shippers accept only short responses.
 pub(crate) async fn log(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload<EVENTS_BYTES_MAX>,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
     let key = header.to_key(|| scope.key_scope(), &body);
     let mapping = json::Mapping::parse_batch(uri.query().unwrap_or_default())?;
@@ -230,11 +228,7 @@ fn check_result(result: Result<OperationResult>, type_: Option<&str>) -> CheckRe
     let failed = |error: Error| CheckResult::Failed(error::item_problem(&error));
     match result {
         Ok(OperationResult { outcome: Outcome::Checked(decision), replayed }) => {
-            CheckResult::from_decision(
-                decision.limit_decision.limit,
-                check::to_api_decision(&decision),
-                replayed,
-            )
+            check::to_check_result(&decision, replayed)
         }
         Ok(OperationResult { outcome: Outcome::Rejected(Rejection::NoPolicy), .. }) => {
             failed(check::no_policy_error(type_.unwrap_or_default()))

@@ -2,6 +2,8 @@
 
 use serde_json::{Value, json};
 
+use tallykeep_machine::Namespace;
+
 use crate::bindings::{Bindings, Class};
 
 /// This node's binding names and an example object, for each class.
@@ -32,9 +34,7 @@ impl Names {
     pub(super) fn new(bindings: &Bindings) -> Self {
         let named = |class: Class, object: &'static str| {
             let bound = || bindings.iter().filter(|binding| binding.class == class);
-            let id = |namespace: &tallykeep_machine::Namespace| {
-                namespace.hex(namespace.object(object).id)
-            };
+            let id = |namespace: &Namespace| namespace.hex(namespace.object(object).id);
             ClassNames {
                 bindings: bound().map(|binding| binding.name.clone()).collect(),
                 object,

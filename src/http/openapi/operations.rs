@@ -154,12 +154,9 @@ pub(crate) fn object(operation: Operation<'_>) -> Operation<'_> {
 }
 
 pub(crate) fn limiter(operation: Operation<'_>) -> Operation<'_> {
+    let identifier = "The identifier; by default the one in the object's name.";
     operation
-        .query(
-            "identifier",
-            "The identifier; by default the one in the object's name.",
-            name_schema(),
-        )
+        .query("identifier", identifier, name_schema())
         .query("type", "The policy's type; by default the one in the object's name.", name_schema())
         .returns::<api::Limiter>()
 }
@@ -268,12 +265,8 @@ fn if_match(mut operation: Operation<'_>) -> Operation<'_> {
 
 /// Adds the parameters of the routes for one identifier of a policy's type.
 pub(crate) fn exception(operation: Operation<'_>) -> Operation<'_> {
-    policy(operation).path(
-        "identifier",
-        "The identifier, percent-encoded.",
-        name_schema(),
-        "user-123",
-    )
+    let description = "The identifier, percent-encoded.";
+    policy(operation).path("identifier", description, name_schema(), "user-123")
 }
 
 /// Adds the parameters of a route that changes an identifier's exception.

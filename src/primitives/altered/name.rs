@@ -31,8 +31,8 @@ impl<'a> Name<'a> {
         match std::str::from_utf8(bytes) {
             Ok(text) => Self::new(text),
             Err(_) => {
-                Self { text: latin1(bytes).into(), changes: vec![(Alteration::Latin1, None)] }
-                    .sanitize()
+                let changes = vec![(Alteration::Latin1, None)];
+                Self { text: latin1(bytes).into(), changes }.sanitize()
             }
         }
     }

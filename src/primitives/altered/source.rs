@@ -54,10 +54,8 @@ impl<'a> Source<'a> {
     /// # Errors
     /// If this is not a JSON object.
     pub fn fields(&self) -> serde_json::Result<impl Iterator<Item = (&str, &str)>> {
-        Ok(self
-            .field_ranges()?
-            .into_iter()
-            .map(|(name, value)| (&self.text[name], &self.text[value])))
+        let ranges = self.field_ranges()?;
+        Ok(ranges.into_iter().map(|(name, value)| (&self.text[name], &self.text[value])))
     }
 
     /// Returns the raw JSON value of the first field with each of these names.

@@ -171,10 +171,8 @@ impl<'a> Writer<'a> {
                 self.out.push(b',');
                 at = skip_space(text, at + 1);
             }
-            at = skip_space(
-                text,
-                self.write_value(at, &Pointer::new(Some(pointer), Step::Item(index))),
-            );
+            let end = self.write_value(at, &Pointer::new(Some(pointer), Step::Item(index)));
+            at = skip_space(text, end);
             index += 1;
         }
         self.out.push(b']');

@@ -1,7 +1,6 @@
 //! `POST /count`.
 
 use std::io;
-use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::Uri;
@@ -15,24 +14,24 @@ use tallykeep_query::{Counts, Cursor, Group, Scope, archived_until};
 
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
+use crate::base::error::HttpResult;
 use crate::base::json::{self, CountBody};
-use crate::base::parameters::parse_params;
+use crate::base::parameters::parse_query;
 use crate::base::response::raw_json_response;
 use crate::bounds::RESPONSE_BYTES_FREE;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
 use crate::middleware::auth::{filter_details, with_details};
 
 /// `POST /count`: counts the entries of the path's shard, or of all shards in the time range.
 pub(crate) async fn count(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
-) -> Result<Response, Problem> {
-    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+) -> HttpResult {
+    let [] = parse_query(&uri, [])?;
     let mut body = body.parse(json::count)?;
     let scope = scope.query_scope(&mut body.filter)?;
     let what = filter_details(&body.filter);

@@ -22,12 +22,12 @@ use tallykeep_query::{Cursor, Page, Scope, archived_until};
 use crate::base::body::Payload;
 use crate::base::budget::Claim;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::{self, Problem};
+use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
-use crate::base::parameters::parse_params;
+use crate::base::parameters::parse_query;
 use crate::base::response::{json_response, raw_json_response};
 use crate::bounds::{EXPORT_CHUNK_BYTES, RESPONSE_BYTES_FREE};
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::context::idempotency::{KeyHeader, mark_replayed};
 use crate::context::scope::ObjectScope;
 use crate::middleware::auth::{filter_details, with_details};
@@ -37,13 +37,13 @@ use crate::middleware::auth::{filter_details, with_details};
 ///
 /// At the root, an `Idempotency-Key` is not scoped to the daily shard, so a retry after midnight is still recognized.
 pub(crate) async fn log(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
     let key = header.to_key(|| scope.key_scope(), &body);
     let mapping = json::Mapping::parse(uri.query().unwrap_or_default())?;
@@ -60,13 +60,13 @@ pub(crate) async fn log(
 
 /// `POST /query`: reads the path's shard, or all shards in the time range.
 pub(crate) async fn query(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
-) -> Result<Response, Problem> {
-    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+) -> HttpResult {
+    let [] = parse_query(&uri, [])?;
     let mut query = body.parse(json::query)?;
     let scope = scope.query_scope(&mut query.filter)?;
     let what = filter_details(&query.filter);
@@ -89,9 +89,8 @@ async fn read_page(
     let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter)).transpose()?;
     let (node, mut budget) = (api.cluster.clone(), PageBudget::new(memory));
     let read = move |snapshot: &dyn Snapshot| {
-        let page = page(snapshot, &scope, &filter, limit, cursor.as_ref(), &mut |bytes| {
-            budget.try_reserve(bytes)
-        });
+        let mut reserve = |bytes| budget.try_reserve(bytes);
+        let page = page(snapshot, &scope, &filter, limit, cursor.as_ref(), &mut reserve);
         let page = page.map_err(Error::unreadable)?;
         let archived_ms =
             archived_until(node.state(), &scope, &filter).map_err(Error::unreadable)?;

@@ -17,18 +17,18 @@ use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
 
 use tallykeep_machine::audit::ledger;
-use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::error::Error;
 use tallykeep_query::{Csv, Filter, Order, Scope, Walk};
 use tallykeep_runtime::background;
 
 use super::proof::{self, TargetLog};
 use crate::base::budget::Claim;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
-use crate::base::parameters::{ExportParameters, Format, parse_export, parse_params};
+use crate::base::error::HttpResult;
+use crate::base::parameters::{ExportParameters, Format, parse_export, parse_query};
 use crate::base::stream::{self, ChunkSender, ClientError, DetectsTruncation};
 use crate::bounds::EXPORT_CHUNK_BYTES;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
 
 /// `X-Csv-Escape`: how cells that a spreadsheet would execute are escaped.
@@ -41,12 +41,12 @@ type Chunk = io::Result<Option<Vec<Bytes>>>;
 
 /// `GET /export`: exports the path's shard, or all shards in the time range.
 pub(crate) async fn export(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
     _: DetectsTruncation,
     uri: Uri,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let mut parameters = parse_export(uri.query().unwrap_or_default())?;
     let scope = scope.query_scope(&mut parameters.filter)?;
     start_export(&api, &client_budget, scope, parameters).await
@@ -54,12 +54,12 @@ pub(crate) async fn export(
 
 /// `GET /ledger`: exports the whole ledger, oldest entry first.
 pub(crate) async fn ledger(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     client_budget: ClientBudget,
     _: DetectsTruncation,
     uri: Uri,
-) -> Result<Response, Problem> {
-    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+) -> HttpResult {
+    let [] = parse_query(&uri, [])?;
     let filter = Filter { order: Order::Asc, ..Filter::default() };
     let parameters = ExportParameters { format: Format::Ndjson, filter };
     start_export(&api, &client_budget, Scope::Object(ledger::object()), parameters).await
@@ -77,7 +77,7 @@ async fn start_export(
     client_budget: &ClientBudget,
     scope: Scope,
     parameters: ExportParameters,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let claim = api.work.exports.claim(client_budget.client, 1)?;
     let snapshot = api.cluster.reads().snapshot().await?;
     let ExportParameters { format, filter } = parameters;
@@ -118,11 +118,11 @@ fn prefetch<T: Send + 'static>(
 
 /// `…/tlog/bundle`: exports a whole log, with everything that is needed to verify it offline.
 pub(crate) async fn bundle(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     TargetLog(object): TargetLog,
     client_budget: ClientBudget,
     _: DetectsTruncation,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let claim = api.work.exports.claim(client_budget.client, 1)?;
     let bundle = api.cosign.bundle(&object, 0).await?;
     let mut bundle = bundle.ok_or_else(proof::shard_not_found)?;

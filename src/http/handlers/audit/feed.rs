@@ -3,8 +3,6 @@
 //! A request reads a page, like a query. If the page is empty, the request releases its query slot, waits for new
 //! entries on this node, and reads again.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
@@ -22,11 +20,11 @@ use tallykeep_runtime::deadline;
 use super::entries::{PageBudget, entries_response};
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
+use crate::base::error::HttpResult;
 use crate::base::json::{self, FeedBody};
-use crate::base::parameters::parse_params;
+use crate::base::parameters::parse_query;
 use crate::bounds::FEED_PAUSE;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
 use crate::middleware::auth::{VisibleLogs, filter_details, with_details};
 use crate::middleware::traffic::LongPollTime;
@@ -36,14 +34,14 @@ const FEED_ACTION: &str = "feed.post";
 
 /// `POST /feed`: returns the next page of the feed, optionally waiting for new entries.
 pub(crate) async fn feed(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
     headers: HeaderMap,
     body: Payload,
-) -> Result<Response, Problem> {
-    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+) -> HttpResult {
+    let [] = parse_query(&uri, [])?;
     let mut body = body.parse(json::feed)?;
     let namespace = scope.namespace.clone();
     scope.query_scope(&mut body.filter)?;

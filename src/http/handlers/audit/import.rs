@@ -4,11 +4,9 @@
 //! entries form one command. `tallykeep import` sorts the entries and then uses this route.
 
 use std::io;
-use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::Response;
 
 use tallykeep_api_types::{ImportBatch, ImportResult, ImportResults, parse_strict};
 use tallykeep_machine::audit::dry_run::{self, DryRunCursor};
@@ -22,23 +20,22 @@ use tallykeep_query::opaque;
 
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::{self, Problem};
+use crate::base::error::{self, HttpResult};
 use crate::base::json;
-use crate::base::parameters::{parse_flag, parse_params};
+use crate::base::parameters::{parse_flag, parse_query};
 use crate::base::response::json_response;
 use crate::bindings::Class;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 
 /// `POST /admin/import[?keepExpired=true][&dryRun=true]`: imports a batch of entries.
 pub(crate) async fn import(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let namespace = &api.bindings.resolve(Class::AuditLogger, None)?.namespace;
-    let [keep_expired, dry_run] =
-        parse_params(uri.query().unwrap_or_default(), ["keepExpired", "dryRun"])?;
+    let [keep_expired, dry_run] = parse_query(&uri, ["keepExpired", "dryRun"])?;
     let keep_expired = parse_flag("keepExpired", keep_expired.as_deref())?;
     let dry_run = parse_flag("dryRun", dry_run.as_deref())?;
     let mut cursor = None;

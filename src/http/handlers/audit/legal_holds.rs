@@ -1,10 +1,7 @@
 //! `/admin/holds`: legal holds, which keep audit entries beyond their retention.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::Response;
 use serde_json::json;
 
 use tallykeep_api_types as api;
@@ -16,15 +13,15 @@ use tallykeep_primitives::bounds::TIME_MS_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
 
 use crate::base::body::Payload;
-use crate::base::error::{self, Problem};
+use crate::base::error::{self, HttpResult, Problem};
 use crate::base::parameters::check_name;
 use crate::base::percent::percent_decode;
 use crate::base::response::json_response;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::middleware::auth::with_details;
 
 /// `GET /admin/holds`: lists the active legal holds.
-pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+pub(crate) async fn list(State(api): ApiState) -> HttpResult {
     let holds = api.cluster.read(legal_hold::list).await?;
     let holds = holds.into_iter().map(|(name, hold)| {
         let LegalHold { reason, start_ms: start_time, end_ms: end_time } = hold;
@@ -34,11 +31,7 @@ pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Proble
 }
 
 /// `PUT /admin/holds/{name}`: creates or replaces a legal hold.
-pub(crate) async fn put(
-    State(api): State<Arc<Api>>,
-    uri: Uri,
-    body: Payload,
-) -> Result<Response, Problem> {
+pub(crate) async fn put(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
     let new: NewLegalHold = body.read_exactly()?;
     let what = json!(&new);
     let start_ms = new.start_time.map_or(0, TimeMs::get);
@@ -53,7 +46,7 @@ pub(crate) async fn put(
 }
 
 /// `DELETE /admin/holds/{name}`: ends a legal hold.
-pub(crate) async fn delete(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn delete(State(api): ApiState, uri: Uri) -> HttpResult {
     let existed = set_hold(&api, &uri, None).await?;
     Ok(json_response(&DeleteResponse { success: true, existed }))
 }

@@ -20,9 +20,9 @@ use tallykeep_query::{Filter, Scope};
 use tallykeep_tlog::{TILE_WIDTH, Tile};
 
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
-use crate::base::parameters::{invalid, parse_params, parse_time_ms};
-use crate::context::api::Api;
+use crate::base::error::{HttpResult, Problem};
+use crate::base::parameters::{invalid, parse_query, parse_time_ms};
+use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
 use crate::routing::target::Target;
 
@@ -32,11 +32,11 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 /// `GET /proof`: returns an inclusion proof for the entry with the given id.
 pub(crate) async fn proof(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
     uri: Uri,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let mut filter = Filter::default();
     let scope = scope.query_scope(&mut filter)?;
     prove(&api, &client_budget, scope, filter, &uri).await
@@ -44,10 +44,10 @@ pub(crate) async fn proof(
 
 /// `GET /ledger/proof`: returns an inclusion proof for an event of the ledger.
 pub(crate) async fn ledger_proof(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     client_budget: ClientBudget,
     uri: Uri,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     prove(&api, &client_budget, Scope::Object(ledger::object()), Filter::default(), &uri).await
 }
 
@@ -57,8 +57,8 @@ async fn prove(
     scope: Scope,
     filter: Filter,
     uri: &Uri,
-) -> Result<Response, Problem> {
-    let [id, at_ms] = parse_params(uri.query().unwrap_or_default(), ["id", "timestamp"])?;
+) -> HttpResult {
+    let [id, at_ms] = parse_query(uri, ["id", "timestamp"])?;
     let id = id.ok_or_else(|| invalid("id is required"))?;
     let at_ms = at_ms.map(|text| parse_time_ms("timestamp", &text)).transpose()?;
     let found = find_entry(api, client_budget, scope, filter, &id, at_ms).await?;
@@ -109,10 +109,10 @@ fn uuid_time_ms(id: &str) -> Option<u64> {
 
 /// `…/tlog/checkpoint`: returns the signed size and root hash of a shard's Merkle tree.
 pub(crate) async fn checkpoint(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     TargetLog(object): TargetLog,
     client_budget: ClientBudget,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let (object, shard) = read_shard(&api, object, &client_budget).await?;
     let signed = api.cosign.checkpoint(&object, shard.number, shard.next_sequence).await?;
     let signed = match shard.number {
@@ -123,7 +123,7 @@ pub(crate) async fn checkpoint(
 }
 
 /// `/ledger/tlog/witnessed`: returns the latest ledger checkpoint that external witnesses have cosigned.
-pub(crate) async fn witnessed(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+pub(crate) async fn witnessed(State(api): ApiState) -> HttpResult {
     let signed = api.cosign.last_witnessed().await?;
     let signed = signed.ok_or_else(|| Error::not_found("no witness has cosigned the ledger"))?;
     Ok(file_response(TEXT, signed.to_text().into()))
@@ -131,10 +131,10 @@ pub(crate) async fn witnessed(State(api): State<Arc<Api>>) -> Result<Response, P
 
 /// `…/tlog/policy`: returns the trust policy, which lists the keys that verify a shard's checkpoints.
 pub(crate) async fn trust_policy(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     TargetLog(object): TargetLog,
     client_budget: ClientBudget,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let (_, shard) = read_shard(&api, object, &client_budget).await?;
     Ok(file_response(TEXT, api.cosign.trust_policy(&shard).await?.to_text().into()))
 }
@@ -142,11 +142,11 @@ pub(crate) async fn trust_policy(
 /// `…/tlog/tile/…`: returns a tile of hashes or leaves of a shard's tree. A complete tile never changes. It can be
 /// cached until another log can reuse its URL, which cannot happen before the last entry has expired.
 pub(crate) async fn tile(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     TargetLog(object): TargetLog,
     client_budget: ClientBudget,
     uri: Uri,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let tile = uri.path().rsplit_once("/tlog/tile/").and_then(|(_, path)| Tile::parse(path));
     let tile = tile.ok_or_else(|| Error::not_found("invalid tile path"))?;
     let namespace = object.namespace;

@@ -4,8 +4,6 @@
 //! proposes small commands, so that checks are served in between. The nodes then erase the text from their files, and
 //! clients poll for completion with a request that is not recorded.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
@@ -32,51 +30,39 @@ use tallykeep_tlog::RedactedEntry;
 use super::proof::{TargetLog, find_entry};
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::{self, Problem};
+use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
-use crate::base::parameters::{invalid, parse_params};
+use crate::base::parameters::{invalid, parse_query};
 use crate::base::response::json_response;
 use crate::bindings::Class;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::middleware::auth::{filter_details, with_details};
 
 /// `POST /admin/redactions/{object}`: redacts one entry. Repeating the request erases the text again if it may have
 /// reappeared.
 pub(crate) async fn redact(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     TargetLog(object): TargetLog,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     api.guard.record.check_writable(None, Some(&object))?;
-    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+    let [] = parse_query(&uri, [])?;
     let new: NewRedaction = body.read_exactly()?;
     let what = json!(&new);
     let redaction = async {
         let at_ms = new.timestamp.map(TimeMs::get);
-        let found = find_entry(
-            &api,
-            &client_budget,
-            Scope::Object(object),
-            Filter::default(),
-            &new.id,
-            at_ms,
-        )
-        .await?;
+        let (scope, filter) = (Scope::Object(object), Filter::default());
+        let found = find_entry(&api, &client_budget, scope, filter, &new.id, at_ms).await?;
         let entry = RedactedEntry { index: found.sequence, id: new.id.to_string() };
         let ledger = match redact_batch(&api, &found.object, vec![entry]).await?[0] {
             RedactStatus::Now { ledger } | RedactStatus::Earlier { ledger } => ledger,
-            RedactStatus::Rejected(rejection) => {
-                return Err(error::from_rejection(rejection));
-            }
+            RedactStatus::Rejected(rejection) => return Err(error::from_rejection(rejection)),
         };
         let erasure = start_erasure(&api).await.map_err(incomplete_error)?;
-        let pending_archive = api
-            .cluster
-            .read(tallykeep_query::is_archive_erasing)
-            .await
-            .map_err(incomplete_error)?;
+        let is_erasing = api.cluster.read(tallykeep_query::is_archive_erasing).await;
+        let pending_archive = is_erasing.map_err(incomplete_error)?;
         let pending_nodes = api.cosign.nodes_pending_erasure(erasure).await.into_iter().collect();
         Ok(json_response(&api::Redaction { ledger, erasure, pending_nodes, pending_archive }))
     };
@@ -85,12 +71,12 @@ pub(crate) async fn redact(
 
 /// `POST /admin/redactions`: redacts all entries that match a filter, or counts them.
 pub(crate) async fn redact_matching(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
-) -> Result<Response, Problem> {
-    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+) -> HttpResult {
+    let [] = parse_query(&uri, [])?;
     let source = Source::new(body.bytes());
     let new: FilteredRedaction<'_> = api::parse_strict(source.text().as_bytes())?;
     let filter = json::filter(&source, new.filter())?;
@@ -116,12 +102,8 @@ pub(crate) async fn redact_matching(
 }
 
 /// `POST /admin/redactions/repeat`: redacts the entries that are listed in an earlier ledger.
-pub(crate) async fn repeat(
-    State(api): State<Arc<Api>>,
-    uri: Uri,
-    body: Payload,
-) -> Result<Response, Problem> {
-    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+pub(crate) async fn repeat(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
+    let [] = parse_query(&uri, [])?;
     let RepeatedRedactions { entries, reason } = body.read_exactly()?;
     if entries.len() > BATCH_ITEMS_MAX {
         let why = format!("entries: expected at most {} items", BATCH_ITEMS_MAX);
@@ -151,11 +133,8 @@ pub(crate) async fn repeat(
 }
 
 /// `GET /admin/redactions[?erasure=N]`: lists the nodes that have not completed an erasure, by default the latest.
-pub(crate) async fn erasure_status(
-    State(api): State<Arc<Api>>,
-    uri: Uri,
-) -> Result<Response, Problem> {
-    let [erasure] = parse_params(uri.query().unwrap_or_default(), ["erasure"])?;
+pub(crate) async fn erasure_status(State(api): ApiState, uri: Uri) -> HttpResult {
+    let [erasure] = parse_query(&uri, ["erasure"])?;
     let erasure = match erasure {
         Some(text) => (text.parse::<i64>().ok().and_then(|number| number.try_into().ok()))
             .ok_or_else(|| invalid("erasure must be a whole number"))?,

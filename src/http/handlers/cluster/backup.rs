@@ -1,7 +1,6 @@
 //! `GET /admin/backup`: the state of this node as one file, see [`tallykeep_api_types::cluster::backup`].
 
 use std::io::{self, Write};
-use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::HeaderValue;
@@ -10,19 +9,15 @@ use axum::response::Response;
 
 use tallykeep_api_types::bounds::BACKUP_CHUNK_BYTES;
 use tallykeep_api_types::cluster::backup;
-use tallykeep_primitives::error::Result;
 use tallykeep_raft::Backup;
 
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
+use crate::base::error::HttpResult;
 use crate::base::stream::{self, ChunkSender, ClientError};
-use crate::context::api::Api;
+use crate::context::api::ApiState;
 
 /// Creates a backup and starts streaming it. Its disk space is freed when it has been sent, or the client disconnects.
-pub(crate) async fn backup(
-    State(api): State<Arc<Api>>,
-    client_budget: ClientBudget,
-) -> Result<Response, Problem> {
+pub(crate) async fn backup(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
     let claim = api.work.backups.claim(client_budget.client, 1)?;
     let cluster = api.cluster.clone();
     let backup = claim.run(|_| async move { cluster.backup().await }).await?;

@@ -1,7 +1,5 @@
 //! `/admin/clock`: shows the cluster's clock, sets it, and confirms it.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::response::Response;
 use serde_json::json;
@@ -14,18 +12,18 @@ use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::deadline;
 
 use crate::base::body::Payload;
-use crate::base::error::{self, Problem};
+use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::json_response;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::middleware::auth::with_details;
 
 /// `GET /admin/clock`: reports the cluster's clock and the wall clocks. Works without a leader.
-pub(crate) async fn show(State(api): State<Arc<Api>>) -> Response {
+pub(crate) async fn show(State(api): ApiState) -> Response {
     json_response(&api.cluster.clock_report())
 }
 
 /// `POST /admin/clock/set`: sets the cluster's clock to the wall-clock time on which a majority agrees.
-pub(crate) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+pub(crate) async fn set(State(api): ApiState) -> HttpResult {
     api.cluster.reads().barrier(deadline::current()).await?;
     let before = api.cluster.fresh_clock_report().await;
     let Some(to_ms) = before.majority_time.filter(|ms| *ms >= CLOCK_SET_SINCE_MS) else {
@@ -41,10 +39,7 @@ pub(crate) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem
 }
 
 /// `POST /admin/clock/confirm`: confirms a forward jump of the cluster's clock, so that deletion resumes.
-pub(crate) async fn confirm(
-    State(api): State<Arc<Api>>,
-    body: Payload,
-) -> Result<Response, Problem> {
+pub(crate) async fn confirm(State(api): ApiState, body: Payload) -> HttpResult {
     let asked: ConfirmClock = body.read_exactly()?;
     let confirm = Operation::ConfirmClock { at_ms: asked.time.get() };
     Ok(with_details(change_clock(&api, confirm).await, json!(asked)))

@@ -2,11 +2,8 @@
 //!
 //! These are linearizable reads. They read many rows, so the number of concurrent ones is limited.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::Response;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
@@ -19,17 +16,17 @@ use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::objects::{self, Cursor, ObjectContents, ObjectPage, ObjectSummary, Sizes};
 
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
-use crate::base::parameters::{invalid, parse_limit, parse_params};
+use crate::base::error::{HttpResult, Problem};
+use crate::base::parameters::{invalid, parse_limit, parse_query};
 use crate::base::response::json_response;
 use crate::bindings::Binding;
 use crate::bounds::OBJECTS_LIMIT_DEFAULT;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::routing::target::Target;
 
 /// `GET /admin/bindings`: lists the bindings, with their storage use and quotas.
-pub(crate) async fn bindings(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+pub(crate) async fn bindings(State(api): ApiState, uri: Uri) -> HttpResult {
+    let [] = parse_query(&uri, [])?;
     let read = |view: &dyn StateView| Ok((quota::load_sizes(view)?, Settings::load(view)?.quotas));
     let (usage, quotas) = api.cluster.read(read).await?;
     let views = api.bindings.iter().map(|binding| {
@@ -50,12 +47,12 @@ pub(crate) async fn bindings(State(api): State<Arc<Api>>, uri: Uri) -> Result<Re
 
 /// `GET /admin/objects`: lists the objects of a binding, ordered by id.
 pub(crate) async fn list(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     client_budget: ClientBudget,
     uri: Uri,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let names = ["binding", "prefix", "limit", "cursor"];
-    let [binding, prefix, most, cursor] = parse_params(uri.query().unwrap_or_default(), names)?;
+    let [binding, prefix, most, cursor] = parse_query(&uri, names)?;
     let binding = binding.ok_or_else(|| invalid("binding is required"))?;
     let binding = api.bindings.find(&binding)?;
     let prefix = prefix.unwrap_or_default();
@@ -91,13 +88,13 @@ async fn retention_and_quota(
 
 /// `GET /admin/objects/{binding}/…`: returns one object, with a page of its storage.
 pub(crate) async fn show(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     client_budget: ClientBudget,
     target: Target,
     uri: Uri,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let (object, binding) = target.object(&api.bindings)?;
-    let [most, cursor] = parse_params(uri.query().unwrap_or_default(), ["limit", "cursor"])?;
+    let [most, cursor] = parse_query(&uri, ["limit", "cursor"])?;
     let most = parse_limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;
     let cursor = cursor.as_deref().map(Cursor::parse).transpose()?;
     let id = binding.namespace.hex(object.id);

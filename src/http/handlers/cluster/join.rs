@@ -3,8 +3,6 @@
 //! The machine first receives its id and its files. It then starts its node, and requests promotion until the node has
 //! caught up. Both requests can be repeated, but only by the machine that first used the token.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
@@ -27,12 +25,12 @@ use super::tokens;
 use crate::base::body::Payload;
 use crate::base::error;
 use crate::base::response::json_response;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::middleware::auth::{SharedFiles, with_details};
 
 /// `POST /admin/join-tokens`: creates a join token. Requires the operator's token.
 pub(crate) async fn create_token(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     headers: HeaderMap,
     body: Payload,
 ) -> Response {
@@ -76,11 +74,7 @@ pub(crate) async fn create_token(
 
 /// `POST /admin/join`: claims the join token, and returns the new node's id, settings and files. The membership does
 /// not change.
-pub(crate) async fn admit(
-    State(api): State<Arc<Api>>,
-    headers: HeaderMap,
-    body: Payload,
-) -> Response {
+pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payload) -> Response {
     let mut what = json!({});
     let admitted = async {
         let candidate: Candidate = body.read_exactly()?;
@@ -99,11 +93,7 @@ pub(crate) async fn admit(
 }
 
 /// `POST /admin/join/promote`: adds the machine's node, gives it a vote, and removes the node that it replaces.
-pub(crate) async fn promote(
-    State(api): State<Arc<Api>>,
-    headers: HeaderMap,
-    body: Payload,
-) -> Response {
+pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payload) -> Response {
     let mut what = json!({});
     let promoted = async {
         let candidate: Candidate = body.read_exactly()?;

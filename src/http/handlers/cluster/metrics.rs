@@ -15,18 +15,15 @@ use tallykeep_runtime::metrics::{self, gauges};
 
 use super::health;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
-use crate::context::api::Api;
+use crate::base::error::HttpResult;
+use crate::context::api::{Api, ApiState};
 
 /// Held while metrics are collected and encoded. Each scrape resets some gauges, so a concurrent scrape could miss
 /// them.
 static SCRAPE_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Updates the gauges, and returns all metrics.
-pub(crate) async fn metrics(
-    State(api): State<Arc<Api>>,
-    client_budget: ClientBudget,
-) -> Result<Response, Problem> {
+pub(crate) async fn metrics(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
     let turn = api.work.metrics.acquire(client_budget.client).await?;
     let text = turn.run(|_| async move { collect_metrics(&api).await }).await?;
     let mut response = Response::new(Body::from(text));

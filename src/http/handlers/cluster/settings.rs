@@ -3,8 +3,6 @@
 //! A change is validated against the settings that were read, and applied only if their revision is unchanged. So an
 //! operator confirms exactly what is applied, even if another operator changes the settings concurrently.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
@@ -22,29 +20,29 @@ use tallykeep_query::ExpiryPreview;
 
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::{self, Problem};
-use crate::base::parameters::parse_params;
+use crate::base::error::{self, HttpResult};
+use crate::base::parameters::parse_query;
 use crate::base::response::{iso_time, json_response};
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::with_details;
 
 /// `GET /admin/settings`: returns the cluster's settings.
-pub(crate) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+pub(crate) async fn show(State(api): ApiState, uri: Uri) -> HttpResult {
+    let [] = parse_query(&uri, [])?;
     let (record, usage_ms) = read_settings(&api).await?;
     Ok(settings_response(&api, &record.settings, usage_ms, record.revision))
 }
 
 /// `POST /admin/settings`: changes the cluster's settings, and returns the new settings.
 pub(crate) async fn change(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     client_budget: ClientBudget,
     uri: Uri,
     headers: HeaderMap,
     body: Payload,
-) -> Result<Response, Problem> {
-    let [] = parse_params(uri.query().unwrap_or_default(), [])?;
+) -> HttpResult {
+    let [] = parse_query(&uri, [])?;
     let change: SettingsChange = body.read_exactly()?;
     let expected = expected_revision(&headers)?;
     if let Some(Some(url)) = &change.archive_url {

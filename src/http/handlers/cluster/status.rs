@@ -1,21 +1,19 @@
 //! `/healthz`, `/readyz`, `/admin/cluster`, `/admin/hash` and `/admin/members`.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::response::Response;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use tallykeep_api_types::{Change, Health, StateHash};
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Code, Error};
 
 use super::health;
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
+use crate::base::error::HttpResult;
 use crate::base::response::json_response;
-use crate::context::api::Api;
+use crate::context::api::ApiState;
 use crate::middleware::auth::with_details;
 
 /// `GET /healthz`: reports that the process is alive.
@@ -24,22 +22,19 @@ pub(crate) async fn healthz() -> Response {
 }
 
 /// `GET /readyz`: succeeds if the node can serve requests, and otherwise returns the reason as an error.
-pub(crate) async fn readyz(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+pub(crate) async fn readyz(State(api): ApiState) -> HttpResult {
     api.cluster.ready().map_err(Error::unavailable)?;
     api.guard.check_ready()?;
     Ok(json_response(&Health { status: "ready" }))
 }
 
 /// `GET /admin/cluster`: returns the cluster's status as seen by this node, and the node's local status.
-pub(crate) async fn cluster(State(api): State<Arc<Api>>) -> Response {
+pub(crate) async fn cluster(State(api): ApiState) -> Response {
     json_response(&health::report(&api).await)
 }
 
 /// `POST /admin/members`: executes one step of a membership change, see [`Change`]. Returns the resulting members.
-pub(crate) async fn change_members(
-    State(api): State<Arc<Api>>,
-    body: Payload,
-) -> Result<Response, Problem> {
+pub(crate) async fn change_members(State(api): ApiState, body: Payload) -> HttpResult {
     let change: Change = body.read_exactly()?;
     tallykeep_raft::check_change(&change).map_err(|why| Error::new(Code::InvalidChange, why))?;
     let what = json!(change);
@@ -49,10 +44,7 @@ pub(crate) async fn change_members(
 
 /// `GET /admin/hash`: SHA-256 of this node's whole state, and the log index up to which it was applied. This is a full
 /// scan: for comparing replicas, not for health probes.
-pub(crate) async fn state_hash(
-    State(api): State<Arc<Api>>,
-    client_budget: ClientBudget,
-) -> Result<Response, Problem> {
+pub(crate) async fn state_hash(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
     let turn = api.work.hashes.acquire(client_budget.client).await?;
     let cluster = api.cluster.clone();
     let work = |is_gone: CancellationToken| async move {

@@ -4,7 +4,6 @@
 //! contains only its hash.
 
 use std::io;
-use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::header::CACHE_CONTROL;
@@ -24,14 +23,14 @@ use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::scopes::Scopes;
 
 use crate::base::body::Payload;
-use crate::base::error::{self, Problem};
+use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::json_response;
 use crate::bindings::Class;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::middleware::auth::with_details;
 
 /// `GET /admin/tokens`: lists all tokens, including expired ones.
-pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+pub(crate) async fn list(State(api): ApiState) -> HttpResult {
     let stored = api.cluster.read(token::list).await?;
     let views = stored
         .into_iter()
@@ -40,7 +39,7 @@ pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Proble
 }
 
 /// `POST /admin/tokens`: creates a token. The response contains its secret, which is never shown again.
-pub(crate) async fn create(State(api): State<Arc<Api>>, body: Payload) -> Response {
+pub(crate) async fn create(State(api): ApiState, body: Payload) -> Response {
     let mut what = Value::Null;
     let created = async {
         let now_ms = api.cluster.now_ms();
@@ -83,7 +82,7 @@ pub(super) fn secret_response(body: &impl Serialize) -> Response {
 
 /// `DELETE /admin/tokens/{id}`: revokes a token. This node rejects the token once it has responded. Other nodes reject
 /// it as soon as they have applied the change.
-pub(crate) async fn revoke(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn revoke(State(api): ApiState, uri: Uri) -> HttpResult {
     let id = uri.path().rsplit('/').next().unwrap_or_default();
     let mut bytes = [0; 8];
     hex::decode_to_slice(id, &mut bytes)

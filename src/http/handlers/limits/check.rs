@@ -1,7 +1,6 @@
 //! `POST /check`, `POST /charge`, `POST /refund` and `POST /reset`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::header::RETRY_AFTER;
@@ -21,9 +20,9 @@ use tallykeep_primitives::limit::Limit;
 use tallykeep_runtime::deadline;
 
 use crate::base::body::Payload;
-use crate::base::error::{self, Problem};
+use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::{iso_time, json_response};
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::context::idempotency::{KeyHeader, mark_replayed};
 use crate::context::scope::ObjectScope;
 use crate::context::standard_headers::StandardHeaders;
@@ -42,11 +41,11 @@ const EXISTED: HeaderName = HeaderName::from_static("x-ratelimit-existed");
 /// `POST /check`: checks the limiter in the path, or the limiter for the body's `type` and `identifier`. Without a
 /// `config`, the policy of the `type` applies.
 pub(crate) async fn check(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
     let check = build_check(&scope, body.read()?)?;
     let subject = api.tail.subject(&check.object, &check.identifier);
@@ -57,11 +56,11 @@ pub(crate) async fn check(
 
 /// `POST /charge`: counts a cost like a check, even if it exceeds the limits.
 pub(crate) async fn charge(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
     let charge = build_check(&scope, body.read_exactly()?)?;
     let charge = Check { cost: charge.cost.named_only(), ..charge };
@@ -73,11 +72,11 @@ pub(crate) async fn charge(
 
 /// `POST /refund`: refunds requests that a check or a charge has counted.
 pub(crate) async fn refund(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
     let api::Refund { identifier, r#type, amount } = body.read_exactly()?;
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
@@ -96,29 +95,23 @@ pub(crate) async fn refund(
 
 /// `POST /reset`: resets the limiter that a check would use.
 pub(crate) async fn reset(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
     let api::Reset { identifier, r#type } = body.read()?;
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     let subject = api.tail.subject(&object, &identifier);
     let reset = Reset { object, identifier: identifier.into() };
     let result = api.proposer.execute(key, Operation::Reset(reset)).await;
-    Ok(tail::attach_subjects(
-        subject,
-        reset_response(result, scope.object.is_none()).into_response(),
-    ))
+    let response = reset_response(result, scope.object.is_none());
+    Ok(tail::attach_subjects(subject, response.into_response()))
 }
 
 /// Builds the response to a check or a charge. `type_` is the policy's type, if the request specified no limits.
-fn check_response(
-    api: &Api,
-    result: Result<OperationResult>,
-    type_: Option<String>,
-) -> Result<Response, Problem> {
+fn check_response(api: &Api, result: Result<OperationResult>, type_: Option<String>) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
         Outcome::Checked(decision) => {
@@ -131,7 +124,7 @@ fn check_response(
     }
 }
 
-fn refund_response(result: Result<OperationResult>) -> Result<Response, Problem> {
+fn refund_response(result: Result<OperationResult>) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
         Outcome::Refunded { requests, unmatched } => Ok(mark_replayed(
@@ -235,7 +228,7 @@ pub(crate) fn no_policy_error(type_: &str) -> Error {
 
 /// Builds the response to a reset. An object's own route responds exactly as in the Durable Objects guide.
 /// `X-RateLimit-Existed` is added only `at_root`, where an omitted `type` can select the wrong limiter.
-fn reset_response(result: Result<OperationResult>, at_root: bool) -> Result<Response, Problem> {
+fn reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
         Outcome::Reset { existed } => {
@@ -248,10 +241,7 @@ fn reset_response(result: Result<OperationResult>, at_root: bool) -> Result<Resp
     }
 }
 
-fn decision_response(
-    standard_headers: Option<StandardHeaders>,
-    decision: &Decision,
-) -> Result<Response, Problem> {
+fn decision_response(standard_headers: Option<StandardHeaders>, decision: &Decision) -> HttpResult {
     let shown = to_api_decision(decision);
     with_headers(standard_headers, json_response(&shown), decision, &shown)
 }
@@ -262,7 +252,7 @@ pub(super) fn with_headers(
     mut response: Response,
     decision: &Decision,
     body: &api::Decision,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let headers = response.headers_mut();
     let limit = decision.limit_decision.limit;
     if let Some(standard) = standard {
@@ -277,6 +267,12 @@ pub(super) fn with_headers(
         *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
     }
     Ok(response)
+}
+
+/// Converts a decision into the result of one check in a batch.
+pub(crate) fn to_check_result(decision: &Decision, replayed: bool) -> api::CheckResult {
+    let limit = decision.limit_decision.limit;
+    api::CheckResult::from_decision(limit, to_api_decision(decision), replayed)
 }
 
 /// Converts a decision of the state machine to its API representation.

@@ -1,11 +1,9 @@
 //! `POST /admin/policies`: atomically replaces all policies of some Envoy domains.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::Response;
 use serde_json::json;
 
 use tallykeep_api_types::{Domains, PolicyChange, PolicyChanges};
@@ -19,19 +17,15 @@ use tallykeep_primitives::error::{Error, Result};
 use tallykeep_primitives::limit::{Limit, Limits};
 
 use crate::base::body::Payload;
-use crate::base::error::{self, Problem};
+use crate::base::error::{self, HttpResult};
 use crate::base::response::json_response;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::context::trees::match_order;
 use crate::handlers::limits::policies;
 use crate::middleware::auth::with_details;
 
 /// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes.
-pub(crate) async fn import(
-    State(api): State<Arc<Api>>,
-    uri: Uri,
-    body: Payload,
-) -> Result<Response, Problem> {
+pub(crate) async fn import(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
     let domains: Domains = body.read_exactly()?;
     let mut what = json!({"domains": domains.domains, "dryRun": domains.dry_run});
     let changes = replace_policies(&api, &uri, domains).await;

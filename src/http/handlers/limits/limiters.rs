@@ -1,24 +1,21 @@
 //! `/admin/limiters`: shows a limiter without a check, and lists the limiters with the most denials.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::Response;
 
 use tallykeep_api_types::{LimitCount, Limiter, TopLimiter, TopLimiters};
 use tallykeep_machine::limits::limiter::{CountMode, Counters, LimitCounter, Origin, Rule};
 use tallykeep_primitives::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
-use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::error::Error;
 use tallykeep_primitives::limit::Limit;
 use tallykeep_query::objects::{LimiterStatus, status};
 
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
-use crate::base::parameters::{check_name, parse_limit, parse_params};
+use crate::base::error::HttpResult;
+use crate::base::parameters::{check_name, parse_limit, parse_query};
 use crate::base::response::json_response;
 use crate::bindings::Class;
-use crate::context::api::Api;
+use crate::context::api::ApiState;
 use crate::routing::target::Target;
 
 /// `GET /admin/limiters/{binding}/…`: shows a limiter without counting a request.
@@ -26,14 +23,13 @@ use crate::routing::target::Target;
 /// The limits come from the policy of `type` and the identifier's exceptions. By default, `type` is the part of the
 /// object's name before the identifier. Other counts are shown with the limit that last updated them.
 pub(crate) async fn show(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     client_budget: ClientBudget,
     target: Target,
     uri: Uri,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let (object, binding) = target.object(&api.bindings)?;
-    let [identifier, type_] =
-        parse_params(uri.query().unwrap_or_default(), ["identifier", "type"])?;
+    let [identifier, type_] = parse_query(&uri, ["identifier", "type"])?;
     if let Some(identifier) = &identifier {
         check_name("identifier", identifier)?;
     }
@@ -74,8 +70,8 @@ pub(crate) async fn show(
 }
 
 /// `GET /admin/limiters/top`: lists the limiters with the most denials on this node. The counts are approximate.
-pub(crate) async fn top(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let [binding, most] = parse_params(uri.query().unwrap_or_default(), ["binding", "limit"])?;
+pub(crate) async fn top(State(api): ApiState, uri: Uri) -> HttpResult {
+    let [binding, most] = parse_query(&uri, ["binding", "limit"])?;
     let binding = binding.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
     let binding = binding.transpose()?;
     let most = parse_limit(most.as_deref(), TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX)?;

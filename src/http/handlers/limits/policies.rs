@@ -3,8 +3,6 @@
 //! A policy belongs to a type of a binding: the binding in the query string (`?binding=NAME`), or the one that the
 //! root's `/check` uses. Names and types are percent-encoded.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
@@ -22,13 +20,13 @@ use tallykeep_primitives::error::{Error, Result};
 use tallykeep_primitives::limit::Limit;
 
 use crate::base::body::Payload;
-use crate::base::error::{self, Problem};
-use crate::base::parameters::{check_name, parse_flag, parse_limit, parse_params};
+use crate::base::error::{self, HttpResult, Problem};
+use crate::base::parameters::{check_name, parse_flag, parse_limit, parse_query};
 use crate::base::percent::percent_decode;
 use crate::base::response::{iso_time, json_response};
 use crate::bindings::{Binding, Class};
 use crate::bounds::EXCEPTIONS_LIMIT_MAX;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::handlers::limits::envoy;
 use crate::handlers::limits::restarts;
 use crate::handlers::revision::{expected_revision, with_revision};
@@ -38,7 +36,7 @@ use crate::middleware::auth::with_details;
 const PARAMETERS: [&str; 3] = ["binding", "dryRun", "confirm"];
 
 /// `GET /admin/policies`: lists the policies of all bindings, or of one.
-pub(crate) async fn list(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn list(State(api): ApiState, uri: Uri) -> HttpResult {
     let requested =
         binding_parameter(&uri)?.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
     let requested = requested.transpose()?;
@@ -51,12 +49,11 @@ pub(crate) async fn list(State(api): State<Arc<Api>>, uri: Uri) -> Result<Respon
 }
 
 /// `GET /admin/policies/{type}`: returns the policy of a type.
-pub(crate) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn show(State(api): ApiState, uri: Uri) -> HttpResult {
     let (binding, type_, _) = parse_target(&api, &uri)?;
     let stored = api.cluster.read(policy::list).await?;
-    let stored = stored
-        .into_iter()
-        .find(|stored| stored.namespace == binding.namespace.id() && stored.type_ == type_);
+    let namespace = binding.namespace.id();
+    let stored = stored.into_iter().find(|it| it.namespace == namespace && it.type_ == type_);
     let stored = stored.ok_or_else(|| policy_not_found(&type_, binding))?;
     Ok(with_revision(stored.record.revision, json_response(&to_api_policy(&api, stored))))
 }
@@ -64,32 +61,22 @@ pub(crate) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Respon
 /// `PUT /admin/policies/{type}`: stores a policy, such as `{"limits":[{"requests":100,"windowMs":60000}]}`. Once this
 /// has responded, every node applies the policy to checks that specify no limits.
 pub(crate) async fn put(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     uri: Uri,
     headers: HeaderMap,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let policy: NewPolicy = body.read_exactly()?;
     let mut what = json!(&policy);
     let policy = tallykeep_machine::NewPolicy { limits: policy.limits, is_shadow: policy.shadow };
     let limits = policy.limits.clone();
-    let response = store_limits(
-        &api,
-        &uri,
-        &headers,
-        &limits,
-        set_policy(&api, &uri, &headers, Some(policy), &mut what),
-    )
-    .await;
+    let set = set_policy(&api, &uri, &headers, Some(policy), &mut what);
+    let response = store_limits(&api, &uri, &headers, &limits, set).await;
     Ok(with_details(response, what))
 }
 
 /// `DELETE /admin/policies/{type}`: deletes the policy of a type.
-pub(crate) async fn delete(
-    State(api): State<Arc<Api>>,
-    uri: Uri,
-    headers: HeaderMap,
-) -> Result<Response, Problem> {
+pub(crate) async fn delete(State(api): ApiState, uri: Uri, headers: HeaderMap) -> HttpResult {
     reject_flags(&uri)?;
     let mut what = json!({});
     let existed = set_policy(&api, &uri, &headers, None, &mut what).await?;
@@ -108,7 +95,7 @@ async fn store_limits(
     let (binding, type_, identifier) = parse_target(api, uri)?;
     // A dry run also rejects a malformed header.
     expected_revision(headers)?;
-    let [_, dry_run, confirm] = parse_params(uri.query().unwrap_or_default(), PARAMETERS)?;
+    let [_, dry_run, confirm] = parse_query(uri, PARAMETERS)?;
     let (is_dry_run, is_confirmed) =
         (parse_flag("dryRun", dry_run.as_deref())?, parse_flag("confirm", confirm.as_deref())?);
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
@@ -169,12 +156,8 @@ async fn set_policy(
 }
 
 /// `GET /admin/policies/{type}/identifiers`: returns a page of the identifiers that have exceptions.
-pub(crate) async fn list_exceptions(
-    State(api): State<Arc<Api>>,
-    uri: Uri,
-) -> Result<Response, Problem> {
-    let [binding, most, cursor] =
-        parse_params(uri.query().unwrap_or_default(), ["binding", "limit", "cursor"])?;
+pub(crate) async fn list_exceptions(State(api): ApiState, uri: Uri) -> HttpResult {
+    let [binding, most, cursor] = parse_query(&uri, ["binding", "limit", "cursor"])?;
     let binding = api.bindings.resolve(Class::RateLimiter, binding.as_deref())?;
     let (type_, _) = parse_path(&uri)?;
     let most = parse_limit(most.as_deref(), EXCEPTIONS_LIMIT_MAX, EXCEPTIONS_LIMIT_MAX)?;
@@ -191,7 +174,7 @@ pub(crate) async fn list_exceptions(
 
 /// `GET /admin/policies/{type}/identifiers/{identifier}`: returns the effective rule for the identifier, and its
 /// source.
-pub(crate) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn explain(State(api): ApiState, uri: Uri) -> HttpResult {
     let (binding, type_, identifier) = parse_target(&api, &uri)?;
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| {
@@ -244,11 +227,11 @@ pub(crate) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
 /// `PUT
 /// /admin/policies/{type}/identifiers/{identifier}`: stores an exception. The body is `{"limits":…}`, `{"unlimited":true}`, or `{"blocked":true,"until":…}`.
 pub(crate) async fn put_exception(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     uri: Uri,
     headers: HeaderMap,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let new: Exception = body.read_exactly()?;
     let mut what = json!(&new);
     let until_ms = new.until.map(TimeMs::get);
@@ -272,10 +255,10 @@ pub(crate) async fn put_exception(
 /// `DELETE /admin/policies/{type}/identifiers/{identifier}`: deletes the active exception. An exception that it had
 /// overridden applies again.
 pub(crate) async fn delete_exception(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     reject_flags(&uri)?;
     let mut what = json!({});
     let existed = set_exception(&api, &uri, &headers, None, None, &mut what).await?;
@@ -341,12 +324,12 @@ pub(crate) fn resolve_binding<'a>(api: &'a Api, uri: &Uri) -> Result<&'a Binding
 
 /// Rejects the query parameters that only `PUT` supports, so that no other change silently ignores `dryRun`.
 pub(crate) fn reject_flags(uri: &Uri) -> Result<()> {
-    parse_params(uri.query().unwrap_or_default(), ["binding"]).map(drop)
+    parse_query(uri, ["binding"]).map(drop)
 }
 
 /// Returns the `binding` query parameter. Rejects unknown and repeated parameters.
 fn binding_parameter(uri: &Uri) -> Result<Option<String>> {
-    let [binding, ..] = parse_params(uri.query().unwrap_or_default(), PARAMETERS)?;
+    let [binding, ..] = parse_query(uri, PARAMETERS)?;
     Ok(binding)
 }
 

@@ -4,43 +4,42 @@
 //! A commit or a release needs no `Idempotency-Key`, because repeating it changes nothing: see
 //! [`tallykeep_machine::limits::reservation`].
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use uuid::Uuid;
 
 use tallykeep_api_types as api;
-use tallykeep_api_types::{AtomicDecision, CheckResult};
+use tallykeep_api_types::AtomicDecision;
 use tallykeep_machine::format::RESERVATION_KEPT_MS;
 use tallykeep_machine::limits::reservation;
 use tallykeep_machine::limits::reservation::{ReservationRecord, ReservedCounts};
 use tallykeep_machine::{
     Check, CheckAll, Decision, IdempotencyKey, LimitDecision, NewReservation, Operation,
-    OperationResult, Outcome, Rejection, ReservationState, Reserve, Settle, Settlement, View,
+    OperationResult, Outcome, Rejection, Reservation, ReservationState, Reserve, Settle,
+    Settlement, View,
 };
 use tallykeep_primitives::error::{Code, Error, Result};
 
 use super::check;
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::{self, Problem};
+use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::json_response;
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::context::idempotency::{KeyHeader, mark_replayed};
 use crate::context::scope::ObjectScope;
 use crate::middleware::tail;
 
 /// `POST /reserve`: counts an estimated cost like a check. A later commit sets the actual cost.
 pub(crate) async fn reserve(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
     client_budget: ClientBudget,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let mut key = header.to_key(|| scope.key_scope(), &body);
     let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } =
         body.read_exactly()?;
@@ -103,7 +102,7 @@ pub(crate) async fn check_atomically(
     checks: Vec<Check>,
     reserve: Option<Reserve>,
     is_single: bool,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let types: Vec<_> = checks.iter().map(check::policy_type).collect();
     let policies = check::applied_limits(api, checks.iter().collect()).await?;
     let operation = Operation::CheckAll(CheckAll { checks, reserve });
@@ -123,18 +122,13 @@ pub(crate) async fn check_atomically(
         other => return Err(Problem(error::from_outcome(&other))),
     };
     let deciding = LimitDecision::strictest(&decisions, |decision| &decision.limit_decision);
-    let result = |one: &Decision| {
-        CheckResult::from_decision(one.limit_decision.limit, check::to_api_decision(one), false)
-    };
+    let result = |decision: &Decision| check::to_check_result(decision, false);
     let shown = AtomicDecision {
         decision: check::to_api_decision(deciding),
         results: if is_single { Vec::new() } else { decisions.iter().map(result).collect() },
         policies,
         reservation: reservation.map(|NewReservation { id, expires_ms }| {
-            to_api_reservation(
-                id,
-                tallykeep_machine::Reservation { state: ReservationState::Active, expires_ms },
-            )
+            to_api_reservation(id, Reservation { state: ReservationState::Active, expires_ms })
         }),
     };
     let response = json_response(&shown);
@@ -143,11 +137,7 @@ pub(crate) async fn check_atomically(
 }
 
 /// `GET /reservations/{reservation}`: returns the state of a reservation.
-pub(crate) async fn show(
-    State(api): State<Arc<Api>>,
-    scope: ObjectScope,
-    uri: Uri,
-) -> Result<Response, Problem> {
+pub(crate) async fn show(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
     let (id, namespace) = (authorized_id(&api, &scope, &uri).await?, scope.namespace.id());
     let object = scope.object.map(|object| object.id);
     let read = |view: &dyn View| {
@@ -160,11 +150,11 @@ pub(crate) async fn show(
 
 /// `POST /reservations/{reservation}/commit`: sets the actual cost of the request.
 pub(crate) async fn commit(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     uri: Uri,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     // Nothing is required, so the body may be missing.
     let cost = match body.bytes() {
         [] => None,
@@ -175,31 +165,22 @@ pub(crate) async fn commit(
 }
 
 /// `POST /reservations/{reservation}/release`: refunds the whole reserved cost.
-pub(crate) async fn release(
-    State(api): State<Arc<Api>>,
-    scope: ObjectScope,
-    uri: Uri,
-) -> Result<Response, Problem> {
+pub(crate) async fn release(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
     settle(&api, scope, &uri, Settlement::Release).await
 }
 
 /// `POST /reservations/{reservation}/extend`: sets a new expiry time.
 pub(crate) async fn extend(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     uri: Uri,
     body: Payload,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let api::Extend { ttl_ms } = body.read_exactly()?;
     settle(&api, scope, &uri, Settlement::Extend { ttl_ms: ttl_ms.get() }).await
 }
 
-async fn settle(
-    api: &Api,
-    scope: ObjectScope,
-    uri: &Uri,
-    settlement: Settlement,
-) -> Result<Response, Problem> {
+async fn settle(api: &Api, scope: ObjectScope, uri: &Uri, settlement: Settlement) -> HttpResult {
     let (id, namespace) = (authorized_id(api, &scope, uri).await?, scope.namespace.id());
     let object = scope.object.map(|object| object.id);
     let settle = Settle { namespace, object, id, settlement };
@@ -242,11 +223,8 @@ fn unknown_reservation() -> Error {
 }
 
 /// Converts a reservation of the state machine to its API representation.
-fn to_api_reservation(
-    id: [u8; 16],
-    reservation: tallykeep_machine::Reservation,
-) -> api::Reservation {
-    let tallykeep_machine::Reservation { state, expires_ms } = reservation;
+fn to_api_reservation(id: [u8; 16], reservation: Reservation) -> api::Reservation {
+    let Reservation { state, expires_ms } = reservation;
     let (state, cost) = match state {
         ReservationState::Active => (api::ReservationState::Held, None),
         ReservationState::Expired => (api::ReservationState::Expired, None),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::header::CONTENT_TYPE;
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use futures_util::{StreamExt, stream};
 
 use tallykeep_api_types::{UsagePage, UsagePeriod, UsageStatus};
@@ -17,25 +17,25 @@ use tallykeep_query::limits::usage::{self, Cursor, Period, Query};
 use tallykeep_runtime::deadline;
 
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
-use crate::base::parameters::{check_name, invalid, parse_limit, parse_params, parse_time_ms};
+use crate::base::error::HttpResult;
+use crate::base::parameters::{check_name, invalid, parse_limit, parse_query, parse_time_ms};
 use crate::base::response::{iso_time, json_response};
 use crate::base::stream::DetectsTruncation;
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
 
 /// `GET /usage`: returns a page of usage periods as JSON, or all periods as CSV.
 pub(crate) async fn usage(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
     request: Request,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let (mut parts, _) = request.into_parts();
     #[rustfmt::skip]
     let names = ["type", "identifier", "status", "minPercent", "startTime", "endTime", "format", "limit", "cursor"];
     let [type_, identifier, status, percent, start, end, format, most, cursor] =
-        parse_params(parts.uri.query().unwrap_or_default(), names)?;
+        parse_query(&parts.uri, names)?;
     for (name, value) in [("type", &type_), ("identifier", &identifier)] {
         value.as_ref().map_or(Ok(()), |value| check_name(name, value))?;
     }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
-use tallykeep_primitives::error::{Code, Error};
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::Filter;
 
 use super::record::AdminLog;
@@ -80,10 +80,7 @@ fn redacted_target(uri: &Uri) -> String {
 struct AuditDetails(pub(crate) Value);
 
 /// Converts a handler's result into a response, and attaches `details` for the request's entry in the admin audit log.
-pub(crate) fn with_details(
-    response: tallykeep_primitives::error::Result<Response>,
-    details: Value,
-) -> Response {
+pub(crate) fn with_details(response: Result<Response>, details: Value) -> Response {
     let mut response = response.map_err(Problem).into_response();
     response.extensions_mut().insert(AuditDetails(details));
     response

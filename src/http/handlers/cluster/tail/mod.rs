@@ -6,7 +6,6 @@
 mod filter;
 
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
@@ -21,14 +20,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use tallykeep_api_types::TailedRequest;
 use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
-use tallykeep_primitives::error::Result;
 use tallykeep_runtime::metrics::metrics;
 
 use self::filter::Filter;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
+use crate::base::error::HttpResult;
 use crate::bounds::{STREAM_QUEUE_MAX, TAIL_CHUNK_BYTES, TAIL_HEARTBEAT_INTERVAL, TAIL_QUEUE_MAX};
-use crate::context::api::Api;
+use crate::context::api::ApiState;
 use crate::middleware::tail::Watcher;
 
 /// A comment in the stream, which clients ignore.
@@ -36,10 +34,10 @@ const HEARTBEAT: &[u8] = b":\n\n";
 
 /// `GET /admin/tail`: streams the requests that match the filter in the query string.
 pub(crate) async fn tail(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     client_budget: ClientBudget,
     uri: Uri,
-) -> Result<Response, Problem> {
+) -> HttpResult {
     let filter = Filter::parse(uri.query().unwrap_or_default())?;
     if let Some(name) = filter.binding() {
         // With a mistyped name, the client would wait forever.

@@ -11,8 +11,6 @@ mod grpc;
 mod messages;
 mod rules;
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::response::Response;
 use uuid::Uuid;
@@ -38,7 +36,7 @@ use self::rules::Rules;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error;
 use crate::bounds::{ATOMIC_CHECKS_MAX, HITS_MAX, RESERVATION_TTL_MS_DEFAULT};
-use crate::context::api::Api;
+use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
 
 /// Maximum number of attempts to match a request's policies, in case one is removed before the request is decided.
@@ -48,7 +46,7 @@ const ATTEMPTS: usize = 3;
 /// request with an explicit cost is always counted: gateways use this call to report the cost of a response, and ignore
 /// the result.
 pub(crate) async fn should_rate_limit(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     call: Call,
 ) -> Response {
@@ -63,7 +61,7 @@ pub(crate) async fn should_rate_limit(
 
 /// `kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit`: reports whether a request would be allowed, without
 /// counting it.
-pub(crate) async fn check(State(api): State<Arc<Api>>, scope: ObjectScope, call: Call) -> Response {
+pub(crate) async fn check(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request: RateLimitRequest| async move {
         count_request(api, scope, &request_with_cost(request.domain, request.descriptors, 0), false)
@@ -73,11 +71,7 @@ pub(crate) async fn check(State(api): State<Arc<Api>>, scope: ObjectScope, call:
 }
 
 /// Kuadrant's `Report`: counts a request even if it exceeds the limits, and never denies it.
-pub(crate) async fn report(
-    State(api): State<Arc<Api>>,
-    scope: ObjectScope,
-    call: Call,
-) -> Response {
+pub(crate) async fn report(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request| async move {
         let mut response = count_request(api, scope, &request, true).await?;
@@ -90,7 +84,7 @@ pub(crate) async fn report(
 
 /// Kuadrant's `Reserve`: reserves an estimated amount, until [`commit`] sets the actual amount.
 pub(crate) async fn reserve(
-    State(api): State<Arc<Api>>,
+    State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
     call: Call,
@@ -130,11 +124,7 @@ pub(crate) async fn reserve(
 
 /// Kuadrant's `Commit`: sets the actual amount of a reservation. If the reservation is unknown, the amount is counted
 /// as in [`report`].
-pub(crate) async fn commit(
-    State(api): State<Arc<Api>>,
-    scope: ObjectScope,
-    call: Call,
-) -> Response {
+pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request: CommitRequest| async move {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = request;
