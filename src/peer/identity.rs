@@ -128,7 +128,7 @@ struct IdentityState {
     incarnation: Option<Incarnation>,
     start: Option<Start>,
     /// The later process because of which a peer has rejected `start`, and the peer's message.
-    refused: Option<(LaterProcess, String)>,
+    superseded: Option<(LaterProcess, String)>,
     /// The latest start of each other node.
     latest: BTreeMap<u64, Start>,
     /// When each node's latest process last called this node.
@@ -178,7 +178,7 @@ impl Identity {
             let before = (known.incarnation, known.start);
             known.incarnation = incarnation;
             if known.start.map(|start| start.count) != start {
-                (known.start, known.refused) = (start.map(Start::new), None);
+                (known.start, known.superseded) = (start.map(Start::new), None);
             }
             before != (known.incarnation, known.start)
         });
@@ -188,8 +188,8 @@ impl Identity {
     /// peer's message.
     pub async fn wait_until_superseded(&self) -> (LaterProcess, String) {
         let mut known = self.known.subscribe();
-        let refused = known.wait_for(|known| known.refused.is_some()).await;
-        refused.ok().and_then(|known| known.refused.clone()).expect("the sender is in `self`")
+        let superseded = known.wait_for(|known| known.superseded.is_some()).await;
+        superseded.ok().and_then(|known| known.superseded.clone()).expect("the sender is in `self`")
     }
 
     /// Records that the process that sent `hello` is still running.
@@ -327,13 +327,14 @@ impl Identity {
                 Err(format!("node {} has since been restarted elsewhere", hello.to))
             }
             Ok(start) => Ok(start),
-            Err(refusal) => {
+            Err(rejection) => {
                 // If the hello was sent without this process's start, the rejection was not about this process.
-                if let Some(later) = refusal.later.filter(|_| self.start() == hello.start) {
-                    self.known
-                        .send_modify(|known| known.refused = Some((later, refusal.why.clone())));
+                if let Some(later) = rejection.later.filter(|_| self.start() == hello.start) {
+                    self.known.send_modify(|known| {
+                        known.superseded = Some((later, rejection.why.clone()))
+                    });
                 }
-                Err(refusal.why)
+                Err(rejection.why)
             }
         }
     }
@@ -394,10 +395,10 @@ mod tests {
             |id, incarnation| node.admit(&Identity::new("c", id, incarnation).hello(1));
         assert_eq!(greeted_by(2, new), Ok(None));
         assert_eq!(greeted_by(2, None), Ok(None));
-        let refusal = greeted_by(2, old).unwrap_err();
+        let rejection = greeted_by(2, old).unwrap_err();
         assert!(
-            refusal.why.contains("still has data from before") && refusal.later.is_none(),
-            "{refusal:?}"
+            rejection.why.contains("still has data from before") && rejection.later.is_none(),
+            "{rejection:?}"
         );
         assert!(node.admit(&Identity::new("d", 2, new).hello(1)).is_err());
         assert!(node.admit(&Identity::new("c", 2, new).hello(3)).is_err());
@@ -438,9 +439,12 @@ mod tests {
         assert!(node.accept_welcome(&own, Ok(earlier.start())).is_err());
         assert_eq!(node.accept_welcome(&own, Ok(later.start())), Ok(later.start()));
 
-        let refusal = node.admit(&greeting);
-        assert!(refusal.as_ref().is_err_and(|refusal| refusal.later.is_some()), "{refusal:?}");
-        earlier.accept_welcome(&greeting, refusal).unwrap_err();
+        let rejection = node.admit(&greeting);
+        assert!(
+            rejection.as_ref().is_err_and(|rejection| rejection.later.is_some()),
+            "{rejection:?}"
+        );
+        earlier.accept_welcome(&greeting, rejection).unwrap_err();
         let (later, why) = earlier.wait_until_superseded().await;
         assert_eq!(later, LaterProcess { start: 8, is_running: true });
         assert!(why.contains("node 1 knows of a later start of node 2"), "{why}");
@@ -450,8 +454,8 @@ mod tests {
     fn a_node_of_0_1_0_is_rejected_in_the_handshake() {
         // The first frame of its node 2 to node 1.
         let hello = tallykeep_primitives::codec::decode(b"\x01\x01\x09black-box\x00\x00\x02\x01");
-        let refusal = Identity::new("black-box", 1, None).admit(&hello.unwrap()).unwrap_err();
-        assert_eq!(refusal.why, "protocol version mismatch: 2 on this node, 1 on the peer");
+        let rejection = Identity::new("black-box", 1, None).admit(&hello.unwrap()).unwrap_err();
+        assert_eq!(rejection.why, "protocol version mismatch: 2 on this node, 1 on the peer");
     }
 
     #[tokio::test(start_paused = true)]
@@ -466,8 +470,8 @@ mod tests {
         tokio::time::sleep(CALL_INTERVAL_MAX).await;
         assert!(!node.may_run_twice(2) && node.displaced_start(2).is_none());
 
-        let refusal = node.admit(&earlier.hello(1)).unwrap_err();
-        assert_eq!(refusal.later, Some(LaterProcess { start: 8, is_running: false }));
+        let rejection = node.admit(&earlier.hello(1)).unwrap_err();
+        assert_eq!(rejection.later, Some(LaterProcess { start: 8, is_running: false }));
         assert!(!node.may_run_twice(2) && node.displaced_start(2) == Some(7));
         node.record_displaced(&earlier.hello(1), false);
         assert_eq!(node.displaced_start(2), Some(7), "what is known is not forgotten");

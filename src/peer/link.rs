@@ -84,11 +84,11 @@ impl Link {
         kind: u8,
         payload: Vec<u8>,
     ) -> impl Future<Output = Result<Bytes, CallError>> + use<> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         let sent = self.calls.try_send(Request { kind, payload: payload.into(), reply });
         async move {
             sent.map_err(|_| CallError::Overloaded)?;
-            answer
+            result
                 .await
                 .unwrap_or_else(|_| Err(CallError::Failed("the link was closed".to_owned())))
         }
@@ -259,14 +259,14 @@ async fn run_connection(
                 return Err(connection_reset("the peer sent a frame without a header"));
             }
             let (id, kind) = (frame.get_u64(), frame.get_u8());
-            let answer = match kind {
+            let result = match kind {
                 REPLY_DONE => Ok(frame.freeze()),
                 _ => Err(CallError::Failed(String::from_utf8_lossy(&frame).into_owned())),
             };
             let mut pending = lock(&pending);
             if let Some(reply) = pending.replies.remove(&id) {
                 // The caller may have given up.
-                let _ = reply.send(answer);
+                let _ = reply.send(result);
             }
             pending.silent_since = (!pending.replies.is_empty()).then(Instant::now);
         }

@@ -32,14 +32,14 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The reply to the request with this id.
 struct Reply {
     id: u64,
-    answer: io::Result<Vec<u8>>,
+    result: io::Result<Vec<u8>>,
 }
 
 /// Serves the peers of the node `identity`, until dropped.
 pub async fn listen(mut listener: impl Accept, identity: Identity, router: Router) {
     let router = Arc::new(router);
     let permits = Arc::new(Semaphore::new(PEER_CONNECTIONS_MAX));
-    let refusal_lines = Arc::new(LogThrottle::new(1, PEER_LINE_INTERVAL));
+    let throttle = Arc::new(LogThrottle::new(1, PEER_LINE_INTERVAL));
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
@@ -53,21 +53,20 @@ pub async fn listen(mut listener: impl Accept, identity: Identity, router: Route
                 continue;
             }
         };
-        let (identity, router, refusal_lines) =
-            (identity.clone(), router.clone(), refusal_lines.clone());
+        let (identity, router, throttle) = (identity.clone(), router.clone(), throttle.clone());
         connections.spawn(async move {
             let deadline = Instant::now() + HELLO_TIMEOUT;
             match timeout_at(deadline, handshake).await {
                 Ok(Ok((connection, caller))) => {
-                    let lines = &*refusal_lines;
+                    let lines = &*throttle;
                     let served =
                         serve_connection(connection, caller, deadline, &identity, lines, &router);
                     if let Err(error) = served.await {
                         tracing::debug!(%error, "a peer's connection ended");
                     }
                 }
-                Ok(Err(error)) => log_rejection(&refusal_lines, None, &error.to_string()),
-                Err(_) => log_rejection(&refusal_lines, None, "TLS handshake timed out"),
+                Ok(Err(error)) => log_rejection(&throttle, None, &error.to_string()),
+                Err(_) => log_rejection(&throttle, None, "TLS handshake timed out"),
             }
             drop(permit);
         });
@@ -75,9 +74,9 @@ pub async fn listen(mut listener: impl Accept, identity: Identity, router: Route
 }
 
 /// Logs that a peer was rejected. The log lines are throttled, because an attacker can trigger them.
-fn log_rejection(refusal_lines: &LogThrottle, from: Option<u64>, refusal: &str) {
-    if let Some(left_out) = refusal_lines.allow() {
-        tracing::warn!(from, refusal, left_out, "rejected a peer");
+fn log_rejection(throttle: &LogThrottle, from: Option<u64>, rejection: &str) {
+    if let Some(left_out) = throttle.allow() {
+        tracing::warn!(from, refusal = rejection, left_out, "rejected a peer");
     }
 }
 
@@ -86,7 +85,7 @@ async fn serve_connection(
     caller: Caller,
     deadline: Instant,
     identity: &Identity,
-    refusal_lines: &LogThrottle,
+    throttle: &LogThrottle,
     router: &Router,
 ) -> io::Result<()> {
     let mut connection = framed(connection);
@@ -94,8 +93,8 @@ async fn serve_connection(
     let hello: Hello = codec::decode(&frame?)?;
     let welcome = authenticate(&hello, &caller, identity);
     connection.send(Bytes::from(WELCOME.encode(&welcome))).await?;
-    if let Err(refusal) = welcome {
-        log_rejection(refusal_lines, Some(hello.from), &refusal.why);
+    if let Err(rejection) = welcome {
+        log_rejection(throttle, Some(hello.from), &rejection.why);
         return Ok(());
     }
     // Frees the certificate, because connections live long.
@@ -133,7 +132,7 @@ async fn serve_connection(
             while tasks.try_join_next().is_some() {}
             let options = router.options(kind);
             let reply = router.dispatch(hello.from, kind, frame.freeze());
-            let reply = reply.map(move |answer| Reply { id, answer });
+            let reply = reply.map(move |result| Reply { id, result });
             if options.is_some_and(|options| options.is_periodic) {
                 identity.record_contact(&hello);
             }
@@ -174,8 +173,8 @@ async fn reply_in_order(
     // `buffered` polls new futures in order. So openraft gets the appends in the connection's order, but one does not
     // wait until the previous one is synced.
     let handlers = stream::poll_fn(|context| handlers.poll_recv(context));
-    let mut answered = handlers.buffered(APPENDS_IN_FLIGHT_MAX);
-    while let Some(reply) = answered.next().await {
+    let mut completed = handlers.buffered(APPENDS_IN_FLIGHT_MAX);
+    while let Some(reply) = completed.next().await {
         if replies.send(reply).await.is_err() {
             return;
         }
@@ -194,7 +193,7 @@ fn authenticate(
 }
 
 fn encode_reply(reply: Reply) -> Bytes {
-    match reply.answer {
+    match reply.result {
         Ok(payload) => encode_frame(reply.id, REPLY_DONE, &payload),
         Err(error) => encode_frame(reply.id, REPLY_FAILED, error.to_string().as_bytes()),
     }

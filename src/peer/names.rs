@@ -115,7 +115,7 @@ impl DnsCache {
         async move {
             match address {
                 Ok(address) => Ok(vec![address]),
-                Err(answer) => answer?.await.map_err(io::Error::other),
+                Err(pending) => pending?.await.map_err(io::Error::other),
             }
         }
     }
@@ -124,11 +124,11 @@ impl DnsCache {
     fn start_lookup(&self, name: &str) -> io::Result<SharedLookup> {
         let mut lookups = self.lookups();
         match lookups.get(name) {
-            Some((at, answer)) if answer.peek().is_none() || at.elapsed() < LOOKUP_INTERVAL => {
-                return Ok(answer.clone());
+            Some((at, pending)) if pending.peek().is_none() || at.elapsed() < LOOKUP_INTERVAL => {
+                return Ok(pending.clone());
             }
             None if lookups.len() >= HOST_NAMES_MAX => {
-                let ended = lookups.iter().filter(|(_, (_, answer))| answer.peek().is_some());
+                let ended = lookups.iter().filter(|(_, (_, pending))| pending.peek().is_some());
                 let oldest = ended.min_by_key(|(_, (at, _))| *at).map(|(name, _)| name.clone());
                 lookups.remove(
                     &oldest.ok_or_else(|| io::Error::other("too many pending DNS lookups"))?,
@@ -136,11 +136,11 @@ impl DnsCache {
             }
             _ => {}
         }
-        let answer = self.clone().run_lookup(name.to_owned()).boxed().shared();
-        lookups.insert(name.to_owned(), (Instant::now(), answer.clone()));
+        let pending = self.clone().run_lookup(name.to_owned()).boxed().shared();
+        lookups.insert(name.to_owned(), (Instant::now(), pending.clone()));
         drop(lookups);
-        tokio::spawn(answer.clone());
-        Ok(answer)
+        tokio::spawn(pending.clone());
+        Ok(pending)
     }
 
     async fn run_lookup(self, name: String) -> Result<Vec<SocketAddr>, String> {

@@ -141,24 +141,24 @@ mod tests {
     fn group(seconds: &[u64]) -> (Callers, Vec<oneshot::Receiver<Result<Outcome>>>) {
         let since = Instant::now();
         let pending = (0..).zip(seconds).map(|(version, seconds)| {
-            let (reply, answer) = oneshot::channel();
+            let (reply, receiver) = oneshot::channel();
             let deadline = since + Duration::from_secs(*seconds);
             let command = Command::Raise { version };
-            (Pending { command, bytes: 0, reply, since, deadline, traced: None }, answer)
+            (Pending { command, bytes: 0, reply, since, deadline, traced: None }, receiver)
         });
-        let (group, answers) = pending.unzip();
-        (Callers::new(group), answers)
+        let (group, receivers) = pending.unzip();
+        (Callers::new(group), receivers)
     }
 
     #[tokio::test(start_paused = true)]
     async fn each_caller_gets_a_result_by_its_own_deadline() {
-        let (mut callers, answers) = group(&[4, 1, 2]);
+        let (mut callers, receivers) = group(&[4, 1, 2]);
         let began = Instant::now();
-        let answered = answers.into_iter().map(|answer| async move {
-            let answer = answer.await.unwrap();
-            (began.elapsed().as_secs(), answer.map_err(|error| error.code))
+        let results = receivers.into_iter().map(|receiver| async move {
+            let result = receiver.await.unwrap();
+            (began.elapsed().as_secs(), result.map_err(|error| error.code))
         });
-        let answered = tokio::spawn(futures_util::future::join_all(answered));
+        let results = tokio::spawn(futures_util::future::join_all(results));
         let outcomes = callers
             .wait_for(sleep(Duration::from_secs(3)), Error::unknown_outcome)
             .await
@@ -166,34 +166,34 @@ mod tests {
         callers.reply_all(outcomes);
         let unknown = Err(Code::UnknownOutcome);
         let expected = [(3, Ok(Outcome::Done)), (1, unknown.clone()), (2, unknown)];
-        assert_eq!(answered.await.unwrap(), expected);
+        assert_eq!(results.await.unwrap(), expected);
     }
 
     #[tokio::test(start_paused = true)]
     async fn waiting_ends_with_the_last_caller() {
-        let (mut callers, answers) = group(&[1, 2, 3]);
+        let (mut callers, receivers) = group(&[1, 2, 3]);
         let began = Instant::now();
         let never = callers.wait_for(std::future::pending::<()>(), Error::unknown_outcome);
         assert_eq!(never.await, Err(Error::unknown_outcome()));
         assert_eq!(began.elapsed().as_secs(), 3);
-        drop(answers);
+        drop(receivers);
         assert!(callers.drop_abandoned(Error::unknown_outcome).is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn abandoned_commands_leave_the_group() {
-        let (mut callers, mut answers) = group(&[2, 1, 2, 2]);
+        let (mut callers, mut receivers) = group(&[2, 1, 2, 2]);
         // This client has disconnected.
-        drop(answers.remove(3));
+        drop(receivers.remove(3));
         let nothing_done = || Error::unavailable("no leader");
         callers.wait_for(sleep(Duration::from_millis(1500)), nothing_done).await.unwrap();
         callers.drop_abandoned(nothing_done).unwrap();
         let left = [Command::Raise { version: 0 }, Command::Raise { version: 2 }];
         assert_eq!(*callers.commands(), left);
         callers.reply_all(Ok(vec![Outcome::Done, Outcome::Raised { version: 2 }]));
-        let answers = futures_util::future::join_all(answers).await;
-        let answers: Vec<_> = answers.into_iter().map(std::result::Result::unwrap).collect();
+        let results = futures_util::future::join_all(receivers).await;
+        let results: Vec<_> = results.into_iter().map(std::result::Result::unwrap).collect();
         let late = Err(nothing_done());
-        assert_eq!(answers, [Ok(Outcome::Done), late, Ok(Outcome::Raised { version: 2 })]);
+        assert_eq!(results, [Ok(Outcome::Done), late, Ok(Outcome::Raised { version: 2 })]);
     }
 }

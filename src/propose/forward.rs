@@ -215,13 +215,8 @@ impl GroupId {
     fn to_group(&self, commands: Arc<Vec<Command>>) -> Group {
         let Self { session, sequence } = self;
         // Earlier groups have their outcomes, or are not sent again.
-        let answered_below = *session.sequences().in_flight.first().unwrap_or(sequence);
-        Group {
-            session: session.number,
-            sequence: *sequence,
-            acked_below: answered_below,
-            commands,
-        }
+        let acked_below = *session.sequences().in_flight.first().unwrap_or(sequence);
+        Group { session: session.number, sequence: *sequence, acked_below, commands }
     }
 }
 

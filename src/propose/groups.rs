@@ -170,25 +170,25 @@ mod tests {
         let backlog = Arc::new(Backlog::default());
         let mut queue = Queue::new(arriving, backlog.clone());
         let since = Instant::now();
-        let mut answers = Vec::new();
+        let mut receivers = Vec::new();
         // The second request has the earlier deadline, like one that has already waited elsewhere.
         for seconds in [3, 1] {
-            let (reply, answer) = oneshot::channel();
+            let (reply, receiver) = oneshot::channel();
             let deadline = since + Duration::from_secs(seconds);
             let command = Command::Raise { version: 1 };
             assert!(backlog.try_reserve(10));
             let pending = Pending { command, bytes: 10, reply, since, deadline, traced: None };
             sender.send(pending).map_err(|_| "the queue is there").unwrap();
-            answers.push(answer);
+            receivers.push(receiver);
         }
-        let second = answers.pop().unwrap();
+        let second = receivers.pop().unwrap();
         tokio::select! {
             never = queue.expire() => match never {},
-            answer = second => assert_eq!(answer.unwrap().unwrap_err().code.as_str(), "overloaded"),
+            result = second => assert_eq!(result.unwrap().unwrap_err().code.as_str(), "overloaded"),
         }
         assert!(since.elapsed() <= Duration::from_secs(1) + EXPIRY_INTERVAL);
         assert_eq!(backlog.size(), (1, 10));
-        assert!(answers[0].try_recv().is_err(), "it has time left");
+        assert!(receivers[0].try_recv().is_err(), "it has time left");
         let group = queue.next_group().await.unwrap();
         assert_eq!((group.len(), backlog.size()), (1, (0, 0)));
         assert!(queue.next_group().now_or_never().is_none());

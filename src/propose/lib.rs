@@ -125,7 +125,7 @@ impl Proposer {
             Some(_) => Command::Several { key, operations: vec![operation] },
         };
         match self.propose(command).await? {
-            Outcome::Several(mut answered) if answered.len() == 1 => Ok(answered.remove(0)),
+            Outcome::Several(mut results) if results.len() == 1 => Ok(results.remove(0)),
             outcome => Ok(OperationResult { outcome, replayed: false }),
         }
     }

@@ -12,7 +12,7 @@ use tallykeep_runtime::metrics::{IntCounter, gauges, metrics};
 struct CheckCounters {
     admitted: IntCounter,
     admitted_by_shadow: IntCounter,
-    refused: IntCounter,
+    denied: IntCounter,
 }
 
 static CHECKS: LazyLock<CheckCounters> = LazyLock::new(|| {
@@ -20,7 +20,7 @@ static CHECKS: LazyLock<CheckCounters> = LazyLock::new(|| {
     CheckCounters {
         admitted: of("admitted"),
         admitted_by_shadow: of("admitted_by_shadow"),
-        refused: of("refused"),
+        denied: of("refused"),
     }
 });
 
@@ -31,8 +31,8 @@ pub(super) fn count_checks(outcome: &Outcome) {
         Outcome::CheckedAll { decisions, .. } | Outcome::Hit { decisions, .. } => {
             count_together(decisions)
         }
-        Outcome::Several(answers) => {
-            let now = answers.iter().filter(|answered| !answered.replayed);
+        Outcome::Several(results) => {
+            let now = results.iter().filter(|result| !result.replayed);
             now.for_each(|OperationResult { outcome, .. }| count_checks(outcome));
         }
         _ => {}
@@ -51,7 +51,7 @@ fn count_check(decision: &Decision) {
     let counter = match (decision.limit_decision.allowed, decision.would_deny) {
         (true, false) => &CHECKS.admitted,
         (true, true) => &CHECKS.admitted_by_shadow,
-        (false, _) => &CHECKS.refused,
+        (false, _) => &CHECKS.denied,
     };
     counter.inc();
 }

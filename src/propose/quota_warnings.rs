@@ -76,11 +76,11 @@ impl Warning {
 }
 
 fn log_warning(near: &NearQuota) {
-    let NearQuota { namespace, object, name, used, max, is_rejected: is_refused } = near;
+    let NearQuota { namespace, object, name, used, max, is_rejected: is_rejected } = near;
     let namespace = hex::encode(namespace.0);
     let namespace = namespace.as_str();
     let Some(id) = object else {
-        let what = match is_refused {
+        let what = match is_rejected {
             true => "a binding has reached objects_max: new objects are rejected",
             false => "a binding has nearly reached objects_max",
         };
@@ -88,7 +88,7 @@ fn log_warning(near: &NearQuota) {
         return;
     };
     let (id, name) = (hex::encode(id.0), name.as_deref());
-    let what = match is_refused {
+    let what = match is_rejected {
         true => "an object has reached its quota: writes that make it larger are rejected",
         false => "an object has nearly reached its quota",
     };

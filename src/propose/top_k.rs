@@ -137,11 +137,11 @@ impl TopK {
         for set in &self.sets {
             let mut set = lock(set);
             set.rotate_to(period);
-            let wanted = set
+            let matching = set
                 .slots
                 .iter()
                 .filter(|slot| namespace.is_none_or(|of| of == slot.object.namespace));
-            all.extend(wanted.map(|slot| LimiterDenials {
+            all.extend(matching.map(|slot| LimiterDenials {
                 object: slot.object.clone(),
                 identifier: slot.identifier.clone(),
                 denied: slot.denials(),

@@ -91,7 +91,7 @@ pub struct Node {
 pub(crate) struct Inner {
     pub(super) settings: RaftSettings,
     pub(super) essential: TaskMonitor,
-    pub(super) damage: CorruptionMonitor,
+    pub(super) corruption: CorruptionMonitor,
     pub(super) raft: Raft,
     pub(super) identity: Identity,
     pub(super) gate: Gate,
@@ -144,7 +144,7 @@ impl Node {
         snapshots: Snapshots,
     ) -> io::Result<Self> {
         let (cluster, id) = (settings.cluster.as_str(), settings.id);
-        let damage = state.corruption_monitor().clone();
+        let corruption = state.corruption_monitor().clone();
         let mut metadata = Metadata::open(cluster, id, &*log, &*state, &snapshots).await?;
         // A node with quarantined data has belonged to a cluster, so it must never bootstrap an empty cluster.
         let may_bootstrap = (settings.bootstrap || metadata.join.restored.is_some())
@@ -184,7 +184,7 @@ impl Node {
             verdict.subscribe(),
             tie_breaker.clone(),
             progress.clone(),
-            damage.clone(),
+            corruption.clone(),
         );
         let config = Arc::new(openraft_config(&settings)?);
         let synced = raft_log.synced();
@@ -198,7 +198,7 @@ impl Node {
         let inner = Arc::new(Inner {
             settings,
             essential,
-            damage,
+            corruption,
             raft,
             identity,
             gate,

@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn only_corruption_is_reported() {
-        let (damage, format) = (CorruptionMonitor::default(), Format::<u64>::new("a number"));
+        let (monitor, format) = (CorruptionMonitor::default(), Format::<u64>::new("a number"));
         let truncated = &format.encode(&u64::MAX)[..3];
         for unrelated in [
             io::Error::new(io::ErrorKind::InvalidData, "invalid certificate"),
@@ -66,10 +66,10 @@ mod tests {
             // A row of a newer build.
             format.decode_stored(&encode_as(2, &7u64)).unwrap_err(),
         ] {
-            assert_eq!(damage.report_if_corrupt(unrelated).kind(), io::ErrorKind::InvalidData);
-            assert_eq!(damage.finding(), None);
+            assert_eq!(monitor.report_if_corrupt(unrelated).kind(), io::ErrorKind::InvalidData);
+            assert_eq!(monitor.finding(), None);
         }
-        damage.report_if_corrupt(format.decode_stored(truncated).unwrap_err());
-        assert!(matches!(damage.finding(), Some(IntegrityFault::Corrupt(_))));
+        monitor.report_if_corrupt(format.decode_stored(truncated).unwrap_err());
+        assert!(matches!(monitor.finding(), Some(IntegrityFault::Corrupt(_))));
     }
 }

@@ -48,8 +48,8 @@ impl PartialFile {
         Ok(partial)
     }
 
-    fn with_mode(wanted: &Path, mode: u32) -> io::Result<Self> {
-        let mut path = wanted.as_os_str().to_owned();
+    fn with_mode(target: &Path, mode: u32) -> io::Result<Self> {
+        let mut path = target.as_os_str().to_owned();
         path.push(SUFFIX);
         let path = PathBuf::from(path);
         let named =
@@ -62,7 +62,7 @@ impl PartialFile {
         file.try_lock()
             .map_err(|_| named(io::Error::other("another process is writing this file")))?;
         file.set_len(0).map_err(named)?;
-        Ok(Self { file, path, target: wanted.to_owned() })
+        Ok(Self { file, path, target: target.to_owned() })
     }
 
     /// Returns the file's temporary path.
@@ -76,8 +76,8 @@ impl PartialFile {
     /// If the rename or the sync fails.
     pub fn finish(self) -> io::Result<()> {
         fs::rename(&self.path, &self.target)?;
-        let folder = self.target.parent().filter(|folder| !folder.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+        let dir = self.target.parent().filter(|dir| !dir.as_os_str().is_empty());
+        File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
     }
 }
 

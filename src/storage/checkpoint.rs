@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_describes_its_folder() {
+    fn a_manifest_describes_its_directory() {
         let dir = checkpoint_dir();
         assert_eq!(read_manifest(dir.path()).unwrap_err().kind(), io::ErrorKind::NotFound);
         let written = write_manifest(dir.path(), b"meta".to_vec()).unwrap();

@@ -142,8 +142,8 @@ mod tests {
         RestoreGuard::check_finished(&dir).unwrap();
         let restoring = RestoreGuard::begin(&dir).unwrap();
         fs::create_dir(dir.join("state")).unwrap();
-        let refused = RestoreGuard::check_finished(&dir).unwrap_err();
-        assert!(refused.to_string().contains("restore the backup again"), "{refused}");
+        let error = RestoreGuard::check_finished(&dir).unwrap_err();
+        assert!(error.to_string().contains("restore the backup again"), "{error}");
         let second = RestoreGuard::begin(&dir).err().unwrap();
         assert_eq!(second.kind(), ErrorKind::WouldBlock);
         restoring.finish().unwrap();
@@ -169,8 +169,8 @@ mod tests {
         let dir = TempDir::new().unwrap();
         fs::create_dir_all(dir.path().join("state/1")).unwrap();
         fs::write(dir.path().join("REJOINING"), b"").unwrap();
-        let refused = RestoreGuard::begin(dir.path()).err().unwrap();
-        assert_eq!(refused.kind(), ErrorKind::AlreadyExists, "{refused}");
+        let error = RestoreGuard::begin(dir.path()).err().unwrap();
+        assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
         assert_eq!(files::list_names(dir.path()).unwrap(), ["REJOINING", "state"]);
         fs::write(dir.path().join(MARKER), b"").unwrap();
         let restoring = RestoreGuard::begin(dir.path()).unwrap();

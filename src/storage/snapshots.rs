@@ -44,7 +44,7 @@ struct Newest {
 /// and the last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct SnapshotDir {
-    folder: Arc<StoredSnapshot>,
+    stored: Arc<StoredSnapshot>,
 }
 
 #[derive(Debug)]
@@ -123,8 +123,8 @@ impl Snapshots {
     /// # Errors
     /// If a directory cannot be read or written.
     pub fn remove_foreign(&self, id: u128) -> io::Result<()> {
-        let folder = &self.shared.complete;
-        let known = match dir_id::read(folder) {
+        let complete = &self.shared.complete;
+        let known = match dir_id::read(complete) {
             Err(error) if Corruption::from_io(&error).is_some() => None,
             known => known?,
         };
@@ -138,7 +138,7 @@ impl Snapshots {
             }
             files::remove_dir(other.path())?;
         }
-        dir_id::write(folder, id)
+        dir_id::write(complete, id)
     }
 
     /// The newest complete snapshot, if there is any.
@@ -216,7 +216,7 @@ impl Snapshots {
         let snapshot = SnapshotDir::new(newest.next, path, manifest);
         newest.next += 1;
         if let Some(old) = newest.snapshot.replace(snapshot.clone()) {
-            old.folder.superseded.store(true, Ordering::Release);
+            old.stored.superseded.store(true, Ordering::Release);
         }
         Ok(snapshot)
     }
@@ -229,27 +229,27 @@ impl Snapshots {
 impl SnapshotDir {
     fn new(number: u64, path: PathBuf, manifest: Manifest) -> Self {
         let superseded = AtomicBool::new(false);
-        Self { folder: Arc::new(StoredSnapshot { number, path, manifest, superseded }) }
+        Self { stored: Arc::new(StoredSnapshot { number, path, manifest, superseded }) }
     }
 
     /// Returns the snapshot's sequence number on this node. Later snapshots have higher numbers.
     pub fn number(&self) -> u64 {
-        self.folder.number
+        self.stored.number
     }
 
     /// Returns the snapshot's directory.
     pub fn path(&self) -> &Path {
-        &self.folder.path
+        &self.stored.path
     }
 
     /// Returns the manifest that lists the snapshot's files.
     pub fn manifest(&self) -> &Manifest {
-        &self.folder.manifest
+        &self.stored.manifest
     }
 
     /// Returns the opaque metadata that the snapshot's creator stored with it.
     pub fn meta(&self) -> &[u8] {
-        &self.folder.manifest.meta
+        &self.stored.manifest.meta
     }
 
     /// Verifies the snapshot's files against its manifest.
@@ -455,10 +455,10 @@ mod tests {
         let snapshots = Snapshots::open(data.path()).unwrap();
         let held = build(&snapshots, "first");
         build(&snapshots, "second");
-        let damaged = build(&snapshots, "third");
+        let corrupt = build(&snapshots, "third");
         // As after a kill while one snapshot was being received and others were still in use.
-        let incoming = snapshots.receive(damaged.manifest().clone()).unwrap();
-        fs::write(damaged.path().join("CHECKPOINT"), b"nonsense").unwrap();
+        let incoming = snapshots.receive(corrupt.manifest().clone()).unwrap();
+        fs::write(corrupt.path().join("CHECKPOINT"), b"nonsense").unwrap();
         std::mem::forget((held, snapshots, incoming));
         fs::create_dir(data.path().join(COMPLETE).join("2")).unwrap();
         let second = data.path().join(COMPLETE).join("2");

@@ -47,7 +47,7 @@ pub struct VerifyingReader {
     left: u64,
     expected: u32,
     found: Crc32c,
-    damage: CorruptionMonitor,
+    monitor: CorruptionMonitor,
 }
 
 impl VerifyingReader {
@@ -55,7 +55,7 @@ impl VerifyingReader {
     ///
     /// # Errors
     /// If the file cannot be opened. `Corruption` if it is missing or has the wrong length.
-    pub fn open(dir: &Path, entry: &FileEntry, damage: &CorruptionMonitor) -> io::Result<Self> {
+    pub fn open(dir: &Path, entry: &FileEntry, monitor: &CorruptionMonitor) -> io::Result<Self> {
         let path = dir.join(&entry.name);
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
         let error = match opened {
@@ -67,7 +67,7 @@ impl VerifyingReader {
                     left: bytes,
                     expected,
                     found,
-                    damage: damage.clone(),
+                    monitor: monitor.clone(),
                 });
             }
             Ok((bytes, _)) => files::corruption(
@@ -79,7 +79,7 @@ impl VerifyingReader {
             }
             Err(error) => files::read_error(&path, error),
         };
-        Err(damage.report_if_corrupt(error))
+        Err(monitor.report_if_corrupt(error))
     }
 
     /// Reads the next chunk of up to `bytes` bytes. Returns an empty chunk at the end of the file.
@@ -112,7 +112,7 @@ impl Read for VerifyingReader {
             }
             Err(error) => files::read_error(&self.path, error),
         };
-        Err(self.damage.report_if_corrupt(error))
+        Err(self.monitor.report_if_corrupt(error))
     }
 }
 

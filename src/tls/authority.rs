@@ -74,24 +74,24 @@ impl Authority {
         contents: &FileContents,
         now_ms: u64,
     ) -> Result<Self, Error> {
-        let refused = |why: &str| Error::new(&files.certificate, why);
+        let invalid = |why: &str| Error::new(&files.certificate, why);
         let key = KeyPair::from_pem(&String::from_utf8_lossy(&contents.key))
             .map_err(|_| Error::new(&files.key, "contains no private key of a CA in PEM format"))?;
         let all = parse_certificates(&files.certificate, &contents.certificate)?.into_iter();
         let mut all = all.filter_map(|der| Some((Certificate::from_der(&der).ok()?, der)));
         let (found, certificate) = all
             .find(|(one, _)| one.public_key == key.public_key_raw())
-            .ok_or_else(|| refused("does not match the private key"))?;
+            .ok_or_else(|| invalid("does not match the private key"))?;
         let Certificate { common_name, organization, is_ca, not_before_ms, not_after_ms, .. } =
             found;
         let name = common_name.filter(|name| is_ca && name.starts_with(NAME));
         let (Some(name), Some(cluster)) = (name, organization) else {
-            return Err(refused(
+            return Err(invalid(
                 "is not a CA created by `tallykeep init` or `tallykeep certs init`",
             ));
         };
         if not_after_ms <= now_ms {
-            return Err(refused("has expired"));
+            return Err(invalid("has expired"));
         }
         // Only the CA's name is copied into the certificates that it signs.
         let issuer = Issuer::new(params(&name, &cluster, not_before_ms, not_after_ms), key);

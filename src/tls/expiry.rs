@@ -46,9 +46,9 @@ pub enum Urgency {
 
 impl Expiry {
     pub(super) fn from_files(parsed: &ParsedFiles, files: &Files) -> Result<Self, Error> {
-        let refused = |why| Error::new(&files.certificate, why);
+        let invalid = |why| Error::new(&files.certificate, why);
         let chain = parsed.chain.iter().map(Certificate::from_der).collect::<Result<Vec<_>, _>>();
-        let chain = chain.map_err(refused)?;
+        let chain = chain.map_err(invalid)?;
         let certificate_ms = chain.iter().map(|one| one.not_after_ms).min().unwrap_or(0);
         let issuer_ms = parsed.issued.and(chain.last()).map(|issuer| issuer.not_after_ms);
         let serial = chain.into_iter().next().map_or_else(String::new, |own| own.serial);

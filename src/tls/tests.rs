@@ -119,7 +119,7 @@ async fn a_certificate_of_another_ca_is_rejected_on_both_sides() {
 fn load_error(params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params, ca, trusted);
-    PeerTls::load(files, "test", 1).err().expect("it is refused").to_string()
+    PeerTls::load(files, "test", 1).err().expect("it is rejected").to_string()
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn an_invalid_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let files = write(dir.path(), params(&[&node_name("test", 1)]), &one, &[&one]);
         fs::write(dir.path().join(name), text).unwrap();
-        let why = PeerTls::load(files, "test", 1).err().expect("it is refused").to_string();
+        let why = PeerTls::load(files, "test", 1).err().expect("it is rejected").to_string();
         assert!(why.contains(said), "{name}: {why}");
     }
     let dir = tempfile::tempdir().unwrap();

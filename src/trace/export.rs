@@ -104,8 +104,8 @@ impl Exporter {
             // Waits for more spans, so that a few requests share one export.
             let until = Instant::now() + SPANS_LINGER;
             while batch.len() < SPANS_BATCH_MAX {
-                let room = SPANS_BATCH_MAX - batch.len();
-                match timeout_at(until, self.queue.recv_many(&mut batch, room)).await {
+                let capacity = SPANS_BATCH_MAX - batch.len();
+                match timeout_at(until, self.queue.recv_many(&mut batch, capacity)).await {
                     Ok(0) | Err(_) => break,
                     Ok(_) => {}
                 }

@@ -116,12 +116,12 @@ impl Inner {
         let others = members.nodes.keys().copied();
         let others =
             others.filter(|other| ![id, leader].contains(other) && members.is_voter(*other));
-        let answers = join_all(others.map(async |other| {
+        let replies = join_all(others.map(async |other| {
             let call = self.peers.link(other)?.call(LEADER_GONE, &());
             Some(timeout(CONFIRM_TIMEOUT, call).await.ok()?.ok()?.0)
         }));
         // This node's status is read last. If it were older than the others, two nodes could each defer to the other.
-        let mut agreeing: Vec<Status> = answers.await.into_iter().flatten().collect();
+        let mut agreeing: Vec<Status> = replies.await.into_iter().flatten().collect();
         agreeing.push(self.status());
         agreeing.retain(|status| {
             (status.leader, status.term) == (Some(leader), vote.leader_id.term)

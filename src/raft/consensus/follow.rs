@@ -59,7 +59,7 @@ impl Inner {
 
     /// Fails if this node has diverged: entries or a snapshot would overwrite a history that only it has.
     fn check_not_diverged(&self) -> io::Result<()> {
-        match self.damage.finding() {
+        match self.corruption.finding() {
             Some(finding @ IntegrityFault::Diverged(_)) => {
                 Err(io::Error::other(finding.describe()))
             }

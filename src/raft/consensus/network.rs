@@ -50,7 +50,7 @@ pub struct Network {
     verdict: watch::Receiver<Verdict>,
     tie_breaker: Arc<PreVoteTieBreaker>,
     progress: watch::Receiver<Progress>,
-    damage: CorruptionMonitor,
+    corruption: CorruptionMonitor,
     snapshot_failures: Arc<LogThrottle>,
     late_votes: Arc<LogThrottle>,
 }
@@ -61,7 +61,7 @@ impl Network {
         verdict: watch::Receiver<Verdict>,
         tie_breaker: Arc<PreVoteTieBreaker>,
         progress: watch::Receiver<Progress>,
-        damage: CorruptionMonitor,
+        corruption: CorruptionMonitor,
     ) -> Self {
         let throttle = || LogThrottle::new(1, PEER_LINE_INTERVAL).into();
         Self {
@@ -69,7 +69,7 @@ impl Network {
             verdict,
             tie_breaker,
             progress,
-            damage,
+            corruption,
             snapshot_failures: throttle(),
             late_votes: throttle(),
         }
@@ -367,16 +367,16 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let (damage, mut progress) = (&self.network.damage, self.network.progress.clone());
+        let (corruption, mut progress) = (&self.network.corruption, self.network.progress.clone());
         let send = async {
             // A snapshot would replace entries that only this peer has.
             self.network.check_same_history(self.id, &self.link).await?;
-            snapshot::send(&self.link, vote, &snapshot.snapshot, &mut progress, damage).await
+            snapshot::send(&self.link, vote, &snapshot.snapshot, &mut progress, corruption).await
         };
         let reply = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            finding = damage.wait_for_finding() => Err(io::Error::other(finding.describe())),
+            finding = corruption.wait_for_finding() => Err(io::Error::other(finding.describe())),
             sent = send => sent,
         };
         reply.map_err(|error| {

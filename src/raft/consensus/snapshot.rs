@@ -124,15 +124,15 @@ pub(crate) async fn send(
     vote: Vote,
     snapshot: &Handle,
     progress: &mut watch::Receiver<Progress>,
-    damage: &CorruptionMonitor,
+    corruption: &CorruptionMonitor,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
     let manifest = snapshot.manifest().clone();
     let begin = BeginSnapshot { vote, manifest: manifest.clone() };
     timeout(CHUNK_TIMEOUT, link.call(SNAPSHOT_BEGIN, &begin)).await??;
     for file in &manifest.files {
-        let (handle, entry, damage) = (snapshot.clone(), file.clone(), damage.clone());
+        let (handle, entry, corruption) = (snapshot.clone(), file.clone(), corruption.clone());
         let mut from =
-            blocking(move || VerifyingReader::open(handle.path(), &entry, &damage)).await?;
+            blocking(move || VerifyingReader::open(handle.path(), &entry, &corruption)).await?;
         let mut offset = 0;
         while offset < file.bytes {
             let began = Instant::now();

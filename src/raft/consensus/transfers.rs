@@ -133,8 +133,8 @@ mod tests {
             assert!(has_files());
             sleep(3 * IDLE_MAX).await;
             assert!(!has_files());
-            let refused = transfers.write(1, chunk(1)).await.unwrap_err();
-            assert_eq!(refused.kind(), io::ErrorKind::NotFound);
+            let error = transfers.write(1, chunk(1)).await.unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::NotFound);
         };
         tokio::select! {
             () = writes => {}

@@ -227,7 +227,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_folder_keeps_its_node() {
+    async fn a_directory_keeps_its_node() {
         let dir = used(1).await;
         let first = metadata(dir.path(), "c", 1).await.unwrap();
         assert_eq!(metadata(dir.path(), "c", 1).await.unwrap(), first);
@@ -258,7 +258,7 @@ pub(crate) mod tests {
 
     /// Otherwise all nodes would begin an empty cluster, if their volumes come late.
     #[tokio::test]
-    async fn a_folder_without_log_and_state_is_not_new() {
+    async fn a_directory_without_log_and_state_is_not_new() {
         let dir = used(1).await;
         for part in ["log", "state"] {
             fs::remove_dir_all(dir.path().join(part)).unwrap();

@@ -235,13 +235,13 @@ impl Peers {
 
     /// Requests the status of every peer, compares its history with this node's, and records the results.
     pub(crate) async fn refresh_all(&self) -> Vec<Option<Status>> {
-        let answers = join_all(self.links().into_keys().map(|peer| self.refresh(peer))).await;
-        let said = answers.iter().flatten().map(|status| (status.id, status.watermark)).collect();
+        let replies = join_all(self.links().into_keys().map(|peer| self.refresh(peer))).await;
+        let said = replies.iter().flatten().map(|status| (status.id, status.watermark)).collect();
         self.remembered.merge(&said);
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let lost = !members.has_quorum(|id| !self.is_lost(id));
         self.quorum_lost.store(lost, Ordering::Relaxed);
-        answers
+        replies
     }
 
     /// Requests the status of `peer`, compares its history with this node's, and records the result.
@@ -249,11 +249,11 @@ impl Peers {
         let (link, sent) = (self.link(peer)?, self.clock.monotonic());
         let compared = timeout(STATUS_TIMEOUT, self.history.compare(peer, &link));
         let status = self.request_status(&link).inspect_ok(|_| self.record_round_trip(peer, sent));
-        let (answer, compared) = tokio::join!(status, compared);
+        let (reply, compared) = tokio::join!(status, compared);
         let compared = compared.map_err(io::Error::from).flatten();
-        let answer = answer.and_then(|status| compared.map(|()| status));
-        self.record_status(peer, &answer, sent);
-        answer.ok()
+        let reply = reply.and_then(|status| compared.map(|()| status));
+        self.record_status(peer, &reply, sent);
+        reply.ok()
     }
 
     fn record_round_trip(&self, peer: u64, sent: Duration) {
@@ -267,8 +267,8 @@ impl Peers {
     /// See [`crate::Node::round_trip`].
     pub(crate) fn round_trip(&self) -> Duration {
         let peers = self.peers();
-        let answering = peers.values().filter(|peer| !peer.is_lost);
-        answering.filter_map(|peer| peer.round_trip).max().unwrap_or_default()
+        let responsive = peers.values().filter(|peer| !peer.is_lost);
+        responsive.filter_map(|peer| peer.round_trip).max().unwrap_or_default()
     }
 
     /// Records the result of a status request that was sent at the monotonic time `sent`.
@@ -313,8 +313,8 @@ impl Peers {
     /// Requests the current status of all peers, and returns the statuses of those that reply.
     pub(crate) async fn fetch_statuses(&self) -> Vec<Status> {
         let links = self.links();
-        let answers = join_all(links.values().map(|link| self.request_status(link))).await;
-        answers.into_iter().flatten().collect()
+        let replies = join_all(links.values().map(|link| self.request_status(link))).await;
+        replies.into_iter().flatten().collect()
     }
 
     /// Returns the last known watermark of `peer`.
@@ -521,15 +521,15 @@ pub(crate) mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reports_share_the_replies_and_have_no_effect() {
-        let (hands, nobody) =
+        let (hands, dialer) =
             (Arc::new(ManualClock::default()), Arc::new(UnreachableNetwork::default()));
         let dir = tempfile::tempdir().unwrap();
-        let peers = peers(dir.path(), hands.clone(), nobody.clone());
+        let peers = peers(dir.path(), hands.clone(), dialer.clone());
         for round in 1..=3 {
             hands.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
-            let answers = join_all((0..1000).map(|_| peers.statuses())).await;
-            assert!(answers.iter().all(|statuses| statuses.is_empty()));
-            assert_eq!(nobody.0.load(Ordering::Relaxed), 2 * round, "each peer was asked once");
+            let replies = join_all((0..1000).map(|_| peers.statuses())).await;
+            assert!(replies.iter().all(|statuses| statuses.is_empty()));
+            assert_eq!(dialer.0.load(Ordering::Relaxed), 2 * round, "each peer was asked once");
             tokio::time::sleep(2 * STATUSES_AGE_MAX).await;
         }
         assert!(!peers.quorum_is_lost() && !peers.is_lost(2));

@@ -19,7 +19,7 @@ pub struct Backup {
     checkpoint: TempCheckpoint,
     /// Sorted by name.
     files: Vec<FileEntry>,
-    damage: CorruptionMonitor,
+    corruption: CorruptionMonitor,
 }
 
 impl Node {
@@ -57,7 +57,7 @@ impl Node {
                     .map(|FileEntry { name, bytes, .. }| backup::File { name, bytes })
                     .collect(),
             };
-            Ok(Backup { contents, checkpoint, files, damage: inner.damage.clone() })
+            Ok(Backup { contents, checkpoint, files, corruption: inner.corruption.clone() })
         });
         let made = made.await.map_err(|error| self.damage().report_if_corrupt(error));
         let backup = made.map_err(|error| match error.kind() {
@@ -83,7 +83,7 @@ impl Backup {
     pub fn open(&self, file: &backup::File) -> io::Result<VerifyingReader> {
         let at = self.files.binary_search_by(|entry| entry.name.cmp(&file.name));
         let at = at.map_err(|_| io::ErrorKind::NotFound)?;
-        VerifyingReader::open(self.checkpoint.path(), &self.files[at], &self.damage)
+        VerifyingReader::open(self.checkpoint.path(), &self.files[at], &self.corruption)
     }
 }
 

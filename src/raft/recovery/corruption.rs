@@ -43,7 +43,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 impl Node {
     /// Returns the handle for reporting that this node's data is corrupt or has diverged.
     pub fn damage(&self) -> &CorruptionMonitor {
-        &self.inner.damage
+        &self.inner.corruption
     }
 
     /// Waits until this node should stop, after its data was found to be corrupt or diverged.
@@ -56,7 +56,8 @@ impl Node {
         while inner.members().nodes.keys().any(|id| *id != self.id()) {
             let _ = timeout(HANDOVER_TIMEOUT, inner.wait_for_step_down()).await;
             // A diverged node no longer follows any leader (`consensus/follow.rs`).
-            let is_diverged = matches!(inner.damage.finding(), Some(IntegrityFault::Diverged(_)));
+            let is_diverged =
+                matches!(inner.corruption.finding(), Some(IntegrityFault::Diverged(_)));
             if is_diverged || inner.others_have_quorum().await {
                 return;
             }
@@ -71,7 +72,7 @@ impl Node {
 impl Inner {
     /// Fails once this node's data cannot be trusted.
     pub(crate) fn check_trusted(&self) -> Result<()> {
-        let Some(finding) = self.damage.finding() else { return Ok(()) };
+        let Some(finding) = self.corruption.finding() else { return Ok(()) };
         let why = "it waits to be rebuilt until the other nodes are a majority without it";
         Err(Error::unavailable(format!("{}; {why}", finding.describe())))
     }
@@ -165,12 +166,12 @@ impl PeerProbe {
             let is_confirmed = link.call(READ_INDEX, &()).await.is_ok();
             io::Result::Ok((status, is_confirmed))
         });
-        let answers = join_all(asked.map(|asked| timeout(REQUEST_TIMEOUT, asked))).await;
-        let answers: Vec<_> = answers.into_iter().flatten().flatten().collect();
-        if let Some((newest, _)) = answers.iter().max_by_key(|(it, _)| (it.term, it.last_log)) {
+        let replies = join_all(asked.map(|asked| timeout(REQUEST_TIMEOUT, asked))).await;
+        let replies: Vec<_> = replies.into_iter().flatten().flatten().collect();
+        if let Some((newest, _)) = replies.iter().max_by_key(|(it, _)| (it.term, it.last_log)) {
             self.named.clone_from(&newest.members);
         }
-        answers.iter().any(|(_, is_confirmed)| *is_confirmed)
+        replies.iter().any(|(_, is_confirmed)| *is_confirmed)
     }
 
     /// Keeps a link to each known address of each other node.

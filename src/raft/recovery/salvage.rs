@@ -182,14 +182,14 @@ impl<'a> Salvage<'a> {
     /// Reconstructs the shard of an object whose record is unreadable, from the last ledger event that opened a shard
     /// for it.
     fn shard_from_ledger(&self, object: ObjectRef) -> Option<SalvagedLog> {
-        let (place, mut opened) =
+        let (needle, mut opened) =
             (format!(r#""object":"{}""#, ledger::encode_object(&object)), None);
         let (from, to) = keys::entries(ledger::NUMBER);
         // The caller reports an error anyway.
         let _ = self.for_each_row(Table::Entry, from, &to, |(_, row)| {
             let Ok(event) = EntryRecord::decode(&row) else { return };
             let text = String::from_utf8_lossy(event.body);
-            if text.contains(&place) {
+            if text.contains(&needle) {
                 opened = Some(text.into_owned());
             }
         });

@@ -31,7 +31,7 @@ impl Inner {
             for list in &stores {
                 if let Err(error) = scrub_store(list, PAUSE_FACTOR).await {
                     match Corruption::from_io(&error) {
-                        Some(corruption) => self.damage.report(corruption.into()),
+                        Some(corruption) => self.corruption.report(corruption.into()),
                         None => tracing::warn!(%error, "cannot verify this node's files"),
                     }
                 }

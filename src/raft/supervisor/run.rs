@@ -79,7 +79,7 @@ impl Inner {
                 self.change_if_idle(self.set_address(id, node)).await
             }
             Action::StoreMembers(nodes) => self.store_members(nodes).await,
-            Action::ReportDivergence(index) => self.damage.report(IntegrityFault::Diverged(
+            Action::ReportDivergence(index) => self.corruption.report(IntegrityFault::Diverged(
                 format!("a majority of the nodes has a different history, up to entry {index}"),
             )),
         }

@@ -207,19 +207,19 @@ impl LogStorage for LogStore {
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<(u64, Vec<u8>)>> {
         let log = &*self.log;
         log.syncer.check_open()?;
-        let (wanted, mut rows) = {
+        let (indexes, mut rows) = {
             let bounds = log.bounds();
-            let wanted = range.start.max(bounds.first)..range.end.min(bounds.next);
-            if wanted.is_empty() {
+            let indexes = range.start.max(bounds.first)..range.end.min(bounds.next);
+            if indexes.is_empty() {
                 return Ok(Vec::new());
             }
             let mut options = ReadOptions::default();
-            options.set_iterate_upper_bound(wanted.end.to_be_bytes());
-            (wanted, log.db.raw_iterator_cf_opt(log.entries(), options))
+            options.set_iterate_upper_bound(indexes.end.to_be_bytes());
+            (indexes, log.db.raw_iterator_cf_opt(log.entries(), options))
         };
-        rows.seek(wanted.start.to_be_bytes());
+        rows.seek(indexes.start.to_be_bytes());
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        for index in wanted {
+        for index in indexes {
             let Some((_, value)) = rows.item().filter(|(key, _)| *key == index.to_be_bytes())
             else {
                 rows.status().map_err(|error| log.db_error("read the log in", &error))?;
@@ -390,7 +390,7 @@ impl Log {
 
     fn report_if_corrupt(&self, error: io::Error) -> io::Error {
         match self.monitor.get() {
-            Some(damage) => damage.report_if_corrupt(error),
+            Some(monitor) => monitor.report_if_corrupt(error),
             None => error,
         }
     }

@@ -163,7 +163,7 @@ fn after_a_failed_sync_nothing_is_accepted() {
     failing.store(true, Ordering::SeqCst);
     append(&log, entries(2..3)).unwrap_err();
     failing.store(false, Ordering::SeqCst);
-    for refusal in [
+    for error in [
         append(&log, entries(3..4)),
         log.put_meta(Meta::Vote, b"vote"),
         log.truncate_from(1),
@@ -171,8 +171,8 @@ fn after_a_failed_sync_nothing_is_accepted() {
         log.read(1..2, 100).map(drop),
         log.close(),
     ] {
-        let refusal = refusal.unwrap_err().to_string();
-        assert!(refusal.contains("log failed: the disk is gone"), "{refusal}");
+        let error = error.unwrap_err().to_string();
+        assert!(error.contains("log failed: the disk is gone"), "{error}");
     }
 }
 
@@ -243,13 +243,13 @@ fn corrupt_synced_records_are_not_mistaken_for_a_torn_write() {
     let changes: [fn(&mut Vec<u8>, usize); 2] =
         [|bytes, amidst| bytes[amidst] ^= 1, |bytes, amidst| bytes.truncate(amidst)];
     for change in changes {
-        let damaged = crash_copy(dir.path());
-        modify_newest_wal(&damaged, 4, change);
-        let error = LogStore::open(damaged.path(), everything_flushed(), 1 << 20).err().unwrap();
+        let corrupt = crash_copy(dir.path());
+        modify_newest_wal(&corrupt, 4, change);
+        let error = LogStore::open(corrupt.path(), everything_flushed(), 1 << 20).err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         let message = error.to_string();
         assert!(message.contains("corrupt from entry 4 on"), "{message}");
-        assert!(message.contains(&damaged.path().display().to_string()), "{message}");
+        assert!(message.contains(&corrupt.path().display().to_string()), "{message}");
     }
     assert_eq!(open(&crash_copy(dir.path())).last().unwrap(), Some(entry(6)));
 }

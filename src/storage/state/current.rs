@@ -120,10 +120,10 @@ impl CurrentState {
     }
 
     pub(crate) fn get(&self, table: Table, key: &[u8]) -> CacheLookup {
-        if let Some(place) = resident_index(table) {
-            return CacheLookup::Hit(self.residents[place].get(key));
+        if let Some(slot) = resident_index(table) {
+            return CacheLookup::Hit(self.residents[slot].get(key));
         }
-        match cache_index(table).and_then(|place| self.cached[place].get(key)) {
+        match cache_index(table).and_then(|slot| self.cached[slot].get(key)) {
             Some(row) => CacheLookup::Hit(row),
             None => CacheLookup::Miss(self.db.clone()),
         }
@@ -182,11 +182,11 @@ impl CurrentState {
         (from, to): (&[u8], &[u8]),
         limit: usize,
     ) -> io::Result<Option<Vec<Row>>> {
-        if let Some(place) = resident_index(table) {
-            return Ok(Some(self.residents[place].scan(from, to, limit)));
+        if let Some(slot) = resident_index(table) {
+            return Ok(Some(self.residents[slot].scan(from, to, limit)));
         }
-        let Some(place) = cache_index(table) else { return Ok(None) };
-        let cells = &self.cached[place];
+        let Some(slot) = cache_index(table) else { return Ok(None) };
+        let cells = &self.cached[slot];
         let held = cells.range(from, to).into_iter();
         let held = held.filter_map(|(key, value)| Some((key.to_vec(), value.clone()?)));
         let mut rows: Vec<_> = held.take(limit).collect();
@@ -229,11 +229,11 @@ impl CurrentState {
                         continue;
                     }
                 };
-                if let Some(place) = resident_index(table) {
-                    current.residents[place].put(key, value);
-                } else if let Some(place) = cache_index(table) {
+                if let Some(slot) = resident_index(table) {
+                    current.residents[slot].put(key, value);
+                } else if let Some(slot) = cache_index(table) {
                     let through = (!is_dirty).then(|| (key.clone(), value.clone()));
-                    current.cached[place].put(
+                    current.cached[slot].put(
                         key,
                         value,
                         is_dirty,
@@ -298,7 +298,7 @@ impl CurrentState {
                 marks,
                 is_marked,
                 is_partial,
-                unchecked: unlooked,
+                unchecked: unchecked,
                 ..
             } = current;
             let mut batch = db.batch();
@@ -313,7 +313,7 @@ impl CurrentState {
                     batch.mark_partial(false);
                 }
             }
-            unlooked.0 += batch.bytes();
+            unchecked.0 += batch.bytes();
             batch.write()?;
             if !more {
                 (*is_marked, *is_partial) = (true, false);

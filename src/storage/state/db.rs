@@ -58,8 +58,8 @@ pub(crate) struct StateDb {
     db: DB,
     /// Default read options. They are created once, because every check with an uncached cell needs them.
     latest: ReadOptions,
-    folder: StateDir,
-    damage: CorruptionMonitor,
+    dir: StateDir,
+    monitor: CorruptionMonitor,
 }
 
 /// How urgently the memtables need a flush.
@@ -182,7 +182,7 @@ impl StateDb {
         path: &Path,
         create: bool,
         memory: &MemoryBudget,
-        damage: CorruptionMonitor,
+        monitor: CorruptionMonitor,
     ) -> io::Result<Self> {
         rocks::check_current(path)?;
         let mut options = rocks::options();
@@ -192,8 +192,8 @@ impl StateDb {
         options.set_write_buffer_manager(&memory.write_buffers);
         let db = DB::open_cf_with_opts(&options, path, memory.family_options())
             .map_err(|error| rocks::to_io_error("open the state in", path, &error))?;
-        let folder = StateDir { path: path.to_owned(), superseded: AtomicBool::new(false) };
-        Ok(Self { db, latest: ReadOptions::default(), folder, damage })
+        let dir = StateDir { path: path.to_owned(), superseded: AtomicBool::new(false) };
+        Ok(Self { db, latest: ReadOptions::default(), dir, monitor })
     }
 
     /// Wraps a RocksDB database that was opened read-only.
@@ -201,13 +201,8 @@ impl StateDb {
         if db.cf_handle(RAFT).is_none() {
             return Err(files::corruption(db.path(), "the Raft metadata is missing"));
         }
-        let folder = StateDir { path: db.path().to_owned(), superseded: AtomicBool::new(false) };
-        Ok(Self {
-            db,
-            latest: ReadOptions::default(),
-            folder,
-            damage: CorruptionMonitor::default(),
-        })
+        let dir = StateDir { path: db.path().to_owned(), superseded: AtomicBool::new(false) };
+        Ok(Self { db, latest: ReadOptions::default(), dir, monitor: CorruptionMonitor::default() })
     }
 
     /// Returns true if the database contains `table`. A table may be missing if the `MANIFEST` was corrupt.
@@ -355,16 +350,16 @@ impl StateDb {
             match key {
                 APPLIED => {
                     let (index, applied) = value.split_first_chunk().ok_or_else(|| {
-                        files::corruption(&self.folder.path, "the applied marker is truncated")
+                        files::corruption(&self.dir.path, "the applied marker is truncated")
                     })?;
                     marks.index = Some(u64::from_be_bytes(*index));
                     marks.applied = Some(applied.to_vec());
                 }
                 MEMBERSHIP => marks.membership = Some(value.to_vec()),
                 PARTIAL => {
-                    return Err(files::corruption(&self.folder.path, "the state is incomplete"));
+                    return Err(files::corruption(&self.dir.path, "the state is incomplete"));
                 }
-                _ => return Err(files::corruption(&self.folder.path, "unknown Raft metadata key")),
+                _ => return Err(files::corruption(&self.dir.path, "unknown Raft metadata key")),
             }
             rows.next();
         }
@@ -452,16 +447,16 @@ impl StateDb {
 
     /// Marks the state as replaced, so that its directory is removed when its last user closes it.
     pub(crate) fn supersede(&self) {
-        self.folder.superseded.store(true, Ordering::Release);
+        self.dir.superseded.store(true, Ordering::Release);
     }
 
     /// Reports a corrupt row that RocksDB's own checksums did not detect, and returns the error.
     pub(crate) fn corruption(&self, message: impl std::fmt::Display) -> io::Error {
-        self.damage.report_if_corrupt(files::corruption(&self.folder.path, message))
+        self.monitor.report_if_corrupt(files::corruption(&self.dir.path, message))
     }
 
     fn db_error(&self, action: &str, error: &rocksdb::Error) -> io::Error {
-        self.damage.report_if_corrupt(rocks::to_io_error(action, &self.folder.path, error))
+        self.monitor.report_if_corrupt(rocks::to_io_error(action, &self.dir.path, error))
     }
 }
 

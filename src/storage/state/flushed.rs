@@ -62,8 +62,8 @@ mod tests {
         flushed.advance(3);
         assert!(flushed.check_purge(0).is_ok());
         assert!(flushed.check_purge(7).is_ok());
-        let refusal = flushed.check_purge(8).unwrap_err();
-        assert_eq!(refusal.kind(), io::ErrorKind::InvalidInput);
-        assert!(refusal.to_string().contains("entry 8 is not flushed"), "{refusal}");
+        let error = flushed.check_purge(8).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
+        assert!(error.to_string().contains("entry 8 is not flushed"), "{error}");
     }
 }

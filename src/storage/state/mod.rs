@@ -77,7 +77,7 @@ struct Shared {
     /// The number of the current state. Locked while another state is installed.
     number: Mutex<u64>,
     flushed: Flushed,
-    damage: CorruptionMonitor,
+    monitor: CorruptionMonitor,
     /// Whether a flush is queued or running.
     is_flushing: AtomicBool,
     /// Whether the last flush has failed. Locked during a flush.
@@ -134,8 +134,8 @@ impl StateStore {
             files::remove_dir(&state_dir(dir, other))?;
         }
         let memory = MemoryBudget::new(&options);
-        let damage = CorruptionMonitor::default();
-        let db = StateDb::open(&state_dir(dir, number), number == FIRST, &memory, damage.clone())?;
+        let monitor = CorruptionMonitor::default();
+        let db = StateDb::open(&state_dir(dir, number), number == FIRST, &memory, monitor.clone())?;
         let current = CurrentState::new(db, options.limiter_cache_bytes)?;
         if let Err(error) = rocks::lower_priority() {
             tracing::warn!(%error, "cannot lower the priority of flushes and compactions");
@@ -150,7 +150,7 @@ impl StateStore {
             current: RwLock::new(current),
             number: Mutex::new(number),
             flushed,
-            damage,
+            monitor,
             is_flushing: AtomicBool::new(false),
             flush: Mutex::new(false),
             is_closing: AtomicBool::new(false),
@@ -235,7 +235,7 @@ impl StateStorage for StateStore {
     }
 
     fn corruption_monitor(&self) -> &CorruptionMonitor {
-        &self.shared().damage
+        &self.shared().monitor
     }
 
     fn table_files(&self) -> io::Result<TableFiles> {
@@ -467,7 +467,7 @@ impl Shared {
             }
         }
         files::sync_dir(path)?;
-        let db = StateDb::open(path, false, &self.memory, self.damage.clone())?;
+        let db = StateDb::open(path, false, &self.memory, self.monitor.clone())?;
         let state = CurrentState::new(db, self.limiter_cache_bytes)?;
         files::sync_dir(path)?;
         files::sync_dir(&self.dir)?;

@@ -113,8 +113,8 @@ fn a_table_corrupted_before_its_snapshot_is_neither_sent_nor_accepted() {
                 .unwrap();
         }
         incoming.set_checksum(&table.name, crc32c);
-        let refused = incoming.finish().unwrap_err();
-        assert!(refused.to_string().contains(&table.name), "{refused}");
+        let error = incoming.finish().unwrap_err();
+        assert!(error.to_string().contains(&table.name), "{error}");
         assert!(snapshots.newest().is_none());
     }
 }
@@ -181,11 +181,11 @@ fn a_corrupt_current_state_file_removes_nothing() {
     commit(&state, 1);
     drop(state);
     let name = dir.path().join(CURRENT);
-    for damaged in ["", "3\n", "11\n", "q\n", "1"] {
-        fs::write(&name, damaged).unwrap();
+    for corrupt in ["", "3\n", "11\n", "q\n", "1"] {
+        fs::write(&name, corrupt).unwrap();
         match StateStore::open(dir.path(), OPTIONS) {
             // A missing line end does no harm.
-            Ok(state) => assert_eq!((damaged, state.position().index), ("1", Some(1))),
+            Ok(state) => assert_eq!((corrupt, state.position().index), ("1", Some(1))),
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}"),
         }
     }
@@ -610,8 +610,8 @@ fn a_state_that_is_in_use_is_left_alone() {
         write_buffer_bytes: 1 << 20,
         limiter_cache_bytes: 1 << 20,
     };
-    let refusal = StateStore::open(dir.path(), options).err().unwrap();
-    assert_eq!(refusal.kind(), io::ErrorKind::WouldBlock, "{refusal}");
+    let error = StateStore::open(dir.path(), options).err().unwrap();
+    assert_eq!(error.kind(), io::ErrorKind::WouldBlock, "{error}");
     assert!(next.exists());
 }
 

@@ -217,13 +217,13 @@ impl Generation {
         let value_bytes = |row: &Row| row.as_ref().map_or(0, Vec::len);
         let key_bytes = CELL_BYTES + key.len();
         self.bytes += value_bytes(&row);
-        let (place, before) = self.cells.insert_full(key, Cell { row, is_dirty });
+        let (slot, before) = self.cells.insert_full(key, Cell { row, is_dirty });
         match &before {
             Some(before) => self.bytes -= value_bytes(&before.row),
             None => self.bytes += key_bytes,
         }
         if is_dirty && !before.is_some_and(|before| before.is_dirty) {
-            self.dirty.push_back(place);
+            self.dirty.push_back(slot);
         }
     }
 
@@ -234,8 +234,8 @@ impl Generation {
         is_superseded: impl Fn(&[u8]) -> bool,
         sink: &mut impl Sink,
     ) {
-        for place in self.dirty.drain(..limit.min(self.dirty.len())) {
-            if let Some((key, cell)) = self.cells.get_index_mut(place)
+        for slot in self.dirty.drain(..limit.min(self.dirty.len())) {
+            if let Some((key, cell)) = self.cells.get_index_mut(slot)
                 && std::mem::take(&mut cell.is_dirty)
                 && !is_superseded(key)
             {

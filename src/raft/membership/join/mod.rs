@@ -78,7 +78,7 @@ impl JoinRecord {
     /// Records that this data directory is one of the `founders` of a new cluster.
     pub fn set_founders(&mut self, founders: Founders) {
         // All founders compute the same id, which is as random as their directory ids.
-        let incarnation = founders.values().fold(0, |id, folder| id ^ folder);
+        let incarnation = founders.values().fold(0, |id, dir_id| id ^ dir_id);
         self.incarnation = Some(incarnation.into());
         self.founders = founders;
         self.state = JoinState::Member;
@@ -190,7 +190,7 @@ pub(crate) struct Round<'a> {
     /// The nodes that this node's configuration lists, or that its peers have reported.
     pub listed: &'a Members,
     /// The replies by node id. Peers that did not reply are missing.
-    pub answers: &'a BTreeMap<u64, PeerReply>,
+    pub replies: &'a BTreeMap<u64, PeerReply>,
 }
 
 /// An input to the join state machine.
@@ -347,14 +347,14 @@ impl Join {
         self.phase = Phase::Founding { seen: None };
         let own = self.report();
         let members = || {
-            let reports = round.answers.iter().map(|(peer, answer)| (*peer, &answer.report));
+            let reports = round.replies.iter().map(|(peer, reply)| (*peer, &reply.report));
             reports.filter(|(_, report)| report.state == JoinState::Member)
         };
-        let names_this_folder = |founders: &&Founders| {
+        let names_this_dir = |founders: &&Founders| {
             founders.get(&self.id) == Some(&own.folder)
                 && founders.keys().eq(round.members.nodes.keys())
         };
-        if let Some(founders) = members().map(|(_, it)| &it.founders).find(names_this_folder) {
+        if let Some(founders) = members().map(|(_, it)| &it.founders).find(names_this_dir) {
             return self.become_founder(founders.clone());
         }
         if own.restored.is_some()
@@ -368,15 +368,15 @@ impl Join {
             return Some(Notice::NoData);
         }
         let reasons =
-            round.answers.iter().filter_map(|(id, it)| Some((find_mismatch(&own, it)?, *id)));
+            round.replies.iter().filter_map(|(id, it)| Some((find_mismatch(&own, it)?, *id)));
         if let Some((why, peer)) = reasons.min() {
             return Some(Notice::WaitsForPeer { peer, why });
         }
-        if round.answers.len() + 1 < round.members.nodes.len() {
+        if round.replies.len() + 1 < round.members.nodes.len() {
             return Some(Notice::WaitsForAll);
         }
-        let folders = round.answers.iter().map(|(peer, answer)| (*peer, answer.report.folder));
-        let founders: Founders = folders.chain([(self.id, own.folder)]).collect();
+        let dir_ids = round.replies.iter().map(|(peer, reply)| (*peer, reply.report.folder));
+        let founders: Founders = dir_ids.chain([(self.id, own.folder)]).collect();
         // The replies of one round date from different moments. If two rounds agree, all of these data directories were
         // new at one moment between the rounds.
         if previous == Some(&founders) {
@@ -395,12 +395,12 @@ impl Join {
 
     /// Handles a round on a node with data: the node resumes voting, or learns that its data is outdated.
     fn resume(&mut self, rounds: u8, round: Round) -> Option<Notice> {
-        let same = || round.answers.iter().filter(|(_, answer)| !answer.differs);
-        if let Some((peer, _)) = same().find(|(_, answer)| answer.memory.is_ahead_of(&self.found)) {
+        let same = || round.replies.iter().filter(|(_, reply)| !reply.differs);
+        if let Some((peer, _)) = same().find(|(_, reply)| reply.memory.is_ahead_of(&self.found)) {
             self.mark_data_lost();
             return Some(Notice::OldData { peer: Some(*peer) });
         }
-        if same().any(|(_, answer)| answer.memory.may_run_twice) {
+        if same().any(|(_, reply)| reply.memory.may_run_twice) {
             // If an earlier process is still running, this process may lack entries that the earlier process has
             // acknowledged.
             return None;
@@ -411,7 +411,7 @@ impl Join {
         let have_all_had_time =
             rounds == ROUNDS_MAX || round.members.nodes.keys().copied().all(is_present);
         // The members may have changed since this node stopped. A ready leader has a majority of the current ones.
-        let is_led = same().any(|(_, answer)| answer.is_leader && answer.is_ready);
+        let is_led = same().any(|(_, reply)| reply.is_leader && reply.is_ready);
         // According to its log, this node may be a majority by itself. But the log may be a copy from before other
         // nodes were added.
         let needs_listed =
@@ -431,11 +431,11 @@ impl Join {
 
     /// Handles a round on a node that has lost data: looks for a leader that can issue a grant.
     fn find_leader(&mut self, round: Round) -> Option<Notice> {
-        let same = || round.answers.values().filter(|answer| !answer.differs);
-        let is_led = same().any(|answer| answer.is_leader);
+        let same = || round.replies.values().filter(|reply| !reply.differs);
+        let is_led = same().any(|reply| reply.is_leader);
         // If an earlier process of this node is the leader, the new start number makes it exit, and the other nodes
         // elect a new leader.
-        let is_led_by_earlier = same().any(|answer| answer.follows_this_node && answer.is_ready);
+        let is_led_by_earlier = same().any(|reply| reply.follows_this_node && reply.is_ready);
         if self.start.is_none() && (is_led || is_led_by_earlier) {
             self.claim_start_number(round.start_max());
         }
@@ -492,7 +492,7 @@ impl Join {
 impl Round<'_> {
     /// Returns the greatest start number of this node that any peer has seen.
     fn start_max(&self) -> u64 {
-        self.answers.values().map(|answer| answer.memory.start).max().unwrap_or(0)
+        self.replies.values().map(|reply| reply.memory.start).max().unwrap_or(0)
     }
 }
 

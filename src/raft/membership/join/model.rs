@@ -108,7 +108,7 @@ enum Step {
     AskFirst(usize),
     Ask {
         node: usize,
-        answering: [bool; 2],
+        replying: [bool; 2],
     },
     AskLeader {
         node: usize,
@@ -158,8 +158,8 @@ impl Node {
         self.disk.record = self.join.record.clone();
     }
 
-    fn answered(&mut self, answers: &BTreeMap<u64, PeerReply>) {
-        self.step(Event::Replied(Round { members: &MEMBERS, listed: &MEMBERS, answers }));
+    fn on_replies(&mut self, replies: &BTreeMap<u64, PeerReply>) {
+        self.step(Event::Replied(Round { members: &MEMBERS, listed: &MEMBERS, replies }));
     }
 
     fn see_term(&mut self, term: u8) {
@@ -187,7 +187,7 @@ impl Node {
 
 impl World {
     /// Returns the reply of `peer` to `node`.
-    fn answer(&self, node: usize, peer: usize) -> Option<PeerReply> {
+    fn reply(&self, node: usize, peer: usize) -> Option<PeerReply> {
         let peer = &self.nodes[peer];
         let watermark =
             if self.faulty == Some(node) { peer.disk.memory } else { DurableWatermark::default() };
@@ -228,7 +228,7 @@ impl Scenario {
         for _ in 0..12 {
             for node in NODES {
                 let leader = NODES.into_iter().find(|id| world.nodes[*id].is_leader());
-                let ask = Step::Ask { node, answering: [true; 2] };
+                let ask = Step::Ask { node, replying: [true; 2] };
                 for step in [ask, Step::AskLeader { node, leader }, Step::CatchUp(node)] {
                     take(world, step);
                 }
@@ -295,17 +295,16 @@ impl Scenario {
             Step::AskFirst(node) => {
                 let is_founding = matches!(nodes[node].join.phase, Phase::Founding { .. });
                 only_if(is_founding && nodes[node].asked.is_none())?;
-                world.nodes[node].asked = Some(world.answer(node, peers(node)[0])?);
+                world.nodes[node].asked = Some(world.reply(node, peers(node)[0])?);
             }
-            Step::Ask { node, answering } => {
+            Step::Ask { node, replying } => {
                 only_if(nodes[node].join.action() == Action::QueryPeers)?;
                 let earlier = nodes[node].asked.take();
-                let asked = peers(node).into_iter().zip(answering).filter(|(_, answers)| *answers);
-                let answers =
-                    asked.filter_map(|(id, _)| Some((id as u64, world.answer(node, id)?)));
-                let mut answers: BTreeMap<u64, PeerReply> = answers.collect();
-                answers.extend(earlier.map(|answer| (peers(node)[0] as u64, answer)));
-                world.nodes[node].answered(&answers);
+                let asked = peers(node).into_iter().zip(replying).filter(|(_, replies)| *replies);
+                let replies = asked.filter_map(|(id, _)| Some((id as u64, world.reply(node, id)?)));
+                let mut replies: BTreeMap<u64, PeerReply> = replies.collect();
+                replies.extend(earlier.map(|reply| (peers(node)[0] as u64, reply)));
+                world.nodes[node].on_replies(&replies);
             }
             Step::AskLeader { node, leader } => {
                 only_if(nodes[node].join.action() == Action::RequestGrant)?;
@@ -421,8 +420,8 @@ impl Model for Scenario {
     fn actions(&self, _: &World, steps: &mut Vec<Step>) {
         for node in NODES {
             steps.extend([Step::Crash(node), Step::DiskFault(node), Step::CatchUp(node)]);
-            let answering = [[true, true], [true, false], [false, true], [false, false]];
-            steps.extend(answering.map(|answering| Step::Ask { node, answering }));
+            let replying = [[true, true], [true, false], [false, true], [false, false]];
+            steps.extend(replying.map(|replying| Step::Ask { node, replying }));
             steps.push(Step::AskFirst(node));
             steps.extend(
                 [Step::Campaign, Step::Lead, Step::Propose, Step::Commit].map(|it| it(node)),

@@ -80,7 +80,7 @@ struct Runner<'a> {
 
 /// The result of an action.
 enum ActionResult {
-    Queried { members: Members, listed: Members, answers: BTreeMap<u64, PeerReply> },
+    Queried { members: Members, listed: Members, replies: BTreeMap<u64, PeerReply> },
     Granted(Option<Grant>),
     CaughtUp,
 }
@@ -109,8 +109,8 @@ impl Runner<'_> {
     async fn step(&self, performed: ActionResult) -> io::Result<Option<Notice>> {
         let Inner { gate, raft, .. } = self.inner;
         let note = match &performed {
-            ActionResult::Queried { members, listed, answers } => {
-                gate.step(Event::Replied(Round { members, listed, answers })).await?
+            ActionResult::Queried { members, listed, replies } => {
+                gate.step(Event::Replied(Round { members, listed, replies })).await?
             }
             ActionResult::Granted(grant) => gate.step(Event::Granted(*grant)).await?,
             ActionResult::CaughtUp => gate.step(Event::CaughtUp).await?,
@@ -161,12 +161,12 @@ impl Runner<'_> {
         self.query_unknown_callers().await;
         let (members, _) = self.members();
         peers.set_members(&members);
-        let mut answers = BTreeMap::new();
+        let mut replies = BTreeMap::new();
         for status in peers.refresh_all().await.into_iter().flatten() {
             if status.join.state == JoinState::Member {
                 self.named.extend(status.members.clone());
             }
-            let answer = PeerReply {
+            let reply = PeerReply {
                 has_same_members: status.members == members.nodes,
                 differs: history.differs_from(status.id) != Some(false),
                 is_leader: status.role == Role::Leader,
@@ -175,11 +175,11 @@ impl Runner<'_> {
                 report: status.join,
                 memory: status.memory,
             };
-            answers.insert(status.id, answer);
+            replies.insert(status.id, reply);
         }
         // `Peers::monitor` may have added nodes in the meantime.
-        answers.retain(|peer, _| members.nodes.contains_key(peer));
-        ActionResult::Queried { members, listed: self.members().1, answers }
+        replies.retain(|peer, _| members.nodes.contains_key(peer));
+        ActionResult::Queried { members, listed: self.members().1, replies }
     }
 
     /// Learns the members from unknown nodes that have called this node, because all nodes that it knows may have been

@@ -22,9 +22,9 @@ fn peer(id: u64, state: JoinState, restored: Option<&str>) -> (u64, PeerReply) {
 }
 
 /// Returns the state after `rounds` rounds with these replies, and the last notice.
-fn after(join: &Join, rounds: usize, answers: &[(u64, PeerReply)]) -> (Join, Option<Notice>) {
-    let (members, answers) = (&members(&[1, 2, 3]), &answers.iter().cloned().collect());
-    let round = Event::Replied(Round { members, listed: members, answers });
+fn after(join: &Join, rounds: usize, replies: &[(u64, PeerReply)]) -> (Join, Option<Notice>) {
+    let (members, replies) = (&members(&[1, 2, 3]), &replies.iter().cloned().collect());
+    let round = Event::Replied(Round { members, listed: members, replies });
     (0..rounds).fold((join.clone(), None), |(join, _), _| join.step(round))
 }
 
@@ -69,8 +69,8 @@ fn a_restored_node_follows_only_a_cluster_that_began_with_its_backup() {
 #[test]
 fn a_log_from_a_time_alone_needs_the_listed_nodes_unless_an_operator_left_it_alone() {
     let members = &Members { voters: vec![[1].into()], ..members(&[1, 2, 3]) };
-    let (listed, answers) = (&Members::all_voters(&members.nodes), &BTreeMap::new());
-    let round = Event::Replied(Round { members, listed, answers });
+    let (listed, replies) = (&Members::all_voters(&members.nodes), &BTreeMap::new());
+    let round = Event::Replied(Round { members, listed, replies });
     let run = |join: Join| (0..9).fold(join, |join, _| join.step(round).0);
     let own = node(JoinState::Member, None);
     assert!(!run(own.clone()).may_vote());
@@ -107,25 +107,25 @@ fn a_process_waits_while_an_earlier_one_may_run_and_catches_up_if_it_did() {
 
 #[test]
 fn only_a_second_running_process_needs_a_person() {
-    let refused = |join: &Join, is_running, has_majority| {
+    let rejected = |join: &Join, is_running, has_majority| {
         join.step(Event::Rejected { start: 8, is_running, has_majority }).0
     };
-    let superseded = refused(&member(), true, true);
+    let superseded = rejected(&member(), true, true);
     assert_eq!(superseded.action(), Action::Exit(ExitReason::Superseded));
     assert_eq!(superseded.record.state, JoinState::Rejoining);
     assert_eq!(superseded.step(Event::CaughtUp).0, superseded, "it does not come back");
 
-    let outdated = refused(&member(), false, false);
+    let outdated = rejected(&member(), false, false);
     assert_eq!(outdated.action(), Action::Exit(ExitReason::Outdated));
     assert_eq!(outdated.record.state, JoinState::Rejoining);
 
-    let current = refused(&member(), false, true);
+    let current = rejected(&member(), false, true);
     assert!(current.may_vote());
     assert_eq!((current.start, current.record.starts), (Some(9), 9));
 
     let (claimed, _) =
         after(&node(JoinState::Member, None), 3, &[peer(2, JoinState::Member, None)]);
-    let old = refused(&claimed, false, false);
+    let old = rejected(&claimed, false, false);
     assert_eq!((old.record.state, old.start), (JoinState::Rejoining, Some(9)));
     assert_eq!(old.action(), Action::QueryPeers);
 }
