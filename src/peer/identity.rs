@@ -247,10 +247,8 @@ impl Identity {
     /// not have had time to call again.
     pub fn may_run_twice(&self, id: u64) -> bool {
         let known = self.known.borrow();
-        known
-            .displaced
-            .get(&id)
-            .is_some_and(|it| !it.is_running && it.at.elapsed() < CALL_INTERVAL_MAX)
+        let displaced = known.displaced.get(&id);
+        displaced.is_some_and(|it| !it.is_running && it.at.elapsed() < CALL_INTERVAL_MAX)
     }
 
     /// Builds the hello for a connection to node `to`.

@@ -88,9 +88,7 @@ impl Link {
         let sent = self.calls.try_send(Request { kind, payload: payload.into(), reply });
         async move {
             sent.map_err(|_| CallError::Overloaded)?;
-            result
-                .await
-                .unwrap_or_else(|_| Err(CallError::Failed("the link was closed".to_owned())))
+            result.await.map_err(|_| CallError::Failed("the link was closed".to_owned()))?
         }
     }
 }
@@ -281,10 +279,8 @@ async fn run_connection(
             pending.replies.retain(|_, reply| !reply.is_closed());
             let silent = pending.silent_since.map_or(Duration::ZERO, |since| since.elapsed());
             if silent > reply_timeout {
-                return Err(connection_reset(format!(
-                    "the peer sent nothing for {} ms",
-                    silent.as_millis()
-                )));
+                let message = format!("the peer sent nothing for {} ms", silent.as_millis());
+                return Err(connection_reset(message));
             }
         }
     };

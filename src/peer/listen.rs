@@ -123,10 +123,8 @@ async fn serve_connection(
         while let Some(frame) = timeout(IDLE_TIMEOUT, stream.next()).await? {
             let mut frame = frame?;
             if frame.len() < 9 {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "received a frame without a header",
-                ));
+                let message = "received a frame without a header";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
             let (id, kind) = (frame.get_u64(), frame.get_u8());
             while tasks.try_join_next().is_some() {}

@@ -19,8 +19,7 @@ tallykeep_peer::calls! {
 pub fn route(router: &mut Router, leader: &LeaderQueue) {
     router.add(FORWARD, leader, async |leader, _, group| {
         // No caller waits longer than this timeout. It frees the connection's slot for other requests.
-        Ok(timeout(REQUEST_TIMEOUT, leader.submit(group))
-            .await
-            .unwrap_or(Err(SubmitError::Unknown)))
+        let outcome = timeout(REQUEST_TIMEOUT, leader.submit(group)).await;
+        Ok(outcome.unwrap_or(Err(SubmitError::Unknown)))
     });
 }

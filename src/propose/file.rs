@@ -106,18 +106,14 @@ impl NodeFile {
             &record.settings;
         let stated = &self.settings.stated;
         let span = |name, stated: Option<u64>, in_force| {
-            diff_setting(name, stated.map(format_ms), Some(format_ms(in_force)))
+            compare(name, stated.map(format_ms), Some(format_ms(in_force)))
         };
         let mut all = vec![
             span("retention", stated.retention_ms, *retention_ms),
-            diff_setting("retention_locked", stated.retention_locked, Some(*retention_locked)),
-            diff_setting("archive.url", stated.archive.as_ref(), archive.as_ref()),
+            compare("retention_locked", stated.retention_locked, Some(*retention_locked)),
+            compare("archive.url", stated.archive.as_ref(), archive.as_ref()),
             span("idempotency.retention", stated.key_retention_ms, idempotency.retention_ms),
-            diff_setting(
-                "idempotency.answers_max",
-                stated.answers_max,
-                Some(idempotency.answers_max),
-            ),
+            compare("idempotency.answers_max", stated.answers_max, Some(idempotency.answers_max)),
         ];
         for (namespace, binding) in &self.bindings {
             let Some((stated, quota)) = stated.quotas.get(namespace).zip(quotas.get(namespace))
@@ -126,19 +122,15 @@ impl NodeFile {
             };
             let name = |setting| format!("{setting} of {binding}");
             all.extend([
-                diff_setting(
-                    &name("object_bytes_max"),
-                    stated.object_bytes_max,
-                    quota.object_bytes_max,
-                ),
-                diff_setting(&name("objects_max"), stated.objects_max, quota.objects_max),
+                compare(&name("object_bytes_max"), stated.object_bytes_max, quota.object_bytes_max),
+                compare(&name("objects_max"), stated.objects_max, quota.objects_max),
             ]);
         }
         all.into_iter().flatten().collect()
     }
 }
 
-fn diff_setting<T: Display + PartialEq>(
+fn compare<T: Display + PartialEq>(
     name: &str,
     stated: Option<T>,
     in_force: Option<T>,

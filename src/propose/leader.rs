@@ -55,9 +55,8 @@ impl LeaderQueue {
     pub async fn submit(&self, group: Group) -> Result<GroupOutcome, SubmitError> {
         let bytes = codec::encoded_len(&group);
         let (reply, outcome) = oneshot::channel();
-        self.queue
-            .try_send(QueuedGroup { group, bytes, reply })
-            .map_err(|_| SubmitError::Overloaded)?;
+        let queued = QueuedGroup { group, bytes, reply };
+        self.queue.try_send(queued).map_err(|_| SubmitError::Overloaded)?;
         outcome.await.unwrap_or(Err(SubmitError::Unknown))
     }
 }

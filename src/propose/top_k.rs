@@ -117,11 +117,9 @@ impl TopK {
         }
         let least = set.slots.iter_mut().min_by_key(|slot| slot.denials());
         let least = least.expect("a set that is full is not empty");
-        let (now, before) = (least.now.count, least.before.count);
-        *least = slot(
-            Estimate { count: now + 1, error: now },
-            Estimate { count: before, error: before },
-        );
+        let now = Estimate { count: least.now.count + 1, error: least.now.count };
+        let before = Estimate { count: least.before.count, error: least.before.count };
+        *least = slot(now, before);
     }
 
     /// Returns the start of the counted period, in ms since the Unix epoch, and the limiters with the most denials.
@@ -133,15 +131,12 @@ impl TopK {
         now_ms: u64,
     ) -> (u64, Vec<LimiterDenials>) {
         let period = now_ms / TOP_PERIOD_MS;
+        let is_included = |slot: &&Slot| namespace.is_none_or(|id| id == slot.object.namespace);
         let mut all = Vec::new();
         for set in &self.sets {
             let mut set = lock(set);
             set.rotate_to(period);
-            let matching = set
-                .slots
-                .iter()
-                .filter(|slot| namespace.is_none_or(|of| of == slot.object.namespace));
-            all.extend(matching.map(|slot| LimiterDenials {
+            all.extend(set.slots.iter().filter(is_included).map(|slot| LimiterDenials {
                 object: slot.object.clone(),
                 identifier: slot.identifier.clone(),
                 denied: slot.denials(),

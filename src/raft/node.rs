@@ -189,11 +189,9 @@ impl Node {
         let config = Arc::new(openraft_config(&settings)?);
         let synced = raft_log.synced();
         synced.record_initial(found.term, found.committed);
-        let raft = Raft::new(settings.id, config, network, raft_log, machine)
-            .await
-            .map_err(io::Error::other)?;
+        let raft =
+            Raft::new(id, config, network, raft_log, machine).await.map_err(io::Error::other)?;
         let transfers = IncomingSnapshots::new(snapshots.clone());
-        let draining = AtomicBool::new(false);
         let server = raft.server_metrics();
         let inner = Arc::new(Inner {
             settings,
@@ -216,7 +214,7 @@ impl Node {
             listener,
             clock,
             timekeeper: Mutex::default(),
-            draining,
+            draining: AtomicBool::new(false),
             last_read: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             tie_breaker,
@@ -524,11 +522,8 @@ impl Inner {
     pub(super) fn watermark(&self) -> DurableWatermark {
         let (term, last) = self.synced.term_and_index();
         let applied = self.progress.borrow().applied.unwrap_or(0);
-        DurableWatermark {
-            starts: self.gate.state().record.starts,
-            term,
-            committed: applied.min(last),
-        }
+        let starts = self.gate.state().record.starts;
+        DurableWatermark { starts, term, committed: applied.min(last) }
     }
 
     /// Returns this node's record of another node. On a leader, it includes the entries that `node` has acknowledged

@@ -102,13 +102,9 @@ impl Inner {
                 true => Some(own.watermark),
                 false => self.peers.watermark_of(*id),
             };
+            let (http, peer) = (node.http.clone(), node.peer.clone());
             tallykeep_api_types::Node {
-                member: Member {
-                    id: *id,
-                    voter: members.is_voter(*id),
-                    http: node.http.clone(),
-                    peer: node.peer.clone(),
-                },
+                member: Member { id: *id, voter: members.is_voter(*id), http, peer },
                 role: status.as_ref().map_or(Role::Unreachable, |status| status.role),
                 last_log: status.as_ref().and_then(|status| status.last_log),
                 applied: status.as_ref().and_then(|status| status.applied),
@@ -122,6 +118,7 @@ impl Inner {
             }
         });
         let progress = *self.progress.borrow();
+        let applied = progress.applied.unwrap_or(0);
         View {
             id: own.id,
             leader: own.leader,
@@ -130,10 +127,7 @@ impl Inner {
             removed: self.gate.is_open() && self.is_removed(),
             membership: self.membership_position(),
             nodes: nodes.collect(),
-            state_hash: StateHash {
-                applied: progress.applied.unwrap_or(0),
-                hash: hex::encode(progress.hash),
-            },
+            state_hash: StateHash { applied, hash: hex::encode(progress.hash) },
         }
     }
 }

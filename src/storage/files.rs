@@ -64,16 +64,14 @@ pub(super) fn lock_dir(path: &Path) -> io::Result<File> {
 
 /// Syncs a directory. Until then, a power failure may undo the creation or renaming of a file in it.
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
-    File::open(path)
-        .and_then(|dir| dir.sync_all())
-        .map_err(|error| with_context("sync the directory", path, error))
+    let synced = File::open(path).and_then(|dir| dir.sync_all());
+    synced.map_err(|error| with_context("sync the directory", path, error))
 }
 
 /// Makes a file's contents durable.
 pub(super) fn sync_file(path: &Path) -> io::Result<()> {
-    File::open(path)
-        .and_then(|file| file.sync_all())
-        .map_err(|error| with_context("sync", path, error))
+    let synced = File::open(path).and_then(|file| file.sync_all());
+    synced.map_err(|error| with_context("sync", path, error))
 }
 
 /// Writes and syncs a file. Its directory entry is durable only after the directory is synced too.

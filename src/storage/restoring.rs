@@ -78,10 +78,8 @@ impl RestoreGuard {
     /// `InvalidData`, with instructions for the operator.
     pub fn check_finished(dir: &Path) -> io::Result<()> {
         if dir.join(MARKER).exists() {
-            return Err(files::invalid(
-                dir,
-                "a restore into this directory was interrupted: restore the backup again",
-            ));
+            let message = "a restore into this directory was interrupted: restore the backup again";
+            return Err(files::invalid(dir, message));
         }
         Ok(())
     }

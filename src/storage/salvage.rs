@@ -145,13 +145,8 @@ impl BaseState {
     /// Returns true if all tables exist and all of their rows are readable. Reads the entire state.
     pub fn is_readable(&self) -> bool {
         let read = |table| {
-            self.state.for_each_row(
-                table,
-                (&[], None),
-                Direction::Ascending,
-                ReadOptions::default(),
-                |_, _| true,
-            )
+            let options = ReadOptions::default();
+            self.state.for_each_row(table, (&[], None), Direction::Ascending, options, |_, _| true)
         };
         Table::ALL.into_iter().all(|table| self.state.has_table(table) && read(table).is_ok())
     }

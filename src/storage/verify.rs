@@ -61,14 +61,8 @@ impl VerifyingReader {
         let error = match opened {
             Ok((bytes, file)) if bytes == entry.bytes => {
                 let (expected, found) = (entry.crc32c, Crc32c::default());
-                return Ok(Self {
-                    path,
-                    file,
-                    left: bytes,
-                    expected,
-                    found,
-                    monitor: monitor.clone(),
-                });
+                let monitor = monitor.clone();
+                return Ok(Self { path, file, left: bytes, expected, found, monitor });
             }
             Ok((bytes, _)) => files::corruption(
                 &path,

@@ -55,10 +55,8 @@ impl Authority {
         let signed = params.self_signed(&key).map_err(creation_error)?;
         let pair = PemPair { certificate: signed.pem(), key: key.serialize_pem() };
         let (issuer, cluster) = (Issuer::new(params, key), cluster.to_owned());
-        Ok((
-            Self { issuer, certificate: signed.into(), cluster, not_before_ms, not_after_ms },
-            pair,
-        ))
+        let certificate = signed.into();
+        Ok((Self { issuer, certificate, cluster, not_before_ms, not_after_ms }, pair))
     }
 
     /// Loads a CA that [`Self::create`] generated. The certificate file may contain other CAs too.

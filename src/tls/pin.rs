@@ -44,10 +44,8 @@ pub async fn fetch_pinned_ca<S: AsyncRead + AsyncWrite + Unpin>(
     let anybody = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
     let ended = TlsConnector::from(Arc::new(config)).connect(anybody, stream).await;
     let pem = |der: &CertificateDer<'_>| {
-        format!(
-            "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
-            STANDARD.encode(der)
-        )
+        let base64 = STANDARD.encode(der);
+        format!("-----BEGIN CERTIFICATE-----\n{base64}\n-----END CERTIFICATE-----\n")
     };
     match finder.found.get() {
         Some(found) => Ok(found.as_ref().map(pem)),

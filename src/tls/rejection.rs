@@ -3,7 +3,10 @@
 use std::error::Error;
 use std::io;
 
-use rustls::CertificateError;
+use rustls::CertificateError::{
+    BadSignature, Expired, ExpiredContext, NotValidForName, NotValidForNameContext, NotValidYet,
+    NotValidYetContext, UnknownIssuer,
+};
 
 /// The reason why a TLS client rejected a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,18 +37,10 @@ impl TlsRejection {
         };
         match certificate {
             // The signature is bad if a trusted CA has the same name as the issuer, but another key.
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                Some(Self::UnknownCa)
-            }
-            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-                Some(Self::WrongName)
-            }
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                Some(Self::Expired)
-            }
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                Some(Self::NotYetValid)
-            }
+            UnknownIssuer | BadSignature => Some(Self::UnknownCa),
+            NotValidForName | NotValidForNameContext { .. } => Some(Self::WrongName),
+            Expired | ExpiredContext { .. } => Some(Self::Expired),
+            NotValidYet | NotValidYetContext { .. } => Some(Self::NotYetValid),
             _ => None,
         }
     }

@@ -109,11 +109,9 @@ impl Context {
         let trace = parse_hex(&fields[3..35])?;
         let span = u64::try_from(parse_hex(&fields[36..52])?).ok()?;
         let flags = parse_hex(&fields[53..])?;
-        (trace != 0 && span != 0).then_some(Self {
-            trace: TraceId(trace),
-            span: SpanId(span),
-            is_sampled: flags & 1 == 1,
-        })
+        let context =
+            Self { trace: TraceId(trace), span: SpanId(span), is_sampled: flags & 1 == 1 };
+        (trace != 0 && span != 0).then_some(context)
     }
 }
 

@@ -40,14 +40,8 @@ pub(super) struct ChildSpan {
 impl RequestSpan {
     /// A span that begins now.
     pub(super) fn new(trace: TraceId, parent: Option<SpanId>) -> Self {
-        let children = Mutex::default();
-        Self(Arc::new(SpanData {
-            trace,
-            id: SpanId::unique(),
-            parent,
-            began: Instant::now(),
-            children,
-        }))
+        let (id, began) = (SpanId::unique(), Instant::now());
+        Self(Arc::new(SpanData { trace, id, parent, began, children: Mutex::default() }))
     }
 
     /// Returns the id of the trace that this span belongs to.

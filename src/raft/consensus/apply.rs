@@ -213,15 +213,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = Handle;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let membership = self.store.position().membership;
         let membership = membership.map(|bytes| MEMBERSHIP.decode(&bytes)).transpose()?;
         Ok((decode_applied(&*self.store)?, membership.unwrap_or_default()))
     }
 
-    async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
     where
-        Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+        Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         let mut entries = entries.try_ready_chunks(ENTRIES_BEHIND);
         while let Some(ready) =
@@ -240,11 +240,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Builder::new(self.store.clone(), self.snapshots.clone())
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Handle,
-    ) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Handle) -> io::Result<()> {
         let (store, received) = (self.store.clone(), snapshot.clone());
         blocking(move || store.install(received.path())).await?;
         self.machine = load_machine(&*self.store, self.version_max)?;
@@ -267,7 +263,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         snapshot::current(&self.snapshots)
     }
 }

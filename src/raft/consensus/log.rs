@@ -282,7 +282,7 @@ impl RaftLogReader<TypeConfig> for Log {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, io::Error> {
+    ) -> io::Result<Vec<Entry>> {
         let (from, to) = to_half_open(&range);
         let mut entries: Vec<Entry> = Vec::new();
         // The cache or the store may return only a part.
@@ -300,7 +300,7 @@ impl RaftLogReader<TypeConfig> for Log {
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
-    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -316,18 +316,14 @@ impl RaftLogReader<TypeConfig> for Log {
         pieces.try_flatten()
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, io::Error> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = self.read(start, end, APPEND_BYTES_MAX)?;
         // The first entry may have been purged since openraft chose the range. openraft sends no entries then.
         let whole = entries.first().is_some_and(|first| first.index() == start);
         Ok(if whole { entries } else { Vec::new() })
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
         read_meta(&*self.store, Meta::Vote, VOTE)
     }
 }
@@ -335,7 +331,7 @@ impl RaftLogReader<TypeConfig> for Log {
 impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let last_purged_log_id: Option<LogId> = read_meta(&*self.store, Meta::Purged, LOG_ID)?;
         let last = self.store.last()?.map(|(_, bytes)| ENTRY.decode(&bytes));
         let last_log_id = last.transpose()?.map(|entry| entry.log_id()).or(last_purged_log_id);
@@ -346,32 +342,26 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         put_synced(&*self.store, Meta::Vote, VOTE, vote).await?;
         self.synced.positions().term = vote.leader_id.term;
         Ok(())
     }
 
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // An older commit index is valid too: see `SyncTracker::persist_committed`.
         self.synced.positions().committed = committed;
         self.synced.committed.notify_one();
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         let newest = self.synced.positions().committed;
-        newest.map_or_else(
-            || read_meta(&*self.store, Meta::Committed, LOG_ID),
-            |newest| Ok(Some(newest)),
-        )
+        let stored = || read_meta(&*self.store, Meta::Committed, LOG_ID);
+        newest.map_or_else(stored, |newest| Ok(Some(newest)))
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: IOFlushed<TypeConfig>,
-    ) -> Result<(), io::Error>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -407,7 +397,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         Ok(())
     }
 
-    async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.lock_cache().clear();
         let last = last.map(|last| last.index);
         {
@@ -418,7 +408,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.store.truncate_from(last.map_or(0, |last| last + 1))
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         self.lock_cache().clear();
         self.store.purge_to(log_id.index, &LOG_ID.encode(&log_id))
     }

@@ -23,7 +23,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use tallykeep_peer::bounds::{APPENDS_IN_FLIGHT_MAX, PEER_LINE_INTERVAL};
 use tallykeep_peer::{Call, Link, Message};
@@ -64,20 +64,13 @@ impl Network {
         corruption: CorruptionMonitor,
     ) -> Self {
         let throttle = || LogThrottle::new(1, PEER_LINE_INTERVAL).into();
-        Self {
-            peers,
-            verdict,
-            tie_breaker,
-            progress,
-            corruption,
-            snapshot_failures: throttle(),
-            late_votes: throttle(),
-        }
+        let (snapshot_failures, late_votes) = (throttle(), throttle());
+        Self { peers, verdict, tie_breaker, progress, corruption, snapshot_failures, late_votes }
     }
 
     /// Checks that peer `id` has the same history as this node. Raft requests are sent only to such peers.
     async fn check_same_history(&self, id: u64, link: &Link) -> io::Result<()> {
-        tokio::time::timeout(REPLY_TIMEOUT, self.peers.history.check_same(id, link)).await?
+        timeout(REPLY_TIMEOUT, self.peers.history.check_same(id, link)).await?
     }
 
     fn connect(&self, target: u64, node: &NodeAddress, reply_timeout: Duration) -> PeerClient {
@@ -139,6 +132,7 @@ pub struct PeerClient {
 }
 
 type RpcError = RPCError<TypeConfig>;
+type AppendReply = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
 fn unreachable_peer(error: io::Error) -> RpcError {
     RPCError::Unreachable(Unreachable::new(&error))
@@ -179,7 +173,7 @@ impl PeerClient {
         };
         // Slightly less than the election timeout, after which openraft drops this future.
         let limit = option.hard_ttl() * 19 / 20;
-        let reply = tokio::time::timeout(limit, reply).await.unwrap_or_else(|elapsed| {
+        let reply = timeout(limit, reply).await.unwrap_or_else(|elapsed| {
             self.log_late_vote(limit);
             Err(elapsed.into())
         });
@@ -200,10 +194,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendReply>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -232,7 +223,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
                 async move {
                     let call =
                         async { io::Result::Ok(call.ok_or(io::ErrorKind::NotConnected)?.await?) };
-                    let reply = tokio::time::timeout(reply_timeout, call)
+                    let reply = timeout(reply_timeout, call)
                         .await
                         .unwrap_or_else(|elapsed| Err(elapsed.into()))
                         .map_err(unreachable_peer);
@@ -326,8 +317,8 @@ impl StallDetector {
 
 /// Ends a stream after its first failure, because later requests build on the failed one.
 fn until_first_failure(
-    replies: impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>>,
-) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>> {
+    replies: impl Stream<Item = AppendReply>,
+) -> impl Stream<Item = AppendReply> {
     replies.scan(false, |failed, reply| {
         let before = std::mem::replace(failed, !matches!(reply, Ok(Ok(_))));
         std::future::ready((!before).then_some(reply))

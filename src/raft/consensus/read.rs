@@ -115,11 +115,8 @@ impl Reads {
             let read_index = self.read_index(deadline).await?;
             self.wait_until_applied(read_index.index, deadline).await?;
             let position = self.inner.history.position_at(read_index.index);
-            Ok::<_, Error>(ReadIndex {
-                position,
-                time: Some(self.inner.steady_time()),
-                ..read_index
-            })
+            let time = Some(self.inner.steady_time());
+            Ok::<_, Error>(ReadIndex { position, time, ..read_index })
         };
         tokio::select! {
             read_index = read => read_index.map_err(io::Error::other),

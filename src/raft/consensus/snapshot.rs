@@ -51,7 +51,7 @@ impl Builder {
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = Handle;
 
-    async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (store, snapshots) = (self.store.clone(), self.snapshots.clone());
         let began = Instant::now();
         let built = blocking(move || {
@@ -64,9 +64,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 Ok(SNAPSHOT.encode(&SnapshotMeta { last_log_id, last_membership }))
             })
         });
-        let handle = built
-            .await
-            .map_err(|error| self.store.corruption_monitor().report_if_corrupt(error))?;
+        let monitor = self.store.corruption_monitor();
+        let handle = built.await.map_err(|error| monitor.report_if_corrupt(error))?;
         let (bytes, copied_bytes) = (handle.manifest().bytes(), handle.copied_bytes()?);
         let snapshot = with_metadata(handle)?;
         let applied = snapshot.meta.last_log_id.map(|id| id.index);

@@ -45,7 +45,7 @@ pub enum ChangeError {
     Unknown,
 }
 
-type StepResult = std::result::Result<(), ChangeError>;
+type StepResult<T = ()> = std::result::Result<T, ChangeError>;
 
 /// Validates the id and the addresses in a membership change, without consulting the cluster's state.
 ///
@@ -67,6 +67,10 @@ fn unconfirmed_error() -> Error {
     let message = "a majority of the nodes did not confirm the step in time. It may still take \
         effect once a majority responds";
     Error::new(Code::UnknownOutcome, message)
+}
+
+fn unavailable(message: impl Into<String>) -> ChangeError {
+    ChangeError::Unavailable(message.into())
 }
 
 fn conflict(code: Code, message: impl Into<String>) -> ChangeError {
@@ -118,17 +122,12 @@ impl Node {
 
 impl Inner {
     /// Executes one membership change. Fails unless this node is the leader.
-    pub(crate) async fn execute_change(
-        &self,
-        change: Change,
-    ) -> std::result::Result<MembersResponse, ChangeError> {
+    pub(crate) async fn execute_change(&self, change: Change) -> StepResult<MembersResponse> {
         let Leadership::Local { .. } = self.leadership() else {
-            return Err(ChangeError::Unavailable("this node is not the leader".to_owned()));
+            return Err(unavailable("this node is not the leader"));
         };
         let Ok(_changing) = self.changing.try_lock() else {
-            return Err(ChangeError::Unavailable(
-                "another membership change is in progress".to_owned(),
-            ));
+            return Err(unavailable("another membership change is in progress"));
         };
         match change {
             Change::Add { id, http, peer } => {
@@ -139,9 +138,8 @@ impl Inner {
             Change::Lead { id } => self.make_leader(id).await,
         }?;
         // An earlier attempt may have appended the step, but it may not be committed yet.
-        timeout(STEP_TIMEOUT, self.wait_members_committed())
-            .await
-            .map_err(|_| ChangeError::Unknown)?;
+        let committed = timeout(STEP_TIMEOUT, self.wait_members_committed());
+        committed.await.map_err(|_| ChangeError::Unknown)?;
         // Or it may have ended after the first of its two entries.
         if self.members().is_joint() {
             self.finish_change().await?;
@@ -243,10 +241,8 @@ impl Inner {
         for voters in &mut members.voters {
             voters.remove(&id);
             if voters.is_empty() {
-                return Err(conflict(
-                    Code::WouldLoseQuorum,
-                    format!("node {id} is the last voter"),
-                ));
+                let message = format!("node {id} is the last voter");
+                return Err(conflict(Code::WouldLoseQuorum, message));
             }
         }
         self.require_quorum(&members, force).await?;
@@ -281,9 +277,7 @@ impl Inner {
         }
         match self.transfer_to(id, STEP_TIMEOUT).await {
             Ok(true) => Ok(()),
-            Ok(false) => {
-                Err(ChangeError::Unavailable(format!("node {id} did not take over in time")))
-            }
+            Ok(false) => Err(unavailable(format!("node {id} did not take over in time"))),
             Err(error) => Err(ChangeError::Unavailable(error.to_string())),
         }
     }
@@ -295,9 +289,7 @@ impl Inner {
             return Ok(());
         }
         self.transfer_leadership(STEP_TIMEOUT).await;
-        Err(ChangeError::Unavailable(
-            "leadership must be transferred to another node first".to_owned(),
-        ))
+        Err(unavailable("leadership must be transferred to another node first"))
     }
 
     fn require_member(&self, id: u64) -> StepResult {
@@ -391,9 +383,7 @@ impl Inner {
 fn to_change_error(error: ClientWriteError<TypeConfig>) -> ChangeError {
     match error {
         ClientWriteError::LogEntryDiscarded(_) => ChangeError::Unknown,
-        ClientWriteError::ForwardToLeader(_) => {
-            ChangeError::Unavailable("this node is no longer the leader".to_owned())
-        }
+        ClientWriteError::ForwardToLeader(_) => unavailable("this node is no longer the leader"),
         other => ChangeError::Unavailable(other.to_string()),
     }
 }

@@ -51,9 +51,8 @@ impl Metadata {
                 return Err(missing_store_error("log/ and state/ are"));
             }
             None if is_used(log)? || state.position().index.is_some() => {
-                return Err(invalid_data(format!(
-                    "log/ does not record which node it belongs to: {REBUILD}"
-                )));
+                let message = format!("log/ does not record which node it belongs to: {REBUILD}");
+                return Err(invalid_data(message));
             }
             None => {
                 let new = Self::new(cluster, node);
@@ -101,9 +100,8 @@ impl Metadata {
             None => return Err(missing_store_error("state/ is")),
         }
         if log.purged_to() > applied {
-            return Err(Corruption::error(
-                "state/ is older than the first log entry: it has lost writes",
-            ));
+            let message = "state/ is older than the first log entry: it has lost writes";
+            return Err(Corruption::error(message));
         }
         snapshots.remove_foreign(self.join.folder)
     }

@@ -184,14 +184,8 @@ impl Peers {
     /// Creates a dedicated link to member `id`, for traffic that must not delay other requests.
     pub(crate) fn new_link(&self, id: u64, node: &NodeAddress, reply_timeout: Duration) -> Link {
         let (dial, identity) = (self.dial.clone(), self.identity.clone());
-        Link::new(
-            dial,
-            identity,
-            id,
-            self.addresses.candidates(id, node),
-            reply_timeout,
-            &self.essential,
-        )
+        let addresses = self.addresses.candidates(id, node);
+        Link::new(dial, identity, id, addresses, reply_timeout, &self.essential)
     }
 
     fn link_to(&self, id: u64, addresses: Addresses) -> Link {

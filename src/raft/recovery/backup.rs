@@ -88,8 +88,6 @@ impl Backup {
 }
 
 fn disk_full_error() -> Error {
-    Error::new(
-        Code::InsufficientStorage,
-        "not enough disk space for a backup on this node: try another node",
-    )
+    let message = "not enough disk space for a backup on this node: try another node";
+    Error::new(Code::InsufficientStorage, message)
 }

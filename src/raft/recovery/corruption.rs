@@ -106,14 +106,12 @@ pub async fn quarantine_when_safe(
             retried = Instant::now();
         }
         let (quarantine, reserve_bytes) = (quarantine.clone(), settings.disk_reserve_bytes);
+        let move_data = move || {
+            quarantine.check_capacity(reserve_bytes)?;
+            quarantine.move_data()
+        };
         let moved = match others.has_confirmed_leader().await {
-            true => {
-                blocking(move || {
-                    quarantine.check_capacity(reserve_bytes)?;
-                    quarantine.move_data()
-                })
-                .await
-            }
+            true => blocking(move_data).await,
             false => Err(io::Error::other(
                 "the other nodes have no leader without this one, so this may be the only copy",
             )),

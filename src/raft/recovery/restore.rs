@@ -50,10 +50,8 @@ pub async fn initialize_restored(
 ) -> io::Result<()> {
     let (log, state, snapshots) = stores;
     check_state(state, contents)?;
-    let term = contents
-        .term
-        .checked_add(TERM_GAP)
-        .ok_or_else(|| invalid("the backup's term is too large"))?;
+    let term = contents.term.checked_add(TERM_GAP);
+    let term = term.ok_or_else(|| invalid("the backup's term is too large"))?;
     let start = LogId::new_term_index(term, contents.applied);
     let voters = vec![members.keys().copied().collect()];
     let membership = Membership::new(voters, members).map_err(io::Error::other)?;

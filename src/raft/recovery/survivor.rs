@@ -98,9 +98,8 @@ impl Survivor {
         let no_data = || io::Error::other("this node has no data");
         let metadata = metadata::read(&*self.log)?.ok_or_else(no_data)?;
         if metadata.join.state == JoinState::Rejoining {
-            return Err(io::Error::other(
-                "this node lost its data earlier, and has not fully caught up",
-            ));
+            let message = "this node lost its data earlier, and has not fully caught up";
+            return Err(io::Error::other(message));
         }
         metadata.check_stores(&*self.log, &*self.state, &self.snapshots)?;
         let covered = snapshot::current(&self.snapshots)?.and_then(|it| it.meta.last_log_id);

@@ -294,9 +294,8 @@ impl Observation {
 
     /// Returns true if a peer is the leader of a later term than this leader's.
     fn is_replaced(&self) -> bool {
-        self.peers
-            .values()
-            .any(|peer| peer.role == Role::Leader && Some(peer.term) > self.leader_term)
+        let mut leaders = self.peers.values().filter(|peer| peer.role == Role::Leader);
+        leaders.any(|peer| Some(peer.term) > self.leader_term)
     }
 
     /// Whether this node's data is trusted, and it has disk space or no peer could lead in its place.

@@ -294,10 +294,8 @@ impl LogStorage for LogStore {
 
     fn put_meta(&self, meta: Meta, bytes: &[u8]) -> io::Result<()> {
         if meta == Meta::Purged {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                "only a purge may write the purge marker",
-            ));
+            let message = "only a purge may write the purge marker";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
         let log = &*self.log;
         log.syncer.check_open()?;
@@ -515,9 +513,8 @@ fn get_meta(db: &DB, path: &Path, meta: Meta) -> io::Result<Option<Vec<u8>>> {
         .get_cf(rocks::family(db, META), meta.key())
         .map_err(|error| rocks::to_io_error("read the log in", path, &error))?;
     let Some(value) = value else { return Ok(None) };
-    unseal(&meta.key(), value)
-        .map(Some)
-        .ok_or_else(|| corruption(path, format!("checksum mismatch in {meta:?}")))
+    let mismatch = || corruption(path, format!("checksum mismatch in {meta:?}"));
+    unseal(&meta.key(), value).map(Some).ok_or_else(mismatch)
 }
 
 /// Frees the disk space of the purged entries up to `index`. Deletes the files that contain only purged entries. Then

@@ -202,7 +202,8 @@ impl StateDb {
             return Err(files::corruption(db.path(), "the Raft metadata is missing"));
         }
         let dir = StateDir { path: db.path().to_owned(), superseded: AtomicBool::new(false) };
-        Ok(Self { db, latest: ReadOptions::default(), dir, monitor: CorruptionMonitor::default() })
+        let monitor = CorruptionMonitor::default();
+        Ok(Self { db, latest: ReadOptions::default(), dir, monitor })
     }
 
     /// Returns true if the database contains `table`. A table may be missing if the `MANIFEST` was corrupt.
@@ -230,9 +231,8 @@ impl StateDb {
         options: &ReadOptions,
     ) -> io::Result<Option<Vec<u8>>> {
         let value = self.db.get_pinned_cf_opt(self.table(table), key, options);
-        Ok(value
-            .map_err(|error| self.db_error("read the state in", &error))?
-            .map(|row| row.to_vec()))
+        let value = value.map_err(|error| self.db_error("read the state in", &error))?;
+        Ok(value.map(|row| row.to_vec()))
     }
 
     /// Reads the latest version of a row.

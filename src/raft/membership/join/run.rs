@@ -93,9 +93,8 @@ impl Runner<'_> {
             Action::RequestGrant => {
                 // In the meantime, `Peers::monitor` may have removed the nodes that are not in this node's log.
                 inner.peers.set_members(&self.members().0);
-                Ok(ActionResult::Granted(
-                    inner.peers.request_rejoin(inner.settings.version_max).await,
-                ))
+                let grant = inner.peers.request_rejoin(inner.settings.version_max).await;
+                Ok(ActionResult::Granted(grant))
             }
             Action::CatchUp(grant) => {
                 let is_met = |at: &Progress| at.applied.is_some_and(|it| grant.is_met(at.term, it));
