@@ -409,9 +409,9 @@ impl Settings {
         let Some(path) = &self.wrangler else {
             return Ok(Bindings::default_for(&self.cluster));
         };
-        let refused = |message| SettingsError::in_file(path, message);
-        let text = fs::read_to_string(path).map_err(|error| refused(error.to_string()))?;
-        wrangler::parse(&text, self.environment.as_deref()).map_err(refused)
+        let invalid = |message| SettingsError::in_file(path, message);
+        let text = fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
+        wrangler::parse(&text, self.environment.as_deref()).map_err(invalid)
     }
 
     /// Returns the cluster-wide settings and policies that this node's configuration specifies.
@@ -487,7 +487,7 @@ mod tests {
     }
 
     /// Returns the error for [`FILE`] with `more` prepended.
-    fn refusal(more: &str) -> String {
+    fn rejection(more: &str) -> String {
         parse(&format!("{more}\n{FILE}")).unwrap_err()
     }
 
@@ -549,9 +549,9 @@ mod tests {
         assert_eq!((binding.as_deref(), r#type.as_str()), (Some("OTHER"), "wix"));
         assert_eq!(*limits, Limit::new(5, 3_600_005).into());
         let bindings = Bindings::default_for("test");
-        let refusal = settings.cluster_settings(&bindings).unwrap_err().to_string();
-        assert!(refusal.contains("wrangler.toml: [[policies]] \"wix\""), "{refusal}");
-        assert!(refusal.contains("no binding OTHER"), "{refusal}");
+        let rejection = settings.cluster_settings(&bindings).unwrap_err().to_string();
+        assert!(rejection.contains("wrangler.toml: [[policies]] \"wix\""), "{rejection}");
+        assert!(rejection.contains("no binding OTHER"), "{rejection}");
         assert_eq!(settings.storage.write_buffer_bytes, None);
     }
 
@@ -634,12 +634,12 @@ mod tests {
             ("tls = { peers = { certificate = \"a\", key = \"b\" } }", "ca"),
             ("tls = { clients = { certificate = \"a\", key = \"b\", ca = \"c\" } }", "ca"),
         ] {
-            let said = refusal(more);
-            assert!(said.contains(named), "{more}: {said}");
+            let message = rejection(more);
+            assert!(message.contains(named), "{more}: {message}");
         }
         let witnesses = r#"{ url = "u", key = "k" },"#.repeat(9);
-        let said = refusal(&format!("ledger.witnesses = [{witnesses}]"));
-        assert_eq!(said, "ledger.witnesses must have at most 8 items");
+        let message = rejection(&format!("ledger.witnesses = [{witnesses}]"));
+        assert_eq!(message, "ledger.witnesses must have at most 8 items");
     }
 
     #[test]
@@ -654,8 +654,8 @@ mod tests {
         ] {
             let text = FILE.replace(from, to);
             assert_ne!(text, FILE);
-            let said = parse(&text).unwrap_err();
-            assert!(said.contains(named), "{to}: {said}");
+            let message = parse(&text).unwrap_err();
+            assert!(message.contains(named), "{to}: {message}");
         }
         let many = (3..=8)
             .map(|id| format!("[[nodes]]\nid = {id}\nhttp = \"a:{id}\"\npeer = \"b:{id}\"\n"));
@@ -665,8 +665,8 @@ mod tests {
 
     #[test]
     fn an_error_names_its_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.toml");
         let missing = Settings::load(&path, Overrides::default()).unwrap_err().to_string();
         assert!(missing.contains("node.toml"), "{missing}");
         fs::write(&path, format!("wrangler = \"none.toml\"\n{FILE}")).unwrap();

@@ -409,17 +409,17 @@ struct Certificates {
 
 impl Certificates {
     fn load(settings: &Settings) -> Result<Self, ServeError> {
-        let refused = |listener| move |source| ServeError::Tls { listener, source };
+        let tls_error = |listener| move |source| ServeError::Tls { listener, source };
         let mut certificates = Self { peers: None, clients: None, watched: Vec::new() };
         if let Some(files) = settings.peer_files() {
             let (peers, contents) =
-                PeerTls::load(files, &settings.cluster, settings.id).map_err(refused("peers"))?;
+                PeerTls::load(files, &settings.cluster, settings.id).map_err(tls_error("peers"))?;
             let peers = Arc::new(peers);
             certificates.watched.push((peers.clone(), contents));
             certificates.peers = Some(peers);
         }
         if let Some(files) = settings.client_files() {
-            let (clients, contents) = ClientTls::load(files).map_err(refused("clients"))?;
+            let (clients, contents) = ClientTls::load(files).map_err(tls_error("clients"))?;
             let clients = Arc::new(clients);
             certificates.watched.push((clients.clone(), contents));
             certificates.clients = Some(clients);
@@ -455,10 +455,10 @@ async fn start_raft_node(
 ) -> Result<Node, ServeError> {
     let stores = open_stores(settings).await;
     let (log, state, snapshots) = stores.map_err(|error| startup_error(settings, error, None))?;
-    let (raft, damage) = (raft_settings(settings), state.corruption_monitor().clone());
+    let (raft, monitor) = (raft_settings(settings), state.corruption_monitor().clone());
     let node = Node::start(raft, clock, dial, Arc::new(log), Arc::new(state), snapshots).await;
     // Pass the finding separately, because openraft converts errors to text.
-    node.map_err(|error| startup_error(settings, error, damage.finding()))
+    node.map_err(|error| startup_error(settings, error, monitor.finding()))
 }
 
 fn raft_settings(settings: &Settings) -> RaftSettings {

@@ -98,9 +98,9 @@ impl Connection {
         request: &[u8],
     ) -> Result<Response<'_>, ConnectionError> {
         let response = exchange(&mut self.stream, &mut self.received, request);
-        let Head { status, is_last, head_len, total_len: whole_len } =
+        let Head { status, is_last, head_len, total_len: total_len } =
             timeout(CLIENT_TIMEOUT, response).await.map_err(|_| ConnectionError::TimedOut)??;
-        Ok(Response { status, is_last, body: &self.received[head_len..whole_len] })
+        Ok(Response { status, is_last, body: &self.received[head_len..total_len] })
     }
 }
 
@@ -114,8 +114,8 @@ async fn exchange(
     stream.flush().await?;
     let mut head = None;
     loop {
-        let whole_len = head.as_ref().map_or(0, |head: &Head| head.total_len);
-        let missing = whole_len.saturating_sub(received.len());
+        let total_len = head.as_ref().map_or(0, |head: &Head| head.total_len);
+        let missing = total_len.saturating_sub(received.len());
         received.reserve(missing.max(READ_BYTES));
         if stream.read_buf(received).await? == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
@@ -200,17 +200,17 @@ mod tests {
 
     /// Connects to a fake node that sends one of `answers` per request, in the given chunks, and then closes the
     /// connection.
-    async fn node(answers: &'static [&'static [&'static str]]) -> Connection {
+    async fn node(responses: &'static [&'static [&'static str]]) -> Connection {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             stream.set_nodelay(true).unwrap();
-            for answer in answers {
+            for response in responses {
                 let mut request = [0; 4];
                 stream.read_exact(&mut request).await.unwrap();
                 assert_eq!(&request, b"ping");
-                for piece in *answer {
+                for piece in *response {
                     stream.write_all(piece.as_bytes()).await.unwrap();
                     tokio::task::yield_now().await;
                 }
@@ -226,10 +226,10 @@ mod tests {
             &["HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n"],
         ])
         .await;
-        let answer = connection.exchange(b"ping").await.unwrap();
-        assert_eq!((answer.status, answer.body), (200, b"foobar".as_slice()));
-        let answer = connection.exchange(b"ping").await.unwrap();
-        assert_eq!((answer.status, answer.body), (503, b"".as_slice()));
+        let response = connection.exchange(b"ping").await.unwrap();
+        assert_eq!((response.status, response.body), (200, b"foobar".as_slice()));
+        let response = connection.exchange(b"ping").await.unwrap();
+        assert_eq!((response.status, response.body), (503, b"".as_slice()));
         assert!(matches!(connection.exchange(b"ping").await, Err(ConnectionError::Lost(_))));
     }
 

@@ -42,13 +42,13 @@ impl Pacer {
     /// # Errors
     /// If the pacing thread cannot be started.
     pub(super) fn start(plan: Plan, connections: usize) -> io::Result<Self> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let due = plan.rate.map(|_| Arc::new(Semaphore::new(0)));
         if let Some(permits) = due.clone() {
             let builder = thread::Builder::new().name("bench-pace".into());
-            builder.spawn(move || release_permits(&plan, began, connections, &permits))?;
+            builder.spawn(move || release_permits(&plan, started_at, connections, &permits))?;
         }
-        Ok(Self { plan, started_at: began, sent: Cell::new(0), due })
+        Ok(Self { plan, started_at, sent: Cell::new(0), due })
     }
 
     /// Waits until the next request may be sent. Returns `None` if the run has ended.
@@ -62,9 +62,9 @@ impl Pacer {
             return None;
         }
         self.sent.set(index + 1);
-        let intended = self.plan.due_time(index).map_or(now, |due| self.started_at + due);
-        let is_counted = intended - self.started_at >= self.plan.warm_up;
-        Some(Turn { due_at: intended, is_measured: is_counted })
+        let due_at = self.plan.due_time(index).map_or(now, |due| self.started_at + due);
+        let is_measured = due_at - self.started_at >= self.plan.warm_up;
+        Some(Turn { due_at, is_measured })
     }
 
     /// Returns true if the run is an open loop, which sends requests on a fixed schedule.
@@ -99,10 +99,10 @@ impl Drop for Pacer {
 
 /// Adds a permit for each request when the request is due. After the last request, adds a permit for each connection,
 /// so that all connections notice the end of the run.
-fn release_permits(plan: &Plan, began: Instant, connections: usize, permits: &Semaphore) {
+fn release_permits(plan: &Plan, started_at: Instant, connections: usize, permits: &Semaphore) {
     let mut released = 0;
     while !permits.is_closed() {
-        let elapsed = began.elapsed();
+        let elapsed = started_at.elapsed();
         let due = plan.due_count(elapsed).unwrap_or(0);
         // Always fits: a run has fewer requests than a semaphore may have permits.
         permits.add_permits(usize::try_from(due - released).unwrap_or(Semaphore::MAX_PERMITS));
@@ -134,16 +134,16 @@ mod tests {
             end: End::Requests(1_000),
         };
         let pace = Pacer::start(plan, 7).unwrap();
-        let intended = RefCell::new(Vec::new());
+        let due_at = RefCell::new(Vec::new());
         let connection = async || {
             while let Some(turn) = pace.next_turn().await {
                 assert!(turn.is_measured && Instant::now() >= turn.due_at);
-                intended.borrow_mut().push(turn.due_at - pace.warm_up_end());
+                due_at.borrow_mut().push(turn.due_at - pace.warm_up_end());
             }
         };
         join_all((0..7).map(|_| connection())).await;
         let expected: Vec<_> = (0..1_000).map(|index| plan.due_time(index).unwrap()).collect();
-        assert_eq!(intended.into_inner(), expected);
+        assert_eq!(due_at.into_inner(), expected);
         assert_eq!(pace.unsent_count(), 0);
     }
 

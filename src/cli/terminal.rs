@@ -117,12 +117,12 @@ pub fn print_summary(summary: &(impl Serialize + Display), as_json: bool) -> Res
 /// # Errors
 /// See [`print`].
 pub(super) fn print_response(
-    answer: &Answer,
+    response: &Answer,
     as_json: bool,
     text: impl FnOnce() -> String,
 ) -> Result<bool, Error> {
     match as_json {
-        true => print(&[answer.bytes(), &b"\n"[..]].concat()),
+        true => print(&[response.bytes(), &b"\n"[..]].concat()),
         false => print(text().as_bytes()),
     }
 }

@@ -38,8 +38,7 @@ impl Settings {
         let Some(BackupSettings { url, interval, keep }) = &self.backups else { return Ok(None) };
         let schedule = Schedule { interval_ms: interval.0, keep: *keep };
         let backups = Backups::new(url, schedule, self.storage.disk_reserve_bytes)?;
-        let is_in_data =
-            |folder: &Path| absolute(&self.data).is_ok_and(|it| folder.starts_with(it));
+        let is_in_data = |path: &Path| absolute(&self.data).is_ok_and(|it| path.starts_with(it));
         ensure(!backups.dir().is_some_and(is_in_data), || {
             "the directory must not be inside the data directory, which repairs and restores empty"
                 .into()
@@ -54,7 +53,7 @@ mod tests {
 
     #[test]
     fn an_unsafe_backup_location_is_rejected() {
-        let refusal = |url: &str| {
+        let rejection = |url: &str| {
             let file = format!(
                 r#"
                 cluster = "test"
@@ -66,8 +65,10 @@ mod tests {
             );
             parse(&file).unwrap().backup_scheduler().err()
         };
-        assert_eq!(refusal("file:///srv/data-backups"), None);
-        assert!(refusal("file:///srv/data/backups").unwrap().contains("inside the data directory"));
-        assert!(refusal("memory:///").unwrap().contains("expected file:///directory"));
+        assert_eq!(rejection("file:///srv/data-backups"), None);
+        assert!(
+            rejection("file:///srv/data/backups").unwrap().contains("inside the data directory")
+        );
+        assert!(rejection("memory:///").unwrap().contains("expected file:///directory"));
     }
 }

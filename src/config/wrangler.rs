@@ -317,7 +317,7 @@ mod tests {
         bindings.iter().map(|one| (one.name.clone(), one.unique_key.clone())).collect()
     }
 
-    fn refusal(text: &str, environment: Option<&str>) -> String {
+    fn rejection(text: &str, environment: Option<&str>) -> String {
         parse(text, environment).unwrap_err()
     }
 
@@ -367,9 +367,9 @@ mod tests {
         assert_eq!(key("staging"), "gate-staging-RateLimiter");
         assert_eq!(key("named"), "other-RateLimiter");
         // As in wrangler, bindings are not inherited.
-        let empty = refusal(&text, Some("empty"));
+        let empty = rejection(&text, Some("empty"));
         assert!(empty.contains("env.empty.durable_objects.bindings"), "{empty}");
-        let unknown = refusal(&text, Some("prod"));
+        let unknown = rejection(&text, Some("prod"));
         assert!(unknown.contains("env.prod") && unknown.contains("staging"), "{unknown}");
     }
 
@@ -393,16 +393,16 @@ mod tests {
 
     #[test]
     fn a_class_must_be_there_after_all_migrations() {
-        assert!(refusal(&own(""), None).contains("neither migrations nor exports"));
+        assert!(rejection(&own(""), None).contains("neither migrations nor exports"));
         let deleted = own(&format!(
             "{MIGRATIONS}[[migrations]]\ntag = \"v2\"\ndeleted_classes = [\"AuditLogger\"]"
         ));
-        let deleted = refusal(&deleted, None);
+        let deleted = rejection(&deleted, None);
         assert!(deleted.contains("LOG is of the class AuditLogger"), "{deleted}");
         assert!(deleted.contains("which the migration \"v2\" deletes"), "{deleted}");
         let away = r#"renamed_classes = [{ from = "RateLimiter", to = "Old" }]"#;
         let renamed = own(&format!("{MIGRATIONS}[[migrations]]\ntag = \"v2\"\n{away}"));
-        assert!(refusal(&renamed, None).contains("\"v2\" deletes"));
+        assert!(rejection(&renamed, None).contains("\"v2\" deletes"));
         let back = own(r#"
             [[migrations]]
             tag = "v1"
@@ -413,7 +413,7 @@ mod tests {
             "#);
         assert_eq!(keys(&back, None).len(), 2);
         let guide = format!("{GUIDE}\n[[migrations]]\ndeleted_classes = [\"AuditLogger\"]");
-        assert!(refusal(&guide, None).contains("migration 2 deletes"));
+        assert!(rejection(&guide, None).contains("migration 2 deletes"));
     }
 
     #[test]
@@ -435,28 +435,28 @@ mod tests {
         assert_eq!(keys(text, None), both);
         let bindings = parse(text, None).unwrap();
         assert_eq!(bindings.unsupported(), ["KEYS of the class KeyStore"]);
-        let deleted = refusal(&text.replace("created", "deleted"), None);
+        let deleted = rejection(&text.replace("created", "deleted"), None);
         assert!(deleted.contains("which exports.AuditLogger deletes"), "{deleted}");
     }
 
     #[test]
     fn invalid_files_are_rejected() {
-        assert!(refusal("name = ", None).contains("TOML"));
-        assert!(refusal("name = \"gate\"", None).contains("no durable_objects.bindings"));
+        assert!(rejection("name = ", None).contains("TOML"));
+        assert!(rejection("name = \"gate\"", None).contains("no durable_objects.bindings"));
         let one = r#"[[durable_objects.bindings]]
             name = "A"
             class_name = "RateLimiter"
             script_name = "gate"
             "#;
-        let twice = refusal(&one.repeat(2), None);
+        let twice = rejection(&one.repeat(2), None);
         assert_eq!(twice, "durable_objects.bindings: the binding A appears twice");
         let elsewhere = format!("{one}environment = \"production\"");
-        assert!(refusal(&elsewhere, None).contains("script_name = "));
+        assert!(rejection(&elsewhere, None).contains("script_name = "));
         let unknown = one.replace("RateLimiter", "Counter");
-        assert!(refusal(&unknown, None).contains("only A of the class Counter"));
-        assert!(refusal("{\"name\": }", None).contains("line 1"));
+        assert!(rejection(&unknown, None).contains("only A of the class Counter"));
+        assert!(rejection("{\"name\": }", None).contains("line 1"));
         let nameless = one.replace("script_name = \"gate\"", "");
         let nameless = format!("{nameless}[[migrations]]\nnew_classes = [\"RateLimiter\"]");
-        assert!(refusal(&nameless, None).contains("no script_name"));
+        assert!(rejection(&nameless, None).contains("no script_name"));
     }
 }

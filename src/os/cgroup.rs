@@ -37,8 +37,8 @@ fn read_memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
         };
         // A container may have mounted only its own part of the hierarchy.
         let path = Path::new(&group.pathname).strip_prefix(&mount.root).ok()?;
-        let folders = path.ancestors().map(|group| mount.mount_point.join(group));
-        let files = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));
+        let dirs = path.ancestors().map(|group| mount.mount_point.join(group));
+        let files = dirs.flat_map(|dir| files.iter().map(move |file| dir.join(file)));
         // cgroup v2 reports "unlimited" as `max`.
         files.filter_map(|file| read(&file)?.trim().parse::<u64>().ok()).min()
     };

@@ -20,7 +20,7 @@ pub(crate) async fn listen(address: impl ToSocketAddrs) -> io::Result<TcpListene
     for address in lookup_host(address).await? {
         match listen_at(address) {
             Ok(listener) => return Ok(listener),
-            Err(refused) => error = Some(refused),
+            Err(bind_error) => error = Some(bind_error),
         }
     }
     Err(error.unwrap_or_else(|| {

@@ -23,8 +23,8 @@ pub enum LogFormat {
 
 /// Starts logging. Parts of the filter variable that cannot be parsed are ignored with a warning.
 pub fn init(format: LogFormat) {
-    let wanted = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| FILTER_DEFAULT.to_owned());
-    let (filter, wrong) = match EnvFilter::try_new(&wanted) {
+    let directives = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| FILTER_DEFAULT.to_owned());
+    let (filter, wrong) = match EnvFilter::try_new(&directives) {
         Ok(filter) => (filter, None),
         Err(error) => (EnvFilter::new(FILTER_DEFAULT), Some(error)),
     };

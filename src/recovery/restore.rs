@@ -87,11 +87,11 @@ pub(crate) async fn restore(
     let contents = reader.manifest().clone();
     check_compatible(settings, &contents, any_cluster)?;
     let restoring = RestoreGuard::begin(&settings.data)?;
-    let (free, wanted) = (disk_space(&settings.data)?.free, contents.state_bytes());
-    if free < wanted {
+    let (free, needed) = (disk_space(&settings.data)?.free, contents.state_bytes());
+    if free < needed {
         let message = format!(
             "not enough disk space: the state needs {}, and {} has {} free",
-            HumanBytes(wanted),
+            HumanBytes(needed),
             settings.data.display(),
             HumanBytes(free)
         );

@@ -67,8 +67,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         // Usage statements have their own retention.
         let is_expired = |at_ms| log.object.namespace != usage_log::NAMESPACE && is_expired(at_ms);
         for first in log.sequences.clone().step_by(BATCH_ENTRIES as usize) {
-            let wanted = first..log.sequences.end.min(first + BATCH_ENTRIES);
-            let entries = copy.entries(log, wanted, &mut lost);
+            let range = first..log.sequences.end.min(first + BATCH_ENTRIES);
+            let entries = copy.entries(log, range, &mut lost);
             for (at_ms, entry) in missing_entries(&cluster, &log.object, entries).await? {
                 if !args.keep_expired && is_expired(at_ms) {
                     expired += 1;

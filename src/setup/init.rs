@@ -130,8 +130,8 @@ async fn prepare_node(machine: &mut Machine, args: &Init) -> Result<Settings, Er
     };
     machine.create_marker()?;
     let hash = write_secrets(machine, &cluster)?;
-    let own_folder = || Url::from_file_path(machine.home_dir().join("backups")).map(String::from);
-    let backups = args.backups.clone().or_else(|| own_folder().ok()).unwrap_or_default();
+    let default_url = || Url::from_file_path(machine.home_dir().join("backups")).map(String::from);
+    let backups = args.backups.clone().or_else(|| default_url().ok()).unwrap_or_default();
     let mut shared: Table = toml! {
         cluster = cluster
         bootstrap = false

@@ -105,11 +105,11 @@ impl Machine {
 
     /// Creates the marker file unless it exists, and returns the secret in it.
     pub fn create_marker(&mut self) -> Result<String, Error> {
-        for (folder, mode) in [(self.file_path(""), 0o755), (self.home_dir().to_owned(), 0o700)] {
-            if !folder.exists() {
+        for (dir, mode) in [(self.file_path(""), 0o755), (self.home_dir().to_owned(), 0o700)] {
+            if !dir.exists() {
                 let mut builder = DirBuilder::new();
-                builder.recursive(true).mode(mode).create(&folder).map_err(write_error(&folder))?;
-                self.created.push(folder);
+                builder.recursive(true).mode(mode).create(&dir).map_err(write_error(&dir))?;
+                self.created.push(dir);
             }
         }
         if !self.is_resumed {
@@ -140,7 +140,7 @@ impl Machine {
         if !self.is_resumed {
             // Ignore errors, because leftovers do not block another attempt.
             let _ = fs::remove_file(&self.marker);
-            self.created.iter().for_each(|folder| drop(fs::remove_dir(folder)));
+            self.created.iter().for_each(|dir| drop(fs::remove_dir(dir)));
         }
     }
 
@@ -210,14 +210,14 @@ impl Machine {
     /// Replaces a file atomically and durably.
     fn write_atomic(&self, path: &Path, mode: u32, text: &str) -> Result<(), Error> {
         let write = || {
-            let folder = self.file_path("");
-            let mut file = tempfile::NamedTempFile::new_in(&folder)?;
+            let dir = self.file_path("");
+            let mut file = tempfile::NamedTempFile::new_in(&dir)?;
             fchown(file.as_file(), None, self.other_owner().map(|(_, group)| group))?;
             file.as_file().set_permissions(Permissions::from_mode(mode))?;
             file.write_all(text.as_bytes())?;
             file.as_file().sync_all()?;
             file.persist(path)?;
-            File::open(folder)?.sync_all()
+            File::open(dir)?.sync_all()
         };
         write().map_err(write_error(path))
     }

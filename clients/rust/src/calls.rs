@@ -119,8 +119,8 @@ impl Calls {
     }
 
     async fn send_batch(&self, session: &Session, kind: Kind, batch: Batch) {
-        let wanted = batch.items.into_iter().filter(|(_, caller)| !caller.is_closed());
-        let (items, callers): (Vec<_>, Vec<_>) = wanted.unzip();
+        let awaited = batch.items.into_iter().filter(|(_, caller)| !caller.is_closed());
+        let (items, callers): (Vec<_>, Vec<_>) = awaited.unzip();
         if items.is_empty() {
             return;
         }

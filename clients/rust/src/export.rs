@@ -170,7 +170,7 @@ mod tests {
         let expected =
             "/export?format=csv&csvEscape=none&startTime=0&type=a%20b%26c%3D%C3%A9&order=asc";
         assert_eq!(request.path(), expected);
-        let nobody = Filter { tenant: Some(Vec::new()), ..filter };
-        assert!(Request::export(Format::Json, &nobody).is_err());
+        let no_tenants = Filter { tenant: Some(Vec::new()), ..filter };
+        assert!(Request::export(Format::Json, &no_tenants).is_err());
     }
 }

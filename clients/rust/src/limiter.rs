@@ -299,8 +299,8 @@ impl Decision {
     /// Creates an admission that is not based on the cluster's count.
     pub(crate) fn allow(limits: &[Limit], now_ms: u64) -> Self {
         let remaining = limits.iter().map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
-        let refused = Self::deny(now_ms);
-        Self { allowed: true, remaining, reset_time_ms: now_ms, retry_after_s: None, ..refused }
+        let denied = Self::deny(now_ms);
+        Self { allowed: true, remaining, reset_time_ms: now_ms, retry_after_s: None, ..denied }
     }
 }
 

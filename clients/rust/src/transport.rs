@@ -161,21 +161,21 @@ fn status_failure(endpoint: &str, answer: &Answer, response: &Response) -> Failu
 fn is_foreign(error: &reqwest::Error) -> bool {
     std::iter::successors(error.source(), |&inner| inner.source()).any(|inner| {
         let is_no_http = inner.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse);
-        is_no_http || is_refused_by_tls(inner)
+        is_no_http || is_tls_rejection(inner)
     })
 }
 
 #[cfg(feature = "rustls")]
-fn is_refused_by_tls(error: &(dyn std::error::Error + 'static)) -> bool {
+fn is_tls_rejection(error: &(dyn std::error::Error + 'static)) -> bool {
     use rustls::Error::{InvalidCertificate, InvalidMessage};
     // `source` of an I/O error skips the error that it wraps.
     if let Some(error) = error.downcast_ref::<std::io::Error>() {
-        return error.get_ref().is_some_and(|error| is_refused_by_tls(error));
+        return error.get_ref().is_some_and(|error| is_tls_rejection(error));
     }
     matches!(error.downcast_ref(), Some(InvalidCertificate(_) | InvalidMessage(_)))
 }
 
 #[cfg(not(feature = "rustls"))]
-fn is_refused_by_tls(_: &(dyn std::error::Error + 'static)) -> bool {
+fn is_tls_rejection(_: &(dyn std::error::Error + 'static)) -> bool {
     false
 }

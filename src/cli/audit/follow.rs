@@ -128,7 +128,7 @@ async fn fetch_page(
     let binding = [("binding", binding.map(str::to_owned))];
     let request = Request::post(["feed"], json).repeatable().parameters(binding);
     loop {
-        let error = match client.call(&request).await.and_then(|answer| answer.json()) {
+        let error = match client.call(&request).await.and_then(|response| response.json()) {
             Ok(page) => return Ok(page),
             Err(error) => error,
         };

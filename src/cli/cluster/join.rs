@@ -38,8 +38,8 @@ impl SetupClient {
 
     /// Returns true if a node responds to `GET /{probe}` with success before the timeout.
     pub async fn passes_probe(&self, probe: &str) -> bool {
-        let answer = self.0.call(&Request::get([probe])).await;
-        answer.and_then(|answer| answer.json::<IgnoredAny>()).is_ok()
+        let response = self.0.call(&Request::get([probe])).await;
+        response.and_then(|response| response.json::<IgnoredAny>()).is_ok()
     }
 
     /// Creates a join token, and returns the `tallykeep join` command line that uses it.

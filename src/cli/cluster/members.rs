@@ -112,8 +112,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let table = match &args.command {
         Command::List => list_members(&client).await?,
         Command::JoinToken { replace, expires_in } => {
-            let wanted = NewJoinToken { replaces: *replace, ttl_ms: *expires_in };
-            SetupClient(client).create_join_command(&wanted).await? + "\n"
+            let request = NewJoinToken { replaces: *replace, ttl_ms: *expires_in };
+            SetupClient(client).create_join_command(&request).await? + "\n"
         }
         Command::Add(new) => {
             add_learner(&client, new).await?;
@@ -226,15 +226,16 @@ async fn fetch_views(client: &Client) -> Result<Vec<View>, Error> {
                 true => asked.next().await,
                 false => timeout(STRAGGLER_TIMEOUT, asked.next()).await.unwrap_or(None),
             };
-            let Some(answer) = next else { break };
-            views.extend(answer.ok());
+            let Some(view) = next else { break };
+            views.extend(view.ok());
         }
         if !views.is_empty() {
             return Ok(views);
         }
         // Wait until any node responds.
-        let answer = client.call(&request).await.and_then(|answer| answer.json::<IgnoredAny>());
-        answer.map_err(|error| {
+        let response =
+            client.call(&request).await.and_then(|response| response.json::<IgnoredAny>());
+        response.map_err(|error| {
             Error::from_request(&error, "no node reported the cluster's status")
         })?;
     }

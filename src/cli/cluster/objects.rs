@@ -125,33 +125,33 @@ struct Pages {
 /// # Errors
 /// If the cluster rejects the request, for example for an unknown object, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let asking = Context { client: args.nodes.client()?, as_json: args.json };
+    let context = Context { client: args.nodes.client()?, as_json: args.json };
     match args.command {
         Command::Bindings => {
-            let answer = asking.client.call(&Request::get(["admin", "bindings"])).await?;
-            let bindings: Bindings = answer.json()?;
-            terminal::print_response(&answer, args.json, || format_bindings(&bindings.bindings))?;
+            let response = context.client.call(&Request::get(["admin", "bindings"])).await?;
+            let bindings: Bindings = response.json()?;
+            terminal::print_response(&response, args.json, || format_bindings(&bindings.bindings))?;
         }
         Command::List { binding: Some(binding), prefix, pages } => {
-            asking.print_objects(&binding, &prefix, pages).await?;
+            context.print_objects(&binding, &prefix, pages).await?;
         }
         Command::List { binding: None, prefix, pages } => {
             if pages.cursor.is_some() {
                 return Err(Error::Rejected("--cursor requires --binding".to_owned()));
             }
-            let answer = asking.client.call(&Request::get(["admin", "bindings"])).await?;
-            for Binding { name, .. } in answer.json::<Bindings>()?.bindings {
+            let response = context.client.call(&Request::get(["admin", "bindings"])).await?;
+            for Binding { name, .. } in response.json::<Bindings>()?.bindings {
                 if !args.json {
                     terminal::print(format!("{}:\n", plain(&name)).as_bytes())?;
                 }
-                asking.print_objects(&name, &prefix, pages.clone()).await?;
+                context.print_objects(&name, &prefix, pages.clone()).await?;
             }
         }
         Command::Get { object, pages } => {
             let mut is_first = true;
-            asking
-                .print_pages(&Request::get(object.path("objects")), pages, |answer| {
-                    let ObjectDetails { object, storage, cursor } = answer.json()?;
+            context
+                .print_pages(&Request::get(object.path("objects")), pages, |response| {
+                    let ObjectDetails { object, storage, cursor } = response.json()?;
                     let head = if is_first { format_header(&object) } else { String::new() };
                     is_first = false;
                     Ok((head + &format_storage(&storage), storage.len(), cursor))
@@ -161,11 +161,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Limiter { object, identifier, kind } => {
             let get = Request::get(object.path("limiters"))
                 .parameters([("identifier", identifier), ("type", kind)]);
-            let answer = asking.client.call(&get).await?;
-            let limiter: Limiter = answer.json()?;
-            terminal::print_response(&answer, args.json, || format_limiter(&limiter))?;
+            let response = context.client.call(&get).await?;
+            let limiter: Limiter = response.json()?;
+            terminal::print_response(&response, args.json, || format_limiter(&limiter))?;
         }
-        Command::Top { binding, limit } => asking.print_top_limiters(binding, limit).await?,
+        Command::Top { binding, limit } => context.print_top_limiters(binding, limit).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -196,8 +196,8 @@ impl Context {
             .parameter("prefix", prefix);
         let mut table = Table::new();
         let mut rows = vec![["NAME", "ID", "KEYS", "BYTES", "USED", "ALARM"].map(str::to_owned)];
-        self.print_pages(&list, pages, |answer| {
-            let Objects { objects, cursor } = answer.json()?;
+        self.print_pages(&list, pages, |response| {
+            let Objects { objects, cursor } = response.json()?;
             rows.extend(objects.iter().map(object_cells));
             let text = table.format_rows(&std::mem::take(&mut rows));
             Ok((text, objects.len(), cursor))
@@ -217,10 +217,10 @@ impl Context {
         let mut cursor = pages.cursor;
         loop {
             let page = list.clone().parameter("limit", left.min(OBJECTS_LIMIT_MAX as u64));
-            let answer = self.client.call(&page.parameters([("cursor", cursor)])).await?;
-            let (text, count, next) = read(&answer)?;
+            let response = self.client.call(&page.parameters([("cursor", cursor)])).await?;
+            let (text, count, next) = read(&response)?;
             left = left.saturating_sub(count as u64);
-            if !terminal::print_response(&answer, self.as_json, || text)? {
+            if !terminal::print_response(&response, self.as_json, || text)? {
                 return Ok(());
             }
             let Some(next) = next else { return Ok(()) };
@@ -242,7 +242,7 @@ impl Context {
         let mut tops = Vec::new();
         for (node, client) in self.client.nodes() {
             match client.call(&top).await {
-                Ok(answer) => tops.push(answer.json::<TopLimiters>()?),
+                Ok(response) => tops.push(response.json::<TopLimiters>()?),
                 Err(error) => eprintln!("tallykeep: skipping {node}: {}", format_error(&error)),
             }
         }
@@ -367,14 +367,14 @@ fn format_limiter(limiter: &Limiter) -> String {
 fn format_top_limiters(since_ms: u64, limiters: &[TopLimiter]) -> String {
     let mut rows = vec![["DENIALS", "BINDING", "NAME", "IDENTIFIER"].map(str::to_owned)];
     rows.extend(limiters.iter().map(|one| {
-        let refused = match one.refused == one.refused_min {
+        let denials = match one.refused == one.refused_min {
             true => one.refused.to_string(),
             false => format!("{}-{}", one.refused_min, one.refused),
         };
         let name = plain(one.name.as_deref().unwrap_or(&one.id)).into_owned();
         let identifier = plain(&one.identifier);
         [
-            refused,
+            denials,
             plain(&one.binding).into_owned(),
             truncate(&name, COMMAND_CELL_COLUMNS).into_owned(),
             truncate(&identifier, COMMAND_CELL_COLUMNS).into_owned(),
@@ -404,9 +404,9 @@ mod tests {
             top(vec![refused("a", "u", 3, 3), refused("a", "v", 1, 1)]),
         ];
         let limiters = merge_top_limiters(tops, 2);
-        let told: Vec<_> =
+        let counts: Vec<_> =
             limiters.iter().map(|one| (&*one.id, one.refused, one.refused_min)).collect();
-        assert_eq!(told, [("a", 8, 7), ("b", 6, 6)]);
+        assert_eq!(counts, [("a", 8, 7), ("b", 6, 6)]);
         assert_eq!(
             format_top_limiters(0, &limiters),
             "since 1970-01-01T00:00:00.000Z\nDENIALS  BINDING  NAME  IDENTIFIER\n\

@@ -112,13 +112,13 @@ impl<T: FromStr> FromStr for OrNone<T> {
 /// If a change is rejected or not confirmed, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
-    let mut answer = client.call(&Request::get(PATH)).await?;
+    let mut response = client.call(&Request::get(PATH)).await?;
     if let Some(Command::Set(set)) = args.command {
-        let revision = set.revision.unwrap_or(answer.json::<Settings>()?.revision);
-        answer = change_settings(&client, set, revision).await?;
+        let revision = set.revision.unwrap_or(response.json::<Settings>()?.revision);
+        response = change_settings(&client, set, revision).await?;
     }
-    let settings = answer.json()?;
-    terminal::print_response(&answer, args.json, || format_settings(&settings))?;
+    let settings = response.json()?;
+    terminal::print_response(&response, args.json, || format_settings(&settings))?;
     status::print_settings_warnings(&client).await;
     Ok(ExitCode::SUCCESS)
 }
@@ -151,10 +151,10 @@ async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Ans
             false => error.into(),
         })
     };
-    let answer = send(&change).await?;
-    let problem: serde_json::Value = serde_json::from_slice(answer.bytes()).unwrap_or_default();
+    let response = send(&change).await?;
+    let problem: serde_json::Value = serde_json::from_slice(response.bytes()).unwrap_or_default();
     if problem["code"] != Code::ConfirmationRequired.as_str() {
-        return Ok(answer);
+        return Ok(response);
     }
     let said = problem["detail"].as_str().and_then(|detail| detail.split(HOW_TO_CONFIRM).next());
     eprintln!("{}", plain(said.unwrap_or_default()));

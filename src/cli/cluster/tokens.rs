@@ -134,21 +134,21 @@ async fn create(client: &Client, args: Create, as_json: bool) -> Result<(), Erro
     };
     let to = args.to.as_deref();
     let mut file = to.map(|path| Ok::<_, Error>((path, create_secret_file(path)?))).transpose()?;
-    let made = request_token(client, &new).await;
-    if let (Err(_), Some((path, _))) = (&made, &file) {
+    let created = request_token(client, &new).await;
+    if let (Err(_), Some((path, _))) = (&created, &file) {
         // The file is empty, so it does no harm if it cannot be removed.
         std::fs::remove_file(path).ok();
     }
-    let mut made = made?;
+    let mut created = created?;
     if let Some((path, file)) = &mut file {
-        let secret = made.token.take().unwrap_or_default();
+        let secret = created.token.take().unwrap_or_default();
         write_secret(path, file, &secret)?;
     }
     if as_json {
-        println!("{}", to_json(&made));
+        println!("{}", to_json(&created));
     } else {
-        eprint!("{}", format_tokens(std::slice::from_ref(&made.view)));
-        match &made.token {
+        eprint!("{}", format_tokens(std::slice::from_ref(&created.view)));
+        match &created.token {
             Some(secret) => println!("{secret}"),
             None => eprintln!("the secret is in the file, and nowhere else"),
         }
@@ -167,8 +167,8 @@ async fn revoke(client: &Client, id_or_name: &str, as_json: bool) -> Result<(), 
     }
     for Token { id, name, .. } in found {
         let delete = Request::delete(PATH.into_iter().chain([id.as_str()]));
-        let answer: DeleteResponse = client.call(&delete).await?.json()?;
-        print_value(&answer, as_json, &format!("the token {} ({id}) is revoked\n", plain(name)));
+        let response: DeleteResponse = client.call(&delete).await?.json()?;
+        print_value(&response, as_json, &format!("the token {} ({id}) is revoked\n", plain(name)));
     }
     Ok(())
 }
@@ -176,8 +176,8 @@ async fn revoke(client: &Client, id_or_name: &str, as_json: bool) -> Result<(), 
 /// Sends the request to create a token. Does not retry if the token may already exist: the retry would be rejected
 /// because the name is taken, and the first secret would be lost.
 async fn request_token(client: &Client, new: &NewToken) -> Result<TokenResponse, Error> {
-    let made = client.call(&Request::post(PATH, to_json(new)).once()).await;
-    let made = made.map_err(|error| match error.may_be_carried_out() {
+    let created = client.call(&Request::post(PATH, to_json(new)).once()).await;
+    let created = created.map_err(|error| match error.may_be_carried_out() {
         true => Error::from_request(
             &error,
             "the token may have been created, but its secret is lost: if `tallykeep tokens list` shows it, \
@@ -185,7 +185,7 @@ async fn request_token(client: &Client, new: &NewToken) -> Result<TokenResponse,
         ),
         false => error.into(),
     })?;
-    Ok(made.json()?)
+    Ok(created.json()?)
 }
 
 /// Generates an operator's token, writes it to `path`, and prints the configuration lines with its hash.
@@ -280,8 +280,8 @@ mod tests {
 
     #[test]
     fn an_operators_token_goes_into_a_file_of_its_owner() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("operator.token");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("operator.token");
         create_operator_token(&path).unwrap();
         let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode, SECRET_MODE);

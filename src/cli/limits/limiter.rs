@@ -123,8 +123,8 @@ impl Limiter {
 /// # Errors
 /// If the cluster rejects the check, or no node responds in time.
 pub async fn check(args: Check) -> Result<ExitCode, Error> {
-    let (answer, as_json) = count(args, "check", Body::default()).await?;
-    print_decision(&answer, &answer.decision()?, as_json, None)
+    let (response, as_json) = count(args, "check", Body::default()).await?;
+    print_decision(&response, &response.decision()?, as_json, None)
 }
 
 /// Counts a request even if it exceeds its limits, and prints the remaining capacity.
@@ -132,8 +132,8 @@ pub async fn check(args: Check) -> Result<ExitCode, Error> {
 /// # Errors
 /// See [`check`].
 pub async fn charge(args: Check) -> Result<ExitCode, Error> {
-    let (answer, as_json) = count(args, "charge", Body::default()).await?;
-    print_decision(&answer, &answer.decision()?, as_json, None)
+    let (response, as_json) = count(args, "charge", Body::default()).await?;
+    print_decision(&response, &response.decision()?, as_json, None)
 }
 
 /// Reserves requests, and prints the decision and the reservation. The exit codes are those of [`check`].
@@ -144,12 +144,12 @@ pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let Reserve { check, ttl, charge_on_expiry } = args;
     let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
     let body = Body { ttl_ms: ttl, on_expiry, ..Body::default() };
-    let (answer, as_json) = count(check, "reserve", body).await?;
-    let reserved = answer.reserved()?;
-    print_decision(&answer, &reserved.decision, as_json, reserved.reservation)
+    let (response, as_json) = count(check, "reserve", body).await?;
+    let reserved = response.reserved()?;
+    print_decision(&response, &reserved.decision, as_json, reserved.reservation)
 }
 
-/// Sends a check to an endpoint. Also returns whether the answer is printed as JSON.
+/// Sends a check to an endpoint. Returns the response, and whether to print it as JSON.
 async fn count(args: Check, endpoint: &str, body: Body<'_>) -> Result<(Answer, bool), Error> {
     let Check { limiter, limits, cost } = args;
     let config = match limits.is_empty() {
@@ -160,12 +160,12 @@ async fn count(args: Check, endpoint: &str, body: Body<'_>) -> Result<(Answer, b
 }
 
 fn print_decision(
-    answer: &Answer,
+    response: &Answer,
     decision: &Decision,
     as_json: bool,
     reservation: Option<String>,
 ) -> Result<ExitCode, Error> {
-    terminal::print_response(answer, as_json, || {
+    terminal::print_response(response, as_json, || {
         let reservation =
             reservation.map(|id| terminal::format_table(&[["reservation".to_owned(), id]]));
         format_decision(decision) + &reservation.unwrap_or_default()
@@ -179,9 +179,9 @@ fn print_decision(
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
     let Refund { limiter, amount } = args;
-    let answer = limiter.post("refund", Body { amount: Some(amount), ..Body::default() }).await?;
-    let RefundResponse { refunded, unmatched } = answer.json()?;
-    terminal::print_response(&answer, limiter.json, || match &unmatched[..] {
+    let response = limiter.post("refund", Body { amount: Some(amount), ..Body::default() }).await?;
+    let RefundResponse { refunded, unmatched } = response.json()?;
+    terminal::print_response(&response, limiter.json, || match &unmatched[..] {
         [] => format!("refunded {refunded}\n"),
         names => format!("refunded {refunded}; nothing is counted under the names {names:?}\n"),
     })?;
@@ -193,10 +193,10 @@ pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
 /// # Errors
 /// See [`refund`].
 pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
-    let answer = args.limiter.post("reset", Body::default()).await?;
-    answer.json::<IgnoredAny>()?;
-    let existed = answer.existed() != Some(false);
-    terminal::print_response(&answer, args.limiter.json, || {
+    let response = args.limiter.post("reset", Body::default()).await?;
+    response.json::<IgnoredAny>()?;
+    let existed = response.existed() != Some(false);
+    terminal::print_response(&response, args.limiter.json, || {
         if existed { "reset\n" } else { "" }.to_owned()
     })?;
     if !existed {
@@ -252,13 +252,13 @@ mod tests {
             format_decision(&admitted),
             "allowed        yes\nremaining      95\nall available  2021-10-18T14:38:10.000Z\n"
         );
-        let refused = decision(
+        let denied = decision(
             r#"{"allowed":false,"remaining":0,"resetTime":1634567890000,"retryAfter":45,"limits":[
                 {"name":null,"limit":5,"allowed":true,"remaining":4,"resetTime":1634567890000},
                 {"name":"day","limit":9,"allowed":false,"remaining":0,"resetTime":1634567890000,"retryAfter":45}]}"#,
         );
         assert_eq!(
-            format_decision(&refused),
+            format_decision(&denied),
             "allowed        no\nremaining      0\nall available  2021-10-18T14:38:10.000Z\n\
              retry after    45 s\n\
              LIMIT  ALLOWED  REMAINING  ALL AVAILABLE             RETRY AFTER\n\

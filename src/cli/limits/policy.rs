@@ -73,7 +73,7 @@ enum Command {
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
         #[command(flatten)]
-        caution: ChangeFlags,
+        flags: ChangeFlags,
     },
     /// Create or delete an identifier's exception to the policy of its type.
     ///
@@ -97,7 +97,7 @@ enum Command {
         #[arg(long = "for", id = "ttl", value_name = "TIME", value_parser = duration::parse_ms)]
         ttl: Option<u64>,
         #[command(flatten)]
-        caution: ChangeFlags,
+        flags: ChangeFlags,
     },
     /// List the identifiers that have exceptions.
     Exceptions {
@@ -156,16 +156,16 @@ struct IdentifierArgs {
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
-    let asking = Context { client, binding: args.binding, as_json: args.json };
+    let context = Context { client, binding: args.binding, as_json: args.json };
     let path = |type_: &str| ["admin", "policies", type_].map(str::to_owned);
-    let get = async |type_: &str| asking.call::<Policy>(Request::get(path(type_))).await;
+    let get = async |type_: &str| context.call::<Policy>(Request::get(path(type_))).await;
     match &args.command {
         Command::List => {
-            let all: Policies = asking.call(Request::get(["admin", "policies"])).await?;
+            let all: Policies = context.call(Request::get(["admin", "policies"])).await?;
             print_value(&all, args.json, &format_policies(&all.policies));
         }
         Command::Get { r#type } => print(&get(r#type).await?, args.json),
-        Command::Put { r#type, limits, shadow, revision, caution } => {
+        Command::Put { r#type, limits, shadow, revision, flags } => {
             let limits = Limits::new(limits.clone()).map_err(Error::Rejected)?;
             let body = to_json(&NewPolicy { limits, shadow: *shadow });
             let put = Request::put(path(r#type), body);
@@ -173,50 +173,50 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 Some(revision) => put.if_revision(*revision),
                 None => put,
             };
-            if asking.store(put, *caution).await? {
+            if context.store(put, *flags).await? {
                 print(&get(r#type).await?, args.json);
             }
         }
         Command::Except { which, delete: true, .. } => {
             // Without the revision, a retry would also delete the exception that this one overrides.
-            let Rule { revision, .. } = asking.call(Request::get(which.path())).await?;
-            asking
+            let Rule { revision, .. } = context.call(Request::get(which.path())).await?;
+            context
                 .call::<DeleteResponse>(Request::delete(which.path()).if_revision(revision))
                 .await?;
-            asking.explain(which).await?;
+            context.explain(which).await?;
         }
-        Command::Except { which, limits, unlimited, blocked, ttl, caution, .. } => {
+        Command::Except { which, limits, unlimited, blocked, ttl, flags, .. } => {
             let limits = match limits.is_empty() {
                 true => None,
                 false => Some(Limits::new(limits.clone()).map_err(Error::Rejected)?),
             };
             let until = match ttl {
-                Some(ttl_ms) => Some(asking.cluster_time_after(*ttl_ms).await?),
+                Some(ttl_ms) => Some(context.cluster_time_after(*ttl_ms).await?),
                 None => None,
             };
             let exception = Exception { limits, unlimited: *unlimited, blocked: *blocked, until };
             let put = Request::put(which.path(), to_json(&exception));
-            if asking.store(put, *caution).await? {
-                asking.explain(which).await?;
+            if context.store(put, *flags).await? {
+                context.explain(which).await?;
             }
         }
         Command::Exceptions { r#type } => {
             let path = ["admin", "policies", r#type, "identifiers"];
             let page = |cursor| Request::get(path).parameters([("cursor", cursor)]);
-            let mut all: Exceptions = asking.call(page(None)).await?;
+            let mut all: Exceptions = context.call(page(None)).await?;
             while let Some(cursor) = all.cursor.take() {
-                let next: Exceptions = asking.call(page(Some(cursor))).await?;
+                let next: Exceptions = context.call(page(Some(cursor))).await?;
                 all.exceptions.extend(next.exceptions);
                 all.cursor = next.cursor;
             }
             print_value(&all, args.json, &format_exceptions(&all.exceptions));
         }
-        Command::Explain(which) => asking.explain(which).await?,
+        Command::Explain(which) => context.explain(which).await?,
         Command::Import { files, dry_run, force } => {
-            return asking.import(files, *dry_run, *force).await;
+            return context.import(files, *dry_run, *force).await;
         }
         Command::Delete { r#type } => {
-            let deleted: DeleteResponse = asking.call(Request::delete(path(r#type))).await?;
+            let deleted: DeleteResponse = context.call(Request::delete(path(r#type))).await?;
             match (args.json, deleted.existed) {
                 (true, _) => println!("{}", to_json(&deleted)),
                 (false, true) => println!("the policy of {type:?} is removed"),
@@ -244,23 +244,23 @@ impl IdentifierArgs {
 impl Context {
     /// Reports which limits the request `put` would restart from zero, and then sends it. Returns false after a dry
     /// run.
-    async fn store(&self, put: Request, caution: ChangeFlags) -> Result<bool, Error> {
+    async fn store(&self, put: Request, flags: ChangeFlags) -> Result<bool, Error> {
         let with = |name, is_set: bool| {
             put.clone().parameters([(name, is_set.then(|| "true".to_owned()))])
         };
         let tried: StoreResponse = self.call(with("dryRun", true)).await?;
         let from_zero = tried.from_zero.join(" ");
-        match (caution.dry_run, self.as_json, from_zero.is_empty()) {
+        match (flags.dry_run, self.as_json, from_zero.is_empty()) {
             (true, true, _) => println!("{}", to_json(&tried)),
             (true, false, true) => println!("no count of this policy would start from zero"),
             (true, false, false) => println!("would count from zero: {from_zero}"),
             (false, _, true) => {}
             (false, _, false) => eprintln!("counts from zero: {from_zero}"),
         }
-        if !caution.dry_run {
-            self.call::<StoreResponse>(with("confirm", caution.confirm)).await?;
+        if !flags.dry_run {
+            self.call::<StoreResponse>(with("confirm", flags.confirm)).await?;
         }
-        Ok(!caution.dry_run)
+        Ok(!flags.dry_run)
     }
 
     /// Returns the time `ttl_ms` from now by the cluster's clock, which may differ from this machine's.
@@ -289,20 +289,20 @@ impl Context {
             let unreadable = |why| Error::Setting(format!("{}: {why}", file.display()));
             imported.add_file(&text).map_err(unreadable)?;
         }
-        let EnvoyImport { mut domains, unsupported: lost, .. } = imported;
-        let may_change = lost.is_empty() || force;
+        let EnvoyImport { mut domains, unsupported: unsupported, .. } = imported;
+        let may_change = unsupported.is_empty() || force;
         domains.dry_run = dry_run || !may_change;
         let body = to_json(&domains);
-        let answer: PolicyChanges =
+        let response: PolicyChanges =
             self.call(Request::post(["admin", "policies"], body).repeatable()).await?;
-        match (self.as_json, &answer.changes[..]) {
-            (true, _) => println!("{}", to_json(&answer)),
+        match (self.as_json, &response.changes[..]) {
+            (true, _) => println!("{}", to_json(&response)),
             (false, []) => println!("no difference"),
             (false, changes) => {
                 changes.iter().for_each(|one| println!("{}", envoy::format_change(one)))
             }
         }
-        for line in &lost {
+        for line in &unsupported {
             eprintln!("differs from the file: {line}");
         }
         if !may_change {

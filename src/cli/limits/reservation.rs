@@ -81,9 +81,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Release(which) => post(which, "release", json!({})),
         Command::Extend { which, ttl } => post(which, "extend", json!({"ttlMs": ttl})),
     };
-    let answer = nodes.client()?.call(&request).await?;
-    let reservation: Reservation = answer.json()?;
-    terminal::print_response(&answer, json, || format_reservation(&reservation))?;
+    let response = nodes.client()?.call(&request).await?;
+    let reservation: Reservation = response.json()?;
+    terminal::print_response(&response, json, || format_reservation(&reservation))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -77,9 +77,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     while let Some(request) = next {
         let UsagePage { periods, cursor } = client.call(&request).await?.json()?;
         next = cursor.map(|cursor| first.clone().parameter("cursor", cursor));
-        if let Some(folder) = &args.receipts {
+        if let Some(dir) = &args.receipts {
             for path in periods.iter().flat_map(|period| &period.receipts) {
-                save_receipt(&client, path, folder).await?;
+                save_receipt(&client, path, dir).await?;
             }
         }
         let rows = header

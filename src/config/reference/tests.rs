@@ -65,7 +65,7 @@ fn bounds_are_where_the_page_has_them() {
             Kind::String => |bytes| "x".repeat(bytes.try_into().unwrap()).into(),
             _ => continue,
         };
-        let is_refused = |size: f64| {
+        let is_rejected = |size: f64| {
             let mut file: Value = toml::from_str(FULL).unwrap();
             *value(&mut file, &name) = of_size(size as u64);
             // A value within the bounds may still break a rule between settings.
@@ -76,7 +76,7 @@ fn bounds_are_where_the_page_has_them() {
         };
         for (bound, beyond) in [(setting.explicit_minimum(), -1.0), (setting.maximum, 1.0)] {
             let Some(bound) = bound else { continue };
-            assert!(!is_refused(bound) && is_refused(bound + beyond), "{name}: {bound}");
+            assert!(!is_rejected(bound) && is_rejected(bound + beyond), "{name}: {bound}");
             checked += 1;
         }
     }
@@ -119,13 +119,17 @@ fn the_page_of_settings_is_made_of_them() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/settings.md");
     let text = fs::read_to_string(&path).unwrap();
     let (before, rest) = text.split_once(BEGIN).unwrap();
-    let (told, after) = rest.split_once(END).unwrap();
+    let (documented, after) = rest.split_once(END).unwrap();
     // The golden files are updated in the same way.
     if std::env::var("UPDATE_GOLDENFILES").as_deref() == Ok("1") {
         fs::write(&path, format!("{before}{BEGIN}{}{END}{after}", render_reference())).unwrap();
         return;
     }
-    assert_eq!(told, render_reference(), "UPDATE_GOLDENFILES=1 writes docs/reference/settings.md");
+    assert_eq!(
+        documented,
+        render_reference(),
+        "UPDATE_GOLDENFILES=1 writes docs/reference/settings.md"
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! These commands are optional, and never contact a node. Operators with their own CA can instead issue certificates
 //! for the names that [`node_name`] returns.
 
-mod folder;
+mod directory;
 mod show;
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use tallykeep_tls::bounds::CA_DAYS;
 use tallykeep_tls::{self, Authority, check_cluster_name, check_host, node_name};
 
 use crate::bounds::CERTIFICATE_DAYS_DEFAULT;
-use folder::CaDirectory;
+use directory::CaDirectory;
 
 /// The subcommands of `tallykeep certs`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -152,26 +152,26 @@ pub fn run(command: Command) -> Result<(), Error> {
 fn init(path: &Path, cluster: &str, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
     check_cluster_name(cluster).map_err(Error::Arguments)?;
     let (authority, pair) = Authority::create(cluster, now_ms).map_err(Error::Generate)?;
-    let folder = CaDirectory::new(path);
-    let mut files = vec![folder.ca_files(pair)];
-    files.extend(issue_all(&folder, &authority, nodes, now_ms)?);
-    folder.create(&files)
+    let dir = CaDirectory::new(path);
+    let mut files = vec![dir.ca_files(pair)];
+    files.extend(issue_all(&dir, &authority, nodes, now_ms)?);
+    dir.create(&files)
 }
 
 fn issue(path: &Path, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
-    let folder = CaDirectory::new(path);
-    let authority = folder.load_ca(now_ms)?;
-    let files = issue_all(&folder, &authority, nodes, now_ms)?;
-    folder.create(&files)
+    let dir = CaDirectory::new(path);
+    let authority = dir.load_ca(now_ms)?;
+    let files = issue_all(&dir, &authority, nodes, now_ms)?;
+    dir.create(&files)
 }
 
 /// Issues a certificate for each node.
 fn issue_all(
-    folder: &CaDirectory,
+    dir: &CaDirectory,
     authority: &Authority,
     Nodes { nodes, days }: &Nodes,
     now_ms: u64,
-) -> Result<Vec<folder::PairFiles>, Error> {
+) -> Result<Vec<directory::PairFiles>, Error> {
     let mut ids = BTreeSet::new();
     nodes
         .iter()
@@ -179,7 +179,7 @@ fn issue_all(
             if !ids.insert(*id) {
                 return Err(Error::Arguments(format!("node {id} appears twice")));
             }
-            Ok(folder.node_files(*id, issue_one(authority, *id, hosts, *days, now_ms)?))
+            Ok(dir.node_files(*id, issue_one(authority, *id, hosts, *days, now_ms)?))
         })
         .collect()
 }
@@ -196,18 +196,18 @@ fn issue_one(
 }
 
 fn renew(path: &Path, ids: Vec<u64>, days: u32, now_ms: u64) -> Result<(), Error> {
-    let folder = CaDirectory::new(path);
-    let authority = folder.load_ca(now_ms)?;
-    let ids = if ids.is_empty() { folder.node_ids()? } else { ids };
+    let dir = CaDirectory::new(path);
+    let authority = dir.load_ca(now_ms)?;
+    let ids = if ids.is_empty() { dir.node_ids()? } else { ids };
     if ids.is_empty() {
         return Err(Error::Arguments(format!("{} has no node certificates", path.display())));
     }
     let mut files = Vec::new();
     for id in ids {
-        let names = folder.certificate_names(id, &node_name(authority.cluster(), id))?;
-        files.push(folder.node_files(id, issue_one(&authority, id, &names, days, now_ms)?));
+        let names = dir.certificate_names(id, &node_name(authority.cluster(), id))?;
+        files.push(dir.node_files(id, issue_one(&authority, id, &names, days, now_ms)?));
     }
-    folder.replace(&files)
+    dir.replace(&files)
 }
 
 #[cfg(test)]
@@ -239,14 +239,14 @@ mod tests {
     #[test]
     fn a_cluster_gets_its_certificates_once() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("certs");
+        let certs = dir.path().join("certs");
         let now_ms = SystemClock::new().wall_ms() / 1000 * 1000;
-        init(&folder, "local", &nodes(&["1=127.0.0.1", "2=two.example"]), now_ms).unwrap();
-        assert_eq!(mode(&folder), 0o700);
+        init(&certs, "local", &nodes(&["1=127.0.0.1", "2=two.example"]), now_ms).unwrap();
+        assert_eq!(mode(&certs), 0o700);
         for name in ["ca.key", "node1.key", "node2.key"] {
-            assert_eq!(mode(&folder.join(name)), 0o600, "{name}");
+            assert_eq!(mode(&certs.join(name)), 0o600, "{name}");
         }
-        let load = |name: &str| Certificate::load(&folder.join(name)).unwrap().remove(0);
+        let load = |name: &str| Certificate::load(&certs.join(name)).unwrap().remove(0);
         let ca = load("ca.crt");
         assert!(ca.is_ca && ca.names.is_empty());
         assert_eq!(ca.organization.as_deref(), Some("local"));
@@ -256,43 +256,43 @@ mod tests {
         assert!(!node.is_ca);
         assert_eq!(node.not_after_ms, now_ms + 30 * DAY_MS);
 
-        let before = fs::read(folder.join("node1.key")).unwrap();
-        let again = init(&folder, "local", &nodes(&["1=127.0.0.1"]), now_ms);
+        let before = fs::read(certs.join("node1.key")).unwrap();
+        let again = init(&certs, "local", &nodes(&["1=127.0.0.1"]), now_ms);
         assert!(matches!(again, Err(Error::Exists(_))), "{again:?}");
-        let again = issue(&folder, &nodes(&["3=three.example", "1=127.0.0.1"]), now_ms);
+        let again = issue(&certs, &nodes(&["3=three.example", "1=127.0.0.1"]), now_ms);
         assert!(matches!(again, Err(Error::Exists(_))), "{again:?}");
-        assert!(!folder.join("node3.crt").exists());
-        assert_eq!(fs::read(folder.join("node1.key")).unwrap(), before);
+        assert!(!certs.join("node3.crt").exists());
+        assert_eq!(fs::read(certs.join("node1.key")).unwrap(), before);
 
-        issue(&folder, &nodes(&["3=three.example"]), now_ms).unwrap();
-        renew(&folder, vec![1], 60, now_ms).unwrap();
-        assert_ne!(fs::read(folder.join("node1.key")).unwrap(), before);
+        issue(&certs, &nodes(&["3=three.example"]), now_ms).unwrap();
+        renew(&certs, vec![1], 60, now_ms).unwrap();
+        assert_ne!(fs::read(certs.join("node1.key")).unwrap(), before);
         let renewed = load("node1.crt");
         assert_eq!(renewed.names, ["node-1.local.tallykeep.internal", "127.0.0.1"]);
         assert_eq!(renewed.not_after_ms, now_ms + 60 * DAY_MS);
         assert_eq!(load("node2.crt"), node);
-        assert_eq!(mode(&folder.join("node1.key")), 0o600);
-        renew(&folder, Vec::new(), 60, now_ms).unwrap();
+        assert_eq!(mode(&certs.join("node1.key")), 0o600);
+        renew(&certs, Vec::new(), 60, now_ms).unwrap();
         assert_ne!(load("node3.crt").serial, load("node2.crt").serial);
         assert_eq!(load("node2.crt").names, node.names);
-        let shown = show::describe_all(&folder, now_ms).unwrap();
+        let shown = show::describe_all(&certs, now_ms).unwrap();
         assert!(shown.contains("node-3.local.tallykeep.internal, three.example"), "{shown}");
         assert!(shown.contains("60 days left"), "{shown}");
-        let nobody = renew(&folder, vec![9], 60, now_ms);
-        assert!(nobody.unwrap_err().to_string().contains("node9.crt"));
+        let unknown = renew(&certs, vec![9], 60, now_ms);
+        assert!(unknown.unwrap_err().to_string().contains("node9.crt"));
     }
 
     #[test]
     fn a_certificate_does_not_outlive_its_ca() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("certs");
+        let certs = dir.path().join("certs");
         let now_ms = SystemClock::new().wall_ms();
         let long_ago_ms = now_ms - u64::from(CA_DAYS - 10) * DAY_MS;
-        init(&folder, "local", &nodes(&["1=127.0.0.1"]), long_ago_ms).unwrap();
-        renew(&folder, Vec::new(), 365, now_ms).unwrap();
-        let load = |name: &str| Certificate::load(&folder.join(name)).unwrap().remove(0);
+        init(&certs, "local", &nodes(&["1=127.0.0.1"]), long_ago_ms).unwrap();
+        renew(&certs, Vec::new(), 365, now_ms).unwrap();
+        let load = |name: &str| Certificate::load(&certs.join(name)).unwrap().remove(0);
         assert_eq!(load("node1.crt").not_after_ms, load("ca.crt").not_after_ms);
-        let late = renew(&folder, Vec::new(), 365, now_ms + 11 * DAY_MS);
+        let late = renew(&certs, Vec::new(), 365, now_ms + 11 * DAY_MS);
         assert!(late.unwrap_err().to_string().contains("expired"));
         assert!(init(&dir.path().join("b"), "my cluster", &nodes(&["1=a"]), now_ms).is_err());
         assert!(init(&dir.path().join("b"), "b", &nodes(&["1=a", "1=b"]), now_ms).is_err());

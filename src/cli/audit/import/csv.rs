@@ -88,17 +88,17 @@ fn parse_entry(cells: &StringRecord, columns: usize, escape: CsvEscape) -> Resul
         (!ip.is_empty()).then(|| text(ip)),
         details,
     ];
-    let mut members = Vec::new();
+    let mut fields = Vec::new();
     for (name, value) in COLUMNS.map(quoted).into_iter().zip(values) {
         // An empty or null field is stored in `other`. Move it back to the position of its column.
         let value = value.or_else(|| {
-            let place = other.iter().position(|(known, _)| *known == name)?;
-            Some(other.remove(place).1.to_owned())
+            let index = other.iter().position(|(known, _)| *known == name)?;
+            Some(other.remove(index).1.to_owned())
         });
-        members.extend(value.map(|value| format!("{name}:{value}")));
+        fields.extend(value.map(|value| format!("{name}:{value}")));
     }
-    members.extend(other.iter().map(|(name, value)| format!("{name}:{value}")));
-    Entry::parse(format!("{{{}}}", members.join(",")).as_bytes())
+    fields.extend(other.iter().map(|(name, value)| format!("{name}:{value}")));
+    Entry::parse(format!("{{{}}}", fields.join(",")).as_bytes())
 }
 
 #[cfg(test)]

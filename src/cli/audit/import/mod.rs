@@ -87,7 +87,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 /// If a file cannot be read or is incomplete, in which case nothing was loaded. If no node responds in time, in which
 /// case the entries up to some timestamp were loaded.
 pub async fn import(args: Args) -> Result<Summary, Error> {
-    let began = Instant::now();
+    let start = Instant::now();
     let client = args.endpoints.client(IMPORT_TIMEOUT)?;
 
     let mut sender = Sender::new(&client, &args, Pass::Validate);
@@ -105,7 +105,7 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
     }
     let checked = sender.counts;
     if checked.bad > 0 && !args.skip_bad {
-        return Ok(Summary::new(&args, inputs, checked, ImportCounts::default(), began.elapsed()));
+        return Ok(Summary::new(&args, inputs, checked, ImportCounts::default(), start.elapsed()));
     }
 
     let mut sender = Sender::new(&client, &args, Pass::Load);
@@ -121,7 +121,7 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
     if loaded.over_quota == 0 {
         merged.map_err(|source| Error::File { path: std::env::temp_dir(), source })?;
     }
-    Ok(Summary::new(&args, inputs, checked, loaded, began.elapsed()))
+    Ok(Summary::new(&args, inputs, checked, loaded, start.elapsed()))
 }
 
 /// The rows of one request, each with the index of its file among the arguments.
@@ -150,15 +150,15 @@ fn spawn_reader(
     args: &Args,
 ) -> (Batches, JoinHandle<io::Result<(Format, Sorter)>>) {
     let (format, escape) = (args.format, args.csv_escape);
-    let (mut gather, batches) = Batcher::new();
+    let (mut batcher, batches) = Batcher::new();
     let reading = spawn_blocking(move || {
         let format = rows::read(input, format, escape, &mut |row| {
             if let Ok(entry) = &row.entry {
                 sorter.push(SortEntry::new(file, row.number, entry.clone()))?;
             }
-            gather.push(file, row)
+            batcher.push(file, row)
         })?;
-        gather.flush()?;
+        batcher.flush()?;
         Ok((format, sorter))
     });
     (batches, reading)
@@ -166,13 +166,13 @@ fn spawn_reader(
 
 /// Merges the sorter's entries on a separate thread, and returns a channel that yields them in order.
 fn spawn_merger(sorter: Sorter) -> (Batches, JoinHandle<io::Result<()>>) {
-    let (mut gather, batches) = Batcher::new();
+    let (mut batcher, batches) = Batcher::new();
     let merging = spawn_blocking(move || {
         for entry in sorter.finish()? {
             let SortEntry { at_ms, id, file, number, text } = entry?;
-            gather.push(file, Row { number, entry: Ok(rows::Entry { at_ms, id, text }) })?;
+            batcher.push(file, Row { number, entry: Ok(rows::Entry { at_ms, id, text }) })?;
         }
-        gather.flush()
+        batcher.flush()
     });
     (batches, merging)
 }

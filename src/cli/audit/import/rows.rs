@@ -68,8 +68,8 @@ impl Entry {
         if let Ok(time) = serde_json::from_str::<String>(timestamp) {
             // Other logging systems write RFC 3339 timestamps, as the CSV export does. The nodes expect a number.
             let at_ms = parse_timestamp_ms(&time)?;
-            let place = source.range(timestamp);
-            let (before, after) = (&text[..place.start], &text[place.end..]);
+            let span = source.range(timestamp);
+            let (before, after) = (&text[..span.start], &text[span.end..]);
             let text = [before, at_ms.to_string().as_bytes(), after].concat();
             return Ok(Self { at_ms, id, text });
         }

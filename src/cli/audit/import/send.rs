@@ -81,8 +81,8 @@ pub(super) struct Sender<'a> {
 
 impl<'a> Sender<'a> {
     pub(super) fn new(client: &'a Client, args: &'a Args, pass: Pass) -> Self {
-        let (bar, tally) = (ProgressBar::hidden(), ImportCounts::default());
-        Self { client, args, pass, cursor: None, bar, counts: tally }
+        let (bar, counts) = (ProgressBar::hidden(), ImportCounts::default());
+        Self { client, args, pass, cursor: None, bar, counts }
     }
 
     /// Sends a batch of rows, and retries until a node responds.
@@ -120,26 +120,29 @@ impl<'a> Sender<'a> {
                 .parameter("keepExpired", self.args.keep_expired)
                 .parameter("dryRun", is_dry_run)
                 .repeatable();
-            let answer = self.client.call(&request).await.map_err(|error| {
-                let go_on = if is_dry_run { "" } else { ", so run it again to continue" };
-                Error::from_request(&error, &format!("no node accepted the entries in time{go_on}"))
+            let response = self.client.call(&request).await.map_err(|error| {
+                let advice = if is_dry_run { "" } else { ", so run it again to continue" };
+                Error::from_request(
+                    &error,
+                    &format!("no node accepted the entries in time{advice}"),
+                )
             })?;
-            for (row, placed) in sent.iter().zip(answer.results(sent.len())?) {
-                self.record_result(*row, &placed);
+            for (row, result) in sent.iter().zip(response.results(sent.len())?) {
+                self.record_result(*row, &result);
             }
             if self.pass == Pass::Load {
-                self.cursor = answer.json::<Continuation>()?.cursor;
+                self.cursor = response.json::<Continuation>()?.cursor;
             }
         }
         Ok(())
     }
 
     fn record_result(&mut self, row: (usize, u64), result: &EntryResult) {
-        let tally = &mut self.counts;
+        let counts = &mut self.counts;
         let (count, is_reported) = match (result.status, Code::parse(&result.code)) {
-            (200, _) if result.imported => (&mut tally.imported, false),
-            (200, _) => (&mut tally.present, false),
-            (_, Some(Code::ImportExpired)) => (&mut tally.expired, false),
+            (200, _) if result.imported => (&mut counts.imported, false),
+            (200, _) => (&mut counts.present, false),
+            (_, Some(Code::ImportExpired)) => (&mut counts.expired, false),
             (
                 _,
                 Some(
@@ -148,8 +151,8 @@ impl<'a> Sender<'a> {
                     | Code::ImportFuture
                     | Code::OtherClass,
                 ),
-            ) => (&mut tally.rejected, true),
-            (_, Some(Code::ObjectFull | Code::ObjectsFull)) => (&mut tally.over_quota, true),
+            ) => (&mut counts.rejected, true),
+            (_, Some(Code::ObjectFull | Code::ObjectsFull)) => (&mut counts.over_quota, true),
             _ => return self.record_invalid(row, &result.detail),
         };
         // The result of a valid entry is known only in the load pass, when the entries are sorted.

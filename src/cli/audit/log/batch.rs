@@ -37,7 +37,7 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
     let (input, bytes) = open_input(file).map_err(unread)?;
     let bar = input_progress_bar(bytes);
     let mut batches = Batches::spawn(bar.wrap_read(input), args.idempotency_key.is_some());
-    let (mut logged, mut refused, mut last) = (0, 0, 0);
+    let (mut logged, mut rejected, mut last) = (0, 0, 0);
     while let Some(lines) = batches.next().await.map_err(unread)? {
         let sent = send_batch(&client, args, &lines).await;
         let outcomes = sent.map_err(|error| batch_error(&error, args, last, &lines))?;
@@ -47,8 +47,8 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
             if outcome.id.is_some() {
                 logged += 1;
             } else {
-                refused += 1;
-                print_line_error(&bar, refused, &outcome);
+                rejected += 1;
+                print_line_error(&bar, rejected, &outcome);
             }
             if args.json {
                 text += &to_json(&outcome);
@@ -63,8 +63,8 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
         bar.suspend(|| terminal::print(text.as_bytes()))?;
     }
     bar.finish_and_clear();
-    eprintln!("{logged} entries logged, {refused} lines rejected");
-    Ok(exit::from_success(refused == 0))
+    eprintln!("{logged} entries logged, {rejected} lines rejected");
+    Ok(exit::from_success(rejected == 0))
 }
 
 /// Sends all lines that are valid JSON in one request. Returns the result of every line.
@@ -78,14 +78,14 @@ async fn send_batch(
     if !entries.is_empty() {
         let body = [&br#"{"entries":["#[..], &entries.join(&b','), b"]}"].concat();
         let request = args.target.route(Request::post(["log", "batch"], body));
-        let answer = match &args.idempotency_key {
+        let response = match &args.idempotency_key {
             Some(key) => {
                 let key = format!("{key}:{}", lines[0].number);
                 client.with_idempotency_key(&key)?.call(&request).await?
             }
             None => client.call(&request).await?,
         };
-        results = answer.results(entries.len())?;
+        results = response.results(entries.len())?;
     }
     let mut results = results.into_iter();
     let outcomes = lines.iter().map(|Line { number, json }| match json {
@@ -111,11 +111,11 @@ fn batch_error(
 ) -> Error {
     let numbers = |line: Option<&Line>| line.map_or(0, |line| line.number);
     let (from, to) = (numbers(lines.first()), numbers(lines.last()));
-    let go_on = match args.idempotency_key {
+    let advice = match args.idempotency_key {
         Some(_) => "run the same command again to continue: nothing is logged twice".to_owned(),
         None => format!("lines up to {last_done} are done, and none after {to} was sent"),
     };
-    let text = |why: String| format!("lines {from} to {to}: {why}\n{go_on}");
+    let text = |why: String| format!("lines {from} to {to}: {why}\n{advice}");
     match Error::from_request(error, "no node responded in time") {
         Error::Cluster(why) => Error::Cluster(text(why)),
         Error::Rejected(why) => Error::Rejected(text(why)),
@@ -123,8 +123,8 @@ fn batch_error(
     }
 }
 
-fn print_line_error(bar: &ProgressBar, refused: u64, outcome: &Outcome) {
-    if refused <= PRINTED_ERRORS_MAX {
+fn print_line_error(bar: &ProgressBar, rejected: u64, outcome: &Outcome) {
+    if rejected <= PRINTED_ERRORS_MAX {
         let why = outcome.detail.as_deref().unwrap_or_default();
         bar.suspend(|| eprintln!("line {}: {}", outcome.line, plain(why)));
     }

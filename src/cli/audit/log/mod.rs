@@ -140,9 +140,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     }
     let client = args.nodes.client_with_key(args.idempotency_key.as_ref())?;
     let request = Request::post(["log"], build_entry(&args));
-    let answer = client.call(&args.target.route(request)).await?;
-    let LogResponse { id } = answer.json()?;
-    terminal::print_response(&answer, args.json, || format!("{id}\n"))?;
+    let response = client.call(&args.target.route(request)).await?;
+    let LogResponse { id } = response.json()?;
+    terminal::print_response(&response, args.json, || format!("{id}\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -336,7 +336,7 @@ fn add_probe_failure(
             "not queried, because the token would be sent without TLS: name it with --endpoint to allow that"
         }
         Failure::NeedsTls => "the node speaks TLS: use https:// in the endpoint",
-        Failure::Tls(refusal, why) => &describe_tls_error(*refusal, why),
+        Failure::Tls(rejection, why) => &describe_tls_error(*rejection, why),
         Failure::Unauthenticated if context.has_token => {
             "the token is unknown, expired or revoked: use another one (docs/operations/tokens.md)"
         }
@@ -356,8 +356,8 @@ fn add_probe_failure(
     findings.add(severity, kind, subject, message);
 }
 
-fn describe_tls_error(refusal: TlsRejection, reason: &str) -> String {
-    match refusal {
+fn describe_tls_error(rejection: TlsRejection, reason: &str) -> String {
+    match rejection {
         TlsRejection::UnknownCa => "the certificate is signed by a CA that this command does not trust: give \
             the cluster's ca.crt with --ca or TALLYKEEP_CA"
             .to_owned(),

@@ -80,8 +80,8 @@ impl Failure {
             cause = source;
         }
         let reason = error.detail().map_or_else(|| cause.to_string(), str::to_owned);
-        if let Some(refusal) = TlsRejection::from_error(error) {
-            return Self::Tls(refusal, reason);
+        if let Some(rejection) = TlsRejection::from_error(error) {
+            return Self::Tls(rejection, reason);
         }
         match (error.kind(), error.code()) {
             (_, Some(code)) if code == Code::NotTls.as_str() => Self::NeedsTls,
@@ -112,8 +112,8 @@ pub(super) async fn query_all(client: &Client) -> Vec<Probe> {
 
 async fn query_node(endpoint: &str, node: Client) -> Probe {
     async fn get<T: DeserializeOwned>(node: &Client, path: &[&str]) -> Result<T, Failure> {
-        let answer = node.call(&Request::get(path)).await;
-        answer.and_then(|answer| answer.json()).map_err(|error| Failure::from_error(&error))
+        let response = node.call(&Request::get(path)).await;
+        response.and_then(|response| response.json()).map_err(|error| Failure::from_error(&error))
     }
     let (ready, cluster, clock) = tokio::join!(
         get::<IgnoredAny>(&node, &["readyz"]),

@@ -195,7 +195,7 @@ fn a_member_that_only_its_peers_reach_is_not_down() {
 
 #[test]
 fn an_endpoint_that_gives_no_view_gets_its_reason() {
-    let tls = |refusal| Failure::Tls(refusal, "why".into());
+    let tls = |rejection| Failure::Tls(rejection, "why".into());
     for (failure, code, message) in [
         (refused(), 3, "no node responds (refused)"),
         (tls(TlsRejection::UnknownCa), 3, "the certificate is signed by a CA"),
