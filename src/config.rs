@@ -392,12 +392,8 @@ impl Settings {
     pub fn hosts(&self) -> Vec<String> {
         let host =
             |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
-        self.nodes
-            .iter()
-            .map(|node| node.http.as_str())
-            .chain([self.http_address()])
-            .map(host)
-            .collect()
+        let addresses = self.nodes.iter().map(|node| node.http.as_str());
+        addresses.chain([self.http_address()]).map(host).collect()
     }
 
     /// Loads the bindings to serve from the `wrangler` file. Without that file, returns `RATE_LIMITER` and

@@ -11,10 +11,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use tallykeep::config::{Overrides, Settings};
 use tallykeep::manual;
-use tallykeep::os::{
-    self,
-    telemetry::{self, LogFormat},
-};
+use tallykeep::os;
+use tallykeep::os::telemetry::{self, LogFormat};
 use tallykeep::recovery::{recover, restore, salvage};
 use tallykeep::server::{self, ServeError};
 use tallykeep::setup::{self, certs, check_config};

@@ -167,24 +167,15 @@ async fn run_node(
 
     let mut background = node.essential().tasks();
     background.spawn("addresses", addresses::persist_changes(names, settings.data.clone()));
-    let cosign = Cosign::start(
-        &node,
-        proposals.proposer.clone(),
-        settings.ledger.interval.0,
-        witnesses,
-        &mut background,
-    )
-    .await;
+    let (proposer, interval_ms) = (proposals.proposer, settings.ledger.interval.0);
+    let cosign =
+        Cosign::start(&node, proposer.clone(), interval_ms, witnesses, &mut background).await;
     let cosign = cosign.map_err(|source| startup_error(settings, source, None))?;
     let own_url = settings.archive.as_ref().map(|archive| archive.url.clone());
     let open = move |url: &str| Archive::for_node(url, own_url.as_deref());
     let archive_error = watch::Sender::default();
-    let archiving = tallykeep_archive::run(
-        cosign.clone(),
-        proposals.proposer.clone(),
-        open,
-        archive_error.clone(),
-    );
+    let archiving =
+        tallykeep_archive::run(cosign.clone(), proposer.clone(), open, archive_error.clone());
     background.spawn("archive", archiving);
     let mut router = Router::default();
     let signer = cosign.clone();
@@ -231,7 +222,6 @@ async fn run_node(
     }
     let hosts = HostNames { nodes: settings.hosts(), allowed: settings.allowed_hosts.clone() };
     let headers = settings.standard_headers;
-    let proposer = proposals.proposer;
     let monitored = Monitored { certificates: reloadable, backups: backups.clone(), archive_error };
     let budgets = memory::plan(settings).budgets;
     let api = Api::new(proposer, cosign, bindings, monitored, auth, hosts, headers, budgets);
@@ -441,11 +431,8 @@ async fn listen(
     names: &DnsCache,
     address: &str,
 ) -> Result<TcpListener, ServeError> {
-    addresses::listen(names, address).await.map_err(|source| ServeError::Listen {
-        listener,
-        address: address.to_owned(),
-        source,
-    })
+    let failed = |source| ServeError::Listen { listener, address: address.to_owned(), source };
+    addresses::listen(names, address).await.map_err(failed)
 }
 
 async fn start_raft_node(

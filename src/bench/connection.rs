@@ -7,6 +7,7 @@
 use std::io;
 use std::net::SocketAddr;
 
+use httparse::Status;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -137,13 +138,9 @@ fn parse_head(received: &[u8]) -> Result<Option<Head>, ConnectionError> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
     let head_len = match response.parse(received) {
-        Ok(httparse::Status::Complete(head_len)) => head_len,
-        Ok(httparse::Status::Partial) if received.len() < BENCH_RESPONSE_BYTES_MAX => {
-            return Ok(None);
-        }
-        Ok(httparse::Status::Partial) => {
-            return Err(ConnectionError::Malformed("the headers are too long"));
-        }
+        Ok(Status::Complete(head_len)) => head_len,
+        Ok(Status::Partial) if received.len() < BENCH_RESPONSE_BYTES_MAX => return Ok(None),
+        Ok(Status::Partial) => return Err(ConnectionError::Malformed("the headers are too long")),
         Err(_) => return Err(ConnectionError::Malformed("invalid status line or header")),
     };
     let (mut body_len, mut is_last) = (None, response.version == Some(0));

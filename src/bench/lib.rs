@@ -154,16 +154,12 @@ pub struct Args {
 impl Args {
     /// Returns the schedule of the run that the arguments describe.
     fn plan(&self) -> Plan {
-        match self.requests_total {
-            Some(requests) => {
-                Plan { rate: self.rate, warm_up: Duration::ZERO, end: End::Requests(requests) }
-            }
-            None => Plan {
-                rate: self.rate,
-                warm_up: self.warm_up.unwrap_or(WARM_UP),
-                end: End::After(self.duration.unwrap_or(DURATION)),
-            },
-        }
+        let duration = self.duration.unwrap_or(DURATION);
+        let (warm_up, end) = match self.requests_total {
+            Some(requests) => (Duration::ZERO, End::Requests(requests)),
+            None => (self.warm_up.unwrap_or(WARM_UP), End::After(duration)),
+        };
+        Plan { rate: self.rate, warm_up, end }
     }
 }
 

@@ -17,7 +17,8 @@ use tallykeep_cli::{Endpoints, Error, progress_bar};
 use tallykeep_tls::Trust;
 
 use super::Args;
-use super::connection::{Connection, ConnectionError};
+use super::connection::Connection;
+use super::connection::ConnectionError::{Lost, Malformed, TimedOut};
 use super::pace::Pacer;
 use super::request::RequestGenerator;
 use super::response::{Completion, classify};
@@ -83,12 +84,8 @@ impl Load<'_> {
                 Ok(response) => {
                     (classify(operation, response.status, response.body), response.is_last)
                 }
-                Err(ConnectionError::Lost(_) | ConnectionError::TimedOut) => {
-                    (Completion::Lost, true)
-                }
-                Err(error @ ConnectionError::Malformed(_)) => {
-                    (Completion::Invalid(error.to_string()), true)
-                }
+                Err(Lost(_) | TimedOut) => (Completion::Lost, true),
+                Err(error @ Malformed(_)) => (Completion::Invalid(error.to_string()), true),
             };
             self.recorder.borrow_mut().record(turn, operation, &completion);
             if is_closed {

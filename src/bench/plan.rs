@@ -39,11 +39,8 @@ impl Plan {
         let rate = u128::from(self.rate?.get());
         // The last index with `index * second / rate <= elapsed`, in whole nanoseconds.
         let last = ((elapsed.as_nanos() + 1) * rate - 1) / NANOS_PER_S;
-        Some(
-            u64::try_from(last)
-                .map_or(u64::MAX, |last| last.saturating_add(1))
-                .min(self.total_requests()),
-        )
+        let count = u64::try_from(last).map_or(u64::MAX, |last| last.saturating_add(1));
+        Some(count.min(self.total_requests()))
     }
 
     /// Returns the total number of requests, including the warm-up, or `u64::MAX` if only time ends the run.

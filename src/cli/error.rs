@@ -73,6 +73,11 @@ impl Error {
             }
         }
     }
+
+    /// Converts the error of a request that is sent only once. `context` is reported if the request may have been applied.
+    pub(super) fn from_single_attempt(error: tallykeep_client::Error, context: &str) -> Self {
+        if error.may_be_carried_out() { Self::from_request(&error, context) } else { error.into() }
+    }
 }
 
 impl From<tallykeep_client::Error> for Error {

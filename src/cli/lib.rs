@@ -16,26 +16,10 @@ mod time;
 
 use std::process::ExitCode;
 
-use audit::count;
-use audit::export;
-use audit::import;
-use audit::legal_hold;
-use audit::log;
-use audit::query;
-use audit::redact;
-use cluster::backup;
-use cluster::clock;
-use cluster::members;
-use cluster::objects;
-use cluster::settings;
-use cluster::status;
-use cluster::tail;
-use cluster::tokens;
+use audit::{count, export, import, legal_hold, log, query, redact};
+use cluster::{backup, clock, members, objects, settings, status, tail, tokens};
 use futures_util::future::BoxFuture;
-use limits::limiter;
-use limits::policy;
-use limits::reservation;
-use limits::usage;
+use limits::{limiter, policy, reservation, usage};
 
 pub use audit::inventory::ClusterLogs;
 pub use cluster::backup::transfer_bar;

@@ -91,10 +91,8 @@ impl Endpoints {
             client = client.token(token);
         }
         if let Some(path) = self.ca_file().filter(|_| self.has_tls()) {
-            let read = std::fs::read(path);
-            client = client.ca_certificate(
-                read.map_err(|source| Error::File { path: path.to_owned(), source })?,
-            );
+            let unreadable = |source| Error::File { path: path.to_owned(), source };
+            client = client.ca_certificate(std::fs::read(path).map_err(unreadable)?);
         }
         Ok(client.build()?)
     }

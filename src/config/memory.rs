@@ -47,20 +47,16 @@ impl MemoryPlan {
     /// Interpolates the sizes between the minimums (step 0) and the defaults (step [`STEPS`]).
     fn interpolate(settings: &Settings, step: usize) -> Self {
         let between = |min: usize, default: usize| min + (default - min) * step / STEPS;
+        let block_cache = between(8 * MIB, BLOCK_CACHE_BYTES_DEFAULT);
+        let write_buffer = between(4 * MIB, WRITE_BUFFER_BYTES_DEFAULT);
+        let limiter_cache = between(2 * MIB, LIMITER_CACHE_BYTES_DEFAULT);
+        let snapshot_log = between(4 * MIB, SNAPSHOT_LOG_BYTES_DEFAULT) as u64;
         let storage = &settings.storage;
         Self {
-            block_cache_bytes: storage
-                .block_cache_bytes
-                .unwrap_or_else(|| between(8 * MIB, BLOCK_CACHE_BYTES_DEFAULT)),
-            write_buffer_bytes: storage
-                .write_buffer_bytes
-                .unwrap_or_else(|| between(4 * MIB, WRITE_BUFFER_BYTES_DEFAULT)),
-            limiter_cache_bytes: storage
-                .limiter_cache_bytes
-                .unwrap_or_else(|| between(2 * MIB, LIMITER_CACHE_BYTES_DEFAULT)),
-            snapshot_log_bytes: settings
-                .snapshot_log_bytes
-                .unwrap_or_else(|| between(4 * MIB, SNAPSHOT_LOG_BYTES_DEFAULT) as u64),
+            block_cache_bytes: storage.block_cache_bytes.unwrap_or(block_cache),
+            write_buffer_bytes: storage.write_buffer_bytes.unwrap_or(write_buffer),
+            limiter_cache_bytes: storage.limiter_cache_bytes.unwrap_or(limiter_cache),
+            snapshot_log_bytes: settings.snapshot_log_bytes.unwrap_or(snapshot_log),
             connections: between(256, CLIENT_CONNECTIONS_MAX),
             // One client may use only half of a budget, so each budget is at least 2.
             budgets: Budgets {

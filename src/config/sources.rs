@@ -62,12 +62,8 @@ impl Settings {
             overrides.data.as_ref().map(|to| ("data", Kind::String, to.display().to_string()));
         for (name, kind, value) in id.into_iter().chain(data) {
             given.retain(|other| other.name != name);
-            given.push(Override {
-                origin: format!("--{name}"),
-                name: name.to_owned(),
-                kind,
-                value,
-            });
+            let origin = format!("--{name}");
+            given.push(Override { origin, name: name.to_owned(), kind, value });
         }
         log_variables(&environment, &given);
         let settings = Self::parse(path, &text, &given)?;

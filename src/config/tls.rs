@@ -71,15 +71,11 @@ pub struct CertificateFiles {
 
 impl TlsSettings {
     pub(super) fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        let peers = self
-            .peers
-            .iter_mut()
-            .flat_map(|peers| [&mut peers.ca, &mut peers.certificate, &mut peers.key]);
-        let clients = self
-            .clients
-            .iter_mut()
-            .flat_map(|clients| [&mut clients.certificate, &mut clients.key]);
-        let ca = self.ca.iter_mut().flat_map(|ca| [&mut ca.certificate, &mut ca.key]);
+        let Self { ca, peers, clients } = self;
+        let peers =
+            peers.iter_mut().flat_map(|tls| [&mut tls.ca, &mut tls.certificate, &mut tls.key]);
+        let clients = clients.iter_mut().flat_map(|tls| [&mut tls.certificate, &mut tls.key]);
+        let ca = ca.iter_mut().flat_map(|ca| [&mut ca.certificate, &mut ca.key]);
         peers.chain(clients).chain(ca)
     }
 
@@ -103,9 +99,8 @@ impl Settings {
     /// Returns the certificate files for TLS between nodes, if it is configured.
     pub fn peer_files(&self) -> Option<Files> {
         let Some(PeerFiles { ca, certificate, key }) = self.tls.peers.clone() else {
-            return self
-                .ca_files()
-                .map(|files| Files { ca: Some(files.certificate.clone()), ..files });
+            let files = self.ca_files()?;
+            return Some(Files { ca: Some(files.certificate.clone()), ..files });
         };
         Some(Files { ca: Some(ca), certificate, key, issuance: None })
     }
@@ -120,15 +115,10 @@ impl Settings {
 
     fn ca_files(&self) -> Option<Files> {
         let CaFiles { certificate, key, lifetime: Millis(lifetime_ms) } = self.tls.ca.clone()?;
-        let own = [
-            host_part(&self.own_node().http),
-            host_part(self.http_address()),
-            "localhost",
-            "127.0.0.1",
-        ];
-        let own = own
-            .into_iter()
-            .filter(|host| !host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()));
+        let (advertised, bound) = (&self.own_node().http, self.http_address());
+        let own = [host_part(advertised), host_part(bound), "localhost", "127.0.0.1"];
+        let is_wildcard = |host: &str| host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+        let own = own.into_iter().filter(|host| !is_wildcard(host));
         let hosts: BTreeSet<_> = own.map(str::to_owned).chain(self.allowed_hosts.clone()).collect();
         let (cluster, hosts) = (self.cluster.clone(), hosts.into_iter().collect());
         let issuance = Some(Issuance { cluster, id: self.id, hosts, lifetime_ms });
@@ -144,17 +134,10 @@ impl Settings {
             (true, false) => Some("tokens"),
             (false, false) => Some("TLS and tokens"),
         };
-        let clients = missing.map(|missing| ExposedListener {
-            listener: "clients",
-            address: self.http_address(),
-            missing,
-        });
-        let peers = self.peer_files().is_none();
-        let peers = peers.then(|| ExposedListener {
-            listener: "peers",
-            address: self.peer_address(),
-            missing: "TLS",
-        });
+        let exposed = |listener, address, missing| ExposedListener { listener, address, missing };
+        let clients = missing.map(|missing| exposed("clients", self.http_address(), missing));
+        let peers =
+            self.peer_files().is_none().then(|| exposed("peers", self.peer_address(), "TLS"));
         let listeners = clients.into_iter().chain(peers);
         listeners.filter(|listener| !is_loopback(listener.address)).collect()
     }

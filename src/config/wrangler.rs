@@ -37,8 +37,7 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, S
     for one in declared {
         let name = one.name;
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
-            let most = NAME_BYTES_MAX;
-            return Err(format!("{table}: a name must have 1 to {most} bytes"));
+            return Err(format!("{table}: a name must have 1 to {NAME_BYTES_MAX} bytes"));
         }
         if list.iter().any(|other| other.name == name) {
             return Err(format!("{table}: the binding {name} appears twice"));

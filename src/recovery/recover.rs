@@ -17,10 +17,8 @@ use crate::server::{configured_members, open_stores};
 /// If the node is running, or its data is incomplete, corrupt, unreadable or unwritable.
 pub async fn run(settings: Settings, forget_others: bool) -> io::Result<()> {
     if !settings.data.is_dir() {
-        return Err(io::Error::other(format!(
-            "the directory {} does not exist",
-            settings.data.display()
-        )));
+        let message = format!("the directory {} does not exist", settings.data.display());
+        return Err(io::Error::other(message));
     }
     if let Some(finding) = Quarantine::new(&settings.data).finding() {
         return Err(unusable_data_error(&finding));

@@ -132,10 +132,8 @@ fn print_load_command(
     let path = shell_quote(&path);
     // `import` supports only the binding of `/log`.
     if is_of_day && !routes.is_empty() {
-        println!(
-            "  tallykeep import {path}{}",
-            if file.has_expired { " --keep-expired" } else { "" }
-        );
+        let flag = if file.has_expired { " --keep-expired" } else { "" };
+        println!("  tallykeep import {path}{flag}");
         return;
     }
     let object = match object.name.as_deref().filter(|name| !name.contains(char::is_control)) {

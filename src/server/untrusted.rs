@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use tallykeep_http::Telemetry;
 use tallykeep_primitives::integrity::IntegrityFault;
+use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::Quarantine;
 use tallykeep_trace::Tracer;
 
@@ -89,10 +90,7 @@ async fn reject_clients_during(
     let mut renewing = tokio::task::JoinSet::new();
     let watched = std::mem::take(&mut checked.certificates.watched);
     if !watched.is_empty() {
-        renewing.spawn(tallykeep_tls::watch(
-            watched,
-            Arc::new(tallykeep_runtime::clock::SystemClock::new()),
-        ));
+        renewing.spawn(tallykeep_tls::watch(watched, Arc::new(SystemClock::new())));
     }
     let working = async {
         let _stop = stop;

@@ -72,10 +72,9 @@ pub fn run(command: Command) -> Result<(), Error> {
                     format!("# {} is valid. All settings:\n\n{in_force}", file.display());
                 for certificate in certificates {
                     let until = time::format_seconds(certificate.expiry().certificate_ms);
-                    text += &format!(
-                        "\n# the certificate of [tls.{}] is valid until {until}\n",
-                        certificate.listener()
-                    );
+                    let name = certificate.listener();
+                    text +=
+                        &format!("\n# the certificate of [tls.{name}] is valid until {until}\n");
                 }
                 text
             }

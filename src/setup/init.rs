@@ -19,7 +19,7 @@ use tallykeep_storage::LogStorage;
 use tallykeep_tls::{Authority, check_cluster_name};
 
 use super::machine::{Machine, check_ports_free};
-use super::{Options, service, write_error};
+use super::{Options, service, setting_error, write_error};
 use crate::config::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, Settings, wrangler_name};
 use crate::recovery::restore;
 use crate::server::open_stores;
@@ -80,10 +80,8 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
     }
     let settings = match machine.load_settings()? {
         Some(earlier) => {
-            eprintln!(
-                "Resuming with the settings of an unfinished init, in {}.",
-                machine.config.display()
-            );
+            let config = machine.config.display();
+            eprintln!("Resuming with the settings of an unfinished init, in {config}.");
             earlier
         }
         None => prepare_node(&mut machine, &args).await?,
@@ -98,11 +96,8 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
     }
     let ca = machine.file_path(CA_CERTIFICATE);
     machine.finish()?;
-    println!(
-        "This machine is node 1 of the cluster {}, at https://{}.\n",
-        settings.cluster,
-        settings.own_node().http
-    );
+    let (name, address) = (&settings.cluster, &settings.own_node().http);
+    println!("This machine is node 1 of the cluster {name}, at https://{address}.\n");
     if !commands.is_empty() {
         print!(
             "Within an hour, run one of these commands on each other machine, as root:\n\n{commands}"
@@ -117,14 +112,13 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
 
 /// Writes the secrets, the data directory and the configuration.
 async fn prepare_node(machine: &mut Machine, args: &Init) -> Result<Settings, Error> {
-    let unusable = |error: io::Error| Error::Setting(error.to_string());
     let node = args.options.to_node(1, SocketAddr::from(DEFAULT_ROUTE_PROBE))?;
     check_ports_free(&node)?;
     let (backup, cluster) = match &args.restore {
         None => (None, args.cluster.as_deref().unwrap_or("tallykeep").to_owned()),
         Some(source) => {
-            let file = find(source, args.cluster.as_deref()).await.map_err(unusable)?;
-            let cluster = restore::read_cluster_name(&file).await.map_err(unusable)?;
+            let file = find(source, args.cluster.as_deref()).await.map_err(setting_error)?;
+            let cluster = restore::read_cluster_name(&file).await.map_err(setting_error)?;
             (Some(file), args.cluster.clone().unwrap_or(cluster))
         }
     };
@@ -155,7 +149,7 @@ async fn prepare_node(machine: &mut Machine, args: &Init) -> Result<Settings, Er
         _ if machine.read_note()?.is_some() => {}
         None => bootstrap(&settings).await.map_err(write_error(&machine.data))?,
         Some(file) => {
-            restore::restore(&settings, &file, false).await.map_err(unusable)?;
+            restore::restore(&settings, &file, false).await.map_err(setting_error)?;
             eprintln!("Restored {file}.");
         }
     }

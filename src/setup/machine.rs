@@ -16,7 +16,7 @@ use tallykeep_api_types::cluster::secret::Secret;
 use tallykeep_cli::Error;
 
 use super::service::has_unit;
-use super::{Options, write_error};
+use super::{Options, setting_error, write_error};
 use crate::config::{CA_CERTIFICATE, CA_KEY, Node, Overrides, Settings};
 
 /// File mode of world-readable files.
@@ -100,7 +100,7 @@ impl Machine {
     pub fn load_settings(&self) -> Result<Option<Settings>, Error> {
         let load = || Settings::load(&self.config, Overrides::default());
         let loaded = self.config.exists().then(load).transpose();
-        loaded.map_err(|error| Error::Setting(error.to_string()))
+        loaded.map_err(setting_error)
     }
 
     /// Creates the marker file unless it exists, and returns the secret in it.
@@ -161,11 +161,8 @@ impl Machine {
     /// secret.
     pub fn write_file(&self, name: &str, text: &str) -> Result<(), Error> {
         let secret = if self.other_owner().is_some() { SHARED_SECRET_MODE } else { SECRET_MODE };
-        self.write_atomic(
-            &self.file_path(name),
-            if name == CA_CERTIFICATE { PUBLIC_MODE } else { secret },
-            text,
-        )
+        let mode = if name == CA_CERTIFICATE { PUBLIC_MODE } else { secret };
+        self.write_atomic(&self.file_path(name), mode, text)
     }
 
     /// Builds and validates the configuration of node `id`. `shared` is the TOML of the settings that all nodes share.
@@ -185,19 +182,16 @@ impl Machine {
         struct Nodes<'a> {
             nodes: &'a [Node],
         }
-        let invalid = |error: toml::ser::Error| Error::Setting(error.to_string());
-        let own = toml::to_string(&Own { id, data: &self.data }).map_err(invalid)?;
-        let nodes = toml::to_string(&Nodes { nodes }).map_err(invalid)?;
+        let own = toml::to_string(&Own { id, data: &self.data }).map_err(setting_error)?;
+        let nodes = toml::to_string(&Nodes { nodes }).map_err(setting_error)?;
         let text = format!(
             "# This node's settings: `tallykeep config settings` describes all. Restart the node after a change.\n\n\
              {own}{shared}\n\
              # This node's addresses, and where it first looks for others. `tallykeep members list` shows who is a member.\n\
              {nodes}"
         );
-        let settings = Settings::from_text(&self.config, &text)
-            .map_err(|error| Error::Setting(error.to_string()))?;
-        crate::server::validate_settings(&settings)
-            .map_err(|error| Error::Setting(error.to_string()))?;
+        let settings = Settings::from_text(&self.config, &text).map_err(setting_error)?;
+        crate::server::validate_settings(&settings).map_err(setting_error)?;
         Ok((text, settings))
     }
 

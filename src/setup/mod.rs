@@ -99,3 +99,7 @@ fn write_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
     move |source| Error::Write { path, source }
 }
+
+fn setting_error(error: impl std::fmt::Display) -> Error {
+    Error::Setting(error.to_string())
+}

@@ -87,10 +87,8 @@ impl Conditions {
     pub(crate) fn to_filter(&self) -> Filter {
         let mut details = BTreeMap::<_, Vec<_>>::new();
         for (path, text) in &self.detail {
-            details
-                .entry(path.clone())
-                .or_default()
-                .extend(parse_scalar(text).into_iter().chain([json!(text)]));
+            let values = parse_scalar(text).into_iter().chain([json!(text)]);
+            details.entry(path.clone()).or_default().extend(values);
         }
         let given = |texts: &[String]| (!texts.is_empty()).then(|| texts.to_vec());
         Filter {

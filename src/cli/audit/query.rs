@@ -10,8 +10,7 @@ use tallykeep_client::{Query, Request};
 use tallykeep_primitives::bounds::QUERY_LIMIT_DEFAULT;
 
 use super::filters::Filters;
-use super::follow::FollowArgs;
-use crate::audit::follow;
+use super::follow::{self, FollowArgs};
 use crate::bounds::{COMMAND_CELL_COLUMNS, COMMAND_PAGE_ENTRIES};
 use crate::nodes::Nodes;
 use crate::target::Target;

@@ -95,11 +95,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 
 /// Redacts a single entry and returns the erasure number.
 async fn redact_one(client: &Client, args: &Args, entry: &Name) -> Result<u64, Error> {
-    let new = NewRedaction {
-        id: entry.clone(),
-        timestamp: time_ms(args.at)?,
-        reason: args.reason.clone(),
-    };
+    let timestamp = time_ms(args.at)?;
+    let new = NewRedaction { id: entry.clone(), timestamp, reason: args.reason.clone() };
     let (binding, by, log) = match (&args.binding, &args.name, &args.id) {
         (Some(binding), Some(name), _) => (binding, "name", name),
         (Some(binding), _, Some(id)) => (binding, "id", id),

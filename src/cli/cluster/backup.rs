@@ -94,9 +94,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 async fn download(client: &Client, file: File) -> Result<io::Result<BackupInfo>, Error> {
     let stream = client.stream(&Request::get(["admin", "backup"])).await?;
     let bar = transfer_bar(stream.length().unwrap_or_default());
-    let from = SyncIoBridge::new(StreamReader::new(to_byte_stream(
-        stream.stall_timeout(STREAM_STALL_TIMEOUT),
-    )));
+    let chunks = to_byte_stream(stream.stall_timeout(STREAM_STALL_TIMEOUT));
+    let from = SyncIoBridge::new(StreamReader::new(chunks));
     let received = tokio::task::spawn_blocking(move || receive(TeeReader { from, to: file, bar }));
     Ok(received.await.map_err(io::Error::other).flatten())
 }

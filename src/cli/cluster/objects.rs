@@ -252,10 +252,7 @@ impl Context {
         let since_time = tops.iter().map(|top| top.since_time).min().unwrap_or_default();
         let limiters = merge_top_limiters(tops, usize::try_from(limit).unwrap_or(usize::MAX));
         let text = match self.as_json {
-            true => {
-                let all = TopLimiters { node: None, since_time, limiters };
-                to_json(&all) + "\n"
-            }
+            true => to_json(&TopLimiters { node: None, since_time, limiters }) + "\n",
             false => format_top_limiters(since_time, &limiters),
         };
         terminal::print(text.as_bytes())?;
@@ -341,9 +338,7 @@ fn format_storage(storage: &[Row]) -> String {
 }
 
 fn format_limiter(limiter: &Limiter) -> String {
-    let text = |text: &Option<String>| {
-        text.as_deref().map_or_else(|| "-".into(), |text| plain(text).into_owned())
-    };
+    let text = |text: &Option<String>| plain(text.as_deref().unwrap_or("-")).into_owned();
     let rows = [
         ["identifier".to_owned(), text(&limiter.identifier)],
         ["type".to_owned(), text(&limiter.r#type)],

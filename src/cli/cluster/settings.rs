@@ -141,15 +141,9 @@ async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Ans
     };
     let send = async |change: &SettingsChange| {
         // Do not retry: if the first attempt succeeded, the retry would fail on the new revision.
-        let sent =
-            client.call(&Request::post(PATH, to_json(change)).if_revision(revision).once()).await;
-        sent.map_err(|error| match error.may_be_carried_out() {
-            true => Error::from_request(
-                &error,
-                "the change may have been made: see `tallykeep settings`",
-            ),
-            false => error.into(),
-        })
+        let request = Request::post(PATH, to_json(change)).if_revision(revision).once();
+        let context = "the change may have been made: see `tallykeep settings`";
+        client.call(&request).await.map_err(|error| Error::from_single_attempt(error, context))
     };
     let response = send(&change).await?;
     let problem: serde_json::Value = serde_json::from_slice(response.bytes()).unwrap_or_default();

@@ -94,9 +94,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             Update::Request(json) if args.json => json,
             Update::Request(json) => match serde_json::from_str(&json) {
                 Ok(request) => format_request(&request),
-                Err(error) => {
-                    return Err(Error::Cluster(format!("malformed event: {error}")));
-                }
+                Err(error) => return Err(Error::Cluster(format!("malformed event: {error}"))),
             },
             Update::Notice(node, what) => {
                 eprintln!("tallykeep: {node}: {}", plain(&what));

@@ -1,7 +1,7 @@
 //! `tallykeep tokens`: manages API tokens, and creates the operator's token, which works before any API token exists.
 
 use std::fs::OpenOptions;
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -177,15 +177,9 @@ async fn revoke(client: &Client, id_or_name: &str, as_json: bool) -> Result<(), 
 /// because the name is taken, and the first secret would be lost.
 async fn request_token(client: &Client, new: &NewToken) -> Result<TokenResponse, Error> {
     let created = client.call(&Request::post(PATH, to_json(new)).once()).await;
-    let created = created.map_err(|error| match error.may_be_carried_out() {
-        true => Error::from_request(
-            &error,
-            "the token may have been created, but its secret is lost: if `tallykeep tokens list` shows it, \
-             revoke it and create another one",
-        ),
-        false => error.into(),
-    })?;
-    Ok(created.json()?)
+    let context = "the token may have been created, but its secret is lost: if `tallykeep tokens list` shows it, \
+         revoke it and create another one";
+    Ok(created.map_err(|error| Error::from_single_attempt(error, context))?.json()?)
 }
 
 /// Generates an operator's token, writes it to `path`, and prints the configuration lines with its hash.
@@ -209,8 +203,7 @@ fn create_secret_file(path: &Path) -> Result<std::fs::File, Error> {
 }
 
 fn write_secret(path: &Path, file: &mut std::fs::File, secret: &str) -> Result<(), Error> {
-    let written: io::Result<()> =
-        file.write_all(format!("{secret}\n").as_bytes()).and_then(|()| file.sync_all());
+    let written = file.write_all(format!("{secret}\n").as_bytes()).and_then(|()| file.sync_all());
     written.map_err(|source| Error::Write { path: path.to_owned(), source })
 }
 

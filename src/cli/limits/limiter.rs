@@ -196,9 +196,8 @@ pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
     let response = args.limiter.post("reset", Body::default()).await?;
     response.json::<IgnoredAny>()?;
     let existed = response.existed() != Some(false);
-    terminal::print_response(&response, args.limiter.json, || {
-        if existed { "reset\n" } else { "" }.to_owned()
-    })?;
+    let text = if existed { "reset\n" } else { "" };
+    terminal::print_response(&response, args.limiter.json, || text.to_owned())?;
     if !existed {
         eprintln!(
             "tallykeep: nothing was reset, because this limiter has no count. Check the identifier and --type: \
@@ -218,10 +217,8 @@ fn format_decision(decision: &Decision) -> String {
     ];
     rows.extend(retry(decision.retry_after_s).map(|retry| ["retry after".into(), retry]));
     if decision.would_refuse {
-        rows.push([
-            "note".into(),
-            "the limits would deny it, but the policy is a shadow policy".into(),
-        ]);
+        let note = "the limits would deny it, but the policy is a shadow policy";
+        rows.push(["note".into(), note.into()]);
     }
     if decision.limits.is_empty() {
         return terminal::format_table(&rows);

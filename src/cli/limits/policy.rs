@@ -16,10 +16,9 @@ use tallykeep_primitives::bounds::CHECK_LIMITS_MAX;
 use tallykeep_primitives::duration;
 use tallykeep_primitives::limit::{Limit, Limits};
 
-use super::envoy::EnvoyImport;
+use super::envoy::{EnvoyImport, format_change};
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::clock;
-use crate::limits::envoy;
 use crate::target::parse_segment;
 use crate::terminal::{format_table, plain, print_value, to_json};
 use crate::{Endpoints, Error, exit, time};
@@ -180,9 +179,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Except { which, delete: true, .. } => {
             // Without the revision, a retry would also delete the exception that this one overrides.
             let Rule { revision, .. } = context.call(Request::get(which.path())).await?;
-            context
-                .call::<DeleteResponse>(Request::delete(which.path()).if_revision(revision))
-                .await?;
+            let delete = Request::delete(which.path()).if_revision(revision);
+            context.call::<DeleteResponse>(delete).await?;
             context.explain(which).await?;
         }
         Command::Except { which, limits, unlimited, blocked, ttl, flags, .. } => {
@@ -298,9 +296,7 @@ impl Context {
         match (self.as_json, &response.changes[..]) {
             (true, _) => println!("{}", to_json(&response)),
             (false, []) => println!("no difference"),
-            (false, changes) => {
-                changes.iter().for_each(|one| println!("{}", envoy::format_change(one)))
-            }
+            (false, changes) => changes.iter().for_each(|one| println!("{}", format_change(one))),
         }
         for line in &unsupported {
             eprintln!("differs from the file: {line}");

@@ -82,10 +82,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 save_receipt(&client, path, dir).await?;
             }
         }
-        let rows = header
-            .take()
-            .into_iter()
-            .chain(periods.iter().map(|period| period.to_row(time::format_millis)));
+        let rows = periods.iter().map(|period| period.to_row(time::format_millis));
+        let rows = header.take().into_iter().chain(rows);
         let text = match args.format {
             Format::Table => {
                 let rows = rows.map(|row| row.map(|cell| plain(&cell).into_owned()));

@@ -76,11 +76,8 @@ impl CaDirectory {
         if let Some(path) = files.find(|path| path.exists()) {
             return Err(Error::Exists(path.clone()));
         }
-        DirBuilder::new()
-            .recursive(true)
-            .mode(DIR_MODE)
-            .create(&self.path)
-            .map_err(failed(&self.path))?;
+        let created = DirBuilder::new().recursive(true).mode(DIR_MODE).create(&self.path);
+        created.map_err(failed(&self.path))?;
         for PairFiles { certificate, key, content } in pairs {
             write(key, KEY_MODE, &content.key, true)?;
             write(certificate, CERTIFICATE_MODE, &content.certificate, true)?;

@@ -173,15 +173,13 @@ fn issue_all(
     now_ms: u64,
 ) -> Result<Vec<directory::PairFiles>, Error> {
     let mut ids = BTreeSet::new();
-    nodes
-        .iter()
-        .map(|Node { id, hosts }| {
-            if !ids.insert(*id) {
-                return Err(Error::Arguments(format!("node {id} appears twice")));
-            }
-            Ok(dir.node_files(*id, issue_one(authority, *id, hosts, *days, now_ms)?))
-        })
-        .collect()
+    let issue = |Node { id, hosts }: &Node| {
+        if !ids.insert(*id) {
+            return Err(Error::Arguments(format!("node {id} appears twice")));
+        }
+        Ok(dir.node_files(*id, issue_one(authority, *id, hosts, *days, now_ms)?))
+    };
+    nodes.iter().map(issue).collect()
 }
 
 fn issue_one(

@@ -53,9 +53,8 @@ impl<'de> Visitor<'de> for ExportVisitor<'_, '_> {
                 "count" => count = Some(map.next_value::<u64>()?),
                 // A page of a query is not an export, and the log has more entries.
                 "cursor" => {
-                    return Err(A::Error::custom(
-                        "this is a page of /query with a cursor, not an export",
-                    ));
+                    let message = "this is a page of /query with a cursor, not an export";
+                    return Err(A::Error::custom(message));
                 }
                 _ => drop(map.next_value::<IgnoredAny>()?),
             }
@@ -95,9 +94,8 @@ impl<'de> Visitor<'de> for EntriesVisitor<'_, '_> {
         let mut number = 0;
         while let Some(text) = elements.next_element::<Box<RawValue>>()? {
             number += 1;
-            if let Err(error) =
-                (self.each)(Row { number, entry: Entry::parse(text.get().as_bytes()) })
-            {
+            let entry = Entry::parse(text.get().as_bytes());
+            if let Err(error) = (self.each)(Row { number, entry }) {
                 *self.failed = Some(error);
                 return Err(A::Error::custom("interrupted"));
             }

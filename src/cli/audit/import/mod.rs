@@ -109,10 +109,8 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
     }
 
     let mut sender = Sender::new(&client, &args, Pass::Load);
-    sender.bar = progress_bar(
-        "{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}",
-        Some(checked.parsed_rows()),
-    );
+    let template = "{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}";
+    sender.bar = progress_bar(template, Some(checked.parsed_rows()));
     let (batches, merging) = spawn_merger(sorter);
     send_all(&mut sender, batches).await?;
     let loaded = sender.counts;

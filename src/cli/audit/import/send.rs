@@ -138,20 +138,16 @@ impl<'a> Sender<'a> {
     }
 
     fn record_result(&mut self, row: (usize, u64), result: &EntryResult) {
+        use Code::{ImportConflict, ImportFuture, ImportOrder, OtherClass};
+
         let counts = &mut self.counts;
         let (count, is_reported) = match (result.status, Code::parse(&result.code)) {
             (200, _) if result.imported => (&mut counts.imported, false),
             (200, _) => (&mut counts.present, false),
             (_, Some(Code::ImportExpired)) => (&mut counts.expired, false),
-            (
-                _,
-                Some(
-                    Code::ImportOrder
-                    | Code::ImportConflict
-                    | Code::ImportFuture
-                    | Code::OtherClass,
-                ),
-            ) => (&mut counts.rejected, true),
+            (_, Some(ImportOrder | ImportConflict | ImportFuture | OtherClass)) => {
+                (&mut counts.rejected, true)
+            }
             (_, Some(Code::ObjectFull | Code::ObjectsFull)) => (&mut counts.over_quota, true),
             _ => return self.record_invalid(row, &result.detail),
         };

@@ -54,12 +54,10 @@ impl Batches {
     /// the end of the input.
     pub(super) async fn next(&mut self) -> io::Result<Option<Vec<Line>>> {
         let first = match self.overflow.take() {
-            Some(line) => line,
-            None => match self.lines.recv().await.transpose()? {
-                Some(line) => line,
-                None => return Ok(None),
-            },
+            None => self.lines.recv().await.transpose()?,
+            overflow => overflow,
         };
+        let Some(first) = first else { return Ok(None) };
         let until = self.linger.map(|linger| Instant::now() + linger);
         let mut bytes = request_bytes(&first);
         let mut batch = vec![first];
@@ -69,8 +67,7 @@ impl Batches {
                 Some(until) => timeout_at(until, next).await.unwrap_or(None),
                 None => next.await,
             };
-            let Some(line) = next else { break };
-            let line = line?;
+            let Some(line) = next.transpose()? else { break };
             bytes += request_bytes(&line);
             if bytes > IMPORT_BATCH_BYTES {
                 self.overflow = Some(line);

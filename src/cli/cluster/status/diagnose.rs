@@ -258,13 +258,8 @@ fn check_availability(
         // The members' addresses may be unreachable from this machine by design, for example if it is behind a proxy.
         let is_optional = probe.discovered.is_some()
             && !matches!(failure, Failure::Tls(TlsRejection::Expired, _));
-        add_probe_failure(
-            findings,
-            if is_optional { Warning } else { Problem },
-            node,
-            failure,
-            context,
-        );
+        let severity = if is_optional { Warning } else { Problem };
+        add_probe_failure(findings, severity, node, failure, context);
     }
     match state.probe.map(|probe| &probe.ready) {
         Some(Err(Failure::Unavailable(why))) => add_not_ready(findings, node, why),
