@@ -37,9 +37,9 @@ async fn locate(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> 
     if store.dir().map_or(url.ends_with(".tar"), |path| !path.is_dir()) {
         return store.into_file().await;
     }
-    let wanted = cluster.map(sanitize);
-    let is_wanted = |name: &Name| wanted.as_ref().is_none_or(|wanted| *wanted == name.cluster);
-    let mut names = store.list(is_wanted).await?.verified;
+    let target = cluster.map(sanitize);
+    let is_match = |name: &Name| target.as_ref().is_none_or(|target| *target == name.cluster);
+    let mut names = store.list(is_match).await?.verified;
     while let Some(name) = newest(&names).map_err(|all| ambiguity_error(&store, &all))?.cloned() {
         let file = store.file(&name).await?;
         let read = file.clone();

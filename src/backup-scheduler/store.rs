@@ -53,17 +53,17 @@ impl Store {
 
     /// Returns the backup directory, or `None` for a bucket.
     pub fn dir(&self) -> Option<&Path> {
-        self.location.folder.as_deref()
+        self.location.dir.as_deref()
     }
 
     /// Creates the directory, accessible only to its owner. Does nothing if it exists, or for a bucket.
     pub async fn create_dir(&self) -> io::Result<()> {
-        let Some(folder) = self.location.folder.clone() else { return Ok(()) };
+        let Some(dir) = self.location.dir.clone() else { return Ok(()) };
         blocking(move || {
-            let missing = folder.ancestors().take_while(|one| !one.is_dir()).count();
-            let created = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+            let missing = dir.ancestors().take_while(|one| !one.is_dir()).count();
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
             created.map_err(|error| with_context("cannot create the directory", &error))?;
-            let mut parents = folder.ancestors().skip(1).take(missing);
+            let mut parents = dir.ancestors().skip(1).take(missing);
             parents.try_for_each(|parent| File::open(parent)?.sync_all())
         })
         .await
@@ -105,9 +105,9 @@ impl Store {
         source: Source,
         free_bytes_min: u64,
     ) -> io::Result<String> {
-        if let Some(folder) = self.location.folder.clone() {
-            let path = folder.join(name.to_string());
-            let write = move || write_file(&folder, &path, source, free_bytes_min);
+        if let Some(dir) = self.location.dir.clone() {
+            let path = dir.join(name.to_string());
+            let write = move || write_file(&dir, &path, source, free_bytes_min);
             return background::run("backup", write).await;
         }
         let (store, contents) = (&self.location.store, source.contents.clone());
@@ -131,8 +131,8 @@ impl Store {
 
     /// Treats the store's URL as the address of a single backup file, and returns a handle to that file.
     pub async fn into_file(self) -> io::Result<BackupFile> {
-        let Self { url, location: Location { store, prefix, folder } } = self;
-        Ok(BackupFile(match folder {
+        let Self { url, location: Location { store, prefix, dir } } = self;
+        Ok(BackupFile(match dir {
             Some(path) => Address::Path(path),
             None => {
                 let meta = store.head(&prefix).await?;
@@ -176,14 +176,14 @@ impl Source {
     }
 }
 
-fn write_file(folder: &Path, path: &Path, source: Source, free_min: u64) -> io::Result<String> {
+fn write_file(dir: &Path, path: &Path, source: Source, free_min: u64) -> io::Result<String> {
     let mut left = source.contents.tar_bytes();
-    check_space(folder, left, free_min)?;
+    check_space(dir, left, free_min)?;
     let partial = PartialFile::create_private(path)?;
     source.write(&partial.file, |next| {
         // One large fsync at the end would delay those of the Raft log, on the same disk.
         partial.file.sync_data()?;
-        check_space(folder, left, free_min)?;
+        check_space(dir, left, free_min)?;
         left = left.saturating_sub(next.bytes);
         Ok(())
     })?;
@@ -196,8 +196,8 @@ fn write_file(folder: &Path, path: &Path, source: Source, free_min: u64) -> io::
     Ok(id)
 }
 
-fn check_space(folder: &Path, bytes: u64, free_min: u64) -> io::Result<()> {
-    let free = disk_space(folder)?.free;
+fn check_space(dir: &Path, bytes: u64, free_min: u64) -> io::Result<()> {
+    let free = disk_space(dir)?.free;
     if free >= bytes.saturating_add(free_min) {
         return Ok(());
     }

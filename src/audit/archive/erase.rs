@@ -72,9 +72,9 @@ impl Archiver {
     async fn erase_log(&mut self, log: &OpenedLog, redactions: &Redactions) -> io::Result<()> {
         let mut result = Ok(());
         for incarnation in self.archive.list_incarnations(&self.home).await? {
-            let folder = log_dir(&incarnation, &log.title, log.shard)?;
-            self.archive.remove_unfinished(&folder)?;
-            for file in self.archive.list_files(&folder).await? {
+            let dir = log_dir(&incarnation, &log.title, log.shard)?;
+            self.archive.remove_unfinished(&dir)?;
+            for file in self.archive.list_files(&dir).await? {
                 if redactions.range(file.entries.clone()).next().is_none() {
                     continue;
                 }

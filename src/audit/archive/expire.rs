@@ -89,7 +89,7 @@ impl Archiver {
         policy: &TrustPolicy,
         entries: Range<u64>,
     ) -> io::Result<()> {
-        let Some(Faults { from, corrupt: damaged }) =
+        let Some(Faults { from, corrupt }) =
             self.find_faults(object, shard, policy, &entries).await?
         else {
             return Ok(());
@@ -100,7 +100,7 @@ impl Archiver {
             "entries are missing from the archive: writing them again"
         );
         let path = self.write_segment(object, from).await?;
-        for file in damaged.iter().filter(|file| file.meta.location != path) {
+        for file in corrupt.iter().filter(|file| file.meta.location != path) {
             self.archive.remove(file).await?;
         }
         match self.find_faults(object, shard, policy, &entries).await? {
@@ -120,7 +120,7 @@ impl Archiver {
         let mut files =
             self.archive.list_files(&log_dir(&self.home, &shard.title, shard.number)?).await?;
         files.retain(|file| file.entries.start < entries.end && entries.start < file.entries.end);
-        let (mut covered, mut from, mut damaged) = (entries.start, None::<u64>, Vec::new());
+        let (mut covered, mut from, mut corrupt) = (entries.start, None::<u64>, Vec::new());
         for file in files {
             match self.verdict(object, shard, policy, &file).await? {
                 Some(Verdict::Intact) if file.entries.start <= covered => {
@@ -132,14 +132,14 @@ impl Archiver {
                     // Otherwise the file contains the remains of entries that the cluster no longer has.
                     if file.entries.start >= shard.first_sequence {
                         from = from.or(Some(file.entries.start));
-                        damaged.push(file);
+                        corrupt.push(file);
                     }
                 }
                 _ => {}
             }
         }
         let from = from.into_iter().chain((covered < entries.end).then_some(covered)).min();
-        Ok(from.map(|from| Faults { from, corrupt: damaged }))
+        Ok(from.map(|from| Faults { from, corrupt }))
     }
 
     /// Verifies a file, or returns its cached verdict. Returns `None` if it belongs to another history, after a disk

@@ -235,7 +235,7 @@ impl Archiver {
         // All are written first, so that one segment of the ledger covers them.
         for phase in [Phase::Write, Phase::Expire] {
             let deadline = Instant::now() + PHASE_TIME_MAX;
-            for (place, task) in tasks.iter_mut().enumerate() {
+            for (index, task) in tasks.iter_mut().enumerate() {
                 let done = match (phase, task.write_from, task.expire_until) {
                     (Phase::Write, Some(from), _) => {
                         self.write_segment(&task.object, from).await.map(drop)
@@ -249,8 +249,8 @@ impl Archiver {
                 } else if Instant::now() < deadline {
                     continue;
                 }
-                is_last &= place + 1 == tasks.len();
-                tasks.truncate(place + 1);
+                is_last &= index + 1 == tasks.len();
+                tasks.truncate(index + 1);
                 break;
             }
         }

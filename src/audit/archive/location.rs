@@ -16,11 +16,11 @@ pub struct Location {
     /// The path prefix of the files in `store`.
     pub prefix: Path,
     /// The local directory, or `None` for a bucket.
-    pub folder: Option<PathBuf>,
+    pub dir: Option<PathBuf>,
 }
 
 impl Location {
-    /// Parses `file:///folder` or `s3://bucket/prefix`. The credentials for a bucket, and its region or endpoint, come from
+    /// Parses `file:///directory` or `s3://bucket/prefix`. The credentials for a bucket, and its region or endpoint, come from
     /// the environment: `AWS_ACCESS_KEY_ID` and others.
     ///
     /// # Errors
@@ -45,7 +45,7 @@ impl Location {
             "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
             _ => store.into(),
         };
-        let folder = parsed.to_file_path().ok().filter(|_| parsed.scheme() == "file");
-        Ok(Self { store, prefix, folder })
+        let dir = parsed.to_file_path().ok().filter(|_| parsed.scheme() == "file");
+        Ok(Self { store, prefix, dir })
     }
 }

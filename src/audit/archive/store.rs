@@ -32,7 +32,7 @@ pub struct Archive {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     /// The local directory, or `None` for a bucket.
-    folder: Option<PathBuf>,
+    dir: Option<PathBuf>,
     /// Whether to create the directory if it is missing.
     creates_dir: bool,
 }
@@ -100,7 +100,7 @@ impl From<io::Error> for ReadError {
 impl Archive {
     /// Creates an archive at the root of `store`.
     pub fn from_store(store: Arc<dyn ObjectStore>) -> Self {
-        Self { store, prefix: Path::default(), folder: None, creates_dir: false }
+        Self { store, prefix: Path::default(), dir: None, creates_dir: false }
     }
 
     /// Opens the archive at `url`.
@@ -108,8 +108,8 @@ impl Archive {
     /// # Errors
     /// As [`Location::parse`].
     pub fn open(url: &str) -> Result<Self, String> {
-        let Location { store, prefix, folder } = Location::parse(url)?;
-        Ok(Self { store, prefix, folder, creates_dir: false })
+        let Location { store, prefix, dir } = Location::parse(url)?;
+        Ok(Self { store, prefix, dir, creates_dir: false })
     }
 
     /// Like [`Archive::open`], for a node whose configuration file specifies `own_url`. Only that directory is created
@@ -126,12 +126,12 @@ impl Archive {
     /// # Errors
     /// If the directory is missing.
     pub fn check_dir(&self) -> Result<(), String> {
-        let Some(folder) = self.folder.as_ref().filter(|_| !self.creates_dir) else {
+        let Some(dir) = self.dir.as_ref().filter(|_| !self.creates_dir) else {
             return Ok(());
         };
-        match run_blocking("archive", || folder.is_dir()) {
+        match run_blocking("archive", || dir.is_dir()) {
             true => Ok(()),
-            false => Err(format!("the directory {} does not exist on this node", folder.display())),
+            false => Err(format!("the directory {} does not exist on this node", dir.display())),
         }
     }
 
@@ -156,12 +156,12 @@ impl Archive {
     /// Removes the partial uploads that a crashed node left in a log's directory. Listings omit them, so erasure would
     /// miss them.
     pub(super) fn remove_unfinished(&self, log: &Path) -> io::Result<()> {
-        if self.folder.is_none() {
+        if self.dir.is_none() {
             return Ok(());
         }
-        let folder = LocalFileSystem::new().path_to_filesystem(log)?;
+        let dir = LocalFileSystem::new().path_to_filesystem(log)?;
         run_blocking("archive", || {
-            let files = match fs::read_dir(folder) {
+            let files = match fs::read_dir(dir) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                 files => files?,
             };

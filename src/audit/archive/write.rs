@@ -40,9 +40,9 @@ impl Archiver {
             bundle.ok_or_else(|| io::Error::other("entries expired in the meantime"))?;
         let (shard, signed) = (bundle.shard().clone(), bundle.checkpoint().clone());
         let Checkpoint { size, root, .. } = signed.checkpoint;
-        let folder = log_dir(&self.home, &shard.title, shard.number)?;
-        self.archive.remove_unfinished(&folder)?;
-        let path = File::path(&folder, &(from..size), &root);
+        let dir = log_dir(&self.home, &shard.title, shard.number)?;
+        self.archive.remove_unfinished(&dir)?;
+        let path = File::path(&dir, &(from..size), &root);
         let mut upload = self.archive.create(path.clone());
         if let Err(error) = upload_bundle(&mut bundle, &mut upload).await {
             upload.abort().await;

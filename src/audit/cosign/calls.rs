@@ -25,11 +25,11 @@ tallykeep_peer::calls! {
 /// Registers the handlers of the signing and erasure RPCs.
 pub fn route(router: &mut Router, cosign: &Cosign) {
     let inner = &cosign.inner;
-    router.add(HEAD, inner, async |inner, _, wanted| {
-        Ok(timeout(REQUEST_TIMEOUT, inner.checkpoint(&wanted, false)).await??.to_text())
+    router.add(HEAD, inner, async |inner, _, request| {
+        Ok(timeout(REQUEST_TIMEOUT, inner.checkpoint(&request, false)).await??.to_text())
     });
-    router.add(COSIGN, inner, async |inner, _, wanted| {
-        timeout(REQUEST_TIMEOUT, inner.cosigner.cosign(wanted)).await?
+    router.add(COSIGN, inner, async |inner, _, request| {
+        timeout(REQUEST_TIMEOUT, inner.cosigner.cosign(request)).await?
     });
     router.add(LOG_KEY, inner, async |inner, _, theirs| {
         timeout(REQUEST_TIMEOUT, inner.keys.exchange(&inner.node, theirs)).await?

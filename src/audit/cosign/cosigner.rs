@@ -228,12 +228,12 @@ mod tests {
         }
         let stored = |size| Tree::new(Mixed(&real, &forged), size);
         let signed = SignedTree { size: 300, root: real.root_at(300).unwrap() };
-        let wanted = SignedTree { size: 512, root: stored(512).root().unwrap() };
+        let requested = SignedTree { size: 512, root: stored(512).root().unwrap() };
         // Each root alone looks right.
         assert_eq!(stored(300).root().unwrap(), signed.root);
-        assert_eq!(Some(wanted.root), forged.root_at(512));
-        assert!(signed.check_consistent(&wanted, stored).is_err());
-        assert!(wanted.check_consistent(&signed, stored).is_err());
+        assert_eq!(Some(requested.root), forged.root_at(512));
+        assert!(signed.check_consistent(&requested, stored).is_err());
+        assert!(requested.check_consistent(&signed, stored).is_err());
 
         let grown = SignedTree { size: 512, root: real.root_at(512).unwrap() };
         signed.check_consistent(&grown, |size| Tree::new(&real, size)).unwrap();

@@ -170,7 +170,7 @@ async fn try_announce(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Resu
     let own = keys.seeds().log.clone();
     let replies =
         peers.iter().map(|peer| timeout(EXCHANGE_TIMEOUT, node.call(*peer, LOG_KEY, &own)));
-    let replies = join_all(replies).await.into_iter().filter_map(|answer| answer.ok()?.ok());
+    let replies = join_all(replies).await.into_iter().filter_map(|reply| reply.ok()?.ok());
     let replies: Vec<_> = replies.collect();
     for theirs in &replies {
         keys.exchange(node, theirs.clone()).await?;

@@ -243,9 +243,9 @@ impl Cosign {
         shard: u64,
         size: u64,
     ) -> Result<SignedCheckpoint> {
-        let wanted =
+        let request =
             SignRequest { object: object.clone(), shard, size, is_exact: false, since: None };
-        with_retries(|| Box::pin(self.inner.checkpoint(&wanted, true))).await
+        with_retries(|| Box::pin(self.inner.checkpoint(&request, true))).await
     }
 
     /// Returns the signed checkpoint for a head that the ledger records, with exactly `size` entries.
@@ -255,9 +255,9 @@ impl Cosign {
         shard: u64,
         size: u64,
     ) -> Result<SignedCheckpoint> {
-        let wanted =
+        let request =
             SignRequest { object: object.clone(), shard, size, is_exact: true, since: None };
-        with_retries(|| Box::pin(self.inner.checkpoint(&wanted, true))).await
+        with_retries(|| Box::pin(self.inner.checkpoint(&request, true))).await
     }
 
     /// Returns the trust policy for this shard's checkpoints. For the ledger, it includes this node's witnesses.
@@ -407,7 +407,7 @@ impl Inner {
     ) -> Comparison {
         // Read after the shard, so the entries are not newer.
         let since = self.node.state().position().index;
-        let wanted = SignRequest {
+        let request = SignRequest {
             object: object.clone(),
             shard: shard.number,
             size,
@@ -417,7 +417,7 @@ impl Inner {
         let voters = self.node.voters();
         let needed = majority(voters.len());
         let mut replies: FuturesUnordered<_> =
-            voters.into_iter().map(|id| self.request_cosignature(id, &wanted)).collect();
+            voters.into_iter().map(|id| self.request_cosignature(id, &request)).collect();
         let mut deadline = Instant::now() + COSIGN_TIMEOUT;
         let (mut same, mut others) = (Vec::new(), Vec::new());
         while let Ok(Some((id, reply))) = timeout_at(deadline, replies.next()).await {

@@ -16,7 +16,7 @@ pub struct LedgerState {
     /// Every retention that was set, in the order of the events.
     pub retentions: Vec<Retention>,
     /// The locations of the open logs.
-    places: BTreeSet<String>,
+    objects: BTreeSet<String>,
     last_shard: u64,
     is_locked: bool,
     /// The highest [`Self::cutoff_ms`] that the events show: for the logs of clients, and for the usage logs.
@@ -29,7 +29,7 @@ pub struct OpenLog {
     /// The log's day, name or id, as in its origin.
     pub title: String,
     /// The log's location: its namespace and object id, in hex.
-    pub place: String,
+    pub object: String,
 }
 
 /// A change of a retention.
@@ -58,7 +58,7 @@ impl LedgerState {
             Event::Opened { shard, ref log, ref object } => self.open_log(shard, log, object)?,
             Event::Expired(Head { shard, .. }) => {
                 let log = self.open_logs.remove(&shard).ok_or_else(|| not_open(shard))?;
-                self.places.remove(&log.place);
+                self.objects.remove(&log.object);
             }
             Event::Head(Head { shard, .. })
             | Event::Imported(Head { shard, .. })
@@ -85,16 +85,17 @@ impl LedgerState {
         Ok(())
     }
 
-    fn open_log(&mut self, shard: u64, title: &str, place: &str) -> Result<(), String> {
-        if shard <= self.last_shard || self.places.contains(place) {
+    fn open_log(&mut self, shard: u64, title: &str, object: &str) -> Result<(), String> {
+        if shard <= self.last_shard || self.objects.contains(object) {
             return Err(format!("fork: it opens the log {title} a second time"));
         }
         if !Origin::is_title(title) {
             return Err(format!("it opens a log with the malformed name {title}"));
         }
         self.last_shard = shard;
-        self.places.insert(place.to_owned());
-        self.open_logs.insert(shard, OpenLog { title: title.to_owned(), place: place.to_owned() });
+        self.objects.insert(object.to_owned());
+        self.open_logs
+            .insert(shard, OpenLog { title: title.to_owned(), object: object.to_owned() });
         Ok(())
     }
 

@@ -247,12 +247,12 @@ impl<H: HashReader> Tree<H> {
     fn load_tile(&mut self, level: u8, tile: u64) -> io::Result<&[Hash]> {
         let hashes = match self.tiles.entry((level, tile)) {
             std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
-            std::collections::btree_map::Entry::Vacant(place) => {
+            std::collections::btree_map::Entry::Vacant(slot) => {
                 let first = tile * TILE_WIDTH;
                 let complete = self.size >> (u32::from(level) * TILE_HEIGHT);
                 let count = (complete - first).min(TILE_WIDTH);
                 let count = usize::try_from(count).expect("at most 256");
-                place.insert(self.hashes.read(level, first, count)?)
+                slot.insert(self.hashes.read(level, first, count)?)
             }
         };
         Ok(hashes)

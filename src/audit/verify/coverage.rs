@@ -75,7 +75,7 @@ pub(super) fn check(
             {
                 findings.push(format!(
                     "the ledger has another log with the same name: {}/{shard}, at {}. Give its bundle too",
-                    log.title, log.place
+                    log.title, log.object
                 ));
             }
             continue;

@@ -34,7 +34,7 @@ pub(super) struct Records {
 /// The ledger's record of one log.
 pub(super) struct Log {
     pub title: String,
-    pub place: String,
+    pub object: String,
     pub opened: EventTime,
     /// In the order of the ledger, so sizes never decrease.
     pub heads: Vec<(EventTime, Head)>,
@@ -111,11 +111,11 @@ impl Records {
     fn apply(&mut self, now: EventTime, event: Event) -> Result<(), String> {
         self.state.apply(now.event, now.at_ms, &event)?;
         match event {
-            Event::Opened { shard, log: title, object: place } => {
+            Event::Opened { shard, log: title, object } => {
                 let (heads, redacted) = (Vec::new(), BTreeSet::new());
                 self.logs.insert(
                     shard,
-                    Log { title, place, opened: now, heads, archived: 0, redacted, expired: None },
+                    Log { title, object, opened: now, heads, archived: 0, redacted, expired: None },
                 );
             }
             Event::Head(head) | Event::Imported(head) | Event::Sealed(head) => {

@@ -192,7 +192,7 @@ impl Report<'_> {
             if titles.contains(&log.title) && !given.contains(shard) {
                 lines.push(format!(
                     "Note: the ledger has another log with the same name: {}/{shard}, at {}.",
-                    log.title, log.place
+                    log.title, log.object
                 ));
             }
         }

@@ -229,10 +229,10 @@ mod tests {
             for count in 0..=expired.len() {
                 let unread = expired[count..].iter().filter(|(offset, _)| *offset >= from);
                 let newest_ms = unread.map(|(_, at_ms)| *at_ms).max();
-                let told = expiries.newest_ms(count as u64, from);
-                prop_assert!(told >= newest_ms);
+                let reported = expiries.newest_ms(count as u64, from);
+                prop_assert!(reported >= newest_ms);
                 let is_merged = expired.len() > FEED_EXPIRIES_MAX;
-                prop_assert!(is_merged || told == newest_ms);
+                prop_assert!(is_merged || reported == newest_ms);
             }
         }
     }

@@ -84,7 +84,7 @@ impl KeyUsage {
     /// Returns the number of outcomes that use capacity at `now_ms`.
     pub fn count_at(&self, now_ms: u64) -> u64 {
         let kept = self.0.iter().filter(|(until_ms, _)| **until_ms > now_ms);
-        kept.fold(0, |taken, (_, answers)| taken.saturating_add(*answers))
+        kept.fold(0, |taken, (_, outcomes)| taken.saturating_add(*outcomes))
     }
 
     fn add(&mut self, now_ms: u64, until_ms: u64, outcomes: u64) {
@@ -170,9 +170,9 @@ impl KeyStore {
         let remaining = (operations.len() - before) as u64;
         let PendingKeys { used, ids } = match self.added.entry(record.client) {
             Entry::Occupied(added) => added.into_mut(),
-            Entry::Vacant(place) => {
+            Entry::Vacant(slot) => {
                 let used = KeyUsage::load(&tx.rows, &record.client)?;
-                place.insert(PendingKeys { used, ids: BTreeMap::new() })
+                slot.insert(PendingKeys { used, ids: BTreeMap::new() })
             }
         };
         let own = used.count_at(now_ms);

@@ -50,8 +50,8 @@ impl Sessions {
         for (key, value) in view.scan(Table::Session, &[], &[0xff; 9], usize::MAX)? {
             let session = keys::sequence(&key).unwrap_or_default();
             let (from, to) = keys::outcomes(session);
-            let answers = view.scan(Table::Outcome, &from, &to, usize::MAX)?;
-            let kept = answers.iter().filter_map(|(key, _)| keys::sequence(key)).collect();
+            let outcomes = view.scan(Table::Outcome, &from, &to, usize::MAX)?;
+            let kept = outcomes.iter().filter_map(|(key, _)| keys::sequence(key)).collect();
             open.insert(session, (codec::decode_stored(&value)?, kept));
         }
         Ok(Self { open })

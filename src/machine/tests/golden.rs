@@ -594,9 +594,8 @@ impl Runner {
         let last = self.sequences.entry(session).or_default();
         let sequence = number(args, "q")?.unwrap_or(*last + 1);
         *last = sequence.max(*last);
-        let answered_below = number(args, "below")?.unwrap_or(0);
-        let group =
-            Group { session, sequence, acked_below: answered_below, commands: Arc::new(commands) };
+        let acked_below = number(args, "below")?.unwrap_or(0);
+        let group = Group { session, sequence, acked_below, commands: Arc::new(commands) };
         match &mut self.batch {
             Some(batch) => {
                 batch.groups.push(group);
@@ -650,7 +649,7 @@ impl Runner {
                 self.session = *session;
             }
             let first = match outcome {
-                Outcome::Several(answered) => answered.first().map(|one| &one.outcome),
+                Outcome::Several(results) => results.first().map(|one| &one.outcome),
                 _ => None,
             };
             if let Outcome::CheckedAll { reservation: Some(NewReservation { id, .. }), .. } =
@@ -687,13 +686,10 @@ impl Runner {
             writeln!(output, "  no writes")?;
         }
         for event in &effects.events {
-            if let Event::NearQuota(NearQuota {
-                object, used, max, is_rejected: is_refused, ..
-            }) = event
-            {
+            if let Event::NearQuota(NearQuota { object, used, max, is_rejected, .. }) = event {
                 let what = object.map_or("objects", |object| self.names[&object.0].as_str());
-                let refused = if *is_refused { ", and more was refused" } else { "" };
-                writeln!(output, "  near its quota: {what}, {used} of {max}{refused}")?;
+                let suffix = if *is_rejected { ", and more was refused" } else { "" };
+                writeln!(output, "  near its quota: {what}, {used} of {max}{suffix}")?;
             }
         }
         Ok(())
@@ -741,8 +737,8 @@ impl Runner {
         let key = self.key(table, bytes);
         let value = match table {
             Table::Register if key == "keys" => {
-                let KeysRecord { alarms, from_ms, used: room, .. } = codec::decode(value)?;
-                format!("alarms={alarms} from={from_ms} {room:?}")
+                let KeysRecord { alarms, from_ms, used, .. } = codec::decode(value)?;
+                format!("alarms={alarms} from={from_ms} {used:?}")
             }
             Table::Register if key.starts_with("keys of ") => {
                 format!("{:?}", codec::decode::<KeyUsage>(value)?)
@@ -816,20 +812,15 @@ impl Runner {
             }
             Table::Key => {
                 let record: KeyRecord = codec::decode(value)?;
-                let KeyRecord {
-                    fingerprint,
-                    expires_ms,
-                    removed_ms,
-                    operations,
-                    outcomes: answers,
-                    ..
-                } = record;
-                let show = |place| answers.get(&place).map_or("nothing".to_owned(), show_outcome);
-                let answers: Vec<_> = (0..operations).map(show).collect();
+                let KeyRecord { fingerprint, expires_ms, removed_ms, operations, outcomes, .. } =
+                    record;
+                let show =
+                    |position| outcomes.get(&position).map_or("nothing".to_owned(), show_outcome);
+                let outcomes: Vec<_> = (0..operations).map(show).collect();
                 let fingerprint = text(&fingerprint);
                 format!(
                     "of={fingerprint} expires={expires_ms} removed={removed_ms} {}",
-                    answers.join("; ")
+                    outcomes.join("; ")
                 )
             }
             Table::Reservation => show_reservation(&codec::decode(value)?),
@@ -857,9 +848,8 @@ impl Runner {
             }
             Table::Day => self.names[value].clone(),
             Table::Session => {
-                let SessionRecord { node, used_ms, acked_below: answered_below } =
-                    codec::decode(value)?;
-                format!("node={node} used={used_ms} below={answered_below}")
+                let SessionRecord { node, used_ms, acked_below } = codec::decode(value)?;
+                format!("node={node} used={used_ms} below={acked_below}")
             }
             Table::Outcome => {
                 let outcomes = crate::records::OUTCOMES.decode(value)?;
@@ -1131,7 +1121,7 @@ fn show_outcome(outcome: &Outcome) -> String {
             let expires = reservation.map(|new| format!("\nreserved until {}", new.expires_ms));
             format!("{decisions}{}", expires.unwrap_or_default())
         }
-        Outcome::Hit { decisions, rejection: refusal, uncounted } => {
+        Outcome::Hit { decisions, rejection, uncounted } => {
             let lines = decisions.iter().map(|decision| {
                 let LimitDecision { allowed, remaining, retry_ms, .. } = decision.limit_decision;
                 let verdict = if allowed { "fits" } else { "over" };
@@ -1140,7 +1130,7 @@ fn show_outcome(outcome: &Outcome) -> String {
             let lost =
                 uncounted.iter().map(|(at, why)| format!("check {at} is not counted: {why:?}"));
             lines
-                .chain(refusal.map(|why| format!("{why:?}")))
+                .chain(rejection.map(|why| format!("{why:?}")))
                 .chain(lost)
                 .collect::<Vec<_>>()
                 .join("\n")
@@ -1170,9 +1160,9 @@ fn show_outcome(outcome: &Outcome) -> String {
                 "ticked: {windows} windows, {entries} entries, {shards} shards{reservations}{more}"
             )
         }
-        Outcome::Rejected(refusal) => format!("not carried out: {refusal:?}"),
-        Outcome::CheckRejected { position, rejection: refusal } => {
-            format!("not carried out: {refusal:?}, check {position}")
+        Outcome::Rejected(rejection) => format!("not carried out: {rejection:?}"),
+        Outcome::CheckRejected { position, rejection } => {
+            format!("not carried out: {rejection:?}, check {position}")
         }
         Outcome::Raised { version } => format!("raised to {version}"),
         Outcome::LegalHoldSet { existed } => {
@@ -1195,7 +1185,7 @@ fn show_outcome(outcome: &Outcome) -> String {
                 RedactStatus::Earlier { ledger } => {
                     format!("redacted earlier, see ledger {ledger}")
                 }
-                RedactStatus::Rejected(refusal) => format!("not carried out: {refusal:?}"),
+                RedactStatus::Rejected(rejection) => format!("not carried out: {rejection:?}"),
             };
             results.iter().map(result).collect::<Vec<_>>().join("; ")
         }
@@ -1210,24 +1200,22 @@ fn show_outcome(outcome: &Outcome) -> String {
         Outcome::Imported(placed) => {
             placed.iter().map(show_import_status).collect::<Vec<_>>().join("; ")
         }
-        Outcome::Several(answered) => {
+        Outcome::Several(results) => {
             let show = |OperationResult { outcome, replayed }: &OperationResult| {
                 let replayed = if *replayed { "replayed: " } else { "" };
                 format!("{replayed}{}", show_outcome(outcome))
             };
-            answered.iter().map(show).collect::<Vec<_>>().join("; ")
+            results.iter().map(show).collect::<Vec<_>>().join("; ")
         }
     }
 }
 
-fn show_decision(
-    Decision { limit_decision, limits, would_deny: would_refuse, now_ms }: &Decision,
-) -> String {
+fn show_decision(Decision { limit_decision, limits, would_deny, now_ms }: &Decision) -> String {
     let named = limits.iter().map(|(name, limit_decision)| {
         let name = name.as_deref().unwrap_or("without a name");
         format!("\n  {name}: {}", show_limit_decision(limit_decision))
     });
-    let shadow = if *would_refuse { ", by a shadow policy that would refuse it" } else { "" };
+    let shadow = if *would_deny { ", by a shadow policy that would refuse it" } else { "" };
     format!(
         "{now_ms}: {}{shadow}{}",
         show_limit_decision(limit_decision),
@@ -1299,7 +1287,7 @@ fn show_import_status(placed: &ImportStatus) -> String {
     match placed {
         ImportStatus::Added => "added".to_owned(),
         ImportStatus::Present => "present".to_owned(),
-        ImportStatus::Rejected(refusal) => format!("not taken: {refusal:?}"),
+        ImportStatus::Rejected(rejection) => format!("not taken: {rejection:?}"),
     }
 }
 

@@ -220,12 +220,12 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
 fn assert_keys(machine: &Machine, rows: &Memory) {
     let found = alarms(rows, Alarm::Key);
     let now_ms = machine.steady_ms();
-    let mut answers = 0;
+    let mut outcomes = 0;
     for (id, value) in rows.table(Table::Key) {
         let record: KeyRecord = codec::decode(value).unwrap();
         assert!(!record.outcomes.is_empty(), "a key keeps something");
         assert!(record.outcomes.values().all(Outcome::must_be_stored), "no refusal is kept");
-        assert!(record.outcomes.keys().all(|place| *place < record.operations));
+        assert!(record.outcomes.keys().all(|position| *position < record.operations));
         assert!(record.expires_ms <= record.removed_ms);
         let lists_it = |(alarm, ids): (&[u8], &[u8])| {
             found.contains(alarm)
@@ -234,7 +234,7 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
         };
         assert!(rows.table(Table::Alarm).any(lists_it), "a key has an alarm");
         if now_ms < record.expires_ms {
-            answers += record.outcomes.len() as u64;
+            outcomes += record.outcomes.len() as u64;
         }
     }
     assert_eq!(machine.keys.totals.alarms, found.len() as u64, "the alarms of keys are counted");
@@ -250,7 +250,7 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     }
     assert!(named.is_subset(&clients), "whoever has a row is named by an alarm, which removes it");
     assert_eq!(machine.keys.totals.used.count_at(now_ms), taken, "the room of all keys");
-    assert!(answers <= taken, "what is kept takes room");
+    assert!(outcomes <= taken, "what is kept takes room");
     let from_ms = machine.keys.totals.from_ms;
     assert!(
         found.iter().all(|key| keys::split_alarm(key).unwrap().0 >= from_ms),

@@ -190,11 +190,11 @@ impl Model {
             Command::One(operation) => self.operation(operation),
             Command::Several { key: Some(key), operations } => self.once(key, operations),
             Command::Several { key: None, operations } => {
-                let answered = operations.iter().map(|operation| OperationResult {
+                let results = operations.iter().map(|operation| OperationResult {
                     outcome: self.operation(operation),
                     replayed: false,
                 });
-                Outcome::Several(answered.collect())
+                Outcome::Several(results.collect())
             }
             _ => Outcome::Rejected(Rejection::Misplaced),
         });
@@ -348,17 +348,17 @@ impl Model {
             let places = self.places.iter().filter(|(client, until_ms, _)| {
                 now_ms < *until_ms && (*client == record.client) == is_own
             });
-            places.map(|(_, _, answers)| answers).sum()
+            places.map(|(_, _, outcomes)| outcomes).sum()
         };
         let before = record.outcomes.len();
-        let wanted = taken(true) + operations.len() - before;
+        let needed = taken(true) + operations.len() - before;
         // A client may use half of the space that the others leave, rounded up.
         let left = settings.answers_max.saturating_sub(taken(false) as u64);
-        if before < operations.len() && wanted as u64 > left - left / 2 {
+        if before < operations.len() && needed as u64 > left - left / 2 {
             return Outcome::Rejected(Rejection::KeysFull);
         }
-        let answered = (0..).zip(operations).map(|(place, operation)| {
-            let before = record.outcomes.get(&place).cloned();
+        let results = (0..).zip(operations).map(|(position, operation)| {
+            let before = record.outcomes.get(&position).cloned();
             let replayed = before.is_some();
             let outcome = before.unwrap_or_else(|| self.operation(operation));
             let is_kept = match &outcome {
@@ -366,23 +366,23 @@ impl Model {
                 other => !matches!(other, Outcome::Rejected(_)),
             };
             if is_kept {
-                record.outcomes.insert(place, outcome.clone());
+                record.outcomes.insert(position, outcome.clone());
             }
             OperationResult { outcome, replayed }
         });
-        let answered = answered.collect();
+        let results = results.collect();
         let kept = record.outcomes.len() - before;
         if kept > 0 {
             self.places.push((record.client, record.removed_ms, kept));
             self.keys.insert(key.id, record);
         }
-        Outcome::Several(answered)
+        Outcome::Several(results)
     }
 
     fn set_policy(&mut self, set: &SetPolicy) -> Outcome {
         let SetPolicy { namespace, type_, policy, .. } = set;
-        let place = (*namespace, type_.clone());
-        let before = self.policies.remove(&place);
+        let key = (*namespace, type_.clone());
+        let before = self.policies.remove(&key);
         let outcome = Outcome::PolicySet { before: before.clone().map(|(policy, _)| policy) };
         match policy {
             Some(policy) => {
@@ -390,7 +390,7 @@ impl Model {
                     Some((same, since_ms)) if same == *policy => since_ms,
                     _ => self.now_ms,
                 };
-                self.policies.insert(place, (policy.clone(), since_ms));
+                self.policies.insert(key, (policy.clone(), since_ms));
                 self.had_policies = true;
             }
             None => self.exceptions.retain(|(space, of, _), _| (*space, of) != (*namespace, type_)),
@@ -403,10 +403,10 @@ impl Model {
         if !self.policies.contains_key(&(*namespace, type_.clone())) {
             return Outcome::Rejected(Rejection::NoPolicy);
         }
-        let place = (*namespace, type_.clone(), identifier.clone());
-        let before = self.exceptions.remove(&place);
+        let key = (*namespace, type_.clone(), identifier.clone());
+        let before = self.exceptions.remove(&key);
         if let Some(exception) = exception {
-            self.exceptions.insert(place, exception.clone());
+            self.exceptions.insert(key, exception.clone());
         }
         Outcome::ExceptionSet { before: before.map(|exception| (exception, None)) }
     }
@@ -463,10 +463,10 @@ impl Model {
         let before = is_look.then(|| self.cells.clone());
         let mut outcome = self.decide(check, count);
         if is_look
-            && let refused @ Outcome::Rejected(_) =
+            && let rejected @ Outcome::Rejected(_) =
                 self.decide(&Check { cost: Cost::new(1), ..check.clone() }, count)
         {
-            outcome = refused;
+            outcome = rejected;
         }
         self.cells = before.unwrap_or(std::mem::take(&mut self.cells));
         outcome
@@ -477,13 +477,13 @@ impl Model {
         let limits = match &check.limits {
             CheckLimits::Own(limits) => limits.clone(),
             CheckLimits::Policy(type_) => {
-                let place = (check.object.namespace, type_.clone());
-                let Some((policy, _)) = self.policies.get(&place) else {
+                let key = (check.object.namespace, type_.clone());
+                let Some((policy, _)) = self.policies.get(&key) else {
                     return Outcome::Rejected(Rejection::NoPolicy);
                 };
                 is_shadow = policy.is_shadow;
                 names.extend(policy.limits.iter().filter_map(|limit| limit.name.clone()));
-                let exception = self.exceptions.get(&(place.0, place.1, check.identifier.clone()));
+                let exception = self.exceptions.get(&(key.0, key.1, check.identifier.clone()));
                 let now_ms = self.now_ms;
                 match exception {
                     Some(Exception::Limits(limits)) => limits.clone(),
@@ -576,8 +576,8 @@ impl Model {
         cell.remove_ended(now_ms);
         cell.limits.extend(changed);
         let (object, identifier) = (&check.object, &check.identifier);
-        if let Some(refusal) = self.check_cell_quota(object, identifier, before.as_ref(), &cell) {
-            return Outcome::Rejected(refusal);
+        if let Some(rejection) = self.check_cell_quota(object, identifier, before.as_ref(), &cell) {
+            return Outcome::Rejected(rejection);
         }
         let ends_ms = cell.ends_ms().unwrap();
         cell.alarm_ms = before.map_or(ends_ms, |before| before.alarm_ms.min(ends_ms));
@@ -687,8 +687,8 @@ impl Model {
         };
         let day = DAYS.iter().position(|day| super::plans::namespace().object(day).id == object.id);
         let body = Bytes::from(text);
-        if let Some(refusal) = self.check_entry_quota(&object, &body) {
-            return Outcome::Rejected(refusal);
+        if let Some(rejection) = self.check_entry_quota(&object, &body) {
+            return Outcome::Rejected(rejection);
         }
         let shard = self.shard(&object, day.map(|day| day as u32));
         shard.entries.push((now_ms, entry.terms, body));
@@ -697,14 +697,14 @@ impl Model {
 
     fn import(&mut self, import: &Import) -> Outcome {
         let mut full = BTreeMap::new();
-        let place = |entry: &ImportedEntry| {
+        let locate = |entry: &ImportedEntry| {
             let placed = self.import_entry(entry, import.keep_expired, &full);
             if let ImportStatus::Rejected(Rejection::ObjectFull | Rejection::ObjectsFull) = placed {
                 full.insert(entry.object.id, placed);
             }
             placed
         };
-        let placed: Vec<_> = import.entries.iter().map(place).collect();
+        let placed: Vec<_> = import.entries.iter().map(locate).collect();
         let added = import
             .entries
             .iter()
@@ -726,14 +726,15 @@ impl Model {
         full: &BTreeMap<ObjectId, ImportStatus>,
     ) -> ImportStatus {
         let ImportedEntry { object, day, at_ms, terms, body } = entry;
-        let place = |at_ms: u64, body: &Bytes| {
+        let sort_key = |at_ms: u64, body: &Bytes| {
             let text = String::from_utf8_lossy(body);
             let id = text.strip_prefix("{\"id\":\"").map(|text| text[..1].to_owned());
             (at_ms, id)
         };
-        let wanted = place(*at_ms, body);
+        let target = sort_key(*at_ms, body);
         let entries = self.shards.get(&object.id).map_or(&[][..], |shard| &shard.entries);
-        if let Some((_, _, there)) = entries.iter().find(|(ms, _, text)| place(*ms, text) == wanted)
+        if let Some((_, _, there)) =
+            entries.iter().find(|(ms, _, text)| sort_key(*ms, text) == target)
         {
             let is_redacted = there.windows(10).any(|part| part == br#""payload":"#);
             return match there == body || is_redacted {
@@ -741,7 +742,7 @@ impl Model {
                 false => ImportStatus::Rejected(Rejection::ImportConflict),
             };
         }
-        if entries.iter().any(|(ms, _, text)| place(*ms, text) > wanted) {
+        if entries.iter().any(|(ms, _, text)| sort_key(*ms, text) > target) {
             return ImportStatus::Rejected(Rejection::ImportOrder);
         }
         if *at_ms >= self.now_ms {
@@ -754,8 +755,8 @@ impl Model {
         if let Some(placed) = full.get(&object.id) {
             return *placed;
         }
-        if let Some(refusal) = self.check_entry_quota(object, body) {
-            return ImportStatus::Rejected(refusal);
+        if let Some(rejection) = self.check_entry_quota(object, body) {
+            return ImportStatus::Rejected(rejection);
         }
         let now_ms = self.now_ms;
         let shard = self.shard(object, Some(*day));
@@ -781,14 +782,14 @@ impl Model {
         ledger: u64,
     ) -> RedactStatus {
         let found = self.shards.get_mut(&of.object.id).and_then(|shard| {
-            let place = (entry.index as usize).checked_sub(shard.removed)?;
-            (entry_id(&shard.entries.get(place)?.2) == entry.id.as_bytes())
-                .then_some((shard, place))
+            let position = (entry.index as usize).checked_sub(shard.removed)?;
+            (entry_id(&shard.entries.get(position)?.2) == entry.id.as_bytes())
+                .then_some((shard, position))
         });
-        let Some((shard, place)) = found else {
+        let Some((shard, position)) = found else {
             return RedactStatus::Rejected(Rejection::UnknownEntry);
         };
-        let (at_ms, terms, body) = &mut shard.entries[place];
+        let (at_ms, terms, body) = &mut shard.entries[position];
         let text = String::from_utf8(body.to_vec()).unwrap();
         if let Some((_, rest)) = text.split_once(r#""details":{"ledger":"#) {
             return match rest.split(',').next().unwrap().parse().unwrap() {

@@ -37,7 +37,7 @@ enum PlannedGroup {
         back: u64,
         number: Number,
         /// The number of newest groups that are unacknowledged, if the group reports it.
-        unanswered: Option<u64>,
+        unacked: Option<u64>,
         commands: Vec<PlannedCommand>,
     },
     /// A command that is not allowed where it is.
@@ -128,7 +128,7 @@ fn full_session() -> Plan {
     let unconfirmed = || PlannedGroup::Operations {
         back: 0,
         number: Number::Next,
-        unanswered: None,
+        unacked: None,
         commands: Vec::new(),
     };
     let groups = (0..=SESSION_OUTCOMES_MAX).map(|_| unconfirmed());
@@ -142,11 +142,11 @@ fn group() -> impl Strategy<Value = PlannedGroup> {
         1 => (1..3u64).prop_map(Number::Ahead),
         3 => (1..6u64).prop_map(Number::Again),
     ];
-    let unanswered = prop::option::weighted(0.04, 0..8u64);
+    let unacked = prop::option::weighted(0.04, 0..8u64);
     let commands = prop::collection::vec(command(), 0..5);
     let operations =
-        (back, number, unanswered, commands).prop_map(|(back, number, unanswered, commands)| {
-            PlannedGroup::Operations { back, number, unanswered, commands }
+        (back, number, unacked, commands).prop_map(|(back, number, unacked, commands)| {
+            PlannedGroup::Operations { back, number, unacked, commands }
         });
     let outside = prop_oneof![
         1 => (1..4u64).prop_map(|node| Command::OpenSession { node }),
@@ -487,7 +487,7 @@ impl Sender {
         for outcome in outcomes {
             let GroupOutcome::Done(outcomes) = outcome else { continue };
             let several = outcomes.iter().flat_map(|outcome| match outcome {
-                Outcome::Several(answered) => answered.iter().map(|one| &one.outcome).collect(),
+                Outcome::Several(results) => results.iter().map(|one| &one.outcome).collect(),
                 one => vec![one],
             });
             self.reserved.extend(several.filter_map(|outcome| match outcome {
@@ -519,10 +519,10 @@ impl Sender {
             PlannedGroup::Misplaced { outside: false } => {
                 self.group(sessions.max(1), &Number::Next, None, vec![Command::Tick])
             }
-            PlannedGroup::Operations { back, number, unanswered, commands } => {
+            PlannedGroup::Operations { back, number, unacked, commands } => {
                 let session = sessions.checked_sub(*back).unwrap_or(sessions + 1).max(1);
                 let commands = commands.iter().map(|command| self.command(command)).collect();
-                self.group(session, number, *unanswered, commands)
+                self.group(session, number, *unacked, commands)
             }
         });
         Batch { at_ms, groups: groups.collect(), random: [self.batches; RANDOM_BYTES] }
@@ -532,7 +532,7 @@ impl Sender {
         &mut self,
         session: u64,
         number: &Number,
-        unanswered: Option<u64>,
+        unacked: Option<u64>,
         commands: Vec<Command>,
     ) -> Group {
         let sent = self.sent.range((session, 0)..(session + 1, 0));
@@ -542,9 +542,9 @@ impl Sender {
             Number::Ahead(ahead) => next + ahead,
             Number::Again(back) => next.saturating_sub(*back),
         };
-        let answered_below = unanswered.map_or(0, |unanswered| next.saturating_sub(unanswered));
+        let acked_below = unacked.map_or(0, |unacked| next.saturating_sub(unacked));
         let commands = self.sent.entry((session, sequence)).or_insert(Arc::new(commands)).clone();
-        Group { session, sequence, acked_below: answered_below, commands }
+        Group { session, sequence, acked_below, commands }
     }
 
     fn command(&mut self, planned: &PlannedCommand) -> Command {

@@ -87,7 +87,7 @@ impl Cursor {
 /// Identifies a query: 8 bytes of the SHA-256 of its scope, its filter and, for a count, its grouping.
 fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [u8; 8] {
     // The object's name is left out: by name or by id, it is the same shard.
-    let place = match scope {
+    let location = match scope {
         Scope::Namespace(namespace) => (*namespace, None),
         Scope::Object(object) => (object.namespace, Some(object.id)),
     };
@@ -99,7 +99,8 @@ fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [
             .map(|(path, all)| (path.as_str(), Vec::from_iter(all.iter().map(Scalar::as_json)))),
     );
     let times = (filter.start_ms, filter.end_ms, filter.order);
-    let bytes = codec::encode_as(1, &(place, times, texts, details, grouping.map(Grouping::name)));
+    let bytes =
+        codec::encode_as(1, &(location, times, texts, details, grouping.map(Grouping::name)));
     *Sha256::digest(bytes).first_chunk().expect("a digest has 32 bytes")
 }
 

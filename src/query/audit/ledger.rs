@@ -91,25 +91,25 @@ pub fn find_opened_logs(
     shards: impl Iterator<Item = u64>,
 ) -> io::Result<Vec<OpenedLog>> {
     let size = load_shard(snapshot, &ledger::object())?.map_or(0, |ledger| ledger.next_sequence);
-    let find = |wanted: u64| {
+    let find = |target: u64| {
         // Logs are numbered in the order of their events.
         let (mut low, mut high) = (0, size);
         while low < high {
             let middle = low + (high - low) / 2;
             match ledger_events(snapshot, "opened", middle, 1)?.pop() {
-                Some((_, Event::Opened { shard, log, object })) if shard == wanted => {
+                Some((_, Event::Opened { shard, log, object })) if shard == target => {
                     let object = ledger::decode_object(&object);
                     let object =
                         object.ok_or_else(|| inconsistent("invalid log location in the ledger"))?;
                     return Ok(OpenedLog { shard, title: log, object });
                 }
-                Some((sequence, Event::Opened { shard, .. })) if shard < wanted => {
+                Some((sequence, Event::Opened { shard, .. })) if shard < target => {
                     low = sequence + 1
                 }
                 _ => high = middle,
             }
         }
-        Err(inconsistent(format!("the ledger has no record of shard {wanted}")))
+        Err(inconsistent(format!("the ledger has no record of shard {target}")))
     };
     shards.filter(|shard| *shard != ledger::NUMBER).map(find).collect()
 }
@@ -209,7 +209,7 @@ fn check_shard(
     let mut wrong = Vec::new();
     let mut day = shard.day;
     match replayed.open_logs.remove(&shard.number) {
-        Some(log) if log.place == ledger::encode_object(object) => {
+        Some(log) if log.object == ledger::encode_object(object) => {
             day = parse_day(&log.title).or(day)
         }
         _ => wrong.push("the ledger has no record of this log at this location"),

@@ -162,12 +162,12 @@ impl Log {
                 let json: serde_json::Value = serde_json::from_slice(entry.body).unwrap();
                 if filter.start_ms.is_none_or(|start| entry.at_ms >= start)
                     && filter.end_ms.is_none_or(|end| entry.at_ms <= end)
-                    && filter.texts.iter().all(|(field, wanted)| {
-                        wanted.iter().any(|text| json[field.name()] == **text)
+                    && filter.texts.iter().all(|(field, values)| {
+                        values.iter().any(|text| json[field.name()] == **text)
                     })
-                    && filter.details.iter().all(|(path, wanted)| {
+                    && filter.details.iter().all(|(path, values)| {
                         let found = json["details"][path.as_str()].to_string();
-                        wanted.iter().any(|value| value.as_json() == found)
+                        values.iter().any(|value| value.as_json() == found)
                     })
                 {
                     found.push(entry.body.to_vec());

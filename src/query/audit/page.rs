@@ -73,11 +73,11 @@ pub(crate) fn page_with_budget(
     let position = 'walk: loop {
         // One entry more than fits, so that the last page has no cursor. Without an index for each filter, any number
         // of entries may have to be read to find that many.
-        let wanted = match filter.is_indexed() {
+        let needed = match filter.is_indexed() {
             true => limit.saturating_add(1) - entries.len(),
             false => usize::MAX,
         };
-        let Some(matches) = walk.next_matches(snapshot, wanted)? else { break None };
+        let Some(matches) = walk.next_matches(snapshot, needed)? else { break None };
         for Match { sequence, text, .. } in matches {
             bytes += text.len();
             let is_full = entries.len() == limit || (bytes > budget.bytes && !entries.is_empty());

@@ -218,12 +218,12 @@ impl Reader {
         let mut ascending: Vec<_> = self.found.iter().copied().collect();
         ascending.sort_unstable();
         let mut chunk = Chunk::new(self.order);
-        let mut wanted = ascending.iter().copied().peekable();
+        let mut pending = ascending.iter().copied().peekable();
         let mut wants_more = true;
         if span.len() <= SCAN_GAP_MAX * ascending.len() as u64 {
             let (from, to) = span.keys(|sequence| keys::entry(self.number, sequence));
             snapshot.visit_range(Table::Entry, (&from, &to), true, &mut |key, value| {
-                if wanted.next_if(|next| keys::sequence(key) == Some(*next)).is_some() {
+                if pending.next_if(|next| keys::sequence(key) == Some(*next)).is_some() {
                     wants_more = chunk.add(key, value);
                 }
                 wants_more
@@ -234,12 +234,12 @@ impl Reader {
             let mut asked = keys.iter();
             snapshot.visit_keys(Table::Entry, &keys, &mut |value| {
                 let (Some(key), Some(value)) = (asked.next(), value) else { return false };
-                wanted.next();
+                pending.next();
                 wants_more = chunk.add(key, value);
                 wants_more
             })?;
         }
-        if wants_more && let Some(lost) = wanted.next() {
+        if wants_more && let Some(lost) = pending.next() {
             return Err(missing_entry(self.number, SequenceRange::single(lost)));
         }
         let matches = self.decode_rows(snapshot, chunk.into_rows()?, rows_read)?;

@@ -225,19 +225,19 @@ mod tests {
             let times: Vec<u64> = (0..2_000).map(spread).collect();
             times.iter().for_each(|at_ms| drop(log.append(day, *at_ms, [None; 4])));
             let shard = load_shard(&log.rows, &Log::object(day)).unwrap().expect("it has entries");
-            for wanted in
+            for target_ms in
                 times.iter().flat_map(|at_ms| [at_ms.saturating_sub(1), *at_ms, at_ms + 1])
             {
-                let passes = |entry: &EntryRecord<'_>| entry.at_ms >= wanted;
+                let passes = |entry: &EntryRecord<'_>| entry.at_ms >= target_ms;
                 let run = shard.runs().next().unwrap();
                 let found = SequenceRange::from_run(run).find_first(
                     &log.rows,
                     (shard.number, run),
-                    wanted,
+                    target_ms,
                     passes,
                 );
-                let expected = times.partition_point(|at_ms| *at_ms < wanted);
-                assert_eq!(found.unwrap(), expected as u64, "{wanted}");
+                let expected = times.partition_point(|at_ms| *at_ms < target_ms);
+                assert_eq!(found.unwrap(), expected as u64, "{target_ms}");
             }
         }
     }

@@ -61,15 +61,15 @@ pub fn find(
     while let Some((_, object, shard)) = shards.next(snapshot, &filter)? {
         for run in shard.runs().filter(|run| filter.overlaps(run)) {
             // Entries are sorted by time, and those with the same time by id.
-            let (wanted, of) = ((at_ms, id.as_bytes()), (shard.number, run));
+            let (target, of) = ((at_ms, id.as_bytes()), (shard.number, run));
             let sequence =
                 SequenceRange::from_run(run).find_first(snapshot, of, at_ms, |entry| {
-                    (entry.at_ms, entry_id(entry.body)) >= wanted
+                    (entry.at_ms, entry_id(entry.body)) >= target
                 })?;
             let value = snapshot.get(Table::Entry, &keys::entry(shard.number, sequence))?;
             let Some(value) = value else { continue };
             let entry = EntryRecord::decode(&value)?;
-            if (entry.at_ms, entry_id(entry.body)) == wanted {
+            if (entry.at_ms, entry_id(entry.body)) == target {
                 entry.verify_checksum()?;
                 let (salt, text, terms) = (entry.salt, entry.body.to_vec(), entry.terms);
                 return Ok(Some(LocatedEntry {
@@ -354,11 +354,11 @@ mod tests {
         let entries: Vec<_> = (0..700).map(|at| log.append(3, 1000 + at / 3, [None; 4])).collect();
         log.expire(3, 300);
         let scope = Scope::Namespace(super::super::log::NAMESPACE);
-        for wanted in [300usize, 301, 512, 699] {
-            let id = String::from_utf8(entry_id(&entries[wanted]).to_vec()).unwrap();
-            let at_ms = 1000 + wanted as u64 / 3;
+        for target in [300usize, 301, 512, 699] {
+            let id = String::from_utf8(entry_id(&entries[target]).to_vec()).unwrap();
+            let at_ms = 1000 + target as u64 / 3;
             let found = find(&log.rows, &scope, at_ms, &id).unwrap().expect("it is there");
-            assert_eq!(found.text, entries[wanted]);
+            assert_eq!(found.text, entries[target]);
             let payload = tallykeep_tlog::payload_hash(&found.salt, &found.text);
             let leaf = leaf_hash(tallykeep_tlog::leaf_text(&id, at_ms, &payload, None).as_bytes());
             for size in [found.sequence + 1, 700] {

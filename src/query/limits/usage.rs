@@ -136,14 +136,14 @@ impl Page<'_> {
         now_ms: u64,
         from: Vec<u8>,
     ) -> io::Result<Option<Cursor>> {
-        let Query { namespace, type_, identifier: wanted, .. } = self.query;
+        let Query { namespace, type_, identifier: target, .. } = self.query;
         let hash = type_.as_deref().map(type_hash);
         // No byte of a text in UTF-8 is 0xff.
         let after_type = |hash| [keys::meters(*namespace, hash, ""), vec![0xff]].concat();
         let mut from = from.max(keys::meters(*namespace, hash.unwrap_or(0), ""));
         let to = after_type(hash.unwrap_or(u64::MAX));
         // For a single identifier, the scan seeks from type to type.
-        let rows = if wanted.is_some() { 1 } else { READ_OBJECTS };
+        let rows = if target.is_some() { 1 } else { READ_OBJECTS };
         while from < to {
             let rows = snapshot.scan(Table::Cell, &from, &to, rows)?;
             if rows.is_empty() {
@@ -156,12 +156,12 @@ impl Page<'_> {
                 self.rows_read += 1;
                 let (_, hash, identifier) =
                     keys::split_meters(&key).ok_or_else(|| inconsistent("invalid meter key"))?;
-                if wanted.as_ref().is_none_or(|wanted| wanted == identifier) {
+                if target.as_ref().is_none_or(|target| target == identifier) {
                     self.add_open((snapshot, now_ms), identifier, &row)?;
                 }
-                from = match wanted {
-                    Some(wanted) if identifier < wanted.as_str() => {
-                        keys::meters(*namespace, hash, wanted)
+                from = match target {
+                    Some(target) if identifier < target.as_str() => {
+                        keys::meters(*namespace, hash, target)
                     }
                     Some(_) => after_type(hash),
                     None => [&key[..], &[0]].concat(),

@@ -107,11 +107,12 @@ fn read_summaries(
     found: Vec<ObjectKey>,
     retention_ms: u64,
 ) -> io::Result<Vec<ObjectSummary>> {
-    let wanted = found
+    let cell_keys = found
         .iter()
         .filter_map(|found| Some((keys::split_object(&found.key)?, found.name.as_ref()?)));
-    let wanted = wanted.flat_map(|(object, name)| cells::keys_by_name(&object, name)).collect();
-    let snapshot = source.with_cells(wanted);
+    let cell_keys =
+        cell_keys.flat_map(|(object, name)| cells::keys_by_name(&object, name)).collect();
+    let snapshot = source.with_cells(cell_keys);
     let rows: Vec<_> = found.iter().map(|found| found.key.clone()).collect();
     let mut records = Vec::with_capacity(rows.len());
     snapshot.visit_keys(Table::Object, &rows, &mut |value| {

@@ -152,11 +152,11 @@ fn read_entries(
     let (_, to) = keys::entries(shard.number);
     let (mut storage, mut bytes) = (Vec::new(), 0);
     while storage.len() < limit && bytes < OBJECT_BYTES_SHOWN_MAX {
-        let (from, mut wanted) = (keys::entry(shard.number, next), limit - storage.len());
+        let (from, mut remaining) = (keys::entry(shard.number, next), limit - storage.len());
         let mut chunk = Chunk::new(Order::Asc);
         snapshot.visit_range(Table::Entry, (&from, &to), false, &mut |key, value| {
-            wanted -= 1;
-            chunk.add(key, value) && wanted > 0
+            remaining -= 1;
+            chunk.add(key, value) && remaining > 0
         })?;
         let is_last = !chunk.is_truncated();
         for (sequence, row) in chunk.into_rows()? {

@@ -64,8 +64,8 @@ fn namespace() -> Namespace {
 /// Stores a limiter with these identifiers. The first has one request, the second has two, and so on.
 fn limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
     let mut usage = LimiterSize::default();
-    for (place, identifier) in identifiers.iter().enumerate() {
-        let count = place as u64 + 1;
+    for (index, identifier) in identifiers.iter().enumerate() {
+        let count = index as u64 + 1;
         let window = Window { count, start_ms: 7, ends_ms: 100 + count, ..Window::default() };
         let (limit, counter) =
             (tallykeep_primitives::limit::Limit::new(1, 1), Counter::FixedWindow(window));
@@ -168,9 +168,9 @@ fn a_list_tolerates_writes_between_its_pages() {
         number += 1;
         limiter(log, &namespace().object(&name), &[&name]);
     });
-    let told: Vec<_> = listed.iter().filter_map(|one| one.name.as_deref()).collect();
+    let returned: Vec<_> = listed.iter().filter_map(|one| one.name.as_deref()).collect();
     for name in NAMES {
-        assert_eq!(told.iter().filter(|told| **told == name).count(), 1, "{name}");
+        assert_eq!(returned.iter().filter(|returned| **returned == name).count(), 1, "{name}");
     }
 }
 
@@ -193,18 +193,18 @@ fn showing_a_limiter_with_extra_identifiers_scans_all_cells() {
     assert!(pages(&mut store, "s", 9, |_, _| {}).iter().all(|one| one.id != unnamed.id));
 
     for limit in 1..=5 {
-        let (mut told, mut cursor) = (Vec::new(), None);
+        let (mut returned, mut cursor) = (Vec::new(), None);
         loop {
             let shown = show(&store, &shared, limit, cursor.as_ref(), 0).unwrap().unwrap();
             assert_eq!(shown.sizes, Sizes { keys: 4, bytes: 261, alarm_ms: Some(91) });
-            told.extend(shown.storage.into_iter().map(|(key, _)| key));
+            returned.extend(shown.storage.into_iter().map(|(key, _)| key));
             cursor = shown.cursor;
             if cursor.is_none() {
                 break;
             }
         }
         let expected = ["a", "b", "c", "é"].map(|identifier| format!("ratelimit:{identifier}"));
-        assert_eq!(told, expected, "by {limit}");
+        assert_eq!(returned, expected, "by {limit}");
     }
     let shown = show(&store, &unnamed, 9, None, 0).unwrap().unwrap();
     let value = br#"{"count":1,"windowStart":7}"#.as_slice();
@@ -222,11 +222,11 @@ fn a_shard_is_shown_in_the_order_of_its_log() {
     let bodies: Vec<_> = (0..100).map(|at_ms| log.append(1, at_ms, texts)).collect();
     log.expire(1, 3);
     let (store, object) = (Store(log), Log::object(1));
-    let (mut told, mut cursor) = (Vec::new(), None);
+    let (mut returned, mut cursor) = (Vec::new(), None);
     loop {
         let shown = show(&store, &object, 40, cursor.as_ref(), RETENTION_MS).unwrap().unwrap();
         assert_eq!((shown.sizes.keys, shown.sizes.alarm_ms), (97, Some(3 + RETENTION_MS)));
-        told.extend(shown.storage);
+        returned.extend(shown.storage);
         cursor = shown.cursor;
         if cursor.is_none() {
             break;
@@ -235,7 +235,7 @@ fn a_shard_is_shown_in_the_order_of_its_log() {
     let expected = bodies.iter().enumerate().skip(3);
     let expected = expected
         .map(|(at_ms, body)| (format!("log:{at_ms}:{}", at_ms + 1), Bytes::from(body.clone())));
-    assert!(told.into_iter().eq(expected));
+    assert!(returned.into_iter().eq(expected));
 }
 
 #[test]

@@ -173,10 +173,10 @@ async fn run_round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     cosign.record_pending().await.map_err(io::Error::other)?;
     let signed = cosign.checkpoint(&ledger::object(), ledger::NUMBER, ledger_size()?).await;
     let signed = signed.map_err(io::Error::other)?;
-    let answers = asked.iter().map(|(witness, old)| submit(node, witness, *old, &signed));
+    let responses = asked.iter().map(|(witness, old)| submit(node, witness, *old, &signed));
     let mut notes = BTreeMap::new();
-    for ((witness, _), answer) in asked.iter().zip(join_all(answers).await) {
-        match answer {
+    for ((witness, _), response) in asked.iter().zip(join_all(responses).await) {
+        match response {
             Ok(Ok(signature)) => {
                 witness.record_result(None);
                 let mut note = signed.clone();

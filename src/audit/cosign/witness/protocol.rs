@@ -71,7 +71,7 @@ pub(super) fn parse_response(
     (old, signed): (u64, &SignedCheckpoint),
     (status, body): (u16, &str),
 ) -> Result<WitnessResponse, Failure> {
-    let refused = |why: &str| Failure::Rejected(format!("{status}: {why}"));
+    let rejected = |why: &str| Failure::Rejected(format!("{status}: {why}"));
     let forked = || Failure::Conflict(format!("{status}: it has cosigned different events"));
     match status {
         200 => {
@@ -82,19 +82,19 @@ pub(super) fn parse_response(
             let signature = signatures.find(|signature| key.verify(&text, signature));
             signature
                 .map(WitnessResponse::Cosigned)
-                .ok_or_else(|| refused("the response has no cosignature by the witness's key"))
+                .ok_or_else(|| rejected("the response has no cosignature by the witness's key"))
         }
         409 => match body.trim_end().parse() {
             // Before version 1.1 of the protocol, this is the response to a different root hash of the same size.
             Ok(size) if size == old => Err(forked()),
             Ok(size) => Ok(WitnessResponse::HasSize(size)),
-            Err(_) => Err(refused("the response is not a tree size")),
+            Err(_) => Err(rejected("the response is not a tree size")),
         },
         422 => Err(forked()),
-        403 => Err(refused("it does not know the log's key")),
-        404 => Err(refused("it does not know this log")),
+        403 => Err(rejected("it does not know the log's key")),
+        404 => Err(rejected("it does not know this log")),
         408 | 429 | 500.. => Err(Failure::Unavailable(format!("it returned {status}"))),
-        _ => Err(refused("unexpected status for a witness")),
+        _ => Err(rejected("unexpected status for a witness")),
     }
 }
 

@@ -108,13 +108,13 @@ impl Cluster {
         self.event(&Event::ClockMoved { from_time, to_time, confirmed_time: to_time });
     }
 
-    pub fn open(&mut self, title: &str, place: &str) -> usize {
+    pub fn open(&mut self, title: &str, object: &str) -> usize {
         let shard = self.logs.len();
         self.logs.push(Log::new(title));
         self.event(&Event::Opened {
             shard: shard as u64,
             log: title.to_owned(),
-            object: place.to_owned(),
+            object: object.to_owned(),
         });
         shard
     }

@@ -17,15 +17,15 @@ type Verdict = Result<String, String>;
 
 /// Verifies files, either named individually or laid out as an archive directory.
 fn verdict(policy: &str, files: &[impl AsRef<[u8]>], is_archive: bool, period: Period) -> Verdict {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut paths = Vec::new();
     for (number, file) in files.iter().enumerate() {
         let name = if is_archive { name_in_archive(file.as_ref()) } else { number.to_string() };
-        paths.push(folder.path().join(name));
+        paths.push(dir.path().join(name));
         fs::create_dir_all(paths[number].parent().unwrap()).unwrap();
         fs::write(&paths[number], file).unwrap();
     }
-    let paths = if is_archive { vec![folder.path().to_owned()] } else { paths };
+    let paths = if is_archive { vec![dir.path().to_owned()] } else { paths };
     let verified = verify(&TrustPolicy::parse(policy)?, &paths, period);
     verified.map(|lines| lines.join("\n")).map_err(|findings| findings.join("\n"))
 }
@@ -86,10 +86,10 @@ fn theft() -> (Cluster, Cluster) {
 fn the_program_prints_the_verdict_and_sets_the_exit_code() {
     let (cluster, mut copy) = theft();
     copy.log(1, &["harmless"]);
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let files = [cluster.policy(false), cluster.bundle(1, 0), copy.bundle(1, 0)];
     for (name, text) in ["policy", "kept", "forged"].into_iter().zip(files) {
-        fs::write(folder.path().join(name), text).unwrap();
+        fs::write(dir.path().join(name), text).unwrap();
     }
     for (arguments, code, expected) in [
         ("--policy policy kept", 0, "Proven: the log c/0a/day/1 had 2 entries"),
@@ -99,7 +99,7 @@ fn the_program_prints_the_verdict_and_sets_the_exit_code() {
         ("--policy policy", 2, "Usage: tallykeep-verify"),
     ] {
         let mut program = Command::new(env!("CARGO_BIN_EXE_tallykeep-verify"));
-        let output = program.current_dir(&folder).args(arguments.split(' ')).output().unwrap();
+        let output = program.current_dir(&dir).args(arguments.split(' ')).output().unwrap();
         let text = String::from_utf8_lossy(if code == 0 { &output.stdout } else { &output.stderr });
         assert!(output.status.code() == Some(code) && text.contains(expected), "{output:?}");
     }
@@ -642,15 +642,15 @@ fn the_files_of_an_archive_cannot_change_places() {
     cluster.log(other, &["first", "second"]);
     cluster.witness(0);
     let bundles = [0, 1, 2].map(|shard| cluster.bundle(shard, 0));
-    let check = |places: [usize; 3]| {
-        let folder = tempfile::tempdir().unwrap();
-        for (bundle, place) in bundles.iter().zip(places) {
-            let path = folder.path().join(name_in_archive(bundles[place].as_bytes()));
+    let check = |positions: [usize; 3]| {
+        let dir = tempfile::tempdir().unwrap();
+        for (bundle, position) in bundles.iter().zip(positions) {
+            let path = dir.path().join(name_in_archive(bundles[position].as_bytes()));
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, bundle).unwrap();
         }
         let policy = TrustPolicy::parse(&cluster.policy(true)).unwrap();
-        let verified = verify(&policy, &[folder.path().to_owned()], Period::default());
+        let verified = verify(&policy, &[dir.path().to_owned()], Period::default());
         verified.map(|lines| lines.join("\n")).map_err(|findings| findings.join("\n"))
     };
     assert_proven(check([0, 1, 2]), "the archive has 2 logs");

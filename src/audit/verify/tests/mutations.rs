@@ -146,16 +146,16 @@ fn meaning(file: &[u8]) -> Vec<Vec<u8>> {
 fn assert_rejected_or_same(policy: &str, file: &str, edited: impl Iterator<Item = Vec<u8>>) {
     let verify = |file: &[u8]| verdict(policy, &[file], false, Period::default());
     assert_proven(verify(file.as_bytes()), "Proven");
-    let (meant, mut refused) = (meaning(file.as_bytes()), 0);
+    let (meant, mut rejected) = (meaning(file.as_bytes()), 0);
     for edited in edited {
         match verify(&edited) {
             Ok(_) => {
                 assert!(meaning(&edited) == meant, "proven: {}", String::from_utf8_lossy(&edited))
             }
-            Err(_) => refused += 1,
+            Err(_) => rejected += 1,
         }
     }
-    assert!(refused > file.len() / 2, "{refused}");
+    assert!(rejected > file.len() / 2, "{rejected}");
 }
 
 #[test]

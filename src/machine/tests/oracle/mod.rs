@@ -134,8 +134,8 @@ impl Server {
         let commands = Arc::new(vec![Command::Several { key, operations: vec![operation] }]);
         let Self { session, sequence, .. } = *self;
         match self.apply(Group { session, sequence, acked_below: sequence, commands }) {
-            Outcome::Several(mut answered) => answered.remove(0).outcome,
-            refused => refused,
+            Outcome::Several(mut results) => results.remove(0).outcome,
+            rejected => rejected,
         }
     }
 }
@@ -183,12 +183,12 @@ fn namespace() -> Namespace {
     Namespace::new("oracle")
 }
 
-fn place(identifier: u8) -> (ObjectRef, String) {
+fn locate(identifier: u8) -> (ObjectRef, String) {
     (namespace().object(&format!("{TYPE}:{identifier}")), identifier.to_string())
 }
 
 fn check_of(Request { identifier, config, cost }: &Request) -> Check {
-    let (object, identifier) = place(*identifier);
+    let (object, identifier) = locate(*identifier);
     let limits = config.clone().map_or(CheckLimits::Policy(TYPE.to_owned()), CheckLimits::Own);
     Check { object, identifier, cost: cost.clone(), limits }
 }
@@ -245,7 +245,7 @@ impl Oracle {
                             && !is_concurrent(limit)
                     });
                 }
-                let (object, identifier) = place(identifier);
+                let (object, identifier) = locate(identifier);
                 self.server.execute(
                     None,
                     Operation::Refund(Refund {
@@ -263,7 +263,7 @@ impl Oracle {
                     made.missing_until_ms = made.missing_until_ms.max(until_ms);
                     made.may_be_missing |= made.holds.iter().any(|(of, ..)| *of == identifier);
                 }
-                let (object, identifier) = place(identifier);
+                let (object, identifier) = locate(identifier);
                 self.server.execute(None, Operation::Reset(Reset { object, identifier }));
             }
             Step::Policy { limits, is_shadow } => {
@@ -355,7 +355,7 @@ impl Oracle {
                 all.push((new, until));
             }
         }
-        let (namespace, type_, identifier) = (namespace().id(), TYPE.into(), place(identifier).1);
+        let (namespace, type_, identifier) = (namespace().id(), TYPE.into(), locate(identifier).1);
         let set = SetException {
             namespace,
             type_,
@@ -394,14 +394,14 @@ impl Oracle {
         let id = (number as u128).to_be_bytes();
         let key = IdempotencyKey { id, client: [0; 16], fingerprint: [0; 16], ttl_ms: None };
         let outcome = self.server.execute(reserve.map(|_| key), operation.clone());
-        if let Outcome::Rejected(refusal) | Outcome::CheckRejected { rejection: refusal, .. } =
-            outcome
-        {
-            let is_due = |request| self.is_invalid(request, refusal, is_charge, reserve.is_some());
-            let is_too_much = refusal == Rejection::CostExceedsLimit && self.is_too_much(requests);
+        if let Outcome::Rejected(rejection) | Outcome::CheckRejected { rejection, .. } = outcome {
+            let is_due =
+                |request| self.is_invalid(request, rejection, is_charge, reserve.is_some());
+            let is_too_much =
+                rejection == Rejection::CostExceedsLimit && self.is_too_much(requests);
             prop_assert!(
                 is_too_much || requests.iter().any(is_due),
-                "{refusal:?} for {requests:?}"
+                "{rejection:?} for {requests:?}"
             );
             return Ok(());
         }
@@ -412,11 +412,11 @@ impl Oracle {
             let is_again =
                 requests[..position].iter().any(|one| one.identifier == request.identifier);
             let (rule, is_shadow) = self.rule(request, is_charge).expect("a policy");
-            let has_room = decision.limit_decision.allowed && !decision.would_deny;
+            let has_capacity = decision.limit_decision.allowed && !decision.would_deny;
             prop_assert!(decision.limit_decision.allowed || !is_shadow, "a shadow policy refuses");
             prop_assert!(is_shadow || !decision.would_deny);
             let Exception::Limits(limits) = &rule else {
-                prop_assert_eq!(has_room, rule == Exception::Unlimited);
+                prop_assert_eq!(has_capacity, rule == Exception::Unlimited);
                 continue;
             };
             let is_config = request.config.is_some();
@@ -433,11 +433,11 @@ impl Oracle {
                 }
                 let (cost, most) = (request.cost.for_limit(limit), limit.capacity().cast_signed());
                 // If another identifier was denied, the outcome shows what the next request would get.
-                let wanted =
+                let needed =
                     if is_admitted || !decision.limit_decision.allowed { cost.max(1) } else { 1 };
                 let count = book.count(now_ms);
-                may_fit &= is_charge || count.least + wanted.cast_signed() <= most;
-                must_fit &= is_charge || count.most + wanted.cast_signed() <= most;
+                may_fit &= is_charge || count.least + needed.cast_signed() <= most;
+                must_fit &= is_charge || count.most + needed.cast_signed() <= most;
                 let limit_decision =
                     decision.limits.get(at).map_or(decision.limit_decision, |(_, one)| *one);
                 if limit.algorithm == Algorithm::FixedWindow {
@@ -448,7 +448,7 @@ impl Oracle {
                         limit
                     );
                 }
-                if is_admitted && has_room && (reserve.is_some() || !is_concurrent(limit)) {
+                if is_admitted && has_capacity && (reserve.is_some() || !is_concurrent(limit)) {
                     book.add(now_ms, cost.into(), reserve.map(|_| number));
                     holds.push((
                         request.identifier,
@@ -470,12 +470,15 @@ impl Oracle {
                 }
                 let count = book.count(now_ms);
                 let left = (most - count.most).max(0)..=(most - count.least).max(0);
-                let told = limit_decision.remaining.cast_signed();
-                prop_assert!(left.contains(&told), "{limit}: {told} remain, and not {left:?}");
+                let reported = limit_decision.remaining.cast_signed();
+                prop_assert!(
+                    left.contains(&reported),
+                    "{limit}: {reported} remain, and not {left:?}"
+                );
             }
             let is_look = !is_admitted && decision.limit_decision.allowed;
-            prop_assert!(may_fit || !has_room || is_look, "admitted beyond {limits}");
-            prop_assert!(!must_fit || has_room, "refused while {limits} has room");
+            prop_assert!(may_fit || !has_capacity || is_look, "admitted beyond {limits}");
+            prop_assert!(!must_fit || has_capacity, "refused while {limits} has room");
         }
         if let (Outcome::CheckedAll { reservation: Some(new), .. }, Some(reserve)) =
             (&outcome, reserve)
@@ -631,12 +634,12 @@ impl Oracle {
             return Ok(());
         }
         let (key, operation) = made.request.clone();
-        let told = match self.server.execute(Some(key), operation) {
+        let reported = match self.server.execute(Some(key), operation) {
             Outcome::CheckedAll { reservation, .. } => reservation,
             _ => None,
         };
         let held = NewReservation { id: made.id, expires_ms: made.expires_ms };
-        prop_assert!(told.is_none_or(|told| told == held), "{told:?}");
-        made.judge_active(told.is_some(), self.server.now_ms)
+        prop_assert!(reported.is_none_or(|reported| reported == held), "{reported:?}");
+        made.judge_active(reported.is_some(), self.server.now_ms)
     }
 }

@@ -12,7 +12,7 @@ use crate::{Check, CheckLimits, Operation};
 const START_MS: u64 = 1_800_000_000_123;
 
 #[test]
-fn the_fallback_of_the_clients_answers_as_the_machine_does() {
+fn the_fallback_of_the_clients_decides_as_the_machine_does() {
     for case in file::cases("fallback").iter().filter(|case| case["server"] == true) {
         let mut server = Oracle::new(START_MS).server;
         for step in case["steps"].as_array().unwrap() {
