@@ -98,16 +98,11 @@ impl Store {
     }
 
     /// Writes a backup and verifies it by reading it back, on a low-priority thread. Returns the backup's id. In a
-    /// directory, fails unless `free_bytes_min` remain free. An error may leave a partial backup behind.
-    pub async fn write(
-        &self,
-        name: &Name,
-        source: Source,
-        free_bytes_min: u64,
-    ) -> io::Result<String> {
+    /// directory, fails unless `free_min` remain free. An error may leave a partial backup behind.
+    pub async fn write(&self, name: &Name, source: Source, free_min: u64) -> io::Result<String> {
         if let Some(dir) = self.location.dir.clone() {
             let path = dir.join(name.to_string());
-            let write = move || write_file(&dir, &path, source, free_bytes_min);
+            let write = move || write_file(&dir, &path, source, free_min);
             return background::run("backup", write).await;
         }
         let (store, contents) = (&self.location.store, source.contents.clone());

@@ -140,11 +140,8 @@ pub fn meters(namespace: NamespaceId, type_hash: u64, identifier: &str) -> Vec<u
 pub fn split_meters(key: &[u8]) -> Option<(NamespaceId, u64, &str)> {
     let (namespace, key) = key.strip_prefix(&usage_log::NAMESPACE.0)?.split_first_chunk()?;
     let (type_hash, identifier) = key.split_first_chunk()?;
-    Some((
-        NamespaceId(*namespace),
-        u64::from_be_bytes(*type_hash),
-        std::str::from_utf8(identifier).ok()?,
-    ))
+    let identifier = std::str::from_utf8(identifier).ok()?;
+    Some((NamespaceId(*namespace), u64::from_be_bytes(*type_hash), identifier))
 }
 
 /// Returns the key of a policy: `"policy" ‖ namespace ‖ type`.

@@ -79,11 +79,8 @@ impl Namespace {
 
     /// Returns the object called `name`, like workerd's `idFromName`.
     pub fn object(&self, name: &str) -> ObjectRef {
-        ObjectRef {
-            namespace: self.id(),
-            id: ObjectId(self.mac(name.as_bytes())),
-            name: Some(name.to_owned()),
-        }
+        let id = ObjectId(self.mac(name.as_bytes()));
+        ObjectRef { namespace: self.id(), id, name: Some(name.to_owned()) }
     }
 
     /// Parses an id of 64 hexadecimal digits in either case, like workerd's `idFromString`.
@@ -92,11 +89,8 @@ impl Namespace {
     pub fn object_from_hex(&self, digits: &str) -> Option<ObjectRef> {
         let bytes: [u8; 32] = hex::decode(digits).ok()?.try_into().ok()?;
         let (id, check) = bytes.split_first_chunk::<16>()?;
-        (check == self.mac(id)).then_some(ObjectRef {
-            namespace: self.id(),
-            id: ObjectId(*id),
-            name: None,
-        })
+        let object = ObjectRef { namespace: self.id(), id: ObjectId(*id), name: None };
+        (check == self.mac(id)).then_some(object)
     }
 
     /// Formats an object's full id as 64 hexadecimal digits.

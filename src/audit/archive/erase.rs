@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use tallykeep_machine::audit::archive::ArchiveStep;
-use tallykeep_query::OpenedLog;
 use tallykeep_query::audit::tree;
+use tallykeep_query::{OpenedLog, find_opened_logs, ledger_events};
 use tallykeep_runtime::background::run_blocking;
 use tallykeep_tlog::bundle::{Item, Line};
-use tallykeep_tlog::{Entry, Event, NO_SALT, RedactedEntry};
+use tallykeep_tlog::{Entry, Event, NO_SALT, REDACTED, RedactedEntry, redacted_text};
 
 use super::store::{Download, File, ReadError, Upload, log_dir};
 use super::{Archiver, ClusterView};
@@ -28,12 +28,7 @@ impl Archiver {
     pub(super) async fn erase(&mut self) -> io::Result<()> {
         let ClusterView { snapshot, record, .. } = ClusterView::read(self.node()).await?;
         let from = std::mem::take(&mut self.erase_from).max(record.erased);
-        let events = tallykeep_query::ledger_events(
-            &*snapshot,
-            tallykeep_tlog::REDACTED,
-            from,
-            PASS_EVENTS_MAX,
-        )?;
+        let events = ledger_events(&*snapshot, REDACTED, from, PASS_EVENTS_MAX)?;
         let Some(end) = events.last().map(|(sequence, _)| sequence + 1) else { return Ok(()) };
         let (mut until, has_more) = (end, events.len() == PASS_EVENTS_MAX);
         let mut logs = BTreeMap::<u64, Redactions>::new();
@@ -43,9 +38,8 @@ impl Archiver {
                 logs.entry(shard).or_default().entry(index).or_insert((id, sequence));
             }
         }
-        let opened = run_blocking("archive", || {
-            tallykeep_query::find_opened_logs(&*snapshot, logs.keys().copied())
-        })?;
+        let shards = logs.keys().copied();
+        let opened = run_blocking("archive", || find_opened_logs(&*snapshot, shards))?;
         drop(snapshot);
         // Write the ledger first, so that a restored cluster finds the events in any case. This also fails if the
         // directory is not mounted, which would otherwise look like an archive without the texts.
@@ -135,8 +129,7 @@ impl Archiver {
                     && *id == leaf.id
                     && entry.redaction_event().is_none()
                 {
-                    let text =
-                        tallykeep_tlog::redacted_text(id, leaf.at_ms, *event, &leaf.payload).into();
+                    let text = redacted_text(id, leaf.at_ms, *event, &leaf.payload).into();
                     entry = Entry { salt: NO_SALT, text, ..entry };
                     events.insert(*event);
                 }

@@ -64,12 +64,8 @@ impl Archiver {
         }
         let mut next_ms = Some(task.alarm_ms);
         while let Some(alarm_ms) = next_ms {
-            let step = ArchiveStep::Expire {
-                object: object.clone(),
-                shard: shard.number,
-                alarm_ms,
-                until,
-            };
+            let object = object.clone();
+            let step = ArchiveStep::Expire { object, shard: shard.number, alarm_ms, until };
             next_ms = match self.report_step(step).await? {
                 Outcome::Expired { alarm_ms } => alarm_ms,
                 other => {
@@ -89,9 +85,8 @@ impl Archiver {
         policy: &TrustPolicy,
         entries: Range<u64>,
     ) -> io::Result<()> {
-        let Some(Faults { from, corrupt }) =
-            self.find_faults(object, shard, policy, &entries).await?
-        else {
+        let faults = self.find_faults(object, shard, policy, &entries).await?;
+        let Some(Faults { from, corrupt }) = faults else {
             return Ok(());
         };
         tracing::warn!(
@@ -99,7 +94,7 @@ impl Archiver {
             from,
             "entries are missing from the archive: writing them again"
         );
-        let path = self.write_segment(object, from).await?;
+        let path = self.write_file(object, from).await?;
         for file in corrupt.iter().filter(|file| file.meta.location != path) {
             self.archive.remove(file).await?;
         }

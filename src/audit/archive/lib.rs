@@ -238,7 +238,7 @@ impl Archiver {
             for (index, task) in tasks.iter_mut().enumerate() {
                 let done = match (phase, task.write_from, task.expire_until) {
                     (Phase::Write, Some(from), _) => {
-                        self.write_segment(&task.object, from).await.map(drop)
+                        self.write_file(&task.object, from).await.map(drop)
                     }
                     (Phase::Expire, _, Some(until)) => self.expire(task, until).await,
                     _ => continue,

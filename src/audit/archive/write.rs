@@ -25,15 +25,11 @@ impl Archiver {
     pub(super) async fn write_ledger(&mut self) -> io::Result<()> {
         let ClusterView { record, ledger, .. } = ClusterView::read(self.node()).await?;
         let from = record.first_unarchived(&ledger).min(ledger.next_sequence - 1);
-        self.write_segment(&ledger::object(), from).await.map(drop)
+        self.write_file(&ledger::object(), from).await.map(drop)
     }
 
     /// Writes a log's entries from index `from` onward to a new file, and returns the file's path.
-    pub(super) async fn write_segment(
-        &mut self,
-        object: &ObjectRef,
-        from: u64,
-    ) -> io::Result<Path> {
+    pub(super) async fn write_file(&mut self, object: &ObjectRef, from: u64) -> io::Result<Path> {
         let bundle = self.cosign.bundle(object, from).await.map_err(io::Error::other)?;
         let bundle = bundle.filter(|bundle| bundle.shard().first_sequence <= from);
         let mut bundle =

@@ -64,9 +64,8 @@ async fn erase(node: &Node) -> Result<(), EraseError> {
         blocking(move || tallykeep_query::redactions(&*snapshot, erased.ledger)).await?;
     node.erase(ranges_to_compact(&redactions)).await?;
     tracing::info!(erasure, entries = redactions.len(), "erased redacted audit entries");
-    Ok(node
-        .write_local(Meta::Erased, &ErasureProgress { state, ledger: shard.next_sequence, erasure })
-        .await?)
+    let progress = ErasureProgress { state, ledger: shard.next_sequence, erasure };
+    Ok(node.write_local(Meta::Erased, &progress).await?)
 }
 
 /// Loads the erasure progress that applies to this node's current files.

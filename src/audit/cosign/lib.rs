@@ -417,7 +417,7 @@ impl Inner {
         let voters = self.node.voters();
         let needed = majority(voters.len());
         let mut replies: FuturesUnordered<_> =
-            voters.into_iter().map(|id| self.request_cosignature(id, &request)).collect();
+            voters.into_iter().map(|id| self.call_cosign(id, &request)).collect();
         let mut deadline = Instant::now() + COSIGN_TIMEOUT;
         let (mut same, mut others) = (Vec::new(), Vec::new());
         while let Ok(Some((id, reply))) = timeout_at(deadline, replies.next()).await {
@@ -457,11 +457,7 @@ impl Inner {
         Comparison { same, is_outvoted: false }
     }
 
-    async fn request_cosignature(
-        &self,
-        id: u64,
-        request: &SignRequest,
-    ) -> (u64, io::Result<CosignReply>) {
+    async fn call_cosign(&self, id: u64, request: &SignRequest) -> (u64, io::Result<CosignReply>) {
         if id == self.node.id() {
             return (id, self.cosigner.cosign(request.clone()).await);
         }

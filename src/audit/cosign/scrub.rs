@@ -119,7 +119,7 @@ async fn scrub_log(cosign: &Cosign, object: ObjectRef, altered: &mut Option<Stri
     };
     let is_altered = match verify_entries(node, &object, &shard, pauses).await {
         Ok(Some(entries)) => {
-            let is_outvoted = check_replicas(cosign, &object, shard.number, pauses).await;
+            let is_outvoted = check_copies(cosign, &object, shard.number, pauses).await;
             metrics().audit_verified.inc_by(entries);
             is_outvoted
         }
@@ -142,18 +142,11 @@ fn log_failure(log: &str, error: &io::Error) -> bool {
 
 /// Compares a log with the other nodes' copies, and has them cosign it. In a log that was never signed, an attacker
 /// could change an entry together with all hashes. Returns true if a majority has different entries.
-async fn check_replicas(
-    cosign: &Cosign,
-    object: &ObjectRef,
-    number: u64,
-    pause_factor: u32,
-) -> bool {
+async fn check_copies(cosign: &Cosign, object: &ObjectRef, number: u64, pause_factor: u32) -> bool {
     let began = Instant::now();
     let Ok((_, shard)) = shards::read(cosign.node(), object, number) else { return false };
-    let compared = cosign
-        .inner
-        .compare_replicas(object, &shard, (shard.next_sequence, shard.tree.root()))
-        .await;
+    let head = (shard.next_sequence, shard.tree.root());
+    let compared = cosign.inner.compare_replicas(object, &shard, head).await;
     sleep(began.elapsed() * pause_factor).await;
     compared.is_outvoted
 }

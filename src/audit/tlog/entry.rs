@@ -123,11 +123,8 @@ impl Entry {
         let (id, fields) = fields.split_once(r#"","timestamp":"#)?;
         let (at_ms, fields) = fields.split_once(',')?;
         let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        (id.len() <= ID_BYTES_MAX && id.bytes().all(is_word)).then_some((
-            id,
-            parse_decimal(at_ms)?,
-            fields,
-        ))
+        let is_valid = id.len() <= ID_BYTES_MAX && id.bytes().all(is_word);
+        is_valid.then_some((id, parse_decimal(at_ms)?, fields))
     }
 }
 

@@ -94,8 +94,8 @@ impl LedgerState {
         }
         self.last_shard = shard;
         self.objects.insert(object.to_owned());
-        self.open_logs
-            .insert(shard, OpenLog { title: title.to_owned(), object: object.to_owned() });
+        let log = OpenLog { title: title.to_owned(), object: object.to_owned() };
+        self.open_logs.insert(shard, log);
         Ok(())
     }
 

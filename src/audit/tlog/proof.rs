@@ -47,13 +47,8 @@ impl Proof {
 
     /// Returns true if the proof shows that the checkpoint's tree includes `leaf`. Does not verify signatures.
     pub fn proves_inclusion(&self, leaf: &[u8]) -> bool {
-        let checkpoint = &self.signed.checkpoint;
-        verify_inclusion(
-            (checkpoint.size, &checkpoint.root),
-            self.index,
-            &leaf_hash(leaf),
-            &self.hashes,
-        )
+        let head = (self.signed.checkpoint.size, &self.signed.checkpoint.root);
+        verify_inclusion(head, self.index, &leaf_hash(leaf), &self.hashes)
     }
 }
 

@@ -297,10 +297,8 @@ impl<'a> Checker<'a> {
                 checkpoint.size
             ));
         }
-        let key = (
-            self.ledger_for(origin).map_or(origin.ledger(), Ledger::origin).to_string(),
-            origin.shard,
-        );
+        let ledger_origin = self.ledger_for(origin).map_or(origin.ledger(), Ledger::origin);
+        let key = (ledger_origin.to_string(), origin.shard);
         let known = self.checked.logs.get(&key);
         // Bundles may overlap.
         let counted = known.map_or(0, |known| known.checkpoint.size);

@@ -43,7 +43,7 @@ pub(super) fn check(
         // The ledger may be older than a bundle.
         let needed =
             recorded.and_then(Log::last_head).map_or(0, |head| head.size)..entries.checkpoint.size;
-        let gaps = subtract_ranges(vec![needed], has(entries));
+        let gaps = subtract(vec![needed], has(entries));
         findings.extend(
             gaps.iter().map(|gap| describe_gap(&entries.checkpoint.origin, gap, "has a gap")),
         );
@@ -87,7 +87,7 @@ pub(super) fn check(
         } else {
             u64::MAX
         };
-        for gap in subtract_ranges(ranges_in_period(log, period), has) {
+        for gap in subtract(ranges_in_period(log, period), has) {
             unarchived += gap.end - due.clamp(gap.start, gap.end);
             let what = match end {
                 None => "is missing",
@@ -152,10 +152,7 @@ fn ranges_in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
 }
 
 /// Returns the parts of `needed` that no range in `covered` includes.
-pub(super) fn subtract_ranges(
-    needed: Vec<Range<u64>>,
-    mut covered: Vec<Range<u64>>,
-) -> Vec<Range<u64>> {
+pub(super) fn subtract(needed: Vec<Range<u64>>, mut covered: Vec<Range<u64>>) -> Vec<Range<u64>> {
     covered.retain(|range| !range.is_empty());
     covered.sort_by_key(|range| range.start);
     let mut gaps = Vec::new();

@@ -136,11 +136,8 @@ impl Records {
                 }
             }
             Event::Held { hold: name, start_time, end_time } => {
-                self.holds.push(Hold {
-                    name,
-                    times_ms: start_time..=end_time,
-                    events: now.event..u64::MAX,
-                });
+                let times_ms = start_time..=end_time;
+                self.holds.push(Hold { name, times_ms, events: now.event..u64::MAX });
             }
             Event::Released { hold: name } => {
                 for hold in self.holds.iter_mut().filter(|hold| hold.name == name) {

@@ -45,11 +45,7 @@ pub(crate) fn log(tx: &mut Transaction, event: &Event) -> io::Result<u64> {
 }
 
 /// Records the creation of a shard in the ledger.
-pub(crate) fn log_new_shard(
-    tx: &mut Transaction,
-    shard: u64,
-    object: &ObjectRef,
-) -> io::Result<()> {
+pub(crate) fn log_opened(tx: &mut Transaction, shard: u64, object: &ObjectRef) -> io::Result<()> {
     log(tx, &Event::Opened { shard, log: object.title(), object: encode_object(object) }).map(drop)
 }
 

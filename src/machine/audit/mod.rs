@@ -100,11 +100,8 @@ impl<'a> EntryRecord<'a> {
 
     /// Converts the record to the form used in receipts and bundles.
     pub fn to_entry(&self) -> tallykeep_tlog::Entry {
-        tallykeep_tlog::Entry {
-            salt: self.salt,
-            text: self.body.to_vec(),
-            imported_ms: self.imported_ms,
-        }
+        let text = self.body.to_vec();
+        tallykeep_tlog::Entry { salt: self.salt, text, imported_ms: self.imported_ms }
     }
 
     /// Verifies the entry's checksum.
@@ -260,7 +257,7 @@ pub(super) fn create_shard(
     let number = tx.registers.shards;
     let alarm = keys::shard_alarm(first_ms, &keys::object(object));
     tx.rows.put(Table::Alarm, alarm, Vec::new());
-    ledger::log_new_shard(tx, number, object)?;
+    ledger::log_opened(tx, number, object)?;
     Ok(new_shard_record(tx.now_ms(), number, object, first_ms))
 }
 
@@ -308,11 +305,8 @@ pub(super) fn append(
     let before = (shard.entries() > 0).then(|| shard.quota_bytes());
     let sequence = shard.next_sequence;
     if entry.at_ms < shard.last_ms {
-        shard.steps_back.push(TimeRegression {
-            sequence,
-            from_ms: shard.last_ms,
-            to_ms: entry.at_ms,
-        });
+        let step = TimeRegression { sequence, from_ms: shard.last_ms, to_ms: entry.at_ms };
+        shard.steps_back.push(step);
         if entry.at_ms < shard.first_ms {
             move_alarm(&mut tx.rows, object, shard, entry.at_ms)?;
         }

@@ -108,22 +108,17 @@ impl StorageUse {
         None
     }
 
-    /// Updates the totals after an object's size has changed from `before` to `after` bytes. `None` means that the
+    /// Updates the totals after an object's size has changed from `old` to `new` bytes. `None` means that the
     /// object does not exist.
-    pub(crate) fn resize(
-        &mut self,
-        namespace: NamespaceId,
-        before: Option<u64>,
-        after: Option<u64>,
-    ) {
-        if before == after {
+    pub(crate) fn resize(&mut self, namespace: NamespaceId, old: Option<u64>, new: Option<u64>) {
+        if old == new {
             return;
         }
         let usage = self.namespaces.entry(namespace).or_default();
-        let objects = usage.objects + u64::from(after.is_some());
-        usage.objects = objects.saturating_sub(u64::from(before.is_some()));
-        let bytes = usage.bytes.saturating_add(after.unwrap_or(0));
-        usage.bytes = bytes.saturating_sub(before.unwrap_or(0));
+        let objects = usage.objects + u64::from(new.is_some());
+        usage.objects = objects.saturating_sub(u64::from(old.is_some()));
+        let bytes = usage.bytes.saturating_add(new.unwrap_or(0));
+        usage.bytes = bytes.saturating_sub(old.unwrap_or(0));
         self.has_changed = true;
     }
 

@@ -135,7 +135,7 @@ impl Exceptions {
     fn remove_if(&mut self, now_ms: u64, predicate: impl Fn(&ExceptionRecord) -> bool) {
         for old in self.layers.extract_if(.., |layer| predicate(layer)) {
             let during_ms = old.updated_ms..old.ends_ms().min(now_ms);
-            self.past.add_past(old.exception.limits(), &during_ms, old.source());
+            self.past.retire(old.exception.limits(), &during_ms, old.source());
         }
     }
 }
@@ -214,7 +214,7 @@ pub(crate) fn set_with_position(
             }
             all.policies += u64::from(!existed);
             let (exceptions, past) = before.map_or_else(Default::default, |mut old| {
-                old.past.add_past(&old.limits, &(old.updated_ms..tx.now_ms()), RateSource::Policy);
+                old.past.retire(&old.limits, &(old.updated_ms..tx.now_ms()), RateSource::Policy);
                 (old.exceptions, old.past)
             });
             let record = PolicyRecord {
@@ -311,10 +311,8 @@ fn ensure_capacity(tx: &mut Transaction) -> io::Result<bool> {
     if stored < SWEEP_ROWS_MAX as u64 {
         return Ok(true);
     }
-    sweep::remove_expired(
-        tx,
-        if stored < EXCEPTIONS_MAX { SWEEP_ROWS_EACH } else { SWEEP_ROWS_MAX },
-    )?;
+    let rows_max = if stored < EXCEPTIONS_MAX { SWEEP_ROWS_EACH } else { SWEEP_ROWS_MAX };
+    sweep::remove_expired(tx, rows_max)?;
     Ok(totals(&tx.rows)?.exceptions < EXCEPTIONS_MAX)
 }
 
@@ -410,11 +408,8 @@ pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
     let stored = rows.into_iter().map(|(key, value)| {
         let (namespace, type_) =
             keys::split_policy(&key).ok_or_else(|| corrupt("invalid policy key"))?;
-        Ok(StoredPolicy {
-            namespace,
-            type_: type_.to_owned(),
-            record: codec::decode_stored(&value)?,
-        })
+        let record = codec::decode_stored(&value)?;
+        Ok(StoredPolicy { namespace, type_: type_.to_owned(), record })
     });
     stored.collect()
 }

@@ -58,18 +58,13 @@ pub fn archive_tasks(
         let cutoff_ms =
             cutoffs.for_namespace(object.namespace).filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
         let cutoff_ms = cutoff_ms.filter(|_| !legal_hold::covers_shard(&holds, &shard));
-        let until = cutoff_ms.map(|cutoff_ms| due_until(snapshot, &shard, now_ms, cutoff_ms));
+        let until = cutoff_ms.map(|cutoff_ms| due_end(snapshot, &shard, now_ms, cutoff_ms));
         let expire_until = until.transpose()?.filter(|until| *until > shard.first_sequence);
         let first = archive.first_unarchived(&shard);
         let is_written =
             expire_until > Some(first) || has_other_day(snapshot, &shard, first, now_ms)?;
-        Ok(ArchiveTask {
-            object,
-            shard,
-            alarm_ms,
-            write_from: is_written.then_some(first),
-            expire_until,
-        })
+        let write_from = is_written.then_some(first);
+        Ok(ArchiveTask { object, shard, alarm_ms, write_from, expire_until })
     });
     tasks.collect()
 }
@@ -88,12 +83,7 @@ pub(crate) fn resolve_alarm(
 
 /// Returns the sequence number up to which entries can expire next: all entries, or those that are due in the first
 /// run.
-fn due_until(
-    snapshot: &dyn Snapshot,
-    shard: &Shard,
-    now_ms: u64,
-    cutoff_ms: u64,
-) -> io::Result<u64> {
+fn due_end(snapshot: &dyn Snapshot, shard: &Shard, now_ms: u64, cutoff_ms: u64) -> io::Result<u64> {
     let runs = audit::run_cutoffs(shard, now_ms, cutoff_ms);
     if runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms) {
         return Ok(shard.next_sequence);
@@ -105,16 +95,11 @@ fn due_until(
 
 /// Returns true if an entry from `first` onward is dated on a past day, or on a future day because the clock was ahead.
 /// The log's name does not show this, because a client can write to any day's log by name.
-fn has_other_day(
-    snapshot: &dyn Snapshot,
-    shard: &Shard,
-    first: u64,
-    now_ms: u64,
-) -> io::Result<bool> {
+fn has_other_day(view: &dyn View, shard: &Shard, first: u64, now_ms: u64) -> io::Result<bool> {
     if first >= shard.next_sequence {
         return Ok(false);
     }
-    let row = snapshot.get(Table::Entry, &keys::entry(shard.number, first))?;
+    let row = view.get(Table::Entry, &keys::entry(shard.number, first))?;
     let row = row.ok_or_else(|| missing_entry(shard.number, SequenceRange::single(first)))?;
     let later_runs = shard.runs().filter(|run| run.first_sequence > first);
     let at_ms = later_runs.map(|run| run.first_ms).fold(EntryRecord::decode(&row)?.at_ms, u64::min);

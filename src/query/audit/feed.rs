@@ -252,16 +252,11 @@ impl Walk<'_> {
         if !self.sink.accepts_log(&log) {
             return Ok(None);
         }
-        let mut reader = Reader::with_range(
-            self.snapshot,
-            &shard,
-            self.filter,
-            &sequences,
-            &mut self.rows_read,
-        )?;
+        let (snapshot, filter) = (self.snapshot, self.filter);
+        let mut reader =
+            Reader::with_range(snapshot, &shard, filter, &sequences, &mut self.rows_read)?;
         loop {
-            let matches =
-                reader.next(self.snapshot, self.filter, usize::MAX, &mut self.rows_read)?;
+            let matches = reader.next(snapshot, filter, usize::MAX, &mut self.rows_read)?;
             let Some(matches) = matches else { return Ok(None) };
             for Match { sequence, text, .. } in matches {
                 if !self.sink.take(&log, text) {

@@ -2,8 +2,8 @@
 
 use tallykeep_machine::audit::{EntryRecord, term_hash};
 use tallykeep_machine::{
-    NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, Terms, View, keys,
-    read,
+    NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, Terms,
+    TimeRegression, View, keys, read,
 };
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
@@ -77,11 +77,7 @@ impl Log {
         });
         if at_ms < shard.last_ms {
             let (sequence, from_ms) = (shard.next_sequence, shard.last_ms);
-            shard.steps_back.push(tallykeep_machine::TimeRegression {
-                sequence,
-                from_ms,
-                to_ms: at_ms,
-            });
+            shard.steps_back.push(TimeRegression { sequence, from_ms, to_ms: at_ms });
         }
         let sequence = shard.next_sequence;
         let entry = EntryRecord::new(at_ms, terms, [3; SALT_BYTES], &body);

@@ -263,12 +263,8 @@ impl Reader {
         let found = |(sequence, row): EntryRow| {
             let entry = EntryRecord::decode(&row)?;
             entry.verify_checksum().map_err(|error| snapshot.report_corruption(error))?;
-            Ok(Match {
-                sequence,
-                at_ms: entry.at_ms,
-                terms: entry.terms,
-                text: row.slice_ref(entry.body),
-            })
+            let text = row.slice_ref(entry.body);
+            Ok(Match { sequence, at_ms: entry.at_ms, terms: entry.terms, text })
         };
         rows.into_iter().map(found).collect()
     }

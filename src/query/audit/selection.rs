@@ -76,8 +76,8 @@ impl Selection {
                 {
                     reader.resume(boundary);
                 }
-                let wanted = REDACT_ENTRIES_MAX;
-                matches = reader.next(snapshot, &self.filter, wanted, &mut rows_read)?;
+                matches =
+                    reader.next(snapshot, &self.filter, REDACT_ENTRIES_MAX, &mut rows_read)?;
                 self.resume_at = Some((shard.number, reader.boundary()));
             }
             let Some(matches) = matches else {

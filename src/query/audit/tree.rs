@@ -72,14 +72,8 @@ pub fn find(
             if (entry.at_ms, entry_id(entry.body)) == target {
                 entry.verify_checksum()?;
                 let (salt, text, terms) = (entry.salt, entry.body.to_vec(), entry.terms);
-                return Ok(Some(LocatedEntry {
-                    object,
-                    shard: shard.clone(),
-                    sequence,
-                    salt,
-                    text,
-                    terms,
-                }));
+                let shard = shard.clone();
+                return Ok(Some(LocatedEntry { object, shard, sequence, salt, text, terms }));
             }
         }
     }
@@ -117,10 +111,8 @@ impl HashReader for ShardHashes<'_> {
             let end = first + count as u64;
             let (from, to) = [first, end].map(|index| keys::tree(self.number, level, index)).into();
             for (_, root) in self.snapshot.scan(Table::Tree, &from, &to, count)? {
-                hashes.push(
-                    root.try_into()
-                        .map_err(|_| inconsistent("the root of a subtree is missing"))?,
-                );
+                let root = root.try_into();
+                hashes.push(root.map_err(|_| inconsistent("the root of a subtree is missing"))?);
             }
         }
         if hashes.len() != count {
@@ -318,19 +310,15 @@ impl ShardHashes<'_> {
         })?;
         let (from, to) = [border, end].map(|index| keys::entry(self.number, index)).into();
         let mut corruption = None;
-        self.snapshot.visit_range(
-            Table::Entry,
-            (&from, &to),
-            end - border > READ_AHEAD_THRESHOLD,
-            &mut |_, value| {
-                match EntryRecord::decode(value) {
-                    Ok(entry) => visit(Leaf::Entry(entry)),
-                    Err(error) => corruption = Some(error),
-                }
-                visited += 1;
-                corruption.is_none()
-            },
-        )?;
+        let read_ahead = end - border > READ_AHEAD_THRESHOLD;
+        self.snapshot.visit_range(Table::Entry, (&from, &to), read_ahead, &mut |_, value| {
+            match EntryRecord::decode(value) {
+                Ok(entry) => visit(Leaf::Entry(entry)),
+                Err(error) => corruption = Some(error),
+            }
+            visited += 1;
+            corruption.is_none()
+        })?;
         match corruption {
             Some(error) => Err(error),
             None if visited != count => {

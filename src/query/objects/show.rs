@@ -52,12 +52,8 @@ pub fn show(
     let shown = read_page(source, object, limit, last, retention_ms).map_err(Error::unreadable)?;
     Ok(shown.map(|(record, page)| {
         let Page { sizes, storage, last } = page;
-        ObjectContents {
-            name: record.name,
-            sizes,
-            storage,
-            cursor: last.map(|last| Cursor::new(of, last)),
-        }
+        let cursor = last.map(|last| Cursor::new(of, last));
+        ObjectContents { name: record.name, sizes, storage, cursor }
     }))
 }
 

@@ -119,18 +119,16 @@ impl Counters {
                 *one = decide(limit, 0);
             }
         }
-        let (mut limit_decisions, mut is_changed) = (Vec::with_capacity(limits.len()), false);
+        let (mut decisions, mut is_changed) = (Vec::with_capacity(limits.len()), false);
         for (limit, (limit_decision, counter)) in limits.iter().zip(all) {
-            limit_decisions.push((limit.name.clone(), limit_decision));
+            decisions.push((limit.name.clone(), limit_decision));
             is_changed |= counter.is_some();
             counter.map(|counter| self.set(limit, origin, counter, now_ms)).transpose()?;
         }
         let (_, limit_decision) =
-            *LimitDecision::strictest(&limit_decisions, |(_, limit_decision)| limit_decision);
-        Ok((
-            Decision { limit_decision, limits: limit_decisions, would_deny: false, now_ms },
-            is_changed,
-        ))
+            *LimitDecision::strictest(&decisions, |(_, limit_decision)| limit_decision);
+        let decision = Decision { limit_decision, limits: decisions, would_deny: false, now_ms };
+        Ok((decision, is_changed))
     }
 
     fn set(

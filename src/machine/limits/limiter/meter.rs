@@ -253,11 +253,8 @@ impl<'a> LoadedMeters<'a> {
             if undone > 0 {
                 (*sum, twice) = (*sum - undone, twice - undone);
                 let period = to_period(self.namespace, &meter.limit, meter.span);
-                self.actions.push(Action::Correction {
-                    period,
-                    reason,
-                    amount: undone.cast_signed(),
-                });
+                let action = Action::Correction { period, reason, amount: undone.cast_signed() };
+                self.actions.push(action);
             }
         }
     }
@@ -284,11 +281,8 @@ impl<'a> LoadedMeters<'a> {
             if taken > 0 {
                 *(if reason == Reason::Reset { &mut meter.reset } else { &mut meter.refunded }) +=
                     taken;
-                self.actions.push(Action::Correction {
-                    period,
-                    reason,
-                    amount: -taken.cast_signed(),
-                });
+                let action = Action::Correction { period, reason, amount: -taken.cast_signed() };
+                self.actions.push(action);
             }
         }
         if !self.actions.is_empty() {
@@ -557,11 +551,8 @@ pub(super) fn reset(
             .map_or(0, |tally| tally.counter.count_at(now_ms))
     };
     for hash in affected_types(tx, object, identifier, counters) {
-        LoadedMeters::read(tx, object.namespace, hash, identifier)?.apply_correction(
-            tx,
-            Reason::Reset,
-            count,
-        )?;
+        let meters = LoadedMeters::read(tx, object.namespace, hash, identifier)?;
+        meters.apply_correction(tx, Reason::Reset, count)?;
     }
     Ok(())
 }

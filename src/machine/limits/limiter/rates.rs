@@ -78,12 +78,7 @@ impl Rates {
 
     /// Adds the token bucket limits among `limits`, which no longer apply. If the history gets too long, old rates are
     /// merged, so a bucket may be refilled too little, but never too much.
-    pub(crate) fn add_past(
-        &mut self,
-        limits: &[Limit],
-        during_ms: &Range<u64>,
-        source: RateSource,
-    ) {
+    pub(crate) fn retire(&mut self, limits: &[Limit], during_ms: &Range<u64>, source: RateSource) {
         self.add(limits, during_ms, source);
         self.0.sort_by_key(|rate| rate.during_ms.end);
         while self.0.len() > PAST_MAX {
