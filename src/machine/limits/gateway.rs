@@ -47,9 +47,10 @@ pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> io::Resul
             Err(rejection) => return Ok(Outcome::CheckRejected { position, rejection }),
         }
     }
-    for (check, _) in checks.iter().zip(&decisions).filter(|(_, one)| is_counted && one.would_deny)
-    {
-        limiter::meter_shadowed(tx, check)?;
+    for (check, decision) in checks.iter().zip(&decisions) {
+        if is_counted && decision.would_deny && !check.cost.is_zero() {
+            limiter::meter_shadowed(tx, check)?;
+        }
     }
     let mut uncounted = None;
     if *is_charged && !is_counted {
