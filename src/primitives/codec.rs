@@ -73,13 +73,10 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
     /// Decodes a row of this node's own state.
     ///
     /// # Errors
-    /// [`Corruption`] if the bytes are not a value of this format. A value of another version is an ordinary error,
-    /// because another build may have written it.
+    /// [`Corruption`] if the bytes are not a value of this format. Another build cannot have written them, because a
+    /// node checks the format and the version of its state before it reads any row.
     pub fn decode_stored(&self, bytes: &[u8]) -> io::Result<T> {
-        self.decode(bytes).map_err(|error| match bytes.first() {
-            Some(version) if *version != VERSION => error,
-            _ => Corruption::error(error.to_string()),
-        })
+        self.decode(bytes).map_err(|error| Corruption::error(error.to_string()))
     }
 
     /// Decodes a value and encodes it again. For the fuzz targets.

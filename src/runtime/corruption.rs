@@ -63,8 +63,8 @@ mod tests {
             io::read_to_string(&[0xff_u8][..]).unwrap_err(),
             // A peer's message.
             format.decode(truncated).unwrap_err(),
-            // A row of a newer build.
-            format.decode_stored(&encode_as(2, &7u64)).unwrap_err(),
+            // A message of a newer build.
+            format.decode(&encode_as(2, &7u64)).unwrap_err(),
         ] {
             assert_eq!(monitor.report_if_corrupt(unrelated).kind(), io::ErrorKind::InvalidData);
             assert_eq!(monitor.finding(), None);

@@ -42,6 +42,27 @@ const SCAN_SHARDS: usize = 256;
 /// How long to wait before this node tries again to catch up with the cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The results of one pass over all logs.
+#[derive(Default)]
+struct Pass {
+    /// The title of the first corrupt log.
+    altered: Option<String>,
+    /// Whether a log could not be read. Such a pass does not resolve earlier differences.
+    is_incomplete: bool,
+}
+
+impl Pass {
+    /// Records why an audit log failed its verification. Returns true if the cause is corruption.
+    fn record_failure(&mut self, log: &str, error: &io::Error) -> bool {
+        let is_corrupt = report_if_corrupt(log, error);
+        if !is_corrupt {
+            tracing::error!(log, %error, "cannot verify an audit log on this node's disk");
+            self.is_incomplete = true;
+        }
+        is_corrupt
+    }
+}
+
 /// Scrubs all audit logs periodically. Never returns.
 pub(super) async fn run(cosign: Cosign) {
     let node = cosign.node();
@@ -51,15 +72,16 @@ pub(super) async fn run(cosign: Cosign) {
         while node.reads().barrier(Instant::now() + REQUEST_TIMEOUT).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
-        let (mut altered, differences) = (None, metrics().audit_differences.get());
-        match scrub_all(&cosign, &mut altered).await {
+        let (mut pass, differences) = (Pass::default(), metrics().audit_differences.get());
+        match scrub_all(&cosign, &mut pass).await {
+            Ok(()) if pass.is_incomplete => {}
             Ok(()) => cosign.inner.resolved_differences.store(differences, Ordering::Relaxed),
             Err(error) => {
                 tracing::error!(%error, "cannot verify the audit logs on this node's disk")
             }
         }
-        if let Some(log) = altered {
-            node.damage()
+        if let Some(log) = pass.altered {
+            node.corruption_monitor()
                 .report(IntegrityFault::Corrupt(format!("the audit log {log} was changed")));
         }
         sleep(RECHECK_INTERVAL).await;
@@ -69,8 +91,8 @@ pub(super) async fn run(cosign: Cosign) {
     }
 }
 
-/// Scrubs all logs once. Sets `altered` to the title of the first corrupt log.
-async fn scrub_all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<()> {
+/// Scrubs all logs once.
+async fn scrub_all(cosign: &Cosign, pass: &mut Pass) -> io::Result<()> {
     let node = cosign.node();
     // The ledger is created when the retention is first set. The snapshot is taken after this check, so it contains the
     // ledger.
@@ -85,9 +107,9 @@ async fn scrub_all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<
     };
     match blocking(compare).await {
         Ok(alterations) => alterations.iter().for_each(|(log, what)| report_altered(log, what)),
-        Err(error) => _ = log_failure("ledger", &error),
+        Err(error) => _ = pass.record_failure("ledger", &error),
     }
-    scrub_log(cosign, ledger::object(), altered).await;
+    scrub_log(cosign, ledger::object(), pass).await;
     // Each shard has an alarm.
     let (mut from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
     loop {
@@ -98,21 +120,21 @@ async fn scrub_all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<
             let object =
                 keys::split_alarm(alarm).and_then(|(_, object)| keys::split_object(object));
             if let Some(object) = object {
-                scrub_log(cosign, object, altered).await;
+                scrub_log(cosign, object, pass).await;
             }
         }
     }
 }
 
-async fn scrub_log(cosign: &Cosign, object: ObjectRef, altered: &mut Option<String>) {
-    let pauses = if altered.is_some() { 0 } else { PAUSE_FACTOR };
+async fn scrub_log(cosign: &Cosign, object: ObjectRef, pass: &mut Pass) {
+    let pauses = if pass.altered.is_some() { 0 } else { PAUSE_FACTOR };
     let node = cosign.node();
     let shard = match tree::load_shard(&*node.state().without_cells(), &object) {
         Ok(Some(shard)) => shard,
         Ok(None) => return,
         Err(error) => {
-            if log_failure(&object.title(), &error) {
-                altered.get_or_insert(object.title());
+            if pass.record_failure(&object.title(), &error) {
+                pass.altered.get_or_insert(object.title());
             }
             return;
         }
@@ -124,20 +146,11 @@ async fn scrub_log(cosign: &Cosign, object: ObjectRef, altered: &mut Option<Stri
             is_outvoted
         }
         Ok(None) => false,
-        Err(error) => log_failure(&shard.title, &error),
+        Err(error) => pass.record_failure(&shard.title, &error),
     };
     if is_altered {
-        altered.get_or_insert(shard.title);
+        pass.altered.get_or_insert(shard.title);
     }
-}
-
-/// Logs why an audit log failed its verification. Returns whether the cause is a [`Corruption`].
-fn log_failure(log: &str, error: &io::Error) -> bool {
-    let is_corrupt = report_if_corrupt(log, error);
-    if !is_corrupt {
-        tracing::error!(log, %error, "cannot verify an audit log on this node's disk");
-    }
-    is_corrupt
 }
 
 /// Compares a log with the other nodes' copies, and has them cosign it. In a log that was never signed, an attacker
