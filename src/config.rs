@@ -35,7 +35,7 @@ use serde_inline_default::serde_inline_default;
 use tallykeep_http::StandardHeaders;
 use tallykeep_http::bindings::Bindings;
 use tallykeep_machine::format::{
-    KEY_ANSWERS_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, POLICIES_MAX, RETENTION_MS_DEFAULT,
+    KEY_OUTCOMES_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, POLICIES_MAX, RETENTION_MS_DEFAULT,
 };
 use tallykeep_machine::{ExplicitSettings, FileSettings, VERSION_MAX, VERSION_MIN};
 use tallykeep_peer::check_address;
@@ -214,7 +214,7 @@ pub struct IdempotencySettings {
     /// Maximum number of stored responses. Each needs about 150 bytes of disk space, or up to 900 if a check has
     /// several limits. One client can use half of what the other clients leave free, once for its checks and once for
     /// its entries. Beyond that, its requests with new keys are rejected with status 507.
-    #[schemars(extend("default" = KEY_ANSWERS_MAX_DEFAULT))]
+    #[schemars(extend("default" = KEY_OUTCOMES_MAX_DEFAULT))]
     pub answers_max: Option<u64>,
 }
 

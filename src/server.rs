@@ -257,12 +257,12 @@ async fn run_node(
     let failure = loop {
         tokio::select! {
             () = &mut *shutdown => break None,
-            finding = node.damage().wait_for_finding(), if !is_announced => {
+            finding = node.corruption_monitor().wait_for_finding(), if !is_announced => {
                 is_announced = true;
                 untrusted::report_finding(settings, &finding);
             }
             () = &mut standing_down, if is_announced => {
-                break node.damage().finding().map(ServeError::Untrusted);
+                break node.corruption_monitor().finding().map(ServeError::Untrusted);
             }
             reason = node.wait_until_stopped() => break Some(ServeError::Stopped(reason)),
             ended = &mut joined => {
@@ -293,7 +293,7 @@ async fn run_node(
     joined.abort();
     background.shutdown().await;
     let flushed = node.shutdown().await;
-    let finding = node.damage().finding();
+    let finding = node.corruption_monitor().finding();
     if let Some(finding) = finding.as_ref().filter(|_| !is_announced) {
         untrusted::report_finding(settings, finding);
     }

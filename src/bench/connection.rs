@@ -99,7 +99,7 @@ impl Connection {
         request: &[u8],
     ) -> Result<Response<'_>, ConnectionError> {
         let response = exchange(&mut self.stream, &mut self.received, request);
-        let Head { status, is_last, head_len, total_len: total_len } =
+        let Head { status, is_last, head_len, total_len } =
             timeout(CLIENT_TIMEOUT, response).await.map_err(|_| ConnectionError::TimedOut)??;
         Ok(Response { status, is_last, body: &self.received[head_len..total_len] })
     }

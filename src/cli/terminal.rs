@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-use tallykeep_client::Answer;
+use tallykeep_client::Response;
 pub use tallykeep_primitives::terminal::plain;
 
 use super::Error;
@@ -115,9 +115,9 @@ pub fn print_summary(summary: &(impl Serialize + Display), as_json: bool) -> Res
 /// output is closed.
 ///
 /// # Errors
-/// See [`print`].
+/// See [`print()`].
 pub(super) fn print_response(
-    response: &Answer,
+    response: &Response,
     as_json: bool,
     text: impl FnOnce() -> String,
 ) -> Result<bool, Error> {

@@ -42,7 +42,7 @@ pub const TICK_KEYS_MAX: usize = 256;
 /// The default retention of idempotency keys: one day.
 pub const KEY_RETENTION_MS_DEFAULT: u64 = 24 * 60 * 60 * 1000;
 /// The default maximum number of outcomes stored for idempotency keys: about 150 bytes of disk each.
-pub const KEY_ANSWERS_MAX_DEFAULT: u64 = 20_000_000;
+pub const KEY_OUTCOMES_MAX_DEFAULT: u64 = 20_000_000;
 /// Maximum number of policies across all bindings.
 pub const POLICIES_MAX: u64 = 1000;
 /// Maximum number of identifiers with exceptions across all policies: about 250 bytes of memory each.

@@ -76,7 +76,7 @@ impl Warning {
 }
 
 fn log_warning(near: &NearQuota) {
-    let NearQuota { namespace, object, name, used, max, is_rejected: is_rejected } = near;
+    let NearQuota { namespace, object, name, used, max, is_rejected } = near;
     let namespace = hex::encode(namespace.0);
     let namespace = namespace.as_str();
     let Some(id) = object else {

@@ -22,7 +22,7 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
-    /// Loads the certificate and key files. Also returns their contents, to be passed to [`super::watch`].
+    /// Loads the certificate and key files. Also returns their contents, to be passed to [`super::watch()`].
     ///
     /// # Errors
     /// If a file cannot be read, or the key does not belong to the certificate.

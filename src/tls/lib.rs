@@ -4,7 +4,7 @@
 //! and valid for the name that [`node_name`] returns. So other certificates from the same CA, and those of other
 //! clusters, are rejected. Clients verify the node's certificate and need none themselves ([`ClientTls`]).
 //!
-//! Certificates are PEM files ([`Files`]), which may be replaced while the node runs: [`watch`] reloads them, and keeps
+//! Certificates are PEM files ([`Files`]), which may be replaced while the node runs: [`watch()`] reloads them, and keeps
 //! the old ones if the new ones are invalid. A node that has the key of the cluster's own CA ([`Authority`]) needs no
 //! certificate: it issues one to itself, keeps it only in memory, and renews it in time.
 //!

@@ -34,7 +34,7 @@ struct Current {
 
 impl PeerTls {
     /// Loads the certificate files of node `id` of `cluster`. Also returns their contents, to be passed to
-    /// [`super::watch`].
+    /// [`super::watch()`].
     ///
     /// # Errors
     /// If a file cannot be read, or peers would reject the certificate.

@@ -11,7 +11,7 @@ use crate::fallback::Policy;
 use crate::limiter::{Cost, Limit, check_integer, check_limits, check_name};
 use crate::outside::{self, NAME_BYTES_MAX};
 use crate::request::{Hedge, Request, json};
-use crate::response::Answer;
+use crate::response::Response;
 
 const TTL_MS_MAX: u64 = 86_400_000;
 
@@ -134,41 +134,41 @@ pub(crate) fn correction_body(
 }
 
 /// Parses the policies in a response to `POST /reserve`.
-pub(crate) fn parse_policies(answer: &Answer) -> Result<Vec<Policy>> {
+pub(crate) fn parse_policies(response: &Response) -> Result<Vec<Policy>> {
     #[derive(Deserialize)]
     struct Listed {
         #[serde(default)]
         policies: Vec<Policy>,
     }
-    answer.parse_body::<Listed>().map(|listed| listed.policies)
+    response.parse_body::<Listed>().map(|listed| listed.policies)
 }
 
 /// Checks that `POST /reset` succeeded.
-pub(crate) fn check_success(answer: &Answer) -> Result<()> {
+pub(crate) fn check_success(response: &Response) -> Result<()> {
     #[derive(Deserialize)]
     struct Success {
         success: bool,
     }
-    match answer.json::<Success>()?.success {
+    match response.json::<Success>()?.success {
         true => Ok(()),
-        false => Err(answer.protocol_error("does not report success")),
+        false => Err(response.protocol_error("does not report success")),
     }
 }
 
 /// Parses the number of refunded requests in a response to `POST /refund`.
-pub(crate) fn parse_refunded(answer: &Answer) -> Result<u64> {
+pub(crate) fn parse_refunded(response: &Response) -> Result<u64> {
     #[derive(Deserialize)]
     struct Refunded {
         refunded: u64,
     }
-    answer.json::<Refunded>().map(|answer| answer.refunded)
+    response.json::<Refunded>().map(|response| response.refunded)
 }
 
 /// Parses the id in the response to a logged entry.
-pub(crate) fn parse_id(answer: &Answer) -> Result<String> {
+pub(crate) fn parse_id(response: &Response) -> Result<String> {
     #[derive(Deserialize)]
     struct Logged {
         id: String,
     }
-    answer.json::<Logged>().map(|logged| logged.id)
+    response.json::<Logged>().map(|logged| logged.id)
 }

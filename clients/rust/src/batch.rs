@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::fallback::Policy;
-use crate::response::Answer;
+use crate::response::Response;
 
 /// Maximum number of items that a node accepts in a batch.
 const ITEMS_MAX: usize = 1_000;
@@ -20,7 +20,7 @@ const IN_FLIGHT_MAX: usize = 4;
 const WAITING_MAX: usize = 100;
 
 /// The response that an item would have received as a single request, and the policies listed in its batch's response.
-pub(crate) type Outcome = (Answer, Arc<[Policy]>);
+pub(crate) type Outcome = (Response, Arc<[Policy]>);
 
 /// The JSON of a check or an entry, and the channel that returns its outcome to the caller.
 pub(crate) type Item = (Vec<u8>, oneshot::Sender<Result<Outcome>>);
@@ -72,19 +72,19 @@ impl Queue {
 }
 
 /// Splits the response to a batch of `count` items into one outcome per item.
-pub(crate) fn split(answer: &Answer, count: usize) -> Result<Vec<Outcome>> {
+pub(crate) fn split(response: &Response, count: usize) -> Result<Vec<Outcome>> {
     #[derive(Deserialize)]
     struct Status {
         status: u16,
     }
-    let (results, policies) = answer.batch::<&RawValue>(count)?;
+    let (results, policies) = response.batch::<&RawValue>(count)?;
     let policies = Arc::from(policies);
     let outcome = |result: &RawValue| {
         let Status { status } = serde_json::from_str(result.get()).map_err(|error| {
-            answer.protocol_error("has a result without status").with_source(error)
+            response.protocol_error("has a result without status").with_source(error)
         })?;
-        let body = answer.body.slice_ref(result.get().as_bytes());
-        Ok((Answer::new(status, body), Arc::clone(&policies)))
+        let body = response.body.slice_ref(result.get().as_bytes());
+        Ok((Response::new(status, body), Arc::clone(&policies)))
     };
     results.into_iter().map(outcome).collect()
 }

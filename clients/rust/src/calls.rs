@@ -16,7 +16,7 @@ use crate::fallback::FallbackLimiter;
 use crate::lock;
 use crate::outage::Outage;
 use crate::request::Request;
-use crate::response::Answer;
+use crate::response::Response;
 use crate::transport::Transport;
 
 /// Maximum number of unbatched requests in flight. Each needs its own connection.
@@ -85,7 +85,7 @@ impl Calls {
         &self,
         request: &Request,
         node: Option<usize>,
-    ) -> Result<Answer> {
+    ) -> Result<Response> {
         let (session, deadline) = (self.session()?, Instant::now() + self.timeout);
         let permit = timeout_at(deadline, session.singles.acquire()).await;
         let _permit = permit.map_err(|_| Error::unsent())?;
@@ -124,8 +124,8 @@ impl Calls {
         if items.is_empty() {
             return;
         }
-        let answer = self.send(session, &self.api.batch(kind, &items), batch.deadline).await;
-        let outcomes = match answer.and_then(|answer| batch::split(&answer, items.len())) {
+        let response = self.send(session, &self.api.batch(kind, &items), batch.deadline).await;
+        let outcomes = match response.and_then(|response| batch::split(&response, items.len())) {
             Ok(outcomes) => outcomes.into_iter().map(Ok).collect::<Vec<_>>(),
             Err(error) => {
                 // The key belongs to the whole batch, so it cannot be used to retry a single call.
@@ -144,14 +144,14 @@ impl Calls {
         session: &Session,
         request: &Request,
         deadline: Instant,
-    ) -> Result<Answer> {
-        let answer = self.nodes.send(&session.transport, request, deadline).await;
+    ) -> Result<Response> {
+        let response = self.nodes.send(&session.transport, request, deadline).await;
         // A request that timed out in the client's queue is no evidence of an outage.
-        let is_unsent = answer.as_ref().is_err_and(|error| error.nodes().is_empty());
+        let is_unsent = response.as_ref().is_err_and(|error| error.nodes().is_empty());
         if request.asks_for_decision && !is_unsent {
-            lock(&self.outage).record(answer.as_ref().err(), Instant::now());
+            lock(&self.outage).record(response.as_ref().err(), Instant::now());
         }
-        answer
+        response
     }
 
     /// During a known outage, returns the outage's error, and probes for recovery in the background by sending `check`

@@ -19,7 +19,7 @@ use crate::fallback::{Fallback, LOCAL_PREFIX};
 use crate::filter::{Filter, Query};
 use crate::limiter::{Cost, Decision, Limit, Reserved};
 use crate::request::{Request, json};
-use crate::response::Answer;
+use crate::response::Response;
 use crate::stream::Stream;
 
 const KEY_BYTES_MAX: usize = 255;
@@ -97,8 +97,8 @@ impl Client {
     /// Sends a request to any endpoint of the API, with the same retries as the other methods.
     ///
     /// # Errors
-    /// Any [`crate::ErrorKind`]. A rejected request is not an error here: [`Answer::json`] returns that error.
-    pub async fn call(&self, request: &Request) -> Result<Answer> {
+    /// Any [`crate::ErrorKind`]. A rejected request is not an error here: [`Response::json`] returns that error.
+    pub async fn call(&self, request: &Request) -> Result<Response> {
         let keyed = self.key.as_ref().filter(|_| request.has_own_key).map(|key| Request {
             key: Some(key.clone()),
             has_own_key: false,
@@ -113,10 +113,10 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`], until the response starts. [`Stream::next`] returns later errors.
     pub async fn stream(&self, request: &Request) -> Result<Stream> {
-        let answer = self.call(&Request { is_streamed: true, ..request.clone() }).await?;
-        answer.refuse()?;
-        let response = answer.stream.expect("a 200 of a streamed request has its stream");
-        Ok(Stream::new(response, self.calls.timeout))
+        let response = self.call(&Request { is_streamed: true, ..request.clone() }).await?;
+        response.error_for_status()?;
+        let body = response.stream.expect("a 200 of a streamed request has its stream");
+        Ok(Stream::new(body, self.calls.timeout))
     }
 
     /// Counts a request against the limiter `type:identifier`, or `identifier` without a `type_`.
@@ -188,14 +188,14 @@ impl Client {
             self.calls.check_outage(check)?;
         }
         if check.ttl_ms.is_some() {
-            let answer = self.call(&api.decision_request(&["reserve"], json(check))).await?;
-            let reserved = answer.reserved()?;
-            local.cache_policies(check, &api::parse_policies(&answer)?);
+            let response = self.call(&api.decision_request(&["reserve"], json(check))).await?;
+            let reserved = response.reserved()?;
+            local.cache_policies(check, &api::parse_policies(&response)?);
             return Ok(reserved);
         }
-        let (answer, policies) = self.send_item(Kind::Checks, json(check)).await?;
+        let (response, policies) = self.send_item(Kind::Checks, json(check)).await?;
         local.cache_policies(check, &policies);
-        Ok(Reserved { decision: answer.decision()?, reservation: None })
+        Ok(Reserved { decision: response.decision()?, reservation: None })
     }
 
     /// Sends an item in a shared batch, or alone if this clone has its own idempotency key or is pinned to a node.
@@ -203,8 +203,8 @@ impl Client {
         if self.key.is_none() && self.node.is_none() {
             return self.calls.send_batched(kind, item).await;
         }
-        let answer = self.call(&self.calls.api.batch(kind, &[item])).await?;
-        Ok(batch::split(&answer, 1)?.remove(0))
+        let response = self.call(&self.calls.api.batch(kind, &[item])).await?;
+        Ok(batch::split(&response, 1)?.remove(0))
     }
 
     /// Counts the whole `cost` unconditionally, even beyond the limit: `allowed` is always true. Use it for a cost that

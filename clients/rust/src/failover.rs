@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::error::{Error, ErrorKind, Result};
 use crate::lock;
 use crate::request::{Hedge, Request};
-use crate::response::Answer;
+use crate::response::Response;
 use crate::transport::{Failure, Retry, Transport};
 
 /// How long [`Hedge::Soon`] waits for a node.
@@ -73,7 +73,7 @@ impl Nodes {
         transport: &Transport,
         request: &Request,
         deadline: Instant,
-    ) -> Result<Answer> {
+    ) -> Result<Response> {
         let (first, mut candidates) = self.candidates();
         let mut attempts = FuturesUnordered::new();
         let (mut hedge_at, mut last_error, mut is_unknown) = (Instant::now(), None, false);
@@ -99,9 +99,9 @@ impl Nodes {
                     continue;
                 }
                 _ => match timeout_at(next.map_or(deadline, |(at, _)| at), attempts.next()).await {
-                    Ok(Some((index, Ok(answer)))) => {
-                        self.update_ranking(first, &candidates, index, answer.is_from_leader);
-                        return Ok(answer);
+                    Ok(Some((index, Ok(response)))) => {
+                        self.update_ranking(first, &candidates, index, response.is_from_leader);
+                        return Ok(response);
                     }
                     Ok(Some((index, Err(failure)))) => (index, failure),
                     Ok(None) | Err(_) => continue,
@@ -130,10 +130,10 @@ impl Nodes {
         transport: &Transport,
         request: &Request,
         deadline: Instant,
-    ) -> Result<Answer> {
+    ) -> Result<Response> {
         let began = Instant::now();
         match timeout_at(deadline, transport.send(&self.endpoints[node], request)).await {
-            Ok(answer) => answer.map_err(|failure| failure.error),
+            Ok(response) => response.map_err(|failure| failure.error),
             Err(_) => Err(self.timeout_error(node, began)),
         }
     }

@@ -42,7 +42,7 @@ pub use fallback::Fallback;
 pub use filter::{Filter, Order, Query};
 pub use limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Period, Reserved};
 pub use request::Request;
-pub use response::Answer;
+pub use response::Response;
 pub use stream::Stream;
 
 /// Ignores poisoning: a panic in one call must not make all later ones panic.

@@ -11,7 +11,7 @@ use crate::limiter::{Decision, Reserved};
 
 /// A node's response to a [`Request`](crate::Request): a result or an error.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub(crate) status: u16,
     pub(crate) body: Bytes,
     /// The unread body, if the caller streams it. `body` is empty then.
@@ -20,7 +20,7 @@ pub struct Answer {
     pub(crate) existed: Option<bool>,
 }
 
-impl Answer {
+impl Response {
     pub(crate) fn new(status: u16, body: Bytes) -> Self {
         Self { status, body, stream: None, is_from_leader: false, existed: None }
     }
@@ -46,14 +46,14 @@ impl Answer {
     /// [`ErrorKind::Request`](crate::ErrorKind::Request) if the request was rejected,
     /// [`ErrorKind::Protocol`](crate::ErrorKind::Protocol) if the body does not match `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        self.refuse()?;
+        self.error_for_status()?;
         self.parse_body()
     }
 
     /// Parses the decision of a check, whether it was allowed or denied.
     ///
     /// # Errors
-    /// Same as [`Answer::json`].
+    /// Same as [`Response::json`].
     pub fn decision(&self) -> Result<Decision> {
         self.parse_decision(|decision: &Decision| decision.allowed)
     }
@@ -61,7 +61,7 @@ impl Answer {
     /// Parses the response to `POST /reserve`, which includes a decision.
     ///
     /// # Errors
-    /// Same as [`Answer::json`].
+    /// Same as [`Response::json`].
     pub fn reserved(&self) -> Result<Reserved> {
         self.parse_decision(|reserved: &Reserved| reserved.decision.allowed)
     }
@@ -78,7 +78,7 @@ impl Answer {
 
     fn parse_decision<T: DeserializeOwned>(&self, is_allowed: impl Fn(&T) -> bool) -> Result<T> {
         if self.status != 429 || !self.has_decision() {
-            self.refuse()?;
+            self.error_for_status()?;
         }
         let decided = self.parse_body()?;
         if is_allowed(&decided) != (self.status == 200) {
@@ -91,7 +91,7 @@ impl Answer {
     /// its `status`.
     ///
     /// # Errors
-    /// Same as [`Answer::json`].
+    /// Same as [`Response::json`].
     pub fn results<'a, T: Deserialize<'a>>(&'a self, count: usize) -> Result<Vec<T>> {
         Ok(self.batch(count)?.0)
     }
@@ -107,7 +107,7 @@ impl Answer {
             #[serde(default)]
             policies: Vec<Policy>,
         }
-        self.refuse()?;
+        self.error_for_status()?;
         let Results { results, policies } = self.parse_body()?;
         match results.len() == count {
             true => Ok((results, policies)),
@@ -119,7 +119,7 @@ impl Answer {
     }
 
     /// Returns an error unless the response's status is 200.
-    pub fn refuse(&self) -> Result<()> {
+    pub fn error_for_status(&self) -> Result<()> {
         let status = self.status;
         if status == 200 {
             return Ok(());

@@ -4,13 +4,12 @@ use std::error::Error as _;
 use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
-use reqwest::Response;
 use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, IF_MATCH};
 use serde::de::IgnoredAny;
 
 use crate::error::{Error, ErrorKind, root_cause};
 use crate::request::Request;
-use crate::response::Answer;
+use crate::response::Response;
 use crate::retry_after::retry_after;
 
 /// Maximum number of bytes that are read from a 5xx response, for its message.
@@ -56,41 +55,49 @@ impl Transport {
     }
 
     /// Sends a request to `endpoint`, a URL without a trailing slash.
-    pub(crate) async fn send(&self, endpoint: &str, request: &Request) -> Result<Answer, Failure> {
+    pub(crate) async fn send(
+        &self,
+        endpoint: &str,
+        request: &Request,
+    ) -> Result<Response, Failure> {
         let lost = |error| network_failure(endpoint, error);
-        let mut response = self.send_request(endpoint, request).await.map_err(lost)?;
-        let is_true = |name| response.headers().get(name).map(|value| value == "true");
-        let mut answer = Answer {
+        let mut raw = self.send_request(endpoint, request).await.map_err(lost)?;
+        let is_true = |name| raw.headers().get(name).map(|value| value == "true");
+        let mut response = Response {
             is_from_leader: is_true("tallykeep-leader") == Some(true),
             existed: is_true("x-ratelimit-existed"),
-            ..Answer::new(response.status().as_u16(), Bytes::new())
+            ..Response::new(raw.status().as_u16(), Bytes::new())
         };
-        if request.is_streamed && answer.status == 200 {
-            return Ok(Answer { stream: Some(response), ..answer });
+        if request.is_streamed && response.status == 200 {
+            return Ok(Response { stream: Some(raw), ..response });
         }
         let mut body = BytesMut::new();
-        while let Some(chunk) = response.chunk().await.map_err(lost)? {
+        while let Some(chunk) = raw.chunk().await.map_err(lost)? {
             body.extend_from_slice(&chunk);
-            if answer.status >= 500 && body.len() >= PROBLEM_BYTES_MAX {
+            if response.status >= 500 && body.len() >= PROBLEM_BYTES_MAX {
                 break;
             }
         }
-        answer.body = body.freeze();
-        if answer.status == 200 && is_truncated(response.headers(), &answer.body) {
+        response.body = body.freeze();
+        if response.status == 200 && is_truncated(raw.headers(), &response.body) {
             let message = format!("the response from tallykeep at {endpoint} was interrupted");
             let error = Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(true);
             return Err(Failure { error, retry: Retry::After(Duration::ZERO) });
         }
-        let is_failure = match answer.status {
-            400 => answer.problem().1.is_some_and(|code| TRANSIT_CODES.contains(&code.as_str())),
+        let is_failure = match response.status {
+            400 => response.problem().1.is_some_and(|code| TRANSIT_CODES.contains(&code.as_str())),
             408 => true,
-            429 => !answer.has_decision(),
+            429 => !response.has_decision(),
             status => status >= 500,
         };
-        if is_failure { Err(status_failure(endpoint, &answer, &response)) } else { Ok(answer) }
+        if is_failure { Err(status_failure(endpoint, &response, &raw)) } else { Ok(response) }
     }
 
-    async fn send_request(&self, endpoint: &str, request: &Request) -> reqwest::Result<Response> {
+    async fn send_request(
+        &self,
+        endpoint: &str,
+        request: &Request,
+    ) -> reqwest::Result<reqwest::Response> {
         let url = format!("{endpoint}{}", request.path);
         let mut sent = self.http.request(request.method.clone(), url);
         if let Some(body) = &request.body {
@@ -138,9 +145,9 @@ fn network_failure(endpoint: &str, cause: reqwest::Error) -> Failure {
     Failure { error: error.with_source(cause), retry }
 }
 
-fn status_failure(endpoint: &str, answer: &Answer, response: &Response) -> Failure {
-    let header = |name| response.headers().get(name)?.to_str().ok();
-    let (status, (detail, code)) = (answer.status, answer.problem());
+fn status_failure(endpoint: &str, response: &Response, raw: &reqwest::Response) -> Failure {
+    let header = |name| raw.headers().get(name)?.to_str().ok();
+    let (status, (detail, code)) = (response.status, response.problem());
     // The node logs each 5xx with this id.
     let id = header("x-request-id").map(|id| format!(" (request {id})")).unwrap_or_default();
     let message = format!("tallykeep at {endpoint} returned {status}: {detail}{id}");

@@ -11,7 +11,7 @@ use tallykeep_api_types as api;
 use tallykeep_api_types::{
     Binding, Bindings, Limiter, ObjectDetails, Objects, Row, TopLimiter, TopLimiters,
 };
-use tallykeep_client::{Answer, Client, Request};
+use tallykeep_client::{Client, Request, Response};
 use tallykeep_primitives::bounds::{OBJECTS_LIMIT_MAX, TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
 
 use crate::bounds::COMMAND_CELL_COLUMNS;
@@ -211,7 +211,7 @@ impl Context {
         &self,
         list: &Request,
         pages: Pages,
-        mut read: impl FnMut(&Answer) -> Result<(String, usize, Option<String>), Error>,
+        mut read: impl FnMut(&Response) -> Result<(String, usize, Option<String>), Error>,
     ) -> Result<(), Error> {
         let mut left = if pages.all { u64::MAX } else { pages.limit };
         let mut cursor = pages.cursor;

@@ -7,7 +7,7 @@ use tallykeep_api_types::{
     HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, QuotaChange, ResponsesMax,
     RetentionMs, Settings, SettingsChange,
 };
-use tallykeep_client::{Answer, Client, Request};
+use tallykeep_client::{Client, Request, Response};
 use tallykeep_primitives::bounded::{Integer, Name};
 use tallykeep_primitives::duration::{format_ms, parse_ms};
 use tallykeep_primitives::error::Code;
@@ -124,7 +124,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 }
 
 /// Applies a settings change. Sends it without confirmation first, so that the operator sees what it would delete.
-async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Answer, Error> {
+async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Response, Error> {
     let quota = QuotaChange {
         object_bytes_max: set.object_bytes_max.map(|max| max.0),
         objects_max: set.objects_max.map(|max| max.0),

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 
 use tallykeep_api_types::RefundResponse;
-use tallykeep_client::{Answer, Decision, Request};
+use tallykeep_client::{Decision, Request, Response};
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::duration;
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
@@ -109,7 +109,7 @@ struct Body<'a> {
 
 impl Limiter {
     /// Adds the identifier and the type to `body`, and posts it to `endpoint`.
-    async fn post(&self, endpoint: &str, body: Body<'_>) -> Result<Answer, Error> {
+    async fn post(&self, endpoint: &str, body: Body<'_>) -> Result<Response, Error> {
         let body = Body { identifier: &self.identifier, kind: self.kind.as_deref(), ..body };
         let body = to_json(&body);
         let client = self.nodes.client_with_key(self.idempotency_key.as_ref())?;
@@ -150,7 +150,7 @@ pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
 }
 
 /// Sends a check to an endpoint. Returns the response, and whether to print it as JSON.
-async fn count(args: Check, endpoint: &str, body: Body<'_>) -> Result<(Answer, bool), Error> {
+async fn count(args: Check, endpoint: &str, body: Body<'_>) -> Result<(Response, bool), Error> {
     let Check { limiter, limits, cost } = args;
     let config = match limits.is_empty() {
         true => None,
@@ -160,7 +160,7 @@ async fn count(args: Check, endpoint: &str, body: Body<'_>) -> Result<(Answer, b
 }
 
 fn print_decision(
-    response: &Answer,
+    response: &Response,
     decision: &Decision,
     as_json: bool,
     reservation: Option<String>,

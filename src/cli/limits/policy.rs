@@ -287,7 +287,7 @@ impl Context {
             let unreadable = |why| Error::Setting(format!("{}: {why}", file.display()));
             imported.add_file(&text).map_err(unreadable)?;
         }
-        let EnvoyImport { mut domains, unsupported: unsupported, .. } = imported;
+        let EnvoyImport { mut domains, unsupported, .. } = imported;
         let may_change = unsupported.is_empty() || force;
         domains.dry_run = dry_run || !may_change;
         let body = to_json(&domains);

@@ -117,7 +117,7 @@ async fn save_receipt(client: &Client, path: &str, dir: &Path) -> Result<(), Err
         .filter(|(_, id)| is_id(id))
         .ok_or_else(|| Error::Cluster(format!("malformed path of a receipt: {}", plain(path))))?;
     let receipt = client.call(&Request::get(route.split('/').skip(1)).parameter("id", id)).await?;
-    receipt.refuse()?;
+    receipt.error_for_status()?;
     let file = dir.join(format!("{id}.tlog-proof"));
     let written =
         std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&file, receipt.bytes()));

@@ -47,7 +47,7 @@ impl<const MAX: usize> Payload<MAX> {
     /// Parses the body as a `T`. Unknown fields are ignored.
     ///
     /// # Errors
-    /// See [`api::read`].
+    /// See [`api::parse_object`].
     pub(crate) fn read<T: DeserializeOwned>(self) -> Result<T> {
         self.parse(|body| api::parse_object(body))
     }
@@ -55,7 +55,7 @@ impl<const MAX: usize> Payload<MAX> {
     /// Parses the body as a `T`. Unknown fields are rejected.
     ///
     /// # Errors
-    /// See [`api::read_exactly`].
+    /// See [`api::parse_strict`].
     pub(crate) fn read_exactly<T: DeserializeOwned>(self) -> Result<T> {
         self.parse(|body| api::parse_strict(body))
     }

@@ -62,7 +62,7 @@ impl Acceptor {
                 tracing::warn!("connection limit of {max} reached: rejecting new connections");
             }
             self.full = true;
-            metrics().http_refused_connections.inc();
+            metrics().http_rejected_connections.inc();
             self.reject(&stream, false);
             return;
         };
@@ -98,7 +98,7 @@ impl Acceptor {
         {
             return Ok(Some(slot));
         }
-        metrics().http_address_refused_connections.inc();
+        metrics().http_address_rejected_connections.inc();
         if self.address_lines.allow().is_some() {
             tracing::warn!(
                 "{from} has reached the connection limit of one address: rejecting new connections"

@@ -265,7 +265,7 @@ async fn an_address_has_its_share_of_connections() {
         let connections = ConnectionLimits { max, max_per_address };
         let running =
             start_as(ServerOptions { connections, shares: |_| true, ..bounds(10) }, None).await;
-        let rejected = || metrics().http_address_refused_connections.get();
+        let rejected = || metrics().http_address_rejected_connections.get();
         let before = rejected();
         let mut held = Vec::new();
         for _ in 0..share {

@@ -1,7 +1,7 @@
 //! `GET /openapi.json`: describes the whole HTTP API in OpenAPI 3.1.
 //!
 //! The document is generated from the table of routes ([`crate::routes`]), in which a route and its description are one
-//! entry, and from the structs of the bodies ([`api`]). The names of bindings come from the node's own configuration.
+//! entry, and from the structs of the bodies ([`tallykeep_api_types`]). The names of bindings come from the node's own configuration.
 //! Schemathesis tests the document against real nodes.
 
 mod names;

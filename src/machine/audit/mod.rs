@@ -68,7 +68,7 @@ pub struct EntryRecord<'a> {
     pub imported_ms: Option<u64>,
     /// The hashes of the entry's indexed fields.
     pub terms: Terms,
-    /// The salt that is hashed with the body, see [`tallykeep_tlog::payload`].
+    /// The salt that is hashed with the body, see [`tallykeep_tlog::payload_hash`].
     pub salt: Salt,
     /// The CRC-32 of the times, the salt and the body. It detects corruption and naive tampering. Only the Merkle tree
     /// detects deliberate changes that also update the checksum.

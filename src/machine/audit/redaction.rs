@@ -1,6 +1,6 @@
 //! Redactions: the text of an audit entry is removed, but its leaf stays in the tree, so all proofs remain valid.
 //!
-//! A placeholder with the payload hash of the leaf replaces the entry: [`tallykeep_tlog::redacted`]. The ledger records
+//! A placeholder with the payload hash of the leaf replaces the entry: [`tallykeep_tlog::redacted_text`]. The ledger records
 //! the redaction, so an entry cannot be hidden silently.
 //!
 //! The nodes' files still contain the text after that, so each node *erases* it. The machine numbers these erasures. A

@@ -22,7 +22,7 @@ use tallykeep_primitives::duration::DAY_MS;
 use super::quota::{Quota, Quotas};
 use crate::audit::{archive, ledger};
 use crate::command::SetPolicy;
-use crate::format::{KEY_ANSWERS_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, RETENTION_MS_DEFAULT};
+use crate::format::{KEY_OUTCOMES_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, RETENTION_MS_DEFAULT};
 use crate::limits::limiter::MetersRecord;
 use crate::limits::{policy, usage_log};
 use crate::object::NamespaceId;
@@ -56,7 +56,7 @@ pub struct KeySettings {
 
 impl Default for KeySettings {
     fn default() -> Self {
-        Self { retention_ms: KEY_RETENTION_MS_DEFAULT, answers_max: KEY_ANSWERS_MAX_DEFAULT }
+        Self { retention_ms: KEY_RETENTION_MS_DEFAULT, answers_max: KEY_OUTCOMES_MAX_DEFAULT }
     }
 }
 

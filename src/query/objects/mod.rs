@@ -1,8 +1,8 @@
 //! Lists objects and shows their contents. This is for operators, not for frequent requests.
 //!
 //! The row of an object has its name, if a client ever used it, and its sizes, but not the cells of a limiter. Cells
-//! have their own table, whose newest rows are only in memory and not sorted (see [`super::Source::with_cells`] and
-//! [`super::Source::full_snapshot`] for the cost). Nearly all limiters are those of `/check`, with one cell whose identifier is
+//! have their own table, whose newest rows are only in memory and not sorted (see [`super::SnapshotSource::with_cells`] and
+//! [`super::SnapshotSource::full_snapshot`] for the cost). Nearly all limiters are those of `/check`, with one cell whose identifier is
 //! part of the name. So the few cells that a name may refer to are read by their keys. If the object has other cells,
 //! the whole table has to be read in order. Only a request for this one object does that, to find the time of its
 //! alarm.

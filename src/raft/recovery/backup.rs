@@ -59,7 +59,7 @@ impl Node {
             };
             Ok(Backup { contents, checkpoint, files, corruption: inner.corruption.clone() })
         });
-        let made = made.await.map_err(|error| self.damage().report_if_corrupt(error));
+        let made = made.await.map_err(|error| self.corruption_monitor().report_if_corrupt(error));
         let backup = made.map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull => disk_full_error(),
             _ => Error::unreadable(error),

@@ -42,7 +42,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Returns the handle for reporting that this node's data is corrupt or has diverged.
-    pub fn damage(&self) -> &CorruptionMonitor {
+    pub fn corruption_monitor(&self) -> &CorruptionMonitor {
         &self.inner.corruption
     }
 

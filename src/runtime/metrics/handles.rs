@@ -52,9 +52,9 @@ metrics! {
         http_seconds: HistogramVec = timers("tallykeep_http_request_seconds",
             "Seconds from the headers of a request to the headers of its response.",
             &["binding", "class", "endpoint"]);
-        http_refused_connections: IntCounter = counter("tallykeep_http_connections_refused_total",
+        http_rejected_connections: IntCounter = counter("tallykeep_http_connections_refused_total",
             "Client connections rejected because the node had too many.");
-        http_address_refused_connections: IntCounter = counter("tallykeep_http_address_connections_refused_total",
+        http_address_rejected_connections: IntCounter = counter("tallykeep_http_address_connections_refused_total",
             "Client connections rejected because their client address had too many.");
         audit_differences: IntCounter = counter("tallykeep_audit_differences_total",
             "Times that a node's audit log differed from the leader's, or from what the node had signed.");

@@ -291,16 +291,8 @@ impl CurrentState {
     /// Writes one batch of dirty rows to RocksDB. Returns false once no dirty rows are left.
     pub(crate) fn write_back(&mut self) -> io::Result<bool> {
         self.guarded_write(|current| {
-            let Self {
-                db,
-                cached,
-                residents,
-                marks,
-                is_marked,
-                is_partial,
-                unchecked: unchecked,
-                ..
-            } = current;
+            let Self { db, cached, residents, marks, is_marked, is_partial, unchecked, .. } =
+                current;
             let mut batch = db.batch();
             let mut more = false;
             for (table, rows) in CACHED.into_iter().zip(cached) {

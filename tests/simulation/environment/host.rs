@@ -399,7 +399,7 @@ async fn start_evidence(
 
 async fn watch_for_divergence(world: Arc<World>, node: Node) {
     let id = node.id();
-    match node.damage().wait_for_finding().await {
+    match node.corruption_monitor().wait_for_finding().await {
         IntegrityFault::Diverged(details) => {
             world.violate("no node finds that it has diverged", format!("node {id}: {details}"));
         }
@@ -425,7 +425,7 @@ async fn watch_for_exit(world: Arc<World>, node: Node, lifecycle: Arc<Lifecycle>
             other => world.violate("a node stays in its cluster", format!("node {}: {other:?}", node.id())),
         },
         why = node.wait_until_stopped() => {
-            if node.damage().finding().is_none() {
+            if node.corruption_monitor().finding().is_none() {
                 world.violate("a node goes on", format!("node {}: {why}", node.id()));
             }
         }

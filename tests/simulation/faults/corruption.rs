@@ -131,7 +131,7 @@ impl Operator {
         let (node, quarantine) = (&process.node, Quarantine::new(host.dir()));
         let finding = match kind {
             CorruptionKind::Unopenable => IntegrityFault::Corrupt("it cannot be opened".to_owned()),
-            _ => match timeout(FOUND_WITHIN, node.damage().wait_for_finding()).await {
+            _ => match timeout(FOUND_WITHIN, node.corruption_monitor().wait_for_finding()).await {
                 Ok(finding) => finding,
                 Err(_) => return false,
             },
@@ -239,9 +239,9 @@ fn two_corrupt_nodes_stop_serving_and_keep_their_data_and_their_votes() {
         let [intact, corrupt @ ..] = &operator.hosts[..] else { unreachable!("three nodes") };
         let nodes = corrupt.iter().map(|host| host.process().expect("it runs").node.clone());
         let nodes: Vec<_> = nodes.collect();
-        nodes
-            .iter()
-            .for_each(|node| node.damage().report(IntegrityFault::Corrupt("a test".to_owned())));
+        nodes.iter().for_each(|node| {
+            node.corruption_monitor().report(IntegrityFault::Corrupt("a test".to_owned()))
+        });
         tokio::select! {
             biased;
             () = nodes[0].wait_until_dispensable() => panic!("the others are no majority"),
@@ -265,7 +265,7 @@ fn a_node_that_has_diverged_takes_no_further_entry() {
         let node = follower.process().expect("it runs").node.clone();
         let last = || lock(&follower.disk.log).read.entries.keys().next_back().copied();
         operator.world.tolerate("no node finds that it has diverged");
-        node.damage().report(IntegrityFault::Diverged("a test".to_owned()));
+        node.corruption_monitor().report(IntegrityFault::Diverged("a test".to_owned()));
         // An entry that Raft accepted earlier may still be written.
         sleep(Duration::from_millis(10)).await;
         let before = last();

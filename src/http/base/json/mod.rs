@@ -1,5 +1,5 @@
 //! Parses bodies whose exact bytes matter, and whose texts may not be UTF-8: audit entries, queries and batches. For
-//! other bodies, [`api::read`] is enough.
+//! other bodies, [`api::parse_object`] is enough.
 //!
 //! An audit entry is evidence. So [`entry()`], and [`imported()`] for entries with an id and a timestamp, only remove
 //! white space, and alter only what cannot be stored ([`tallykeep_primitives::altered`]). [`query()`] alters its
