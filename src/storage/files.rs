@@ -121,8 +121,7 @@ pub(super) fn list_names(dir: &Path) -> io::Result<Vec<String>> {
     let failed = |error| with_context("list the directory", dir, error);
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
-        let name = entry.map_err(failed)?.file_name();
-        let name = name.into_string();
+        let name = entry.map_err(failed)?.file_name().into_string();
         names.push(name.map_err(|name| invalid(dir, format!("invalid file name {name:?}")))?);
     }
     names.sort_unstable();

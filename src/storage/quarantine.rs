@@ -154,11 +154,8 @@ impl Quarantine {
     }
 
     fn copy_numbers(&self) -> io::Result<BTreeSet<u64>> {
-        if self.was_used() {
-            files::list_numbers(&self.data.join(COPIES))
-        } else {
-            Ok(BTreeSet::new())
-        }
+        let dir = self.data.join(COPIES);
+        if dir.exists() { files::list_numbers(&dir) } else { Ok(BTreeSet::new()) }
     }
 }
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use chrono::DateTime;
+use reqwest::Response;
 use reqwest::header::RETRY_AFTER;
-use reqwest::{Response, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -50,18 +50,12 @@ pub(super) async fn read(response: Response) -> Result<Reply, ExportError> {
     }
     let why = format!("it returned {status}");
     // The statuses that OTLP defines as retryable.
-    Err(match status {
-        StatusCode::TOO_MANY_REQUESTS
-        | StatusCode::BAD_GATEWAY
-        | StatusCode::SERVICE_UNAVAILABLE
-        | StatusCode::GATEWAY_TIMEOUT => {
-            let said = response.headers().get(RETRY_AFTER);
-            let said = said.and_then(|value| value.to_str().ok());
-            let now = clock::to_unix_time(Instant::now());
-            ExportError::Retryable(why, said.and_then(|value| retry_after(value, now)))
-        }
-        _ => ExportError::Permanent(why),
-    })
+    if !matches!(status.as_u16(), 429 | 502 | 503 | 504) {
+        return Err(ExportError::Permanent(why));
+    }
+    let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+    let now = clock::to_unix_time(Instant::now());
+    Err(ExportError::Retryable(why, header.and_then(|value| retry_after(value, now))))
 }
 
 /// Reads the body of a successful response. If it is malformed or too long, the whole batch counts as accepted.

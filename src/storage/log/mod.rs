@@ -394,10 +394,9 @@ impl Log {
     }
 
     fn index_error(&self, index: u64, expected: u64) -> io::Error {
-        io::Error::new(
-            io::ErrorKind::InvalidInput,
-            format!("{}: expected entry {expected}, got entry {index}", self.path.display()),
-        )
+        let path = self.path.display();
+        let message = format!("{path}: expected entry {expected}, got entry {index}");
+        io::Error::new(io::ErrorKind::InvalidInput, message)
     }
 }
 
@@ -509,9 +508,8 @@ fn sync(db: &DB) -> io::Result<()> {
 }
 
 fn get_meta(db: &DB, path: &Path, meta: Meta) -> io::Result<Option<Vec<u8>>> {
-    let value = db
-        .get_cf(rocks::family(db, META), meta.key())
-        .map_err(|error| rocks::to_io_error("read the log in", path, &error))?;
+    let failed = |error| rocks::to_io_error("read the log in", path, &error);
+    let value = db.get_cf(rocks::family(db, META), meta.key()).map_err(failed)?;
     let Some(value) = value else { return Ok(None) };
     let mismatch = || corruption(path, format!("checksum mismatch in {meta:?}"));
     unseal(&meta.key(), value).map(Some).ok_or_else(mismatch)

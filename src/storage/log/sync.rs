@@ -112,22 +112,16 @@ impl Shared {
 
     /// Waits for the callbacks of the next sync. Returns `None` once the log is closed and the queue is empty.
     fn next_batch(&self) -> Option<Vec<SyncCallback>> {
-        let queue = self.lock();
-        let mut queue = self
-            .changed
-            .wait_while(queue, |queue| queue.waiting.is_empty() && !queue.closed)
-            .expect("the lock is not poisoned");
+        let is_idle = |queue: &mut Queue| queue.waiting.is_empty() && !queue.closed;
+        let queue = self.changed.wait_while(self.lock(), is_idle);
+        let mut queue = queue.expect("the lock is not poisoned");
         (!queue.waiting.is_empty()).then(|| std::mem::take(&mut queue.waiting))
     }
 
     fn sync(&self, sync: &mut impl FnMut() -> io::Result<()>) -> io::Result<()> {
         self.lock().check_healthy()?;
-        let result = sync();
-        if let Err(error) = &result {
-            // Recorded before any callback is called, so that no caller can write after the failure.
-            self.lock().fail(error);
-        }
-        result
+        // Recorded before any callback is called, so that no caller can write after the failure.
+        sync().inspect_err(|error| self.lock().fail(error))
     }
 }
 
@@ -138,12 +132,8 @@ impl Queue {
     }
 
     fn check_healthy(&self) -> io::Result<()> {
-        match &self.failure {
-            None => Ok(()),
-            Some((kind, message)) => {
-                Err(io::Error::new(*kind, format!("an earlier write to the log failed: {message}")))
-            }
-        }
+        let Some((kind, message)) = &self.failure else { return Ok(()) };
+        Err(io::Error::new(*kind, format!("an earlier write to the log failed: {message}")))
     }
 
     fn fail(&mut self, error: &io::Error) {

@@ -192,19 +192,14 @@ impl CurrentState {
         let mut rows: Vec<_> = held.take(limit).collect();
         // RocksDB does not change meanwhile: only methods with `&mut self` write to it.
         let (mut stored, range) = (0, (from, Some(to)));
-        self.db.for_each_row(
-            table,
-            range,
-            Direction::Ascending,
-            ReadOptions::default(),
-            |key, value| {
-                if stored < limit && !cells.contains(key) {
-                    rows.push((key.to_vec(), value.to_vec()));
-                    stored += 1;
-                }
-                stored < limit
-            },
-        )?;
+        let visit = |key: &[u8], value: &[u8]| {
+            if stored < limit && !cells.contains(key) {
+                rows.push((key.to_vec(), value.to_vec()));
+                stored += 1;
+            }
+            stored < limit
+        };
+        self.db.for_each_row(table, range, Direction::Ascending, ReadOptions::default(), visit)?;
         rows.sort_unstable();
         rows.truncate(limit);
         Ok(Some(rows))
@@ -233,12 +228,8 @@ impl CurrentState {
                     current.residents[slot].put(key, value);
                 } else if let Some(slot) = cache_index(table) {
                     let through = (!is_dirty).then(|| (key.clone(), value.clone()));
-                    current.cached[slot].put(
-                        key,
-                        value,
-                        is_dirty,
-                        &mut batch_sink(table, &mut batch),
-                    );
+                    let cache = &mut current.cached[slot];
+                    cache.put(key, value, is_dirty, &mut batch_sink(table, &mut batch));
                     // Set after the write-back, which may have written the previous version of this row.
                     if let Some((key, value)) = through {
                         batch.set(table, &key, value.as_deref());

@@ -343,23 +343,21 @@ impl StateDb {
     /// The position of the state in the log, as of the snapshot in `options`.
     pub(crate) fn position(&self, options: ReadOptions) -> io::Result<StatePosition> {
         let mut marks = StatePosition::default();
+        let corrupt = |message: &str| files::corruption(&self.dir.path, message);
         // One iterator, so that all rows are as of one moment.
         let mut rows = self.db.raw_iterator_cf_opt(self.raft(), options);
         rows.seek_to_first();
         while let Some((key, value)) = rows.item() {
             match key {
                 APPLIED => {
-                    let (index, applied) = value.split_first_chunk().ok_or_else(|| {
-                        files::corruption(&self.dir.path, "the applied marker is truncated")
-                    })?;
+                    let truncated = || corrupt("the applied marker is truncated");
+                    let (index, applied) = value.split_first_chunk().ok_or_else(truncated)?;
                     marks.index = Some(u64::from_be_bytes(*index));
                     marks.applied = Some(applied.to_vec());
                 }
                 MEMBERSHIP => marks.membership = Some(value.to_vec()),
-                PARTIAL => {
-                    return Err(files::corruption(&self.dir.path, "the state is incomplete"));
-                }
-                _ => return Err(files::corruption(&self.dir.path, "unknown Raft metadata key")),
+                PARTIAL => return Err(corrupt("the state is incomplete")),
+                _ => return Err(corrupt("unknown Raft metadata key")),
             }
             rows.next();
         }
@@ -385,11 +383,9 @@ impl StateDb {
 
     /// Returns how urgently a flush is needed, given the memtable limit `write_buffer_bytes`.
     pub(crate) fn flush_urgency(&self, write_buffer_bytes: usize) -> io::Result<FlushUrgency> {
-        let bytes = |family| {
-            let bytes =
-                self.db.property_int_value_cf(family, properties::CUR_SIZE_ACTIVE_MEM_TABLE);
-            bytes.map_err(|error| self.db_error("read the state in", &error))
-        };
+        let failed = |error| self.db_error("read the state in", &error);
+        let property = properties::CUR_SIZE_ACTIVE_MEM_TABLE;
+        let bytes = |family| self.db.property_int_value_cf(family, property).map_err(failed);
         let bound = write_buffer_bytes as u64;
         let mut all = bytes(self.raft())?.unwrap_or(0);
         for table in Table::ALL {
@@ -409,9 +405,8 @@ impl StateDb {
         let mut families: Vec<_> = Table::ALL.into_iter().map(|table| self.table(table)).collect();
         families.push(self.raft());
         let families: Vec<_> = families.iter().collect();
-        self.db
-            .flush_cfs_opt(&families, &FlushOptions::default())
-            .map_err(|error| self.db_error("flush the state in", &error))
+        let flushed = self.db.flush_cfs_opt(&families, &FlushOptions::default());
+        flushed.map_err(|error| self.db_error("flush the state in", &error))
     }
 
     /// Creates a checkpoint in `dir`, which must not exist. Returns its position in the log, which is read from the
