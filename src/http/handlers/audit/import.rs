@@ -57,7 +57,13 @@ pub(crate) async fn import(
     let (placed, progress) = match import.entries.len() {
         0 => (Vec::new(), progress),
         _ if dry_run => {
-            simulate_import(&api, &client_budget, namespace.clone(), import, progress).await?
+            let (node, namespace) = (api.cluster.clone(), namespace.clone());
+            api.inspect(&client_budget, move |source, now_ms| {
+                let view = DryRunView { snapshot: &*source.without_cells(), state: node.state() };
+                dry_run::import(&view, now_ms, &namespace, &import, progress)
+                    .map_err(Error::unreadable)
+            })
+            .await?
         }
         _ => (propose_import(&api, import).await?, None),
     };
@@ -89,21 +95,6 @@ async fn propose_import(api: &Api, import: Import) -> Result<Vec<ImportStatus>> 
         Outcome::Imported(placed) if placed.len() == count => Ok(placed),
         other => Err(error::from_outcome(&other)),
     }
-}
-
-async fn simulate_import(
-    api: &Api,
-    client_budget: &ClientBudget,
-    namespace: Namespace,
-    import: Import,
-    before: Option<DryRunCursor>,
-) -> Result<(Vec<ImportStatus>, Option<DryRunCursor>)> {
-    let node = api.cluster.clone();
-    api.inspect(client_budget, move |source, now_ms| {
-        let view = DryRunView { snapshot: &*source.without_cells(), state: node.state() };
-        dry_run::import(&view, now_ms, &namespace, &import, before).map_err(Error::unreadable)
-    })
-    .await
 }
 
 /// A view that reads from a cheap snapshot, and from the latest state for the small tables that the snapshot omits.

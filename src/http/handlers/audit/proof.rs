@@ -113,7 +113,7 @@ pub(crate) async fn checkpoint(
     TargetLog(object): TargetLog,
     client_budget: ClientBudget,
 ) -> HttpResult {
-    let (object, shard) = read_shard(&api, object, &client_budget).await?;
+    let shard = read_shard(&api, object.clone(), &client_budget).await?;
     let signed = api.cosign.checkpoint(&object, shard.number, shard.next_sequence).await?;
     let signed = match shard.number {
         ledger::NUMBER => api.cosign.with_cosignatures(signed)?,
@@ -135,7 +135,7 @@ pub(crate) async fn trust_policy(
     TargetLog(object): TargetLog,
     client_budget: ClientBudget,
 ) -> HttpResult {
-    let (_, shard) = read_shard(&api, object, &client_budget).await?;
+    let shard = read_shard(&api, object, &client_budget).await?;
     Ok(file_response(TEXT, api.cosign.trust_policy(&shard).await?.to_text().into()))
 }
 
@@ -191,15 +191,10 @@ impl FromRequestParts<Arc<Api>> for TargetLog {
 }
 
 /// Reads the metadata of an audit shard. Fails if the shard does not exist.
-async fn read_shard(
-    api: &Api,
-    object: ObjectRef,
-    client_budget: &ClientBudget,
-) -> Result<(ObjectRef, Shard)> {
+async fn read_shard(api: &Api, object: ObjectRef, client_budget: &ClientBudget) -> Result<Shard> {
     api.inspect(client_budget, move |source, _| {
         let shard = tree::load_shard(&*source.without_cells(), &object);
-        let shard = shard.map_err(Error::unreadable)?.ok_or_else(shard_not_found)?;
-        Ok((object, shard))
+        shard.map_err(Error::unreadable)?.ok_or_else(shard_not_found)
     })
     .await
 }

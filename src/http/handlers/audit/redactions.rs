@@ -16,7 +16,7 @@ use tallykeep_api_types::{
 use tallykeep_machine::audit::{legal_hold, redaction};
 use tallykeep_machine::format::REDACT_ENTRIES_MAX;
 use tallykeep_machine::{
-    Field, Namespace, ObjectRef, Operation, Outcome, Redact, RedactStatus, Rejection, keys,
+    Field, ObjectRef, Operation, Outcome, Redact, RedactStatus, Rejection, keys,
 };
 use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::bounded::TimeMs;
@@ -87,11 +87,17 @@ pub(crate) async fn redact_matching(
     what["dryRun"] = json!(new.dry_run);
     what["binding"] = json!(binding.name);
     what["log"] = json!(new.log);
-    let selection = new_selection(&api, &binding.namespace, new.log.as_deref(), filter.clone())?;
+    let log = new.log.as_deref().map(|log| binding.namespace.object(log));
+    let selection = match &log {
+        Some(log) => {
+            api.guard.record.check_writable(None, Some(log))?;
+            Selection::in_log(log, filter.clone())
+        }
+        None => Selection::in_namespace(binding.namespace.id(), filter.clone()),
+    };
     // An object without a name may be a day or another log.
     let any_log = ObjectRef { name: None, ..binding.namespace.object("") };
-    let scope =
-        Scope::Object(new.log.as_deref().map_or(any_log, |log| binding.namespace.object(log)));
+    let scope = Scope::Object(log.unwrap_or(any_log));
     let mut tally = Summary::default();
     tally.total.archived_until = api
         .cluster
@@ -164,18 +170,6 @@ fn validate_filter(filter: &Filter) -> Result<()> {
         }
     }
     Ok(())
-}
-
-fn new_selection(
-    api: &Api,
-    namespace: &Namespace,
-    log: Option<&str>,
-    filter: Filter,
-) -> Result<Selection> {
-    let Some(log) = log else { return Ok(Selection::in_namespace(namespace.id(), filter)) };
-    let object = namespace.object(log);
-    api.guard.record.check_writable(None, Some(&object))?;
-    Ok(Selection::in_log(&object, filter))
 }
 
 /// Redacts or counts all entries of a selection. Returns the number of the erasure, unless it is a dry run.
