@@ -62,8 +62,7 @@ impl Error {
                     said => said,
                 };
                 for line in said {
-                    message.push_str("\n  ");
-                    message.push_str(&plain(line));
+                    message += &format!("\n  {}", plain(line));
                 }
                 message.push_str(
                     "\nSet the nodes with --endpoint or TALLYKEEP_ENDPOINT. `tallykeep status` shows their \

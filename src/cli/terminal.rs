@@ -93,10 +93,7 @@ pub(super) fn to_json(value: &impl Serialize) -> String {
 
 /// Prints `value` as one line of JSON if `as_json` is set, and otherwise prints `text`.
 pub(super) fn print_value(value: &impl Serialize, as_json: bool, text: &str) {
-    match as_json {
-        true => println!("{}", to_json(value)),
-        false => print!("{text}"),
-    }
+    if as_json { println!("{}", to_json(value)) } else { print!("{text}") }
 }
 
 /// Prints the summary of a command as text, or as one line of JSON.
@@ -104,10 +101,7 @@ pub(super) fn print_value(value: &impl Serialize, as_json: bool, text: &str) {
 /// # Errors
 /// If standard output cannot be written. A closed pipe is not an error.
 pub fn print_summary(summary: &(impl Serialize + Display), as_json: bool) -> Result<(), Error> {
-    let text = match as_json {
-        true => to_json(summary) + "\n",
-        false => summary.to_string(),
-    };
+    let text = if as_json { to_json(summary) + "\n" } else { summary.to_string() };
     print(text.as_bytes()).map(drop)
 }
 

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use tallykeep_cli::{ClusterLogs, Endpoints, Error, exit};
@@ -11,6 +11,8 @@ use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, entry_id, parse_day, utc_day};
 use tallykeep_raft::Salvage;
 use tallykeep_storage::{Quarantine, SalvageReader};
+
+use crate::setup::write_error;
 
 /// Number of entries that are compared with the cluster in one batch.
 const BATCH_ENTRIES: u64 = 4096;
@@ -165,10 +167,6 @@ async fn missing_entries(
         entries.retain(|(_, entry)| !known.contains(&*String::from_utf8_lossy(entry_id(entry))));
     }
     Ok(entries)
-}
-
-fn write_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
-    |source| Error::Write { path: path.to_owned(), source }
 }
 
 /// The output file for one log. The file is created when the first entry is added.

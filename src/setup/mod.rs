@@ -95,7 +95,7 @@ pub fn local_node() -> Option<LocalNode> {
 }
 
 /// Returns a function that converts an I/O error on `path` to a command error.
-fn write_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
+pub(crate) fn write_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
     move |source| Error::Write { path, source }
 }

@@ -17,10 +17,10 @@ use tallykeep_runtime::partial::{PartialFile, check_overwrite};
 
 use super::filters::Filters;
 use super::query::warn_if_archived;
+use crate::Error;
 use crate::nodes::Nodes;
 use crate::target::Target;
 use crate::terminal::progress_bar;
-use crate::{Error, exit};
 
 /// Arguments of `tallykeep export`.
 #[derive(Clone, Debug, clap::Args)]
@@ -80,14 +80,6 @@ impl Format {
         }
     }
 
-    fn name(self) -> &'static str {
-        match self {
-            Self::Json => "json",
-            Self::Csv => "csv",
-            Self::Ndjson => "ndjson",
-        }
-    }
-
     /// Converts the format to the client library's type.
     fn to_client_format(self, escape: bool) -> tallykeep_client::Format {
         match self {
@@ -129,8 +121,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let synced = partial.file.sync_all().and_then(|()| check_overwrite(&args.file, args.force));
     synced.and_then(|()| partial.finish()).map_err(failed)?;
     export.bar.finish_and_clear();
-    eprintln!("{}: {} of {}", args.file.display(), HumanBytes(bytes), format.name());
-    Ok(ExitCode::from(exit::DONE))
+    let name = format!("{format:?}").to_lowercase();
+    eprintln!("{}: {} of {name}", args.file.display(), HumanBytes(bytes));
+    Ok(ExitCode::SUCCESS)
 }
 
 struct Export {
@@ -177,22 +170,18 @@ impl Export {
     /// retracted.
     async fn print(&self) -> Result<ExitCode, Error> {
         match self.copy(&mut io::stdout()).await {
-            Ok(_) => {
-                self.bar.finish_and_clear();
-                Ok(ExitCode::from(exit::DONE))
-            }
-            Err(ExportError::NotStarted(error)) => Err(error),
-            Err(ExportError::Write(error)) if error.kind() == ErrorKind::BrokenPipe => {
-                Ok(ExitCode::from(exit::DONE))
-            }
+            Ok(_) => self.bar.finish_and_clear(),
+            Err(ExportError::NotStarted(error)) => return Err(error),
+            Err(ExportError::Write(error)) if error.kind() == ErrorKind::BrokenPipe => {}
             Err(ExportError::Write(source)) => {
-                Err(Error::Write { path: "standard output".into(), source })
+                return Err(Error::Write { path: "standard output".into(), source });
             }
             Err(ExportError::Interrupted(error)) => {
                 let what = "the export was interrupted; the output is incomplete";
-                Err(Error::from_request(&error, what))
+                return Err(Error::from_request(&error, what));
             }
         }
+        Ok(ExitCode::SUCCESS)
     }
 
     /// Streams the export from the first available node to `writer`. Returns the length in bytes.

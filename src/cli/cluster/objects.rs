@@ -265,13 +265,10 @@ fn merge_top_limiters(tops: Vec<TopLimiters>, limit: usize) -> Vec<TopLimiter> {
     let mut all = BTreeMap::<_, TopLimiter>::new();
     for one in tops.into_iter().flat_map(|top| top.limiters) {
         let key = (one.binding.clone(), one.id.clone(), one.identifier.clone());
-        match all.get_mut(&key) {
-            Some(sum) => {
-                sum.refused += one.refused;
-                sum.refused_min += one.refused_min;
-            }
-            None => drop(all.insert(key, one)),
-        }
+        let (refused, refused_min) = (one.refused, one.refused_min);
+        let sum = all.entry(key).or_insert(TopLimiter { refused: 0, refused_min: 0, ..one });
+        sum.refused += refused;
+        sum.refused_min += refused_min;
     }
     let mut sums: Vec<TopLimiter> = all.into_values().collect();
     sums.sort_by_key(|one| std::cmp::Reverse(one.refused));

@@ -211,10 +211,7 @@ fn format_tokens(tokens: &[Token]) -> String {
     let heading =
         ["ID", "NAME", "SCOPES", "BINDINGS", "NAMES", "TENANT", "CREATED", "EXPIRES", "RATE/S"];
     let mut rows = vec![heading.map(String::from)];
-    let any = |texts: Vec<String>| match texts.is_empty() {
-        true => "any".to_owned(),
-        false => texts.join(","),
-    };
+    let any = |list: Vec<String>| if list.is_empty() { "any".to_owned() } else { list.join(",") };
     rows.extend(tokens.iter().map(|token| {
         let prefixes = token.name_prefixes.iter().map(|prefix| format!("{}*", plain(prefix)));
         [

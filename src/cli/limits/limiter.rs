@@ -152,10 +152,8 @@ pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
 /// Sends a check to an endpoint. Returns the response, and whether to print it as JSON.
 async fn count(args: Check, endpoint: &str, body: Body<'_>) -> Result<(Response, bool), Error> {
     let Check { limiter, limits, cost } = args;
-    let config = match limits.is_empty() {
-        true => None,
-        false => Some(Limits::new(limits).map_err(Error::Rejected)?),
-    };
+    let config = (!limits.is_empty()).then(|| Limits::new(limits));
+    let config = config.transpose().map_err(Error::Rejected)?;
     Ok((limiter.post(endpoint, Body { config, cost, ..body }).await?, limiter.json))
 }
 

@@ -323,10 +323,9 @@ fn format_policies(policies: &[Policy]) -> String {
     let mut rows = vec![["BINDING", "TYPE", "REVISION", "LIMITS"].map(String::from)];
     rows.extend(policies.iter().map(|policy| {
         let binding = policy.binding.clone().unwrap_or("-".to_owned());
-        let limits = policy.limits.to_string();
         let shadow = if policy.shadow { " (shadow)" } else { "" };
         let revision = policy.revision.to_string();
-        [binding, policy.r#type.clone(), revision, format!("{limits}{shadow}")]
+        [binding, policy.r#type.clone(), revision, format!("{}{shadow}", policy.limits)]
     }));
     format_table(&rows)
 }

@@ -118,6 +118,5 @@ fn write(path: &Path, mode: u32, text: &str, is_new: bool) -> Result<(), Error> 
 }
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> Error {
-    let path = path.to_owned();
-    move |source| Error::File { path, source }
+    |source| Error::File { path: path.to_owned(), source }
 }

@@ -160,9 +160,7 @@ fn init(path: &Path, cluster: &str, nodes: &Nodes, now_ms: u64) -> Result<(), Er
 
 fn issue(path: &Path, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
     let dir = CaDirectory::new(path);
-    let authority = dir.load_ca(now_ms)?;
-    let files = issue_all(&dir, &authority, nodes, now_ms)?;
-    dir.create(&files)
+    dir.create(&issue_all(&dir, &dir.load_ca(now_ms)?, nodes, now_ms)?)
 }
 
 /// Issues a certificate for each node.
