@@ -74,9 +74,7 @@ impl Keys {
 
     /// Returns the log's secret key for this public key, if this node has it.
     pub(super) fn log_key(&self, public: [u8; 32]) -> Option<SecretKey> {
-        let seeds = self.seeds();
-        let keys = seeds.log.iter().map(SecretKey::new);
-        keys.into_iter().find(|key| key.public() == public)
+        self.seeds().log.iter().map(SecretKey::new).find(|key| key.public() == public)
     }
 
     /// Returns this node's public key.

@@ -324,11 +324,8 @@ impl Inner {
         let size = signed.checkpoint.size;
         if newest.as_ref().is_none_or(|newest| newest.signed.checkpoint.size <= size) {
             let policy = self.trust_policy(&signed.checkpoint.origin).ok();
-            *newest = policy.map(|policy| CachedCheckpoint {
-                signed: signed.clone(),
-                policy,
-                made: Instant::now(),
-            });
+            let (signed, made) = (signed.clone(), Instant::now());
+            *newest = policy.map(|policy| CachedCheckpoint { signed, policy, made });
         }
         Ok(signed)
     }
@@ -407,13 +404,8 @@ impl Inner {
     ) -> Comparison {
         // Read after the shard, so the entries are not newer.
         let since = self.node.state().position().index;
-        let request = SignRequest {
-            object: object.clone(),
-            shard: shard.number,
-            size,
-            is_exact: true,
-            since,
-        };
+        let object = object.clone();
+        let request = SignRequest { object, shard: shard.number, size, is_exact: true, since };
         let voters = self.node.voters();
         let needed = majority(voters.len());
         let mut replies: FuturesUnordered<_> =
@@ -440,19 +432,13 @@ impl Inner {
         }
         for (id, _) in others {
             metrics().audit_differences.inc();
-            if same.len() >= needed {
-                tracing::error!(
-                    node = id,
-                    log,
-                    "a node's audit log differs from that of the others"
-                );
-            } else {
-                tracing::error!(
-                    node = id,
-                    log,
+            let message = match same.len() >= needed {
+                true => "a node's audit log differs from that of the others",
+                false => {
                     "a node's audit log differs from this one, and too few nodes respond to determine which is right"
-                );
-            }
+                }
+            };
+            tracing::error!(node = id, log, "{message}");
         }
         Comparison { same, is_outvoted: false }
     }

@@ -288,14 +288,9 @@ impl<'a> Checker<'a> {
         if !origin.is_ledger() && !header.witnessed.is_empty() {
             return Err("only the ledger is witnessed".to_owned());
         }
-        if log
-            .and_then(|log| log.head_covering(checkpoint.size))
-            .is_some_and(|head| head.size > checkpoint.size)
-        {
-            return Err(format!(
-                "fork: the ledger has no head of {origin} with {} entries",
-                checkpoint.size
-            ));
+        let size = checkpoint.size;
+        if log.and_then(|log| log.head_covering(size)).is_some_and(|head| head.size > size) {
+            return Err(format!("fork: the ledger has no head of {origin} with {size} entries"));
         }
         let ledger_origin = self.ledger_for(origin).map_or(origin.ledger(), Ledger::origin);
         let key = (ledger_origin.to_string(), origin.shard);

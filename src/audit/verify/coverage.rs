@@ -95,11 +95,8 @@ pub(super) fn check(
                 Some(_) => "has a gap",
             };
             if gap.start < due {
-                findings.push(describe_gap(
-                    &format!("{}/{shard}", log.title),
-                    &(gap.start..gap.end.min(due)),
-                    what,
-                ));
+                let name = format!("{}/{shard}", log.title);
+                findings.push(describe_gap(&name, &(gap.start..gap.end.min(due)), what));
             }
         }
     }

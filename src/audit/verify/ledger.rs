@@ -60,13 +60,10 @@ impl Ledger {
             );
         }
         // A restored cluster has a new origin, and begins with the events of the old one.
-        let (origin, history) = histories.into_iter().max_by_key(|(_, history)| {
-            history
-                .events
-                .iter()
-                .filter(|(_, event)| matches!(event, Event::Cluster { .. }))
-                .count()
-        })?;
+        let (origin, history) =
+            histories.into_iter().max_by_key(|(_, History { events, .. })| {
+                events.iter().filter(|(_, event)| matches!(event, Event::Cluster { .. })).count()
+            })?;
         let History { tree, mut events, mut signed } = history;
         // Receipts of the ledger have cosignatures too.
         for other in inputs

@@ -420,9 +420,8 @@ impl Log {
 
     /// Returns the first head with at least `size` entries.
     pub fn head_covering(&self, size: u64) -> Option<&Head> {
-        self.heads
-            .get(self.heads.partition_point(|(_, head)| head.size < size))
-            .map(|(_, head)| head)
+        let first = self.heads.partition_point(|(_, head)| head.size < size);
+        self.heads.get(first).map(|(_, head)| head)
     }
 
     /// Finds the first head that satisfies the monotonic `predicate`. Returns the log's preceding event, and that

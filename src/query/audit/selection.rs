@@ -88,12 +88,8 @@ impl Selection {
                 keys::split_object(&key).ok_or_else(|| inconsistent("invalid object key"))?;
             // An object that is created meanwhile must not come before this one.
             self.from = key;
-            let mut entries = Vec::new();
-            for found in &matches {
-                if parse_redacted(&found.text).is_none() {
-                    entries.push(to_redacted_entry(found)?);
-                }
-            }
+            let unredacted = matches.iter().filter(|found| parse_redacted(&found.text).is_none());
+            let entries = unredacted.map(to_redacted_entry).collect::<io::Result<Vec<_>>>()?;
             if !entries.is_empty() {
                 return Ok(Some(SelectedEntries { object: ObjectRef { name, ..object }, entries }));
             }

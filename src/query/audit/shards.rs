@@ -3,9 +3,8 @@
 use std::collections::VecDeque;
 use std::io;
 
-use tallykeep_machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, keys};
+use tallykeep_machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, keys, read};
 use tallykeep_primitives::bounds::READ_ROWS_FIRST;
-use tallykeep_primitives::codec;
 
 use super::filter::{Filter, Order, Scope};
 use crate::{Snapshot, inconsistent, key_after, scan};
@@ -81,11 +80,8 @@ impl Shards {
 /// # Errors
 /// If the state cannot be read.
 pub fn load_shard(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<Shard>> {
-    let Some(value) = snapshot.get(Table::Object, &keys::object(object))? else {
-        return Ok(None);
-    };
-    match codec::decode_stored::<ObjectRecord>(&value)?.state {
-        ObjectState::Shard(shard) => Ok(Some(shard)),
-        ObjectState::Limiter(_) => Ok(None),
+    match read(snapshot, Table::Object, &keys::object(object))? {
+        Some(ObjectRecord { state: ObjectState::Shard(shard), .. }) => Ok(Some(shard)),
+        _ => Ok(None),
     }
 }

@@ -96,14 +96,13 @@ impl Walk {
 
     /// Returns the position just before an entry of the current shard.
     pub(crate) fn position_before(&self, sequence: u64) -> Option<Position> {
-        let current = self.current.as_ref()?;
-        Some(current.position(self.filter.order.before(sequence)))
+        Some(Position { boundary: self.filter.order.before(sequence), ..self.position()? })
     }
 
     /// Returns the position after the last entry read.
     pub(crate) fn position(&self) -> Option<Position> {
-        let current = self.current.as_ref()?;
-        Some(current.position(current.reader.boundary()))
+        let CurrentShard { day, number, reader } = self.current.as_ref()?;
+        Some(Position { day: *day, shard: *number, boundary: reader.boundary() })
     }
 
     fn enter_next_shard(&mut self, snapshot: &dyn Snapshot) -> io::Result<bool> {
@@ -123,11 +122,5 @@ impl Walk {
             return Ok(true);
         }
         Ok(false)
-    }
-}
-
-impl CurrentShard {
-    fn position(&self, boundary: u64) -> Position {
-        Position { day: self.day, shard: self.number, boundary }
     }
 }

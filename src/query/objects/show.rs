@@ -50,8 +50,7 @@ pub fn show(
     let of = ListScope::Storage(object.namespace, object.id);
     let last = cursor.map(|cursor| cursor.last_key(of)).transpose()?;
     let shown = read_page(source, object, limit, last, retention_ms).map_err(Error::unreadable)?;
-    Ok(shown.map(|(record, page)| {
-        let Page { sizes, storage, last } = page;
+    Ok(shown.map(|(record, Page { sizes, storage, last })| {
         let cursor = last.map(|last| Cursor::new(of, last));
         ObjectContents { name: record.name, sizes, storage, cursor }
     }))
