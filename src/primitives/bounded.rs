@@ -46,8 +46,10 @@ impl<const MIN: u64, const MAX: u64> Integer<MIN, MAX> {
     /// Deserializes an optional `u64` within the bounds, for `#[serde(deserialize_with)]`.
     ///
     /// # Errors
-    /// See [`Self::number`].
-    pub fn option<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    /// See [`Self::deserialize_u64`].
+    pub fn deserialize_opt<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<u64>, D::Error> {
         match deserializer.is_human_readable() {
             true => Ok(Option::<Self>::deserialize(deserializer)?.map(Self::get)),
             false => Option::deserialize(deserializer),
@@ -59,7 +61,7 @@ impl<const MIN: u64, const MAX: u64> Integer<MIN, MAX> {
     /// # Errors
     /// If the value is not an integer, or out of bounds. Stored values are not checked again, so they stay readable if
     /// the bounds change.
-    pub fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    pub fn deserialize_u64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
         match deserializer.is_human_readable() {
             true => deserializer.deserialize_u64(RangeVisitor::<MIN, MAX>),
             false => u64::deserialize(deserializer),
@@ -78,7 +80,7 @@ impl<const MIN: u64, const MAX: u64> FromStr for Integer<MIN, MAX> {
 
 impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Integer<MIN, MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::number(deserializer).map(Self)
+        Self::deserialize_u64(deserializer).map(Self)
     }
 }
 
@@ -131,7 +133,9 @@ impl Name {
     ///
     /// # Errors
     /// If the text is not a valid name. Stored texts are not checked again.
-    pub fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    pub fn deserialize_opt<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<String>, D::Error> {
         match deserializer.is_human_readable() {
             true => Ok(Option::<Self>::deserialize(deserializer)?.map(String::from)),
             false => Option::deserialize(deserializer),

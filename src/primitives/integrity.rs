@@ -1,11 +1,10 @@
 //! Integrity faults: the reasons why a node's data cannot be trusted.
 
-use std::fmt;
-
 use crate::corruption::Corruption;
 
 /// The reason why a node's data cannot be trusted, with a one-sentence description.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub enum IntegrityFault {
     /// The data is corrupt. See [`Corruption`].
     Corrupt(String),
@@ -36,12 +35,6 @@ impl IntegrityFault {
                 format!("this node's data has diverged from the cluster's: {what}")
             }
         }
-    }
-}
-
-impl fmt::Display for IntegrityFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.detail())
     }
 }
 

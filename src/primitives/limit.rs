@@ -29,7 +29,7 @@ use crate::duration;
 #[schemars(rename = "Limit", example = Self::new(100, 60_000))]
 pub struct Limit {
     /// Number of requests that are admitted per window.
-    #[serde(deserialize_with = "Requests::number")]
+    #[serde(deserialize_with = "Requests::deserialize_u64")]
     #[schemars(with = "Requests")]
     pub requests: u64,
     /// Length of the window, in ms. Required, except for a `period` or `concurrency`, which have none. If it is
@@ -48,16 +48,16 @@ pub struct Limit {
     #[serde(default)]
     pub algorithm: Algorithm,
     /// Maximum number of requests that a `token-bucket` admits at once; by default `requests`.
-    #[serde(default, deserialize_with = "Burst::option")]
+    #[serde(default, deserialize_with = "Burst::deserialize_opt")]
     #[schemars(with = "Option<Burst>")]
     pub burst: Option<u64>,
     /// Identifies the limit in responses and in `cost`. Each name has its own count.
-    #[serde(default, deserialize_with = "Name::text")]
+    #[serde(default, deserialize_with = "Name::deserialize_opt")]
     #[schemars(with = "Option<LimitName>")]
     pub name: Option<String>,
     /// The day on which the `period` begins: 1 to 31 for a month, and 1 (Monday) to 7 for a week; by default 1. In a month
     /// that is too short, it begins on the last day.
-    #[serde(default, deserialize_with = "anchor_day", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "parse_anchor", skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 31))]
     pub anchor_day: Option<u8>,
     /// Whether each identifier gets a usage statement when a period ends. Only in a policy or an exception, for a
@@ -66,18 +66,19 @@ pub struct Limit {
     pub metered: bool,
     /// Alert thresholds of a `metered` limit, in percent, in ascending order. An entry is written to the usage log when
     /// an identifier reaches a threshold.
-    #[serde(default, deserialize_with = "percents", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "parse_alerts", skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = ALERTS_MAX), inner(range(min = 1, max = ALERT_PERCENT_MAX)))]
     pub alert_percents: Vec<u16>,
 }
 
 type Burst = Integer<1, REQUESTS_MAX>;
 
-fn anchor_day<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
-    Integer::<1, 31>::option(from)?.map(u8::try_from).transpose().map_err(D::Error::custom)
+fn parse_anchor<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
+    let day = Integer::<1, 31>::deserialize_opt(from)?;
+    day.map(u8::try_from).transpose().map_err(D::Error::custom)
 }
 
-fn percents<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u16>, D::Error> {
+fn parse_alerts<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u16>, D::Error> {
     let percents = Vec::<Integer<1, { ALERT_PERCENT_MAX as u64 }>>::deserialize(from)?;
     percents.into_iter().map(|percent| percent.get().try_into().map_err(D::Error::custom)).collect()
 }
@@ -127,7 +128,7 @@ mod or_zero {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-        Ok(WindowMs::option(deserializer)?.unwrap_or(0))
+        Ok(WindowMs::deserialize_opt(deserializer)?.unwrap_or(0))
     }
 }
 
@@ -179,13 +180,12 @@ impl fmt::Display for Algorithm {
 impl Limit {
     /// Creates an unnamed limit of `requests` per fixed window of `window_ms`.
     pub const fn new(requests: u64, window_ms: u64) -> Self {
-        let algorithm = Algorithm::FixedWindow;
         Self {
             requests,
             window_ms,
             period: None,
             time_zone: None,
-            algorithm,
+            algorithm: Algorithm::FixedWindow,
             burst: None,
             name: None,
             anchor_day: None,
@@ -251,23 +251,21 @@ impl Limit {
 
     /// Whether both limits use the same count of an identifier: they have the same name, algorithm and window.
     pub fn shares_count(&self, other: &Self) -> bool {
-        fn title(limit: &Limit) -> impl PartialEq {
+        fn count_key(limit: &Limit) -> impl PartialEq {
             let zone = limit.time_zone.as_ref().map_or("UTC", TimeZone::name);
             let period = (limit.period, limit.anchor_day.unwrap_or(1), zone);
             (limit.window_ms, limit.algorithm, &limit.name, period)
         }
-        title(self) == title(other)
+        count_key(self) == count_key(other)
     }
 
     /// Returns the maximum number of requests that are admitted at once.
     pub fn capacity(&self) -> u64 {
         match self.algorithm {
-            Algorithm::FixedWindow | Algorithm::SlidingWindow | Algorithm::Concurrency => {
-                self.requests
-            }
             // Nothing is refilled if `requests` is 0.
             Algorithm::TokenBucket if self.requests == 0 => 0,
             Algorithm::TokenBucket => self.burst.unwrap_or(self.requests),
+            _ => self.requests,
         }
     }
 
@@ -319,9 +317,8 @@ impl FromStr for Limit {
             Some((name, rate)) => (Some(name.parse::<Name>()?.into()), rate),
             None => (None, rate),
         };
-        let (requests, window) = rate
-            .split_once('/')
-            .map_or((rate, None), |(requests, window)| (requests, Some(window)));
+        let (requests, window) = rate.split_once('/').unzip();
+        let requests = requests.unwrap_or(rate);
         let requests = requests.parse::<Requests>().map_err(|why| format!("requests: {why}"))?;
         let mut limit = Self { name, ..Self::new(requests.get(), 0) };
         limit.period = window.and_then(Period::from_name);
@@ -545,7 +542,7 @@ impl<'de, A: MapAccess<'de>> LimitFields<A> {
         let mut limit = Limit::deserialize(MapAccessDeserializer::new(&mut members))?;
         if let Some(window) = members.window.filter(|_| limit.window_ms == 0) {
             let wrong = |error| A::Error::custom(format!("window: {error}"));
-            limit.window_ms = WindowMs::option(window).map_err(wrong)?.unwrap_or(0);
+            limit.window_ms = WindowMs::deserialize_opt(window).map_err(wrong)?.unwrap_or(0);
         }
         let Some(unknown) =
             members.unknown.filter(|one| !limit.is_plain() || Self::is_misspelt(one))

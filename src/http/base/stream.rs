@@ -120,14 +120,10 @@ impl ChunkSender {
         let began = Instant::now();
         let sent = Handle::current()
             .block_on(async { timeout(self.pace.left, self.sender.send(piece)).await });
-        match sent {
-            Ok(Ok(())) => {
-                self.pace.record_send(bytes, began.elapsed());
-                Ok(())
-            }
-            Ok(Err(_)) => Err(io::Error::other(ClientError::Disconnected)),
-            Err(_) => Err(io::Error::other(ClientError::TooSlow)),
-        }
+        let sent = sent.map_err(|_| io::Error::other(ClientError::TooSlow))?;
+        sent.map_err(|_| io::Error::other(ClientError::Disconnected))?;
+        self.pace.record_send(bytes, began.elapsed());
+        Ok(())
     }
 }
 

@@ -63,8 +63,7 @@ impl Acceptor {
             }
             self.full = true;
             metrics().http_rejected_connections.inc();
-            self.reject(&stream, false);
-            return;
+            return self.reject(&stream, false);
         };
         if self.free.available_permits() > self.server.bounds.connections.max / RECOVERY_DIVISOR {
             self.full = false;
@@ -72,8 +71,7 @@ impl Acceptor {
         // A dual-stack listener reports an IPv4 address as an IPv4-mapped IPv6 address.
         let from = from.ip().to_canonical();
         let Ok(slot) = self.claim_slot(from) else {
-            self.reject(&stream, true);
-            return;
+            return self.reject(&stream, true);
         };
         let admission = ConnectionPermit { _permit: permit, _slot: slot };
         let server = Arc::clone(&self.server);

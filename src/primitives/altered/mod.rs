@@ -164,8 +164,7 @@ impl Changes {
             let mut path = String::new();
             pointer.write(&mut path);
             let path = Some(Name::new(&path).text.into_owned());
-            let (bytes, sha256) =
-                original.map(|Original { bytes, sha256 }| (bytes, sha256)).unzip();
+            let (bytes, sha256) = original.map(|text| (text.bytes, text.sha256)).unzip();
             let change = json(&Change { path, how, bytes, sha256, count: None });
             if self.listed.len() + change.len() + LAST_BYTES_MAX <= ALTERED_BYTES_MAX {
                 self.push(&change);

@@ -197,10 +197,9 @@ impl Value {
                 let [first, middle @ .., last] = &parts[..] else { return false };
                 let inner = value.strip_prefix(&first[..]);
                 let inner = inner.and_then(|rest| rest.strip_suffix(&last[..]));
-                let rest = inner.and_then(|inner| {
-                    middle.iter().try_fold(inner, |rest, part| {
-                        Some(&rest[memmem::find(rest, part)? + part.len()..])
-                    })
+                let Some(inner) = inner else { return false };
+                let rest = middle.iter().try_fold(inner, |rest, part| {
+                    Some(&rest[memmem::find(rest, part)? + part.len()..])
                 });
                 rest.is_some()
             }

@@ -151,8 +151,7 @@ impl TokenTable {
             }
             return found.cloned().map(TokenMatch::Operator).ok_or(AuthFailure::Invalid);
         }
-        let mut bytes = [0; 8];
-        hex::decode_to_slice(id, &mut bytes).map_err(|_| AuthFailure::Invalid)?;
+        let bytes = hex::FromHex::from_hex(id).map_err(|_| AuthFailure::Invalid)?;
         let stored = self.stored.read().unwrap_or_else(PoisonError::into_inner);
         let bearer = stored.get(&TokenId(bytes)).cloned().ok_or(AuthFailure::Invalid)?;
         drop(stored);
