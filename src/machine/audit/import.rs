@@ -50,12 +50,8 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
             let ObjectState::Shard(shard) = &record.state else {
                 return Ok(ImportStatus::Rejected(Rejection::OtherClass));
             };
-            match locate_entry(
-                &tx.rows,
-                shard,
-                (entry.at_ms, entry_id(&entry.body)),
-                &mut expected,
-            )? {
+            let key = (entry.at_ms, entry_id(&entry.body));
+            match locate_entry(&tx.rows, shard, key, &mut expected)? {
                 EntryPosition::After => {}
                 EntryPosition::Between => {
                     return Ok(ImportStatus::Rejected(Rejection::ImportOrder));
@@ -91,10 +87,8 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
         let ImportedEntry { object, day, at_ms, terms, body } = entry;
         let entry =
             EntryRecord::new(*at_ms, *terms, tx.salt(body), body).with_import_time(Some(now_ms));
-        assert!(
-            audit::append(tx, &mut record, object, Some(*day), entry)?,
-            "the object must be a shard"
-        );
+        let is_shard = audit::append(tx, &mut record, object, Some(*day), entry)?;
+        assert!(is_shard, "the object must be a shard");
         grown.insert(keys::object(object));
         Ok(ImportStatus::Added)
     });
@@ -182,31 +176,29 @@ fn locate_in_run(
     }
     let is_within = |sequence: &u64| (run.first_sequence..run.next_sequence).contains(sequence);
     let guess = hint.filter(|(number, _)| *number == shard).map(|(_, at)| at);
-    let mut found = None;
     if let Some(sequence) = guess.filter(is_within) {
         let value = read(sequence)?;
-        found = (sort_key(&value)? == key).then_some((sequence, value));
-    }
-    let (sequence, value) = match found {
-        Some(found) => found,
-        None => {
-            // The last entry does not sort before `key`, so the search finds the first entry at or after `key`.
-            let (mut low, mut high) = (run.first_sequence, run.next_sequence - 1);
-            while low < high {
-                let middle = low + (high - low) / 2;
-                if sort_key(&read(middle)?)? < key {
-                    low = middle + 1;
-                } else {
-                    high = middle;
-                }
-            }
-            (low, read(low)?)
+        if sort_key(&value)? == key {
+            *hint = Some((shard, sequence + 1));
+            return Ok(EntryPosition::At(value));
         }
-    };
+    }
+
+    // The last entry does not sort before `key`, so the search finds the first entry at or after `key`.
+    let (mut low, mut high) = (run.first_sequence, run.next_sequence - 1);
+    while low < high {
+        let middle = low + (high - low) / 2;
+        if sort_key(&read(middle)?)? < key {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    let value = read(low)?;
     if sort_key(&value)? != key {
         return Ok(EntryPosition::Between);
     }
-    *hint = Some((shard, sequence + 1));
+    *hint = Some((shard, low + 1));
     Ok(EntryPosition::At(value))
 }
 

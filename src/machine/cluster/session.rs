@@ -83,9 +83,8 @@ impl Sessions {
         if kept.contains(&sequence) {
             let key = keys::outcome(session, sequence);
             let outcomes = read_as(&OUTCOMES, rows, Table::Outcome, &key)?;
-            return Ok(GroupStatus::Applied(
-                outcomes.ok_or_else(|| corrupt("a stored outcome is missing"))?,
-            ));
+            let outcomes = outcomes.ok_or_else(|| corrupt("a stored outcome is missing"))?;
+            return Ok(GroupStatus::Applied(outcomes));
         }
         // The oldest group must never be rejected, because the node can acknowledge the later ones only after it.
         let is_oldest = kept.first().is_none_or(|first| sequence < *first);
@@ -124,15 +123,12 @@ impl Sessions {
     }
 
     fn close_if(&mut self, rows: &mut Overlay, should_close: impl Fn(&SessionRecord) -> bool) {
-        self.open.retain(|session, (record, kept)| {
-            if should_close(record) {
-                for sequence in kept.iter() {
-                    rows.delete(Table::Outcome, keys::outcome(*session, *sequence));
-                }
-                rows.delete(Table::Session, keys::session(*session));
-                return false;
+        for (session, (_, kept)) in self.open.extract_if(.., |_, (record, _)| should_close(record))
+        {
+            for sequence in kept {
+                rows.delete(Table::Outcome, keys::outcome(session, sequence));
             }
-            true
-        });
+            rows.delete(Table::Session, keys::session(session));
+        }
     }
 }

@@ -163,11 +163,8 @@ pub(crate) fn create(tx: &mut Transaction, new: &NewToken) -> io::Result<Outcome
         stored_token.id == new.id || stored_token.record.token.name == new.token.name
     };
     let (expired, live): (Vec<_>, Vec<_>) = list(&tx.rows)?.into_iter().partition(|stored_token| {
-        stored_token.record.token.is_expired(if is_taken(stored_token) {
-            now_ms
-        } else {
-            confirmed_ms
-        })
+        let at_ms = if is_taken(stored_token) { now_ms } else { confirmed_ms };
+        stored_token.record.token.is_expired(at_ms)
     });
     if live.iter().any(is_taken) {
         return Ok(Outcome::Rejected(Rejection::TokenExists));
@@ -232,8 +229,7 @@ pub(crate) fn revoke(tx: &mut Transaction, id: TokenId) -> io::Result<Outcome> {
     let existed = tx.rows.get(Table::Register, &key)?.is_some();
     if existed {
         tx.rows.delete(Table::Register, key);
-        let left = tx.tokens.tokens - 1;
-        record_change(tx, left);
+        record_change(tx, tx.tokens.tokens - 1);
     }
     Ok(Outcome::TokenRevoked { existed })
 }

@@ -184,20 +184,16 @@ pub(crate) fn set_with_position(
     let key = keys::policy(*namespace, type_);
     let before = find(&tx.rows, *namespace, type_)?;
     let existed = before.is_some();
-    let done = Outcome::PolicySet {
-        before: before
-            .as_ref()
-            .map(|old| NewPolicy { limits: old.limits.clone(), is_shadow: old.is_shadow }),
-    };
+    let content =
+        |old: &PolicyRecord| NewPolicy { limits: old.limits.clone(), is_shadow: old.is_shadow };
+    let done = Outcome::PolicySet { before: before.as_ref().map(content) };
     let position = position.or(before.as_ref().and_then(|before| before.position));
     let stored = before.as_ref().map(|before| (&before.limits, before.is_shadow, before.position));
     if stored == policy.as_ref().map(|new| (&new.limits, new.is_shadow, position)) {
         // This may be a retry whose response was lost, so the revision is not compared.
         return Ok(done);
     }
-    if revision
-        .is_some_and(|expected| before.as_ref().map_or(0, |before| before.revision) != expected)
-    {
+    if revision.is_some_and(|expected| before.as_ref().map_or(0, |old| old.revision) != expected) {
         return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
     let mut all = totals(&tx.rows)?;
@@ -383,9 +379,8 @@ pub fn list_exceptions(
     let (from, (_, to)) =
         (keys::exception(namespace, type_, first), keys::exceptions(namespace, type_));
     let mut page = ExceptionsPage::default();
-    for (index, (key, value)) in
-        view.scan(Table::Register, &from, &to, limit + 1)?.iter().enumerate()
-    {
+    let rows = view.scan(Table::Register, &from, &to, limit + 1)?;
+    for (index, (key, value)) in rows.iter().enumerate() {
         let identifier = keys::split_exception(key, type_);
         let identifier = identifier.ok_or_else(|| corrupt("invalid exception key"))?;
         if index == limit {

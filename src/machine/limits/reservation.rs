@@ -134,9 +134,7 @@ pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
     })?;
     let (mut decisions, claims) = match counted {
         Ok(counted) => counted,
-        Err((position, rejection)) => {
-            return Ok(Outcome::CheckRejected { position, rejection });
-        }
+        Err((position, rejection)) => return Ok(Outcome::CheckRejected { position, rejection }),
     };
     if !decisions.iter().all(|decision| decision.limit_decision.allowed) {
         if let Some(position) =
@@ -226,14 +224,13 @@ pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> io::Resu
         return Ok(outcome);
     };
     let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, &new.id)?;
-    let Some(record) = record else { return Ok(Outcome::Rejected(Rejection::ReservationExpired)) };
+    let expired = Outcome::Rejected(Rejection::ReservationExpired);
+    let Some(record) = record else { return Ok(expired) };
     let Reservation { state, expires_ms } = record.status(&tx.rows, tx.steady_ms(), tx.clock())?;
     new.expires_ms = expires_ms;
     Ok(match state {
         ReservationState::Active if !record.has_lapsed(tx) => outcome,
-        ReservationState::Active | ReservationState::Expired => {
-            Outcome::Rejected(Rejection::ReservationExpired)
-        }
+        ReservationState::Active | ReservationState::Expired => expired,
         _ => Outcome::Rejected(Rejection::ReservationSettled),
     })
 }
@@ -405,10 +402,9 @@ impl Unsettled {
     fn extend(&mut self, tx: &mut Transaction, until_ms: u64) -> io::Result<Option<Rejection>> {
         self.correct_times(tx.clock());
         for ReservedCounts { object, identifier, claims, .. } in &mut self.parts {
-            if let Some(rejection) =
-                limiter::extend_claims(tx, object, identifier, claims, until_ms)?
-            {
-                return Ok(Some(rejection));
+            let rejection = limiter::extend_claims(tx, object, identifier, claims, until_ms)?;
+            if rejection.is_some() {
+                return Ok(rejection);
             }
         }
         Ok(None)

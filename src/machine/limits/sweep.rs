@@ -47,11 +47,8 @@ pub(crate) fn remove_expired(tx: &mut Transaction, count: usize) -> io::Result<(
     sweep.next = rows.get(count).map(|(key, _)| key.clone());
     rows.truncate(count);
     for (key, value) in rows {
-        if codec::decode_stored::<Exceptions>(&value)?
-            .without_expired(tx.confirmed_ms())
-            .layers
-            .is_empty()
-        {
+        let exceptions: Exceptions = codec::decode_stored(&value)?;
+        if exceptions.without_expired(tx.confirmed_ms()).layers.is_empty() {
             remove(tx, key)?;
         }
     }

@@ -217,10 +217,8 @@ impl Counters {
         now_ms: u64,
     ) -> u64 {
         let matching = self.0.iter_mut().filter(|one| filter(one));
-        matching
-            .map(|one| one.counter.refund(amount.for_limit(&one.limit), now_ms))
-            .max()
-            .unwrap_or(0)
+        let refunds = matching.map(|one| one.counter.refund(amount.for_limit(&one.limit), now_ms));
+        refunds.max().unwrap_or(0)
     }
 
     pub(super) fn remove_expired(&mut self, now_ms: u64) {

@@ -128,10 +128,8 @@ impl MetersRecord {
 
     /// Returns the earliest end of any meter's period, or `None` if none ends by the date `until_ms`.
     pub(crate) fn first_end_ms(&self, view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
-        Ok(self
-            .due_alarms(view, until_ms, 1)?
-            .first()
-            .and_then(|alarm| Some(keys::split_alarm(alarm)?.0)))
+        let alarms = self.due_alarms(view, until_ms, 1)?;
+        Ok(alarms.first().and_then(|alarm| Some(keys::split_alarm(alarm)?.0)))
     }
 }
 
@@ -546,9 +544,8 @@ pub(super) fn reset(
     }
     let now_ms = tx.now_ms();
     let count = |limit: &Limit| {
-        counters
-            .get(limit, Origin::Config, now_ms)
-            .map_or(0, |tally| tally.counter.count_at(now_ms))
+        let found = counters.get(limit, Origin::Config, now_ms);
+        found.map_or(0, |found| found.counter.count_at(now_ms))
     };
     for hash in affected_types(tx, object, identifier, counters) {
         let meters = LoadedMeters::read(tx, object.namespace, hash, identifier)?;

@@ -215,12 +215,9 @@ fn decide(
     let is_granted = matches!(access, Access::Grant)
         && decision.limit_decision.allowed
         && !(count == CountMode::Hit && decision.would_deny);
-    let grant = match is_granted
-        .then(|| meter::Grant::prepare(tx, check, &rule))
-        .transpose()?
-        .transpose()
-    {
-        Ok(grant) => grant.flatten(),
+    let prepared = if is_granted { meter::Grant::prepare(tx, check, &rule)? } else { Ok(None) };
+    let grant = match prepared {
+        Ok(grant) => grant,
         Err(rejection) => return Ok(Err(rejection)),
     };
     let rejection = match access {
