@@ -88,12 +88,9 @@ impl Callers {
             if outcomes.len() == expected {
                 return Ok(outcomes);
             }
-            tracing::error!(
-                expected,
-                got = outcomes.len(),
-                "a group has the wrong number of outcomes"
-            );
-            Err(Error::internal("a group has the wrong number of outcomes"))
+            let message = "a group has the wrong number of outcomes";
+            tracing::error!(expected, got = outcomes.len(), "{message}");
+            Err(Error::internal(message))
         });
         match result {
             Ok(outcomes) => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_runtime::background::blocking;
+use tallykeep_storage::EraseError::Busy;
 use tallykeep_storage::{EraseError, KeyRange};
 
 use super::node::{Inner, Node};
@@ -48,11 +49,11 @@ impl Inner {
     /// Checks that no follower, backup or transfer needs an older snapshot or older log entries.
     fn check_old_data_unused(&self) -> Result<(), EraseError> {
         if let Some(node) = self.lagging_follower() {
-            return Err(busy_error(format!("node {node} is catching up")));
+            return Err(Busy(format!("node {node} is catching up")));
         }
         match self.snapshots.has_only_newest()? {
             true => Ok(()),
-            false => Err(busy_error("a snapshot or a backup is being created or transferred")),
+            false => Err(Busy("a snapshot or a backup is being created or transferred".to_owned())),
         }
     }
 
@@ -67,7 +68,7 @@ impl Inner {
             return Ok(());
         }
         self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
-        Err(busy_error("there is no new snapshot"))
+        Err(Busy("there is no new snapshot".to_owned()))
     }
 
     /// Succeeds if the log is purged up to `index`, and otherwise requests a purge. The request is repeated on each
@@ -77,7 +78,7 @@ impl Inner {
             return Ok(());
         }
         self.raft.trigger().purge_log(index).await.map_err(io::Error::other)?;
-        Err(busy_error("the log is not purged"))
+        Err(Busy("the log is not purged".to_owned()))
     }
 }
 
@@ -88,17 +89,11 @@ async fn retry<F: Future<Output = Result<(), EraseError>>>(
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match step().await {
-            Err(EraseError::Busy(reason)) => {
-                if Instant::now() > deadline {
-                    return Err(busy_error(format!("{reason} after {} s", TIMEOUT.as_secs())));
-                }
+            Err(Busy(reason)) if Instant::now() > deadline => {
+                return Err(Busy(format!("{reason} after {} s", TIMEOUT.as_secs())));
             }
+            Err(Busy(_)) => sleep(POLL_INTERVAL).await,
             done => return done,
         }
-        sleep(POLL_INTERVAL).await;
     }
-}
-
-fn busy_error(message: impl Into<String>) -> EraseError {
-    EraseError::Busy(message.into())
 }

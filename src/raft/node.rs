@@ -132,97 +132,89 @@ impl Node {
         snapshots: Snapshots,
     ) -> BoxFuture<'static, io::Result<Self>> {
         // Boxed, like other futures below, so that openraft is compiled once, and not in each crate that awaits this.
-        Box::pin(Self::open(settings, clock, dial, log, state, snapshots))
-    }
-
-    async fn open(
-        settings: RaftSettings,
-        clock: Arc<dyn Clock>,
-        dial: Arc<dyn Dial>,
-        log: Arc<dyn LogStorage>,
-        state: Arc<dyn StateStorage>,
-        snapshots: Snapshots,
-    ) -> io::Result<Self> {
-        let (cluster, id) = (settings.cluster.as_str(), settings.id);
-        let corruption = state.corruption_monitor().clone();
-        let mut metadata = Metadata::open(cluster, id, &*log, &*state, &snapshots).await?;
-        // A node with quarantined data has belonged to a cluster, so it must never bootstrap an empty cluster.
-        let may_bootstrap = (settings.bootstrap || metadata.join.restored.is_some())
-            && !Quarantine::new(&settings.dir).was_used();
-        if metadata.join.state == JoinState::New && !may_bootstrap {
-            metadata.join.state = JoinState::Rejoining;
-        }
-        let identity = Identity::new(cluster, id, metadata.join.incarnation);
-        let addresses = AddressBook::new(settings.members.clone());
-        let version_max = settings.version_max;
-        let (mut machine, progress) =
-            StateMachine::open(state.clone(), snapshots.clone(), version_max)?;
-        let (token_changes, listener) = (machine.token_changes(), machine.listener());
-        let history = machine.history();
-        let mut raft_log = Log::new(log.clone()).with_read_ahead(machine.read_ahead());
-        reconcile(&mut raft_log, &mut machine).await?;
-        let found = startup_watermark(&metadata, &*log, &*state).await?;
-        let gate = Gate::new(metadata, found, log.clone(), identity.clone());
-        let essential = TaskMonitor::default();
-        // These members are replaced by the membership in the log before the first round of status requests.
-        let members = Members::all_voters(&settings.members);
-        let remembered = PeerWatermarks::open(log.clone(), &identity)?;
-        let peers = Arc::new(Peers::new(
-            identity.clone(),
-            &members,
-            addresses.clone(),
-            remembered,
-            history.clone(),
-            clock.clone(),
-            dial,
-            essential.clone(),
-        ));
-        let verdict = watch::Sender::new(Verdict::default());
-        let tie_breaker = Arc::new(PreVoteTieBreaker::new(id));
-        let network = Network::new(
-            peers.clone(),
-            verdict.subscribe(),
-            tie_breaker.clone(),
-            progress.clone(),
-            corruption.clone(),
-        );
-        let config = Arc::new(openraft_config(&settings)?);
-        let synced = raft_log.synced();
-        synced.record_initial(found.term, found.committed);
-        let raft =
-            Raft::new(id, config, network, raft_log, machine).await.map_err(io::Error::other)?;
-        let transfers = IncomingSnapshots::new(snapshots.clone());
-        let server = raft.server_metrics();
-        let inner = Arc::new(Inner {
-            settings,
-            essential,
-            corruption,
-            raft,
-            identity,
-            gate,
-            history,
-            addresses,
-            peers,
-            verdict,
-            disk: watch::Sender::new(Disk::Ample),
-            log,
-            synced,
-            state,
-            snapshots,
-            progress,
-            token_changes,
-            listener,
-            clock,
-            timekeeper: Mutex::default(),
-            draining: AtomicBool::new(false),
-            last_read: Mutex::default(),
-            changing: tokio::sync::Mutex::default(),
-            tie_breaker,
-            transfers,
-            server,
-        });
-        let reads = Reads::new(inner.clone());
-        Ok(Self { inner, reads })
+        Box::pin(async move {
+            let (cluster, id) = (settings.cluster.as_str(), settings.id);
+            let corruption = state.corruption_monitor().clone();
+            let mut metadata = Metadata::open(cluster, id, &*log, &*state, &snapshots).await?;
+            // A node with quarantined data has belonged to a cluster, so it must never bootstrap an empty cluster.
+            let may_bootstrap = (settings.bootstrap || metadata.join.restored.is_some())
+                && !Quarantine::new(&settings.dir).was_used();
+            if metadata.join.state == JoinState::New && !may_bootstrap {
+                metadata.join.state = JoinState::Rejoining;
+            }
+            let identity = Identity::new(cluster, id, metadata.join.incarnation);
+            let addresses = AddressBook::new(settings.members.clone());
+            let version_max = settings.version_max;
+            let (mut machine, progress) =
+                StateMachine::open(state.clone(), snapshots.clone(), version_max)?;
+            let (token_changes, listener) = (machine.token_changes(), machine.listener());
+            let history = machine.history();
+            let mut raft_log = Log::new(log.clone()).with_read_ahead(machine.read_ahead());
+            reconcile(&mut raft_log, &mut machine).await?;
+            let found = startup_watermark(&metadata, &*log, &*state).await?;
+            let gate = Gate::new(metadata, found, log.clone(), identity.clone());
+            let essential = TaskMonitor::default();
+            // These members are replaced by the membership in the log before the first round of status requests.
+            let members = Members::all_voters(&settings.members);
+            let remembered = PeerWatermarks::open(log.clone(), &identity)?;
+            let peers = Arc::new(Peers::new(
+                identity.clone(),
+                &members,
+                addresses.clone(),
+                remembered,
+                history.clone(),
+                clock.clone(),
+                dial,
+                essential.clone(),
+            ));
+            let verdict = watch::Sender::new(Verdict::default());
+            let tie_breaker = Arc::new(PreVoteTieBreaker::new(id));
+            let network = Network::new(
+                peers.clone(),
+                verdict.subscribe(),
+                tie_breaker.clone(),
+                progress.clone(),
+                corruption.clone(),
+            );
+            let config = Arc::new(openraft_config(&settings)?);
+            let synced = raft_log.synced();
+            synced.record_initial(found.term, found.committed);
+            let raft = Raft::new(id, config, network, raft_log, machine)
+                .await
+                .map_err(io::Error::other)?;
+            let transfers = IncomingSnapshots::new(snapshots.clone());
+            let server = raft.server_metrics();
+            let inner = Arc::new(Inner {
+                settings,
+                essential,
+                corruption,
+                raft,
+                identity,
+                gate,
+                history,
+                addresses,
+                peers,
+                verdict,
+                disk: watch::Sender::new(Disk::Ample),
+                log,
+                synced,
+                state,
+                snapshots,
+                progress,
+                token_changes,
+                listener,
+                clock,
+                timekeeper: Mutex::default(),
+                draining: AtomicBool::new(false),
+                last_read: Mutex::default(),
+                changing: tokio::sync::Mutex::default(),
+                tie_breaker,
+                transfers,
+                server,
+            });
+            let reads = Reads::new(inner.clone());
+            Ok(Self { inner, reads })
+        })
     }
 
     /// Joins the cluster, after determining whether this node is new, restored, restarted or has lost its data. Returns

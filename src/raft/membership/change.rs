@@ -16,7 +16,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use tallykeep_api_types::{Change, Member, MembersResponse, Role};
+use tallykeep_api_types::{Change, Member, MembersResponse, Membership, Role};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::deadline;
 
@@ -25,7 +25,7 @@ use super::members::Members;
 use crate::bounds::NODES_MAX;
 use crate::calls::CHANGE;
 use crate::node::{Inner, Leadership, Node};
-use crate::types::{NodeAddress, TypeConfig};
+use crate::types::NodeAddress;
 
 /// A learner can be promoted once it is at most this many entries behind.
 const BEHIND_MAX: u64 = 256;
@@ -90,9 +90,8 @@ impl Node {
         while Instant::now() < deadline {
             let step = match self.leadership() {
                 Leadership::Local { .. } => {
-                    timeout_at(deadline, self.inner.execute_change(change.clone()))
-                        .await
-                        .unwrap_or(Err(ChangeError::Unknown))
+                    let step = self.inner.execute_change(change.clone());
+                    timeout_at(deadline, step).await.unwrap_or(Err(ChangeError::Unknown))
                 }
                 Leadership::Remote(leader) => {
                     match timeout_at(deadline, self.call(leader, CHANGE, &change)).await {
@@ -138,7 +137,7 @@ impl Inner {
             Change::Lead { id } => self.make_leader(id).await,
         }?;
         // An earlier attempt may have appended the step, but it may not be committed yet.
-        let committed = timeout(STEP_TIMEOUT, self.wait_members_committed());
+        let committed = timeout(STEP_TIMEOUT, self.wait_for_membership(|newest| newest.committed));
         committed.await.map_err(|_| ChangeError::Unknown)?;
         // Or it may have ended after the first of its two entries.
         if self.members().is_joint() {
@@ -163,10 +162,8 @@ impl Inner {
             // An earlier attempt made this step, but its reply was lost.
             return Ok(());
         }
-        let taken = members
-            .nodes
-            .iter()
-            .find(|(other, at)| **other == id || at.http == node.http || at.peer == node.peer);
+        let shares_address = |at: &NodeAddress| at.http == node.http || at.peer == node.peer;
+        let taken = members.nodes.iter().find(|(other, at)| **other == id || shares_address(at));
         if let Some((other, at)) = taken {
             let message = format!("node {other} at {} is already a member", at.peer);
             return Err(conflict(Code::AlreadyMember, message));
@@ -322,14 +319,9 @@ impl Inner {
         (status.role == Role::Learner && status.ready).then(|| last.saturating_sub(applied))
     }
 
-    async fn wait_members_committed(&self) {
+    async fn wait_for_membership(&self, condition: impl Fn(Membership) -> bool) {
         let mut server = self.raft.server_metrics();
-        while !self.membership_position().committed && server.changed().await.is_ok() {}
-    }
-
-    async fn wait_for_membership(&self, index: u64) {
-        let mut server = self.raft.server_metrics();
-        while self.membership_position().index < index && server.changed().await.is_ok() {}
+        while !condition(self.membership_position()) && server.changed().await.is_ok() {}
     }
 
     /// Completes a half-finished membership change by leaving the joint configuration.
@@ -340,14 +332,19 @@ impl Inner {
 
     async fn commit_change(&self, change: ChangeMembers<u64, NodeAddress>) -> StepResult {
         // `false`: a removed voter does not stay as a learner.
-        let written = timeout(STEP_TIMEOUT, self.raft.change_membership(change, false)).await;
-        match written {
+        match timeout(STEP_TIMEOUT, self.raft.change_membership(change, false)).await {
             Ok(Ok(written)) => {
                 // openraft returns before its metrics include the change, and the next step reads the metrics.
-                let seen = self.wait_for_membership(written.log_id.index);
+                let seen = self.wait_for_membership(|newest| newest.index >= written.log_id.index);
                 timeout(STEP_TIMEOUT, seen).await.map_err(|_| ChangeError::Unknown)
             }
-            Ok(Err(RaftError::APIError(error))) => Err(to_change_error(error)),
+            Ok(Err(RaftError::APIError(error))) => Err(match error {
+                ClientWriteError::LogEntryDiscarded(_) => ChangeError::Unknown,
+                ClientWriteError::ForwardToLeader(_) => {
+                    unavailable("this node is no longer the leader")
+                }
+                other => unavailable(other.to_string()),
+            }),
             Ok(Err(RaftError::Fatal(error))) => Err(ChangeError::Unavailable(error.to_string())),
             Err(_) => Err(ChangeError::Unknown),
         }
@@ -377,13 +374,5 @@ impl Inner {
         {
             tracing::warn!(?refused, "cannot update the membership yet: retrying");
         }
-    }
-}
-
-fn to_change_error(error: ClientWriteError<TypeConfig>) -> ChangeError {
-    match error {
-        ClientWriteError::LogEntryDiscarded(_) => ChangeError::Unknown,
-        ClientWriteError::ForwardToLeader(_) => unavailable("this node is no longer the leader"),
-        other => ChangeError::Unavailable(other.to_string()),
     }
 }

@@ -120,8 +120,7 @@ impl Inner {
     }
 
     fn members_in_log(&self) -> Option<Members> {
-        let server = self.raft.server_metrics();
-        let membership = server.borrow_watched().membership_config.clone();
+        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
         Members::from_stored(&membership)
     }
 }

@@ -363,19 +363,18 @@ impl Peers {
 
     /// Returns the peers for [`Status::reaches`]. A single failed request does not exclude a peer.
     pub(crate) fn participating(&self) -> BTreeSet<u64> {
-        let takes_part = |peer: &Peer| peer.status.as_ref().is_some_and(Status::is_participating);
-        let peers = self.peers();
-        let reached = peers.iter().filter(|(_, peer)| !peer.is_lost && takes_part(peer));
-        reached.map(|(id, _)| *id).collect()
+        self.responsive_ids(Status::is_participating)
     }
 
     /// Returns the reachable peers that report that they can reach `node`.
     pub(crate) fn connected_to(&self, node: u64) -> BTreeSet<u64> {
-        let reaches =
-            |peer: &Peer| peer.status.as_ref().is_some_and(|it| it.reaches.contains(&node));
-        let peers = self.peers();
-        let reaching = peers.iter().filter(|(_, peer)| !peer.is_lost && reaches(peer));
-        reaching.map(|(id, _)| *id).collect()
+        self.responsive_ids(|status| status.reaches.contains(&node))
+    }
+
+    /// Returns the ids of the responsive peers whose last status satisfies `condition`.
+    fn responsive_ids(&self, condition: impl Fn(&Status) -> bool) -> BTreeSet<u64> {
+        let matches = |peer: &Peer| !peer.is_lost && peer.status.as_ref().is_some_and(&condition);
+        self.peers().iter().filter(|(_, peer)| matches(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Returns true if the last status of `peer` reports that it is stalled.

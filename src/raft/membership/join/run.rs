@@ -285,13 +285,8 @@ impl Inner {
         }
         let version = self.progress.borrow().version;
         if version_max < version {
-            let node = from;
-            tracing::warn!(
-                node,
-                version_max,
-                version,
-                "a node is too old for the cluster's version: upgrade it"
-            );
+            let message = "a node is too old for the cluster's version: upgrade it";
+            tracing::warn!(node = from, version_max, version, "{message}");
             return Ok(None);
         }
         let committed = self.read_index_as_leader().await?;
