@@ -19,8 +19,8 @@ use tallykeep_raft::bounds::APPEND_BYTES_MAX;
 pub const LISTEN_BACKLOG: u32 = 4096;
 /// Number of file descriptors that are reserved for database files and peers, and unavailable to client connections.
 pub const DESCRIPTORS_RESERVED: usize = 1024;
-/// The default `quotas.object_bytes_max` of limiters, from "Storage Limits" in the Durable Objects guide. Each day of
-/// the audit log is one object without such a limit, and may grow until the disk is nearly full.
+/// The default storage quota of a limiter (`quotas.object_bytes_max`), from "Storage Limits" in the Durable Objects
+/// guide. Shards of the audit log have no default quota, and may grow until the disk is nearly full.
 pub const OBJECT_BYTES_MAX_DEFAULT: u64 = 128 * 1024 * 1024;
 /// Maximum number of outside witnesses in a node's configuration.
 pub const WITNESSES_MAX: usize = 8;
@@ -28,8 +28,8 @@ pub const WITNESSES_MAX: usize = 8;
 pub const SPANS_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The default lifetime of a new node certificate, in days.
 pub const CERTIFICATE_DAYS_DEFAULT: u32 = 365;
-/// Minimum `tls.ca.lifetime`, in ms. A third of it, the time until renewal, is twice the interval between certificate
-/// checks.
+/// Minimum `tls.ca.lifetime`, in ms. A certificate is renewed after a third of its lifetime. With this minimum, the
+/// node checks the certificate twice in that time.
 pub const CERTIFICATE_LIFETIME_MS_MIN: u64 = 30 * 1000;
 /// Worst-case memory use of a node with default settings. `config/memory.rs` adds up the parts, and
 /// `tests/cluster/resilience/abusive_clients.rs` measures a real node.
@@ -42,8 +42,8 @@ pub const WRITE_BUFFER_BYTES_DEFAULT: usize = 128 * 1024 * 1024;
 pub const LIMITER_CACHE_BYTES_DEFAULT: usize = 64 * 1024 * 1024;
 /// The default `snapshot_log_bytes`.
 pub const SNAPSHOT_LOG_BYTES_DEFAULT: usize = 64 * 1024 * 1024;
-/// Memory that does not shrink under a memory limit: inspections, backups, and 80 MiB for the program itself, the log's
-/// caches, and requests between nodes.
+/// The part of a node's memory budget that does not shrink under a memory limit. It covers admin requests that inspect
+/// objects, backups, and 80 MiB for the program itself, the Raft log's caches, and requests between nodes.
 pub const MEMORY_BYTES_FIXED: usize = INSPECTIONS_MAX * QUERY_BYTES
     + BACKUPS_MAX * (STREAM_QUEUE_MAX + 2) * BACKUP_CHUNK_BYTES
     + 80 * 1024 * 1024;

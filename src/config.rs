@@ -60,7 +60,7 @@ pub use policies::PolicySettings;
 pub use quotas::QuotaSettings;
 pub use reference::render_reference;
 pub use schema::Millis;
-pub use shared::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, wrangler_name};
+pub use shared::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, wrangler_file_name};
 pub use sources::Overrides;
 pub use telemetry::TelemetrySettings;
 pub use tls::{CaFiles, CertificateFiles, ExposedListener, PeerFiles, TlsSettings};
@@ -102,15 +102,16 @@ pub struct Settings {
     /// before the lock. A setting of the cluster, like `retention`.
     #[schemars(extend("default" = false))]
     pub retention_locked: Option<bool>,
-    /// After at most this many bytes of log, the node creates a snapshot, and deletes the log before it. Each node has
-    /// its own limit, at least half of this, so that not all create snapshots at the same time. A lower value needs
-    /// less disk space and makes restarts faster. With a higher value, nodes that were down need a snapshot less often.
-    /// The default is lower under a [memory limit](../operations/sizing.md#memory-limits).
+    /// Maximum size of the Raft log before the node creates a snapshot and deletes the older entries. Each node uses a
+    /// different limit between half of this value and all of it, so that the nodes do not create snapshots at the same
+    /// time. A lower value needs less disk space and makes restarts faster. With a higher value, nodes that were down
+    /// need a snapshot less often. The default is lower under a [memory limit](../operations/sizing.md#memory-limits).
     #[schemars(extend("default" = SNAPSHOT_LOG_BYTES_DEFAULT))]
     #[schemars(range(min = 64 * 1024))]
     pub snapshot_log_bytes: Option<u64>,
-    /// The newest version of commands that this node supports. The cluster uses only versions that all nodes support.
-    /// So if one node keeps the version from before an upgrade, you can still go back to the old build.
+    /// The newest version of the replicated command format that this node supports. The cluster uses only versions that
+    /// all nodes support. So while one node keeps the value from before an upgrade, you can still go back to the old
+    /// build.
     #[serde_inline_default(VERSION_MAX)]
     #[schemars(range(min = VERSION_MIN, max = VERSION_MAX))]
     pub version_max: u8,
@@ -212,8 +213,8 @@ pub struct IdempotencySettings {
     #[schemars(range(min = KEY_RETENTION_MS_MIN, max = KEY_RETENTION_MS_MAX))]
     pub retention: Option<Millis>,
     /// Maximum number of stored responses. Each needs about 150 bytes of disk space, or up to 900 if a check has
-    /// several limits. One client can use half of what the other clients leave free, once for its checks and once for
-    /// its entries. Beyond that, its requests with new keys are rejected with status 507.
+    /// several limits. One client can use half of the capacity that other clients leave free; its checks and its audit
+    /// entries are counted separately. Beyond that, its requests with new keys are rejected with status 507.
     #[schemars(extend("default" = KEY_OUTCOMES_MAX_DEFAULT))]
     pub answers_max: Option<u64>,
 }
@@ -247,8 +248,9 @@ pub struct StorageSettings {
     #[schemars(extend("default" = BLOCK_CACHE_BYTES_DEFAULT))]
     #[schemars(range(min = 1024 * 1024))]
     pub block_cache_bytes: Option<usize>,
-    /// Maximum size of RocksDB's memtables, for writes that are not in a file yet. Each node has its own limit, at
-    /// least half of this, so that not all flush at the same time. During a flush, they can use half as much again.
+    /// Maximum size of RocksDB's memtables, which buffer writes in memory. Each node uses a different limit between
+    /// half of this value and all of it, so that the nodes do not flush at the same time. During a flush, the memtables
+    /// can exceed the limit by 50%.
     #[schemars(extend("default" = WRITE_BUFFER_BYTES_DEFAULT))]
     #[schemars(range(min = 1024 * 1024))]
     pub write_buffer_bytes: Option<usize>,
@@ -281,7 +283,7 @@ impl SettingsError {
 impl Settings {
     /// Returns the settings of a single development node, which stores its data in `data` and listens for clients at
     /// `listen`.
-    pub fn dev(data: PathBuf, listen: SocketAddr) -> Self {
+    pub fn for_development(data: PathBuf, listen: SocketAddr) -> Self {
         let port = listen.port();
         // No peer connects to this port, but two nodes on one machine need different ports.
         let peer_port = port.checked_add(100).unwrap_or_else(|| port - 100);
@@ -389,7 +391,7 @@ impl Settings {
     }
 
     /// Returns the host names, without ports, at which clients reach the nodes.
-    pub fn hosts(&self) -> Vec<String> {
+    pub fn client_hosts(&self) -> Vec<String> {
         let host =
             |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
         let addresses = self.nodes.iter().map(|node| node.http.as_str());
@@ -426,8 +428,9 @@ impl Settings {
             quotas: quotas::resolve(&self.quotas, bindings).map_err(error)?,
         };
         let policies = policies::resolve(&self.policies, bindings).map_err(error)?;
-        let default_quotas = quotas::defaults(bindings);
-        let settings = FileSettings { stated, default_quotas, policies, bindings: bindings.keys() };
+        let default_quotas = quotas::default_quotas(bindings);
+        let settings =
+            FileSettings { stated, default_quotas, policies, bindings: bindings.unique_keys() };
         let named = self.quotas.iter().filter_map(|quota| bindings.get(&quota.binding));
         let bindings = named.map(|one| (one.namespace.id(), one.name.clone())).collect();
         Ok(NodeFile { settings, bindings })
@@ -495,13 +498,13 @@ mod tests {
             (settings.http_address(), settings.peer_address()),
             ("two.example:7002", "[::1]:7102")
         );
-        assert!(settings.hosts().contains(&"two.example".to_owned()));
+        assert!(settings.client_hosts().contains(&"two.example".to_owned()));
         assert_eq!(MemoryPlan::fit_to_limit(&settings, None).snapshot_log_bytes, 67_108_864);
         let raft = RaftSettings { heartbeat_ms: 50, election_min_ms: 250, election_max_ms: 450 };
         assert_eq!(settings.raft, raft);
         assert_eq!(settings.storage.block_cache_bytes, None);
         let bindings = settings.load_bindings().unwrap();
-        assert_eq!(bindings.limiter().unwrap().unique_key, "test-RateLimiter");
+        assert_eq!(bindings.default_limiter().unwrap().unique_key, "test-RateLimiter");
         let stated = settings.cluster_settings(&bindings).unwrap().settings.stated;
         assert_eq!(stated, ExplicitSettings::default(), "a default is not stated");
     }
@@ -553,7 +556,8 @@ mod tests {
 
     #[test]
     fn a_developers_node_is_valid() {
-        let dev = |listen: &str| Settings::dev(".tallykeep".into(), listen.parse().unwrap());
+        let dev =
+            |listen: &str| Settings::for_development(".tallykeep".into(), listen.parse().unwrap());
         let last = dev("127.0.0.1:65535");
         assert_eq!(
             (last.http_address(), last.peer_address()),

@@ -173,7 +173,7 @@ fn main() -> ExitCode {
     let command = Arguments::parse().command;
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&error),
+        Err(error) => return report_failure(&error),
     };
     let code = runtime.block_on(run(command));
     // A blocking thread may still be reading, for example from a terminal.
@@ -192,16 +192,16 @@ async fn run(command: Command) -> ExitCode {
             telemetry::init(log_format);
             // From here on, SIGHUP does not terminate the process. It only reloads certificates, if there are any.
             if let Err(error) = signal(SignalKind::hangup()) {
-                return fail(&error);
+                return report_failure(&error);
             }
             match Settings::load(&config, overrides) {
                 Ok(settings) => serve(settings.with_insecure(insecure)).await,
-                Err(error) => fail(&error),
+                Err(error) => report_failure(&error),
             }
         }
         Command::Dev { data, listen, insecure, wrangler, environment } => {
             telemetry::init(LogFormat::Text);
-            let settings = Settings::dev(data, listen).with_insecure(insecure);
+            let settings = Settings::for_development(data, listen).with_insecure(insecure);
             serve(settings.with_wrangler(wrangler, environment)).await
         }
         Command::Certs { command } => exit_code(certs::run(command)),
@@ -218,14 +218,14 @@ async fn run(command: Command) -> ExitCode {
             };
             match Settings::load(&config, overrides) {
                 Ok(settings) => exit_code(restore::run(settings, &backup, any_cluster).await),
-                Err(error) => fail(&error),
+                Err(error) => report_failure(&error),
             }
         }
         Command::Recover { config, overrides, unsafe_forget_others } => {
             telemetry::init(LogFormat::Text);
             match Settings::load(&config, overrides) {
                 Ok(settings) => exit_code(recover::run(settings, unsafe_forget_others).await),
-                Err(error) => fail(&error),
+                Err(error) => report_failure(&error),
             }
         }
         Command::Salvage(args) => cli::report_result(salvage::run(*args).await),
@@ -244,7 +244,7 @@ async fn serve(settings: Settings) -> ExitCode {
     let (Ok(mut terminate), Ok(mut interrupt)) =
         (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
     else {
-        return fail(&"cannot install signal handlers");
+        return report_failure(&"cannot install signal handlers");
     };
     let shutdown = Box::pin(async move {
         tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
@@ -268,10 +268,10 @@ async fn serve(settings: Settings) -> ExitCode {
 
 /// Converts the result of a command to its exit code, and prints the error, if any.
 fn exit_code(result: Result<(), impl std::fmt::Display>) -> ExitCode {
-    result.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
+    result.map_or_else(|error| report_failure(&error), |()| ExitCode::SUCCESS)
 }
 
-fn fail(error: &dyn std::fmt::Display) -> ExitCode {
+fn report_failure(error: &dyn std::fmt::Display) -> ExitCode {
     eprintln!("tallykeep: {error}");
     ExitCode::FAILURE
 }

@@ -105,14 +105,15 @@ pub enum ServeError {
     /// Raft has stopped, because of a disk failure or an unknown log entry, or an essential task has ended.
     #[error("this node stopped: {0}")]
     Stopped(String),
-    /// A newer process has run as this node since this process's data was copied. The next start catches up.
+    /// The data directory is an outdated copy: another process has run as this node since the copy was taken. After a
+    /// restart, the node catches up.
     #[error("this process stopped, and must be restarted: {0}")]
     Outdated(String),
-    /// A newer process runs as this node.
+    /// Another process with this node's id has started more recently, and replaces this process.
     #[error("this process stopped: {0}")]
     Superseded(String),
-    /// The data cannot be trusted, and is marked accordingly. The process must restart, because only that reliably
-    /// closes all files. The new process waits until it may quarantine the data.
+    /// The node's data is corrupt or has diverged, and is marked for quarantine. The process must restart, because only
+    /// a restart reliably closes all files. The new process waits until it may quarantine the data.
     #[error("{}", .0.describe())]
     Untrusted(IntegrityFault),
 }
@@ -138,14 +139,14 @@ async fn serve(settings: Settings, mut shutdown: BoxFuture<'static, ()>) -> Resu
     let served = run_node(&settings, &mut shutdown).await;
     if let Err(ServeError::Untrusted(finding)) = &served
         && (shutdown.as_mut().now_or_never().is_some()
-            || !untrusted::wait_for_marker(&settings, finding, &mut shutdown).await?)
+            || !untrusted::persist_marker(&settings, finding, &mut shutdown).await?)
     {
         return Ok(());
     }
     served
 }
 
-/// Runs a node on data that is not marked as untrusted.
+/// Runs a node whose data directory is not marked for quarantine.
 async fn run_node(
     settings: &Settings,
     shutdown: &mut BoxFuture<'static, ()>,
@@ -153,7 +154,7 @@ async fn run_node(
     let LoadedConfig { bindings, file, certificates, backups, witnesses, tracer, exporter } =
         LoadedConfig::load(settings)?;
     let connections = connection_limits(settings);
-    let names = addresses::load(&settings.data).await;
+    let names = addresses::load_cache(&settings.data).await;
     // Bind the ports first, because a port in use is the likeliest mistake, and the cheapest to detect.
     let (clients, peers) = tokio::join!(
         listen("clients", &names, settings.http_address()),
@@ -163,9 +164,9 @@ async fn run_node(
 
     let clock = Arc::new(SystemClock::new());
     let node = start_raft_node(settings, clock.clone(), certificates.dialer(&names)).await?;
-    let proposals = tallykeep_propose::start(&node, file);
+    let proposals = tallykeep_propose::start_pipeline(&node, file);
 
-    let mut background = node.essential().tasks();
+    let mut background = node.essential_tasks().new_task_set();
     background.spawn("addresses", addresses::persist_changes(names, settings.data.clone()));
     let (proposer, interval_ms) = (proposals.proposer, settings.ledger.interval.0);
     let cosign =
@@ -179,8 +180,8 @@ async fn run_node(
     background.spawn("archive", archiving);
     let mut router = Router::default();
     let signer = cosign.clone();
-    tallykeep_raft::calls::route(&mut router, &node, move || signer.pin_logs());
-    tallykeep_propose::calls::route(&mut router, &proposals.leader);
+    tallykeep_raft::calls::add_routes(&mut router, &node, move || signer.pin_log_trees());
+    tallykeep_propose::calls::add_routes(&mut router, &proposals.leader);
     tallykeep_cosign::calls::route(&mut router, &cosign);
     let identity = node.identity();
     match certificates.peers.clone() {
@@ -200,7 +201,7 @@ async fn run_node(
     let maintained = node.clone();
     background.spawn("maintenance", async move { maintained.run_background().await });
     let joining = node.clone();
-    let mut joined = tokio::spawn(async move { joining.join().await });
+    let mut joined = tokio::spawn(async move { joining.join_cluster().await });
 
     let shared = settings.tls.ca.as_ref().and_then(|_| settings.shared_files().ok());
     let auth = settings.auth.as_ref().map(|auth| Auth {
@@ -220,7 +221,8 @@ async fn run_node(
             );
         }
     }
-    let hosts = HostNames { nodes: settings.hosts(), allowed: settings.allowed_hosts.clone() };
+    let hosts =
+        HostNames { nodes: settings.client_hosts(), allowed: settings.allowed_hosts.clone() };
     let headers = settings.standard_headers;
     let monitored = Monitored { certificates: reloadable, backups: backups.clone(), archive_error };
     let budgets = memory::plan(settings).budgets;
@@ -232,14 +234,14 @@ async fn run_node(
     }
     let guard = api.guard.clone();
     background.spawn("tokens", async move { guard.run().await });
-    let telemetry = Telemetry { tracer, slow_request: settings.telemetry.slow_request() };
+    let telemetry = Telemetry { tracer, slow_request: settings.telemetry.slow_request_threshold() };
     // Not essential: a node works without exporting spans.
     let mut exporting = tokio::task::JoinSet::new();
     if let Some(exporter) = exporter {
         exporting.spawn(exporter.run());
     }
     let (stop, stopping) = oneshot::channel::<()>();
-    let mut serving = node.essential().tasks();
+    let mut serving = node.essential_tasks().new_task_set();
     serving.spawn("listener for clients", async move {
         // The sender is dropped to stop the server.
         let shutdown = Box::pin(stopping.map(drop));
@@ -253,13 +255,13 @@ async fn run_node(
         "serving"
     );
 
-    let (mut is_announced, mut standing_down) = (false, pin!(node.wait_until_dispensable()));
+    let (mut is_announced, mut standing_down) = (false, pin!(node.wait_until_safe_to_stop()));
     let failure = loop {
         tokio::select! {
             () = &mut *shutdown => break None,
             finding = node.corruption_monitor().wait_for_finding(), if !is_announced => {
                 is_announced = true;
-                untrusted::report_finding(settings, &finding);
+                untrusted::report_fault(settings, &finding);
             }
             () = &mut standing_down, if is_announced => {
                 break node.corruption_monitor().finding().map(ServeError::Untrusted);
@@ -295,7 +297,7 @@ async fn run_node(
     let flushed = node.shutdown().await;
     let finding = node.corruption_monitor().finding();
     if let Some(finding) = finding.as_ref().filter(|_| !is_announced) {
-        untrusted::report_finding(settings, finding);
+        untrusted::report_fault(settings, finding);
     }
     match (failure, finding) {
         (None, _) => flushed.map_err(|source| data_error(settings, source)),
@@ -307,8 +309,8 @@ async fn run_node(
     }
 }
 
-/// Converts an error during startup to a [`ServeError`], and marks the data if it is corrupt. `reported` is the finding
-/// that the stores have reported, if any.
+/// Converts an error during startup to a [`ServeError`], and marks corrupt data for quarantine. `reported` is the
+/// integrity fault that the stores have reported, if any.
 fn startup_error(
     settings: &Settings,
     source: io::Error,
@@ -318,12 +320,12 @@ fn startup_error(
     else {
         return data_error(settings, source);
     };
-    untrusted::report_finding(settings, &finding);
+    untrusted::report_fault(settings, &finding);
     ServeError::Untrusted(finding)
 }
 
 fn connection_limits(settings: &Settings) -> ConnectionLimits {
-    let max = descriptors::raise_limit().min(memory::plan(settings).connections);
+    let max = descriptors::raise_fd_limit().min(memory::plan(settings).connections);
     ConnectionLimits { max, max_per_address: settings.connections_per_address_max }
 }
 
@@ -353,7 +355,7 @@ struct LoadedConfig {
 impl LoadedConfig {
     fn load(settings: &Settings) -> Result<Self, ServeError> {
         let bindings = settings.load_bindings()?;
-        check_exposed(settings)?;
+        check_exposed_listeners(settings)?;
         let file = settings.cluster_settings(&bindings)?;
         let certificates = Certificates::load(settings)?;
         if let Some(archive) = &settings.archive {
@@ -376,7 +378,7 @@ fn data_error(settings: &Settings, source: io::Error) -> ServeError {
 }
 
 /// Rejects listeners that other machines can reach without protection. Only warns if `insecure` is set.
-fn check_exposed(settings: &Settings) -> Result<(), ServeError> {
+fn check_exposed_listeners(settings: &Settings) -> Result<(), ServeError> {
     for config::ExposedListener { listener, address, missing } in settings.exposed_listeners() {
         if !settings.insecure {
             return Err(ServeError::Exposed { listener, address: address.to_owned(), missing });
@@ -458,7 +460,10 @@ fn raft_settings(settings: &Settings) -> RaftSettings {
         heartbeat_ms: settings.raft.heartbeat_ms,
         election_min_ms: settings.raft.election_min_ms,
         election_max_ms: settings.raft.election_max_ms,
-        snapshot_log_bytes: stagger_limit(settings, memory::plan(settings).snapshot_log_bytes),
+        snapshot_log_bytes: staggered_size_limit(
+            settings,
+            memory::plan(settings).snapshot_log_bytes,
+        ),
         disk_reserve_bytes: settings.storage.disk_reserve_bytes,
         version_max: settings.version_max,
     }
@@ -466,7 +471,7 @@ fn raft_settings(settings: &Settings) -> RaftSettings {
 
 /// Scales a size limit to a node-specific value between half of `bytes` and `bytes`. All nodes write the same rows, so
 /// with equal limits they would all flush and create snapshots at the same moment.
-fn stagger_limit(settings: &Settings, bytes: u64) -> u64 {
+fn staggered_size_limit(settings: &Settings, bytes: u64) -> u64 {
     let before = settings.nodes.iter().filter(|node| node.id < settings.id).count() as u64;
     bytes - bytes / (2 * settings.nodes.len().max(1) as u64) * before
 }
@@ -493,7 +498,8 @@ pub(crate) async fn open_stores_unchecked(settings: &Settings) -> io::Result<Sto
     let memory = memory::plan(settings);
     let options = StateOptions {
         block_cache_bytes: memory.block_cache_bytes,
-        write_buffer_bytes: stagger_limit(settings, memory.write_buffer_bytes as u64) as usize,
+        write_buffer_bytes: staggered_size_limit(settings, memory.write_buffer_bytes as u64)
+            as usize,
         limiter_cache_bytes: memory.limiter_cache_bytes,
     };
     let purge_bytes = memory.snapshot_log_bytes;

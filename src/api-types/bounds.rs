@@ -12,7 +12,8 @@ pub const TOKEN_TTL_MS_MAX: u64 = RETENTION_MS_MAX;
 pub const JOIN_TOKEN_TTL_MS_DEFAULT: u64 = 60 * 60 * 1000;
 /// Maximum lifetime of a join token: a week.
 pub const JOIN_TOKEN_TTL_MS_MAX: u64 = 7 * 24 * JOIN_TOKEN_TTL_MS_DEFAULT;
-/// Minimum length of the secret with which a machine proves that it first used a join token.
+/// Minimum length of a joining machine's secret. On a retry, the secret proves that the same machine is using the join
+/// token.
 pub const JOIN_SECRET_BYTES_MIN: usize = 32;
 /// Maximum rate limit of an API token, in requests per second.
 pub const TOKEN_REQUESTS_PER_SECOND_MAX: u32 = 1_000_000;

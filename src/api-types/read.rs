@@ -12,7 +12,7 @@ use tallykeep_primitives::error::{Code, Error, Result};
 /// `malformed_json`, `lone_surrogate`, `duplicate_key`; `invalid_field` if a field is missing, of the wrong type or out
 /// of bounds.
 pub fn parse_object<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
-    check_object(body)?;
+    require_json_object(body)?;
     parse_value(body)
 }
 
@@ -29,7 +29,7 @@ pub fn parse_value<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
 /// # Errors
 /// As [`parse_object`], and `unknown_member`.
 pub fn parse_strict<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
-    check_object(body)?;
+    require_json_object(body)?;
     let mut unknown = None;
     let mut json = serde_json::Deserializer::from_slice(body);
     let read = serde_ignored::deserialize(&mut json, |path| {
@@ -62,7 +62,7 @@ pub fn json_syntax_error(error: impl Display) -> Error {
 }
 
 /// Rejects any JSON value except an object. serde would also accept an array of field values as a struct.
-fn check_object(body: &[u8]) -> Result<()> {
+fn require_json_object(body: &[u8]) -> Result<()> {
     match body.trim_ascii_start().first() {
         Some(b'{') => Ok(()),
         Some(_) => Err(json_syntax_error("it does not begin with {")),

@@ -9,7 +9,7 @@ use url::Url;
 use tallykeep_api_types::cluster::backup;
 use tallykeep_runtime::background::blocking;
 
-use crate::name::{Name, sanitize};
+use crate::name::{Name, sanitize_cluster};
 use crate::store::{BackupFile, Store, with_context};
 
 /// Resolves `source`, a path or a URL as in `[backups]`, to a backup file. If `source` names a file, returns that file
@@ -21,26 +21,28 @@ use crate::store::{BackupFile, Store, with_context};
 /// several clusters and the operator must choose. Also fails if a backup cannot be read or has another format, because
 /// an older backup is no substitute in that case.
 pub async fn find(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> {
-    locate(source, cluster).await.map_err(|error| with_context(source.display(), &error))
+    locate_backup(source, cluster).await.map_err(|error| with_context(source.display(), &error))
 }
 
-async fn locate(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> {
+async fn locate_backup(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> {
     let url = match source.to_str().filter(|text| text.contains("://")) {
         Some(url) => url.to_owned(),
         None if source.is_dir() => Url::from_file_path(source.canonicalize()?)
             .map_err(|()| ErrorKind::InvalidInput)?
             .into(),
-        None => return Ok(BackupFile::local(source)),
+        None => return Ok(BackupFile::from_path(source)),
     };
     let store =
         Store::from_url(&url).map_err(|why| io::Error::new(ErrorKind::InvalidInput, why))?;
     if store.dir().map_or(url.ends_with(".tar"), |path| !path.is_dir()) {
         return store.into_file().await;
     }
-    let target = cluster.map(sanitize);
+    let target = cluster.map(sanitize_cluster);
     let is_match = |name: &Name| target.as_ref().is_none_or(|target| *target == name.cluster);
     let mut names = store.list(is_match).await?.verified;
-    while let Some(name) = newest(&names).map_err(|all| ambiguity_error(&store, &all))?.cloned() {
+    while let Some(name) =
+        newest_or_candidates(&names).map_err(|all| ambiguity_error(&store, &all))?.cloned()
+    {
         let file = store.file(&name).await?;
         let read = file.clone();
         match blocking(move || backup::verify(BufReader::new(read.open()?.0))).await {
@@ -56,12 +58,12 @@ async fn locate(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> 
     Err(io::Error::new(ErrorKind::NotFound, format!("no intact scheduled backup{of} was found")))
 }
 
-/// Returns the newest of `names`, which must be sorted by [`Name::position`].
+/// Returns the newest of `names`, which must be sorted by [`Name::sort_key`].
 ///
 /// A restored cluster continues the log, so its backups are later both by time and by log index. The backups of a
 /// cluster that was started empty by mistake are later only by time. In that ambiguous case, the error lists the newest
 /// backup of each incarnation.
-fn newest(names: &[Name]) -> Result<Option<&Name>, Vec<&Name>> {
+fn newest_or_candidates(names: &[Name]) -> Result<Option<&Name>, Vec<&Name>> {
     let last: BTreeMap<_, _> = names.iter().map(|name| (name.incarnation, name)).collect();
     let Some(newest) = names.last() else { return Ok(None) };
     let is_earlier =
@@ -94,10 +96,13 @@ mod tests {
     fn the_newest_is_not_guessed_among_unrelated_clusters() {
         let (wrong_clock, old) = (name("a", 1, 400, 9000), name("a", 1, 500, 20));
         let restored = name("a", 2, 510, 30);
-        assert_eq!(newest(&[wrong_clock, old.clone(), restored.clone()]), Ok(Some(&restored)));
+        assert_eq!(
+            newest_or_candidates(&[wrong_clock, old.clone(), restored.clone()]),
+            Ok(Some(&restored))
+        );
         let empty = name("a", 3, 7, 30);
-        assert_eq!(newest(&[empty.clone(), old.clone()]), Err(vec![&old, &empty]));
+        assert_eq!(newest_or_candidates(&[empty.clone(), old.clone()]), Err(vec![&old, &empty]));
         let other = name("b", 4, 510, 30);
-        assert_eq!(newest(&[old.clone(), other.clone()]), Err(vec![&old, &other]));
+        assert_eq!(newest_or_candidates(&[old.clone(), other.clone()]), Err(vec![&old, &other]));
     }
 }

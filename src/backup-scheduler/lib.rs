@@ -23,13 +23,13 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use tallykeep_machine::audit::signers::signers;
+use tallykeep_machine::audit::signers::load_signers;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::background;
 use tallykeep_runtime::metrics::metrics;
 
 pub use find::find;
-use name::{Name, sanitize};
+use name::{Name, sanitize_cluster};
 use schedule::Listing;
 pub use schedule::Schedule;
 pub use store::BackupFile;
@@ -37,7 +37,8 @@ use store::{Source, Store};
 
 /// How often a newly started node checks whether it is ready.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How many [turns](Schedule::turn) a node waits after a failure.
+/// Number of [turns](Schedule::turn_duration) (the time that each node gets to start a due backup) that a node waits
+/// after a failed backup.
 const RETRY_TURNS: u32 = 3;
 
 /// The scheduled backups of a node.
@@ -50,7 +51,7 @@ pub struct Backups {
     status: Mutex<Status>,
 }
 
-/// See [`tallykeep_api_types::Backups`].
+/// The time of the newest backup and the last error, as reported in [`tallykeep_api_types::Backups`].
 #[derive(Clone, Default)]
 struct Status {
     newest_ms: Option<u64>,
@@ -58,8 +59,8 @@ struct Status {
 }
 
 impl Backups {
-    /// Creates the scheduler for backups to `url`. `disk_reserve_bytes` is the node's disk reserve. Does not access the
-    /// location.
+    /// Creates the scheduler for backups to `url`, without accessing that location. `disk_reserve_bytes` is the disk
+    /// space that the node keeps free.
     ///
     /// # Errors
     /// If the URL is invalid, see [`tallykeep_archive::Location`].
@@ -81,22 +82,27 @@ impl Backups {
     }
 
     /// Returns the backup status that is shown to operators.
-    pub fn report(&self) -> tallykeep_api_types::Backups {
-        let Status { newest_ms, error } = self.status().clone();
+    pub fn status_report(&self) -> tallykeep_api_types::Backups {
+        let Status { newest_ms, error } = self.lock_status().clone();
         let (url, interval_ms) = (self.store.url().to_owned(), self.schedule.interval_ms);
         tallykeep_api_types::Backups { url, newest_time: newest_ms, interval_ms, error }
     }
 
-    /// The age of the newest backup at the cluster's time `now_ms`, or the node's uptime if it has found none.
-    pub fn age_ms(&self, now_ms: u64) -> u64 {
+    /// Returns the age of the newest backup, or the node's uptime if no backup was found. `now_ms` is the time on the
+    /// cluster's clock.
+    pub fn newest_age_ms(&self, now_ms: u64) -> u64 {
         let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         // A backup from the future must not hide that later ones fail.
-        self.status().newest_ms.map_or(uptime_ms, |ms| ms.abs_diff(now_ms))
+        self.lock_status().newest_ms.map_or(uptime_ms, |ms| ms.abs_diff(now_ms))
     }
 
-    /// Runs the schedule forever. After each backup, calls `record` with an entry for the admin audit log.
-    pub async fn run<F: Future<Output = ()>>(&self, node: &Node, record: impl Fn(Value) -> F) {
-        let turn = self.schedule.turn();
+    /// Runs the schedule forever. After each backup, calls `record_audit` with an entry for the admin audit log.
+    pub async fn run<F: Future<Output = ()>>(
+        &self,
+        node: &Node,
+        record_audit: impl Fn(Value) -> F,
+    ) {
+        let turn = self.schedule.turn_duration();
         let until_ready = async {
             while !can_back_up(node) {
                 sleep(START_POLL_INTERVAL).await;
@@ -109,22 +115,22 @@ impl Backups {
             match self.run_once(node, &mut due_since).await {
                 Ok(entry) => {
                     if let Some(entry) = entry {
-                        record(entry).await;
+                        record_audit(entry).await;
                     }
                     sleep(turn / 2).await;
                 }
                 Err(error) => {
                     metrics().backup_failures.inc();
                     tracing::warn!(url = self.store.url(), %error, "a scheduled backup failed");
-                    self.status().error = Some(error.to_string());
+                    self.lock_status().error = Some(error.to_string());
                     sleep(turn * RETRY_TURNS).await;
                 }
             }
         }
     }
 
-    /// Lists the backups, removes obsolete ones, and creates a backup if one has been due long enough that it is this
-    /// node's turn. Returns the audit entry of the new backup, if any.
+    /// Lists the backups and removes obsolete ones. If a backup is due, and the nodes ahead of this one have not
+    /// created it in time, creates the backup and returns its admin audit log entry.
     async fn run_once(
         &self,
         node: &Node,
@@ -133,7 +139,7 @@ impl Backups {
         let Some(incarnation) = incarnation(node) else { return Ok(None) };
         self.store.create_dir().await?;
         let own = self.list(incarnation).await?;
-        self.status().newest_ms = own.verified.last().map(|newest| newest.time_ms);
+        self.lock_status().newest_ms = own.verified.last().map(|newest| newest.time_ms);
         if !can_back_up(node) {
             *due_since = None;
             return Ok(None);
@@ -150,7 +156,7 @@ impl Backups {
             return Ok(None);
         }
         removed?;
-        self.status().error.take_if(|_| self.schedule.has_current(&own, node.now_ms()));
+        self.lock_status().error.take_if(|_| self.schedule.has_current_backup(&own, node.now_ms()));
         Ok(None)
     }
 
@@ -158,10 +164,10 @@ impl Backups {
         self.store.list(|name| name.incarnation == incarnation).await
     }
 
-    fn is_due(&self, node: &Node, own: &Listing) -> bool {
+    fn is_due(&self, node: &Node, listing: &Listing) -> bool {
         let now_ms = node.now_ms();
-        !self.schedule.has_current(own, now_ms)
-            && !self.schedule.is_in_progress(own, node.id(), now_ms)
+        !self.schedule.has_current_backup(listing, now_ms)
+            && !self.schedule.is_peer_writing(listing, node.id(), now_ms)
     }
 
     /// Returns how long this node waits for other nodes to create a due backup. The leader waits longest, because it is
@@ -174,12 +180,12 @@ impl Backups {
         };
         let order = |id: u64| (Some(id) == leader, id);
         let before = node.members().into_iter().filter(|id| order(*id) < order(node.id()));
-        before.map(|_| self.schedule.turn()).sum()
+        before.map(|_| self.schedule.turn_duration()).sum()
     }
 
-    async fn remove_obsolete(&self, node: &Node, own: &Listing) -> io::Result<()> {
+    async fn remove_obsolete(&self, node: &Node, listing: &Listing) -> io::Result<()> {
         let mut result = Ok(());
-        for name in self.schedule.obsolete(own, node.id(), node.now_ms()) {
+        for name in self.schedule.obsolete_files(listing, node.id(), node.now_ms()) {
             match self.store.remove(name).await {
                 Ok(()) => tracing::info!(file = %name, "removed an old or unfinished backup"),
                 Err(error) => {
@@ -190,8 +196,8 @@ impl Backups {
         result
     }
 
-    /// Creates the backup that follows `newest`, and returns its audit entry. Returns `None` if another node was
-    /// faster.
+    /// Creates a backup, and returns its admin audit log entry. `newest` is the latest existing backup. Returns `None`
+    /// if another node has started a backup meanwhile.
     async fn back_up(
         &self,
         node: &Node,
@@ -201,8 +207,8 @@ impl Backups {
         let time_ms = node.now_ms();
         // This contacts the leader first, so a partitioned or lagging node never writes an old state under a new name.
         let backup = Arc::new(node.backup().await.map_err(io::Error::other)?);
-        let contents = backup.contents().clone();
-        let (applied, bytes) = (contents.applied, contents.tar_bytes());
+        let contents = backup.manifest().clone();
+        let (applied, bytes) = (contents.applied, contents.tar_size());
         if let Some(newest) = newest.filter(|newest| newest.applied > applied) {
             return Err(io::Error::other(format!(
                 "{newest} is ahead of the cluster, which is at entry {applied}: the nodes may run on old copies of \
@@ -212,7 +218,7 @@ impl Backups {
         if !self.is_due(node, &self.list(incarnation).await?) {
             return Ok(None);
         }
-        let cluster = sanitize(node.cluster());
+        let cluster = sanitize_cluster(node.cluster());
         let name = Name { cluster, time_ms, incarnation, applied, node: node.id() };
         let source = Source { contents, backup: Arc::downgrade(&backup) };
         let mut written = pin!(self.store.write(&name, source, self.free_bytes_min));
@@ -224,20 +230,20 @@ impl Backups {
             Ok(written) => written?,
             Err(_) => {
                 let limit = humantime::format_duration(limit);
-                self.status().error = Some(format!("{name} is not written after {limit}"));
+                self.lock_status().error = Some(format!("{name} is not written after {limit}"));
                 // A thread cannot be cancelled, and each new attempt would hang in another one.
                 written.await?
             }
         };
         metrics().backups.inc();
-        *self.status() = Status { newest_ms: Some(time_ms), error: None };
+        *self.lock_status() = Status { newest_ms: Some(time_ms), error: None };
         let file = self.store.url_of(&name);
         tracing::info!(file, bytes, "created a scheduled backup");
         let details = json!({"node": node.id(), "file": file, "id": id, "bytes": bytes});
         Ok(Some(json!({"type": "admin", "action": "backup.scheduled", "details": details})))
     }
 
-    fn status(&self) -> MutexGuard<'_, Status> {
+    fn lock_status(&self) -> MutexGuard<'_, Status> {
         self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -246,10 +252,11 @@ fn incarnation(node: &Node) -> Option<u128> {
     node.identity().incarnation().map(u128::from)
 }
 
-/// Returns true if the node is ready and its incarnation has started writing. Before that, a cluster has no time.
+/// Returns true if the node is ready, and the cluster has written to its state in the current incarnation. Until then,
+/// the cluster's clock is not valid.
 fn can_back_up(node: &Node) -> bool {
     let has_begun =
-        || signers(node.state()).is_ok_and(|it| Some(it.incarnation) == incarnation(node));
+        || load_signers(node.state()).is_ok_and(|it| Some(it.incarnation) == incarnation(node));
     node.ready().is_ok() && has_begun()
 }
 
@@ -261,7 +268,7 @@ mod tests {
     fn a_backup_from_the_future_does_not_count_as_recent() {
         let schedule = Schedule { interval_ms: 1000, keep: 1 };
         let backups = Backups::new("file:///backups", schedule, 0).unwrap();
-        backups.status().newest_ms = Some(9000);
-        assert_eq!((backups.age_ms(9500), backups.age_ms(1000)), (500, 8000));
+        backups.lock_status().newest_ms = Some(9000);
+        assert_eq!((backups.newest_age_ms(9500), backups.newest_age_ms(1000)), (500, 8000));
     }
 }

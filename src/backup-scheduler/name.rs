@@ -21,7 +21,7 @@ const CLUSTER_CHARS_MAX: usize = 100;
 /// The name of a backup's file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
-    /// The cluster's name, as sanitized by [`sanitize`].
+    /// The cluster's name, shortened and with special characters replaced by [`sanitize_cluster`].
     pub cluster: String,
     /// When the backup was created, by the cluster's clock, in ms since the Unix epoch.
     pub time_ms: u64,
@@ -37,7 +37,7 @@ impl Name {
         let [node, applied, incarnation, time, cluster] = parts[..] else { return None };
         let time = NaiveDateTime::parse_from_str(time, TIME_FORMAT).ok()?;
         let name = Self {
-            cluster: sanitize(cluster),
+            cluster: sanitize_cluster(cluster),
             time_ms: time.and_utc().timestamp_millis().try_into().ok()?,
             incarnation: u128::from_str_radix(incarnation, 16).ok()?,
             applied: applied.parse().ok()?,
@@ -48,7 +48,7 @@ impl Name {
 
     /// Returns the sort key among the backups of one incarnation. The log index comes first, because a clock can be
     /// wrong.
-    pub fn position(&self) -> (u64, u64) {
+    pub fn sort_key(&self) -> (u64, u64) {
         (self.applied, self.time_ms)
     }
 }
@@ -63,7 +63,7 @@ impl fmt::Display for Name {
 }
 
 /// Converts a cluster name for use in a file name: replaces special characters with `-`, and truncates it.
-pub(crate) fn sanitize(cluster: &str) -> String {
+pub(crate) fn sanitize_cluster(cluster: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
     cluster.chars().map(plain).take(CLUSTER_CHARS_MAX).collect()
 }
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn only_a_name_that_a_node_writes_is_a_backup() {
-        let cluster = sanitize("eu/prod_1");
+        let cluster = sanitize_cluster("eu/prod_1");
         let name = Name { cluster, time_ms: 86_400_007, incarnation: 255, applied: 47, node: 2 };
         let text = format!("eu-prod-1_19700102T000000.007Z_{}ff_47_node2.tar", "0".repeat(30));
         assert_eq!(name.to_string(), text);

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::name::Name;
 
-/// The maximum of [`Schedule::turn`].
+/// Upper bound on the time that each node gets to start a due backup before the next node tries.
 const TURN_MAX: Duration = Duration::from_secs(120);
-/// The minimum of [`Schedule::write_timeout`].
+/// Lower bound on the time that a node is given to write one backup.
 const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(3600);
 
 /// How often backups are created, and how many are kept.
@@ -18,7 +18,7 @@ pub struct Schedule {
     pub keep: usize,
 }
 
-/// The backups in a directory or a bucket. Each list is sorted by [`Name::position`].
+/// The backups in a directory or a bucket. Each list is sorted by [`Name::sort_key`].
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     pub verified: Vec<Name>,
@@ -27,9 +27,9 @@ pub(crate) struct Listing {
 }
 
 impl Schedule {
-    /// Returns the length of one node's turn. Once a backup is due, a node waits one turn for each node ahead of it.
-    /// Seven nodes need less than half an interval.
-    pub(crate) fn turn(self) -> Duration {
+    /// Returns the time that each node gets to start a due backup before the next node tries. The turns of seven nodes
+    /// together take less than half of the backup interval.
+    pub(crate) fn turn_duration(self) -> Duration {
         Duration::from_millis(self.interval_ms / 16).min(TURN_MAX)
     }
 
@@ -41,21 +41,22 @@ impl Schedule {
     /// Returns true if the current period already has a backup. A backup from the near future counts, because the
     /// nodes' times differ slightly. A backup from the far future does not, because the clock was wrong when it was
     /// created.
-    pub(crate) fn has_current(self, own: &Listing, now_ms: u64) -> bool {
+    pub(crate) fn has_current_backup(self, listing: &Listing, now_ms: u64) -> bool {
         let current = now_ms - now_ms % self.interval_ms..now_ms.saturating_add(self.interval_ms);
-        own.verified.last().is_some_and(|newest| current.contains(&newest.time_ms))
+        listing.verified.last().is_some_and(|newest| current.contains(&newest.time_ms))
     }
 
-    /// Whether another node seems to be writing a backup. If it has died, the others wait for half an interval.
-    pub(crate) fn is_in_progress(self, own: &Listing, node: u64, now_ms: u64) -> bool {
+    /// Returns true if a node other than `node` seems to be writing a backup. A partial backup counts for half of the
+    /// backup interval, in case its writer has crashed.
+    pub(crate) fn is_peer_writing(self, listing: &Listing, node: u64, now_ms: u64) -> bool {
         let is_recent = |name: &Name| name.time_ms.abs_diff(now_ms) < self.interval_ms / 2;
-        own.partial.iter().any(|name| name.node != node && is_recent(name))
+        listing.partial.iter().any(|name| name.node != node && is_recent(name))
     }
 
     /// Returns the files that `node` may remove while it is not writing: old backups, and abandoned partial ones.
-    pub(crate) fn obsolete(self, own: &Listing, node: u64, now_ms: u64) -> Vec<&Name> {
-        let old = &own.verified[..own.verified.len().saturating_sub(self.keep)];
-        let abandoned = own.partial.iter().filter(|name| {
+    pub(crate) fn obsolete_files(self, listing: &Listing, node: u64, now_ms: u64) -> Vec<&Name> {
+        let old = &listing.verified[..listing.verified.len().saturating_sub(self.keep)];
+        let abandoned = listing.partial.iter().filter(|name| {
             let age = Duration::from_millis(name.time_ms.abs_diff(now_ms));
             name.node == node || age > 2 * self.write_timeout()
         });
@@ -78,7 +79,7 @@ mod tests {
     fn each_period_needs_a_backup_whatever_the_clock_said_before() {
         let is_met = |made, now| {
             let own = Listing { verified: vec![name(made, 1)], partial: vec![name(now, 1)] };
-            SCHEDULE.has_current(&own, now * HOUR_MS)
+            SCHEDULE.has_current_backup(&own, now * HOUR_MS)
         };
         assert!(is_met(6, 11));
         assert!(!is_met(11, 12));
@@ -92,12 +93,12 @@ mod tests {
             verified: vec![name(0, 1), name(6, 2), name(12, 3)],
             partial: vec![name(18, 2)],
         };
-        assert!(SCHEDULE.is_in_progress(&own, 1, 20 * HOUR_MS));
-        assert!(!SCHEDULE.is_in_progress(&own, 1, 21 * HOUR_MS));
-        assert!(!SCHEDULE.is_in_progress(&own, 2, 20 * HOUR_MS));
+        assert!(SCHEDULE.is_peer_writing(&own, 1, 20 * HOUR_MS));
+        assert!(!SCHEDULE.is_peer_writing(&own, 1, 21 * HOUR_MS));
+        assert!(!SCHEDULE.is_peer_writing(&own, 2, 20 * HOUR_MS));
         let (oldest, partial) = (&own.verified[0], &own.partial[0]);
-        assert_eq!(SCHEDULE.obsolete(&own, 1, 30 * HOUR_MS), [oldest]);
-        assert_eq!(SCHEDULE.obsolete(&own, 1, 31 * HOUR_MS), [oldest, partial]);
-        assert_eq!(SCHEDULE.obsolete(&own, 2, 18 * HOUR_MS), [oldest, partial]);
+        assert_eq!(SCHEDULE.obsolete_files(&own, 1, 30 * HOUR_MS), [oldest]);
+        assert_eq!(SCHEDULE.obsolete_files(&own, 1, 31 * HOUR_MS), [oldest, partial]);
+        assert_eq!(SCHEDULE.obsolete_files(&own, 2, 18 * HOUR_MS), [oldest, partial]);
     }
 }

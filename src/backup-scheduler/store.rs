@@ -81,14 +81,14 @@ impl Store {
             }
         }
         verified.retain(|name| !partial.contains(name));
-        verified.sort_by_key(Name::position);
-        partial.sort_by_key(Name::position);
+        verified.sort_by_key(Name::sort_key);
+        partial.sort_by_key(Name::sort_key);
         Ok(Listing { verified, partial })
     }
 
-    /// Removes a backup, verified or partial. Another node may be doing the same.
+    /// Removes a verified or partial backup. Succeeds if another node has already removed it.
     pub async fn remove(&self, name: &Name) -> io::Result<()> {
-        for key in [self.key(name), self.partial_key(name)] {
+        for key in [self.object_key(name), self.partial_key(name)] {
             match self.location.store.delete(&key).await {
                 Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -98,23 +98,24 @@ impl Store {
     }
 
     /// Writes a backup and verifies it by reading it back, on a low-priority thread. Returns the backup's id. In a
-    /// directory, fails unless `free_min` remain free. An error may leave a partial backup behind.
-    pub async fn write(&self, name: &Name, source: Source, free_min: u64) -> io::Result<String> {
+    /// directory, fails unless `min_free` bytes remain free. An error may leave a partial backup behind.
+    pub async fn write(&self, name: &Name, source: Source, min_free: u64) -> io::Result<String> {
         if let Some(dir) = self.location.dir.clone() {
             let path = dir.join(name.to_string());
-            let write = move || write_file(&dir, &path, source, free_min);
+            let write = move || write_backup_file(&dir, &path, source, min_free);
             return background::run("backup", write).await;
         }
         let (store, contents) = (&self.location.store, source.contents.clone());
         store.put(&self.partial_key(name), PutPayload::new()).await?;
-        let part_bytes = usize::try_from(contents.tar_bytes() / PARTS_MAX);
+        let part_bytes = usize::try_from(contents.tar_size() / PARTS_MAX);
         let part_bytes = part_bytes.map_err(io::Error::other)?.max(REQUEST_BYTES);
-        let upload = BufWriter::with_capacity(store.clone(), self.key(name), part_bytes);
+        let upload = BufWriter::with_capacity(store.clone(), self.object_key(name), part_bytes);
         let upload = SyncIoBridge::new(upload.with_max_concurrency(UPLOADS_MAX));
         let runtime = Handle::current();
-        background::run("backup", move || write_object(upload, source, &runtime)).await?;
+        background::run("backup", move || upload_backup(upload, source, &runtime)).await?;
         let file = self.file(name).await?;
-        let id = background::run("backup", move || read_back(file.open()?.0, &contents)).await?;
+        let id =
+            background::run("backup", move || verify_written(file.open()?.0, &contents)).await?;
         store.delete(&self.partial_key(name)).await?;
         Ok(id)
     }
@@ -140,7 +141,7 @@ impl Store {
         format!("{}/{name}", self.url.trim_end_matches('/'))
     }
 
-    fn key(&self, name: &Name) -> Key {
+    fn object_key(&self, name: &Name) -> Key {
         self.location.prefix.clone().join(name.to_string())
     }
 
@@ -171,14 +172,14 @@ impl Source {
     }
 }
 
-fn write_file(dir: &Path, path: &Path, source: Source, free_min: u64) -> io::Result<String> {
-    let mut left = source.contents.tar_bytes();
-    check_space(dir, left, free_min)?;
+fn write_backup_file(dir: &Path, path: &Path, source: Source, min_free: u64) -> io::Result<String> {
+    let mut left = source.contents.tar_size();
+    check_disk_space(dir, left, min_free)?;
     let partial = PartialFile::create_private(path)?;
     source.write(&partial.file, |next| {
         // One large fsync at the end would delay those of the Raft log, on the same disk.
         partial.file.sync_data()?;
-        check_space(dir, left, free_min)?;
+        check_disk_space(dir, left, min_free)?;
         left = left.saturating_sub(next.bytes);
         Ok(())
     })?;
@@ -186,12 +187,12 @@ fn write_file(dir: &Path, path: &Path, source: Source, free_min: u64) -> io::Res
     // Drops the cached pages, so that the bytes are read back from the disk and do not displace the state's pages.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(&partial.file, 0, None, rustix::fs::Advice::DontNeed);
-    let id = read_back(File::open(partial.path())?, &source.contents)?;
+    let id = verify_written(File::open(partial.path())?, &source.contents)?;
     partial.finish()?;
     Ok(id)
 }
 
-fn check_space(dir: &Path, bytes: u64, free_min: u64) -> io::Result<()> {
+fn check_disk_space(dir: &Path, bytes: u64, free_min: u64) -> io::Result<()> {
     let free = disk_space(dir)?.free;
     if free >= bytes.saturating_add(free_min) {
         return Ok(());
@@ -203,7 +204,7 @@ fn check_space(dir: &Path, bytes: u64, free_min: u64) -> io::Result<()> {
     Err(io::Error::new(ErrorKind::StorageFull, message))
 }
 
-fn write_object(
+fn upload_backup(
     mut upload: SyncIoBridge<BufWriter>,
     source: Source,
     runtime: &Handle,
@@ -215,10 +216,10 @@ fn write_object(
     Err(error)
 }
 
-/// Verifies that `reader` yields a backup with the contents `written`, and returns its id.
-fn read_back(reader: impl Read, written: &BackupManifest) -> io::Result<String> {
+/// Verifies that `reader` yields a backup whose manifest equals `expected`, and returns the backup's id.
+fn verify_written(reader: impl Read, expected: &BackupManifest) -> io::Result<String> {
     match backup::verify(BufReader::new(reader)) {
-        Ok((contents, id)) if contents == *written => Ok(id),
+        Ok((contents, id)) if contents == *expected => Ok(id),
         Ok(_) => Err(io::Error::other("another backup was read back")),
         Err(error) => Err(with_context("cannot read the backup back", &error)),
     }
@@ -240,7 +241,7 @@ enum Address {
 }
 
 impl BackupFile {
-    pub(crate) fn local(path: &Path) -> Self {
+    pub(crate) fn from_path(path: &Path) -> Self {
         Self(Address::Path(path.to_owned()))
     }
 

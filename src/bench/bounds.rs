@@ -6,15 +6,15 @@ use tallykeep_primitives::bounds::{BODY_BYTES_MAX, CLIENT_CONNECTIONS_MAX, QUERY
 
 /// Maximum number of connections of `tallykeep bench`, which equals the number that one node accepts.
 pub const BENCH_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX;
-/// Maximum number of requests per second in an open loop.
+/// Maximum `--rate` of `tallykeep bench`, in requests per second.
 pub const BENCH_RATE_MAX: u64 = 1_000_000;
 /// Maximum number of requests in one run.
 pub const BENCH_REQUESTS_MAX: u64 = 1_000_000_000_000;
 /// Maximum duration of a run, and of its warm-up.
 pub const BENCH_DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// How often the open loop checks for due requests.
+/// How often a benchmark with a fixed request rate checks whether requests are due.
 pub const BENCH_TICK: Duration = Duration::from_micros(200);
-/// Grace period after the end of an open-loop run, in which overdue requests may still be sent.
+/// Grace period after the end of a fixed-rate benchmark, in which overdue requests may still be sent.
 pub const BENCH_GRACE: Duration = Duration::from_millis(100);
 /// How long a connection of `tallykeep bench` tries to reconnect to its node.
 pub const BENCH_RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);

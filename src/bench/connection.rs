@@ -94,18 +94,18 @@ impl Connection {
     ///
     /// # Errors
     /// See [`ConnectionError`]. The node may have executed the request despite the error.
-    pub(super) async fn exchange(
+    pub(super) async fn send_request(
         &mut self,
         request: &[u8],
     ) -> Result<Response<'_>, ConnectionError> {
-        let response = exchange(&mut self.stream, &mut self.received, request);
+        let response = round_trip(&mut self.stream, &mut self.received, request);
         let Head { status, is_last, head_len, total_len } =
             timeout(CLIENT_TIMEOUT, response).await.map_err(|_| ConnectionError::TimedOut)??;
         Ok(Response { status, is_last, body: &self.received[head_len..total_len] })
     }
 }
 
-async fn exchange(
+async fn round_trip(
     stream: &mut impl Stream,
     received: &mut Vec<u8>,
     request: &[u8],
@@ -223,22 +223,25 @@ mod tests {
             &["HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n"],
         ])
         .await;
-        let response = connection.exchange(b"ping").await.unwrap();
+        let response = connection.send_request(b"ping").await.unwrap();
         assert_eq!((response.status, response.body), (200, b"foobar".as_slice()));
-        let response = connection.exchange(b"ping").await.unwrap();
+        let response = connection.send_request(b"ping").await.unwrap();
         assert_eq!((response.status, response.body), (503, b"".as_slice()));
-        assert!(matches!(connection.exchange(b"ping").await, Err(ConnectionError::Lost(_))));
+        assert!(matches!(connection.send_request(b"ping").await, Err(ConnectionError::Lost(_))));
     }
 
     #[tokio::test]
     async fn a_truncated_response_is_lost() {
         let mut connection = node(&[&["HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nfoo"]]).await;
-        assert!(matches!(connection.exchange(b"ping").await, Err(ConnectionError::Lost(_))));
+        assert!(matches!(connection.send_request(b"ping").await, Err(ConnectionError::Lost(_))));
     }
 
     #[tokio::test]
     async fn a_response_longer_than_its_content_length_is_malformed() {
         let mut connection = node(&[&["HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nfoo"]]).await;
-        assert!(matches!(connection.exchange(b"ping").await, Err(ConnectionError::Malformed(_))));
+        assert!(matches!(
+            connection.send_request(b"ping").await,
+            Err(ConnectionError::Malformed(_))
+        ));
     }
 }

@@ -11,20 +11,20 @@ const ZIPF_EXPONENT: f64 = 0.99;
 pub(super) enum Distribution {
     /// All identifiers equally often.
     Uniform,
-    /// A few identifiers often, most rarely: rank `r` in proportion to `r^-0.99`.
+    /// A few identifiers often, and most rarely: the `r`th most frequent one in proportion to `r^-0.99`.
     Zipf,
     /// All identifiers in order, and then again from the first: for filling a cluster.
     Sequential,
 }
 
-/// Generates the numbers of identifiers.
+/// Generates the numbers that are appended to the prefix to form the identifiers of a benchmark.
 pub(super) enum KeyGenerator {
     Uniform {
         count: u64,
     },
-    /// Generates ranks by rejection-inversion, which needs constant time and memory for any number
-    /// of ranks: Hörmann and Derflinger, "Rejection-inversion to generate variates from monotone
-    /// discrete distributions", ACM TOMACS 6 (3), 1996.
+    /// Draws Zipf-distributed numbers by rejection-inversion sampling, which needs constant time and memory. See
+    /// Hörmann and Derflinger, "Rejection-inversion to generate variates from monotone discrete distributions", ACM
+    /// TOMACS 6 (3), 1996.
     Zipf(Zipf<f64>),
     Sequential {
         count: u64,
@@ -45,7 +45,7 @@ impl KeyGenerator {
     }
 
     /// Returns the number of the next identifier.
-    pub(super) fn next(&mut self, rng: &mut impl Rng) -> u64 {
+    pub(super) fn next_key(&mut self, rng: &mut impl Rng) -> u64 {
         match self {
             Self::Uniform { count } => rng.random_range(0..*count),
             // Rank 1 is number 0. A rank is a whole number from 1 to the count.
@@ -69,7 +69,7 @@ mod tests {
     fn sample(distribution: Distribution, count: u64, samples: usize) -> Vec<u64> {
         let (mut rng, mut keys) =
             (StdRng::seed_from_u64(7), KeyGenerator::new(distribution, count));
-        (0..samples).map(|_| keys.next(&mut rng)).collect()
+        (0..samples).map(|_| keys.next_key(&mut rng)).collect()
     }
 
     #[test]

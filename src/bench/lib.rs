@@ -153,7 +153,7 @@ pub struct Args {
 
 impl Args {
     /// Returns the schedule of the run that the arguments describe.
-    fn plan(&self) -> Plan {
+    fn to_plan(&self) -> Plan {
         let duration = self.duration.unwrap_or(DURATION);
         let (warm_up, end) = match self.requests_total {
             Some(requests) => (Duration::ZERO, End::Requests(requests)),
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn what_ends_a_run() {
-        let plan = |text| args(text).unwrap().plan();
+        let plan = |text| args(text).unwrap().to_plan();
         let usual = plan("");
         assert_eq!((usual.warm_up, usual.end), (WARM_UP, End::After(DURATION)));
         let total = plan("--requests-total 5 --rate 10");

@@ -67,7 +67,7 @@ pub(super) async fn run(args: &Args) -> Result<Summary, Error> {
     }
     let progress = progress_bar("{spinner} {pos} requests  {elapsed}", None);
     let generator = RefCell::new(RequestGenerator::new(args));
-    let pace = Pacer::start(args.plan(), args.connections)
+    let pace = Pacer::start(args.to_plan(), args.connections)
         .map_err(|error| Error::Cluster(format!("cannot start a thread: {error}")))?;
     let load = Load { pace, generator, recorder: RefCell::new(Recorder::new(progress)) };
     join_all(connections.into_iter().map(|(node, open)| load.send_requests(node, open))).await;
@@ -78,9 +78,9 @@ impl Load<'_> {
     /// Sends requests on one connection until the run ends.
     async fn send_requests(&self, node: &Node, mut connection: Connection) {
         let mut request = Vec::new();
-        while let Some(turn) = self.pace.next_turn().await {
+        while let Some(turn) = self.pace.wait_for_turn().await {
             let operation = self.generator.borrow_mut().write_next(&node.headers, &mut request);
-            let (completion, is_closed) = match connection.exchange(&request).await {
+            let (completion, is_closed) = match connection.send_request(&request).await {
                 Ok(response) => {
                     (classify(operation, response.status, response.body), response.is_last)
                 }

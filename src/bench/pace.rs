@@ -30,9 +30,9 @@ pub(super) struct Turn {
 pub(super) struct Pacer {
     plan: Plan,
     started_at: Instant,
-    /// Number of turns granted so far.
+    /// Number of requests that the connections have been allowed to send so far.
     sent: Cell<u64>,
-    /// In an open loop, a permit for each request that is due but not sent yet.
+    /// A permit for each request that is due but not sent yet. `None` unless the benchmark has a fixed request rate.
     due: Option<Arc<Semaphore>>,
 }
 
@@ -52,7 +52,7 @@ impl Pacer {
     }
 
     /// Waits until the next request may be sent. Returns `None` if the run has ended.
-    pub(super) async fn next_turn(&self) -> Option<Turn> {
+    pub(super) async fn wait_for_turn(&self) -> Option<Turn> {
         if let Some(due) = &self.due {
             due.acquire().await.ok()?.forget();
         }
@@ -136,7 +136,7 @@ mod tests {
         let pace = Pacer::start(plan, 7).unwrap();
         let due_at = RefCell::new(Vec::new());
         let connection = async || {
-            while let Some(turn) = pace.next_turn().await {
+            while let Some(turn) = pace.wait_for_turn().await {
                 assert!(turn.is_measured && Instant::now() >= turn.due_at);
                 due_at.borrow_mut().push(turn.due_at - pace.warm_up_end());
             }
@@ -159,7 +159,7 @@ mod tests {
         while !pace.is_over() {
             tokio::task::yield_now().await;
         }
-        assert!(pace.next_turn().await.is_none());
+        assert!(pace.wait_for_turn().await.is_none());
         assert_eq!(pace.unsent_count(), 1_000);
     }
 }

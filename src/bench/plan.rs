@@ -27,14 +27,15 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Returns when the request with this zero-based index is due, or `None` in a closed loop.
+    /// Returns when the request with this zero-based index is due, or `None` if the run has no fixed request rate.
     pub(super) fn due_time(&self, index: u64) -> Option<Duration> {
         let nanos = u128::from(index) * NANOS_PER_S / u128::from(self.rate?.get());
         // Saturates after 584 years.
         Some(Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)))
     }
 
-    /// Returns the number of requests that are due at or before `elapsed`, or `None` in a closed loop.
+    /// Returns the number of requests that are due at or before `elapsed`, or `None` if the run has no fixed request
+    /// rate.
     pub(super) fn due_count(&self, elapsed: Duration) -> Option<u64> {
         let rate = u128::from(self.rate?.get());
         // The last index with `index * second / rate <= elapsed`, in whole nanoseconds.

@@ -11,8 +11,8 @@ use super::Args;
 use super::keys::KeyGenerator;
 use super::mix::Operation;
 
-/// Length of the text from which the details of entries are cut. It is random, because repetitive
-/// text would hide what an entry costs on disk, and long, so that neighbouring entries differ.
+/// Length of the random text from which the details of generated audit entries are sliced. Repetitive text would
+/// compress well and understate disk use. The text is long so that consecutive entries differ.
 const TEXT_BYTES: usize = 1024 * 1024;
 /// Minimum size of an entry's details: the length of `{"text":""}` in bytes.
 pub(super) const DETAILS_BYTES_MIN: usize = 11;
@@ -20,7 +20,7 @@ pub(super) const DETAILS_BYTES_MIN: usize = 11;
 const ENTRY_TYPES: u32 = 20;
 /// The number of entries that each query requests.
 const QUERY_ENTRIES: usize = 100;
-/// The actions of entries.
+/// The values of the `action` field in generated audit entries.
 const ACTIONS: [&str; 4] = ["create", "read", "update", "delete"];
 
 /// Generates the random requests of one run.
@@ -46,8 +46,8 @@ impl<'a> RequestGenerator<'a> {
         Self { args, keys, prefix, rng, text, body: Vec::new() }
     }
 
-    /// Replaces the contents of `request` with the next request, and returns its operation.
-    /// `headers` are the node's own header lines.
+    /// Replaces the contents of `request` with the next HTTP request, and returns the request's operation. `headers`
+    /// are the header lines for the target node.
     pub(super) fn write_next(&mut self, headers: &str, request: &mut Vec<u8>) -> Operation {
         let operation = self.args.mix.choose(&mut self.rng);
         self.body.clear();
@@ -71,7 +71,7 @@ impl<'a> RequestGenerator<'a> {
 
     fn write_check(&mut self) {
         let Self { args, keys, prefix, rng, body, .. } = self;
-        let (number, requests, window_ms) = (keys.next(rng), args.limit, args.window_ms);
+        let (number, requests, window_ms) = (keys.next_key(rng), args.limit, args.window_ms);
         append(
             body,
             format_args!(
@@ -85,7 +85,7 @@ impl<'a> RequestGenerator<'a> {
         let Self { args, keys, prefix, rng, text, body } = self;
         let type_number = rng.random_range(0..ENTRY_TYPES);
         let action = ACTIONS[rng.random_range(0..ACTIONS.len())];
-        let user = keys.next(rng);
+        let user = keys.next_key(rng);
         let [_, a, b, c] = (user as u32).to_be_bytes();
         let start = rng.random_range(0..TEXT_BYTES);
         let text = &text[start..][..args.details_bytes - DETAILS_BYTES_MIN];

@@ -70,12 +70,12 @@ pub(super) fn classify(operation: Operation, status: u16, body: &[u8]) -> Comple
     match (valid, status) {
         (true, 429) => Completion::Denied,
         (true, _) => Completion::Succeeded,
-        (false, _) => Completion::Invalid(format!("{status}: {}", excerpt(body))),
+        (false, _) => Completion::Invalid(format!("{status}: {}", body_excerpt(body))),
     }
 }
 
 /// Returns the beginning of a body.
-fn excerpt(body: &[u8]) -> Cow<'_, str> {
+fn body_excerpt(body: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(&body[..body.len().min(EXCERPT_BYTES)])
 }
 

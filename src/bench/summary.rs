@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 
 use tallykeep_cli::bounds::PRINTED_ERRORS_MAX;
-use tallykeep_cli::plain;
+use tallykeep_cli::sanitize;
 
 use super::Args;
 use super::mix::Operation;
@@ -36,7 +36,8 @@ pub(super) struct Summary {
     wrong: u64,
 }
 
-/// The results of one operation after the warm-up. `requests` is the sum of `answered` and `errors`.
+/// The results of one kind of request after the warm-up. `requests` is the sum of `answered` (valid responses) and
+/// `errors`.
 #[derive(Debug, Default, Serialize)]
 struct OperationSummary {
     requests: u64,
@@ -44,7 +45,7 @@ struct OperationSummary {
     answered: u64,
     /// Number of checks that were denied.
     refused: u64,
-    /// The sum of `unavailable`, `lost` and `wrong`.
+    /// Number of failed requests: the sum of the fields `unavailable`, `lost` and `wrong`.
     errors: u64,
     /// Responses with the status 503.
     unavailable: u64,
@@ -81,7 +82,7 @@ impl Recorder {
         if let Completion::Invalid(reason) = completion {
             self.invalid += 1;
             if self.invalid <= PRINTED_ERRORS_MAX {
-                let (name, reason) = (operation.name(), plain(reason));
+                let (name, reason) = (operation.name(), sanitize(reason));
                 self.progress.suspend(|| eprintln!("invalid response from /{name}: {reason}"));
             }
         }

@@ -7,7 +7,8 @@ use tallykeep_primitives::bounds::{
     REQUEST_TIMEOUT,
 };
 
-/// Maximum length of a line from `/admin/tail`, in bytes. It fits the longest names with every byte escaped.
+/// Maximum length of a line from `/admin/tail`, in bytes. A line with names of the maximum length fits, even if every
+/// byte is escaped.
 pub const TAIL_LINE_BYTES_MAX: usize = 32 * 1024;
 /// Delay before `tallykeep tail` reconnects to a node.
 pub const TAIL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,7 +22,7 @@ pub const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `tallykeep status` waits for a node. The node itself waits up to a second for its peers.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// After a command has timed out, its request can be retried with the same idempotency key for this long.
+/// How long an idempotency key stays valid after its command has timed out, so that the user can retry the request.
 pub const COMMAND_KEY_MARGIN: Duration = Duration::from_secs(600);
 /// Number of entries that `tallykeep query` requests per page.
 pub const COMMAND_PAGE_ENTRIES: u64 = 1000;

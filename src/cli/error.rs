@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use tallykeep_client::ErrorKind;
 
 use super::exit;
-use super::terminal::plain;
+use super::terminal::sanitize;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ impl Error {
 
     /// Converts the error of a failed request. If no node responded, the message is `context`, which explains the
     /// consequence for the command, followed by the error of each node.
-    pub(super) fn from_request(error: &tallykeep_client::Error, context: &str) -> Self {
+    pub(super) fn from_client_error(error: &tallykeep_client::Error, context: &str) -> Self {
         match error.kind() {
             ErrorKind::Argument => Self::Setting(error.to_string()),
             ErrorKind::Request if !error.is_retryable() => Self::Rejected(format_error(error)),
@@ -62,7 +62,7 @@ impl Error {
                     said => said,
                 };
                 for line in said {
-                    message += &format!("\n  {}", plain(line));
+                    message += &format!("\n  {}", sanitize(line));
                 }
                 message.push_str(
                     "\nSet the nodes with --endpoint or TALLYKEEP_ENDPOINT. `tallykeep status` shows their \
@@ -75,7 +75,11 @@ impl Error {
 
     /// Converts the error of a request that is sent only once. `context` is reported if the request may have been applied.
     pub(super) fn from_single_attempt(error: tallykeep_client::Error, context: &str) -> Self {
-        if error.may_be_carried_out() { Self::from_request(&error, context) } else { error.into() }
+        if error.may_be_carried_out() {
+            Self::from_client_error(&error, context)
+        } else {
+            error.into()
+        }
     }
 }
 
@@ -89,12 +93,12 @@ impl From<tallykeep_client::Error> for Error {
             Some(_) => "no node accepted the request in time; nothing was changed",
             None => "no node responded in time",
         };
-        Self::from_request(&error, what)
+        Self::from_client_error(&error, what)
     }
 }
 
 /// Formats the error of a request, followed by its error code.
 pub(super) fn format_error(error: &tallykeep_client::Error) -> String {
-    let code = error.code().map_or(String::new(), |code| format!(" [{}]", plain(code)));
-    format!("{}{code}", plain(&error.to_string()))
+    let code = error.code().map_or(String::new(), |code| format!(" [{}]", sanitize(code)));
+    format!("{}{code}", sanitize(&error.to_string()))
 }

@@ -22,10 +22,10 @@ use futures_util::future::BoxFuture;
 use limits::{limiter, policy, reservation, usage};
 
 pub use audit::inventory::ClusterLogs;
-pub use cluster::backup::transfer_bar;
+pub use cluster::backup::transfer_progress_bar;
 pub use error::Error;
 pub use nodes::{Endpoints, LocalNode};
-pub use terminal::{plain, print_summary, progress_bar};
+pub use terminal::{print_summary, progress_bar, sanitize};
 
 /// The commands that talk to a cluster.
 #[derive(Debug, clap::Subcommand)]

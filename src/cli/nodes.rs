@@ -72,8 +72,8 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// Builds a client that retries for up to `timeout`, even while it cannot connect to any node. The client never
-    /// falls back to a local decision for a check.
+    /// Builds a client that retries for up to `timeout`, even while it cannot connect to any node. If the cluster is
+    /// unreachable, a check fails instead of being decided by the client.
     ///
     /// # Errors
     /// If the token or the CA cannot be used.
@@ -129,7 +129,7 @@ impl Endpoints {
     }
 
     /// Returns the endpoints for another member of the same cluster, with the same CA and token.
-    pub(super) fn for_member(&self, url: Url) -> Self {
+    pub(super) fn with_url(&self, url: Url) -> Self {
         let (ca, token_file) = (self.ca_file().map(Path::to_owned), self.token_file().cloned());
         Self { urls: vec![url], ca, token_file, token: self.token.clone() }
     }

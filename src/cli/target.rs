@@ -2,7 +2,8 @@
 
 use tallykeep_client::Request;
 
-/// Selects a specific object, instead of the one that the top-level route would choose.
+/// Options that address a specific object by name or id. Without them, a route such as `/check` or `/log` chooses the
+/// object.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Target {
     /// The binding of the object in `--object` or `--object-id`.

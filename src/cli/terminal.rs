@@ -11,7 +11,7 @@ use serde::Serialize;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use tallykeep_client::Response;
-pub use tallykeep_primitives::terminal::plain;
+pub use tallykeep_primitives::terminal::sanitize;
 
 use super::Error;
 
@@ -45,7 +45,7 @@ impl<const N: usize> Table<N> {
         Self { widths: [0; N] }
     }
 
-    /// Formats the next rows. Their cells must be [`plain`].
+    /// Formats the next rows. Control characters in the cells must already be escaped with [`sanitize`].
     pub(super) fn format_rows(&mut self, rows: &[[String; N]]) -> String {
         for row in rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
@@ -130,7 +130,7 @@ pub fn progress_bar(template: &str, length: Option<u64>) -> ProgressBar {
     length.map_or_else(ProgressBar::no_length, ProgressBar::new).with_style(style)
 }
 
-/// Opens a file, or standard input for `-`. Also returns the length in bytes, which is 0 if it is unknown.
+/// Opens a file, or standard input for `-`. Returns the reader and the input's length in bytes, which is 0 if unknown.
 pub(super) fn open_input(path: &Path) -> io::Result<(Box<dyn Read + Send>, u64)> {
     if path == Path::new("-") {
         return Ok((Box::new(io::stdin()), 0));
@@ -140,8 +140,8 @@ pub(super) fn open_input(path: &Path) -> io::Result<(Box<dyn Read + Send>, u64)>
     Ok((Box::new(file), bytes))
 }
 
-/// Asks whoever sits at the terminal, if there is one.
-pub(super) fn agrees() -> bool {
+/// Prompts the user to type `yes`, and returns true if they do. Returns false if standard input is not a terminal.
+pub(super) fn ask_confirmation() -> bool {
     let mut line = String::new();
     io::stdin().is_terminal() && {
         eprint!("Type yes to continue: ");

@@ -8,23 +8,23 @@ use tallykeep_runtime::clock::{Clock, SystemClock};
 ///
 /// # Errors
 /// If the text is not a valid time. The message lists the accepted formats.
-pub(super) fn parse_start(text: &str) -> Result<u64, String> {
+pub(super) fn parse_range_start(text: &str) -> Result<u64, String> {
     parse(text, now_ms(), true)
 }
 
 /// Parses a point in time into ms since the Unix epoch. A date means the start of that day.
 ///
 /// # Errors
-/// See [`parse_start`].
+/// See [`parse_range_start`].
 pub(super) fn parse_instant(text: &str) -> Result<u64, String> {
-    parse_start(text)
+    parse_range_start(text)
 }
 
 /// Parses the inclusive end of a time range into ms since the Unix epoch. A date means the end of that day.
 ///
 /// # Errors
-/// See [`parse_start`].
-pub(super) fn parse_end(text: &str) -> Result<u64, String> {
+/// See [`parse_range_start`].
+pub(super) fn parse_range_end(text: &str) -> Result<u64, String> {
     parse(text, now_ms(), false)
 }
 

@@ -18,8 +18,8 @@ use crate::bounds::WITNESSES_MAX;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LedgerSettings {
-    /// The delay from a log's first new entry until the ledger records the log's size and root hash. Each record adds
-    /// about 250 bytes to the ledger, which never expires. The leader's value applies.
+    /// How long after a log receives a new entry the ledger records the log's size and root hash. Each record adds
+    /// about 250 bytes to the ledger, which never expires. Only the value on the current leader is used.
     #[serde_inline_default(Millis(60_000))]
     #[schemars(range(min = 1000, max = LEDGER_INTERVAL_MS_MAX))]
     pub interval: Millis,
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     fn key(name: &str, seed: u8, kind: KeyKind) -> String {
-        SecretKey::new(&[seed; 32]).verifier(name.to_owned(), kind).to_text()
+        SecretKey::new(&[seed; 32]).verifier_key(name.to_owned(), kind).to_text()
     }
 
     #[test]

@@ -36,16 +36,16 @@ pub struct MemoryPlan {
 }
 
 impl MemoryPlan {
-    /// Returns the largest sizes, up to the defaults, with which a node needs at most `limit_bytes`. Returns the
-    /// minimum sizes if even those exceed the limit.
+    /// Returns the largest cache and buffer sizes, up to the defaults, with which a node needs at most `limit_bytes` of
+    /// memory. Returns the minimum sizes if even those exceed the limit.
     pub fn fit_to_limit(settings: &Settings, limit_bytes: Option<u64>) -> Self {
         let fits = |memory: &Self| limit_bytes.is_none_or(|limit| memory.total_bytes() <= limit);
-        let mut sizes = (1..=STEPS).rev().map(|step| Self::interpolate(settings, step));
-        sizes.find(fits).unwrap_or_else(|| Self::interpolate(settings, 0))
+        let mut sizes = (1..=STEPS).rev().map(|step| Self::interpolate_sizes(settings, step));
+        sizes.find(fits).unwrap_or_else(|| Self::interpolate_sizes(settings, 0))
     }
 
     /// Interpolates the sizes between the minimums (step 0) and the defaults (step [`STEPS`]).
-    fn interpolate(settings: &Settings, step: usize) -> Self {
+    fn interpolate_sizes(settings: &Settings, step: usize) -> Self {
         let between = |min: usize, default: usize| min + (default - min) * step / STEPS;
         let block_cache = between(8 * MIB, BLOCK_CACHE_BYTES_DEFAULT);
         let write_buffer = between(4 * MIB, WRITE_BUFFER_BYTES_DEFAULT);
@@ -90,7 +90,7 @@ mod tests {
     use crate::bounds::MEMORY_BYTES_MAX;
 
     fn settings() -> Settings {
-        Settings::dev("data".into(), "127.0.0.1:7001".parse().unwrap())
+        Settings::for_development("data".into(), "127.0.0.1:7001".parse().unwrap())
     }
 
     fn within_mib(settings: &Settings, mib: usize) -> MemoryPlan {

@@ -67,7 +67,7 @@ pub(super) fn resolve(
                     )
                 })?)
             }
-            None => bindings.limiter(),
+            None => bindings.default_limiter(),
         };
         let policy = Some(NewPolicy { limits: limits.clone(), is_shadow: false });
         let set = |binding: &Binding| {

@@ -19,9 +19,9 @@ pub struct QuotaSettings {
     /// The binding whose objects the quota applies to. A binding can have one quota.
     #[schemars(length(min = 1, max = NAME_BYTES_MAX))]
     pub binding: String,
-    /// Maximum size of an object. The default is for limiters; audit logs have no limit by default. Each key counts as
-    /// 64 bytes, plus the bytes of its identifier or audit entry. Writes that would exceed the quota are rejected with
-    /// status 507.
+    /// Maximum size of an object. The default applies only to limiters; audit logs have no limit by default. Each key
+    /// counts as 64 bytes, plus the bytes of its identifier or audit entry. Writes that would exceed the quota are
+    /// rejected with status 507.
     #[schemars(extend("default" = OBJECT_BYTES_MAX_DEFAULT), range(min = OBJECT_BYTES_MAX_MIN))]
     pub object_bytes_max: Option<u64>,
     /// Maximum number of objects. By default, there is no limit. Writes that would create more are rejected with status
@@ -48,7 +48,7 @@ pub(super) fn validate(quotas: &[QuotaSettings]) -> Result<(), String> {
 }
 
 /// Returns the default quotas of all bindings, keyed by namespace.
-pub(super) fn defaults(bindings: &Bindings) -> Quotas {
+pub(super) fn default_quotas(bindings: &Bindings) -> Quotas {
     let record = bindings.admin_log();
     let quota = |binding: &Binding| {
         let namespace = binding.namespace.id();
@@ -92,12 +92,15 @@ mod tests {
     #[test]
     fn each_binding_has_a_quota_and_the_record_is_exempt() {
         let bindings = Bindings::default_for("test");
-        let [limiter, audit] =
-            [bindings.limiter(), bindings.audit()].map(|one| one.unwrap().namespace.id());
+        let [limiter, audit] = [bindings.default_limiter(), bindings.default_audit()]
+            .map(|one| one.unwrap().namespace.id());
         let exempt = Some(bindings.admin_log().unwrap().id);
         let unbounded = Quota { object_bytes_max: None, objects_max: None, exempt };
         let bounded = Quota { object_bytes_max: Some(128 << 20), objects_max: None, exempt: None };
-        assert_eq!(defaults(&bindings), Quotas::from([(limiter, bounded), (audit, unbounded)]));
+        assert_eq!(
+            default_quotas(&bindings),
+            Quotas::from([(limiter, bounded), (audit, unbounded)])
+        );
         let quotas = resolve(&[settings("RATE_LIMITER", 70_000, Some(9))], &bindings).unwrap();
         let own = ExplicitQuota { object_bytes_max: Some(70_000), objects_max: Some(9) };
         assert_eq!(quotas, BTreeMap::from([(limiter, own)]));

@@ -70,7 +70,7 @@ pub(super) enum Kind {
 /// Checks each setting against its bounds. The error names the first setting that is out of bounds.
 pub(super) fn check_bounds(settings: &Settings) -> Result<(), String> {
     let value = Value::try_from(settings).map_err(|error| error.to_string())?;
-    Schema::root().check("", &value)
+    Schema::root().check_value("", &value)
 }
 
 impl Schema {
@@ -106,7 +106,8 @@ impl Schema {
         required.chain(self.properties.iter().filter(|(key, _)| !self.required.contains(key)))
     }
 
-    /// Returns all settings and tables nested in the table `name`, with dotted names such as `tls.peers.ca`.
+    /// Returns all settings and tables nested in the table `name`, with dotted names such as `tls.peers.ca`. With
+    /// `within_lists`, the fields of list items are included.
     pub fn descendants(&self, name: &str, within_lists: bool) -> Vec<(String, &Self)> {
         let mut all = Vec::new();
         for (key, field) in if within_lists { self.item_schema() } else { self }.fields() {
@@ -142,7 +143,7 @@ impl Schema {
         })
     }
 
-    fn check(&self, name: &str, value: &Value) -> Result<(), String> {
+    fn check_value(&self, name: &str, value: &Value) -> Result<(), String> {
         let (verb, size) = match value {
             Value::Integer(number) => ("be", *number as f64),
             Value::Float(number) => ("be", *number),
@@ -153,14 +154,14 @@ impl Schema {
             Value::Array(items) => {
                 if let Some(schema) = &self.items {
                     for (index, item) in items.iter().enumerate() {
-                        schema.check(&format!("{name}[{index}]"), item)?;
+                        schema.check_value(&format!("{name}[{index}]"), item)?;
                     }
                 }
                 ("have", items.len() as f64)
             }
             Value::Table(table) => {
                 return (table.iter()).try_for_each(|(key, value)| {
-                    self.properties[key].check(&dotted_name(name, key), value)
+                    self.properties[key].check_value(&dotted_name(name, key), value)
                 });
             }
             Value::Boolean(_) | Value::Datetime(_) => return Ok(()),

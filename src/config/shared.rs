@@ -35,7 +35,7 @@ impl Settings {
             rename(path, OPERATOR_TOKEN);
         }
         if let Some(path) = &mut shared.wrangler {
-            let name = wrangler_name(path);
+            let name = wrangler_file_name(path);
             rename(path, &name);
         }
         if let Some(path) = &mut shared.telemetry.ca {
@@ -58,7 +58,7 @@ pub const CA_KEY: &str = "ca.key";
 pub const OPERATOR_TOKEN: &str = "operator.token";
 
 /// Returns the file name for a copy of this wrangler file in the configuration directory.
-pub fn wrangler_name(path: &Path) -> String {
+pub fn wrangler_file_name(path: &Path) -> String {
     format!("wrangler.{}", path.extension().unwrap_or_default().display())
 }
 

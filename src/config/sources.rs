@@ -15,9 +15,9 @@ use toml::de::{DeTable, DeValue, Deserializer};
 use super::schema::{Kind, Schema};
 use super::{Settings, SettingsError};
 
-/// Prefix of the environment variables that override settings. An unknown variable with this prefix is an error, which
-/// requires the double underscore: commands and scripts use `TALLYKEEP_TOKEN` and `TALLYKEEP_DATA`, and Kubernetes sets
-/// `TALLYKEEP_PORT` for a service.
+/// Prefix of the environment variables that override settings. An unknown variable with this prefix is an error. The
+/// double underscore keeps other variables from matching, such as `TALLYKEEP_TOKEN`, `TALLYKEEP_DATA`, and the
+/// `TALLYKEEP_PORT` that Kubernetes sets.
 const PREFIX: &str = "TALLYKEEP__";
 
 /// The source span of values that do not come from the file.
@@ -56,7 +56,7 @@ impl Settings {
         let text = fs::read_to_string(path)
             .map_err(|error| SettingsError::in_file(path, error.to_string()))?;
         let environment = env::vars_os().collect();
-        let mut given = from_environment(&environment)?;
+        let mut given = read_env_overrides(&environment)?;
         let id = overrides.id.map(|id| ("id", Kind::Number, id.to_string()));
         let data =
             overrides.data.as_ref().map(|to| ("data", Kind::String, to.display().to_string()));
@@ -96,10 +96,10 @@ impl Settings {
             // A table that was created only by overrides may lack a required setting.
             let is_made = error.span() == Some(NO_SPAN);
             let is_cause = |one: &&Override| {
-                is_within(&at, &one.name) || (is_made && is_within(&one.name, &at))
+                is_nested_setting(&at, &one.name) || (is_made && is_nested_setting(&one.name, &at))
             };
             match overrides.iter().find(is_cause) {
-                Some(one) => one.error(format!("{at}: {}", strip_value(error.message()))),
+                Some(one) => one.error(format!("{at}: {}", strip_quoted_value(error.message()))),
                 None => in_file(error),
             }
         })?;
@@ -150,7 +150,7 @@ impl Override {
 }
 
 /// Returns the environment variable for a setting, such as `TALLYKEEP__RAFT__HEARTBEAT_MS` for `raft.heartbeat_ms`.
-pub(super) fn variable_name(name: &str) -> String {
+pub(super) fn env_var_name(name: &str) -> String {
     format!("{PREFIX}{}", name.replace('.', "__").to_uppercase())
 }
 
@@ -158,11 +158,11 @@ pub(super) fn variable_name(name: &str) -> String {
 fn known_variables() -> BTreeMap<String, (String, Kind)> {
     let all = Schema::root().descendants("", false).into_iter();
     let settings = all.filter(|(_, setting)| setting.kind() != Kind::Table);
-    settings.map(|(name, setting)| (variable_name(&name), (name, setting.kind()))).collect()
+    settings.map(|(name, setting)| (env_var_name(&name), (name, setting.kind()))).collect()
 }
 
 /// Extracts the overrides from an environment. Fails if a variable with the prefix is unknown, empty or not UTF-8.
-pub(super) fn from_environment(
+pub(super) fn read_env_overrides(
     environment: &BTreeMap<OsString, OsString>,
 ) -> Result<Vec<Override>, SettingsError> {
     let known = known_variables();
@@ -191,8 +191,8 @@ pub(super) fn from_environment(
     Ok(given)
 }
 
-/// Logs the names of the variables that apply, and warns about those that lack the second underscore. Values are never
-/// logged.
+/// Logs the names of the environment variables that override settings. Warns about variables that name a setting but
+/// start with `TALLYKEEP_` instead of `TALLYKEEP__`. Values are never logged.
 fn log_variables(environment: &BTreeMap<OsString, OsString>, overrides: &[Override]) {
     for (variable, (name, _)) in known_variables() {
         let similar = variable.replacen("__", "_", 1);
@@ -207,11 +207,11 @@ fn log_variables(environment: &BTreeMap<OsString, OsString>, overrides: &[Overri
 }
 
 /// Returns true if the setting `name` is `outer` or nested in it, as `nodes[0].id` is nested in `nodes`.
-fn is_within(name: &str, outer: &str) -> bool {
+fn is_nested_setting(name: &str, outer: &str) -> bool {
     name.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
 }
 
 /// Removes the value from a serde message such as `invalid type: string "…", expected a sequence`.
-fn strip_value(message: &str) -> &str {
+fn strip_quoted_value(message: &str) -> &str {
     message.rfind(", expected ").map_or(message, |at| &message[at + ", ".len()..])
 }

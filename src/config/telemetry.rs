@@ -35,7 +35,7 @@ pub struct TelemetrySettings {
 
 impl TelemetrySettings {
     /// Returns the duration from which a request is logged as slow.
-    pub fn slow_request(&self) -> Duration {
+    pub fn slow_request_threshold(&self) -> Duration {
         Duration::from_millis(self.slow_request.0)
     }
 
@@ -46,10 +46,10 @@ impl TelemetrySettings {
     }
 
     /// Loads the CAs to trust for the collector. The set is empty if the endpoint does not use TLS.
-    fn load_trust(&self, endpoint: &str) -> Result<Trust, String> {
+    fn load_trusted_cas(&self, endpoint: &str) -> Result<Trust, String> {
         match &self.ca {
             Some(ca) => Trust::from_file(ca).map_err(|error| error.to_string()),
-            None if tallykeep_trace::is_secure(endpoint) => Trust::system(),
+            None if tallykeep_trace::uses_tls(endpoint) => Trust::system(),
             None => Ok(Trust::empty()),
         }
     }
@@ -65,7 +65,7 @@ impl Settings {
         let Some(endpoint) = &telemetry.endpoint else { return Ok(None) };
         let export = ExportConfig {
             endpoint: endpoint.clone(),
-            trust: telemetry.load_trust(endpoint)?,
+            trust: telemetry.load_trusted_cas(endpoint)?,
             sampling_ratio: telemetry.sampling_ratio,
             cluster: self.cluster.clone(),
             node: self.id,

@@ -19,9 +19,9 @@ use crate::bounds::{CERTIFICATE_DAYS_DEFAULT, CERTIFICATE_LIFETIME_MS_MIN};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TlsSettings {
-    /// The cluster's own CA, from `tallykeep init` or `tallykeep certs init`. With it, the node issues and renews the
-    /// certificate of each listener that has no table of its own. The certificate is for the hosts in this node's `http`
-    /// and in `allowed_hosts`, and for localhost. You can replace the files while the node runs.
+    /// The cluster's own CA, from `tallykeep init` or `tallykeep certs init`. With this CA, the node issues and renews
+    /// its own certificates, except where `[tls.peers]` or `[tls.clients]` provides one. A certificate is for the hosts
+    /// in this node's `http` and in `allowed_hosts`, and for localhost. You can replace the files while the node runs.
     pub ca: Option<CaFiles>,
     /// PEM files for TLS between nodes. With them, each node proves to the others which node it is. You can replace the
     /// files while the node runs. Without this table or `[tls.ca]`, a node listens for other nodes only on loopback, unless

@@ -54,7 +54,7 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, S
         }
         script
             .classes
-            .check(class, one.script_name.as_deref(), script.name.as_deref())
+            .check_exists(class, one.script_name.as_deref(), script.name.as_deref())
             .map_err(|why| format!("{table}: the binding {name} {why}"))?;
         let script_name = one.script_name.or_else(|| script.name.clone()).ok_or_else(|| {
             format!("{table}: the binding {name} has no script_name, and the file has no name")
@@ -133,7 +133,7 @@ struct Export {
     state: Option<String>,
 }
 
-/// A script as one environment deploys it.
+/// A Worker script, with the settings of one wrangler environment applied.
 struct Script {
     name: Option<String>,
     bindings: Vec<WranglerBinding>,
@@ -228,10 +228,10 @@ impl Classes {
         self.deleted.insert(name.to_owned(), migration.to_owned());
     }
 
-    /// Checks that a bound class exists. The classes of other scripts are unknown, so they are accepted. The exception
-    /// is a file without a `name`, such as the one in the Durable Objects guide, whose own script cannot be recognized:
-    /// in such a file, a deleted class is rejected for every script.
-    fn check(
+    /// Checks that the class of a binding exists. Classes of other Worker scripts cannot be checked, and are accepted.
+    /// However, if the file has no `name`, any script name could refer to the file's own script. A class that the file
+    /// deletes is then rejected for every script.
+    fn check_exists(
         &self,
         class: Class,
         script_name: Option<&str>,
@@ -383,11 +383,11 @@ mod tests {
             ]
         "#;
         let bindings = parse(text, None).unwrap();
-        assert_eq!(bindings.limiter().unwrap().unique_key, "dev-RateLimiter");
-        assert!(bindings.audit().is_none());
+        assert_eq!(bindings.default_limiter().unwrap().unique_key, "dev-RateLimiter");
+        assert!(bindings.default_audit().is_none());
         let own = parse(&own(MIGRATIONS), None).unwrap();
-        assert_eq!(own.limiter().unwrap().name, "LIMITS");
-        assert_eq!(own.audit().unwrap().name, "LOG");
+        assert_eq!(own.default_limiter().unwrap().name, "LIMITS");
+        assert_eq!(own.default_audit().unwrap().name, "LOG");
     }
 
     #[test]

@@ -36,7 +36,7 @@ impl Class {
 /// The name of the object that stores the admin audit log.
 pub const ADMIN_LOG: &str = "tallykeep.system";
 
-/// The built-in binding of the usage logs. It exists on every node, but is never listed.
+/// The built-in binding of the usage logs. It exists on every node, but is omitted from lists of bindings.
 static USAGE: LazyLock<Binding> = LazyLock::new(|| Binding {
     name: usage_log::NAME.to_owned(),
     class: Class::AuditLogger,
@@ -47,9 +47,9 @@ static USAGE: LazyLock<Binding> = LazyLock::new(|| Binding {
 /// A name for a namespace.
 #[derive(Clone, Debug)]
 pub struct Binding {
-    /// `RATE_LIMITER`, as in `env.RATE_LIMITER` and `/do/RATE_LIMITER/…`.
+    /// The binding's name, such as `RATE_LIMITER` in `env.RATE_LIMITER` and `/do/RATE_LIMITER/…`.
     pub name: String,
-    /// The class of its objects.
+    /// The class of the binding's objects.
     pub class: Class,
     /// `{script_name}-{class_name}`, from which the ids of objects are derived.
     pub unique_key: String,
@@ -132,36 +132,36 @@ impl Bindings {
 
     /// Returns the binding for the root routes `/check` and `/reset`: `RATE_LIMITER` if it binds limiters, otherwise
     /// the first binding that does.
-    pub fn limiter(&self) -> Option<&Binding> {
+    pub fn default_limiter(&self) -> Option<&Binding> {
         self.preferred_or_first("RATE_LIMITER", Class::RateLimiter)
     }
 
     /// Returns the binding for the root routes `/log`, `/query` and `/export`: `AUDIT_LOGGER` if it binds audit logs,
     /// otherwise the first binding that does.
-    pub fn audit(&self) -> Option<&Binding> {
+    pub fn default_audit(&self) -> Option<&Binding> {
         self.preferred_or_first("AUDIT_LOGGER", Class::AuditLogger)
     }
 
-    /// Returns the binding that the root routes of `class` use.
+    /// Returns the default binding of `class`, which routes without a binding in their path (such as `/check`) use.
     pub(crate) fn root_binding(&self, class: Class) -> Option<&Binding> {
         match class {
-            Class::RateLimiter => self.limiter(),
-            Class::AuditLogger => self.audit(),
+            Class::RateLimiter => self.default_limiter(),
+            Class::AuditLogger => self.default_audit(),
         }
     }
 
-    /// Returns the unique key of each binding by name. The keys of the root routes' bindings appear as `/check` and
-    /// `/log`.
-    pub fn keys(&self) -> BindingKeys {
+    /// Returns each binding's `unique_key` (its script and class) by binding name. The default bindings are also listed
+    /// under `/check` and `/log`.
+    pub fn unique_keys(&self) -> BindingKeys {
         let named = self.iter().map(|binding| (binding.name.as_str(), binding));
-        let at_root = [("/check", self.limiter()), ("/log", self.audit())];
+        let at_root = [("/check", self.default_limiter()), ("/log", self.default_audit())];
         let at_root = at_root.into_iter().filter_map(|(path, binding)| Some((path, binding?)));
         named.chain(at_root).map(|(name, one)| (name.to_owned(), one.unique_key.clone())).collect()
     }
 
     /// Returns the object that stores the admin audit log, if there is a binding for audit logs.
     pub fn admin_log(&self) -> Option<ObjectRef> {
-        self.audit().map(|binding| binding.namespace.object(ADMIN_LOG))
+        self.default_audit().map(|binding| binding.namespace.object(ADMIN_LOG))
     }
 
     fn preferred_or_first(&self, preferred: &str, class: Class) -> Option<&Binding> {

@@ -11,8 +11,8 @@ use tallykeep_primitives::bounds::{
 
 /// Maximum number of bytes of an oversized body that are read and discarded before the error is sent.
 pub(crate) const BODY_BYTES_DISCARDED_MAX: usize = EVENTS_BYTES_MAX;
-/// Maximum size of a `/log/batch` body in a log shipper's format: an array of events, or one event per line. Fluent Bit
-/// splits its batches at 2 MB of a more compact format.
+/// Maximum size of a `/log/batch` body from a log shipper: an array of events, or one event per line. It leaves a
+/// margin for Fluent Bit, whose batches are up to 2 MB in its binary format, and grow when converted to JSON.
 pub(crate) const EVENTS_BYTES_MAX: usize = 8 * BODY_BYTES_MAX;
 /// Maximum number of events in a `/log/batch` request from a log shipper.
 pub const EVENTS_MAX: usize = 50_000;
@@ -20,7 +20,7 @@ pub const EVENTS_MAX: usize = 50_000;
 pub(crate) const POINTER_STEPS_MAX: usize = 8;
 /// Maximum number of checks in an atomic (all-or-nothing) batch.
 pub(crate) const ATOMIC_CHECKS_MAX: usize = 16;
-/// Maximum number of policies that apply to one Envoy request. A request that matches more is over the limit.
+/// Maximum number of policies that apply to one Envoy request. A request that matches more policies is denied.
 pub(crate) const HITS_MAX: usize = 1000;
 /// Maximum `ttl` of an `Idempotency-Key`, in seconds.
 pub const IDEMPOTENCY_TTL_S_MAX: u64 = KEY_RETENTION_MS_MAX / 1000;
@@ -41,9 +41,10 @@ pub const EXPORTS_MAX: usize = 16;
 pub const STREAM_QUEUE_MAX: usize = 2;
 /// Minimum rate at which a client must read an export or a backup, measured before compression.
 pub(crate) const STREAM_BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
-/// Maximum number of concurrent backup downloads per node. Each retains the files of a checkpoint.
+/// Maximum number of concurrent backup downloads per node. Each keeps the files of a RocksDB checkpoint on disk.
 pub const BACKUPS_MAX: usize = 2;
-/// A body of audit entries above this size waits for a slot, and is parsed on a low-priority thread.
+/// A request body with audit entries that exceeds this size is parsed on a low-priority thread, with limited
+/// concurrency.
 pub(crate) const BODY_BYTES_SHORT: usize = 32 * 1024;
 /// Maximum number of large bodies of audit entries that a node parses concurrently. Others wait.
 pub(crate) const LONG_BODIES_MAX: usize = 2;
@@ -51,9 +52,10 @@ pub(crate) const LONG_BODIES_MAX: usize = 2;
 pub const QUERIES_MAX: usize = 16;
 /// Maximum number of `/feed` requests per node that wait for new entries. Others are rejected.
 pub(crate) const FEEDS_WAITING_MAX: usize = 512;
-/// Minimum time between two reads by a waiting `/feed` request, however often the state changes.
+/// Minimum time between two reads by a `/feed` request that waits for new entries, however often the replicated state
+/// changes.
 pub(crate) const FEED_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum number of hashes of the whole state that a node computes concurrently. Others wait.
+/// Maximum number of requests for the hash of the replicated state that a node serves concurrently. Others wait.
 pub const HASHES_MAX: usize = 2;
 /// Maximum number of `/metrics` requests that a node serves concurrently. Others wait.
 pub(crate) const METRICS_MAX: usize = 4;
@@ -85,8 +87,8 @@ pub(crate) const TAIL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) const CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection is closed if no complete request head arrives within this time after the handshake.
 pub(crate) const CLIENT_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection is closed if no further request head arrives within this time. This is longer than most clients keep an
-/// idle connection, so that the client closes it.
+/// A connection is closed if no further request head arrives within this time. Most clients have a shorter idle
+/// timeout, so normally the client closes the connection first.
 pub(crate) const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// A connection is closed if its client reads nothing of a response for this long.
 pub(crate) const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,8 +99,8 @@ pub const CLIENT_HEAD_BYTES_MAX: u32 = 32 * 1024;
 /// After the node has closed its half of a connection, the client has this long to close the other half. What it still
 /// sends is read and discarded.
 pub(crate) const CLIENT_LINGER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of bytes of an unneeded body that are drained within [`CLIENT_LINGER_TIMEOUT`], so that the client
-/// sees why its request was rejected. Larger than a typical batch of entries.
+/// Maximum number of bytes of a rejected request's body that are read and discarded, so that the client receives the
+/// error response. It exceeds the size of a typical batch of entries. [`CLIENT_LINGER_TIMEOUT`] limits the time.
 pub(crate) const CLIENT_UNREAD_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of concurrent requests on one HTTP/2 connection.
 pub(crate) const CLIENT_STREAMS_MAX: u32 = 256;
@@ -107,7 +109,8 @@ pub(crate) const CLIENT_WINDOW_BYTES: u32 = 64 * 1024;
 /// Memory budget for all requests in flight: large bodies, large responses until they are sent, and HTTP/2 requests.
 /// One client may use half of what the others leave free.
 pub const CLIENTS_BYTES_MAX: usize = 96 * 1024 * 1024;
-/// Minimum to which a memory limit can reduce [`CLIENTS_BYTES_MAX`].
+/// Lower bound of the memory budget for requests. A node with a memory limit uses less than [`CLIENTS_BYTES_MAX`], but
+/// at least this much.
 pub const CLIENTS_BYTES_MIN: usize = 40 * 1024 * 1024;
 /// Memory overhead that is charged for an HTTP/2 request, in addition to its head, its body and its response.
 pub const REQUEST_BYTES: usize = 8 * 1024;
@@ -123,12 +126,13 @@ pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 // --- rejected logins --------------------------------------------------------------------------
 
-/// How long rejected logins are collected before they are written to the admin audit log.
+/// How long requests with a rejected token are counted before they are written to the admin audit log.
 pub(crate) const REJECTED_LOGINS_LINGER: Duration = Duration::from_secs(1);
-/// Minimum time between two writes of rejected logins. In between, they are aggregated into one entry per source.
+/// Minimum time between two writes of rejected tokens to the admin audit log. In between, the rejections are aggregated
+/// into one entry per source address.
 pub(crate) const REJECTED_LOGINS_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of source addresses that get their own entry; all others share one. This allows at most 17 entries
-/// per minute and node, or about 10 MB a day.
+/// Maximum number of source addresses whose rejected tokens get their own entry in the admin audit log. All other
+/// addresses share one entry. A node thus writes at most 17 such entries per minute, or about 10 MB a day.
 pub(crate) const REJECTED_LOGINS_SOURCES_MAX: usize = 16;
 
 // --- the machine ------------------------------------------------------------------------------

@@ -12,15 +12,17 @@ use crate::bindings::{Bindings, Class};
 use crate::routes::ROUTER;
 use crate::routing::route::Access;
 
-pub use crate::base::json::{LogEntry, ParsedImport, QueryBody, entry, imported, query};
-pub use crate::context::idempotency::parse as idempotency_key;
-pub use tallykeep_raft::fuzzing::{Stored, stored};
+pub use crate::base::json::{
+    LogEntry, ParsedImport, QueryBody, parse_import, parse_log_body, parse_query_body,
+};
+pub use crate::context::idempotency::parse_key_header as idempotency_key;
+pub use tallykeep_raft::fuzzing::{Stored, reencode_stored};
 
 /// Parses the query string of `/export`. Returns the format as text, and the filter.
 ///
 /// # Errors
 /// The error that the client would get.
-pub fn parameters(text: &str) -> Result<(String, Filter)> {
+pub fn parse_export_query(text: &str) -> Result<(String, Filter)> {
     let parameters::ExportParameters { format, filter } = parameters::parse_export(text)?;
     Ok((format!("{format:?}"), filter))
 }
@@ -29,23 +31,23 @@ pub fn parameters(text: &str) -> Result<(String, Filter)> {
 ///
 /// # Errors
 /// The error that the client would get.
-pub fn count(body: &[u8]) -> Result<(Filter, Grouping, Option<String>)> {
-    json::count(body).map(|body| (body.filter, body.grouping, body.cursor))
+pub fn parse_count(body: &[u8]) -> Result<(Filter, Grouping, Option<String>)> {
+    json::parse_count_body(body).map(|body| (body.filter, body.grouping, body.cursor))
 }
 
 /// Parses the body of `/feed`. Returns the filter and the limit.
 ///
 /// # Errors
 /// The error that the client would get.
-pub fn feed(body: &[u8]) -> Result<(Filter, usize)> {
-    json::feed(body).map(|body| (body.filter, body.limit))
+pub fn parse_feed(body: &[u8]) -> Result<(Filter, usize)> {
+    json::parse_feed_body(body).map(|body| (body.filter, body.limit))
 }
 
 /// Resolves the object in a path `/do/{binding}/…`, whose binding must be of `class`.
 ///
 /// # Errors
 /// The error that the client would get.
-pub fn object(path: &str, bindings: &Bindings, class: Class) -> Result<ObjectRef> {
+pub fn resolve_object(path: &str, bindings: &Bindings, class: Class) -> Result<ObjectRef> {
     let target = ROUTER.find(&Method::POST, path);
     let (object, binding) = target.object(bindings)?;
     let is_wanted = binding.class == class;

@@ -28,4 +28,4 @@ pub use context::api::{Api, Budgets, Monitored};
 pub use context::standard_headers::StandardHeaders;
 pub use middleware::auth::{Auth, Guard, HostNames, SharedFiles};
 pub use middleware::traffic::Telemetry;
-pub use serve::{serve, serve_untrusted};
+pub use serve::{serve, serve_degraded};

@@ -41,16 +41,16 @@ const LOG: Access = Access::Scopes(Scopes::LOG);
 const READ: Access = Access::Scopes(Scopes::READ);
 const ADMIN: Access = Access::Scopes(Scopes::ADMIN);
 const VERIFY: Access = Access::Scopes(Scopes::READ.union(Scopes::VERIFY));
-/// Includes `read`, because the web interface shows metrics.
+/// The scopes that may read metrics. They include `read`, because the web interface shows metrics.
 const METRICS: Access = Access::Scopes(Scopes::READ.union(Scopes::METRICS));
 const BACKUP: Access = Access::Scopes(Scopes::ADMIN.union(Scopes::BACKUP));
 const JOIN: Access = Access::Scopes(Scopes::JOIN);
-/// For routes under `/admin` that change nothing. Not for the list of tokens, nor for a backup, which contains all
-/// data.
+/// The scopes for read-only routes under `/admin`. The token list and the backup, which contains all data, require
+/// other scopes.
 const READ_OR_ADMIN: Access = Access::Scopes(Scopes::READ.union(Scopes::ADMIN));
 
 static TABLE: LazyLock<Vec<Entry>> = LazyLock::new(|| {
-    let mut entries = table();
+    let mut entries = build_route_table();
     for (index, entry) in entries.iter_mut().enumerate() {
         entry.route.index = index;
     }
@@ -77,198 +77,198 @@ pub(crate) fn dispatch(route: &Route, request: Request, api: Arc<Api>) -> Respon
 
 /// Builds the route table. `{object}` in a path stands for `{binding}/name/{name}` and for `{binding}/id/{id}`.
 #[rustfmt::skip] // As a table: a route is two lines.
-fn table() -> Vec<Entry> {
+fn build_route_table() -> Vec<Entry> {
     vec![
-        post("/check", CHECK, check::check).per_object(RateLimiter).idempotent()
-            .doc("check", "Count a request against a limit", operations::check),
-        post("/check/batch", CHECK, batch::check).class(RateLimiter).checks_names().idempotent()
-            .doc("checkBatch", "Count several requests, in order", operations::check_batch),
-        post("/charge", CHECK, check::charge).per_object(RateLimiter).idempotent()
-            .doc("charge", "Count a request, even beyond its limit",
-                |it| it.accepts_strict::<api::Check>().returns::<api::Decision>()),
-        post("/refund", CHECK, check::refund).per_object(RateLimiter).idempotent()
-            .doc("refund", "Refund counted requests",
-                |it| it.accepts_strict::<api::Refund>().returns::<api::RefundResponse>()),
-        post("/reserve", CHECK, reserve::reserve).per_object(RateLimiter).idempotent()
-            .doc("reserve", "Count a request now, and set its real cost later", operations::reserve),
-        get("/reservations/{reservation}", CHECK, reserve::show).per_object(RateLimiter)
-            .doc("reservation", "Show a reservation", operations::reservation),
-        post("/reservations/{reservation}/commit", CHECK, reserve::commit).per_object(RateLimiter)
-            .doc("commit", "Set the actual cost of a reserved request",
-                |it| operations::reservation(it).accepts_strict::<api::Commit>().optional_body()),
-        post("/reservations/{reservation}/release", CHECK, reserve::release).per_object(RateLimiter)
-            .doc("release", "Release a reservation, and refund its cost", operations::reservation),
-        post("/reservations/{reservation}/extend", CHECK, reserve::extend).per_object(RateLimiter)
-            .doc("extend", "Extend a reservation",
-                |it| operations::reservation(it).accepts_strict::<api::Extend>()),
-        post("/reset", CHECK, check::reset).per_object(RateLimiter).idempotent()
-            .doc("reset", "Reset a count", |it| it.accepts::<api::Reset>().returns::<api::SuccessResponse>()
-                .header(200, "X-RateLimit-Existed", "Only at the root: whether there was a count.", "boolean")),
-        get("/usage", READ, usage::usage).class(RateLimiter).checks_names()
-            .doc("usage", "Show the metered usage of identifiers, by period", operations::usage),
+        post("/check", CHECK, check::check).with_object_paths(RateLimiter).accept_idempotency_key()
+            .openapi_doc("check", "Count a request against a limit", operations::describe_check),
+        post("/check/batch", CHECK, batch::check_batch).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
+            .openapi_doc("checkBatch", "Count several requests, in order", operations::describe_check_batch),
+        post("/charge", CHECK, check::charge).with_object_paths(RateLimiter).accept_idempotency_key()
+            .openapi_doc("charge", "Count a request, even beyond its limit",
+                |it| it.strict_request_body::<api::Check>().response_body::<api::Decision>()),
+        post("/refund", CHECK, check::refund).with_object_paths(RateLimiter).accept_idempotency_key()
+            .openapi_doc("refund", "Refund counted requests",
+                |it| it.strict_request_body::<api::Refund>().response_body::<api::RefundResponse>()),
+        post("/reserve", CHECK, reserve::reserve).with_object_paths(RateLimiter).accept_idempotency_key()
+            .openapi_doc("reserve", "Count a request now, and set its real cost later", operations::describe_reserve),
+        get("/reservations/{reservation}", CHECK, reserve::show).with_object_paths(RateLimiter)
+            .openapi_doc("reservation", "Show a reservation", operations::describe_reservation),
+        post("/reservations/{reservation}/commit", CHECK, reserve::commit).with_object_paths(RateLimiter)
+            .openapi_doc("commit", "Set the actual cost of a reserved request",
+                |it| operations::describe_reservation(it).strict_request_body::<api::Commit>().optional_body()),
+        post("/reservations/{reservation}/release", CHECK, reserve::release).with_object_paths(RateLimiter)
+            .openapi_doc("release", "Release a reservation, and refund its cost", operations::describe_reservation),
+        post("/reservations/{reservation}/extend", CHECK, reserve::extend_reservation).with_object_paths(RateLimiter)
+            .openapi_doc("extend", "Extend a reservation",
+                |it| operations::describe_reservation(it).strict_request_body::<api::Extend>()),
+        post("/reset", CHECK, check::reset).with_object_paths(RateLimiter).accept_idempotency_key()
+            .openapi_doc("reset", "Reset a count", |it| it.request_body::<api::Reset>().response_body::<api::SuccessResponse>()
+                .response_header(200, "X-RateLimit-Existed", "Only at the root: whether there was a count.", "boolean")),
+        get("/usage", READ, usage::list_usage).object_class(RateLimiter).handler_checks_prefixes()
+            .openapi_doc("usage", "Show the metered usage of identifiers, by period", operations::describe_usage),
         post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", CHECK, envoy::should_rate_limit)
-            .class(RateLimiter).undocumented(),
+            .object_class(RateLimiter).without_openapi_doc(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit", CHECK, envoy::check)
-            .class(RateLimiter).undocumented(),
-        post("/kuadrant.service.ratelimit.v1.RateLimitService/Report", CHECK, envoy::report)
-            .class(RateLimiter).undocumented(),
+            .object_class(RateLimiter).without_openapi_doc(),
+        post("/kuadrant.service.ratelimit.v1.RateLimitService/Report", CHECK, envoy::report_cost)
+            .object_class(RateLimiter).without_openapi_doc(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/Reserve", CHECK, envoy::reserve)
-            .class(RateLimiter).undocumented(),
+            .object_class(RateLimiter).without_openapi_doc(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/Commit", CHECK, envoy::commit)
-            .class(RateLimiter).undocumented(),
-        post("/log", LOG, entries::log).per_object(AuditLogger).idempotent().allow_tenants()
-            .doc("log", "Log an entry", |it| operations::log(it).accepts::<api::LogEntry>().returns::<api::LogResponse>()),
-        post("/log/batch", LOG, batch::log).per_object(AuditLogger).idempotent().allow_tenants()
-            .doc("logBatch", "Log several entries, in order",
-                |it| operations::log(it).accepts::<api::LogBatch<'_>>().returns::<api::LogResults>()),
-        post("/query", READ, entries::query).per_object(AuditLogger).returns_entries().allow_tenants()
-            .doc("query", "Read entries, page by page", |it| it.accepts::<api::Query<'_>>().returns::<api::Page>()),
-        post("/count", READ, count::count).per_object(AuditLogger).returns_entries().allow_tenants()
-            .doc("count", "Count entries, by time and by a field", |it| it.accepts::<api::Count<'_>>().returns::<api::Counts>()),
-        post("/feed", READ, feed::feed).class(AuditLogger).checks_names().returns_entries().allow_tenants()
-            .doc("feed", "Follow all logs of a binding, in the order of commit",
-                |it| it.accepts::<api::Feed<'_>>().returns::<api::FeedPage>().errors(&[410])),
-        get("/export", READ, export::export.layer(export::gzip())).per_object(AuditLogger).returns_entries().allow_tenants()
-            .doc("export", "Export the entries of a period", operations::export),
-        get("/proof", READ, proof::proof).per_object(AuditLogger).returns_entries().allow_tenants()
-            .doc("proof", "Prove that the log has an entry", operations::proof),
-        get("/do/{object}/tlog/checkpoint", VERIFY, proof::checkpoint).class(AuditLogger)
-            .doc("checkpoint", "The size and the root of a log's Merkle tree, signed by the nodes",
-                |it| it.returns_text("text/plain", "A signed note; see docs/guide/evidence.md.")),
-        get("/do/{object}/tlog/policy", VERIFY, proof::trust_policy).class(AuditLogger)
-            .doc("keys", "The keys that verify a log's checkpoints",
-                |it| it.returns_text("text/plain", "A trust policy file; see docs/guide/evidence.md.")),
-        get("/do/{object}/tlog/bundle", READ, export::bundle.layer(export::gzip())).class(AuditLogger).returns_entries()
-            .doc("bundle", "Export a whole log, with what is needed to verify it without a node",
-                |it| it.returns_text("application/x-ndjson", "One entry per line; see docs/guide/evidence.md.")),
-        get("/do/{object}/tlog/tile/{*tile}", VERIFY, proof::tile).class(AuditLogger).undocumented(),
-        get("/ledger", VERIFY, export::ledger.layer(export::gzip()))
-            .doc("ledger", "List which logs were opened and have expired, and with which Merkle trees",
-                |it| it.returns_text("application/x-ndjson", "One event per line; see docs/guide/evidence.md.")),
-        get("/ledger/proof", VERIFY, proof::ledger_proof)
-            .doc("ledgerProof", "Prove that the ledger has an event", |it| operations::proof(it).errors(&[404])),
-        get("/ledger/tlog/bundle", VERIFY, export::bundle.layer(export::gzip()))
-            .doc("ledgerBundle", "Export the ledger, with what is needed to verify it without a node",
-                |it| it.returns_text("application/x-ndjson", "One event per line; see docs/guide/evidence.md.")),
-        get("/ledger/tlog/checkpoint", VERIFY, proof::checkpoint)
-            .doc("ledgerCheckpoint", "The size and the root of the ledger's Merkle tree, signed by the nodes",
-                |it| it.returns_text("text/plain", "A signed note; see docs/guide/evidence.md.")),
-        get("/ledger/tlog/witnessed", VERIFY, proof::witnessed)
-            .doc("ledgerWitnessed", "The ledger's last checkpoint that external witnesses have cosigned",
-                |it| it.returns_text("text/plain", "A signed note; see docs/guide/evidence.md.").errors(&[404])),
-        get("/ledger/tlog/policy", VERIFY, proof::trust_policy).allow_tenants()
-            .doc("ledgerKeys", "The keys that verify the ledger's checkpoints",
-                |it| it.returns_text("text/plain", "A trust policy file; see docs/guide/evidence.md.")),
-        get("/ledger/tlog/tile/{*tile}", VERIFY, proof::tile).undocumented(),
+            .object_class(RateLimiter).without_openapi_doc(),
+        post("/log", LOG, entries::append_entry).with_object_paths(AuditLogger).accept_idempotency_key().allow_tenant_tokens()
+            .openapi_doc("log", "Log an entry", |it| operations::describe_append(it).request_body::<api::LogEntry>().response_body::<api::LogResponse>()),
+        post("/log/batch", LOG, batch::append_batch).with_object_paths(AuditLogger).accept_idempotency_key().allow_tenant_tokens()
+            .openapi_doc("logBatch", "Log several entries, in order",
+                |it| operations::describe_append(it).request_body::<api::LogBatch<'_>>().response_body::<api::LogResults>()),
+        post("/query", READ, entries::query_entries).with_object_paths(AuditLogger).mark_audit_read().allow_tenant_tokens()
+            .openapi_doc("query", "Read entries, page by page", |it| it.request_body::<api::Query<'_>>().response_body::<api::Page>()),
+        post("/count", READ, count::handle_count).with_object_paths(AuditLogger).mark_audit_read().allow_tenant_tokens()
+            .openapi_doc("count", "Count entries, by time and by a field", |it| it.request_body::<api::Count<'_>>().response_body::<api::Counts>()),
+        post("/feed", READ, feed::read_feed).object_class(AuditLogger).handler_checks_prefixes().mark_audit_read().allow_tenant_tokens()
+            .openapi_doc("feed", "Follow all logs of a binding, in the order of commit",
+                |it| it.request_body::<api::Feed<'_>>().response_body::<api::FeedPage>().error_statuses(&[410])),
+        get("/export", READ, export::export_entries.layer(export::gzip_layer())).with_object_paths(AuditLogger).mark_audit_read().allow_tenant_tokens()
+            .openapi_doc("export", "Export the entries of a period", operations::describe_export),
+        get("/proof", READ, proof::get_entry_proof).with_object_paths(AuditLogger).mark_audit_read().allow_tenant_tokens()
+            .openapi_doc("proof", "Prove that the log has an entry", operations::describe_proof),
+        get("/do/{object}/tlog/checkpoint", VERIFY, proof::get_checkpoint).object_class(AuditLogger)
+            .openapi_doc("checkpoint", "The size and the root of a log's Merkle tree, signed by the nodes",
+                |it| it.text_response("text/plain", "A signed note; see docs/guide/evidence.md.")),
+        get("/do/{object}/tlog/policy", VERIFY, proof::get_trust_policy).object_class(AuditLogger)
+            .openapi_doc("keys", "The keys that verify a log's checkpoints",
+                |it| it.text_response("text/plain", "A trust policy file; see docs/guide/evidence.md.")),
+        get("/do/{object}/tlog/bundle", READ, export::export_bundle.layer(export::gzip_layer())).object_class(AuditLogger).mark_audit_read()
+            .openapi_doc("bundle", "Export a whole log, with what is needed to verify it without a node",
+                |it| it.text_response("application/x-ndjson", "One entry per line; see docs/guide/evidence.md.")),
+        get("/do/{object}/tlog/tile/{*tile}", VERIFY, proof::get_tile).object_class(AuditLogger).without_openapi_doc(),
+        get("/ledger", VERIFY, export::export_ledger.layer(export::gzip_layer()))
+            .openapi_doc("ledger", "List which logs were opened and have expired, and with which Merkle trees",
+                |it| it.text_response("application/x-ndjson", "One event per line; see docs/guide/evidence.md.")),
+        get("/ledger/proof", VERIFY, proof::get_ledger_proof)
+            .openapi_doc("ledgerProof", "Prove that the ledger has an event", |it| operations::describe_proof(it).error_statuses(&[404])),
+        get("/ledger/tlog/bundle", VERIFY, export::export_bundle.layer(export::gzip_layer()))
+            .openapi_doc("ledgerBundle", "Export the ledger, with what is needed to verify it without a node",
+                |it| it.text_response("application/x-ndjson", "One event per line; see docs/guide/evidence.md.")),
+        get("/ledger/tlog/checkpoint", VERIFY, proof::get_checkpoint)
+            .openapi_doc("ledgerCheckpoint", "The size and the root of the ledger's Merkle tree, signed by the nodes",
+                |it| it.text_response("text/plain", "A signed note; see docs/guide/evidence.md.")),
+        get("/ledger/tlog/witnessed", VERIFY, proof::get_witnessed_checkpoint)
+            .openapi_doc("ledgerWitnessed", "The ledger's last checkpoint that external witnesses have cosigned",
+                |it| it.text_response("text/plain", "A signed note; see docs/guide/evidence.md.").error_statuses(&[404])),
+        get("/ledger/tlog/policy", VERIFY, proof::get_trust_policy).allow_tenant_tokens()
+            .openapi_doc("ledgerKeys", "The keys that verify the ledger's checkpoints",
+                |it| it.text_response("text/plain", "A trust policy file; see docs/guide/evidence.md.")),
+        get("/ledger/tlog/tile/{*tile}", VERIFY, proof::get_tile).without_openapi_doc(),
         get("/healthz", Open, status::healthz)
-            .doc("healthz", "Liveness", |it| it.returns::<api::Health>()),
+            .openapi_doc("healthz", "Liveness", |it| it.response_body::<api::Health>()),
         get("/readyz", Open, status::readyz)
-            .doc("readyz", "Readiness", |it| it.returns::<api::Health>()),
-        get("/openapi.json", AnyToken, openapi::serve).node_local().allow_tenants()
-            .doc("openapi", "This API, as an OpenAPI 3.1 document",
-                |it| it.returns_object("This description.")),
-        get("/metrics", METRICS, metrics::metrics).node_local()
-            .doc("metrics", "This node's metrics, for Prometheus",
-                |it| it.returns_text(tallykeep_runtime::metrics::CONTENT_TYPE, "The metrics; see docs/reference/metrics.md.")),
-        get("/admin/bindings", READ_OR_ADMIN, inspect::bindings)
-            .doc("bindings", "List the bindings, with the number and size of their objects",
-                |it| it.returns::<api::Bindings>()),
-        get("/admin/objects", READ_OR_ADMIN, inspect::list)
-            .doc("objects", "List the objects of a binding", operations::objects),
-        get("/admin/objects/{object}", READ_OR_ADMIN, inspect::show).returns_entries()
-            .doc("object", "Show the contents of an object", operations::object),
-        get("/admin/limiters/top", READ_OR_ADMIN, limiters::top).node_local()
-            .doc("topLimiters", "List the limiters that deny the most requests on this node", operations::top),
-        get("/admin/limiters/{object}", READ_OR_ADMIN, limiters::show).class(RateLimiter)
-            .doc("limiter", "Show a limiter, without counting a request", operations::limiter),
-        get("/admin/tail", READ_OR_ADMIN, tail::tail).node_local()
-            .doc("tail", "Stream this node's requests, as they are served", operations::tail),
-        get("/admin/cluster", READ_OR_ADMIN, status::cluster).node_local()
-            .doc("cluster", "Show the cluster's status, as this node sees it", |it| it.returns::<api::Cluster>()),
-        get("/admin/hash", READ_OR_ADMIN, status::state_hash).node_local()
-            .doc("hash", "SHA-256 of this node's whole state", |it| it.returns::<api::StateHash>()),
-        get("/admin/backup", BACKUP, backup::backup).audit_logged()
-            .doc("backup", "Back up the cluster's state as one file",
-                |it| it.returns_text("application/x-tar", "A tar file, for `tallykeep restore`.")),
+            .openapi_doc("readyz", "Readiness", |it| it.response_body::<api::Health>()),
+        get("/openapi.json", AnyToken, openapi::serve).mark_node_local().allow_tenant_tokens()
+            .openapi_doc("openapi", "This API, as an OpenAPI 3.1 document",
+                |it| it.object_response("This description.")),
+        get("/metrics", METRICS, metrics::serve_metrics).mark_node_local()
+            .openapi_doc("metrics", "This node's metrics, for Prometheus",
+                |it| it.text_response(tallykeep_runtime::metrics::CONTENT_TYPE, "The metrics; see docs/reference/metrics.md.")),
+        get("/admin/bindings", READ_OR_ADMIN, inspect::list_bindings)
+            .openapi_doc("bindings", "List the bindings, with the number and size of their objects",
+                |it| it.response_body::<api::Bindings>()),
+        get("/admin/objects", READ_OR_ADMIN, inspect::list_objects)
+            .openapi_doc("objects", "List the objects of a binding", operations::describe_list_objects),
+        get("/admin/objects/{object}", READ_OR_ADMIN, inspect::show_object).mark_audit_read()
+            .openapi_doc("object", "Show the contents of an object", operations::describe_show_object),
+        get("/admin/limiters/top", READ_OR_ADMIN, limiters::list_most_denied).mark_node_local()
+            .openapi_doc("topLimiters", "List the limiters that deny the most requests on this node", operations::describe_top_limiters),
+        get("/admin/limiters/{object}", READ_OR_ADMIN, limiters::show).object_class(RateLimiter)
+            .openapi_doc("limiter", "Show a limiter, without counting a request", operations::describe_show_limiter),
+        get("/admin/tail", READ_OR_ADMIN, tail::tail_requests).mark_node_local()
+            .openapi_doc("tail", "Stream this node's requests, as they are served", operations::describe_tail),
+        get("/admin/cluster", READ_OR_ADMIN, status::show_cluster).mark_node_local()
+            .openapi_doc("cluster", "Show the cluster's status, as this node sees it", |it| it.response_body::<api::Cluster>()),
+        get("/admin/hash", READ_OR_ADMIN, status::state_hash).mark_node_local()
+            .openapi_doc("hash", "SHA-256 of this node's whole state", |it| it.response_body::<api::StateHash>()),
+        get("/admin/backup", BACKUP, backup::get_backup).record_in_admin_log()
+            .openapi_doc("backup", "Back up the cluster's state as one file",
+                |it| it.text_response("application/x-tar", "A tar file, for `tallykeep restore`.")),
         post("/admin/members", ADMIN, status::change_members)
-            .doc("members", "Change the cluster's members, one step at a time",
-                |it| it.accepts::<api::Change>().returns::<api::MembersResponse>()),
+            .openapi_doc("members", "Change the cluster's members, one step at a time",
+                |it| it.request_body::<api::Change>().response_body::<api::MembersResponse>()),
         post("/admin/join-tokens", ADMIN, join::create_token)
-            .doc("createJoinToken", "Create a token with which one machine can become a node; only for the operator",
-                |it| it.accepts::<api::NewJoinToken>().returns::<api::JoinTokenResponse>()),
+            .openapi_doc("createJoinToken", "Create a token with which one machine can become a node; only for the operator",
+                |it| it.request_body::<api::NewJoinToken>().response_body::<api::JoinTokenResponse>()),
         post("/admin/join", JOIN, join::admit)
-            .doc("join", "Get the id, the settings and the files of a new node",
-                |it| it.accepts::<api::Candidate>().returns::<api::Admission>()),
+            .openapi_doc("join", "Get the id, the settings and the files of a new node",
+                |it| it.request_body::<api::Candidate>().response_body::<api::Admission>()),
         post("/admin/join/promote", JOIN, join::promote)
-            .doc("promoteJoined", "Give the new node a vote, once it runs and has caught up",
-                |it| it.accepts::<api::Candidate>().returns::<api::MembersResponse>()),
-        post("/admin/import", ADMIN, import::import)
-            .doc("import", "Import exported entries", operations::import),
+            .openapi_doc("promoteJoined", "Give the new node a vote, once it runs and has caught up",
+                |it| it.request_body::<api::Candidate>().response_body::<api::MembersResponse>()),
+        post("/admin/import", ADMIN, import::import_entries)
+            .openapi_doc("import", "Import exported entries", operations::describe_import),
         get("/admin/settings", READ_OR_ADMIN, settings::show)
-            .doc("settings", "Show the cluster's retention, archive, idempotency keys and quotas", operations::settings),
-        post("/admin/settings", ADMIN, settings::change)
-            .doc("changeSettings", "Change the cluster's settings", operations::change_settings),
+            .openapi_doc("settings", "Show the cluster's retention, archive, idempotency keys and quotas", operations::describe_settings),
+        post("/admin/settings", ADMIN, settings::change_settings)
+            .openapi_doc("changeSettings", "Change the cluster's settings", operations::describe_settings_change),
         get("/admin/clock", READ_OR_ADMIN, clock::show)
-            .doc("clock", "Show the cluster's clock and the wall clocks", |it| it.returns::<api::Clock>()),
+            .openapi_doc("clock", "Show the cluster's clock and the wall clocks", |it| it.response_body::<api::Clock>()),
         post("/admin/clock/set", ADMIN, clock::set)
-            .doc("setClock", "Set the cluster's clock to the wall clocks, forward or back", |it| it.returns::<api::Clock>()),
+            .openapi_doc("setClock", "Set the cluster's clock to the wall clocks, forward or back", |it| it.response_body::<api::Clock>()),
         post("/admin/clock/confirm", ADMIN, clock::confirm)
-            .doc("confirmClock", "Confirm the cluster's clock, so that deletion resumes",
-                |it| it.accepts_strict::<api::ConfirmClock>().returns::<api::Clock>()),
+            .openapi_doc("confirmClock", "Confirm the cluster's clock, so that deletion resumes",
+                |it| it.strict_request_body::<api::ConfirmClock>().response_body::<api::Clock>()),
         get("/admin/holds", READ_OR_ADMIN, legal_holds::list)
-            .doc("holds", "List the legal holds in force", |it| it.returns::<api::LegalHolds>()),
+            .openapi_doc("holds", "List the legal holds in force", |it| it.response_body::<api::LegalHolds>()),
         put("/admin/holds/{name}", ADMIN, legal_holds::put)
-            .doc("putHold", "Keep the audit entries of a time range until the hold is ended",
-                |it| operations::legal_hold(it).accepts_strict::<api::NewLegalHold>().returns::<api::SuccessResponse>()),
+            .openapi_doc("putHold", "Keep the audit entries of a time range until the hold is ended",
+                |it| operations::add_hold_name_param(it).strict_request_body::<api::NewLegalHold>().response_body::<api::SuccessResponse>()),
         delete("/admin/holds/{name}", ADMIN, legal_holds::delete)
-            .doc("endHold", "Release a legal hold", |it| operations::legal_hold(it).returns::<api::DeleteResponse>()),
+            .openapi_doc("endHold", "Release a legal hold", |it| operations::add_hold_name_param(it).response_body::<api::DeleteResponse>()),
         get("/admin/redactions", READ_OR_ADMIN, redactions::erasure_status)
-            .doc("erasure", "List the nodes whose files may still have redacted texts", operations::erasure),
+            .openapi_doc("erasure", "List the nodes whose files may still have redacted texts", operations::describe_erasure_status),
         post("/admin/redactions", ADMIN, redactions::redact_matching)
-            .doc("redactMatching", "Remove the texts of all audit entries that match a filter",
-                |it| it.accepts_strict::<api::FilteredRedaction<'_>>().returns::<api::Redactions>().errors(&[404])),
-        post("/admin/redactions/repeat", ADMIN, redactions::repeat)
-            .doc("repeatRedactions", "Repeat the redactions of an earlier ledger, after a restore",
-                |it| it.accepts_strict::<api::RepeatedRedactions>().returns::<api::Redactions>()),
-        post("/admin/redactions/{object}", ADMIN, redactions::redact).class(AuditLogger)
-            .doc("redact", "Remove the text of an audit entry",
-                |it| it.accepts_strict::<api::NewRedaction>().returns::<api::Redaction>()),
+            .openapi_doc("redactMatching", "Remove the texts of all audit entries that match a filter",
+                |it| it.strict_request_body::<api::FilteredRedaction<'_>>().response_body::<api::Redactions>().error_statuses(&[404])),
+        post("/admin/redactions/repeat", ADMIN, redactions::repeat_redactions)
+            .openapi_doc("repeatRedactions", "Repeat the redactions of an earlier ledger, after a restore",
+                |it| it.strict_request_body::<api::RepeatedRedactions>().response_body::<api::Redactions>()),
+        post("/admin/redactions/{object}", ADMIN, redactions::redact).object_class(AuditLogger)
+            .openapi_doc("redact", "Remove the text of an audit entry",
+                |it| it.strict_request_body::<api::NewRedaction>().response_body::<api::Redaction>()),
         get("/admin/policies", READ_OR_ADMIN, policies::list)
-            .doc("policies", "List the policies", |it| operations::policies(it).returns::<api::Policies>()),
-        post("/admin/policies", ADMIN, domains::import)
-            .doc("importPolicies", "Replace all policies of some of Envoy's domains, in one step",
-                |it| operations::policies(it).accepts_strict::<api::Domains>().returns::<api::PolicyChanges>().errors(&[409])),
+            .openapi_doc("policies", "List the policies", |it| operations::add_binding_param(it).response_body::<api::Policies>()),
+        post("/admin/policies", ADMIN, domains::import_policies)
+            .openapi_doc("importPolicies", "Replace all policies of some of Envoy's domains, in one step",
+                |it| operations::add_binding_param(it).strict_request_body::<api::Domains>().response_body::<api::PolicyChanges>().error_statuses(&[409])),
         get("/admin/policies/{type}", READ_OR_ADMIN, policies::show)
-            .doc("policy", "Show the policy of a type",
-                |it| operations::policy(it).returns::<api::Policy>()
-                    .header(200, "ETag", "The policy's `revision` in quotes.", "string")),
+            .openapi_doc("policy", "Show the policy of a type",
+                |it| operations::add_policy_params(it).response_body::<api::Policy>()
+                    .response_header(200, "ETag", "The policy's `revision` in quotes.", "string")),
         put("/admin/policies/{type}", ADMIN, policies::put)
-            .doc("putPolicy", "Create or change the policy of a type",
-                |it| operations::new_limits(operations::policy_change(it)).accepts_strict::<api::NewPolicy>()),
+            .openapi_doc("putPolicy", "Create or change the policy of a type",
+                |it| operations::describe_store_limits(operations::describe_policy_change(it)).strict_request_body::<api::NewPolicy>()),
         delete("/admin/policies/{type}", ADMIN, policies::delete)
-            .doc("deletePolicy", "Delete the policy of a type",
-                |it| operations::policy_change(it).returns::<api::DeleteResponse>()),
+            .openapi_doc("deletePolicy", "Delete the policy of a type",
+                |it| operations::describe_policy_change(it).response_body::<api::DeleteResponse>()),
         get("/admin/policies/{type}/identifiers", READ_OR_ADMIN, policies::list_exceptions)
-            .doc("exceptions", "List the identifiers with an exception from the policy",
-                operations::exceptions),
-        get("/admin/policies/{type}/identifiers/{identifier}", READ_OR_ADMIN, policies::explain)
-            .doc("rule", "Show what applies to an identifier, and why",
-                |it| operations::exception(it).returns::<api::Rule>()),
+            .openapi_doc("exceptions", "List the identifiers with an exception from the policy",
+                operations::describe_list_exceptions),
+        get("/admin/policies/{type}/identifiers/{identifier}", READ_OR_ADMIN, policies::explain_limits)
+            .openapi_doc("rule", "Show what applies to an identifier, and why",
+                |it| operations::add_exception_params(it).response_body::<api::Rule>()),
         put("/admin/policies/{type}/identifiers/{identifier}", ADMIN, policies::put_exception)
-            .doc("putException", "Give an identifier an exception from the policy of its type",
-                |it| operations::new_limits(operations::exception_change(it)).accepts_strict::<api::Exception>()),
+            .openapi_doc("putException", "Give an identifier an exception from the policy of its type",
+                |it| operations::describe_store_limits(operations::describe_exception_change(it)).strict_request_body::<api::Exception>()),
         delete("/admin/policies/{type}/identifiers/{identifier}", ADMIN, policies::delete_exception)
-            .doc("deleteException", "Delete the exception that applies to an identifier",
-                |it| operations::exception_change(it).returns::<api::DeleteResponse>()),
+            .openapi_doc("deleteException", "Delete the exception that applies to an identifier",
+                |it| operations::describe_exception_change(it).response_body::<api::DeleteResponse>()),
         get("/admin/tokens", ADMIN, tokens::list)
-            .doc("tokens", "List the API tokens", |it| it.returns::<api::Tokens>()),
+            .openapi_doc("tokens", "List the API tokens", |it| it.response_body::<api::Tokens>()),
         post("/admin/tokens", ADMIN, tokens::create)
-            .doc("createToken", "Create an API token", |it| it.accepts::<api::NewToken>().returns::<api::TokenResponse>()),
+            .openapi_doc("createToken", "Create an API token", |it| it.request_body::<api::NewToken>().response_body::<api::TokenResponse>()),
         delete("/admin/tokens/{id}", ADMIN, tokens::revoke)
-            .doc("revokeToken", "Revoke an API token", operations::revoke),
+            .openapi_doc("revokeToken", "Revoke an API token", operations::describe_revoke_token),
         // The page is identical for all users. It prompts for a token, and sends it with each request.
-        get("/ui", Open, ui::page).undocumented(),
-        get("/ui/", Open, ui::redirect_trailing_slash).undocumented(),
-        get("/ui/{*file}", Open, ui::file).undocumented(),
+        get("/ui", Open, ui::serve_index).without_openapi_doc(),
+        get("/ui/", Open, ui::redirect_trailing_slash).without_openapi_doc(),
+        get("/ui/{*file}", Open, ui::serve_file).without_openapi_doc(),
     ]
 }

@@ -35,7 +35,7 @@ use crate::openapi;
 use crate::routes::{self, ROUTER, documented_routes, routes};
 use crate::routing::target::Target;
 
-/// The metrics of a node whose data cannot be trusted.
+/// The metrics that a node still serves while its data is corrupt or diverged.
 const UNTRUSTED_METRICS: [&str; 3] =
     ["tallykeep_build_info", "tallykeep_ready", "tallykeep_health_finding"];
 
@@ -99,9 +99,9 @@ pub fn serve(
 /// Runs a minimal server for a node whose data cannot be trusted. Serves `/healthz` and `/metrics`, and responds to all
 /// other requests with a 503 that contains `reason`.
 ///
-/// Tokens are part of the untrusted data, so none is checked. The metrics therefore reveal no more than `/readyz`,
-/// which is public anyway.
-pub fn serve_untrusted(
+/// No token is checked, because the stored tokens cannot be trusted either. So `/metrics` is reduced to what the public
+/// `/readyz` reveals anyway.
+pub fn serve_degraded(
     listener: TcpListener,
     tls: Option<Arc<ClientTls>>,
     connections: ConnectionLimits,
@@ -116,7 +116,7 @@ pub fn serve_untrusted(
         traffic: Traffic::new(routes(), bindings, Tail::new(0, || 0), telemetry),
         guard: None,
         memory: Budget::new("requests", CLIENTS_BYTES_MIN),
-        dispatch: untrusted_dispatcher(reason),
+        dispatch: degraded_dispatcher(reason),
     };
     connection::serve(listener, tls, connections, requests, shutdown)
 }
@@ -132,7 +132,9 @@ pub(crate) fn dispatcher(api: Arc<Api>) -> Dispatcher {
             routes::dispatch(route, request, api)
         } else {
             // The error is built when the future is polled, because only then is the request's id available.
-            Box::pin(async move { target.reject(request.method(), request.uri(), &api.bindings) })
+            Box::pin(async move {
+                target.no_route_response(request.method(), request.uri(), &api.bindings)
+            })
         };
         if is_head { Box::pin(response.map(without_body)) } else { response }
     })
@@ -148,7 +150,7 @@ fn without_body(mut response: Response) -> Response {
 
 /// Returns a dispatcher that serves `/healthz` and `/metrics`, and responds to all other requests with a 503 that
 /// contains `reason`.
-fn untrusted_dispatcher(reason: Arc<dyn Fn() -> String + Send + Sync>) -> Dispatcher {
+fn degraded_dispatcher(reason: Arc<dyn Fn() -> String + Send + Sync>) -> Dispatcher {
     gauges().build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
     gauges().ready.set(0);
     health::set_gauges(|kind| matches!(kind, FindingKind::DataUntrusted | FindingKind::NotReady));
@@ -157,7 +159,7 @@ fn untrusted_dispatcher(reason: Arc<dyn Fn() -> String + Send + Sync>) -> Dispat
         Box::pin(async move {
             match request.uri().path() {
                 "/healthz" => status::healthz().await,
-                "/metrics" => metrics::filtered_text(|name| UNTRUSTED_METRICS.contains(&name))
+                "/metrics" => metrics::encode_filtered(|name| UNTRUSTED_METRICS.contains(&name))
                     .map(|text| ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text))
                     .map_err(Problem)
                     .into_response(),

@@ -74,10 +74,10 @@ pub(super) async fn isolated_node(dir: &Path) -> Node {
 pub(super) async fn send_request(method: Method, path: &str, body: impl Into<Body>) -> Response {
     let dir = tempfile::tempdir().unwrap();
     let node = isolated_node(dir.path()).await;
-    let proposals = tallykeep_propose::start(&node, NodeFile::default());
+    let proposals = tallykeep_propose::start_pipeline(&node, NodeFile::default());
     let bindings = Bindings::default_for("script");
     let hosts = HostNames::default();
-    let mut tasks = node.essential().tasks();
+    let mut tasks = node.essential_tasks().new_task_set();
     let cosign = Cosign::start(&node, proposals.proposer.clone(), 60_000, Vec::new(), &mut tasks)
         .await
         .unwrap();
@@ -151,7 +151,7 @@ async fn a_path_without_a_route_is_404() {
 #[tokio::test]
 async fn a_name_or_an_id_that_cannot_be_is_400() {
     let other = Namespace::new("other-RateLimiter");
-    let foreign = other.hex(other.object("a").id);
+    let foreign = other.format_id(other.object("a").id);
     let long = "x".repeat(OBJECT_NAME_BYTES_MAX + 1);
     for (which, code) in [
         ("name/%zz", "invalid_encoding"),
@@ -170,7 +170,7 @@ async fn a_name_or_an_id_that_cannot_be_is_400() {
 async fn a_node_cannot_go_on_without_the_tasks_that_propose() {
     let dir = tempfile::tempdir().unwrap();
     let node = isolated_node(dir.path()).await;
-    let mut proposals = tallykeep_propose::start(&node, NodeFile::default());
+    let mut proposals = tallykeep_propose::start_pipeline(&node, NodeFile::default());
     assert!(node.wait_until_stopped().now_or_never().is_none());
     proposals.tasks.shutdown().await;
     let reason = timeout(REQUEST_TIMEOUT, node.wait_until_stopped()).await.unwrap();

@@ -45,7 +45,7 @@ pub const NO_SESSION: u64 = 0;
 pub struct Group {
     /// The number that [`Command::OpenSession`] returned, or [`NO_SESSION`].
     pub session: u64,
-    /// The group's sequence number in its session: dense, from 1.
+    /// The group's sequence number in its session. The numbers start at 1 and have no gaps.
     pub sequence: u64,
     /// Acknowledges the outcomes of all groups below this sequence number, so that the machine can delete them.
     pub acked_below: u64,
@@ -83,7 +83,8 @@ pub enum Command {
     },
     /// Removes expired data. The work of one tick is bounded; the next tick continues. Valid only outside a session.
     Tick,
-    /// Raises the log version, which allows newer commands in later entries. Valid only outside a session.
+    /// Raises the format version of the Raft log, which allows newer commands in later entries. Valid only outside a
+    /// session.
     Raise {
         /// See [`super::VERSION_MAX`].
         version: u8,
@@ -97,7 +98,8 @@ pub enum Command {
         /// The expected revision of the stored settings; `None` skips the comparison.
         revision: Option<u64>,
     },
-    /// Advances the date over a gap since the last batch that no node has measured. Valid only outside a session.
+    /// Advances the cluster's clock over the time since the last batch, if no node has measured that time (for example,
+    /// after all nodes were down). Valid only outside a session.
     StartClock {
         /// The wall-clock time according to a majority of the nodes, in ms since the Unix epoch.
         at_ms: u64,
@@ -117,7 +119,7 @@ pub enum Command {
 /// An operation that a client or an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
-    /// Checks a request against a limit, and counts it if it is admitted.
+    /// Checks a request against a limit, and counts it if it is allowed.
     Check(Check),
     /// Removes an identifier's counters.
     Reset(Reset),
@@ -149,14 +151,15 @@ pub enum Operation {
     RevokeToken(TokenId),
     /// Stores a node's public signing keys.
     Enroll(Enroll),
-    /// `POST /admin/clock/set`: moves the date, forward or back.
+    /// `POST /admin/clock/set`: sets the cluster's clock forward or back.
     SetClock {
-        /// The new date, in ms since the Unix epoch.
+        /// The new time, in ms since the Unix epoch.
         to_ms: u64,
     },
-    /// `POST /admin/clock/confirm`: confirms skipped time, so that deletion follows the date again.
+    /// `POST /admin/clock/confirm`: confirms the time that the clock has skipped, so that deletion is no longer
+    /// delayed.
     ConfirmClock {
-        /// The current date according to the operator, in ms since the Unix epoch.
+        /// The current time according to the operator, in ms since the Unix epoch.
         at_ms: u64,
     },
     /// Evaluates a rate limit request from Envoy.
@@ -181,8 +184,8 @@ pub enum Operation {
 /// A client's idempotency key, with the fingerprint of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
-    /// A hash of the key and of its destination: an object, or an endpoint and its binding. A second request with the
-    /// same hash is a retry of the first.
+    /// A hash of the idempotency key and of the request's destination (an object, or an endpoint and its binding). A
+    /// second request with the same hash is a retry of the first.
     #[serde(with = "serde_bytes")]
     pub id: [u8; 16],
     /// The client that sent the key. The stored results of each client are bounded.
@@ -198,7 +201,7 @@ pub struct IdempotencyKey {
 impl IdempotencyKey {
     /// Derives the key for part `number` of a request that is split into several commands.
     #[must_use]
-    pub fn for_part(self, number: u32) -> Self {
+    pub fn derive_for_part(self, number: u32) -> Self {
         let id = u128::from_be_bytes(self.id) ^ u128::from(number);
         Self { id: id.to_be_bytes(), ..self }
     }
@@ -211,7 +214,7 @@ pub struct Check {
     pub object: ObjectRef,
     /// The identifier whose requests are counted.
     pub identifier: String,
-    /// The number of requests to count. 0 counts nothing and only reports whether one request would be admitted.
+    /// The number of requests to count. 0 counts nothing and only reports whether one request would be allowed.
     pub cost: Cost,
     /// The limits to check against. The request is counted in all of them, or in none.
     pub limits: CheckLimits,
@@ -244,7 +247,7 @@ pub struct SetPolicy {
 pub struct NewPolicy {
     /// The limits.
     pub limits: Limits,
-    /// See [`super::limits::policy::PolicyRecord::is_shadow`].
+    /// Whether the policy allows every check, and only reports those that it would deny.
     pub is_shadow: bool,
 }
 
@@ -285,7 +288,7 @@ pub struct SetException {
     pub type_: String,
     /// The identifier.
     pub identifier: String,
-    /// The new exception; `None` removes the topmost exception.
+    /// The new exception; `None` removes the exception that currently takes precedence.
     pub exception: Option<Exception>,
     /// When the exception expires, in ms since the Unix epoch; `None` if it is permanent.
     pub until_ms: Option<u64>,
@@ -307,7 +310,7 @@ pub struct SetLegalHold {
 pub struct Redact {
     /// The log's object.
     pub object: ObjectRef,
-    /// The entries to redact. An entry is found only if both its index and its id match.
+    /// The entries to redact. An entry is found only if both its sequence number and its id match.
     pub entries: Vec<tallykeep_tlog::RedactedEntry>,
 }
 
@@ -326,7 +329,7 @@ pub struct Reserve {
     /// The client that creates the reservation. The number of reservations per client is bounded.
     #[serde(with = "serde_bytes")]
     pub client: [u8; 16],
-    /// The reservation's time to live, in ms. It may be rounded up by an eighth.
+    /// The reservation's time to live, in ms. It may be rounded up by at most an eighth of its length.
     pub ttl_ms: u64,
     /// What happens to the reserved requests when the reservation expires.
     pub on_expiry: OnExpiry,
@@ -351,7 +354,8 @@ pub struct Settle {
 pub enum Settlement {
     /// Ends the reservation with the actual cost of its requests.
     Commit {
-        /// The actual cost; `None` if it equals the reserved cost. Limits that it does not name keep the reserved cost.
+        /// The actual cost; `None` if it equals the reserved cost. If the cost is given by limit name, the other limits
+        /// keep the reserved cost.
         cost: Option<Cost>,
     },
     /// Ends the reservation, and refunds everything that it has reserved.
@@ -419,7 +423,8 @@ pub enum ShardRef {
     Object {
         /// The object.
         object: ObjectRef,
-        /// The namespace's key. If only the object's id is known, the key shows whether it is the shard of the day.
+        /// The key of the object's namespace. If the client sent only the object's id, the key is used to determine
+        /// whether the object is the current day's shard.
         #[serde(with = "serde_bytes")]
         key: [u8; 32],
     },

@@ -11,30 +11,31 @@ use super::object::ObjectRef;
 
 /// The properties of an [`Operation`].
 struct Description<'a> {
-    /// The first log version that may contain the operation.
+    /// The first version of the Raft log's format that may contain the operation.
     version: u8,
     low_disk: LowDisk,
     target: Target<'a>,
 }
 
-/// What happens to an operation while too many nodes are below their disk reserve.
+/// What happens to an operation while too many nodes have less free disk space than their configured reserve.
 #[derive(PartialEq, Eq)]
 enum LowDisk {
-    /// It is rejected, and changes nothing.
+    /// The operation is rejected, and changes nothing.
     Reject,
-    /// It may use the reserve. Only for small writes that free space, or that cannot wait until there is space.
+    /// The operation may use the reserved disk space. Only for small writes that free space, or that cannot wait until
+    /// there is space.
     Allow,
 }
 
 /// The data that an operation works on.
 enum Target<'a> {
-    /// The limiter cells of these checks.
+    /// The operation reads or writes the limiter cells of these checks.
     Checks(&'a [Check]),
-    /// The limiter cell of this identifier.
+    /// The operation reads or writes the limiter cell of this identifier.
     Cell(&'a ObjectRef, &'a str),
-    /// This many new audit entries, whose texts the operation contains.
+    /// The operation contains the texts of this many new audit entries.
     Entries(usize),
-    /// No limiter cell that is known in advance, and no text of an entry.
+    /// The operation uses no limiter cell that is known in advance, and contains no audit entry's text.
     Other,
 }
 
@@ -80,8 +81,9 @@ impl Operation {
 }
 
 impl Command {
-    /// Returns the first log version that may contain this kind of command, and the operations in it.
-    fn describe(&self) -> (u8, &[Operation]) {
+    /// Returns the first version of the Raft log's format that may contain this kind of command, and the operations in
+    /// it.
+    fn version_and_operations(&self) -> (u8, &[Operation]) {
         match self {
             Self::One(operation) => (1, slice::from_ref(operation)),
             Self::Several { operations, .. } => (1, operations),
@@ -98,17 +100,18 @@ impl Command {
 
     /// Returns the operations in this command.
     pub fn operations(&self) -> &[Operation] {
-        self.describe().1
+        self.version_and_operations().1
     }
 
-    /// Returns the first log version that may contain this command.
-    pub fn version(&self) -> u8 {
-        let (version, operations) = self.describe();
+    /// Returns the first version of the Raft log's format that may contain this command.
+    pub fn min_version(&self) -> u8 {
+        let (version, operations) = self.version_and_operations();
         operations.iter().map(|operation| operation.describe().version).fold(version, u8::max)
     }
 
-    /// Returns true if this command must be rejected while too many nodes are below their disk reserve. Commands
-    /// without operations are never rejected, because ticks and a shorter retention free space.
+    /// Returns true if this command must be rejected while too many nodes have less free disk space than their
+    /// configured reserve. Commands without operations are never rejected, because ticks and a shorter retention free
+    /// space.
     pub fn needs_disk_space(&self) -> bool {
         self.operations().iter().any(|operation| operation.describe().low_disk == LowDisk::Reject)
     }
@@ -127,7 +130,7 @@ impl Command {
 
 impl Batch {
     /// Returns the keys of the limiter cells that the batch is known to read, sorted and without duplicates.
-    pub fn cells(&self) -> Vec<Vec<u8>> {
+    pub fn cell_keys(&self) -> Vec<Vec<u8>> {
         let commands = self.groups.iter().flat_map(|group| group.commands.iter());
         let mut cells = Vec::new();
         for operation in commands.flat_map(Command::operations) {

@@ -9,18 +9,20 @@ use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 pub const REDACT_ENTRIES_MAX: usize = 100;
 /// A redaction command stops reading entries after this many bytes.
 pub const REDACT_BYTES_MAX: usize = 1024 * 1024;
-/// Maximum number of witnesses whose latest note is stored.
+/// Maximum number of witnesses whose latest cosigned checkpoint is stored.
 pub const WITNESS_NOTES_MAX: usize = 16;
 /// A session is removed if it was not used for this long, by the cluster's clock.
 pub const SESSION_TTL_MS: u64 = 60 * 60 * 1000;
 /// Maximum number of groups per session whose outcomes are stored for a retry.
 pub const SESSION_OUTCOMES_MAX: usize = 64;
-/// Maximum number of times that a tick's work limit is doubled while earlier ticks leave work: about 30 ms of work.
+/// Maximum number of times that a tick's work limit is doubled while there is a backlog of expired data. The longest
+/// tick then takes about 30 ms.
 pub const TICK_DOUBLINGS_MAX: u32 = 4;
-/// Maximum number of limiter windows that a tick expires, before doubling: about 2 ms of work, during which checks
-/// wait.
+/// Maximum number of limiter windows that a tick expires if there is no backlog. That takes about 2 ms, during which
+/// checks wait.
 pub const TICK_WINDOWS_MAX: usize = 256;
-/// Maximum number of individual audit entries that a tick removes, before doubling.
+/// Maximum number of individual audit entries that a tick removes. A backlog raises this limit; see
+/// [`TICK_DOUBLINGS_MAX`].
 pub const TICK_ENTRIES_MAX: usize = 256;
 /// Number of audit entries that a tick reads at a time, until it finds one that is not due.
 pub const TICK_READ_ENTRIES: usize = 16;
@@ -37,7 +39,7 @@ pub const FEED_EXPIRIES_MAX: usize = 64;
 pub const COUNTS_MAX: usize = 32;
 /// Maximum number of stacked exceptions for one identifier.
 pub const EXCEPTION_LAYERS_MAX: usize = 8;
-/// Maximum number of idempotency keys that a tick removes, before doubling.
+/// Maximum number of idempotency keys that a tick removes. A backlog raises this limit; see [`TICK_DOUBLINGS_MAX`].
 pub const TICK_KEYS_MAX: usize = 256;
 /// The default retention of idempotency keys: one day.
 pub const KEY_RETENTION_MS_DEFAULT: u64 = 24 * 60 * 60 * 1000;
@@ -64,9 +66,11 @@ pub const RESERVATIONS_MAX: u64 = 1_000_000;
 pub const RESERVATIONS_STORED_MAX: u64 = 10_000_000;
 /// How long a reservation is kept after it was settled or has expired. A client can retry its commit during this time.
 pub const RESERVATION_KEPT_MS: u64 = 5 * 60 * 1000;
-/// Maximum delay with which a tick may expire a reservation and still remove it without an alarm row.
+/// Maximum time by which a tick may be late in expiring a reservation, in ms. If the tick is later, the reservation's
+/// removal needs its own row in the alarm table.
 pub const RESERVATION_LATE_MS: u64 = 10 * 1000;
-/// Maximum number of reservations that a tick expires or removes, before doubling.
+/// Maximum number of reservations that a tick expires or removes. A backlog raises this limit; see
+/// [`TICK_DOUBLINGS_MAX`].
 pub const TICK_RESERVATIONS_MAX: usize = 256;
 /// Maximum number of API tokens.
 pub const TOKENS_MAX: u64 = 1000;
@@ -74,12 +78,13 @@ pub const TOKENS_MAX: u64 = 1000;
 pub const RETENTION_MS_DEFAULT: u64 = 30 * 24 * 60 * 60 * 1000;
 /// The default retention of the usage logs: 400 days, which includes the same month of the previous year.
 pub const USAGE_RETENTION_MS_DEFAULT: u64 = 400 * 24 * 60 * 60 * 1000;
-/// Maximum number of identifiers whose statements a tick writes, before doubling.
+/// Maximum number of identifiers whose statements a tick writes. A backlog raises this limit; see
+/// [`TICK_DOUBLINGS_MAX`].
 pub const TICK_METERS_MAX: usize = 64;
-/// Maximum difference between the cluster's clock and the wall clocks that is corrected without an operator. Also the
-/// longest gap that needs no confirmation.
+/// Maximum difference between the cluster's clock and the nodes' wall clocks that is corrected without an operator.
+/// Also the longest time that the clock may skip without an operator's confirmation.
 pub const CLOCK_ERROR_MS_MAX: u64 = 15 * 60 * 1000;
-/// A wall clock that shows a date before this one (2023-01-01) is considered unset.
+/// A wall clock that shows a time before this one (2023-01-01) is considered unset.
 pub const CLOCK_SET_SINCE_MS: u64 = 1_672_531_200_000;
 
 const _: () = assert!(

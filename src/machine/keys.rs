@@ -37,61 +37,66 @@ use super::cluster::token::TokenId;
 use super::limits::usage_log;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 
-/// The key of the machine's own registers.
+/// The key of the row with the state machine's global counters, clock and hash.
 pub const MACHINE: &[u8] = b"machine";
-/// The register of the log version. If it is absent, the log has the first version.
+/// The key of the row with the Raft log's format version. If it is absent, the log has the first version.
 pub const VERSION: &[u8] = b"version";
-/// The register in which `raft` records where each leader's entries start. The machine does not read it.
+/// The key of the row in which `raft` records where each leader's entries start. The state machine does not read this
+/// row.
 pub const EPOCHS: &[u8] = b"epochs";
-/// The register of the cluster's settings. Absent until a leader has applied settings.
+/// The key of the row with the cluster's settings. Absent until a leader has applied settings.
 pub const SETTINGS: &[u8] = b"settings";
-/// The register of the archive. Absent until a node has enrolled or an archive is configured.
+/// The key of the row with the archive's state. Absent until a node has registered its signing key or an archive is
+/// configured.
 pub const ARCHIVE: &[u8] = b"archive";
-/// The register of the legal holds. If it is absent, there are none.
+/// The key of the row with the legal holds. If it is absent, there are none.
 pub const LEGAL_HOLDS: &[u8] = b"holds";
-/// The register of the idempotency keys' totals. Absent until the first key is stored.
+/// The key of the row with the idempotency keys' totals. Absent until the first key is stored.
 pub const KEYS: &[u8] = b"keys";
-/// The prefix of the rows of clients with idempotency keys.
+/// The key prefix of the rows that count each client's idempotency keys.
 const CLIENT: &[u8] = b"keys/";
-/// The register of the meters. If it is absent, nothing was ever metered.
+/// The key of the row with the state that all meters share. If the row is absent, nothing was ever metered.
 pub const METERS: &[u8] = b"meters";
-/// The register of the policies' totals. Absent until a policy is stored or removed.
+/// The key of the row with the policies' totals. Absent until a policy is stored or removed.
 pub const POLICIES: &[u8] = b"policies";
-/// The prefix of the policies' rows.
+/// The key prefix of the policies' rows.
 const POLICY: &[u8] = b"policy";
-/// The prefix of the rows of policies' exceptions.
+/// The key prefix of the rows of policies' exceptions.
 const EXCEPTION: &[u8] = b"except";
-/// The register of the reservations' totals. If it is absent, there are no reservations.
+/// The key of the row with the reservations' totals. If it is absent, there are no reservations.
 pub const RESERVATIONS: &[u8] = b"reservations";
-/// The prefix of the rows of clients with reservations.
+/// The key prefix of the rows that count each client's open reservations.
 const OPEN_COUNT: &[u8] = b"reservation/";
-/// The register of the public signing keys. Absent until a node has enrolled.
+/// The key of the row with the public signing keys. Absent until a node has registered its signing key.
 pub const SIGNERS: &[u8] = b"signers";
-/// The register of the sweep that removes exceptions in steps. Absent until there are enough exceptions to need it.
+/// The key of the row that tracks the incremental removal of exceptions. Absent until there are enough exceptions to
+/// need it.
 pub const SWEEP: &[u8] = b"sweep";
-/// The register of the tokens' totals. Absent until the first token is stored.
+/// The key of the row with the tokens' totals. Absent until the first token is stored.
 pub const TOKENS: &[u8] = b"tokens";
-/// The prefix of the tokens' rows. [`TOKENS`] does not begin with it.
+/// The key prefix of the tokens' rows. [`TOKENS`] does not begin with it.
 const TOKEN: &[u8] = b"token/";
-/// The register of the namespaces' storage use. If it is absent, there are no objects.
+/// The key of the row with the namespaces' storage use. If it is absent, there are no objects.
 pub const USAGE: &[u8] = b"usage";
-/// The register of the checkpoints that outside witnesses have cosigned. Absent until the first one is stored.
+/// The key of the row with the checkpoints that outside witnesses have cosigned. Absent until the first one is stored.
 pub const WITNESSES: &[u8] = b"witnesses";
 
-/// The kind of an alarm row. The time of a shard's or a meter's alarm is a date. All others are in steady time.
+/// The kind of an alarm, which is a row that schedules work for a given time. `Shard` and `Meter` alarms use Unix time,
+/// and all others use steady time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
-    /// A limiter cell, whose windows are checked at the row's time.
+    /// Schedules the removal of a limiter cell's expired counters.
     Window = 0,
-    /// A shard whose oldest entry has the row's time. The entry is due one retention later.
+    /// Schedules the expiry of a shard's entries. The alarm's time is the oldest entry's timestamp, so the work is due
+    /// one retention period later.
     Shard = 1,
-    /// Idempotency keys that are removed at the row's time.
+    /// Schedules the removal of idempotency keys.
     Key = 2,
-    /// A reservation that expires or is removed at the row's time.
+    /// Schedules the expiry or the removal of a reservation.
     Reservation = 3,
-    /// A shard that changed at the row's time, and whose head is not yet recorded in the ledger.
+    /// Marks a shard whose head is not yet recorded in the ledger. The alarm's time is when the shard changed.
     Head = 4,
-    /// An identifier's meters, the earliest of which ends at the row's time.
+    /// Schedules an identifier's usage statements. The alarm's time is the earliest end of its meters' periods.
     Meter = 5,
 }
 
@@ -105,7 +110,7 @@ pub fn object(object: &ObjectRef) -> Vec<u8> {
     [&object.namespace.0[..], &object.id.0[..]].concat()
 }
 
-/// Parses a key of [`object`] into an object reference without a name.
+/// Parses an object's row key into an object reference without a name.
 pub fn split_object(key: &[u8]) -> Option<ObjectRef> {
     let (namespace, id) = key.split_first_chunk()?;
     let (namespace, id) = (NamespaceId(*namespace), ObjectId(id.try_into().ok()?));
@@ -113,7 +118,7 @@ pub fn split_object(key: &[u8]) -> Option<ObjectRef> {
 }
 
 /// Returns the key range of all objects of a namespace.
-pub fn objects(namespace: NamespaceId) -> (Vec<u8>, Vec<u8>) {
+pub fn object_range(namespace: NamespaceId) -> (Vec<u8>, Vec<u8>) {
     (namespace.0.to_vec(), [&namespace.0[..], &[0xff; OBJECT_BYTES]].concat())
 }
 
@@ -131,12 +136,12 @@ pub fn split_cell(key: &[u8]) -> Option<(&[u8], NamespaceId, &str)> {
 
 /// Returns the key of an identifier's meters: `usage namespace ‖ namespace ‖ hash of the type ‖ identifier`. The usage
 /// namespace has no limiters, so the key cannot collide with a cell.
-pub fn meters(namespace: NamespaceId, type_hash: u64, identifier: &str) -> Vec<u8> {
+pub fn meters_key(namespace: NamespaceId, type_hash: u64, identifier: &str) -> Vec<u8> {
     [&usage_log::NAMESPACE.0, &namespace.0, &type_hash.to_be_bytes()[..], identifier.as_bytes()]
         .concat()
 }
 
-/// Splits a key of [`meters`] into the namespace, the type's hash and the identifier.
+/// Splits a key of [`meters_key`] into the namespace, the type's hash and the identifier.
 pub fn split_meters(key: &[u8]) -> Option<(NamespaceId, u64, &str)> {
     let (namespace, key) = key.strip_prefix(&usage_log::NAMESPACE.0)?.split_first_chunk()?;
     let (type_hash, identifier) = key.split_first_chunk()?;
@@ -145,106 +150,107 @@ pub fn split_meters(key: &[u8]) -> Option<(NamespaceId, u64, &str)> {
 }
 
 /// Returns the key of a policy: `"policy" ‖ namespace ‖ type`.
-pub fn policy(namespace: NamespaceId, type_: &str) -> Vec<u8> {
+pub fn policy_key(namespace: NamespaceId, type_: &str) -> Vec<u8> {
     [POLICY, &namespace.0, type_.as_bytes()].concat()
 }
 
 /// Returns the key range of all policies.
-pub fn policies() -> (Vec<u8>, Vec<u8>) {
+pub fn policy_range() -> (Vec<u8>, Vec<u8>) {
     // The end is the prefix with its last byte incremented. So the range contains every namespace and type.
     (POLICY.to_vec(), [&POLICY[..POLICY.len() - 1], &[POLICY[POLICY.len() - 1] + 1]].concat())
 }
 
 /// Returns the key of an identifier's exceptions: `"except" ‖ namespace ‖ length of the type ‖ type ‖ identifier`.
-pub fn exception(namespace: NamespaceId, type_: &str, identifier: &str) -> Vec<u8> {
+pub fn exception_key(namespace: NamespaceId, type_: &str, identifier: &str) -> Vec<u8> {
     let bytes = u16::try_from(type_.len()).expect("a name is short").to_be_bytes();
     [EXCEPTION, &namespace.0, &bytes, type_.as_bytes(), identifier.as_bytes()].concat()
 }
 
 /// Returns the key range of all exceptions of a policy.
-pub fn exceptions(namespace: NamespaceId, type_: &str) -> (Vec<u8>, Vec<u8>) {
-    let from = exception(namespace, type_, "");
+pub fn exception_range(namespace: NamespaceId, type_: &str) -> (Vec<u8>, Vec<u8>) {
+    let from = exception_key(namespace, type_, "");
     // UTF-8 text never contains the byte 0xff.
     let to = [&from[..], &[0xff]].concat();
     (from, to)
 }
 
 /// Returns the key range of the exceptions of all policies.
-pub fn all_exceptions() -> (Vec<u8>, Vec<u8>) {
+pub fn all_exceptions_range() -> (Vec<u8>, Vec<u8>) {
     // No type is 0xffff bytes long.
     (EXCEPTION.to_vec(), [EXCEPTION, &[0xff; 10]].concat())
 }
 
-/// Returns the key of the policy to which a key of [`exception`] belongs.
-pub fn policy_of_exception(key: &[u8]) -> Option<Vec<u8>> {
+/// Given the row key of an identifier's exceptions, returns the row key of their policy.
+pub fn exception_to_policy_key(key: &[u8]) -> Option<Vec<u8>> {
     let (namespace, rest) = key.strip_prefix(EXCEPTION)?.split_first_chunk::<8>()?;
     let (bytes, rest) = rest.split_first_chunk()?;
     Some([POLICY, namespace, rest.get(..usize::from(u16::from_be_bytes(*bytes)))?].concat())
 }
 
-/// Returns the identifier in a key of [`exception`].
-pub fn split_exception<'a>(key: &'a [u8], type_: &str) -> Option<&'a str> {
+/// Returns the identifier in a key of [`exception_key`].
+pub fn exception_identifier<'a>(key: &'a [u8], type_: &str) -> Option<&'a str> {
     std::str::from_utf8(key.get(EXCEPTION.len() + 8 + 2 + type_.len()..)?).ok()
 }
 
 /// Returns the key of a client's number of open reservations: `"reservation/" ‖ client`.
-pub fn open_count(client: &[u8; 16]) -> Vec<u8> {
+pub fn reservation_count_key(client: &[u8; 16]) -> Vec<u8> {
     [OPEN_COUNT, client].concat()
 }
 
 /// Returns the key range of all clients' numbers of open reservations.
-pub fn open_counts() -> (Vec<u8>, Vec<u8>) {
+pub fn reservation_count_range() -> (Vec<u8>, Vec<u8>) {
     (OPEN_COUNT.to_vec(), [OPEN_COUNT, &[0xff; 17]].concat())
 }
 
-/// Returns the client in a key of [`open_count`].
-pub fn split_open_count(key: &[u8]) -> Option<[u8; 16]> {
+/// Extracts the client from the key of a row that counts its open reservations.
+pub fn parse_reservation_count_key(key: &[u8]) -> Option<[u8; 16]> {
     key.strip_prefix(OPEN_COUNT)?.try_into().ok()
 }
 
-/// Splits a key of [`policy`] into the namespace and the type.
+/// Splits a key of [`policy_key`] into the namespace and the type.
 pub fn split_policy(key: &[u8]) -> Option<(NamespaceId, &str)> {
     let (namespace, type_) = key.strip_prefix(POLICY)?.split_first_chunk()?;
     Some((NamespaceId(*namespace), std::str::from_utf8(type_).ok()?))
 }
 
 /// Returns the key of a namespace's archive watermark: `"watermark" ‖ namespace`.
-pub fn watermark(namespace: NamespaceId) -> Vec<u8> {
+pub fn watermark_key(namespace: NamespaceId) -> Vec<u8> {
     [b"watermark", &namespace.0[..]].concat()
 }
 
 /// Returns the key of an API token: `"token/" ‖ id`.
-pub fn token(id: TokenId) -> Vec<u8> {
+pub fn token_key(id: TokenId) -> Vec<u8> {
     [TOKEN, &id.0].concat()
 }
 
 /// Returns the key range of all API tokens.
-pub fn tokens() -> (Vec<u8>, Vec<u8>) {
+pub fn token_range() -> (Vec<u8>, Vec<u8>) {
     (TOKEN.to_vec(), [&TOKEN[..TOKEN.len() - 1], &[TOKEN[TOKEN.len() - 1] + 1]].concat())
 }
 
-/// Returns the id in a key of [`token`].
-pub fn split_token(key: &[u8]) -> Option<TokenId> {
+/// Returns the id in a key of [`token_key`].
+pub fn parse_token_key(key: &[u8]) -> Option<TokenId> {
     Some(TokenId(key.strip_prefix(TOKEN)?.try_into().ok()?))
 }
 
-/// Returns the key of the capacity that a client's idempotency keys use: `"keys/" ‖ client`.
-pub fn client(client: &[u8; 16]) -> Vec<u8> {
+/// Returns the key of the row that counts a client's idempotency keys: `"keys/" ‖ client`.
+pub fn client_usage_key(client: &[u8; 16]) -> Vec<u8> {
     [CLIENT, client].concat()
 }
 
-/// Returns the client in a key of [`client`].
-pub fn split_client(key: &[u8]) -> Option<[u8; 16]> {
+/// Extracts the client from the key of a row that counts its idempotency keys.
+pub fn parse_client_usage_key(key: &[u8]) -> Option<[u8; 16]> {
     key.strip_prefix(CLIENT)?.try_into().ok()
 }
 
-/// Returns the key of an alarm: `kind ‖ ms ‖ subject`.
+/// Returns the key of an alarm, a row that schedules work for the time `at_ms`: `kind ‖ ms ‖ subject`. `subject`
+/// identifies what the work applies to.
 pub fn alarm(kind: Alarm, at_ms: u64, subject: &[u8]) -> Vec<u8> {
     [&[kind as u8][..], &at_ms.to_be_bytes(), subject].concat()
 }
 
 /// Returns the key range of the alarms of `kind` from `from_ms` to `to_ms`, inclusive.
-pub fn alarms_between(kind: Alarm, from_ms: u64, to_ms: u64) -> (Vec<u8>, Vec<u8>) {
+pub fn alarm_range(kind: Alarm, from_ms: u64, to_ms: u64) -> (Vec<u8>, Vec<u8>) {
     (alarm(kind, from_ms, &[]), alarm(kind, to_ms.saturating_add(1), &[]))
 }
 
@@ -259,9 +265,9 @@ pub fn shard_alarm(at_ms: u64, object: &[u8]) -> Vec<u8> {
 
 /// Returns the key range of the shard alarms up to `to_ms`, inclusive: for the usage logs if `is_usage`, otherwise for
 /// all other logs.
-pub fn shard_alarms(is_usage: bool, to_ms: u64) -> (Vec<u8>, Vec<u8>) {
+pub fn shard_alarm_range(is_usage: bool, to_ms: u64) -> (Vec<u8>, Vec<u8>) {
     let first_ms = if is_usage { USAGE_ALARMS_MS } else { 0 };
-    alarms_between(Alarm::Shard, first_ms, first_ms + to_ms.min(USAGE_ALARMS_MS - 1))
+    alarm_range(Alarm::Shard, first_ms, first_ms + to_ms.min(USAGE_ALARMS_MS - 1))
 }
 
 /// Splits a key of [`shard_alarm`] into the time and the object's key.
@@ -276,7 +282,7 @@ pub fn split_alarm(key: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 /// Returns the smallest id of a reservation whose initial expiry is `at_ms`, in ms.
-pub fn first_id_at(at_ms: u64) -> [u8; 16] {
+pub fn min_id_at(at_ms: u64) -> [u8; 16] {
     (u128::from(at_ms) << 80).to_be_bytes()
 }
 
@@ -286,12 +292,12 @@ pub fn id_time_ms(id: &[u8]) -> u64 {
 }
 
 /// Returns the key of an alarm row that lists a client's idempotency keys. Its subject is `number ‖ client`.
-pub fn key_alarm(at_ms: u64, number: u64, client: &[u8; 16]) -> Vec<u8> {
+pub fn idempotency_alarm(at_ms: u64, number: u64, client: &[u8; 16]) -> Vec<u8> {
     alarm(Alarm::Key, at_ms, &[&number.to_be_bytes()[..], client].concat())
 }
 
-/// Splits a key of [`key_alarm`] into the time and the client.
-pub fn split_key_alarm(alarm: &[u8]) -> Option<(u64, [u8; 16])> {
+/// Splits the key of an alarm for idempotency keys into the time and the client.
+pub fn split_idempotency_alarm(alarm: &[u8]) -> Option<(u64, [u8; 16])> {
     let (at_ms, subject) = split_alarm(alarm)?;
     Some((at_ms, subject.get(8..)?.try_into().ok()?))
 }
@@ -302,28 +308,28 @@ pub fn entry(shard: u64, sequence: u64) -> Vec<u8> {
 }
 
 /// Returns the key range of all entries of a shard.
-pub fn entries(shard: u64) -> (Vec<u8>, Vec<u8>) {
+pub fn entry_range(shard: u64) -> (Vec<u8>, Vec<u8>) {
     (shard.to_be_bytes().to_vec(), (shard + 1).to_be_bytes().to_vec())
 }
 
 /// Returns the key of a Merkle tree node: `shard ‖ level ‖ number`.
-pub fn tree(shard: u64, level: u8, number: u64) -> Vec<u8> {
+pub fn tree_node(shard: u64, level: u8, number: u64) -> Vec<u8> {
     [&shard.to_be_bytes()[..], &[level], &number.to_be_bytes()].concat()
 }
 
 /// Returns the key in [`super::Table::Tree`] of a head recorded in the ledger. It uses level 255, which no tree
 /// reaches.
-pub fn head(shard: u64, size: u64) -> Vec<u8> {
-    tree(shard, u8::MAX, size)
+pub fn head_key(shard: u64, size: u64) -> Vec<u8> {
+    tree_node(shard, u8::MAX, size)
 }
 
 /// Returns the sequence number at the end of the key of an entry or an index row.
-pub fn sequence(key: &[u8]) -> Option<u64> {
+pub fn parse_sequence(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(*key.last_chunk::<8>()?))
 }
 
-/// Returns the key of an index row: `shard ‖ field ‖ term ‖ sequence`.
-pub fn index(shard: u64, field: Field, term: u64, sequence: u64) -> Vec<u8> {
+/// Returns the key of an index row: `shard ‖ field ‖ term ‖ sequence`. `term` is the hash of the field's value.
+pub fn index_key(shard: u64, field: Field, term: u64, sequence: u64) -> Vec<u8> {
     [&shard.to_be_bytes()[..], &[field as u8], &term.to_be_bytes(), &sequence.to_be_bytes()]
         .concat()
 }
@@ -331,28 +337,28 @@ pub fn index(shard: u64, field: Field, term: u64, sequence: u64) -> Vec<u8> {
 /// Returns the keys of all index rows of an entry.
 pub fn index_keys(shard: u64, sequence: u64, terms: Terms) -> impl Iterator<Item = Vec<u8>> {
     let terms = Field::ALL.into_iter().zip(terms);
-    terms.filter_map(move |(field, term)| Some(index(shard, field, term?, sequence)))
+    terms.filter_map(move |(field, term)| Some(index_key(shard, field, term?, sequence)))
 }
 
 /// Returns the key prefix of a feed's rows in [`super::Table::Index`]. It starts with a number that no shard has.
-fn feed(namespace: NamespaceId, kind: u8) -> Vec<u8> {
+fn feed_prefix(namespace: NamespaceId, kind: u8) -> Vec<u8> {
     [&u64::MAX.to_be_bytes()[..], &namespace.0, &[kind]].concat()
 }
 
 /// Returns the key of a feed's last extent.
-pub fn feed_tip(namespace: NamespaceId) -> Vec<u8> {
-    feed(namespace, 0)
+pub fn last_extent_key(namespace: NamespaceId) -> Vec<u8> {
+    feed_prefix(namespace, 0)
 }
 
 /// Returns the key of a feed's [`super::audit::feed::Expiries`].
-pub fn feed_expiries(namespace: NamespaceId) -> Vec<u8> {
-    feed(namespace, 1)
+pub fn feed_expiries_key(namespace: NamespaceId) -> Vec<u8> {
+    feed_prefix(namespace, 1)
 }
 
 /// Returns the key of the extent that ends before `next_offset`. Because extents are keyed by their end, a forward scan
 /// finds an entry's extent.
 pub fn extent_by_offset(namespace: NamespaceId, next_offset: u64) -> Vec<u8> {
-    [&feed(namespace, 2)[..], &next_offset.to_be_bytes()].concat()
+    [&feed_prefix(namespace, 2)[..], &next_offset.to_be_bytes()].concat()
 }
 
 /// Returns the key of the extent that ends before `next_sequence`. It uses field number 255, which no field has.
@@ -361,28 +367,28 @@ pub fn extent_by_sequence(shard: u64, next_sequence: u64) -> Vec<u8> {
 }
 
 /// Returns the key of a daily shard in [`super::Table::Day`]: `namespace ‖ day`.
-pub fn day(namespace: NamespaceId, day: u32) -> Vec<u8> {
+pub fn day_key(namespace: NamespaceId, day: u32) -> Vec<u8> {
     [&namespace.0[..], &day.to_be_bytes()].concat()
 }
 
 /// Parses a row of [`super::Table::Day`] into its day and its object.
-pub fn split_day(key: &[u8], id: &[u8]) -> Option<(u32, ObjectRef)> {
+pub fn parse_day_row(key: &[u8], id: &[u8]) -> Option<(u32, ObjectRef)> {
     let (namespace, day) = key.split_first_chunk()?;
     let (namespace, id) = (NamespaceId(*namespace), ObjectId(id.try_into().ok()?));
     Some((u32::from_be_bytes(day.try_into().ok()?), ObjectRef { namespace, id, name: None }))
 }
 
 /// Returns the key of a session.
-pub fn session(session: u64) -> Vec<u8> {
+pub fn session_key(session: u64) -> Vec<u8> {
     session.to_be_bytes().to_vec()
 }
 
 /// Returns the key of a group's stored outcomes: `session ‖ sequence`.
-pub fn outcome(session: u64, sequence: u64) -> Vec<u8> {
+pub fn outcome_key(session: u64, sequence: u64) -> Vec<u8> {
     entry(session, sequence)
 }
 
 /// Returns the key range of all stored outcomes of a session.
-pub fn outcomes(session: u64) -> (Vec<u8>, Vec<u8>) {
-    entries(session)
+pub fn outcome_range(session: u64) -> (Vec<u8>, Vec<u8>) {
+    entry_range(session)
 }

@@ -100,7 +100,7 @@ pub struct Machine {
     tokens: TokensRecord,
     usage: StorageUse,
     reservations: Reservations,
-    /// The newest version that the log may use.
+    /// The newest format version that the Raft log may use.
     version: u8,
 }
 
@@ -109,7 +109,7 @@ pub struct Machine {
 struct Registers {
     /// The steady time of the last batch, in ms.
     steady_ms: u64,
-    /// The mapping from steady time to the date.
+    /// The cluster's clock: the mapping from steady time to Unix time.
     clock: Clock,
     /// The counter in the id of the next audit entry within the current millisecond.
     id_counter: u32,
@@ -117,13 +117,14 @@ struct Registers {
     sessions: u64,
     /// The number of audit shards ever created, which is the number of the newest shard.
     shards: u64,
-    /// No window has an earlier alarm than this steady time, in ms. Ticks scan from here.
+    /// Lower bound for the steady times at which limiter cells are scheduled for expiry, in ms. Ticks scan from here.
     windows_from_ms: u64,
-    /// How many times the work limit of a tick is doubled, because each of the last ticks left work.
+    /// Number of times that a tick's work limit is currently doubled. It increases while ticks leave a backlog of
+    /// expired data.
     tick_doublings: u32,
     /// The state of the erasure of redacted texts from the nodes' files.
     erasures: redaction::Erasures,
-    /// A BLAKE3 chain over all effects so far.
+    /// A BLAKE3 hash chain over the writes of all batches so far.
     #[serde(with = "serde_bytes")]
     hash: [u8; 32],
 }
@@ -133,9 +134,9 @@ impl Registers {
         Ok(read(view, Table::Register, keys::MACHINE)?.unwrap_or_default())
     }
 
-    /// Returns the date of the last batch, in ms since the Unix epoch.
+    /// Returns the time of the last batch on the cluster's clock, in ms since the Unix epoch.
     fn now_ms(&self) -> u64 {
-        self.clock.date_ms(self.steady_ms)
+        self.clock.to_unix_ms(self.steady_ms)
     }
 }
 
@@ -147,8 +148,8 @@ struct Transaction<'a> {
     tokens: &'a mut TokensRecord,
     usage: &'a mut StorageUse,
     reservations: &'a mut Reservations,
-    /// The newest version that the log may use. A change to an existing command's effects applies only from a new
-    /// version on.
+    /// The newest format version that the Raft log may use. If a release changes what an existing command does, the
+    /// change applies only from a new version on.
     version: &'a mut u8,
     random: [u8; RANDOM_BYTES],
     /// Caches the current day's audit shard and the day, by namespace key.
@@ -157,7 +158,7 @@ struct Transaction<'a> {
 }
 
 impl Transaction<'_> {
-    /// Returns the date of the batch, in ms since the Unix epoch.
+    /// Returns the time of the batch on the cluster's clock, in ms since the Unix epoch.
     fn now_ms(&self) -> u64 {
         self.registers.now_ms()
     }
@@ -167,23 +168,24 @@ impl Transaction<'_> {
         self.registers.steady_ms
     }
 
-    /// Returns the confirmed date, which governs deletion, in ms since the Unix epoch.
+    /// Returns the time that governs deletion, in ms since the Unix epoch: the cluster's clock, minus any skipped time
+    /// that no operator has confirmed.
     fn confirmed_ms(&self) -> u64 {
-        self.clock().confirmed_ms(self.steady_ms())
+        self.clock().to_confirmed_ms(self.steady_ms())
     }
 
     fn clock(&self) -> &Clock {
         &self.registers.clock
     }
 
-    /// Runs `work`, which consists of `parts` steps, atomically: its writes are rolled back unless the flag that it
-    /// returns is true. A single step needs no savepoint, because it counts nothing when it fails.
-    fn all_or_none<T>(
+    /// Runs `work` atomically: its writes are rolled back unless the flag that it returns is true. `steps` is the
+    /// number of steps in `work`. A single step needs no savepoint, because it counts nothing when it fails.
+    fn run_atomically<T>(
         &mut self,
-        parts: usize,
+        steps: usize,
         work: impl FnOnce(&mut Self) -> io::Result<(T, bool)>,
     ) -> io::Result<T> {
-        if parts == 1 {
+        if steps == 1 {
             return Ok(work(self)?.0);
         }
         let (usage, shards) = (self.usage.clone(), self.registers.shards);
@@ -198,31 +200,31 @@ impl Transaction<'_> {
     }
 
     /// Generates the id of a new audit entry.
-    fn next_id(&mut self) -> [u8; 16] {
+    fn next_entry_id(&mut self) -> [u8; 16] {
         let number = self.registers.id_counter;
         self.registers.id_counter = number.wrapping_add(1);
         self.build_id(self.now_ms(), number)
     }
 
-    /// Generates the id of a new reservation. By the time the counter wraps, the reservations with the same value have
-    /// long been removed.
-    fn reservation_id(&mut self, expires_ms: u64) -> [u8; 16] {
+    /// Generates the id of a new reservation. The id contains a counter that may wrap around, but only long after the
+    /// earlier reservation with the same counter value was removed.
+    fn next_reservation_id(&mut self, expires_ms: u64) -> [u8; 16] {
         let number = self.reservations.next_number();
         self.build_id(expires_ms, number as u32)
     }
 
     fn build_id(&self, at_ms: u64, number: u32) -> [u8; 16] {
         let (random, _) = self.random.split_first_chunk().expect("more than 6 bytes");
-        entry::id(at_ms, number, *random)
+        entry::build_uuid_v7(at_ms, number, *random)
     }
 
     /// Derives the salt of the entry with this body.
-    fn salt(&self, body: &[u8]) -> Salt {
-        entry::salt(self.random.last_chunk().expect("more than 16 bytes"), body)
+    fn entry_salt(&self, body: &[u8]) -> Salt {
+        entry::derive_salt(self.random.last_chunk().expect("more than 16 bytes"), body)
     }
 
     /// Returns the current day's audit shard and the day, for the namespace with this key.
-    fn today(&mut self, key: &[u8; 32]) -> &(ObjectRef, u32) {
+    fn todays_shard(&mut self, key: &[u8; 32]) -> &(ObjectRef, u32) {
         let now_ms = self.now_ms();
         let today = self.today.entry(*key);
         today.or_insert_with(|| daily_shard(&Namespace::from_key(*key), now_ms))
@@ -232,8 +234,12 @@ impl Transaction<'_> {
 impl Operation {
     fn apply(&self, tx: &mut Transaction) -> io::Result<Outcome> {
         match self {
-            Self::Check(check) => limiter::check(tx, check, CountMode::Checked).map(check_outcome),
-            Self::Charge(check) => limiter::check(tx, check, CountMode::Charged).map(check_outcome),
+            Self::Check(check) => {
+                limiter::check(tx, check, CountMode::Checked).map(to_check_outcome)
+            }
+            Self::Charge(check) => {
+                limiter::check(tx, check, CountMode::Charged).map(to_check_outcome)
+            }
             Self::CheckAll(all) => reservation::check_all(tx, all),
             Self::Hit(hits) => gateway::check_all(tx, hits),
             Self::Settle(settle) => reservation::settle(tx, settle),
@@ -246,22 +252,22 @@ impl Operation {
             Self::SetDomains(set) => domain::set(tx, set),
             Self::SetLegalHold(set) => legal_hold::set(tx, set),
             Self::Redact(redact) => redaction::redact(tx, redact),
-            Self::Erase => Ok(redaction::erase(tx)),
+            Self::Erase => Ok(redaction::ensure_erasure(tx)),
             Self::CreateToken(new) => token::create(tx, new),
-            Self::ClaimToken(claim) => token::claim(tx, claim),
+            Self::ClaimToken(claim) => token::claim_join_token(tx, claim),
             Self::RevokeToken(id) => token::revoke(tx, *id),
             Self::Archive(report) => archive::apply_report(tx, report),
-            Self::RecordHead(object) => head::record_one(tx, object),
-            Self::RecordHeads { until_ms } => head::record_due(tx, *until_ms),
-            Self::Enroll(enroll) => signers::enroll(tx, enroll),
-            Self::Witnessed(witnessed) => witnesses::store_notes(tx, witnessed),
+            Self::RecordHead(object) => head::record_log_head(tx, object),
+            Self::RecordHeads { until_ms } => head::record_due_heads(tx, *until_ms),
+            Self::Enroll(enroll) => signers::register_node_key(tx, enroll),
+            Self::Witnessed(witnessed) => witnesses::store_checkpoints(tx, witnessed),
             Self::SetClock { to_ms } => clock::set(tx, *to_ms),
-            Self::ConfirmClock { at_ms } => clock::confirm(tx, *at_ms),
+            Self::ConfirmClock { at_ms } => clock::confirm_skipped_time(tx, *at_ms),
         }
     }
 }
 
-fn check_outcome(result: Result<(Decision, Vec<LimitClaim>), Rejection>) -> Outcome {
+fn to_check_outcome(result: Result<(Decision, Vec<LimitClaim>), Rejection>) -> Outcome {
     result.map_or_else(Outcome::Rejected, |(decision, _)| Outcome::Checked(decision))
 }
 
@@ -283,7 +289,7 @@ impl Machine {
         })
     }
 
-    /// Returns the newest version that the log may currently use, at least [`VERSION_MIN`].
+    /// Returns the newest format version that the Raft log may currently use, at least [`VERSION_MIN`].
     pub fn version(&self) -> u8 {
         self.version
     }
@@ -293,7 +299,7 @@ impl Machine {
         self.tokens.changes
     }
 
-    /// Returns the date of the last batch, in ms since the Unix epoch.
+    /// Returns the time of the last batch on the cluster's clock, in ms since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         self.registers.now_ms()
     }
@@ -303,7 +309,7 @@ impl Machine {
         self.registers.steady_ms
     }
 
-    /// Returns the mapping between steady time and the date.
+    /// Returns the cluster's clock: the mapping between steady time and Unix time.
     pub fn clock(&self) -> Clock {
         self.registers.clock
     }
@@ -347,11 +353,11 @@ impl Machine {
                 _ => apply_session_group(&mut tx, sessions, keys, group)?,
             });
             // Flushed after each group, so that the rows do not depend on how groups are batched.
-            keys.finish(&mut tx.rows);
+            keys.write_pending(&mut tx.rows);
         }
         let Transaction { mut rows, usage, reservations, mut events, .. } = tx;
-        reservations.finish(&mut rows);
-        events.extend(usage.finish(&mut rows).map(Event::NearQuota));
+        reservations.write_changes(&mut rows);
+        events.extend(usage.finish_batch(&mut rows).map(Event::NearQuota));
         let mut writes = rows.into_writes();
         self.registers.hash = extend_hash(self.registers.hash, batch.at_ms, &writes);
         writes.push(Write::Put {
@@ -397,7 +403,7 @@ fn apply_session_group(
     sessions.acknowledge(&mut tx.rows, *session, *acked_below);
     let status = sessions.group_status(&tx.rows, *session, *sequence)?;
     if !matches!(status, GroupStatus::New) {
-        tx.registers.erasures.track_unstored(commands, &[]);
+        tx.registers.erasures.track_unstored_entries(commands, &[]);
     }
     match status {
         GroupStatus::New => {}
@@ -415,10 +421,10 @@ fn apply_session_group(
             });
             Ok(Outcome::Several(results.collect::<io::Result<_>>()?))
         }
-        Command::Seed(seed) => settings::seed(tx, seed),
+        Command::Seed(seed) => settings::apply_seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
         Command::ConfigureUsage { settings, revision, retention_ms } => {
-            settings::configure_usage(tx, settings, *revision, *retention_ms)
+            settings::configure_with_usage(tx, settings, *revision, *retention_ms)
         }
         Command::OpenSession { .. }
         | Command::Tick
@@ -426,14 +432,15 @@ fn apply_session_group(
         | Command::StartClock { .. } => Ok(Outcome::Rejected(Rejection::Misplaced)),
     });
     let outcomes = outcomes.collect::<io::Result<Vec<_>>>()?;
-    tx.registers.erasures.track_unstored(commands, &outcomes);
+    tx.registers.erasures.track_unstored_entries(commands, &outcomes);
     let steady_ms = tx.steady_ms();
     sessions.store_outcomes(&mut tx.rows, steady_ms, *session, *sequence, &outcomes);
     Ok(GroupOutcome::Done(outcomes))
 }
 
-/// Applies a command outside a session. It is safe to apply twice: a second tick finds nothing left to do, the same
-/// seed changes nothing, and a second `OpenSession` closes the first session, whose node then opens another.
+/// Applies a command outside a session. Such commands are safe to apply twice. A second tick finds nothing left to do,
+/// and a repeated `Seed` changes nothing. A second `OpenSession` closes the first session, and the node then opens
+/// another.
 fn apply_system_command(
     tx: &mut Transaction,
     sessions: &mut Sessions,
@@ -452,7 +459,7 @@ fn apply_system_command(
             sessions.expire(&mut tx.rows, steady_ms);
             tick(tx, keys)
         }
-        Command::Seed(seed) => settings::seed(tx, seed),
+        Command::Seed(seed) => settings::apply_seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
         Command::StartClock { at_ms } => clock::set(tx, tx.now_ms().max(*at_ms)),
         Command::Raise { version } => version::raise(tx, *version),
@@ -466,15 +473,15 @@ fn apply_system_command(
 fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> io::Result<Outcome> {
     let steady_ms = tx.steady_ms();
     let doublings = tx.registers.tick_doublings.min(TICK_DOUBLINGS_MAX);
-    let (windows, more) = limiter::tick(tx, TICK_WINDOWS_MAX << doublings)?;
+    let (windows, more) = limiter::expire_cells(tx, TICK_WINDOWS_MAX << doublings)?;
     let (reservations, more_reservations) =
         reservation::tick(tx, TICK_RESERVATIONS_MAX << doublings)?;
-    let more_meters = limiter::meter::tick(tx, TICK_METERS_MAX << doublings)?;
+    let more_meters = limiter::meter::write_due_statements(tx, TICK_METERS_MAX << doublings)?;
     let more = more || more_reservations || more_meters;
     let mut stats = TickStats { windows, reservations, more, ..TickStats::default() };
-    audit::tick(tx, TICK_ENTRIES_MAX << doublings, &mut stats)?;
-    stats.more |= keys.tick(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
-    stats.more |= sweep::tick(tx)?;
+    audit::remove_expired(tx, TICK_ENTRIES_MAX << doublings, &mut stats)?;
+    stats.more |= keys.remove_expired(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
+    stats.more |= sweep::remove_orphaned_exceptions(tx)?;
     // Data can expire as fast as it was written, so ticks must be able to remove it as fast.
     tx.registers.tick_doublings = match stats.more {
         true => (doublings + 1).min(TICK_DOUBLINGS_MAX),
@@ -489,9 +496,9 @@ fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> io::Result<Outcome> {
 ///
 /// # Errors
 /// If the view cannot be read.
-pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
+pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
     let first = |kind, from_ms, to_ms| -> io::Result<Option<u64>> {
-        let (from, to) = keys::alarms_between(kind, from_ms, to_ms);
+        let (from, to) = keys::alarm_range(kind, from_ms, to_ms);
         let rows = view.scan(Table::Alarm, &from, &to, 1)?;
         let at_ms = rows.first().and_then(|(key, _)| keys::split_alarm(key));
         Ok(at_ms.map(|(at_ms, _)| at_ms))
@@ -504,31 +511,33 @@ pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
     // Shard alarms are dates. If an archive is configured, ticks do not handle them.
     let settings = SettingsRecord::load(view)?;
     let meters = limiter::MetersRecord::load(view)?;
-    let confirmed_ms = clock.confirmed_ms(until_ms);
-    let when_confirmed = |at_ms: u64| clock.steady_ms(at_ms.saturating_add(clock.unconfirmed_ms));
+    let confirmed_ms = clock.to_confirmed_ms(until_ms);
+    let when_confirmed =
+        |at_ms: u64| clock.to_steady_ms(at_ms.saturating_add(clock.unconfirmed_ms));
     let shard = |is_usage, kept_ms: Option<u64>| -> io::Result<Option<u64>> {
         let Some(kept_ms) =
             kept_ms.filter(|_| settings.settings.archive.is_none() && settings.awaited.is_empty())
         else {
             return Ok(None);
         };
-        let (from, to) = keys::shard_alarms(is_usage, confirmed_ms.saturating_sub(kept_ms));
+        let (from, to) = keys::shard_alarm_range(is_usage, confirmed_ms.saturating_sub(kept_ms));
         let rows = view.scan(Table::Alarm, &from, &to, 1)?;
         let found = rows.first().and_then(|(key, _)| keys::split_shard_alarm(key));
         Ok(found.map(|(at_ms, _)| when_confirmed(at_ms.saturating_add(kept_ms))))
     };
-    let shards = [shard(false, Some(settings.expiry_ms()))?, shard(true, meters.retention_ms)?];
-    let meter = meters.first_end_ms(view, confirmed_ms)?.map(when_confirmed);
+    let shards =
+        [shard(false, Some(settings.effective_retention_ms()))?, shard(true, meters.retention_ms)?];
+    let meter = meters.earliest_end_ms(view, confirmed_ms)?.map(when_confirmed);
     let known = KeysRecord::load(view)?;
     let key = match known.alarms {
         0 => None,
         _ => first(keys::Alarm::Key, known.from_ms, until_ms)?,
     };
-    let reserved = reservation::totals(view)?;
+    let reserved = reservation::load_totals(view)?;
     let reservations = match reserved.reservations {
         0 => [None, None],
         _ => [
-            reservation::next_visit_ms(view, &reserved, until_ms)?,
+            reservation::next_scan_due_ms(view, &reserved, until_ms)?,
             first(keys::Alarm::Reservation, reserved.from_ms, until_ms)?,
         ],
     };
@@ -536,11 +545,11 @@ pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
 }
 
 /// Extends the hash chain by a batch's time and writes. Each key and each value is preceded by its length.
-fn extend_hash(before: [u8; 32], at_ms: u64, writes: &[Write]) -> [u8; 32] {
+fn extend_hash(previous_hash: [u8; 32], at_ms: u64, writes: &[Write]) -> [u8; 32] {
     // Hashes one buffer, because many small updates cost more than the hash itself. Most rows are shorter than 128
     // bytes.
     let mut hashed = Vec::with_capacity(64 + 128 * writes.len());
-    hashed.extend_from_slice(&before);
+    hashed.extend_from_slice(&previous_hash);
     hashed.extend_from_slice(&at_ms.to_be_bytes());
     for write in writes {
         let (kind, table, fields): (_, _, [&[u8]; 2]) = match write {

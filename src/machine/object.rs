@@ -39,7 +39,7 @@ impl ObjectRef {
     pub fn title(&self) -> String {
         match self.name.as_deref() {
             None => hex::encode(self.id.0),
-            Some(LEDGER) if *self == ledger::object() => LEDGER.to_owned(),
+            Some(LEDGER) if *self == ledger::object_ref() => LEDGER.to_owned(),
             Some(name) if self.namespace == usage_log::NAMESPACE => {
                 USAGE_TITLE.to_owned() + &Origin::encode_title(name)
             }
@@ -94,7 +94,7 @@ impl Namespace {
     }
 
     /// Formats an object's full id as 64 hexadecimal digits.
-    pub fn hex(&self, id: ObjectId) -> String {
+    pub fn format_id(&self, id: ObjectId) -> String {
         hex::encode([id.0, self.mac(&id.0)].concat())
     }
 
@@ -130,13 +130,13 @@ pub enum ObjectState {
 pub struct LimiterSize {
     /// The number of cells: one for each counted identifier.
     pub cells: u64,
-    /// The size of all cells in bytes. See [`super::limits::limiter::Cell::bytes`].
+    /// The size of all cells in bytes. See [`super::limits::limiter::Cell::quota_bytes`].
     pub bytes: u64,
 }
 
 impl ObjectState {
     /// Returns the object's size in bytes, as counted by its quota. See [`super::cluster::quota`].
-    pub fn bytes(&self) -> u64 {
+    pub fn quota_bytes(&self) -> u64 {
         match self {
             Self::Limiter(usage) => usage.bytes,
             Self::Shard(shard) => shard.quota_bytes(),
@@ -144,7 +144,8 @@ impl ObjectState {
     }
 }
 
-/// An audit shard: entries with dense sequence numbers. Their times decrease only where the clock was set back.
+/// An audit shard: entries with consecutive sequence numbers. Their timestamps decrease only where the clock was set
+/// back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
     /// The number in the keys of the shard's entries. Numbers are never reused.
@@ -175,8 +176,8 @@ pub struct Shard {
     pub unrecorded: Option<PendingHead>,
     /// The Merkle tree of all entries ever added to the shard. An entry's leaf index is its sequence number.
     pub tree: Frontier,
-    /// The positions at which timestamps decrease, in order. There is at most one for each time that the clock was set
-    /// back.
+    /// The entries whose timestamp is earlier than that of the previous entry, in order. There is at most one for each
+    /// time that the clock was set back.
     pub steps_back: Vec<TimeRegression>,
 }
 
@@ -205,8 +206,9 @@ pub struct Run {
 }
 
 impl Shard {
-    /// Returns the unexpired entries as runs, in order. There is a single run unless the clock was set back.
-    pub fn runs(&self) -> impl Iterator<Item = Run> {
+    /// Splits the unexpired entries into runs, within which timestamps never decrease, and returns them in order. There
+    /// is a single run unless the clock was set back.
+    pub fn sorted_runs(&self) -> impl Iterator<Item = Run> {
         let steps = || self.steps_back.iter().filter(|step| step.sequence > self.first_sequence);
         let starts = steps().map(|step| (step.sequence, step.to_ms));
         let starts = [(self.first_sequence, self.first_ms)].into_iter().chain(starts);
@@ -221,13 +223,13 @@ impl Shard {
     }
 
     /// Returns the number of unexpired entries.
-    pub fn entries(&self) -> u64 {
+    pub fn entry_count(&self) -> u64 {
         self.next_sequence.saturating_sub(self.first_sequence)
     }
 
     /// Returns the shard's size in bytes, as counted by its quota. See [`super::cluster::quota`].
     pub fn quota_bytes(&self) -> u64 {
-        self.entries().saturating_mul(KEY_BYTES).saturating_add(self.bytes)
+        self.entry_count().saturating_mul(KEY_BYTES).saturating_add(self.bytes)
     }
 }
 
@@ -240,7 +242,7 @@ mod tests {
     fn an_id_is_what_its_construction_says() {
         let namespace = Namespace::new("wix-gamma-integration-RateLimiter");
         let object = namespace.object("wix:192.168.1.1");
-        let digits = namespace.hex(object.id);
+        let digits = namespace.format_id(object.id);
         assert_eq!(digits, "97c9927a7487caac96de21bc414588dfacf7f543e6239705cfc26f8c354fae36");
         let found = namespace.object_from_hex(&digits.to_uppercase()).unwrap();
         assert_eq!((found.id, found.name), (object.id, None));
@@ -249,7 +251,7 @@ mod tests {
     #[test]
     fn an_id_of_another_namespace_is_rejected() {
         let (one, other) = (Namespace::new("a-RateLimiter"), Namespace::new("b-RateLimiter"));
-        let digits = one.hex(one.object("x").id);
+        let digits = one.format_id(one.object("x").id);
         assert!(other.object_from_hex(&digits).is_none());
         assert!(one.object_from_hex(&"0".repeat(64)).is_none());
         assert!(one.object_from_hex("abc").is_none());

@@ -16,7 +16,7 @@ pub enum Outcome {
     Checked(Decision),
     /// Several checks were decided together.
     CheckedAll {
-        /// One decision per check. The checks are counted only if all of them are admitted.
+        /// One decision per check. The checks are counted only if all of them are allowed.
         decisions: Vec<Decision>,
         /// The reservation, if one was created.
         reservation: Option<NewReservation>,
@@ -25,7 +25,7 @@ pub enum Outcome {
     Settled(Reservation),
     /// The identifier's counters were removed.
     Reset {
-        /// Whether anything was counted.
+        /// Whether the identifier had any unexpired counter before the reset.
         existed: bool,
     },
     /// Counted requests were refunded.
@@ -54,7 +54,7 @@ pub enum Outcome {
     /// [`REDACT_BYTES_MAX`](crate::format::REDACT_BYTES_MAX), after at least one entry. The caller must send the
     /// remaining entries again.
     Redacted(Vec<RedactStatus>),
-    /// Once every node has completed this erasure, no node stores a redacted text.
+    /// An erasure is under way or complete. Once every node has completed it, no node stores a redacted text.
     Erasing {
         /// The erasure's number.
         erasure: u64,
@@ -92,21 +92,22 @@ pub enum Outcome {
         /// The session's number.
         session: u64,
     },
-    /// Archived entries were removed, as far as the retention and the legal holds allowed.
+    /// Expired entries that are archived were removed, except those that a legal hold covers.
     Expired {
-        /// The time of the log's new alarm, in ms since the Unix epoch, if another command can remove more entries.
+        /// If another command can remove more entries: the new time under which the log is scheduled for expiry, in ms
+        /// since the Unix epoch.
         alarm_ms: Option<u64>,
     },
     /// A tick was applied.
     Ticked(TickStats),
-    /// The settings were stored, or a node's seed was applied.
+    /// The settings were stored, or a node's report of its configuration files was applied.
     Configured {
         /// The current revision of the settings.
         revision: u64,
     },
-    /// The log's version was raised, or was high enough already.
+    /// The Raft log's format version was raised, or was high enough already.
     Raised {
-        /// The newest version that the log may use now: at least the requested one.
+        /// The newest format version that the Raft log may use now: at least the requested one.
         version: u8,
     },
     /// A rate limit request from Envoy was decided.
@@ -199,24 +200,24 @@ pub struct Decision {
     pub limit_decision: LimitDecision,
     /// The name and the decision of each limit; empty if the check has only one.
     pub limits: Vec<(Option<String>, LimitDecision)>,
-    /// Whether a shadow policy admitted a request that its limits would deny.
+    /// Whether a shadow policy allowed a request that its limits would deny.
     pub would_deny: bool,
-    /// The machine's clock at the decision, in ms since the Unix epoch.
+    /// The time of the decision on the cluster's clock, in ms since the Unix epoch.
     pub now_ms: u64,
 }
 
 /// The decision of one limit on a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitDecision {
-    /// Whether the limit admits the request.
+    /// Whether the limit allows the request.
     pub allowed: bool,
-    /// Maximum number of requests that the limit admits at once.
+    /// Maximum number of requests that the limit allows at once.
     pub limit: u64,
-    /// Number of requests that the limit still admits.
+    /// Number of requests that the limit still allows.
     pub remaining: u64,
     /// When all requests of the limit are available again, in ms since the Unix epoch.
     pub reset_ms: u64,
-    /// When the limit will admit the request if no other requests arrive, in ms since the Unix epoch.
+    /// When the limit will allow the request if no other requests arrive, in ms since the Unix epoch.
     pub retry_ms: u64,
 }
 
@@ -290,7 +291,7 @@ pub struct TickStats {
 pub enum Rejection {
     /// The object has the wrong class: an entry was sent to a limiter, or a check to an audit log.
     OtherClass,
-    /// A client's command outside a session, or a command of the cluster itself in a session.
+    /// A client's command was sent outside a session, or an internal command was sent inside one.
     Misplaced,
     /// The idempotency key was used for another request.
     KeyReused,
@@ -322,15 +323,15 @@ pub enum Rejection {
     ExceptionsFull,
     /// The cost of a check, or the amount of a refund, names a limit that does not exist.
     UnknownLimit,
-    /// A check costs more than its limit can ever admit.
+    /// A check costs more than its limit can ever allow.
     CostExceedsLimit,
-    /// The identifier has the maximum number of counts, and this limit has none yet.
+    /// The identifier already has the maximum number of counters, and this limit would need another.
     LimitsFull,
     /// The maximum number of legal holds has been reached.
     LegalHoldsFull,
     /// An active legal hold with this name covers entries that the new one would not.
     LegalHoldNarrowed,
-    /// The date that an operator confirms differs from the cluster's date.
+    /// The time that an operator confirms differs too much from the cluster's clock.
     ClockDiffers,
     /// The audit entry does not exist, or has expired.
     UnknownEntry,

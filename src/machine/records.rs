@@ -59,5 +59,5 @@ pub const LEGAL_HOLDS: Format<LegalHolds> = Format::new("the legal holds");
 pub const OPEN_RESERVATIONS: Format<u64> = Format::new("the number of a client's reservations");
 /// The format of the namespaces' object counts and sizes.
 pub const USAGE: Format<BTreeMap<NamespaceId, NamespaceSize>> = Format::new("the usage");
-/// The format of the newest version that the log may use.
+/// The format of the newest format version that the Raft log may use.
 pub const VERSION: Format<u8> = Format::new("the log's version");

@@ -19,14 +19,14 @@ use tallykeep_primitives::corruption::Corruption;
 /// A table of the machine's state: an ordered map from bytes to bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Table {
-    /// The machine's own registers; see [`super::Machine`].
+    /// Global values such as counters, settings, policies and tokens; see [`super::Machine`].
     Register,
     /// Objects: `namespace ‖ id` → [`super::object::ObjectRecord`].
     Object,
     /// Limiter cells: `namespace ‖ id ‖ identifier` → [`super::limits::limiter::Cell`]. Also contains
     /// [`super::limits::limiter::Meters`], so that they share the cells' cache.
     Cell,
-    /// Times at which something is due: see [`super::keys::alarm`].
+    /// Rows that schedule work for a given time, such as an expiry: see [`super::keys::alarm`].
     Alarm,
     /// Idempotency keys: `key` → [`super::cluster::idempotency::KeyRecord`].
     Key,
@@ -185,7 +185,7 @@ pub trait Snapshot: View + Send + Sync {
 }
 
 /// A snapshot that includes selected limiter cells. Functions that read a cell take this type, so they cannot be given
-/// a snapshot [without cells](SnapshotSource::without_cells).
+/// a snapshot [without cells](SnapshotSource::snapshot_without_cells).
 pub struct CellSnapshot(pub Box<dyn Snapshot>);
 
 impl Deref for CellSnapshot {
@@ -200,12 +200,12 @@ impl Deref for CellSnapshot {
 pub trait SnapshotSource: Send + Sync + 'static {
     /// Returns a cheap snapshot of the audit logs and objects. Reading a cell from it returns an error, as does reading
     /// any other table whose newest rows are only in memory.
-    fn without_cells(&self) -> Box<dyn Snapshot> {
-        self.with_cells(Vec::new()).0
+    fn snapshot_without_cells(&self) -> Box<dyn Snapshot> {
+        self.snapshot_with_cells(Vec::new()).0
     }
 
-    /// Returns a snapshot like [`Self::without_cells`] that also includes the cells with the given `keys`.
-    fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot;
+    /// Returns a snapshot like [`Self::snapshot_without_cells`] that also includes the cells with the given `keys`.
+    fn snapshot_with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot;
 
     /// Returns a snapshot of the whole state. The store first flushes the rows that are only in memory.
     ///
@@ -214,8 +214,8 @@ pub trait SnapshotSource: Send + Sync + 'static {
     fn full_snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
 }
 
-/// The rows that a batch has written in one table; `None` for a deleted row. They stay in the order of their first
-/// writes, which does not depend on the hashes.
+/// The rows that a batch has written in one table; `None` for a deleted row. The map keeps the order in which the rows
+/// were first written, so iteration is deterministic.
 type TableWrites = IndexMap<Vec<u8>, Option<Vec<u8>>, RandomState>;
 
 /// A [`View`] with the writes of the current batch on top.
@@ -224,7 +224,8 @@ pub(super) struct Overlay<'a> {
     rows: [TableWrites; Table::ALL.len()],
     /// The number of rows to allocate for a table on its first write.
     capacity: usize,
-    /// The deleted ranges. They only belong to shards that no later command of the batch can read.
+    /// The key ranges that the batch has deleted. They belong only to shards that no later command of the batch can
+    /// read.
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
     /// The undo log since the savepoint, oldest write first.
     undo: Option<Vec<UndoRecord>>,
@@ -270,7 +271,7 @@ impl<'a> Overlay<'a> {
         Self { view, rows: Default::default(), capacity, ranges: Vec::new(), undo: None }
     }
 
-    fn rows(&mut self, table: Table) -> &mut TableWrites {
+    fn table_writes(&mut self, table: Table) -> &mut TableWrites {
         &mut self.rows[table as usize]
     }
 
@@ -284,9 +285,9 @@ impl<'a> Overlay<'a> {
         let undo = self.undo.take().unwrap_or_default();
         for UndoRecord { table, key, value } in undo.into_iter().rev().filter(|_| !commit) {
             match value {
-                Some(value) => self.rows(table).insert(key, value),
+                Some(value) => self.table_writes(table).insert(key, value),
                 // Always the last row, because rows that were added later are gone already.
-                None => self.rows(table).swap_remove(&key),
+                None => self.table_writes(table).swap_remove(&key),
             };
         }
     }
@@ -294,7 +295,7 @@ impl<'a> Overlay<'a> {
     fn set(&mut self, table: Table, key: Vec<u8>, value: Option<Vec<u8>>) {
         let undone = self.undo.is_some().then(|| key.clone());
         let capacity = self.capacity;
-        let rows = self.rows(table);
+        let rows = self.table_writes(table);
         if rows.is_empty() {
             rows.reserve(capacity);
         }
@@ -319,7 +320,7 @@ impl<'a> Overlay<'a> {
 
     /// Deletes a range of rows, including this batch's own. The batch must not read the range again.
     pub(super) fn delete_range(&mut self, table: Table, from: Vec<u8>, to: Vec<u8>) {
-        self.rows(table).retain(|key, _| *key < from || *key >= to);
+        self.table_writes(table).retain(|key, _| *key < from || *key >= to);
         self.ranges.push((table, from, to));
     }
 

@@ -10,7 +10,7 @@ use tallykeep_primitives::bounds::CLIENT_CONNECTIONS_MAX;
 use crate::bounds::DESCRIPTORS_RESERVED;
 
 /// Raises this process's file descriptor limit to its maximum, and returns the maximum number of client connections.
-pub fn raise_limit() -> usize {
+pub fn raise_fd_limit() -> usize {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // If this fails, the old limit stays. It is read below.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
@@ -27,9 +27,10 @@ pub fn raise_limit() -> usize {
 }
 
 /// Returns the maximum number of client connections for a file descriptor limit. `None` means unlimited.
-fn max_connections(limit: Option<u64>) -> usize {
-    let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
-    (limit - DESCRIPTORS_RESERVED.min(limit / 2)).min(CLIENT_CONNECTIONS_MAX)
+fn max_connections(fd_limit: Option<u64>) -> usize {
+    let fd_limit =
+        fd_limit.and_then(|fd_limit| usize::try_from(fd_limit).ok()).unwrap_or(usize::MAX);
+    (fd_limit - DESCRIPTORS_RESERVED.min(fd_limit / 2)).min(CLIENT_CONNECTIONS_MAX)
 }
 
 #[cfg(test)]

@@ -6,9 +6,9 @@ use tracing_subscriber::EnvFilter;
 
 /// The environment variable for the log filter, as `tracing_subscriber::EnvFilter` parses it.
 const FILTER_VARIABLE: &str = "TALLYKEEP_LOG";
-/// The default log filter, which silences most of openraft. openraft warns about each heartbeat that an absent peer
-/// misses, whereas `raft/membership/peers.rs` logs the absence once. After a stop, openraft logs each further call and
-/// the replies to its last heartbeats, whereas `server.rs` logs why the node stopped.
+/// The default log filter, which silences most of openraft, because tallykeep logs the same events more briefly.
+/// openraft would warn about every heartbeat that an unreachable peer misses, and about every call after a stop.
+/// Instead, `raft/membership/peers.rs` logs an unreachable peer once, and `server.rs` logs why the node stopped.
 const FILTER_DEFAULT: &str =
     "info,openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat=off";
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tallykeep_primitives::bounds::{FRAME_BYTES_MAX, NAME_BYTES_MAX};
 
-/// Maximum size of the first frame in each direction, while the peer is not identified yet. It fits a rejection with
-/// two cluster names in which every byte is escaped.
+/// Maximum size of the first frame in each direction, before the peer is identified. The longest such frame is a
+/// rejection that quotes two cluster names, with every byte escaped.
 pub const GREETING_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of appends in flight to one follower.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 16;

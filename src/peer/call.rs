@@ -1,5 +1,5 @@
 //! Typed calls. A service declares each of its calls once, with [`calls!`](crate::calls). [`Link::call`](crate::Link::call)
-//! and [`Router::add`] take that declaration, so the compiler checks both ends against it.
+//! and [`Router::register`] take that declaration, so the compiler checks both ends against it.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -14,10 +14,11 @@ use serde::de::DeserializeOwned;
 use tallykeep_primitives::bounds::FRAME_BYTES_MAX;
 use tallykeep_primitives::codec::Format;
 
-/// Declares the calls of a service, each as `NAME = kind: Request => Reply, options;`. The options are methods of
+/// Declares the RPCs of a service, each as `NAME = kind: Request => Reply, options;`. The options are methods of
 /// [`Call`].
 ///
-/// The kind is the call's number in a frame. `raft` has the numbers from 1, `propose` from 32, and `cosign` from 64.
+/// `kind` is the number that identifies the RPC in a frame. The `raft` crate uses the numbers from 1, `propose` from
+/// 32, and `cosign` from 64.
 #[macro_export]
 macro_rules! calls {
     ($($(#[$doc:meta])* $name:ident = $kind:literal: $request:ty => $reply:ty $(, $option:ident($($value:expr)?))*;)*) => {
@@ -27,7 +28,7 @@ macro_rules! calls {
                 $crate::Call::new(stringify!($name), $kind)$(.$option($($value)?))*;
         )*
 
-        /// The decoders of all calls above, for the fuzz target.
+        /// The decoders of all RPCs that this macro invocation declares, for the fuzz target.
         pub const DECODERS: &[$crate::Decoders] = &[$($crate::Decoders {
             kind: $name.kind(),
             request: |bytes| $name.request.recode(bytes),
@@ -41,7 +42,7 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {}
 
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Message for T {}
 
-/// A call whose request is a `Q`, and whose reply is an `R`.
+/// The definition of an RPC between nodes, with the request type `Q` and the reply type `R`.
 pub struct Call<Q, R> {
     options: Options,
     /// The format of the call's request.
@@ -83,14 +84,14 @@ impl<Q: Message, R: Message> Call<Q, R> {
         self
     }
 
-    /// Marks the call as one that every running node makes regularly, so that it shows the peer that the caller's
-    /// process is alive.
+    /// Marks the RPC as sent periodically by every running node. The receiver treats each request as proof that the
+    /// caller's process is alive.
     pub const fn periodic(mut self) -> Self {
         self.options.is_periodic = true;
         self
     }
 
-    /// The call's number in a frame.
+    /// Returns the number that identifies this RPC in a frame.
     pub const fn kind(&self) -> u8 {
         self.options.kind
     }
@@ -98,7 +99,7 @@ impl<Q: Message, R: Message> Call<Q, R> {
 
 /// Functions that decode the payloads of a call, and encode them again.
 pub struct Decoders {
-    /// The call's number in a frame.
+    /// The number that identifies the RPC in a frame.
     pub kind: u8,
     /// Decodes and re-encodes a request.
     pub request: fn(&[u8]) -> io::Result<Vec<u8>>,
@@ -127,7 +128,7 @@ impl Router {
     ///
     /// # Panics
     /// If another call has the same kind.
-    pub fn add<S, Q: Message, R: Message, F>(
+    pub fn register<S, Q: Message, R: Message, F>(
         &mut self,
         call: Call<Q, R>,
         state: &S,
@@ -180,7 +181,7 @@ mod tests {
     fn two_calls_cannot_share_a_kind() {
         let mut router = Router::default();
         for name in ["ONE", "OTHER"] {
-            router.add(Call::<(), ()>::new(name, 7), &(), async |(), _, ()| Ok(()));
+            router.register(Call::<(), ()>::new(name, 7), &(), async |(), _, ()| Ok(()));
         }
     }
 }

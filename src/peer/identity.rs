@@ -13,7 +13,7 @@ use tallykeep_primitives::codec::Format;
 
 use super::PROTOCOL;
 
-/// Maximum interval between the calls of a running process to each peer. It requests their status twice a second.
+/// Maximum expected interval between two requests from a running peer. Nodes poll each other's status twice a second.
 const CALL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// A cluster's random id. A cluster that is restored from a backup, or continues with one survivor, gets a new id, so
@@ -46,24 +46,25 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// Identifies one start of a node. If two processes run as the same node, peers accept the process with the greater
-/// start.
+/// Identifies one run of a node's process. If two processes run with the same node id, peers accept the process with
+/// the greater `Start`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Start {
     /// Number of times that the node has joined its cluster, including this time.
     pub count: u64,
-    /// A random number, which orders two copies of a data directory that have the same count.
+    /// A random number that breaks the tie if two processes, running on copies of one data directory, have the same
+    /// start count.
     tie_breaker: u64,
 }
 
 impl Start {
-    /// Creates a start with this count and a random tie breaker.
+    /// Creates a `Start` for the node's `count`-th run, with a random tie breaker.
     pub fn new(count: u64) -> Self {
         Self { count, tie_breaker: rand::random() }
     }
 
-    /// Returns the smallest possible start with this count.
-    pub fn earliest(count: u64) -> Self {
+    /// Returns the smallest `Start` that the node's `count`-th run can have.
+    pub fn min_for_count(count: u64) -> Self {
         Self { count, tie_breaker: 0 }
     }
 }
@@ -71,13 +72,13 @@ impl Start {
 /// The first frame of a connection, which identifies the calling node and the node that it wants to reach.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// [`PROTOCOL`] of the caller.
+    /// The caller's protocol version ([`PROTOCOL`]).
     protocol: u16,
     /// The name of the caller's cluster.
     pub cluster: String,
     /// The incarnation of the caller's cluster; `None` if the caller has no data yet.
     pub incarnation: Option<Incarnation>,
-    /// The caller's start; `None` if it has not joined yet.
+    /// Identifies the current run of the caller's process. `None` if the caller has not joined its cluster yet.
     pub start: Option<Start>,
     /// The caller's node id.
     pub from: u64,
@@ -87,7 +88,8 @@ pub struct Hello {
 
 tallykeep_primitives::records! { Hello = Format::new("a hello"); }
 
-/// The format of the reply to a [`Hello`]: the accepting node's start, or a rejection.
+/// The format of the reply to a [`Hello`]: either the [`Start`] that identifies the accepting node's process, or a
+/// rejection.
 pub const WELCOME: Format<Result<Option<Start>, HelloRejection>> =
     Format::new("the reply to a hello");
 
@@ -96,16 +98,16 @@ pub const WELCOME: Format<Result<Option<Start>, HelloRejection>> =
 pub struct HelloRejection {
     /// One sentence for the caller's log.
     pub why: String,
-    /// Set if the caller was rejected because a later process has run as its node.
+    /// Set if the caller was rejected because a newer process has started with the same node id.
     pub later: Option<LaterProcess>,
 }
 
-/// A process that started as the caller's node after the caller did.
+/// A newer process that has the same node id as the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LaterProcess {
-    /// The later process's start count.
+    /// Number of times that the node had been started, including the start of the newer process.
     pub start: u64,
-    /// Whether the later process has called recently.
+    /// Whether the newer process has sent a request recently.
     pub is_running: bool,
 }
 
@@ -115,7 +117,7 @@ impl From<String> for HelloRejection {
     }
 }
 
-/// This node's identity, and the latest known start of each peer. Clones share the same state.
+/// This node's identity, and the newest known process of each peer. Clones share the same data.
 #[derive(Clone, Debug)]
 pub struct Identity {
     cluster: Arc<str>,
@@ -127,25 +129,25 @@ pub struct Identity {
 struct IdentityState {
     incarnation: Option<Incarnation>,
     start: Option<Start>,
-    /// The later process because of which a peer has rejected `start`, and the peer's message.
+    /// Set once a peer has rejected this process: the newer process with the same node id, and the peer's message.
     superseded: Option<(LaterProcess, String)>,
-    /// The latest start of each other node.
+    /// The newest known process of each other node, by node id.
     latest: BTreeMap<u64, Start>,
     /// When each node's latest process last called this node.
     heard: BTreeMap<u64, Instant>,
-    /// For each node, the last process that was still connected when a later process started.
+    /// For each node, the last process that was still connected when a newer process started with the same node id.
     displaced: BTreeMap<u64, DisplacedProcess>,
 }
 
-/// A process that this node disconnected because of a later process of the same node.
+/// A peer's process that this node disconnected because a newer process started with the same node id.
 #[derive(Clone, Copy, Debug)]
 struct DisplacedProcess {
-    /// The process's start count.
+    /// Number of times that the node had been started, including the start of this process.
     starts: u64,
     /// When the process was disconnected, or last called again.
     at: Instant,
-    /// Whether the process has called since it was disconnected. If not, it may have died earlier, in a power cut that
-    /// left its connection open.
+    /// Whether the process has tried to reconnect. If not, the process may have died earlier, in a power cut that left
+    /// its connection open.
     is_running: bool,
 }
 
@@ -166,14 +168,16 @@ impl Identity {
         self.known.borrow().incarnation
     }
 
-    /// This process's start; `None` before it has announced one.
-    pub fn start(&self) -> Option<Start> {
+    /// Returns the [`Start`] that identifies this process, or `None` if the process has not announced itself to its
+    /// peers yet.
+    pub fn process_start(&self) -> Option<Start> {
         self.known.borrow().start
     }
 
-    /// Sets the incarnation of this node's cluster, and this process's start count. Connections to nodes of other
-    /// incarnations are closed, and peers disconnect any earlier process of this node.
-    pub fn set(&self, incarnation: Option<Incarnation>, start: Option<u64>) {
+    /// Sets the incarnation of this node's cluster, and the number of times that this node has been started.
+    /// Connections to nodes of other incarnations are closed, and peers disconnect any older process with this node's
+    /// id.
+    pub fn announce(&self, incarnation: Option<Incarnation>, start: Option<u64>) {
         self.known.send_if_modified(|known| {
             let before = (known.incarnation, known.start);
             known.incarnation = incarnation;
@@ -184,8 +188,8 @@ impl Identity {
         });
     }
 
-    /// Waits until a peer rejects this process because of a later start of this node. Returns the later process and the
-    /// peer's message.
+    /// Waits until a peer rejects this process because a newer process has the same node id. Returns the newer process
+    /// and the peer's message.
     pub async fn wait_until_superseded(&self) -> (LaterProcess, String) {
         let mut known = self.known.subscribe();
         let superseded = known.wait_for(|known| known.superseded.is_some()).await;
@@ -202,8 +206,8 @@ impl Identity {
         });
     }
 
-    /// Records a start of node `id`. Returns false if a later start is already known.
-    pub fn record_start(&self, id: u64, start: Start) -> bool {
+    /// Records `start` as the newest process of node `id`. Returns false if a newer process is already known.
+    pub fn record_peer_start(&self, id: u64, start: Start) -> bool {
         let mut is_latest = true;
         self.known.send_if_modified(|known| {
             let latest = known.latest.entry(id).or_insert(start);
@@ -215,14 +219,14 @@ impl Identity {
         is_latest
     }
 
-    /// Returns the greatest known start count of node `id`.
+    /// Returns how many times node `id` is known to have been started.
     pub fn start_count(&self, id: u64) -> u64 {
         self.known.borrow().latest.get(&id).map_or(0, |start| start.count)
     }
 
-    /// Records the process that sent `hello` as displaced, if a later start of its node is known. `is_running` is true
-    /// if the process has called again, and false if this node has just disconnected it.
-    pub(super) fn record_displaced(&self, hello: &Hello, is_running: bool) {
+    /// Records that the process that sent `hello` was replaced, if a newer process with its node id is known.
+    /// `is_running` is true if the old process has tried to reconnect, and false if this node has just disconnected it.
+    pub(super) fn record_replaced_process(&self, hello: &Hello, is_running: bool) {
         self.known.send_if_modified(|known| {
             let latest = known.latest.get(&hello.from);
             if let Some(start) = hello.start.filter(|start| latest > Some(start)) {
@@ -236,23 +240,24 @@ impl Identity {
         });
     }
 
-    /// Returns the start count of the last process of node `id` that was still running when a later process displaced
-    /// it. The later process may lack votes and entries that the displaced process has acknowledged.
-    pub fn displaced_start(&self, id: u64) -> Option<u64> {
+    /// Returns the start count (the number of the node's run) of the last process of node `id` that was still running
+    /// when a newer process replaced it. The newer process may lack votes and entries that the old process has
+    /// acknowledged.
+    pub fn replaced_start_count(&self, id: u64) -> Option<u64> {
         let known = self.known.borrow();
         known.displaced.get(&id).filter(|it| it.is_running).map(|it| it.starts)
     }
 
-    /// Returns true if an earlier process of node `id` may still be running: it was disconnected very recently, and may
-    /// not have had time to call again.
-    pub fn may_run_twice(&self, id: u64) -> bool {
+    /// Returns true if an older process of node `id` may still be running: that process was disconnected so recently
+    /// that it may not have tried to reconnect yet.
+    pub fn may_have_old_process(&self, id: u64) -> bool {
         let known = self.known.borrow();
         let displaced = known.displaced.get(&id);
         displaced.is_some_and(|it| !it.is_running && it.at.elapsed() < CALL_INTERVAL_MAX)
     }
 
-    /// Builds the hello for a connection to node `to`.
-    pub fn hello(&self, to: u64) -> Hello {
+    /// Builds the handshake message for a connection to node `to`.
+    pub fn build_hello(&self, to: u64) -> Hello {
         let known = self.known.borrow();
         Hello {
             protocol: PROTOCOL,
@@ -264,11 +269,12 @@ impl Identity {
         }
     }
 
-    /// Validates the `hello` of an incoming connection, and returns this node's own start.
+    /// Validates the handshake message of an incoming connection, and returns the [`Start`] that identifies this node's
+    /// process.
     ///
     /// # Errors
     /// The reason why the caller is rejected.
-    pub fn admit(&self, hello: &Hello) -> Result<Option<Start>, HelloRejection> {
+    pub fn accept_hello(&self, hello: &Hello) -> Result<Option<Start>, HelloRejection> {
         if hello.protocol != PROTOCOL {
             return Err(format!(
                 "protocol version mismatch: {PROTOCOL} on this node, {} on the peer",
@@ -292,8 +298,8 @@ impl Identity {
             );
             return Err(why.into());
         }
-        if hello.start.is_some_and(|start| !self.record_start(hello.from, start)) {
-            self.record_displaced(hello, true);
+        if hello.start.is_some_and(|start| !self.record_peer_start(hello.from, start)) {
+            self.record_replaced_process(hello, true);
             let (id, from) = (self.id, hello.from);
             let heard = self.known.borrow().heard.get(&from).copied();
             let is_running = heard.is_some_and(|at| at.elapsed() < CALL_INTERVAL_MAX);
@@ -308,10 +314,11 @@ impl Identity {
             return Err(HelloRejection { why, later });
         }
         self.record_contact(hello);
-        Ok(self.start())
+        Ok(self.process_start())
     }
 
-    /// Validates a peer's reply to `hello`, and returns the peer's start.
+    /// Validates a peer's reply to the handshake message `hello`, and returns the [`Start`] that identifies the peer's
+    /// process.
     ///
     /// # Errors
     /// The reason why the connection cannot be used.
@@ -321,13 +328,14 @@ impl Identity {
         welcome: Result<Option<Start>, HelloRejection>,
     ) -> Result<Option<Start>, String> {
         match welcome {
-            Ok(Some(start)) if !self.record_start(hello.to, start) => {
+            Ok(Some(start)) if !self.record_peer_start(hello.to, start) => {
                 Err(format!("node {} has since been restarted elsewhere", hello.to))
             }
             Ok(start) => Ok(start),
             Err(rejection) => {
                 // If the hello was sent without this process's start, the rejection was not about this process.
-                if let Some(later) = rejection.later.filter(|_| self.start() == hello.start) {
+                if let Some(later) = rejection.later.filter(|_| self.process_start() == hello.start)
+                {
                     self.known.send_modify(|known| {
                         known.superseded = Some((later, rejection.why.clone()))
                     });
@@ -337,9 +345,9 @@ impl Identity {
         }
     }
 
-    /// Waits until the caller that sent `hello` is no longer acceptable, because it belongs to another incarnation or
-    /// was displaced.
-    pub(super) async fn wait_until_rejected(&self, hello: &Hello) {
+    /// Waits until the caller that sent `hello` must be disconnected, because it belongs to another incarnation or a
+    /// newer process has its node id.
+    pub(super) async fn wait_until_caller_invalid(&self, hello: &Hello) {
         self.wait_until(|known| {
             let latest = known.latest.get(&hello.from);
             known.is_of_another_cluster(hello)
@@ -348,9 +356,9 @@ impl Identity {
         .await;
     }
 
-    /// Waits until the connection that started with `hello` is outdated: this node's identity has changed, or the peer
-    /// has a later process than the process that replied with `start`.
-    pub(super) async fn wait_until_outdated(&self, hello: &Hello, start: Option<Start>) {
+    /// Waits until the connection that was opened with `hello` is outdated: either this node's identity has changed, or
+    /// the peer's process, identified by `start`, was replaced by a newer process.
+    pub(super) async fn wait_until_link_stale(&self, hello: &Hello, start: Option<Start>) {
         let mut there = start;
         self.wait_until(|known| {
             let latest = known.latest.get(&hello.to).copied();
@@ -381,7 +389,7 @@ mod tests {
 
     fn started(id: u64, start: u64) -> Identity {
         let node = Identity::new("c", id, None);
-        node.set(None, Some(start));
+        node.announce(None, Some(start));
         node
     }
 
@@ -389,8 +397,9 @@ mod tests {
     fn a_node_of_another_incarnation_is_rejected_and_a_new_one_is_not() {
         let (old, new) = (Some(Incarnation::random()), Some(Incarnation::random()));
         let node = Identity::new("c", 1, new);
-        let greeted_by =
-            |id, incarnation| node.admit(&Identity::new("c", id, incarnation).hello(1));
+        let greeted_by = |id, incarnation| {
+            node.accept_hello(&Identity::new("c", id, incarnation).build_hello(1))
+        };
         assert_eq!(greeted_by(2, new), Ok(None));
         assert_eq!(greeted_by(2, None), Ok(None));
         let rejection = greeted_by(2, old).unwrap_err();
@@ -398,24 +407,24 @@ mod tests {
             rejection.why.contains("still has data from before") && rejection.later.is_none(),
             "{rejection:?}"
         );
-        assert!(node.admit(&Identity::new("d", 2, new).hello(1)).is_err());
-        assert!(node.admit(&Identity::new("c", 2, new).hello(3)).is_err());
+        assert!(node.accept_hello(&Identity::new("d", 2, new).build_hello(1)).is_err());
+        assert!(node.accept_hello(&Identity::new("c", 2, new).build_hello(3)).is_err());
     }
 
     #[tokio::test]
     async fn a_node_that_gets_its_incarnation_lets_go_of_others() {
         let (old, new) = (Some(Incarnation::random()), Some(Incarnation::random()));
         let node = Identity::new("c", 1, None);
-        let (stranger, own) = (Identity::new("c", 2, old).hello(1), node.hello(2));
-        assert_eq!(node.admit(&stranger), Ok(None));
+        let (stranger, own) = (Identity::new("c", 2, old).build_hello(1), node.build_hello(2));
+        assert_eq!(node.accept_hello(&stranger), Ok(None));
         let waiting = tokio::spawn({
             let (node, own) = (node.clone(), own.clone());
             async move {
-                let outdated = node.wait_until_outdated(&own, None);
-                tokio::join!(node.wait_until_rejected(&stranger), outdated)
+                let outdated = node.wait_until_link_stale(&own, None);
+                tokio::join!(node.wait_until_caller_invalid(&stranger), outdated)
             }
         });
-        node.set(new, None);
+        node.announce(new, None);
         waiting.await.unwrap();
     }
 
@@ -423,21 +432,21 @@ mod tests {
     async fn of_two_processes_of_one_node_only_the_later_is_accepted() {
         let node = started(1, 1);
         let (earlier, later) = (started(2, 7), started(2, 8));
-        let (greeting, own) = (earlier.hello(1), node.hello(2));
-        assert_eq!(node.admit(&greeting), Ok(node.start()));
+        let (greeting, own) = (earlier.build_hello(1), node.build_hello(2));
+        assert_eq!(node.accept_hello(&greeting), Ok(node.process_start()));
 
         // If a copy has the same count, the random tie breaker decides, and all nodes decide alike.
         let copy = started(2, 7);
-        let [first, second] = [&earlier, &copy].map(|process| process.start().unwrap());
-        assert_eq!(node.admit(&copy.hello(1)).is_ok(), second > first);
+        let [first, second] = [&earlier, &copy].map(|process| process.process_start().unwrap());
+        assert_eq!(node.accept_hello(&copy.build_hello(1)).is_ok(), second > first);
 
-        assert!(node.admit(&later.hello(1)).is_ok());
-        node.wait_until_rejected(&greeting).await;
-        node.wait_until_outdated(&own, earlier.start()).await;
-        assert!(node.accept_welcome(&own, Ok(earlier.start())).is_err());
-        assert_eq!(node.accept_welcome(&own, Ok(later.start())), Ok(later.start()));
+        assert!(node.accept_hello(&later.build_hello(1)).is_ok());
+        node.wait_until_caller_invalid(&greeting).await;
+        node.wait_until_link_stale(&own, earlier.process_start()).await;
+        assert!(node.accept_welcome(&own, Ok(earlier.process_start())).is_err());
+        assert_eq!(node.accept_welcome(&own, Ok(later.process_start())), Ok(later.process_start()));
 
-        let rejection = node.admit(&greeting);
+        let rejection = node.accept_hello(&greeting);
         assert!(
             rejection.as_ref().is_err_and(|rejection| rejection.later.is_some()),
             "{rejection:?}"
@@ -452,7 +461,8 @@ mod tests {
     fn a_node_of_0_1_0_is_rejected_in_the_handshake() {
         // The first frame of its node 2 to node 1.
         let hello = tallykeep_primitives::codec::decode(b"\x01\x01\x09black-box\x00\x00\x02\x01");
-        let rejection = Identity::new("black-box", 1, None).admit(&hello.unwrap()).unwrap_err();
+        let rejection =
+            Identity::new("black-box", 1, None).accept_hello(&hello.unwrap()).unwrap_err();
         assert_eq!(rejection.why, "protocol version mismatch: 2 on this node, 1 on the peer");
     }
 
@@ -460,18 +470,18 @@ mod tests {
     async fn a_process_that_does_not_call_again_was_gone_already() {
         let node = started(1, 1);
         let (earlier, later) = (started(2, 7), started(2, 8));
-        node.admit(&earlier.hello(1)).unwrap();
-        node.admit(&later.hello(1)).unwrap();
+        node.accept_hello(&earlier.build_hello(1)).unwrap();
+        node.accept_hello(&later.build_hello(1)).unwrap();
         // The process may have ended, and only its connection be left.
-        node.record_displaced(&earlier.hello(1), false);
-        assert!(node.may_run_twice(2) && node.displaced_start(2).is_none());
+        node.record_replaced_process(&earlier.build_hello(1), false);
+        assert!(node.may_have_old_process(2) && node.replaced_start_count(2).is_none());
         tokio::time::sleep(CALL_INTERVAL_MAX).await;
-        assert!(!node.may_run_twice(2) && node.displaced_start(2).is_none());
+        assert!(!node.may_have_old_process(2) && node.replaced_start_count(2).is_none());
 
-        let rejection = node.admit(&earlier.hello(1)).unwrap_err();
+        let rejection = node.accept_hello(&earlier.build_hello(1)).unwrap_err();
         assert_eq!(rejection.later, Some(LaterProcess { start: 8, is_running: false }));
-        assert!(!node.may_run_twice(2) && node.displaced_start(2) == Some(7));
-        node.record_displaced(&earlier.hello(1), false);
-        assert_eq!(node.displaced_start(2), Some(7), "what is known is not forgotten");
+        assert!(!node.may_have_old_process(2) && node.replaced_start_count(2) == Some(7));
+        node.record_replaced_process(&earlier.build_hello(1), false);
+        assert_eq!(node.replaced_start_count(2), Some(7), "what is known is not forgotten");
     }
 }

@@ -38,7 +38,7 @@ const PROTOCOL: u16 = 2;
 /// Checks that an address has the form `host:port`. Does not resolve the host.
 ///
 /// # Errors
-/// One sentence that names the address.
+/// A message that quotes the invalid address.
 pub fn check_address(address: &str) -> Result<(), String> {
     let host_and_port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
     match host_and_port.map(|(_, port)| port.parse::<u16>()) {
@@ -47,13 +47,13 @@ pub fn check_address(address: &str) -> Result<(), String> {
     }
 }
 
-/// The kinds of a reply frame.
+/// The value of the `kind` byte in the reply frame of a successful call.
 const REPLY_DONE: u8 = 0;
 const REPLY_FAILED: u8 = 255;
 
 /// Wraps a new connection in a frame codec. Frames are limited to the size of a [`Hello`] at first, because memory for
 /// a frame is allocated before it arrives, and the peer is not identified yet.
-fn framed<C: Connection>(connection: C) -> Framed<C, LengthDelimitedCodec> {
+fn with_frame_codec<C: Connection>(connection: C) -> Framed<C, LengthDelimitedCodec> {
     let mut codec = LengthDelimitedCodec::builder();
     codec.max_frame_length(GREETING_BYTES_MAX).new_framed(connection)
 }

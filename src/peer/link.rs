@@ -19,11 +19,11 @@ use crate::WELCOME;
 
 use super::{
     Call, Connection, Dial, Hello, Identity, Message, REPLY_DONE, Start, allow_large_frames,
-    encode_frame, framed,
+    encode_frame, with_frame_codec,
 };
 use crate::bounds::{LINK_QUEUE_MAX, PEER_LINE_INTERVAL};
 
-/// The timeout for a new connection, including the hello.
+/// The timeout for establishing a connection, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// A function that returns the candidate addresses of a peer as `host:port`, most likely first. They are tried in turn.
@@ -44,9 +44,9 @@ struct Request {
 }
 
 impl Link {
-    /// Creates a link from the node `identity` to node `to`, which `dial` connects to at one of its `addresses`. A
-    /// connection is closed if a reply is pending and the peer has sent nothing for `reply_timeout`. The link's task is
-    /// registered as `essential`.
+    /// Creates a link from this node (`identity`) to node `to`. The link uses `dial` to connect to one of `addresses`.
+    /// A connection is closed if a reply is pending and the peer has sent nothing for `reply_timeout`. The `essential`
+    /// monitor is notified if the link's task exits.
     pub fn new(
         dial: Arc<dyn Dial>,
         identity: Identity,
@@ -58,7 +58,7 @@ impl Link {
         let (calls, waiting) = mpsc::channel(LINK_QUEUE_MAX);
         let failure_lines = LogThrottle::new(1, PEER_LINE_INTERVAL);
         let peer = Peer { dial, identity, to, addresses, failure_lines };
-        let running = run(peer, reply_timeout, waiting);
+        let running = run_link(peer, reply_timeout, waiting);
         tokio::spawn(essential.watch_for_panic("link to a peer", running));
         Self { calls }
     }
@@ -113,7 +113,7 @@ impl From<CallError> for io::Error {
     }
 }
 
-fn connection_reset(message: impl Into<String>) -> io::Error {
+fn reset_error(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionReset, message.into())
 }
 
@@ -126,7 +126,7 @@ struct Peer {
     failure_lines: LogThrottle,
 }
 
-async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Request>) {
+async fn run_link(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Request>) {
     let mut attempt = 0;
     while let Some(first) = waiting.recv().await {
         if first.reply.is_closed() {
@@ -134,14 +134,14 @@ async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Re
         }
         let addresses = (peer.addresses)();
         let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
-        let hello = peer.identity.hello(peer.to);
+        let hello = peer.identity.build_hello(peer.to);
         match timeout(CONNECT_TIMEOUT, peer.connect(address, &hello)).await {
             Ok(Ok((connection, start))) => {
                 tokio::select! {
                     // Polled first. Otherwise a call after a change of this node's identity could be sent, and lost, on
                     // the old connection.
                     biased;
-                    () = peer.identity.wait_until_outdated(&hello, start) => {}
+                    () = peer.identity.wait_until_link_stale(&hello, start) => {}
                     () = run_connection(connection, reply_timeout, first, &mut waiting) => {}
                 }
             }
@@ -165,8 +165,8 @@ async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Re
 }
 
 impl Peer {
-    /// Connects to `address` and performs the handshake. Returns the connection and the start of the peer's process, or
-    /// the reason for the failure.
+    /// Connects to `address` and performs the handshake. Returns the connection and the [`Start`] that identifies the
+    /// peer's process, or the reason for the failure.
     async fn connect(
         &self,
         address: &str,
@@ -180,11 +180,12 @@ impl Peer {
             }
             format!("cannot reach peer: {error}")
         };
-        let mut connection = framed(self.dial.dial(self.to, address).await.map_err(unreached)?);
+        let mut connection =
+            with_frame_codec(self.dial.dial(self.to, address).await.map_err(unreached)?);
         connection.send(Bytes::from(codec::encode(hello))).await.map_err(unreached)?;
         let welcome = match connection.next().await {
             Some(frame) => frame.map_err(unreached)?,
-            None => return Err(unreached(connection_reset("the peer closed the connection"))),
+            None => return Err(unreached(reset_error("the peer closed the connection"))),
         };
         let start = WELCOME
             .decode(&welcome)
@@ -196,7 +197,7 @@ impl Peer {
     }
 
     fn log_failure(&self, address: &str, error: &str) {
-        if let Some(left_out) = self.failure_lines.allow() {
+        if let Some(left_out) = self.failure_lines.try_acquire() {
             tracing::warn!(peer = self.to, address, %error, left_out, "no connection to a peer");
         }
     }
@@ -205,8 +206,8 @@ impl Peer {
 /// The calls that wait for a reply, by request id.
 struct PendingReplies {
     replies: BTreeMap<u64, oneshot::Sender<Result<Bytes, CallError>>>,
-    /// The time since which a reply has been pending and the peer has sent nothing. Cancelled calls do not reset it,
-    /// because callers with short timeouts would otherwise keep a dead connection open indefinitely.
+    /// The time since which a reply has been pending and the peer has sent nothing. Cancelling a call does not reset
+    /// this time, because callers with short timeouts would otherwise keep a dead connection open indefinitely.
     silent_since: Option<Instant>,
 }
 
@@ -230,7 +231,7 @@ async fn run_connection(
                 timeout(reply_timeout, sink.flush()).await??;
                 call = waiting.recv().await;
                 if call.is_none() {
-                    return Err(connection_reset("the link was closed"));
+                    return Err(reset_error("the link was closed"));
                 }
                 continue;
             };
@@ -254,7 +255,7 @@ async fn run_connection(
         while let Some(frame) = stream.next().await {
             let mut frame = frame?;
             if frame.len() < 9 {
-                return Err(connection_reset("the peer sent a frame without a header"));
+                return Err(reset_error("the peer sent a frame without a header"));
             }
             let (id, kind) = (frame.get_u64(), frame.get_u8());
             let result = match kind {
@@ -268,7 +269,7 @@ async fn run_connection(
             }
             pending.silent_since = (!pending.replies.is_empty()).then(Instant::now);
         }
-        Err(connection_reset("the peer closed the connection"))
+        Err(reset_error("the peer closed the connection"))
     };
     let watch = async {
         let mut ticks = interval(reply_timeout / 4);
@@ -280,7 +281,7 @@ async fn run_connection(
             let silent = pending.silent_since.map_or(Duration::ZERO, |since| since.elapsed());
             if silent > reply_timeout {
                 let message = format!("the peer sent nothing for {} ms", silent.as_millis());
-                return Err(connection_reset(message));
+                return Err(reset_error(message));
             }
         }
     };
@@ -317,7 +318,13 @@ mod tests {
         };
         let running = async {
             let first = waiting.recv().await.unwrap();
-            run_connection(framed(Box::new(here) as _), reply_timeout, first, &mut waiting).await;
+            run_connection(
+                with_frame_codec(Box::new(here) as _),
+                reply_timeout,
+                first,
+                &mut waiting,
+            )
+            .await;
         };
         tokio::select! {
             () = calling => panic!("the connection is still open"),

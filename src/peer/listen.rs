@@ -16,26 +16,26 @@ use crate::WELCOME;
 
 use super::{
     Accept, Caller, Connection, Hello, HelloRejection, Identity, REPLY_DONE, REPLY_FAILED, Router,
-    Start, allow_large_frames, encode_frame, framed,
+    Start, allow_large_frames, encode_frame, with_frame_codec,
 };
 use crate::bounds::{
     APPENDS_IN_FLIGHT_MAX, PEER_CONNECTIONS_MAX, PEER_LINE_INTERVAL, PEER_REQUESTS_MAX,
 };
 
-/// The timeout for a caller's hello, including its TLS handshake.
+/// The timeout for receiving a caller's first frame, including the TLS handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection that was idle for this long is closed; a link reconnects when it needs to.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait after a failed accept before the next one.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The reply to the request with this id.
+/// A reply to a peer, with the id of the request that it belongs to.
 struct Reply {
     id: u64,
     result: io::Result<Vec<u8>>,
 }
 
-/// Serves the peers of the node `identity`, until dropped.
+/// Accepts connections from peers, and dispatches their requests to `router`. Runs until dropped.
 pub async fn listen(mut listener: impl Accept, identity: Identity, router: Router) {
     let router = Arc::new(router);
     let permits = Arc::new(Semaphore::new(PEER_CONNECTIONS_MAX));
@@ -75,7 +75,7 @@ pub async fn listen(mut listener: impl Accept, identity: Identity, router: Route
 
 /// Logs that a peer was rejected. The log lines are throttled, because an attacker can trigger them.
 fn log_rejection(throttle: &LogThrottle, from: Option<u64>, rejection: &str) {
-    if let Some(left_out) = throttle.allow() {
+    if let Some(left_out) = throttle.try_acquire() {
         tracing::warn!(from, refusal = rejection, left_out, "rejected a peer");
     }
 }
@@ -88,7 +88,7 @@ async fn serve_connection(
     throttle: &LogThrottle,
     router: &Router,
 ) -> io::Result<()> {
-    let mut connection = framed(connection);
+    let mut connection = with_frame_codec(connection);
     let Ok(Some(frame)) = timeout_at(deadline, connection.next()).await else { return Ok(()) };
     let hello: Hello = codec::decode(&frame?)?;
     let welcome = authenticate(&hello, &caller, identity);
@@ -156,14 +156,14 @@ async fn serve_connection(
         biased;
         ended = read => ended,
         ended = write => ended,
-        () = identity.wait_until_rejected(&hello) => {
-            identity.record_displaced(&hello, false);
+        () = identity.wait_until_caller_invalid(&hello) => {
+            identity.record_replaced_process(&hello, false);
             Ok(())
         }
     }
 }
 
-/// Runs the handlers of one connection's ordered requests.
+/// Runs the handlers of one connection's ordered RPCs, and sends their replies in the order of the requests.
 async fn reply_in_order(
     mut handlers: mpsc::Receiver<impl Future<Output = Reply>>,
     replies: mpsc::Sender<Reply>,
@@ -187,7 +187,7 @@ fn authenticate(
     caller
         .check_node_id(hello.from)
         .map_err(|why| format!("cannot authenticate the peer as node {}: {why}", hello.from))?;
-    identity.admit(hello)
+    identity.accept_hello(hello)
 }
 
 fn encode_reply(reply: Reply) -> Bytes {

@@ -85,7 +85,7 @@ impl DnsCache {
     }
 
     /// Returns a receiver for the cached addresses, so that they can be saved for the next process.
-    pub fn resolved(&self) -> watch::Receiver<ResolvedNames> {
+    pub fn watch_addresses(&self) -> watch::Receiver<ResolvedNames> {
         self.0.resolved.subscribe()
     }
 
@@ -122,7 +122,7 @@ impl DnsCache {
 
     /// Starts a lookup of `name`, or returns the previous lookup if it is in progress or very recent.
     fn start_lookup(&self, name: &str) -> io::Result<SharedLookup> {
-        let mut lookups = self.lookups();
+        let mut lookups = self.lock_lookups();
         match lookups.get(name) {
             Some((at, pending)) if pending.peek().is_none() || at.elapsed() < LOOKUP_INTERVAL => {
                 return Ok(pending.clone());
@@ -150,7 +150,7 @@ impl DnsCache {
             found => found.map_err(|error| format!("{name} does not resolve: {error}")),
         };
         if (found.is_err() || began.elapsed() > LOOKUP_SLOW)
-            && let Some(left_out) = self.0.failure_lines.allow()
+            && let Some(left_out) = self.0.failure_lines.try_acquire()
         {
             tracing::warn!(
                 name,
@@ -167,7 +167,7 @@ impl DnsCache {
     }
 
     fn cache_addresses(&self, name: String, addresses: &[SocketAddr]) {
-        let lookups = self.lookups();
+        let lookups = self.lock_lookups();
         self.0.resolved.send_if_modified(|resolved| {
             let before = resolved.insert(name, addresses.to_vec());
             if resolved.len() > HOST_NAMES_MAX {
@@ -177,7 +177,7 @@ impl DnsCache {
         });
     }
 
-    fn lookups(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, SharedLookup)>> {
+    fn lock_lookups(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, SharedLookup)>> {
         self.0.lookups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -255,7 +255,7 @@ mod tests {
             sleep(2 * DELAY).await;
             (0..100).for_each(|_| assert_eq!(last(), before));
             sleep(2 * DELAY).await;
-            assert_eq!(names.resolved().borrow()["a:1"], at(after));
+            assert_eq!(names.watch_addresses().borrow()["a:1"], at(after));
         }
         assert_eq!(server.asked.load(Ordering::Relaxed), 4, "callers share a lookup");
     }
@@ -267,7 +267,7 @@ mod tests {
         for round in 1..=3 {
             join_all((0..1000).map(|name| names.resolve(&format!("{round}-{name}:1")))).await;
             assert_eq!(server.asked.load(Ordering::Relaxed), round * HOST_NAMES_MAX);
-            assert_eq!(names.resolved().borrow().len(), HOST_NAMES_MAX);
+            assert_eq!(names.watch_addresses().borrow().len(), HOST_NAMES_MAX);
         }
     }
 }

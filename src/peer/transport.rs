@@ -40,7 +40,7 @@ pub trait Accept: Send + 'static {
 
 /// The identity of a connecting peer, as far as the transport has verified it.
 pub enum Caller {
-    /// The connection has no TLS, so the node id in the hello is trusted.
+    /// The connection has no TLS, so the node id that the caller sends in the handshake is trusted.
     Unauthenticated,
     /// The peer has presented a certificate from the cluster's CA.
     Certified(PeerCertificate),

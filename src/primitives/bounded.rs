@@ -197,9 +197,9 @@ impl JsonSchema for Name {
         "Name".into()
     }
 
-    /// JSON Schema counts characters, [`Name::check`] counts bytes. So the schema allows some strings that are
-    /// rejected. It also allows the control characters beyond ASCII: PHP, Ruby and Go have no common way to write them
-    /// in a pattern.
+    /// The schema allows some strings that [`Name::check`] rejects. It limits characters rather than bytes, and it
+    /// allows non-ASCII control characters, because the regular expressions of PHP, Ruby and Go have no common syntax
+    /// for them.
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         json_schema!({
             "type": "string", "minLength": 1, "maxLength": NAME_BYTES_MAX,

@@ -41,7 +41,7 @@ pub const REQUESTS_MAX: u64 = (1 << 53) - 1;
 pub const WINDOW_MS_MIN: u64 = 1;
 /// Maximum `config.windowMs`: 400 days.
 pub const WINDOW_MS_MAX: u64 = 400 * 24 * 60 * 60 * 1000;
-/// The shortest window of a metered limit, in ms. Each window writes a statement.
+/// The shortest window of a metered limit, in ms. It is bounded because a usage statement is written for each window.
 pub const METERED_WINDOW_MS_MIN: u64 = 1000;
 /// Maximum number of alerts of one metered limit.
 pub const ALERTS_MAX: usize = 8;
@@ -101,20 +101,21 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 // --- configuration ----------------------------------------------------------------------------
 
-/// The minimum of `retention`.
+/// Minimum value of the setting `retention`, in ms.
 pub const RETENTION_MS_MIN: u64 = 1_000;
-/// The maximum of `retention`: ten years of 365.25 days.
+/// Maximum value of the setting `retention`, in ms: ten years of 365.25 days.
 pub const RETENTION_MS_MAX: u64 = 3_652 * 24 * 60 * 60 * 1000 + 12 * 60 * 60 * 1000;
-/// The minimum of `idempotency.retention`.
+/// Minimum value of the setting `idempotency.retention`, in ms.
 pub const KEY_RETENTION_MS_MIN: u64 = 1_000;
 /// The maximum of `idempotency.retention`: 30 days, because stored keys take disk space.
 pub const KEY_RETENTION_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
-/// The minimum of `quotas.object_bytes_max`.
+/// Minimum value of the setting `quotas.object_bytes_max`.
 pub const OBJECT_BYTES_MAX_MIN: u64 = 64 * 1024;
 
 // --- the machine ------------------------------------------------------------------------------
 
-/// The maximum of `ledger.interval`. `verify` relies on it, and it is shorter than `DAY_OVER_MS`.
+/// Maximum value of the setting `ledger.interval`, in ms. `tallykeep verify` relies on this bound, which must be less
+/// than `DAY_OVER_MS`.
 pub const LEDGER_INTERVAL_MS_MAX: u64 = 5 * 60 * 1000;
 /// The maximum `ttlMs` of a reservation: a day.
 pub const RESERVATION_TTL_MS_MAX: u64 = 24 * 60 * 60 * 1000;

@@ -74,7 +74,7 @@ const YEARS_S: Range<i64> = 1_767_225_600..2_840_140_800;
 
 impl TimeZone {
     fn from_tzif(name: &str, file: &[u8]) -> Option<Self> {
-        let rule = last_rule(file)?;
+        let rule = tzif_footer(file)?;
         let (whole, usual) =
             (tz::TimeZone::tzif(name, file).ok()?, tz::TimeZone::posix(rule).ok()?);
         let first = Timestamp::from_second(YEARS_S.start).ok()?;
@@ -132,7 +132,7 @@ impl FromStr for TimeZone {
 }
 
 /// Returns the footer of a TZif file (RFC 9636, section 3.3): the rule for all future times.
-fn last_rule(file: &[u8]) -> Option<&str> {
+fn tzif_footer(file: &[u8]) -> Option<&str> {
     let lines = file.strip_suffix(b"\n")?;
     let start = lines.iter().rposition(|byte| *byte == b'\n')? + 1;
     std::str::from_utf8(&lines[start..]).ok()
@@ -174,8 +174,8 @@ mod tests {
     fn clients_send_the_name_and_the_log_has_the_rule() {
         let zone: TimeZone = serde_json::from_str("\"Asia/Kolkata\"").unwrap();
         assert_eq!(serde_json::to_string(&zone).unwrap(), "\"Asia/Kolkata\"");
-        let stored = crate::codec::encode_as(1, &zone);
+        let stored = crate::codec::encode_versioned(1, &zone);
         assert!(stored.ends_with(b"IST-5:30\0"));
-        assert_eq!(crate::codec::decode_as::<TimeZone>(1, &stored).unwrap(), zone);
+        assert_eq!(crate::codec::decode_versioned::<TimeZone>(1, &stored).unwrap(), zone);
     }
 }

@@ -21,9 +21,10 @@ const VERSION: u8 = 1;
 
 const CONFIG: bincode::config::Configuration = bincode::config::standard();
 
-/// Limits on the memory that decoding may allocate. A value of up to `SMALL` bytes may allocate `SMALL_CLAIM`, one of
-/// up to `MEDIUM` bytes `MEDIUM_CLAIM`, and a larger one the size of a frame. The limits exceed the sizes, because
-/// bincode counts a one-byte number as eight bytes.
+/// Size classes that limit the memory that decoding may allocate. A value of up to `SMALL` bytes may allocate
+/// `SMALL_CLAIM` bytes, a value of up to `MEDIUM` bytes `MEDIUM_CLAIM`, and a larger value the maximum size of a
+/// message between nodes. The limits exceed the sizes, because bincode counts a number that is encoded in one byte as
+/// eight.
 const SMALL: usize = 4 * 1024;
 const SMALL_CLAIM: usize = 16 * SMALL;
 const MEDIUM: usize = 256 * 1024;
@@ -48,7 +49,7 @@ impl<T> Clone for Format<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> Format<T> {
-    /// Declares a kind of value. `name` appears in errors.
+    /// Creates the format for one kind of value. `name` identifies the format in errors.
     pub const fn new(name: &'static str) -> Self {
         Self { name, value: PhantomData }
     }
@@ -56,9 +57,9 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
     /// Encodes `value`.
     ///
     /// # Panics
-    /// See [`encode_as`].
+    /// See [`encode_versioned`].
     pub fn encode(&self, value: &T) -> Vec<u8> {
-        encode_as(VERSION, value)
+        encode_versioned(VERSION, value)
     }
 
     /// Decodes a value.
@@ -66,15 +67,15 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
     /// # Errors
     /// `InvalidData` if the version is unknown, the bytes are not such a value, or bytes are left over.
     pub fn decode(&self, bytes: &[u8]) -> io::Result<T> {
-        decode_as(VERSION, bytes)
-            .map_err(|error| invalid(format!("cannot decode {}: {error}", self.name)))
+        decode_versioned(VERSION, bytes)
+            .map_err(|error| invalid_data(format!("cannot decode {}: {error}", self.name)))
     }
 
-    /// Decodes a row of this node's own state.
+    /// Decodes a row that was read from this node's own database.
     ///
     /// # Errors
-    /// [`Corruption`] if the bytes are not a value of this format. Another build cannot have written them, because a
-    /// node checks the format and the version of its state before it reads any row.
+    /// [`Corruption`] if the bytes are not a value of this format. A version mismatch cannot be the cause, because a
+    /// node checks the version of its database before it reads any row.
     pub fn decode_stored(&self, bytes: &[u8]) -> io::Result<T> {
         self.decode(bytes).map_err(|error| Corruption::error(error.to_string()))
     }
@@ -118,7 +119,7 @@ pub fn decode<T: Record>(bytes: &[u8]) -> io::Result<T> {
     T::FORMAT.decode(bytes)
 }
 
-/// Decodes a record from this node's own state with [`Format::decode_stored`].
+/// Decodes a record from this node's own database with [`Format::decode_stored`].
 ///
 /// # Errors
 /// See [`Format::decode_stored`].
@@ -130,7 +131,7 @@ pub fn decode_stored<T: Record>(bytes: &[u8]) -> io::Result<T> {
 ///
 /// # Panics
 /// If `value` cannot be encoded. Our own types never cause this, because all of them have a known length.
-pub fn encode_as<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
+pub fn encode_versioned<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
     // Most values are small. Encoding them on the stack first allows a single allocation of the exact size.
     let mut small = [version; STACK_BYTES];
     if let Ok(length) = bincode::serde::encode_into_slice(value, &mut small[1..], CONFIG) {
@@ -148,7 +149,7 @@ pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) {
         .expect("encoding our own types cannot fail");
 }
 
-/// Returns the length of the output of [`encode_as`], without allocating it.
+/// Returns the length of the output of [`encode_versioned`], without allocating it.
 pub fn encoded_len<T: Serialize>(value: &T) -> usize {
     let mut size = bincode::enc::write::SizeWriter::default();
     bincode::serde::encode_into_writer(value, &mut size, CONFIG)
@@ -156,14 +157,14 @@ pub fn encoded_len<T: Serialize>(value: &T) -> usize {
     1 + size.bytes_written
 }
 
-/// Decodes a value that [`encode_as`] wrote with the version `expected`.
+/// Decodes a value that [`encode_versioned`] wrote with the version `expected`.
 ///
 /// # Errors
 /// `InvalidData` if the version differs, the bytes are not a valid value, or bytes are left over.
-pub fn decode_as<T: DeserializeOwned>(expected: u8, bytes: &[u8]) -> io::Result<T> {
-    let (version, body) = bytes.split_first().ok_or_else(|| invalid("empty value"))?;
+pub fn decode_versioned<T: DeserializeOwned>(expected: u8, bytes: &[u8]) -> io::Result<T> {
+    let (version, body) = bytes.split_first().ok_or_else(|| invalid_data("empty value"))?;
     if *version != expected {
-        return Err(invalid(format!(
+        return Err(invalid_data(format!(
             "unsupported version {version}: this build supports versions up to {expected}"
         )));
     }
@@ -172,9 +173,9 @@ pub fn decode_as<T: DeserializeOwned>(expected: u8, bytes: &[u8]) -> io::Result<
     } else {
         decode_large(body)
     };
-    let (value, read) = decoded.map_err(|error| invalid(error.to_string()))?;
+    let (value, read) = decoded.map_err(|error| invalid_data(error.to_string()))?;
     if read != body.len() {
-        return Err(invalid(format!("{} trailing bytes after a value", body.len() - read)));
+        return Err(invalid_data(format!("{} trailing bytes after a value", body.len() - read)));
     }
     Ok(value)
 }
@@ -219,7 +220,7 @@ fn decode_large<T: DeserializeOwned>(body: &[u8]) -> Decoded<T> {
     }
 }
 
-fn invalid(message: impl Into<String>) -> io::Error {
+fn invalid_data(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
@@ -251,6 +252,6 @@ mod tests {
         // The length claims a string of 2^62 bytes.
         let mut bytes = vec![1, 253];
         bytes.extend_from_slice(&(1u64 << 62).to_le_bytes());
-        assert!(decode_as::<String>(1, &bytes).is_err());
+        assert!(decode_versioned::<String>(1, &bytes).is_err());
     }
 }

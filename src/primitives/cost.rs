@@ -17,33 +17,33 @@ use crate::limit::{Algorithm, Limit, LimitName};
 /// In JSON, it is a number, or an object with a number for each limit name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cost {
-    /// The cost in limits that are not in `by_name`.
+    /// The cost for every limit that is not listed in `by_name`.
     pub requests: u64,
-    /// The cost in named limits, by limit name.
+    /// The cost for individual limits, by limit name.
     pub by_name: BTreeMap<String, u64>,
 }
 
 impl Cost {
-    /// Creates a cost that is the same in all limits.
+    /// Creates a cost that is the same for all limits.
     pub const fn new(requests: u64) -> Self {
         Self { requests, by_name: BTreeMap::new() }
     }
 
-    /// If the cost names any limits, sets it to 0 for all other limits. Used for a charge or a refund, where the
-    /// request itself has already been counted.
+    /// If the cost lists limits by name, sets the cost for all unlisted limits to 0. Charges and refunds use this,
+    /// because the original check has already counted the request against those limits.
     #[must_use]
-    pub fn named_only(self) -> Self {
+    pub fn zero_unnamed_limits(self) -> Self {
         let requests = if self.by_name.is_empty() { self.requests } else { 0 };
         Self { requests, ..self }
     }
 
-    /// Returns true if the cost is 0 in every limit, and names none.
+    /// Returns true if the default cost is 0, and no limit has a cost of its own.
     pub fn is_zero(&self) -> bool {
         self.requests == 0 && self.by_name.is_empty()
     }
 
-    /// Returns the cost in `limit`. In a concurrency limit, an unnamed cost counts as at most 1, because even an
-    /// expensive request is a single concurrent request.
+    /// Returns the amount that is counted against `limit`. Unless the cost lists it by name, a concurrency limit counts
+    /// at most 1, because even an expensive request is a single concurrent request.
     pub fn for_limit(&self, limit: &Limit) -> u64 {
         let named = limit.name.as_ref().and_then(|name| self.by_name.get(name));
         let other = match limit.algorithm {

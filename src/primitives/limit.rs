@@ -158,7 +158,8 @@ pub enum Algorithm {
     /// A window starts at its first admitted request. When it ends, the next one starts from 0.
     #[default]
     FixedWindow,
-    /// Counts the current window, and as much of the one before as the last `windowMs` overlap.
+    /// Counts the requests of the current window, plus those of the previous window in proportion to its overlap with
+    /// the last `windowMs`.
     SlidingWindow,
     /// `requests` are refilled evenly over `windowMs`, up to `burst`.
     TokenBucket,
@@ -245,11 +246,12 @@ impl Limit {
     }
 
     /// Returns true if this is an unnamed fixed-window limit with no options, as created by [`Self::new`].
-    pub fn is_plain(&self) -> bool {
+    pub fn is_basic_fixed_window(&self) -> bool {
         *self == Self::new(self.requests, self.window_ms)
     }
 
-    /// Whether both limits use the same count of an identifier: they have the same name, algorithm and window.
+    /// Returns true if both limits use the same stored count for an identifier, because they have the same name,
+    /// algorithm and window.
     pub fn shares_count(&self, other: &Self) -> bool {
         fn count_key(limit: &Limit) -> impl PartialEq {
             let zone = limit.time_zone.as_ref().map_or("UTC", TimeZone::name);
@@ -367,8 +369,8 @@ impl FromStr for Limit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits(Vec<Limit>);
 
-/// The binary encoding of limits. It is optimized for a single plain limit, which nearly every check uses and every
-/// node decodes.
+/// The binary encoding of limits. It is optimized for the most common case: a single fixed-window limit without a name
+/// or options.
 #[derive(Serialize, Deserialize)]
 enum Stored<'a> {
     /// [`Limit::new`] with these arguments.
@@ -379,7 +381,9 @@ enum Stored<'a> {
 impl<'a> From<&'a [Limit]> for Stored<'a> {
     fn from(limits: &'a [Limit]) -> Self {
         match limits {
-            [limit] if limit.is_plain() => Self::Plain(limit.requests, limit.window_ms),
+            [limit] if limit.is_basic_fixed_window() => {
+                Self::Plain(limit.requests, limit.window_ms)
+            }
             limits => Self::Others(limits.into()),
         }
     }
@@ -423,7 +427,8 @@ pub mod stored {
 }
 
 impl Limits {
-    /// No limit at all. Only an imported policy has none: see [`crate::descriptor`].
+    /// An empty list, which allows every request. Only a policy imported from Envoy can have no limits: see
+    /// [`crate::descriptor`].
     pub const NONE: Self = Self(Vec::new());
 
     /// Creates a list of limits, and validates that they can be applied together.
@@ -515,13 +520,13 @@ impl<'de> Visitor<'de> for OneOrSeveral {
     }
 }
 
-/// Deserializes the JSON fields of a limit. The guide's `config` may contain unknown fields, which are ignored. But a
-/// probable misspelling is rejected, because it would silently change the limit.
+/// Deserializes the JSON fields of a limit. Unknown fields are ignored, as in the Durable Objects guide. But a probable
+/// misspelling of a known field is rejected, because it would silently change the limit.
 struct LimitFields<A> {
     map: A,
     /// The first unknown field, or a misspelt one.
     unknown: Option<String>,
-    /// The field `window`, which the guide's `RATE_LIMITS` use instead of `windowMs`.
+    /// The field `window`, which `RATE_LIMITS` in the Durable Objects guide uses instead of `windowMs`.
     window: Option<serde_json::Value>,
 }
 
@@ -545,7 +550,7 @@ impl<'de, A: MapAccess<'de>> LimitFields<A> {
             limit.window_ms = WindowMs::deserialize_opt(window).map_err(wrong)?.unwrap_or(0);
         }
         let Some(unknown) =
-            members.unknown.filter(|one| !limit.is_plain() || Self::is_misspelt(one))
+            members.unknown.filter(|one| !limit.is_basic_fixed_window() || Self::is_misspelt(one))
         else {
             return Ok(limit);
         };
@@ -555,7 +560,8 @@ impl<'de, A: MapAccess<'de>> LimitFields<A> {
         )))
     }
 
-    /// Returns true if `name` resembles an optional field, or is `cost`, which belongs next to the limit.
+    /// Returns true if the unknown field `name` is probably a mistake: it resembles an optional field, or it is `cost`,
+    /// which is a field of the check rather than of the limit.
     fn is_misspelt(name: &str) -> bool {
         let name = name.to_lowercase();
         let is_near =
@@ -640,7 +646,7 @@ impl JsonSchema for Limits {
     }
 }
 
-/// What happens to the counted requests of a reservation that is not settled in time.
+/// What happens to the counted requests of a reservation that expires before it is committed or released.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OnExpiry {
@@ -718,8 +724,8 @@ mod tests {
         {
             let limits = Limits::from(text.parse::<Limit>().unwrap());
             assert_eq!(limits.to_string(), text);
-            let stored = crate::codec::encode_as(1, &limits);
-            assert_eq!(crate::codec::decode_as::<Limits>(1, &stored).unwrap(), limits);
+            let stored = crate::codec::encode_versioned(1, &limits);
+            assert_eq!(crate::codec::decode_versioned::<Limits>(1, &stored).unwrap(), limits);
             let json = serde_json::to_string(&limits).unwrap();
             assert_eq!(serde_json::from_str::<Limits>(&json).unwrap(), limits);
         }
@@ -743,8 +749,11 @@ mod tests {
         let both = r#"[{"requests":1,"windowMs":5},{"requests":1,"windowMs":5,"name":"day"}]"#;
         assert_eq!(*read(both).unwrap(), [one.clone(), named("day")]);
         assert_eq!(
-            crate::codec::decode_as::<Limits>(1, &crate::codec::encode_as(1, &read(both).unwrap()))
-                .unwrap(),
+            crate::codec::decode_versioned::<Limits>(
+                1,
+                &crate::codec::encode_versioned(1, &read(both).unwrap())
+            )
+            .unwrap(),
             read(both).unwrap()
         );
         let many = format!("[{}]", [r#"{"requests":1,"windowMs":5}"#; 9].join(","));

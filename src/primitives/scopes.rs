@@ -6,7 +6,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Deserialize, Deserializer, Error};
 use serde::ser::{Serialize, Serializer};
 
-/// A set of scopes, with one bit for each. In JSON, it is a list of names.
+/// A set of token scopes (permissions), with one bit for each. In JSON, it is a list of names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scopes(pub u8);
 

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 /// The characters that begin a formula: OWASP's list, NUL, and the full-width forms.
 const TRIGGERS: [char; 12] = ['=', '+', '-', '@', '\t', '\r', '\n', '\0', '＝', '＋', '－', '＠'];
 
-/// Escapes a text for a cell.
+/// Escapes a CSV cell, so that a spreadsheet does not execute it as a formula.
 pub fn escape(text: &str) -> Cow<'_, str> {
     if is_harmless(text.trim_start_matches('\'')) {
         Cow::Borrowed(text)

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::fmt::Write;
 
 /// Escapes control characters, invisible characters, and characters that change the text direction.
-pub fn plain(text: &str) -> Cow<'_, str> {
+pub fn sanitize(text: &str) -> Cow<'_, str> {
     if !text.contains(is_hidden) {
         return Cow::Borrowed(text);
     }
@@ -43,18 +43,18 @@ mod tests {
 
     #[test]
     fn nothing_that_is_shown_steers_a_terminal() {
-        assert_eq!(plain("\u{1b}[2J\u{7f}\u{9b}31m"), r"\u{1b}[2J\u{7f}\u{9b}31m");
-        assert_eq!(plain("a\nb\r\tc\0"), r"a\nb\r\tc\u{0}");
+        assert_eq!(sanitize("\u{1b}[2J\u{7f}\u{9b}31m"), r"\u{1b}[2J\u{7f}\u{9b}31m");
+        assert_eq!(sanitize("a\nb\r\tc\0"), r"a\nb\r\tc\u{0}");
         assert_eq!(
-            plain("a\u{202e}b\u{200b}\u{2066}\u{e0041}"),
+            sanitize("a\u{202e}b\u{200b}\u{2066}\u{e0041}"),
             r"a\u{202e}b\u{200b}\u{2066}\u{e0041}"
         );
         for text in ["", r#"{"é":"日本","\n":"\u001b"}"#, "👍🏽 naïve"] {
-            assert_eq!(plain(text), text);
+            assert_eq!(sanitize(text), text);
         }
         for number in 0..=0x1_ffff {
             let Some(character) = char::from_u32(number) else { continue };
-            let shown = plain(&character.to_string()).into_owned();
+            let shown = sanitize(&character.to_string()).into_owned();
             assert!(!shown.contains(char::is_control), "{number:x}");
             assert!(shown.len() > 4 || !shown.contains(is_hidden), "{number:x}");
         }

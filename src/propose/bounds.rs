@@ -6,7 +6,7 @@ use tallykeep_primitives::bounds::{
     ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, BODY_BYTES_MAX, FRAME_BYTES_MAX, OBJECT_NAME_BYTES_MAX,
 };
 
-/// Maximum number of limiters whose denials a node counts, for `objects top`.
+/// Maximum number of limiters whose denials a node counts for the `tallykeep objects top` command.
 pub const TOP_LIMITERS: usize = 2048;
 /// Maximum number of quota warnings that a node keeps in memory.
 pub const QUOTA_WARNINGS_MAX: usize = 1024;
@@ -16,8 +16,8 @@ pub const QUOTA_WARNING_MS: u64 = 60 * 60 * 1000;
 pub const QUOTA_REACHED_MS: u64 = 5 * 60 * 1000;
 /// The period over which denials are counted. Reports also include the previous period.
 pub const TOP_PERIOD_MS: u64 = 5 * 60 * 1000;
-/// The pipeline returns this long before the request's deadline, so that the client gets a definite error instead of a
-/// timeout.
+/// A proposal times out this long before its HTTP request's deadline, so that the client gets a specific error instead
+/// of a generic timeout.
 pub const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
 /// Maximum number of commands that wait on a node to be sent to the leader.
 pub const PROPOSAL_QUEUE_MAX: usize = 16 * 1024;
@@ -27,13 +27,14 @@ pub const PROPOSAL_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub const GROUP_COMMANDS_MAX: usize = 1024;
 /// Maximum total size of the commands in one group. A single command may exceed it.
 pub const GROUP_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Maximum size of a forwarded group that the leader accepts. It is more than any node sends.
+/// Maximum size of a forwarded group that the leader accepts. The limit is larger than any group that a node sends.
 pub const FORWARD_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Maximum size of one command. A full group with such a command can still be forwarded, including the object names,
-/// which do not count towards a group's size.
+/// Maximum size of one command. The limit is chosen so that a full group plus one such command can still be forwarded
+/// to the leader. It leaves space for object names, which do not count towards a group's size.
 pub const COMMAND_BYTES_MAX: usize =
     FORWARD_BYTES_MAX - GROUP_BYTES_MAX - GROUP_COMMANDS_MAX * 2 * OBJECT_NAME_BYTES_MAX;
-/// Maximum number of groups per node, and of batches on the leader, that are in flight if the nodes are far apart.
+/// Maximum number of groups in flight from one node, and of batches in flight on the leader. The limit is reached only
+/// if round trips between the nodes are long.
 pub const IN_FLIGHT_MAX: u8 = 24;
 /// Maximum number of groups that wait on the leader to be proposed.
 pub const LEADER_QUEUE_MAX: usize = 1024;

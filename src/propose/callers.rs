@@ -18,7 +18,7 @@ use super::Pending;
 /// The commands of a group, and the callers that wait for their outcomes.
 pub(super) struct Callers {
     commands: Arc<Vec<Command>>,
-    /// The callers, at the positions of their commands. `None` for a caller that already has its result.
+    /// The caller of each command, in the order of the commands. `None` for a caller that already has its result.
     waiting: Vec<Option<Caller>>,
     began: Instant,
     /// The leader to which the group was sent, if it is known.
@@ -50,7 +50,7 @@ impl Callers {
     ///
     /// # Errors
     /// The error from `on_timeout`, once no caller is waiting.
-    pub(super) async fn wait_for<T>(
+    pub(super) async fn await_step<T>(
         &mut self,
         step: impl Future<Output = T>,
         on_timeout: fn() -> Error,
@@ -61,18 +61,18 @@ impl Callers {
             let next = deadlines.min().ok_or_else(on_timeout)?;
             match timeout_at(next, step.as_mut()).await {
                 Ok(done) => return Ok(done),
-                Err(_) => self.expire(on_timeout),
+                Err(_) => self.fail_timed_out(on_timeout),
             }
         }
     }
 
-    /// Removes the commands whose callers are no longer waiting. This is valid only for a group that cannot have been
-    /// applied, because the outcomes of a retry are matched by position.
+    /// Removes the commands whose callers are no longer waiting. Must not be called if the group may already have been
+    /// applied: a retry would return the stored outcomes, which would no longer line up with the commands.
     ///
     /// # Errors
     /// The error from `on_timeout` if no command is left.
     pub(super) fn drop_abandoned(&mut self, on_timeout: fn() -> Error) -> Result<()> {
-        self.expire(on_timeout);
+        self.fail_timed_out(on_timeout);
         if self.waiting.iter().any(Option::is_none) {
             let mut waits = self.waiting.iter().map(Option::is_some);
             Arc::make_mut(&mut self.commands).retain(|_| waits.next().unwrap_or_default());
@@ -102,7 +102,7 @@ impl Callers {
         }
     }
 
-    fn expire(&mut self, on_timeout: fn() -> Error) {
+    fn fail_timed_out(&mut self, on_timeout: fn() -> Error) {
         let now = Instant::now();
         for position in 0..self.waiting.len() {
             let is_over = |caller: &Caller| caller.deadline <= now || caller.reply.is_closed();
@@ -157,7 +157,7 @@ mod tests {
         });
         let results = tokio::spawn(futures_util::future::join_all(results));
         let outcomes = callers
-            .wait_for(sleep(Duration::from_secs(3)), Error::unknown_outcome)
+            .await_step(sleep(Duration::from_secs(3)), Error::unknown_outcome)
             .await
             .map(|()| vec![Outcome::Done; 3]);
         callers.reply_all(outcomes);
@@ -170,7 +170,7 @@ mod tests {
     async fn waiting_ends_with_the_last_caller() {
         let (mut callers, receivers) = group(&[1, 2, 3]);
         let began = Instant::now();
-        let never = callers.wait_for(std::future::pending::<()>(), Error::unknown_outcome);
+        let never = callers.await_step(std::future::pending::<()>(), Error::unknown_outcome);
         assert_eq!(never.await, Err(Error::unknown_outcome()));
         assert_eq!(began.elapsed().as_secs(), 3);
         drop(receivers);
@@ -183,7 +183,7 @@ mod tests {
         // This client has disconnected.
         drop(receivers.remove(3));
         let nothing_done = || Error::unavailable("no leader");
-        callers.wait_for(sleep(Duration::from_millis(1500)), nothing_done).await.unwrap();
+        callers.await_step(sleep(Duration::from_millis(1500)), nothing_done).await.unwrap();
         callers.drop_abandoned(nothing_done).unwrap();
         let left = [Command::Raise { version: 0 }, Command::Raise { version: 2 }];
         assert_eq!(*callers.commands(), left);

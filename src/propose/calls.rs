@@ -10,14 +10,14 @@ use super::leader::{LeaderQueue, SubmitError};
 use crate::bounds::FORWARD_BYTES_MAX;
 
 tallykeep_peer::calls! {
-    /// Forwards a group of commands to the leader. Its size is bounded, because a log entry that exceeds a frame could
-    /// not be replicated.
+    /// Forwards a group of commands to the leader. The request's size is limited, because a log entry that is larger
+    /// than a network frame could not be replicated.
     FORWARD = 32: Group => Result<GroupOutcome, SubmitError>, request_bytes_max(FORWARD_BYTES_MAX);
 }
 
 /// Registers the handlers of the proposal pipeline's calls.
-pub fn route(router: &mut Router, leader: &LeaderQueue) {
-    router.add(FORWARD, leader, async |leader, _, group| {
+pub fn add_routes(router: &mut Router, leader: &LeaderQueue) {
+    router.register(FORWARD, leader, async |leader, _, group| {
         // No caller waits longer than this timeout. It frees the connection's slot for other requests.
         let outcome = timeout(REQUEST_TIMEOUT, leader.submit(group)).await;
         Ok(outcome.unwrap_or(Err(SubmitError::Unknown)))

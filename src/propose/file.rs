@@ -30,21 +30,21 @@ const NOT_AGREED: &str = "the nodes have not agreed on their bindings yet";
 /// The cluster settings that this node's configuration files specify.
 #[derive(Clone, Debug, Default)]
 pub struct NodeFile {
-    /// The settings.
+    /// The cluster settings that were read from the configuration files.
     pub settings: FileSettings,
     /// The binding name of each namespace that has a configured quota.
     pub bindings: BTreeMap<NamespaceId, String>,
 }
 
 impl NodeFile {
-    /// Returns the command that seeds the cluster with these settings, or `None` if it would not change this node's
-    /// current state.
+    /// Returns the command that submits this node's configured settings as the cluster's initial settings. Returns
+    /// `None` if the command would not change this node's replica of the state.
     pub(super) fn seed_command(&self, node: &Node) -> Option<Command> {
         let incarnation = node.identity().incarnation().filter(|_| node.has_joined())?.into();
         // If the state cannot be read, apply stops the node.
         let record = SettingsRecord::load(node.state()).ok()?;
         let (voters, mut file) = (node.voters(), self.settings.clone());
-        if !record.is_seeding() {
+        if !record.is_initializing() {
             // The policies would be ignored, and may need a newer version than the other nodes support.
             file.policies.clear();
         }
@@ -52,13 +52,13 @@ impl NodeFile {
         (record.with_seed(&seed) != record).then(|| Command::Seed(Box::new(seed)))
     }
 
-    /// Returns a warning for each setting or binding that differs from the cluster's, and one if the expiry of audit
-    /// entries is waiting for other nodes' settings.
+    /// Returns a warning for each configured setting or binding that differs from the cluster's. Adds another warning
+    /// if audit entries cannot expire yet, because some nodes have not submitted their settings.
     pub(super) fn warnings(&self, node: &Node) -> io::Result<Vec<String>> {
         let record = SettingsRecord::load(node.state())?;
-        let mut warnings = self.differences(&record);
+        let mut warnings = self.setting_mismatches(&record);
         warnings.extend(self.binding_warnings(&record));
-        let why = match record.is_seeding() {
+        let why = match record.is_initializing() {
             true => "have not started in this cluster",
             false => {
                 "have not started since the restore or recovery, or their files keep more than the cluster"
@@ -71,8 +71,9 @@ impl NodeFile {
         Ok(warnings)
     }
 
-    /// Returns the reason why this node must not serve clients, if one of its binding names may refer to different
-    /// objects on other nodes. Its requests would then use separate counts and logs.
+    /// Returns an error message if one of this node's binding names may refer to different objects on other nodes. The
+    /// node must then not serve clients, because their requests would use different counters and logs than on the other
+    /// nodes.
     pub(super) fn binding_conflict(&self, record: &SettingsRecord) -> Option<String> {
         self.settings.bindings.iter().find_map(|(name, own)| {
             let mut others = record.bindings.values().filter_map(|all| all.get(name));
@@ -98,22 +99,26 @@ impl NodeFile {
     }
 
     /// Returns a warning for each configured setting that has a different value in the cluster.
-    fn differences(&self, record: &SettingsRecord) -> Vec<String> {
-        if record.is_seeding() {
+    fn setting_mismatches(&self, record: &SettingsRecord) -> Vec<String> {
+        if record.is_initializing() {
             return Vec::new();
         }
         let Settings { retention_ms, retention_locked, archive, idempotency, quotas } =
             &record.settings;
         let stated = &self.settings.stated;
         let span = |name, stated: Option<u64>, in_force| {
-            compare(name, stated.map(format_ms), Some(format_ms(in_force)))
+            describe_mismatch(name, stated.map(format_ms), Some(format_ms(in_force)))
         };
         let mut all = vec![
             span("retention", stated.retention_ms, *retention_ms),
-            compare("retention_locked", stated.retention_locked, Some(*retention_locked)),
-            compare("archive.url", stated.archive.as_ref(), archive.as_ref()),
+            describe_mismatch("retention_locked", stated.retention_locked, Some(*retention_locked)),
+            describe_mismatch("archive.url", stated.archive.as_ref(), archive.as_ref()),
             span("idempotency.retention", stated.key_retention_ms, idempotency.retention_ms),
-            compare("idempotency.answers_max", stated.answers_max, Some(idempotency.answers_max)),
+            describe_mismatch(
+                "idempotency.answers_max",
+                stated.answers_max,
+                Some(idempotency.answers_max),
+            ),
         ];
         for (namespace, binding) in &self.bindings {
             let Some((stated, quota)) = stated.quotas.get(namespace).zip(quotas.get(namespace))
@@ -122,15 +127,19 @@ impl NodeFile {
             };
             let name = |setting| format!("{setting} of {binding}");
             all.extend([
-                compare(&name("object_bytes_max"), stated.object_bytes_max, quota.object_bytes_max),
-                compare(&name("objects_max"), stated.objects_max, quota.objects_max),
+                describe_mismatch(
+                    &name("object_bytes_max"),
+                    stated.object_bytes_max,
+                    quota.object_bytes_max,
+                ),
+                describe_mismatch(&name("objects_max"), stated.objects_max, quota.objects_max),
             ]);
         }
         all.into_iter().flatten().collect()
     }
 }
 
-fn compare<T: Display + PartialEq>(
+fn describe_mismatch<T: Display + PartialEq>(
     name: &str,
     stated: Option<T>,
     in_force: Option<T>,
@@ -140,16 +149,16 @@ fn compare<T: Display + PartialEq>(
     Some(format!("{name} is {stated} in the node's file, but the cluster has {in_force}"))
 }
 
-/// Returns true if the settings have been seeded in this incarnation of the cluster. Until then, a restored state does
-/// not wait for the nodes' settings.
-pub(super) fn is_seeded(node: &Node) -> bool {
+/// Returns true if a node has submitted its configured settings in this incarnation of the cluster. Until then, a
+/// restored cluster does not know that it has to wait for the nodes' settings.
+pub(super) fn has_initial_settings(node: &Node) -> bool {
     let incarnation = node.identity().incarnation().map(u128::from);
     SettingsRecord::load(node.state()).is_ok_and(|record| record.incarnation == incarnation)
 }
 
-/// Proposes this node's settings whenever they would change the state, and logs each difference once. Runs until
-/// dropped.
-pub(super) async fn run(proposer: Proposer) {
+/// Proposes this node's configured settings whenever they would change the replicated state. Logs each mismatch between
+/// the configured settings and the cluster's settings once. Runs until dropped.
+pub(super) async fn sync_settings(proposer: Proposer) {
     let (node, file) = (&proposer.node, &proposer.file);
     let mut logged = Vec::new();
     loop {
@@ -169,7 +178,7 @@ pub(super) async fn run(proposer: Proposer) {
         }
         let outvoted = outvoted.filter(|why| why != NOT_AGREED);
         let advised = |one| format!("{one}: edit the file, or use `tallykeep settings set`");
-        let differences = file.differences(&record).into_iter().map(advised);
+        let differences = file.setting_mismatches(&record).into_iter().map(advised);
         let differences: Vec<_> =
             differences.chain(file.binding_warnings(&record)).chain(outvoted).collect();
         for difference in differences.iter().filter(|one| !logged.contains(*one)) {

@@ -29,7 +29,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The result of one attempt to submit a group to the leader.
 type Attempt = std::result::Result<GroupOutcome, SubmitError>;
 
-/// Forwards this node's groups to the leader. Several may be in flight, and be applied in any order.
+/// Forwards this node's groups to the leader. Several groups may be in flight at once, and they may be applied in any
+/// order.
 pub(super) struct Forwarder {
     node: Node,
     leader: LeaderQueue,
@@ -52,8 +53,8 @@ struct Sequences {
     in_flight: BTreeSet<u64>,
 }
 
-/// A group's session and sequence number, which identify its retries. Once this value is dropped, later groups
-/// acknowledge the group's outcome.
+/// A group's session and sequence number, by which the state machine recognises retries. After this value is dropped,
+/// later groups report to the state machine that this group's outcome is no longer needed.
 struct GroupId {
     session: Arc<Session>,
     sequence: u64,
@@ -69,12 +70,13 @@ impl Forwarder {
         Self { node, leader, file, top, session: tokio::sync::Mutex::default() }
     }
 
-    /// Gets a group applied by the leader. Each caller receives a result or an error by its own deadline.
+    /// Sends a group of commands to the leader, and replies to its callers. Each caller receives a result or an error
+    /// by its own deadline.
     pub(super) async fn deliver(&self, mut callers: Callers) {
         let result = self.submit_with_retries(&mut callers).await;
         // Denials are counted here, where the commands are still available, so that no request has to copy its names.
         for (command, outcome) in callers.commands().iter().zip(result.iter().flatten()) {
-            self.top.record(command.operations(), outcome);
+            self.top.record_denials(command.operations(), outcome);
         }
         callers.reply_all(result);
     }
@@ -89,12 +91,12 @@ impl Forwarder {
         let mut unknown = false;
         loop {
             if !unknown {
-                callers.drop_abandoned(no_leader)?;
+                callers.drop_abandoned(no_leader_error)?;
             }
             let group = group_id.to_group(callers.commands());
             let was = self.node.leadership();
             callers.leader = self.leader_id(was);
-            match callers.wait_for(self.attempt(was, group), Error::unknown_outcome).await? {
+            match callers.await_step(self.submit_once(was, group), Error::unknown_outcome).await? {
                 Ok(GroupOutcome::Done(outcomes)) => return Ok(outcomes),
                 Ok(GroupOutcome::SessionUnknown) if !unknown => {
                     // This group was never applied, so a new session is safe.
@@ -115,8 +117,8 @@ impl Forwarder {
             if let Err(error) = self.node.check_quorum() {
                 return Err(if unknown { Error::unknown_outcome() } else { error });
             }
-            let late = if unknown { Error::unknown_outcome } else { no_leader };
-            callers.wait_for(self.wait_to_retry(was), late).await?;
+            let late = if unknown { Error::unknown_outcome } else { no_leader_error };
+            callers.await_step(self.wait_to_retry(was), late).await?;
         }
     }
 
@@ -133,11 +135,11 @@ impl Forwarder {
     async fn wait_to_retry(&self, previous: Leadership) {
         tokio::select! {
             () = sleep(RETRY_INTERVAL) => {}
-            () = self.node.leadership_changed_from(previous) => {}
+            () = self.node.wait_for_leader_change(previous) => {}
         }
     }
 
-    async fn attempt(&self, leadership: Leadership, group: Group) -> Attempt {
+    async fn submit_once(&self, leadership: Leadership, group: Group) -> Attempt {
         let submitted = async {
             match leadership {
                 Leadership::Local { .. } => self.leader.submit(group).await,
@@ -149,7 +151,7 @@ impl Forwarder {
             biased;
             attempt = submitted => attempt,
             // A partitioned or paused leader does not reply, but its successor will.
-            () = self.node.leadership_changed_from(leadership) => Err(SubmitError::Unknown),
+            () = self.node.wait_for_leader_change(leadership) => Err(SubmitError::Unknown),
         }
     }
 
@@ -162,13 +164,17 @@ impl Forwarder {
     }
 
     /// Returns the next group id in this node's session. Opens a new session if there is none, or if the current
-    /// session's number is `ended`.
+    /// session is `expired_session`.
     ///
     /// # Errors
     /// `NoLeader` if there is no quorum, or no caller is waiting. Nothing was changed.
-    async fn next_group_id(&self, callers: &mut Callers, ended: Option<u64>) -> Result<GroupId> {
-        let mut current = callers.wait_for(self.session.lock(), no_leader).await?;
-        current.take_if(|session| Some(session.number) == ended);
+    async fn next_group_id(
+        &self,
+        callers: &mut Callers,
+        expired_session: Option<u64>,
+    ) -> Result<GroupId> {
+        let mut current = callers.await_step(self.session.lock(), no_leader_error).await?;
+        current.take_if(|session| Some(session.number) == expired_session);
         if let Some(session) = &*current {
             return Ok(session.next_group_id());
         }
@@ -179,11 +185,11 @@ impl Forwarder {
             // clients.
             let (seed, version) =
                 (self.file.seed_command(&self.node), self.node.progress().borrow().version);
-            seed.iter().try_for_each(|seed| super::check_version(seed.version(), version))?;
+            seed.iter().try_for_each(|seed| super::check_version(seed.min_version(), version))?;
             let commands = seed.into_iter().chain([open.clone()]);
             // A second session is harmless, so an unknown outcome is treated like a rejection.
             let group = Group::outside_session(commands.collect());
-            let attempt = callers.wait_for(self.attempt(was, group), no_leader).await?;
+            let attempt = callers.await_step(self.submit_once(was, group), no_leader_error).await?;
             if let Ok(GroupOutcome::Done(outcomes)) = &attempt
                 && let Some(Outcome::SessionOpened { session }) = outcomes.last()
             {
@@ -192,18 +198,18 @@ impl Forwarder {
                 return Ok(current.insert(Arc::new(opened)).next_group_id());
             }
             self.node.check_quorum()?;
-            callers.wait_for(self.wait_to_retry(was), no_leader).await?;
+            callers.await_step(self.wait_to_retry(was), no_leader_error).await?;
         }
     }
 }
 
 impl Session {
-    fn sequences(&self) -> MutexGuard<'_, Sequences> {
+    fn lock_sequences(&self) -> MutexGuard<'_, Sequences> {
         self.sequences.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn next_group_id(self: &Arc<Self>) -> GroupId {
-        let mut sequences = self.sequences();
+        let mut sequences = self.lock_sequences();
         sequences.last += 1;
         let sequence = sequences.last;
         sequences.in_flight.insert(sequence);
@@ -215,17 +221,17 @@ impl GroupId {
     fn to_group(&self, commands: Arc<Vec<Command>>) -> Group {
         let Self { session, sequence } = self;
         // Earlier groups have their outcomes, or are not sent again.
-        let acked_below = *session.sequences().in_flight.first().unwrap_or(sequence);
+        let acked_below = *session.lock_sequences().in_flight.first().unwrap_or(sequence);
         Group { session: session.number, sequence: *sequence, acked_below, commands }
     }
 }
 
 impl Drop for GroupId {
     fn drop(&mut self) {
-        self.session.sequences().in_flight.remove(&self.sequence);
+        self.session.lock_sequences().in_flight.remove(&self.sequence);
     }
 }
 
-fn no_leader() -> Error {
+fn no_leader_error() -> Error {
     Code::NoLeader.into()
 }

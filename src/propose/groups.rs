@@ -22,10 +22,10 @@ use crate::bounds::{
     GROUP_BYTES_MAX, GROUP_COMMANDS_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
 };
 
-/// Interval between checks for timed-out requests while the window is full.
+/// Interval between checks for timed-out requests, while the limit of groups in flight is reached.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The size of this node's queue.
+/// The number and total size of the requests in this node's proposal queue.
 #[derive(Default)]
 pub(super) struct Backlog {
     requests: AtomicUsize,
@@ -51,7 +51,7 @@ impl Backlog {
     }
 
     /// Returns the number of queued requests, and their total size in bytes.
-    pub(super) fn size(&self) -> (usize, usize) {
+    pub(super) fn requests_and_bytes(&self) -> (usize, usize) {
         (self.requests.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
 }
@@ -65,9 +65,9 @@ pub(super) struct Queue {
     backlog: Arc<Backlog>,
 }
 
-/// Forms groups and sends them. Requests that arrive while the window is full form the next group. Runs until the queue
-/// is closed.
-pub(super) async fn run(node: Node, forwarder: Forwarder, mut queue: Queue) {
+/// Collects queued requests into groups, and sends them to the leader. Requests that arrive while the limit of groups
+/// in flight is reached form the next group. Runs until the queue is closed.
+pub(super) async fn send_groups(node: Node, forwarder: Forwarder, mut queue: Queue) {
     let mut window = Window::new(GROUP_BYTES_MAX);
     while let Some(group) = window.drive_until(queue.next_group()).await {
         if group.is_empty() {
@@ -79,7 +79,7 @@ pub(super) async fn run(node: Node, forwarder: Forwarder, mut queue: Queue) {
         tokio::select! {
             biased;
             () = window.wait_for_capacity(node.round_trip()) => {}
-            never = queue.expire() => match never {},
+            never = queue.fail_timed_out() => match never {},
         }
     }
 }
@@ -113,11 +113,11 @@ impl Queue {
         }
         self.backlog.release(group.len(), bytes);
         let now = Instant::now();
-        Some(group.into_iter().filter_map(|pending| dequeue(pending, now)).collect())
+        Some(group.into_iter().filter_map(|pending| keep_if_awaited(pending, now)).collect())
     }
 
     /// Fails requests that time out in the queue. Runs until dropped.
-    async fn expire(&mut self) -> Infallible {
+    async fn fail_timed_out(&mut self) -> Infallible {
         loop {
             sleep(EXPIRY_INTERVAL).await;
             while let Ok(pending) = self.arriving.try_recv() {
@@ -133,16 +133,16 @@ impl Queue {
                     return Some(pending);
                 }
                 self.backlog.release(1, pending.bytes);
-                dequeue(pending, now)
+                keep_if_awaited(pending, now)
             });
             self.waiting = still_waiting.collect();
         }
     }
 }
 
-/// Records how long a request was queued. If it has timed out or its caller has disconnected, fails it and returns
-/// `None`.
-fn dequeue(pending: Pending, now: Instant) -> Option<Pending> {
+/// Records how long a request was queued, and returns the request. If the request has timed out or its caller has
+/// disconnected, sends an error and returns `None`.
+fn keep_if_awaited(pending: Pending, now: Instant) -> Option<Pending> {
     metrics().queue_seconds.observe(now.duration_since(pending.since).as_secs_f64());
     if let Some(traced) = &pending.traced {
         traced.add_child("queue", pending.since.into_std(), now.into_std(), None);
@@ -183,14 +183,14 @@ mod tests {
         }
         let second = receivers.pop().unwrap();
         tokio::select! {
-            never = queue.expire() => match never {},
+            never = queue.fail_timed_out() => match never {},
             result = second => assert_eq!(result.unwrap().unwrap_err().code.as_str(), "overloaded"),
         }
         assert!(since.elapsed() <= Duration::from_secs(1) + EXPIRY_INTERVAL);
-        assert_eq!(backlog.size(), (1, 10));
+        assert_eq!(backlog.requests_and_bytes(), (1, 10));
         assert!(receivers[0].try_recv().is_err(), "it has time left");
         let group = queue.next_group().await.unwrap();
-        assert_eq!((group.len(), backlog.size()), (1, (0, 0)));
+        assert_eq!((group.len(), backlog.requests_and_bytes()), (1, (0, 0)));
         assert!(queue.next_group().now_or_never().is_none());
     }
 
@@ -203,6 +203,6 @@ mod tests {
         backlog.release(1, PROPOSAL_QUEUE_BYTES_MAX);
         assert!((0..PROPOSAL_QUEUE_MAX).all(|_| backlog.try_reserve(1)));
         assert!(!backlog.try_reserve(1));
-        assert_eq!(backlog.size(), (PROPOSAL_QUEUE_MAX, PROPOSAL_QUEUE_MAX));
+        assert_eq!(backlog.requests_and_bytes(), (PROPOSAL_QUEUE_MAX, PROPOSAL_QUEUE_MAX));
     }
 }

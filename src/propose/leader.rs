@@ -44,7 +44,7 @@ pub struct LeaderQueue {
 impl LeaderQueue {
     pub(super) fn start(node: Node, tasks: &mut Tasks) -> Self {
         let (queue, waiting) = mpsc::channel(LEADER_QUEUE_MAX);
-        tasks.spawn("log entries", run(node, waiting));
+        tasks.spawn("log entries", propose_batches(node, waiting));
         Self { queue }
     }
 
@@ -61,11 +61,12 @@ impl LeaderQueue {
     }
 }
 
-/// Proposes batches. Groups that arrive while the window is full form the next batch.
-async fn run(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
+/// Proposes the queued groups to Raft in batches. Groups that arrive while the limit of batches in flight is reached
+/// form the next batch.
+async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
     let (mut window, mut expected) = (Window::new(BATCH_BYTES_MAX), ExpectedGroups::default());
     while let Some(first) = window.drive_until(waiting.recv()).await {
-        let mut submitted = gather(first, &mut waiting, std::mem::take(&mut expected)).await;
+        let mut submitted = collect_batch(first, &mut waiting, std::mem::take(&mut expected)).await;
         // Drops groups whose nodes have given up.
         submitted.retain(|submitted| !submitted.reply.is_closed());
         if submitted.is_empty() {
@@ -75,12 +76,12 @@ async fn run(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
         let sessions = groups.iter().map(|group| group.session);
         let sessions = sessions.filter(|session| *session != NO_SESSION).collect();
         // A batch that moves the clock is in flight alone, because the time of the next one depends on its result.
-        let is_alone = !node.knows_time() || groups.iter().any(is_setting_clock);
+        let is_alone = !node.is_time_known() || groups.iter().any(is_setting_clock);
         if is_alone {
             window.drain().await;
         }
         let began = Instant::now();
-        let appended = window.drive_until(append(&node, groups)).await;
+        let appended = window.drive_until(append_batch(&node, groups)).await;
         let starts_clock = appended.as_ref().is_ok_and(|(stamp, _)| stamp.start_at_ms.is_some());
         let bytes = submitted.iter().map(|submitted| submitted.bytes).sum();
         window.push(bytes, async move {
@@ -105,11 +106,12 @@ fn is_setting_clock(group: &Group) -> bool {
     operations.any(|operation| matches!(operation, Operation::SetClock { .. }))
 }
 
-/// The sessions whose next groups are worth waiting for, and until when.
+/// The sessions from which the leader expects another group soon, and the deadline for waiting for them.
 ///
 /// All nodes with groups in the last batch get its outcomes at the same time. If their clients continue, their next
-/// groups arrive within a fraction of a millisecond of each other. An entry costs as much as twenty checks, and a group
-/// that misses it waits until that entry is applied.
+/// groups arrive within a fraction of a millisecond of each other. Waiting for these groups is worthwhile, because a
+/// log entry costs as much as twenty checks. Also, a group that arrives too late for a batch must wait until that batch
+/// is applied.
 #[derive(Default)]
 struct ExpectedGroups {
     sessions: BTreeSet<u64>,
@@ -117,7 +119,7 @@ struct ExpectedGroups {
 }
 
 /// Collects the next batch: all waiting groups, and the expected groups if they arrive in time.
-async fn gather(
+async fn collect_batch(
     first: QueuedGroup,
     waiting: &mut mpsc::Receiver<QueuedGroup>,
     mut expected: ExpectedGroups,
@@ -145,7 +147,7 @@ async fn gather(
 
 /// Builds a batch from `groups`, and appends it to the log. The returned future yields the outcome of each group, in
 /// order.
-async fn append(
+async fn append_batch(
     node: &Node,
     mut groups: Vec<Group>,
 ) -> Result<(BatchTime, impl Future<Output = Result<Vec<GroupOutcome>, ProposeError>>), ProposeError>
@@ -164,7 +166,7 @@ async fn append(
     tokio::select! {
         biased;
         may_propose = may_propose => may_propose?,
-        () = node.leadership_changed_from(Leadership::Local { term }) => {
+        () = node.wait_for_leader_change(Leadership::Local { term }) => {
             return Err(ProposeError::NotLeader);
         }
     }

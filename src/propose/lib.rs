@@ -84,13 +84,13 @@ impl Pending {
 pub struct Proposer {
     node: Node,
     file: Arc<NodeFile>,
-    /// Whether this node's bindings matched the cluster's at the last comparison.
+    /// Whether this node's bindings matched the cluster's bindings when they were last compared.
     bindings_agree: Arc<AtomicBool>,
     /// The limiters with the most denials.
     top: Arc<TopK>,
     quota_warnings: Arc<QuotaWarnings>,
     queue: mpsc::UnboundedSender<Pending>,
-    /// The size of the queue, which enforces its bounds.
+    /// The number and total size of the queued commands, used to enforce the queue's limits.
     backlog: Arc<Backlog>,
 }
 
@@ -158,7 +158,7 @@ impl Proposer {
     ///
     /// # Errors
     /// As [`Proposer::execute`], but not `InsufficientStorage`.
-    pub async fn configure(
+    pub async fn replace_settings(
         &self,
         settings: Settings,
         usage_retention_ms: Option<u64>,
@@ -196,7 +196,7 @@ impl Proposer {
         if self.bindings_agree.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let record = SettingsRecord::load(self.node.state()).map_err(Error::unreadable)?;
+        let record = SettingsRecord::load(self.node.state()).map_err(Error::read_failed)?;
         self.file.binding_conflict(&record).map_or(Ok(()), |why| Err(Error::unavailable(why)))
     }
 
@@ -207,20 +207,21 @@ impl Proposer {
         namespace: Option<NamespaceId>,
         limit: usize,
     ) -> (u64, Vec<LimiterDenials>) {
-        self.top.list(namespace, limit, self.node.now_ms())
+        self.top.most_denied(namespace, limit, self.node.now_ms())
     }
 
     /// Returns the namespaces that were near a quota in the last hour. The value is true if a quota has recently
     /// rejected a write.
     pub fn namespaces_near_quota(&self) -> BTreeMap<NamespaceId, bool> {
-        self.quota_warnings.namespaces(self.node.steady_ms())
+        self.quota_warnings.namespaces_near_quota(self.node.steady_ms())
     }
 
-    /// Checks that the log may contain commands of `version`. Waits if all nodes support it and the leader is about to
-    /// raise the log's version: in a new cluster, or at the end of an upgrade.
+    /// Checks that the cluster has enabled the command format `version`. If all nodes support that version but the
+    /// leader has not enabled it yet, waits for the leader. This happens in a new cluster, and at the end of an
+    /// upgrade.
     async fn require_version(&self, version: u8) -> Result<()> {
         let mut progress = self.node.progress();
-        if progress.borrow().version < version && self.node.common_version() >= Some(version) {
+        if progress.borrow().version < version && self.node.common_version_max() >= Some(version) {
             let raised = progress.wait_for(|progress| progress.version >= version);
             // If the version is not raised in time, the request is rejected.
             let _ = tokio::time::timeout_at(deadline::current() - DEADLINE_MARGIN, raised).await;
@@ -235,14 +236,14 @@ impl Proposer {
     pub async fn propose(&self, command: Command) -> Result<Outcome> {
         self.node.check_quorum()?;
         if command.needs_disk_space() {
-            self.node.check_disks()?;
+            self.node.check_disk_space()?;
         }
         self.submit(command).await
     }
 
     /// Queues a command and waits for its outcome, until the request's deadline.
     async fn submit(&self, command: Command) -> Result<Outcome> {
-        self.require_version(command.version()).await?;
+        self.require_version(command.min_version()).await?;
         let bytes = codec::encoded_len(&command);
         if bytes > COMMAND_BYTES_MAX {
             let message = "the request is too large for the log: send fewer entries at once";
@@ -264,8 +265,8 @@ impl Proposer {
     }
 
     /// Returns how full this node's queue is, in percent of its request limit or its byte limit, whichever is higher.
-    pub fn queue_percent(&self) -> usize {
-        let (requests, bytes) = self.backlog.size();
+    pub fn queue_fill_percent(&self) -> usize {
+        let (requests, bytes) = self.backlog.requests_and_bytes();
         (requests * 100 / PROPOSAL_QUEUE_MAX).max(bytes * 100 / PROPOSAL_QUEUE_BYTES_MAX)
     }
 
@@ -275,17 +276,19 @@ impl Proposer {
     /// # Errors
     /// If the state cannot be read.
     pub fn expiry_delay_ms(&self) -> io::Result<u64> {
-        observe::update_alarm_delay(&self.node)
+        observe::measure_expiry_delay_ms(&self.node)
     }
 
     /// Updates the gauges for this node's queue and for open reservations.
     pub fn update_gauges(&self) {
-        gauges().queue_requests.set(i64::try_from(self.backlog.size().0).unwrap_or(i64::MAX));
-        observe::update_reservations(&self.node);
+        gauges()
+            .queue_requests
+            .set(i64::try_from(self.backlog.requests_and_bytes().0).unwrap_or(i64::MAX));
+        observe::update_reservation_gauge(&self.node);
     }
 }
 
-/// Fails with `NotYetSupported` if a command needs a newer version than the log's `version`.
+/// Fails with `NotYetSupported` if a command needs a newer format version than the cluster has enabled.
 fn check_version(needed: u8, version: u8) -> Result<()> {
     if needed <= version { Ok(()) } else { Err(Code::NotYetSupported.into()) }
 }
@@ -300,11 +303,11 @@ pub struct Proposals {
     pub tasks: Tasks,
 }
 
-/// Starts a node's proposal pipeline: its queues, the alarm ticker, and the tasks that raise the log's version and seed
-/// the settings from `file`.
-pub fn start(node: &Node, file: NodeFile) -> Proposals {
+/// Starts a node's proposal pipeline: its queues, and the tasks that propose ticks, enable newer command versions, and
+/// submit the initial settings from `file`.
+pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
     let file = Arc::new(file);
-    let mut tasks = node.essential().tasks();
+    let mut tasks = node.essential_tasks().new_task_set();
     let leader = LeaderQueue::start(node.clone(), &mut tasks);
     let (queue, arriving) = mpsc::unbounded_channel();
     let backlog = Arc::new(Backlog::default());
@@ -312,18 +315,18 @@ pub fn start(node: &Node, file: NodeFile) -> Proposals {
     let top = Arc::new(TopK::default());
     let forwarder =
         forward::Forwarder::new(node.clone(), leader.clone(), file.clone(), top.clone());
-    tasks.spawn("proposals", groups::run(node.clone(), forwarder, waiting));
-    tasks.spawn("clock", ticker::start_clock(node.clone(), leader.clone()));
-    tasks.spawn("alarms", ticker::run(node.clone(), leader.clone()));
-    tasks.spawn("version", version::run(node.clone(), leader.clone()));
+    tasks.spawn("proposals", groups::send_groups(node.clone(), forwarder, waiting));
+    tasks.spawn("clock", ticker::keep_clock_started(node.clone(), leader.clone()));
+    tasks.spawn("alarms", ticker::propose_ticks(node.clone(), leader.clone()));
+    tasks.spawn("version", version::upgrade_command_version(node.clone(), leader.clone()));
     let quota_warnings = Arc::new(QuotaWarnings::default());
     let warnings = quota_warnings.clone();
     node.on_events(move |now_ms, events| {
-        observe::count_events(events);
+        observe::count_tick_events(events);
         warnings.record_events(now_ms, events);
     });
     let (node, bindings_agree) = (node.clone(), Arc::default());
     let proposer = Proposer { node, file, bindings_agree, top, quota_warnings, queue, backlog };
-    tasks.spawn("settings", file::run(proposer.clone()));
+    tasks.spawn("settings", file::sync_settings(proposer.clone()));
     Proposals { proposer, leader, tasks }
 }

@@ -4,11 +4,11 @@ use std::io;
 use std::sync::LazyLock;
 
 use tallykeep_machine::limits::reservation;
-use tallykeep_machine::{Decision, Event, OperationResult, Outcome, next_alarm};
+use tallykeep_machine::{Decision, Event, OperationResult, Outcome, next_tick_ms};
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::metrics::{IntCounter, gauges, metrics};
 
-/// Counters that are looked up only once, because every check uses them.
+/// The metric counters for check outcomes. They are cached, because every check increments one of them.
 struct CheckCounters {
     admitted: IntCounter,
     admitted_by_shadow: IntCounter,
@@ -24,12 +24,13 @@ static CHECKS: LazyLock<CheckCounters> = LazyLock::new(|| {
     }
 });
 
-/// Counts the checks in `outcome`. Skips replayed outcomes, which were counted before.
+/// Updates the metrics for the checks in `outcome`. Skips the stored outcomes of idempotent retries, which were counted
+/// before.
 pub(super) fn count_checks(outcome: &Outcome) {
     match outcome {
         Outcome::Checked(decision) => count_check(decision),
         Outcome::CheckedAll { decisions, .. } | Outcome::Hit { decisions, .. } => {
-            count_together(decisions)
+            count_atomic_check(decisions)
         }
         Outcome::Several(results) => {
             let now = results.iter().filter(|result| !result.replayed);
@@ -39,8 +40,9 @@ pub(super) fn count_checks(outcome: &Outcome) {
     }
 }
 
-/// Counts checks that were decided together. If any was denied, only the denied checks are counted.
-fn count_together(decisions: &[Decision]) {
+/// Updates the metrics for the decisions of one atomic check. If any check was denied, only the denied checks are
+/// counted.
+fn count_atomic_check(decisions: &[Decision]) {
     let is_admitted = decisions.iter().all(|decision| decision.limit_decision.allowed);
     let decided =
         decisions.iter().filter(|decision| is_admitted || !decision.limit_decision.allowed);
@@ -56,8 +58,8 @@ fn count_check(decision: &Decision) {
     counter.inc();
 }
 
-/// Counts ticks, and what they have removed.
-pub(super) fn count_events(events: &[Event]) {
+/// Updates the metrics for ticks, and for the expired data that they removed.
+pub(super) fn count_tick_events(events: &[Event]) {
     for event in events {
         if let Event::Ticked(done) = event {
             let metrics = metrics();
@@ -71,8 +73,8 @@ pub(super) fn count_events(events: &[Event]) {
 }
 
 /// Updates the gauge of open reservations.
-pub(super) fn update_reservations(node: &Node) {
-    match reservation::totals(node.state()) {
+pub(super) fn update_reservation_gauge(node: &Node) {
+    match reservation::load_totals(node.state()) {
         Ok(all) => {
             let reservations = i64::try_from(all.open).unwrap_or(i64::MAX);
             gauges().reservations.set(reservations);
@@ -81,11 +83,11 @@ pub(super) fn update_reservations(node: &Node) {
     }
 }
 
-/// Returns how long the oldest alarm has been overdue, in ms, and updates its gauge. Returns 0 unless this node is the
-/// leader.
-pub(super) fn update_alarm_delay(node: &Node) -> io::Result<u64> {
+/// Returns how long the oldest scheduled expiry has been overdue, in ms, and updates the gauge for this delay. Returns
+/// 0 unless this node is the leader.
+pub(super) fn measure_expiry_delay_ms(node: &Node) -> io::Result<u64> {
     let alarm = match node.leadership() {
-        Leadership::Local { .. } => next_alarm(node.state(), node.steady_ms())?,
+        Leadership::Local { .. } => next_tick_ms(node.state(), node.steady_ms())?,
         _ => None,
     };
     let overdue_ms = alarm.map_or(0, |at_ms| node.steady_ms().saturating_sub(at_ms));

@@ -31,13 +31,13 @@ impl QuotaWarnings {
                 Event::Configured => {
                     self.warnings.lock().unwrap_or_else(PoisonError::into_inner).clear();
                 }
-                Event::NearQuota(near) => self.warn(now_ms, near),
+                Event::NearQuota(near) => self.record_warning(now_ms, near),
                 Event::Ticked(_) => {}
             }
         }
     }
 
-    fn warn(&self, now_ms: u64, near: &NearQuota) {
+    fn record_warning(&self, now_ms: u64, near: &NearQuota) {
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (near.namespace, near.object);
         if warnings.len() >= QUOTA_WARNINGS_MAX && !warnings.contains_key(&key) {
@@ -56,7 +56,7 @@ impl QuotaWarnings {
     }
 
     /// Returns the namespaces that are near a quota. The value is true if a quota has recently rejected a write.
-    pub(super) fn namespaces(&self, now_ms: u64) -> BTreeMap<NamespaceId, bool> {
+    pub(super) fn namespaces_near_quota(&self, now_ms: u64) -> BTreeMap<NamespaceId, bool> {
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
         warnings.retain(|_, warning| warning.is_recent(now_ms));
         let mut namespaces = BTreeMap::<_, bool>::new();
@@ -116,9 +116,10 @@ mod tests {
     #[test]
     fn warnings_last_for_a_while_and_are_bounded() {
         let warnings = QuotaWarnings::default();
-        let has_rejected = |now_ms| warnings.namespaces(now_ms).get(&NamespaceId([1; 8])).copied();
+        let has_rejected =
+            |now_ms| warnings.namespaces_near_quota(now_ms).get(&NamespaceId([1; 8])).copied();
         let count = |now_ms| {
-            warnings.namespaces(now_ms);
+            warnings.namespaces_near_quota(now_ms);
             warnings.warnings.lock().unwrap().len() as u64
         };
         let note = |now_ms, near: Vec<NearQuota>| {

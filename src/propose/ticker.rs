@@ -4,48 +4,53 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use tallykeep_machine::{Command, Group, GroupOutcome, Outcome, next_alarm};
+use tallykeep_machine::{Command, Group, GroupOutcome, Outcome, next_tick_ms};
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::metrics::metrics;
 
 use super::file;
 use super::leader::LeaderQueue;
 
-/// Interval between reads of the next alarm, which a command may have moved to an earlier time.
+/// Interval at which the leader rereads the time of the next scheduled expiry, because a command may have scheduled an
+/// earlier expiry.
 const POLL_INTERVAL: Duration = Duration::from_millis(POLL_INTERVAL_MS);
 const POLL_INTERVAL_MS: u64 = 500;
-/// Minimum interval between ticks, unless the previous tick left work undone. Under load something is always due, and
-/// one tick per window would cost as much as the checks. Only expired reservations wait for a tick.
+/// Minimum interval between ticks, unless the previous tick left expired data behind. Under load, some data is always
+/// due to expire, and a tick for every expired window would cost as much as the checks themselves. The delay affects
+/// only the release of expired reservations.
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Maximum interval between ticks, in ms. Sessions have no alarms, so they need regular ticks. Also, after a restart of
-/// all nodes, the time since the last batch counts as skipped, and a long skip needs an operator's confirmation.
+/// Maximum interval between ticks, in ms. Regular ticks are needed for two reasons. Idle sessions are removed by ticks,
+/// but do not schedule them. And after a restart of all nodes, the time since the last batch counts as downtime, which
+/// an operator must confirm if it is long.
 const TICK_INTERVAL_MS_MAX: u64 = 30_000;
 
-/// Proposes an empty batch whenever this node is the leader and has to establish the time, which reads wait for. Runs
-/// until dropped.
-pub(super) async fn start_clock(node: Node, leader: LeaderQueue) {
+/// Proposes an empty batch whenever this node is the leader and must initialize the cluster's clock. Reads are blocked
+/// until the clock is initialized. Runs until dropped.
+pub(super) async fn keep_clock_started(node: Node, leader: LeaderQueue) {
     loop {
         let was = node.leadership();
         if node.clock_needs_batch() {
             // After a failure, the batch is still needed in the next round.
             let _ = leader.submit(Group::outside_session(Vec::new())).await;
         }
-        let _ = timeout(POLL_INTERVAL, node.leadership_changed_from(was)).await;
+        let _ = timeout(POLL_INTERVAL, node.wait_for_leader_change(was)).await;
     }
 }
 
-/// Proposes a tick whenever an alarm is due, while this node is the leader. Runs until dropped.
-pub(super) async fn run(node: Node, leader: LeaderQueue) {
+/// Proposes a tick whenever data is due to expire, while this node is the leader. Runs until dropped.
+pub(super) async fn propose_ticks(node: Node, leader: LeaderQueue) {
     // A new cluster has no time yet. If this fails, the node is stopping.
     let _ = node.progress().wait_for(|progress| progress.steady_ms > 0).await;
     let mut latest_ms = node.steady_ms() + TICK_INTERVAL_MS_MAX;
     loop {
-        if !matches!(node.leadership(), Leadership::Local { .. }) || !file::is_seeded(&node) {
+        if !matches!(node.leadership(), Leadership::Local { .. })
+            || !file::has_initial_settings(&node)
+        {
             sleep(POLL_INTERVAL).await;
             continue;
         }
-        let due = match next_alarm(node.state(), node.steady_ms() + POLL_INTERVAL_MS) {
+        let due = match next_tick_ms(node.state(), node.steady_ms() + POLL_INTERVAL_MS) {
             Ok(alarm) => alarm.map_or(latest_ms, |at_ms| at_ms.min(latest_ms)),
             Err(error) => {
                 tracing::error!(%error, "cannot read the alarms");

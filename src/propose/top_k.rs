@@ -17,7 +17,7 @@ use tallykeep_machine::{NamespaceId, ObjectRef, Operation, Outcome};
 
 use crate::bounds::{TOP_LIMITERS, TOP_PERIOD_MS};
 
-/// Maximum number of limiters in one set.
+/// Maximum number of limiters in one hash bucket (`Set`) of the top-k sketch.
 const SET_SLOTS: usize = 8;
 
 /// A top-k sketch of the limiters with the most denials.
@@ -28,7 +28,7 @@ pub(super) struct TopK {
 
 #[derive(Default)]
 struct Set {
-    /// The current period, counted from the Unix epoch.
+    /// The number of the current counting period since the Unix epoch.
     period: u64,
     slots: Vec<Slot>,
 }
@@ -45,7 +45,7 @@ struct Slot {
 #[derive(Clone, Copy, Default)]
 struct Estimate {
     count: u64,
-    /// The part of `count` that may belong to another limiter.
+    /// The maximum overestimate: the part of `count` that may have been inherited from an evicted limiter.
     error: u64,
 }
 
@@ -71,11 +71,11 @@ impl Default for TopK {
 
 impl TopK {
     /// Counts the denied checks among the operations of one command, given the command's outcome.
-    pub(super) fn record(&self, operations: &[Operation], outcome: &Outcome) {
+    pub(super) fn record_denials(&self, operations: &[Operation], outcome: &Outcome) {
         let (checks, decisions) = match (operations, outcome) {
             (_, Outcome::Several(results)) => {
                 for (operation, result) in operations.iter().zip(results) {
-                    self.record(from_ref(operation), &result.outcome);
+                    self.record_denials(from_ref(operation), &result.outcome);
                 }
                 return;
             }
@@ -99,7 +99,7 @@ impl TopK {
     fn record_denial(&self, object: &ObjectRef, identifier: &str, now_ms: u64) {
         let hash = self.hashes.hash_one((object.id, identifier));
         let mut set = lock(&self.sets[hash as usize % self.sets.len()]);
-        set.rotate_to(now_ms / TOP_PERIOD_MS);
+        set.start_period(now_ms / TOP_PERIOD_MS);
         if let Some(slot) = set.slots.iter_mut().find(|slot| slot.hash == hash) {
             slot.now.count += 1;
             return;
@@ -124,7 +124,7 @@ impl TopK {
 
     /// Returns the start of the counted period, in ms since the Unix epoch, and the limiters with the most denials.
     /// With a `namespace`, only its limiters are included.
-    pub(super) fn list(
+    pub(super) fn most_denied(
         &self,
         namespace: Option<NamespaceId>,
         limit: usize,
@@ -135,7 +135,7 @@ impl TopK {
         let mut all = Vec::new();
         for set in &self.sets {
             let mut set = lock(set);
-            set.rotate_to(period);
+            set.start_period(period);
             all.extend(set.slots.iter().filter(is_included).map(|slot| LimiterDenials {
                 object: slot.object.clone(),
                 identifier: slot.identifier.clone(),
@@ -153,9 +153,9 @@ impl TopK {
 }
 
 impl Set {
-    /// Switches to `period`. Ignores the period just before the current period, because this node's clock may be
-    /// slightly behind.
-    fn rotate_to(&mut self, period: u64) {
+    /// Starts counting in `period`. Does nothing if `period` directly precedes the current period, because this node's
+    /// clock may be slightly behind.
+    fn start_period(&mut self, period: u64) {
         // An even earlier period means that the clock was set back.
         if period == self.period || period + 1 == self.period {
             return;
@@ -209,7 +209,7 @@ mod tests {
                 top.record_denial(&object("a", &name), "it", 1_000);
             }
         }
-        let (since_ms, found) = top.list(None, heavy as usize, 1_000);
+        let (since_ms, found) = top.most_denied(None, heavy as usize, 1_000);
         assert_eq!(since_ms, 0);
         assert_eq!(found.len(), heavy as usize);
         for number in 0..heavy {
@@ -226,7 +226,7 @@ mod tests {
         let top = TopK::default();
         let period = TOP_PERIOD_MS;
         let counts = |now_ms| {
-            let (_, found) = top.list(None, 9, now_ms);
+            let (_, found) = top.most_denied(None, 9, now_ms);
             found.into_iter().map(|one| (one.identifier, one.denied)).collect::<Vec<_>>()
         };
         let (one, other) = (object("a", "x"), object("b", "x"));
@@ -237,7 +237,7 @@ mod tests {
         // A clock that is behind does not return to an earlier period.
         top.record_denial(&one, "i", period);
         assert_eq!(counts(2 * period), [pair("i", 4), pair("j", 2)]);
-        let (since_ms, of_one) = top.list(Some(one.namespace), 9, 2 * period);
+        let (since_ms, of_one) = top.most_denied(Some(one.namespace), 9, 2 * period);
         assert_eq!((since_ms, of_one.len()), (period, 1));
         assert_eq!(counts(3 * period), [pair("j", 2), pair("i", 1)]);
         assert_eq!(counts(5 * period), []);

@@ -9,18 +9,19 @@ use tallykeep_raft::{Leadership, Node};
 
 use super::leader::LeaderQueue;
 
-/// Interval at which the leader compares the log's version with the versions that the nodes support.
+/// Interval at which the leader compares the cluster's command format version with the versions that the nodes support.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Raises the log's version whenever this node is the leader and all nodes support a newer version. Runs until dropped.
-pub(super) async fn run(node: Node, leader: LeaderQueue) {
+/// Raises the cluster's command format version whenever this node is the leader and all nodes support a newer version.
+/// Runs until dropped.
+pub(super) async fn upgrade_command_version(node: Node, leader: LeaderQueue) {
     loop {
         sleep(POLL_INTERVAL).await;
         if !matches!(node.leadership(), Leadership::Local { .. }) {
             continue;
         }
         let in_force = node.progress().borrow().version;
-        let Some(version) = node.common_version().filter(|common| *common > in_force) else {
+        let Some(version) = node.common_version_max().filter(|common| *common > in_force) else {
             continue;
         };
         // A failure is retried after the next comparison.

@@ -13,15 +13,17 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::bounds::IN_FLIGHT_MAX;
 
-/// Minimum interval between two sends, which is the resolution of timers.
+/// Minimum interval between two sends. It equals the resolution of the runtime's timers.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Futures that are in flight. They make progress only while a method of the window is awaited.
+/// A flow control window: a bounded set of futures in flight. The futures make progress only while one of the window's
+/// methods is awaited.
 pub(super) struct Window<F> {
     in_flight: FuturesUnordered<F>,
     last_sent: Instant,
     bytes: usize,
-    /// Maximum number of bytes in flight. It is bounded because a node's other requests wait behind them on its links.
+    /// Maximum number of bytes in flight. The limit exists because the node's other requests queue behind these bytes
+    /// on the same connections.
     bytes_max: usize,
 }
 
@@ -45,7 +47,7 @@ impl<F: Future<Output = usize>> Window<F> {
     pub(super) async fn wait_for_capacity(&mut self, round_trip: Duration) {
         let (size, interval) = window_limits(round_trip);
         while self.in_flight.len() >= size || self.bytes >= self.bytes_max {
-            self.finish_one().await;
+            self.wait_for_one().await;
         }
         let next_at = self.last_sent + interval;
         if !self.is_empty() && Instant::now() < next_at {
@@ -60,11 +62,11 @@ impl<F: Future<Output = usize>> Window<F> {
     /// Waits until nothing is in flight.
     pub(super) async fn drain(&mut self) {
         while !self.is_empty() {
-            self.finish_one().await;
+            self.wait_for_one().await;
         }
     }
 
-    async fn finish_one(&mut self) {
+    async fn wait_for_one(&mut self) {
         self.bytes -= self.in_flight.next().await.expect("something is in flight");
     }
 
@@ -79,8 +81,8 @@ impl<F: Future<Output = usize>> Window<F> {
     }
 }
 
-/// Returns the maximum number of items in flight, and the minimum interval between two sends. A follower's group takes
-/// two round trips.
+/// Returns the maximum number of items in flight, and the minimum interval between two sends, for a network with this
+/// `round_trip` time. A group that a follower forwards takes two round trips to commit.
 fn window_limits(round_trip: Duration) -> (usize, Duration) {
     if round_trip < 2 * INTERVAL_MIN {
         return (1, Duration::ZERO);

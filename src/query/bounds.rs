@@ -13,7 +13,7 @@ pub const SEARCH_ROWS: usize = 100;
 pub const COUNT_GROUPS_MAX: usize = 10_000;
 /// A page of `/count` ends, with a cursor, once the values of its groups have this many bytes.
 pub const COUNT_BYTES_MAX: usize = 1024 * 1024;
-/// Maximum number of extents, or logs that predate the feed, that one page of `/feed` reads.
+/// Maximum number of extents that one page of `/feed` reads.
 pub const FEED_EXTENTS_MAX: usize = 4096;
 /// Maximum number of logs that a redaction's response lists, and that one step of its search inspects.
 pub const REDACT_LOGS_MAX: usize = 1000;
@@ -25,8 +25,8 @@ pub const READ_BYTES_MAX: usize = 1024 * 1024;
 pub const OBJECT_ROWS_MAX: usize = 20_000;
 /// Number of object rows read per scan.
 pub const READ_OBJECTS: usize = 1024;
-/// Maximum number of ways to split an object's name into type and identifier that are tried, one per colon. A type
-/// followed by an IPv6 address has nine.
+/// Maximum number of ways in which an object's name is tried as `type:identifier`, one for each colon. A type followed
+/// by an IPv6 address needs nine.
 pub const OBJECT_IDENTIFIERS_MAX: usize = 16;
 /// Maximum number of cells in a limiter for which exact sizes and the alarm time are computed.
 pub const OBJECT_CELLS_MAX: u64 = 10_000;

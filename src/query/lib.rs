@@ -26,7 +26,7 @@ use std::io;
 use tallykeep_machine::{Row, Table};
 use tallykeep_primitives::corruption::Corruption;
 
-pub use audit::archive::{ArchiveTask, archive_tasks, archived_until, is_archive_erasing};
+pub use audit::archive::{ArchiveTask, archive_tasks, archived_until, has_pending_archive_erasure};
 pub use audit::count::{Counts, Group, GroupBy, Grouping, count};
 pub use audit::csv::Csv;
 pub use audit::cursor::Cursor;

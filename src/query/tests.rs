@@ -24,7 +24,7 @@ fn namespace() -> Scope {
 
 /// Returns the model's result, in the filter's order.
 fn model(log: &Log, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
-    let mut found = log.brute_force(day, filter);
+    let mut found = log.filter_by_full_scan(day, filter);
     if filter.order == Order::Desc {
         found.reverse();
     }
@@ -151,7 +151,7 @@ proptest! {
     ) {
         let interval_ms = NonZeroU64::new(interval_ms);
         let mut expected = BTreeMap::new();
-        for body in log.brute_force(None, &filter) {
+        for body in log.filter_by_full_scan(None, &filter) {
             let entry: serde_json::Value = serde_json::from_slice(&body).unwrap();
             let at_ms = entry["timestamp"].as_u64().unwrap();
             let value = by.and_then(|by| entry.pointer(&format!("/{}", by.replace('.', "/"))));
@@ -344,7 +344,7 @@ fn a_time_range_finds_entries_outside_their_shards_day() {
 fn an_entry_under_a_colliding_term_is_not_taken_for_a_match() {
     let mut log = Log::default();
     let right = log.append(0, 1, TEXTS);
-    log.append_under(
+    log.append_with_terms(
         0,
         2,
         [Some("other"), None, None, None],
@@ -392,7 +392,7 @@ fn a_histogram_reads_few_entries_and_a_search_in_details_is_bounded() {
     let whole = count(Filter::default()).unwrap();
     assert_eq!((Vec::from_iter(whole.groups.into_values()), whole.cursor), (vec![2_000; 10], None));
 
-    let details = [(DetailsPath::parse("n").unwrap(), [Scalar::string("none")].into())].into();
+    let details = [(DetailsPath::parse("n").unwrap(), [Scalar::from_string("none")].into())].into();
     let part = count(Filter { details, ..Filter::default() }).unwrap();
     assert!(part.groups.is_empty() && part.cursor.is_some());
 }

@@ -42,7 +42,7 @@ tallykeep_peer::calls! {
     STATUS = 8: NodeAddress => Json<Status>, periodic();
     /// Returns the log index that must be applied before a linearizable read. Sent to the leader.
     READ_INDEX = 9: () => ReadIndex;
-    /// Compares the caller's history with the peer's.
+    /// Checks whether the caller and the peer have applied the same log entries, with the same results.
     COMPARE = 11: Option<Position> => CompareReply;
     /// Requests permission to rejoin after a loss of data. The request is the newest command version that the caller
     /// supports.
@@ -56,55 +56,58 @@ tallykeep_peer::calls! {
     LEADER_GONE = 20: () => Json<Status>;
 }
 
-/// Registers the handlers of Raft's calls. A snapshot replaces the state only after `before_install` has succeeded.
-pub fn route(
+/// Registers the handlers of Raft's RPCs. A received snapshot is installed only after `before_install` has succeeded.
+pub fn add_routes(
     router: &mut Router,
     node: &Node,
     before_install: impl Fn() -> BoxFuture<'static, io::Result<()>> + Send + Sync + 'static,
 ) {
     let inner = &node.inner;
-    router.add(APPEND, inner, async |inner, _, request| inner.handle_append(request).await);
-    router.add(VOTE, inner, async |inner, _, request| {
+    router.register(APPEND, inner, async |inner, _, request| inner.handle_append(request).await);
+    router.register(VOTE, inner, async |inner, _, request| {
         inner.gate.check_may_vote()?;
         inner.raft.vote(request).await.map_err(io::Error::other)
     });
-    router.add(PRE_VOTE, inner, async |inner, from, request| {
+    router.register(PRE_VOTE, inner, async |inner, from, request| {
         inner.gate.check_may_vote()?;
         let voted = inner.raft.pre_vote(request).await.map_err(io::Error::other)?;
         inner.tie_breaker.record_reply(from, &voted);
         Ok(voted)
     });
-    router.add(TRANSFER_LEADER, inner, async |inner, _, request| {
+    router.register(TRANSFER_LEADER, inner, async |inner, _, request| {
         inner.gate.check_may_vote()?;
         inner.raft.handle_transfer_leader(request).await.map_err(io::Error::other)
     });
-    router.add(SNAPSHOT_BEGIN, inner, async |inner, from, begin| {
+    router.register(SNAPSHOT_BEGIN, inner, async |inner, from, begin| {
         inner.begin_snapshot(from, begin).await
     });
-    router.add(SNAPSHOT_CHUNK, inner, async |inner, from, chunk| {
+    router.register(SNAPSHOT_CHUNK, inner, async |inner, from, chunk| {
         inner.transfers.write(from, chunk).await
     });
     let installing = (inner.clone(), Arc::new(before_install));
-    router.add(SNAPSHOT_END, &installing, async |(inner, before_install), from, end| {
+    router.register(SNAPSHOT_END, &installing, async |(inner, before_install), from, end| {
         inner.end_snapshot(from, end, before_install()).await
     });
-    router.add(STATUS, inner, async |inner, from, address| {
-        inner.addresses.set_reported(from, address);
+    router.register(STATUS, inner, async |inner, from, address| {
+        inner.addresses.set_self_reported(from, address);
         Ok(Json(Status { memory: inner.peer_record(from), ..inner.status() }))
     });
-    router.add(READ_INDEX, node.reads(), async |reads, _, ()| reads.read_index_for_peer().await);
     router
-        .add(COMPARE, inner, async |inner, _, position| Ok(inner.history.handle_compare(position)));
-    router.add(REJOIN, inner, async |inner, from, version_max| {
+        .register(READ_INDEX, node.reads(), async |reads, _, ()| reads.read_index_for_peer().await);
+    router.register(COMPARE, inner, async |inner, _, position| {
+        Ok(inner.history.handle_compare(position))
+    });
+    router.register(REJOIN, inner, async |inner, from, version_max| {
         inner.grant_rejoin(from, version_max).await
     });
-    router.add(CHANGE, inner, async |inner, _, change| Ok(inner.execute_change(change).await));
-    router.add(RESIGNED, inner, async |inner, _, ()| {
+    router.register(CHANGE, inner, async |inner, _, change| Ok(inner.execute_change(change).await));
+    router.register(RESIGNED, inner, async |inner, _, ()| {
         inner.wait_for_step_down().await;
         Ok(())
     });
-    router
-        .add(LEADER_GONE, inner, async |inner, _, ()| inner.confirm_leader_gone().await.map(Json));
+    router.register(LEADER_GONE, inner, async |inner, _, ()| {
+        inner.confirm_leader_gone().await.map(Json)
+    });
 }
 
 /// A value that is sent as JSON, so that builds with more or fewer fields remain compatible.

@@ -1,10 +1,12 @@
-//! This node's measurement of the cluster's steady time. [`tallykeep_machine::Clock`] converts steady time to a date.
+//! This node's measurement of the cluster's steady time. [`tallykeep_machine::Clock`] converts steady time to Unix
+//! time.
 //!
 //! Steady time advances with the monotonic clock. Followers adopt it from the leader's status, and a node that has just
 //! started adopts it from any node that knows it. So it survives leader changes and restarts, and is unaffected by wall
 //! clock jumps. Wall clocks are used only if a majority of them agrees, and only in two ways:
 //!
-//! - If no node knows the time, because all were down, the leader moves the date forward to the agreed wall clock time.
+//! - If no node knows the time, because all were down, the leader sets the cluster's clock forward to the agreed wall
+//!   clock time.
 //! - The leader slews: it runs the time slightly faster or slower to close a small gap to the agreed wall clock time.
 
 use std::sync::{MutexGuard, PoisonError};
@@ -23,7 +25,7 @@ use super::node::{Inner, Leadership, Node};
 
 /// Interval between comparisons of this node's time with the leader's time or with the wall clocks.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Slewing changes the clock rate by at most 1 / `SLEW_ONE_IN`.
+/// Slewing (gradual clock correction) changes the clock rate by at most 1 / `SLEW_ONE_IN`.
 const SLEW_ONE_IN: u32 = 20;
 /// Maximum error in a peer's reported time that is attributed to network delay, in ms.
 const SAMPLE_ERROR_MS_MAX: u64 = 250;
@@ -33,9 +35,11 @@ const SAMPLE_ERROR_MS_MAX: u64 = 250;
 pub struct SteadyTime {
     /// The time, in ms.
     pub ms: u64,
-    /// See [`tallykeep_machine::Clock::moves`].
+    /// Number of times that the cluster's clock had been set when this reading was taken. See
+    /// [`tallykeep_machine::Clock::moves`].
     pub moves: u64,
-    /// Whether the time was measured without a gap. If not, it only continues from the last batch's timestamp.
+    /// Whether steady time was measured without interruption. If not, the reading merely counts on from the last
+    /// batch's timestamp, and may be too low.
     pub is_known: bool,
 }
 
@@ -52,8 +56,8 @@ pub(super) struct PeerClock {
 pub struct BatchTime {
     /// The steady time, in ms.
     pub steady_ms: u64,
-    /// The date to which the batch must first move the clock, in ms since the Unix epoch. Set only if no node knows the
-    /// time.
+    /// The Unix time, in ms, to which the cluster's clock must be set before the batch is applied. `None` unless all
+    /// nodes have lost track of the time.
     pub start_at_ms: Option<u64>,
     term: u64,
     moves: u64,
@@ -70,20 +74,22 @@ pub(super) struct Timekeeper {
     read_at: Duration,
     /// The correction that slewing still has to apply, in µs.
     slew_us: i64,
-    /// Number of moves of the cluster's clock that `steady` reflects.
+    /// Number of times that the cluster's clock had been set when `steady` was last updated.
     moves: u64,
-    /// Whether `steady` was measured without a gap. If not, it only continues from the last batch's timestamp.
+    /// Whether `steady` was measured without interruption. If not, `steady` merely counts on from the last batch's
+    /// timestamp, and may be too low.
     is_known: bool,
     /// The last term in which this node was the leader and applied one of its own batches.
     stamped_term: u64,
 }
 
 impl Timekeeper {
-    /// Advances the time to the monotonic time `now`, and at least to the timestamp of the last applied batch.
+    /// Updates the steady time for the monotonic clock reading `now`. The result is never earlier than the timestamp of
+    /// the last applied batch.
     fn advance(&mut self, now: Duration, progress: &Progress) {
         let passed = now.saturating_sub(self.read_at);
         self.read_at = self.read_at.max(now);
-        if millis(passed) > CLOCK_ERROR_MS_MAX {
+        if to_millis(passed) > CLOCK_ERROR_MS_MAX {
             // A running node reads the time regularly, so this node was suspended or its monotonic clock has jumped.
             self.is_known = false;
         } else {
@@ -101,9 +107,9 @@ impl Timekeeper {
         self.steady = self.steady.max(stamp);
     }
 
-    /// Adopts the time of any peer that knows the time while this node does not. Otherwise adopts the leader's time,
-    /// unless this node knows the time and the leader does not.
-    fn adopt(&mut self, peers: &[PeerClock], leader: Option<u64>) {
+    /// Copies the steady time from a peer. A node that has lost track of the time copies it from any peer that has not.
+    /// Otherwise the node copies the leader's time, unless only the leader has lost track of the time.
+    fn adopt_peer_time(&mut self, peers: &[PeerClock], leader: Option<u64>) {
         let times = peers.iter().map(|peer| (Some(peer.id) == leader, peer.steady));
         let usable = times.filter(|(is_leader, time)| {
             time.moves >= self.moves && (time.is_known, *is_leader) > (self.is_known, false)
@@ -115,15 +121,16 @@ impl Timekeeper {
         }
     }
 
-    /// Starts slewing from the cluster's date `date_ms` towards `wall_ms`. Stops slewing if the difference is too
-    /// large.
-    fn slew_towards(&mut self, date_ms: u64, wall_ms: Option<u64>) {
-        let near = wall_ms.filter(|wall_ms| wall_ms.abs_diff(date_ms) <= CLOCK_ERROR_MS_MAX);
-        self.slew_us = near.map_or(0, |wall_ms| wall_ms.wrapping_sub(date_ms).cast_signed() * 1000);
+    /// Starts to gradually correct the cluster's clock, which shows `cluster_ms`, towards the wall clock time
+    /// `wall_ms`. Stops correcting if the two times are too far apart.
+    fn slew_towards(&mut self, cluster_ms: u64, wall_ms: Option<u64>) {
+        let near = wall_ms.filter(|wall_ms| wall_ms.abs_diff(cluster_ms) <= CLOCK_ERROR_MS_MAX);
+        self.slew_us =
+            near.map_or(0, |wall_ms| wall_ms.wrapping_sub(cluster_ms).cast_signed() * 1000);
     }
 
     fn steady_ms(&self) -> u64 {
-        millis(self.steady)
+        to_millis(self.steady)
     }
 }
 
@@ -140,25 +147,26 @@ fn majority_wall_ms(own: (u64, u64), peers: &[PeerClock], members: &Members) -> 
     has_quorum.then_some(if is_own_as_good { own.1 } else { median_ms })
 }
 
-/// Returns true if a cluster whose date is at least `date_ms` can resume at `wall_ms`. Otherwise the wall clocks are
-/// assumed not to be set yet.
-fn is_plausible(wall_ms: u64, date_ms: u64) -> bool {
-    wall_ms >= CLOCK_SET_SINCE_MS && date_ms.saturating_sub(wall_ms) <= CLOCK_ERROR_MS_MAX
+/// Returns true if the cluster's clock, which shows at least `cluster_ms`, can resume at the wall clock time `wall_ms`.
+/// Otherwise the wall clocks are assumed not to be set yet.
+fn is_wall_time_plausible(wall_ms: u64, cluster_ms: u64) -> bool {
+    wall_ms >= CLOCK_SET_SINCE_MS && cluster_ms.saturating_sub(wall_ms) <= CLOCK_ERROR_MS_MAX
 }
 
-fn millis(duration: Duration) -> u64 {
+fn to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Node {
-    /// Returns the cluster's date, in ms since the Unix epoch. It decreases only if an operator sets the clock back.
+    /// Returns the time on the cluster's clock, in ms since the Unix epoch. The time decreases only if an operator sets
+    /// the clock back.
     pub fn now_ms(&self) -> u64 {
         self.inner.now_ms()
     }
 
     /// Returns the cluster's steady time, in ms. Use it to measure elapsed time.
     pub fn steady_ms(&self) -> u64 {
-        self.inner.timekeeper().0.steady_ms()
+        self.inner.lock_timekeeper().0.steady_ms()
     }
 
     /// Returns this node's view of the cluster's clock and of the wall clocks.
@@ -172,52 +180,54 @@ impl Node {
         self.inner.clock_report()
     }
 
-    /// Returns true if this node is the leader, does not know the time, and proposing a batch could establish it.
+    /// Returns true if this node is the leader, has lost track of the steady time, and could restart the cluster's
+    /// clock by proposing a batch.
     pub fn clock_needs_batch(&self) -> bool {
         let inner = &self.inner;
         let Leadership::Local { term } = inner.leadership() else { return false };
         let is_known = inner.steady_time().is_known;
-        !is_known && (inner.timekeeper().0.stamped_term != term || inner.start_at_ms().is_some())
+        !is_known
+            && (inner.lock_timekeeper().0.stamped_term != term || inner.resume_time_ms().is_some())
     }
 
-    /// Returns true if this node has measured the time without a gap. If not, the next batch may have to move the
-    /// clock.
-    pub fn knows_time(&self) -> bool {
+    /// Returns true if steady time was measured without interruption. If not, the next batch may have to set the
+    /// cluster's clock.
+    pub fn is_time_known(&self) -> bool {
         self.inner.steady_time().is_known
     }
 
     /// Returns the timestamp for the next batch in `term`. This node must already have applied all batches of earlier
-    /// terms and all batches that move the clock, and [`Node::on_batch_applied`] must be called afterwards. In a new
-    /// cluster, returns `None` until a majority of the wall clocks agrees.
+    /// terms, and all batches that set the cluster's clock. The caller must call [`Node::on_batch_applied`] afterwards.
+    /// In a new cluster, returns `None` until a majority of the wall clocks agrees.
     pub async fn next_batch_time(&self, term: u64) -> Option<BatchTime> {
         let inner = &self.inner;
-        if !inner.steady_time().is_known && inner.timekeeper().0.stamped_term != term {
+        if !inner.steady_time().is_known && inner.lock_timekeeper().0.stamped_term != term {
             inner.peers.refresh_all().await;
         }
         let mut start_at_ms = None;
         if !inner.steady_time().is_known {
             if inner.progress.borrow().steady_ms == 0 {
                 let wall_ms = inner.agreed_wall_ms()?;
-                let (mut keeper, _) = inner.timekeeper();
+                let (mut keeper, _) = inner.lock_timekeeper();
                 keeper.steady = Duration::from_millis(wall_ms);
-                keeper.is_known = is_plausible(wall_ms, 0);
+                keeper.is_known = is_wall_time_plausible(wall_ms, 0);
             } else {
-                start_at_ms = inner.start_at_ms();
+                start_at_ms = inner.resume_time_ms();
             }
         }
-        let (keeper, progress) = inner.timekeeper();
+        let (keeper, progress) = inner.lock_timekeeper();
         let (steady_ms, moves, made_at) =
             (keeper.steady_ms(), progress.clock.moves, keeper.read_at);
         Some(BatchTime { steady_ms, start_at_ms, term, moves, made_at })
     }
 
-    /// Records that this node has applied the batch with this timestamp. If the batch moved the clock, time is measured
-    /// from the new value.
+    /// Records that this node has applied the batch with this timestamp. If the batch set the cluster's clock, time is
+    /// measured from the new value.
     pub fn on_batch_applied(&self, stamp: BatchTime) {
-        let (mut keeper, progress) = self.inner.timekeeper();
+        let (mut keeper, progress) = self.inner.lock_timekeeper();
         keeper.stamped_term = stamp.term;
         let passed = keeper.read_at.saturating_sub(stamp.made_at);
-        if progress.clock.moves > stamp.moves && millis(passed) <= CLOCK_ERROR_MS_MAX {
+        if progress.clock.moves > stamp.moves && to_millis(passed) <= CLOCK_ERROR_MS_MAX {
             keeper.steady = Duration::from_millis(progress.steady_ms) + passed;
             keeper.is_known = true;
         }
@@ -225,40 +235,44 @@ impl Node {
 }
 
 impl Inner {
-    /// Locks the timekeeper and brings it up to date. Also returns the apply progress that was used for the update.
-    fn timekeeper(&self) -> (MutexGuard<'_, Timekeeper>, Progress) {
+    /// Locks the timekeeper, updates its steady time, and returns it together with the state machine's progress at that
+    /// moment.
+    fn lock_timekeeper(&self) -> (MutexGuard<'_, Timekeeper>, Progress) {
         let mut keeper = self.timekeeper.lock().unwrap_or_else(PoisonError::into_inner);
         let progress = *self.progress.borrow();
         keeper.advance(self.clock.monotonic(), &progress);
         if !keeper.is_known {
-            keeper.adopt(&self.peers.clocks(), None);
+            keeper.adopt_peer_time(&self.peers.clocks(), None);
             keeper.advance(self.clock.monotonic(), &progress);
         }
         (keeper, progress)
     }
 
     fn now_ms(&self) -> u64 {
-        let (keeper, progress) = self.timekeeper();
+        let (keeper, progress) = self.lock_timekeeper();
         match keeper.is_known || progress.steady_ms > 0 {
-            true => progress.clock.date_ms(keeper.steady_ms()),
+            true => progress.clock.to_unix_ms(keeper.steady_ms()),
             false => self.clock.wall_ms(),
         }
     }
 
     pub(super) fn steady_time(&self) -> SteadyTime {
-        let (keeper, _) = self.timekeeper();
+        let (keeper, _) = self.lock_timekeeper();
         SteadyTime { ms: keeper.steady_ms(), moves: keeper.moves, is_known: keeper.is_known }
     }
 
-    /// Adopts the time that `peer` has just reported, if the peer knows the time and this node does not.
+    /// Copies the steady time that `peer` has just reported, if this node has lost track of the time and the peer has
+    /// not.
     pub(super) fn adopt_peer_time(&self, peer: u64, steady: SteadyTime) {
-        self.timekeeper().0.adopt(&[PeerClock { id: peer, wall_ms: 0, steady }], None);
+        self.lock_timekeeper()
+            .0
+            .adopt_peer_time(&[PeerClock { id: peer, wall_ms: 0, steady }], None);
     }
 
-    /// Returns the steady time for reads, in ms, on the leader of `term`. Returns `None` while the leader's first batch
-    /// may still move the clock.
+    /// Returns the steady time, in ms, that the leader of `term` uses for reads. Returns `None` while the leader's
+    /// first batch may still set the cluster's clock.
     pub(super) fn steady_ms_for_reads(&self, term: u64) -> Option<u64> {
-        let (keeper, _) = self.timekeeper();
+        let (keeper, _) = self.lock_timekeeper();
         (keeper.is_known || keeper.stamped_term == term).then_some(keeper.steady_ms())
     }
 
@@ -267,9 +281,9 @@ impl Inner {
         majority_wall_ms((self.settings.id, self.clock.wall_ms()), &peers, &members)
     }
 
-    /// Returns the date at which the cluster's clock resumes if no node knows the time.
-    fn start_at_ms(&self) -> Option<u64> {
-        self.agreed_wall_ms().filter(|wall_ms| is_plausible(*wall_ms, self.now_ms()))
+    /// Returns the Unix time, in ms, at which the cluster's clock resumes if all nodes have lost track of the time.
+    fn resume_time_ms(&self) -> Option<u64> {
+        self.agreed_wall_ms().filter(|wall_ms| is_wall_time_plausible(*wall_ms, self.now_ms()))
     }
 
     pub(super) fn clock_report(&self) -> api::Clock {
@@ -283,21 +297,22 @@ impl Inner {
         }
     }
 
-    /// Keeps this node's time in step with the leader's, or on the leader with the wall clocks, and logs clock
-    /// warnings. Runs until dropped.
+    /// Keeps this node's time synchronized, and logs clock warnings. A follower tracks the leader's time, and the
+    /// leader tracks the nodes' wall clocks. Runs until dropped.
     pub(super) async fn synchronize_time(&self) {
         let mut logged = Vec::new();
         loop {
             let (leadership, report) = (self.leadership(), self.clock_report());
             {
-                let (mut keeper, _) = self.timekeeper();
+                let (mut keeper, _) = self.lock_timekeeper();
                 let leads = matches!(leadership, Leadership::Local { .. });
                 keeper.slew_towards(report.time, report.majority_time.filter(|_| leads));
                 if let Leadership::Remote(leader) = leadership {
-                    keeper.adopt(&self.peers.clocks(), Some(leader));
+                    keeper.adopt_peer_time(&self.peers.clocks(), Some(leader));
                 }
             }
-            // Before a node is ready, its date may be an old one. But a new cluster waits for the clocks.
+            // Before a node is ready, its view of the cluster's clock may be outdated. But a new cluster waits for the
+            // clocks.
             let is_new = self.progress.borrow().steady_ms == 0;
             if self.ready().is_ok() || (is_new && leadership != Leadership::Unknown) {
                 log_warnings(&report, &mut logged);
@@ -377,9 +392,9 @@ mod tests {
             wall_ms: 0,
             steady: SteadyTime { ms, moves, is_known: true },
         };
-        keeper.adopt(&[peer(NOW_MS, 0)], Some(2));
+        keeper.adopt_peer_time(&[peer(NOW_MS, 0)], Some(2));
         assert_eq!((keeper.is_known, keeper.steady_ms()), (false, NOW_MS - HOUR_MS));
-        keeper.adopt(&[peer(NOW_MS, 0), peer(NOW_MS - 7, 1)], None);
+        keeper.adopt_peer_time(&[peer(NOW_MS, 0), peer(NOW_MS - 7, 1)], None);
         assert_eq!((keeper.is_known, keeper.steady_ms()), (true, NOW_MS - 7));
     }
 

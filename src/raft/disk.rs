@@ -24,12 +24,14 @@ use tallykeep_storage::{DiskSpace, disk_space};
 
 use super::node::Inner;
 
-/// Upper bound of the hysteresis. To leave a level, a disk needs an eighth of the reserve as extra free space.
+/// Maximum extra free space that a disk needs before it stops counting as low or full. Below this cap, the extra space
+/// is an eighth of the configured reserve.
 const HYSTERESIS_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Interval between measurements of free disk space.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns the level of a disk, given its `previous` level. Leaving a level requires extra space, to avoid flapping.
+/// Classifies a disk's free space as ample, low or full. To avoid flapping, the disk needs extra free space to improve
+/// on its `previous` classification.
 fn disk_level(DiskSpace { free, size }: DiskSpace, reserve: u64, previous: Disk) -> Disk {
     let hysteresis = (reserve / 8).min(HYSTERESIS_BYTES_MAX);
     let threshold =
@@ -46,19 +48,19 @@ fn disk_level(DiskSpace { free, size }: DiskSpace, reserve: u64, previous: Disk)
 }
 
 impl Inner {
-    /// Returns the last measured level of this node's disk.
-    pub(super) fn disk(&self) -> Disk {
+    /// Returns whether this node's disk space was ample, low or full at the last measurement.
+    pub(super) fn disk_status(&self) -> Disk {
         *self.disk.borrow()
     }
 
     /// Measures the disk's free space every [`POLL_INTERVAL`]. Runs until dropped.
-    pub(super) async fn measure_disk(&self) {
+    pub(super) async fn monitor_disk_space(&self) {
         let dir = &self.settings.dir;
         loop {
             let measured = dir.clone();
             // A file system that hangs must not block a worker thread.
             match blocking(move || disk_space(&measured)).await {
-                Ok(space) => self.record_space(space),
+                Ok(space) => self.update_disk_status(space),
                 Err(error) => {
                     tracing::warn!(path = %dir.display(), %error, "cannot read the disk's free space");
                 }
@@ -67,9 +69,9 @@ impl Inner {
         }
     }
 
-    fn record_space(&self, space: DiskSpace) {
+    fn update_disk_status(&self, space: DiskSpace) {
         let (DiskSpace { free, size }, reserve) = (space, self.settings.disk_reserve_bytes);
-        let level = disk_level(space, reserve, self.disk());
+        let level = disk_level(space, reserve, self.disk_status());
         match (self.disk.send_replace(level), level) {
             (previous, _) if previous == level => {}
             (Disk::Ample, Disk::Filling) => tracing::warn!(
@@ -117,6 +119,6 @@ mod tests {
         assert_eq!(of(20_099, 100_000, Disk::Filling), Disk::Filling);
         assert_eq!(of(20_100, 100_000, Disk::Filling), Disk::Ample);
         assert_eq!(of(3_199, 5_000, Disk::Ample), Disk::Filling, "a small disk by its reserve");
-        assert!(Disk::Filling.has_reserve() && !Disk::Low.has_reserve());
+        assert!(Disk::Filling.has_enough_space() && !Disk::Low.has_enough_space());
     }
 }

@@ -27,18 +27,18 @@ impl Node {
     pub async fn erase(&self, ranges: Vec<KeyRange>) -> Result<(), EraseError> {
         let inner = &self.inner;
         // Checked again below. This early check avoids wasted work.
-        retry(|| ready(inner.check_old_data_unused())).await?;
+        retry_busy(|| ready(inner.check_old_data_unused())).await?;
         // Read from the state, because the caller may have seen an entry there that `progress` does not include yet.
         let applied = inner.state.position().index.unwrap_or(0);
         let state = inner.state.clone();
         blocking(move || Ok(state.erase(&ranges))).await??;
         // Two snapshots, because the first may already have been in progress, using the older files.
         for _ in 0..2 {
-            let before = inner.snapshot_number();
-            retry(|| inner.request_snapshot_after(before)).await?;
+            let before = inner.newest_snapshot_number();
+            retry_busy(|| inner.ensure_newer_snapshot(before)).await?;
         }
-        retry(|| ready(inner.check_old_data_unused())).await?;
-        retry(|| inner.request_purge(applied)).await?;
+        retry_busy(|| ready(inner.check_old_data_unused())).await?;
+        retry_busy(|| inner.ensure_log_purged(applied)).await?;
         let log = inner.log.clone();
         blocking(move || Ok(log.erase_purged())).await?
     }
@@ -51,20 +51,21 @@ impl Inner {
         if let Some(node) = self.lagging_follower() {
             return Err(Busy(format!("node {node} is catching up")));
         }
-        match self.snapshots.has_only_newest()? {
+        match self.snapshots.has_no_stale_dirs()? {
             true => Ok(()),
             false => Err(Busy("a snapshot or a backup is being created or transferred".to_owned())),
         }
     }
 
-    fn snapshot_number(&self) -> Option<u64> {
-        self.snapshots.newest().map(|newest| newest.number())
+    fn newest_snapshot_number(&self) -> Option<u64> {
+        self.snapshots.newest().map(|newest| newest.sequence_number())
     }
 
-    /// Succeeds if there is a snapshot newer than `before`, and otherwise requests one. The request is repeated on each
-    /// call, because openraft ignores it until it has learned that the previous snapshot is complete.
-    async fn request_snapshot_after(&self, before: Option<u64>) -> Result<(), EraseError> {
-        if self.snapshot_number() > before {
+    /// Succeeds if the newest snapshot's number is greater than `old_number`. Otherwise requests a snapshot, and fails
+    /// with `Busy`. Each call repeats the request, because openraft ignores requests until it has learned that the
+    /// previous snapshot is complete.
+    async fn ensure_newer_snapshot(&self, old_number: Option<u64>) -> Result<(), EraseError> {
+        if self.newest_snapshot_number() > old_number {
             return Ok(());
         }
         self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
@@ -73,8 +74,8 @@ impl Inner {
 
     /// Succeeds if the log is purged up to `index`, and otherwise requests a purge. The request is repeated on each
     /// call, because openraft purges only up to the last snapshot that it has learned of.
-    async fn request_purge(&self, index: u64) -> Result<(), EraseError> {
-        if self.log.purged_to() >= Some(index) {
+    async fn ensure_log_purged(&self, index: u64) -> Result<(), EraseError> {
+        if self.log.last_purged_index() >= Some(index) {
             return Ok(());
         }
         self.raft.trigger().purge_log(index).await.map_err(io::Error::other)?;
@@ -83,7 +84,7 @@ impl Inner {
 }
 
 /// Repeats a step while it fails with [`EraseError::Busy`], for [`TIMEOUT`] at most.
-async fn retry<F: Future<Output = Result<(), EraseError>>>(
+async fn retry_busy<F: Future<Output = Result<(), EraseError>>>(
     step: impl Fn() -> F,
 ) -> Result<(), EraseError> {
     let deadline = Instant::now() + TIMEOUT;

@@ -20,7 +20,7 @@ pub enum Stored {
 }
 
 /// Decodes a stored value and encodes it again.
-pub fn stored(kind: Stored, bytes: &[u8]) -> io::Result<Vec<u8>> {
+pub fn reencode_stored(kind: Stored, bytes: &[u8]) -> io::Result<Vec<u8>> {
     match kind {
         Stored::Entry => ENTRY.recode(bytes),
         Stored::Vote => VOTE.recode(bytes),

@@ -12,8 +12,8 @@ impl Node {
     /// Waits until this leader has a lease, which it needs in order to propose. Returns after one lease duration at the
     /// latest, or as soon as no majority is reachable.
     ///
-    /// If the followers are far away, the lease is valid only briefly after each of their replies. A follower whose
-    /// write is rejected retries one round trip later, and would miss that window each time.
+    /// If the followers are far away, the lease is valid only briefly after each of their replies. Without this wait, a
+    /// follower whose write is rejected would retry one round trip later, and find the lease expired every time.
     pub async fn wait_for_lease(&self) {
         let inner = &self.inner;
         if inner.has_lease() {
@@ -41,7 +41,7 @@ impl Inner {
                     let _ = self.raft.trigger().heartbeat().await;
                     sleep(Duration::from_millis(self.settings.heartbeat_ms)).await;
                 }
-                was => self.leadership_changed_from(was).await,
+                was => self.wait_for_leader_change(was).await,
             }
         }
     }
@@ -50,9 +50,9 @@ impl Inner {
     ///
     /// # Errors
     /// One sentence that reports the stall.
-    pub(super) fn check_leader_commits(&self) -> Result<(), String> {
+    pub(super) fn check_leader_not_stalled(&self) -> Result<(), String> {
         match self.leadership() {
-            Leadership::Local { .. } if self.verdict().is_stalled => {
+            Leadership::Local { .. } if self.supervisor_verdict().is_stalled => {
                 Err("this node is the leader, but cannot commit".to_owned())
             }
             Leadership::Remote(leader) if self.peers.is_stalled(leader) => {

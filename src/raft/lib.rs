@@ -70,7 +70,7 @@ use openraft::{Config, SnapshotPolicy};
 pub use clock::{BatchTime, SteadyTime};
 pub use consensus::apply::{Progress, StateMachine};
 pub use consensus::read::Reads;
-pub use membership::change::check as check_change;
+pub use membership::change::validate as check_change;
 pub use membership::join::{
     DurableWatermark, Founders, JoinExit, JoinReport, JoinState, PeerRecord,
 };

@@ -32,7 +32,7 @@ use tallykeep_storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
 
 use super::clock::Timekeeper;
 use super::consensus::apply::{EventListener, Progress, StateMachine};
-use super::consensus::log::{Log, SyncTracker, put_synced, read_meta};
+use super::consensus::log::{Log, SyncTracker, read_meta, write_meta};
 use super::consensus::network::{Network, PreVoteTieBreaker};
 use super::consensus::read::{LastRead, Reads};
 use super::consensus::transfers::IncomingSnapshots;
@@ -45,7 +45,7 @@ use super::membership::metadata::Metadata;
 use super::membership::peers::Peers;
 use super::records::VOTE;
 use super::recovery::history::History;
-use super::recovery::reconcile::reconcile;
+use super::recovery::reconcile::reconcile_stores;
 use super::supervisor::Verdict;
 use super::types::{EncodedBatch, Raft, TypeConfig};
 use super::{RaftSettings, openraft_config};
@@ -138,7 +138,7 @@ impl Node {
             let mut metadata = Metadata::open(cluster, id, &*log, &*state, &snapshots).await?;
             // A node with quarantined data has belonged to a cluster, so it must never bootstrap an empty cluster.
             let may_bootstrap = (settings.bootstrap || metadata.join.restored.is_some())
-                && !Quarantine::new(&settings.dir).was_used();
+                && !Quarantine::new(&settings.dir).has_ever_quarantined();
             if metadata.join.state == JoinState::New && !may_bootstrap {
                 metadata.join.state = JoinState::Rejoining;
             }
@@ -150,7 +150,7 @@ impl Node {
             let (token_changes, listener) = (machine.token_changes(), machine.listener());
             let history = machine.history();
             let mut raft_log = Log::new(log.clone()).with_read_ahead(machine.read_ahead());
-            reconcile(&mut raft_log, &mut machine).await?;
+            reconcile_stores(&mut raft_log, &mut machine).await?;
             let found = startup_watermark(&metadata, &*log, &*state).await?;
             let gate = Gate::new(metadata, found, log.clone(), identity.clone());
             let essential = TaskMonitor::default();
@@ -177,8 +177,8 @@ impl Node {
                 corruption.clone(),
             );
             let config = Arc::new(openraft_config(&settings)?);
-            let synced = raft_log.synced();
-            synced.record_initial(found.term, found.committed);
+            let synced = raft_log.sync_tracker();
+            synced.set_synced_at_startup(found.term, found.committed);
             let raft = Raft::new(id, config, network, raft_log, machine)
                 .await
                 .map_err(io::Error::other)?;
@@ -224,8 +224,8 @@ impl Node {
     /// # Errors
     /// If the data directory cannot be written, if Raft has stopped, or if this node was restored from a backup and
     /// another node's cluster did not start from that backup.
-    pub fn join(&self) -> BoxFuture<'_, io::Result<JoinExit>> {
-        Box::pin(join::run(&self.inner, &self.reads))
+    pub fn join_cluster(&self) -> BoxFuture<'_, io::Result<JoinExit>> {
+        Box::pin(join::join_cluster(&self.inner, &self.reads))
     }
 
     /// Runs the node's background work, such as the supervisor, heartbeats and log compaction, until the future is
@@ -234,8 +234,8 @@ impl Node {
         Box::pin(async {
             tokio::join!(
                 self.inner.supervise(),
-                self.inner.measure_disk(),
-                self.inner.peers.monitor(|| self.inner.status_targets()),
+                self.inner.monitor_disk_space(),
+                self.inner.peers.monitor_peers(|| self.inner.nodes_to_poll()),
                 self.reads.run_readiness_probe(),
                 self.inner.synchronize_time(),
                 self.inner.synced.persist_committed(&*self.inner.log),
@@ -250,7 +250,7 @@ impl Node {
 
     /// Returns the set of tasks that this node cannot run without. If one of them ends, [`Node::wait_until_stopped`]
     /// returns.
-    pub fn essential(&self) -> &TaskMonitor {
+    pub fn essential_tasks(&self) -> &TaskMonitor {
         &self.inner.essential
     }
 
@@ -296,7 +296,7 @@ impl Node {
 
     /// Returns true if this node has joined its cluster. Until then, the membership in its log may be incomplete.
     pub fn has_joined(&self) -> bool {
-        self.inner.gate.is_open()
+        self.inner.gate.has_joined()
     }
 
     /// Returns the ids of all nodes in the newest membership in this node's log.
@@ -321,7 +321,7 @@ impl Node {
     /// As [`Reads::barrier`]; `Internal` if the state cannot be read.
     pub async fn read<T>(&self, read: impl FnOnce(&dyn View) -> io::Result<T>) -> Result<T> {
         self.reads.barrier(deadline::current()).await?;
-        read(self.state()).map_err(Error::unreadable)
+        read(self.state()).map_err(Error::read_failed)
     }
 
     /// Returns this node's local state, which may lag behind the leader's. Reads for clients must use [`Node::reads`].
@@ -342,7 +342,7 @@ impl Node {
     /// # Errors
     /// If the value cannot be written.
     pub async fn write_local<T: Record>(&self, meta: Meta, value: &T) -> io::Result<()> {
-        put_synced(&*self.inner.log, meta, T::FORMAT, value).await
+        write_meta(&*self.inner.log, meta, T::FORMAT, value).await
     }
 
     /// Registers a callback that receives the steady time, in ms, and the events of each batch that this node applies
@@ -367,16 +367,16 @@ impl Node {
     }
 
     /// Waits until the leadership differs from `previous`.
-    pub async fn leadership_changed_from(&self, previous: Leadership) {
-        self.inner.leadership_changed_from(previous).await;
+    pub async fn wait_for_leader_change(&self, previous: Leadership) {
+        self.inner.wait_for_leader_change(previous).await;
     }
 
-    /// Checks that this node's data is trusted, and that a majority is reachable.
+    /// Checks that this node's data is neither corrupt nor diverged, and that a majority is reachable.
     ///
     /// # Errors
-    /// `NoLeader` if this node's data is untrusted, or if a majority is known to be unreachable.
+    /// `NoLeader` if this node's data is corrupt or diverged, or if a majority is known to be unreachable.
     pub fn check_quorum(&self) -> Result<()> {
-        self.inner.check_trusted()?;
+        self.inner.check_data_intact()?;
         self.inner.check_quorum()
     }
 
@@ -384,8 +384,8 @@ impl Node {
     ///
     /// # Errors
     /// `InsufficientStorage` if no majority of the nodes has enough disk space.
-    pub fn check_disks(&self) -> Result<()> {
-        if self.inner.verdict().lacks_space {
+    pub fn check_disk_space(&self) -> Result<()> {
+        if self.inner.supervisor_verdict().lacks_space {
             let message = "too many nodes are low on disk space; nothing was changed, and writes resume once \
                 there is space";
             return Err(Error::new(Code::InsufficientStorage, message));
@@ -408,7 +408,7 @@ impl Node {
         term: u64,
         batch: Vec<u8>,
     ) -> ProposeResult<impl Future<Output = ProposeResult<Vec<GroupOutcome>>> + use<>> {
-        self.inner.check_trusted().map_err(|_| ProposeError::NotLeader)?;
+        self.inner.check_data_intact().map_err(|_| ProposeError::NotLeader)?;
         let (responder, done) = ProgressResponder::complete_only();
         let batch = EncodedBatch(Bytes::from(batch));
         let write = self.inner.raft.write(batch).with_leader(term).responder(responder);
@@ -453,7 +453,7 @@ impl Node {
     }
 
     /// Returns the cluster's status report for operators.
-    pub async fn report(&self) -> tallykeep_api_types::View {
+    pub async fn cluster_report(&self) -> tallykeep_api_types::View {
         self.inner.report().await
     }
 
@@ -475,7 +475,7 @@ impl Node {
 }
 
 impl Inner {
-    /// Returns the current leader. Reads the same channel that [`Self::leadership_changed_from`] waits on, because
+    /// Returns the current leader. Reads the same channel that [`Self::wait_for_leader_change`] waits on, because
     /// openraft does not update its channels atomically.
     pub(super) fn leadership(&self) -> Leadership {
         let server = self.server.borrow_watched();
@@ -488,7 +488,7 @@ impl Inner {
         }
     }
 
-    pub(super) async fn leadership_changed_from(&self, previous: Leadership) {
+    pub(super) async fn wait_for_leader_change(&self, previous: Leadership) {
         let mut server = self.server.clone();
         while self.leadership() == previous {
             if server.changed().await.is_err() {
@@ -498,8 +498,8 @@ impl Inner {
         }
     }
 
-    /// Returns the supervisor's latest verdict.
-    pub(super) fn verdict(&self) -> Verdict {
+    /// Returns the supervisor's latest decisions, such as whether this node may stand for election.
+    pub(super) fn supervisor_verdict(&self) -> Verdict {
         *self.verdict.borrow()
     }
 
@@ -510,7 +510,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Returns the start number, term and commit index that are durable on this node's disk.
+    /// Returns this node's start counter, term and commit index, as synced to its disk.
     pub(super) fn watermark(&self) -> DurableWatermark {
         let (term, last) = self.synced.term_and_index();
         let applied = self.progress.borrow().applied.unwrap_or(0);
@@ -518,8 +518,8 @@ impl Inner {
         DurableWatermark { starts, term, committed: applied.min(last) }
     }
 
-    /// Returns this node's record of another node. On a leader, it includes the entries that `node` has acknowledged
-    /// since its last status report.
+    /// Returns what this node remembers about the disk and processes of another node. On a leader, the record includes
+    /// the entries that `node` has acknowledged since its last status report.
     pub(super) fn peer_record(&self, node: u64) -> PeerRecord {
         let replication = self.raft.metrics().borrow_watched().replication.clone();
         let matching = replication.and_then(|matching| matching.get(&node).copied().flatten());
@@ -529,14 +529,14 @@ impl Inner {
         PeerRecord {
             watermark: DurableWatermark { committed: known.committed.max(acknowledged), ..known },
             start: self.identity.start_count(node),
-            displaced: self.identity.displaced_start(node),
-            may_run_twice: self.identity.may_run_twice(node),
+            displaced: self.identity.replaced_start_count(node),
+            may_run_twice: self.identity.may_have_old_process(node),
         }
     }
 }
 
-/// Returns the watermark of the data on disk at startup. Writes `metadata` first in order to sync the log, because
-/// after a process crash part of the log may be only in the page cache.
+/// Returns the start counter, term and commit index that are on disk at startup. Writes `metadata` first in order to
+/// sync the log, because after a process crash part of the log may be only in the page cache.
 async fn startup_watermark(
     metadata: &Metadata,
     log: &dyn LogStorage,
@@ -548,6 +548,6 @@ async fn startup_watermark(
     Ok(DurableWatermark {
         starts: metadata.join.starts,
         term: vote.map_or(0, |vote| vote.leader_id.term),
-        committed: last.max(state.position().index).max(log.purged_to()).unwrap_or(0),
+        committed: last.max(state.position().index).max(log.last_purged_index()).unwrap_or(0),
     })
 }

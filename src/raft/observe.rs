@@ -47,7 +47,7 @@ impl Node {
     /// # Errors
     /// If the quarantine directory cannot be read.
     pub fn count_quarantined_copies(&self) -> io::Result<usize> {
-        Ok(Quarantine::new(&self.inner.settings.dir).copies()?.len())
+        Ok(Quarantine::new(&self.inner.settings.dir).list_faults()?.len())
     }
 }
 

@@ -18,9 +18,9 @@ impl Node {
     }
 
     /// Returns the newest command version that all nodes support, or `None` if any node's version is unknown.
-    pub fn common_version(&self) -> Option<u8> {
+    pub fn common_version_max(&self) -> Option<u8> {
         let inner = &self.inner;
-        let reachable = inner.peers.reachable();
+        let reachable = inner.peers.reachable_statuses();
         let versions = inner.members().nodes.into_keys().map(|id| match id {
             id if id == inner.settings.id => Some(inner.settings.version_max),
             id => reachable.get(&id).map(|status| status.version_max),
@@ -33,12 +33,12 @@ impl Inner {
     /// Whether this node has been removed from its cluster.
     pub(super) fn is_removed(&self) -> bool {
         let term = self.raft.metrics().borrow_watched().current_term;
-        !self.members().nodes.contains_key(&self.settings.id) || self.peers.is_removed(term)
+        !self.members().nodes.contains_key(&self.settings.id) || self.peers.is_self_removed(term)
     }
 
     fn role(&self, state: ServerState) -> Role {
         match state {
-            _ if !self.gate.is_open() => Role::Joining,
+            _ if !self.gate.has_joined() => Role::Joining,
             ServerState::Leader => Role::Leader,
             ServerState::Follower => Role::Follower,
             ServerState::Candidate => Role::Candidate,
@@ -64,12 +64,12 @@ impl Inner {
             ready,
             wall_ms,
             steady,
-            disk: self.disk(),
-            disk_hangs: self.synced.is_hanging(),
-            is_stalled: self.verdict().is_stalled,
-            reaches: self.peers.participating(),
+            disk: self.disk_status(),
+            disk_hangs: self.synced.is_fsync_hanging(),
+            is_stalled: self.supervisor_verdict().is_stalled,
+            reaches: self.peers.participating_ids(),
             members: self.members().nodes,
-            reported_addresses: self.addresses.reported(),
+            reported_addresses: self.addresses.all_self_reported(),
             version_max: self.settings.version_max,
             join,
             watermark: self.watermark(),
@@ -78,16 +78,16 @@ impl Inner {
     }
 
     pub(super) fn ready(&self) -> std::result::Result<(), String> {
-        self.check_trusted().map_err(|error| error.message)?;
+        self.check_data_intact().map_err(|error| error.message)?;
         if self.draining.load(Ordering::Acquire) {
             return Err("this node is stopping".to_owned());
         }
-        self.gate.check_open()?;
+        self.gate.check_joined()?;
         if self.is_removed() {
             return Err("this node is no longer a member of its cluster".to_owned());
         }
         self.check_quorum().map_err(|error| error.message)?;
-        self.check_leader_commits()?;
+        self.check_leader_not_stalled()?;
         self.check_last_read()
     }
 
@@ -124,8 +124,8 @@ impl Inner {
             leader: own.leader,
             term: own.term,
             version: progress.version,
-            removed: self.gate.is_open() && self.is_removed(),
-            membership: self.membership_position(),
+            removed: self.gate.has_joined() && self.is_removed(),
+            membership: self.membership_status(),
             nodes: nodes.collect(),
             state_hash: StateHash { applied, hash: hex::encode(progress.hash) },
         }

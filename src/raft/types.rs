@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tallykeep_machine::GroupOutcome;
 
 openraft::declare_raft_types!(
-    /// Our types for openraft. Leader ids are as in standard Raft: one leader per term.
+    /// The type configuration for openraft. As in standard Raft, each term has at most one leader.
     pub TypeConfig:
         D = EncodedBatch,
         R = Applied,

@@ -20,7 +20,7 @@ pub async fn run(settings: Settings, forget_others: bool) -> io::Result<()> {
         let message = format!("the directory {} does not exist", settings.data.display());
         return Err(io::Error::other(message));
     }
-    if let Some(finding) = Quarantine::new(&settings.data).finding() {
+    if let Some(finding) = Quarantine::new(&settings.data).marked_fault() {
         return Err(unusable_data_error(&finding));
     }
     os::check_owner(&settings.data)?;

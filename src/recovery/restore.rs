@@ -7,7 +7,7 @@ use indicatif::HumanBytes;
 
 use tallykeep_api_types::cluster::backup::{BackupManifest, Reader, verify};
 use tallykeep_backup_scheduler::{BackupFile, find};
-use tallykeep_cli::transfer_bar;
+use tallykeep_cli::transfer_progress_bar;
 use tallykeep_machine::check_version;
 use tallykeep_primitives::time;
 use tallykeep_raft::{self, Stores};
@@ -38,7 +38,7 @@ pub async fn verify_backup(source: &Path) -> io::Result<()> {
     println!("entry       {} of term {}", contents.applied, contents.term);
     println!("clock       {}", time::format_millis(contents.clock_ms));
     println!("state hash  {}", contents.state_hash);
-    println!("state       {}", HumanBytes(contents.state_bytes()));
+    println!("state       {}", HumanBytes(contents.state_size()));
     println!("created by  node {}, tallykeep {}", contents.node, contents.tallykeep);
     println!("id          {id}");
     println!("The backup is intact.");
@@ -87,7 +87,7 @@ pub(crate) async fn restore(
     let contents = reader.manifest().clone();
     check_compatible(settings, &contents, any_cluster)?;
     let restoring = RestoreGuard::begin(&settings.data)?;
-    let (free, needed) = (disk_space(&settings.data)?.free, contents.state_bytes());
+    let (free, needed) = (disk_space(&settings.data)?.free, contents.state_size());
     if free < needed {
         let message = format!(
             "not enough disk space: the state needs {}, and {} has {} free",
@@ -141,7 +141,7 @@ fn check_compatible(
     check_version(contents.version, settings.version_max)
 }
 
-/// Replaces the empty state with the state in the backup, and returns the backup's id.
+/// Loads the backup into the empty state store of a new node, and returns the backup's id.
 fn unpack(reader: Reader<impl Read>, (_, state, snapshots): &Stores) -> io::Result<String> {
     let files = reader.manifest().files.iter();
     let files =
@@ -171,7 +171,7 @@ async fn read_backup<T: Send + 'static>(
     let opened = file.clone();
     let read = blocking(move || {
         let (from, bytes) = opened.open()?;
-        consume(Box::new(BufReader::new(transfer_bar(bytes).wrap_read(from))))
+        consume(Box::new(BufReader::new(transfer_progress_bar(bytes).wrap_read(from))))
     });
     read.await.map_err(|error| with_file_name(file, &error))
 }

@@ -30,7 +30,8 @@ pub struct Args {
     /// Also export entries that are older than the cluster's retention.
     #[arg(long)]
     keep_expired: bool,
-    /// Accept that entries older than the cluster's retention are left out, unless it has a legal hold on them.
+    /// Accept that entries older than the cluster's retention are left out. Entries under a legal hold are still
+    /// exported.
     ///
     /// Without this option, the exit code is 1 if there are any.
     #[arg(long, conflicts_with = "keep_expired")]
@@ -56,10 +57,10 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let copy = Salvage::new(&remains, &mut lost).map_err(unreadable)?;
     let bindings = copy.bindings();
     let cluster = ClusterLogs::fetch(&args.endpoints).await?;
-    let is_expired = cluster.expiry_predicate().await?;
+    let is_expired = cluster.fetch_expiry_predicate().await?;
     fs::create_dir(&args.output).map_err(write_error(&args.output))?;
     let (mut exported, mut expired) = (0, 0);
-    for (log, number) in copy.logs(&mut lost).iter().zip(1..) {
+    for (log, number) in copy.audit_logs(&mut lost).iter().zip(1..) {
         let title = log.object.title();
         let path = args.output.join(format!("{title:.NAME_CHARS_MAX$}.{number}.ndjson"));
         let mut file = OutputFile { path, ..OutputFile::default() };
@@ -70,8 +71,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         let is_expired = |at_ms| log.object.namespace != usage_log::NAMESPACE && is_expired(at_ms);
         for first in log.sequences.clone().step_by(BATCH_ENTRIES as usize) {
             let range = first..log.sequences.end.min(first + BATCH_ENTRIES);
-            let entries = copy.entries(log, range, &mut lost);
-            for (at_ms, entry) in missing_entries(&cluster, &log.object, entries).await? {
+            let entries = copy.read_entries(log, range, &mut lost);
+            for (at_ms, entry) in find_missing_entries(&cluster, &log.object, entries).await? {
                 if !args.keep_expired && is_expired(at_ms) {
                     expired += 1;
                 } else {
@@ -94,7 +95,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         is_whole = false;
         eprintln!("tallykeep: add --keep-expired to export them, or --skip-expired to accept that");
     }
-    if Quarantine::new(&args.folder).copies().map_or(true, |copies| !copies.is_empty()) {
+    if Quarantine::new(&args.folder).list_faults().map_or(true, |copies| !copies.is_empty()) {
         is_whole = false;
         eprintln!("tallykeep: this directory has copies in set-aside/: salvage each of them too");
     }
@@ -104,13 +105,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(exit::from_success(is_whole))
 }
 
-/// Prints a summary of `file`, and the command that loads it into the log `object`. `is_of_day` is true if every
+/// Prints a summary of `file`, and the command that loads the file into the log `object`. `fits_day` is true if every
 /// entry's timestamp falls on that log's day.
 fn print_load_command(
     file: &OutputFile,
     object: &ObjectRef,
     bindings: &BindingKeys,
-    is_of_day: bool,
+    fits_day: bool,
 ) {
     let all = bindings.iter().map(|(name, key)| (name, Namespace::new(key)));
     let (routes, own): (Vec<_>, Vec<_>) = all
@@ -133,14 +134,14 @@ fn print_load_command(
     }
     let path = shell_quote(&path);
     // `import` supports only the binding of `/log`.
-    if is_of_day && !routes.is_empty() {
+    if fits_day && !routes.is_empty() {
         let flag = if file.has_expired { " --keep-expired" } else { "" };
         println!("  tallykeep import {path}{flag}");
         return;
     }
     let object = match object.name.as_deref().filter(|name| !name.contains(char::is_control)) {
         Some(name) => format!("--object={}", shell_quote(name)),
-        None => format!("--object-id={}", namespace.hex(object.id)),
+        None => format!("--object-id={}", namespace.format_id(object.id)),
     };
     let (binding, key) =
         (shell_quote(binding), shell_quote(&format!("{}.{}", file.first_id, file.entries)));
@@ -156,14 +157,14 @@ fn shell_quote(text: &str) -> String {
 }
 
 /// Returns the `entries` (timestamp and JSON) that are missing from the cluster's copy of the log `object`.
-async fn missing_entries(
+async fn find_missing_entries(
     cluster: &ClusterLogs,
     object: &ObjectRef,
     mut entries: Vec<(u64, Vec<u8>)>,
 ) -> Result<Vec<(u64, Vec<u8>)>, Error> {
     let times_ms = || entries.iter().map(|(at_ms, _)| *at_ms);
     if let Some((first_ms, last_ms)) = times_ms().min().zip(times_ms().max()) {
-        let known = cluster.entry_ids(&hex::encode(object.id.0), first_ms..=last_ms).await?;
+        let known = cluster.fetch_entry_ids(&hex::encode(object.id.0), first_ms..=last_ms).await?;
         entries.retain(|(_, entry)| !known.contains(&*String::from_utf8_lossy(entry_id(entry))));
     }
     Ok(entries)
@@ -176,7 +177,7 @@ struct OutputFile {
     file: Option<BufWriter<File>>,
     entries: u64,
     first_id: String,
-    /// Whether an entry is older than the cluster's retention.
+    /// Whether the file contains an entry that is older than the cluster's retention period.
     has_expired: bool,
 }
 

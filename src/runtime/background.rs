@@ -9,10 +9,10 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
 use tokio::task::{block_in_place, spawn_blocking};
 
-/// Nice increment of background threads.
+/// Amount by which the Unix nice value of a background thread is raised, to lower its priority.
 const NICE: i32 = 10;
-/// Nice increment for work that a caller is blocked on. It gives the thread a third of a request thread's share of a
-/// busy CPU.
+/// Amount by which the Unix nice value is raised for work that a caller is blocked on. On a busy CPU, such a thread
+/// gets a third as much time as a request thread.
 const NICE_AWAITED: i32 = 5;
 
 /// Runs `work`, which may block, on a thread for blocking work.
@@ -22,7 +22,7 @@ const NICE_AWAITED: i32 = 5;
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    if runs_inline() {
+    if is_single_threaded() {
         return work();
     }
     spawn_blocking(work).await.map_err(io::Error::other)?
@@ -36,7 +36,7 @@ pub async fn run<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    if runs_inline() {
+    if is_single_threaded() {
         return work();
     }
     let (done, result) = oneshot::channel();
@@ -63,14 +63,14 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
 /// # Panics
 /// If `work` panics, or the thread cannot be started.
 pub fn run_blocking<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
-    if runs_inline() { work() } else { block_in_place(|| wait_for(name, work)) }
+    if is_single_threaded() { work() } else { block_in_place(|| run_and_join(name, work)) }
 }
 
 /// Runs `work` on a new low-priority thread, and blocks until it finishes.
 ///
 /// # Panics
 /// If `work` panics, or the thread cannot be started.
-pub fn wait_for<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
+pub fn run_and_join<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, || {
             lower_priority(NICE_AWAITED);
@@ -81,7 +81,7 @@ pub fn wait_for<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-fn runs_inline() -> bool {
+fn is_single_threaded() -> bool {
     Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
 }
 
@@ -103,7 +103,7 @@ mod tests {
     fn awaited_work_has_a_lower_priority_than_its_caller() {
         let before = nice(0).unwrap();
         let mut during = before;
-        let done = wait_for("test", || {
+        let done = run_and_join("test", || {
             during = nice(0).unwrap();
             7
         });

@@ -10,15 +10,15 @@ use tokio::sync::watch;
 use tallykeep_primitives::corruption::Corruption;
 use tallykeep_primitives::integrity::IntegrityFault;
 
-/// Records the first finding that a node's data is corrupt or has diverged. The finding is never cleared. Clones share
-/// it.
+/// Records the first report that a node's data is corrupt or has diverged from its peers. The record is never cleared,
+/// and is shared by all clones.
 #[derive(Clone, Debug, Default)]
 pub struct CorruptionMonitor {
     first: Arc<watch::Sender<Option<IntegrityFault>>>,
 }
 
 impl CorruptionMonitor {
-    /// Reports a finding. From then on the node serves no clients and sends no snapshots.
+    /// Reports corrupt or diverged data. From then on, the node serves no clients and sends no snapshots.
     pub fn report(&self, finding: IntegrityFault) {
         self.first.send_if_modified(|first| {
             let is_first = first.is_none();
@@ -35,12 +35,12 @@ impl CorruptionMonitor {
         error
     }
 
-    /// The first finding, if there is any.
+    /// Returns the first corruption or divergence that was reported, if any.
     pub fn finding(&self) -> Option<IntegrityFault> {
         self.first.borrow().clone()
     }
 
-    /// Waits until a finding is reported, and returns the first one.
+    /// Waits until corruption or divergence is reported, and returns the first report.
     pub async fn wait_for_finding(&self) -> IntegrityFault {
         let mut first = self.first.subscribe();
         let found = first.wait_for(Option::is_some).await.map(|found| found.clone());
@@ -50,7 +50,7 @@ impl CorruptionMonitor {
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_primitives::codec::{Format, encode_as};
+    use tallykeep_primitives::codec::{Format, encode_versioned};
 
     use super::*;
 
@@ -64,7 +64,7 @@ mod tests {
             // A peer's message.
             format.decode(truncated).unwrap_err(),
             // A message of a newer build.
-            format.decode(&encode_as(2, &7u64)).unwrap_err(),
+            format.decode(&encode_versioned(2, &7u64)).unwrap_err(),
         ] {
             assert_eq!(monitor.report_if_corrupt(unrelated).kind(), io::ErrorKind::InvalidData);
             assert_eq!(monitor.finding(), None);

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
 tokio::task_local! {
-    /// The deadline of the request that this task is handling; `None` until it is first needed.
+    /// The deadline of the request that this task is handling, or `None` until the deadline is first needed.
     static CURRENT: Cell<Option<Instant>>;
 }
 

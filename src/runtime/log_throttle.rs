@@ -30,7 +30,7 @@ impl LogThrottle {
 
     /// If a line may be logged now, returns the number of lines suppressed since the previous one. Otherwise returns
     /// `None`.
-    pub fn allow(&self) -> Option<u64> {
+    pub fn try_acquire(&self) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.since.is_none_or(|since| since.elapsed() >= self.interval) {
             (state.since, state.lines) = (Some(Instant::now()), 0);
@@ -54,11 +54,11 @@ mod tests {
     async fn further_lines_of_an_interval_are_left_out_and_counted() {
         let interval = Duration::from_secs(10);
         let throttle = LogThrottle::new(2, interval);
-        assert_eq!([throttle.allow(), throttle.allow()], [Some(0), Some(0)]);
+        assert_eq!([throttle.try_acquire(), throttle.try_acquire()], [Some(0), Some(0)]);
         advance(interval / 2).await;
-        assert_eq!([throttle.allow(), throttle.allow()], [None, None]);
+        assert_eq!([throttle.try_acquire(), throttle.try_acquire()], [None, None]);
         advance(interval / 2).await;
-        assert_eq!([throttle.allow(), throttle.allow()], [Some(2), Some(0)]);
-        assert_eq!(throttle.allow(), None);
+        assert_eq!([throttle.try_acquire(), throttle.try_acquire()], [Some(2), Some(0)]);
+        assert_eq!(throttle.try_acquire(), None);
     }
 }

@@ -22,7 +22,7 @@ pub fn check_overwrite(file: &Path, force: bool) -> io::Result<()> {
 
 /// A file that is being written under a temporary name. If it is dropped before it is finished, it is removed.
 pub struct PartialFile {
-    /// Open for writing, and locked.
+    /// The temporary file, open for writing and locked against other processes.
     pub file: File,
     path: PathBuf,
     target: PathBuf,
@@ -34,7 +34,7 @@ impl PartialFile {
     /// # Errors
     /// If the file cannot be written, or another process is writing it.
     pub fn create(target: &Path) -> io::Result<Self> {
-        Self::with_mode(target, 0o666)
+        Self::create_with_mode(target, 0o666)
     }
 
     /// Creates a partial file for `target` that only its owner may read.
@@ -42,13 +42,13 @@ impl PartialFile {
     /// # Errors
     /// See [`PartialFile::create`].
     pub fn create_private(target: &Path) -> io::Result<Self> {
-        let partial = Self::with_mode(target, 0o600)?;
+        let partial = Self::create_with_mode(target, 0o600)?;
         // A leftover file keeps its old mode. This call fails on file systems without modes, which is ignored.
         let _ = partial.file.set_permissions(Permissions::from_mode(0o600));
         Ok(partial)
     }
 
-    fn with_mode(target: &Path, mode: u32) -> io::Result<Self> {
+    fn create_with_mode(target: &Path, mode: u32) -> io::Result<Self> {
         let mut path = target.as_os_str().to_owned();
         path.push(SUFFIX);
         let path = PathBuf::from(path);

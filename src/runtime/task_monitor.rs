@@ -10,7 +10,7 @@ use std::thread;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Supervises a node's essential tasks, and records which one exited first. Clones share the record.
+/// Supervises the tasks that a node cannot run without, and records which one exited first. Clones share the record.
 #[derive(Clone, Debug, Default)]
 pub struct TaskMonitor {
     ended: Arc<watch::Sender<Option<String>>>,
@@ -18,7 +18,7 @@ pub struct TaskMonitor {
 
 impl TaskMonitor {
     /// Creates an empty set of supervised tasks.
-    pub fn tasks(&self) -> Tasks {
+    pub fn new_task_set(&self) -> Tasks {
         Tasks { essential: self.clone(), running: JoinSet::new() }
     }
 
@@ -52,7 +52,7 @@ impl TaskMonitor {
     }
 }
 
-/// A set of essential tasks. They are aborted when this is dropped.
+/// A set of tasks that the node cannot run without. Dropping the set aborts them.
 #[derive(Debug)]
 pub struct Tasks {
     essential: TaskMonitor,
@@ -108,7 +108,7 @@ mod tests {
     #[tokio::test]
     async fn the_first_task_that_ends_is_named_with_how_it_ended() {
         let essential = TaskMonitor::default();
-        let mut tasks = essential.tasks();
+        let mut tasks = essential.new_task_set();
         tasks.spawn("endless", std::future::pending());
         assert!(essential.wait_for_exit().now_or_never().is_none());
         tasks.spawn("broken", async { panic!("a panic that is expected") });
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(essential.wait_for_exit().await, "its task \"broken\" has panicked");
 
         let essential = TaskMonitor::default();
-        essential.tasks().spawn("brief", async {});
+        essential.new_task_set().spawn("brief", async {});
         assert_eq!(essential.wait_for_exit().await, "its task \"brief\" has ended");
     }
 

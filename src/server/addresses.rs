@@ -18,14 +18,14 @@ const FILE: &str = "ADDRESSES";
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Creates the name resolver, with the addresses that are cached in the data directory `dir`.
-pub(super) async fn load(dir: &Path) -> DnsCache {
+pub(super) async fn load_cache(dir: &Path) -> DnsCache {
     let bytes = tokio::fs::read(dir.join(FILE)).await.unwrap_or_default();
     DnsCache::new(SystemLookup, serde_json::from_slice(&bytes).unwrap_or_default())
 }
 
 /// Writes the resolved addresses to the data directory `dir` whenever they change. Runs until dropped.
 pub(super) async fn persist_changes(names: DnsCache, dir: PathBuf) {
-    let mut resolved = names.resolved();
+    let mut resolved = names.watch_addresses();
     // This node's own names were resolved before the data directory was opened.
     if !resolved.borrow().is_empty() {
         resolved.mark_changed();
@@ -50,7 +50,7 @@ async fn write_cache(dir: &Path, bytes: &[u8]) -> io::Result<()> {
 /// # Errors
 /// If the name does not resolve and no cached address works, or this machine cannot listen at the address.
 pub(super) async fn listen(names: &DnsCache, name: &str) -> io::Result<TcpListener> {
-    let last = names.resolved().borrow().get(name).cloned();
+    let last = names.watch_addresses().borrow().get(name).cloned();
     if let Some(last) = last
         && !matches!(timeout(LOOKUP_TIMEOUT, names.resolve(name)).await, Ok(Ok(_)))
         && let Ok(listener) = listener::listen(&*last).await
@@ -83,11 +83,12 @@ mod tests {
     async fn a_node_listens_at_its_stored_address_while_name_servers_are_silent() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(FILE), "damaged").unwrap();
-        let names = load(dir.path()).await;
+        let names = load_cache(dir.path()).await;
         let found = names.resolve("localhost:0").await.unwrap();
         let stored = async {
             loop {
-                let stored: ResolvedNames = load(dir.path()).await.resolved().borrow().clone();
+                let stored: ResolvedNames =
+                    load_cache(dir.path()).await.watch_addresses().borrow().clone();
                 if !stored.is_empty() {
                     return stored;
                 }

@@ -21,27 +21,28 @@ use crate::config::Settings;
 /// Retry interval for writing the quarantine marker.
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Logs a new finding and writes the quarantine marker. A failed write is only logged.
-pub(super) fn report_finding(settings: &Settings, finding: &IntegrityFault) {
+/// Logs a newly detected integrity fault, and writes the marker file that schedules the data for quarantine. A failed
+/// write is only logged.
+pub(super) fn report_fault(settings: &Settings, finding: &IntegrityFault) {
     tracing::error!(reason = finding.reason(), "{}; it stops serving", finding.describe());
-    if let Err(error) = Quarantine::new(&settings.data).mark(finding) {
+    if let Err(error) = Quarantine::new(&settings.data).mark_untrusted(finding) {
         tracing::warn!(%error, "cannot mark this node's data");
     }
 }
 
-/// Retries until the quarantine marker is written, because a restart would otherwise lose the finding. Returns false if
-/// `shutdown` resolves first.
-pub(super) async fn wait_for_marker(
+/// Retries until the quarantine marker file is written, because a restarted node would otherwise not know about the
+/// fault. Returns false if `shutdown` resolves first.
+pub(super) async fn persist_marker(
     settings: &Settings,
     finding: &IntegrityFault,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<bool, ServeError> {
     let quarantine = Quarantine::new(&settings.data);
-    if quarantine.finding().is_some() {
+    if quarantine.marked_fault().is_some() {
         return Ok(true);
     }
     let marking = async |waiting: &watch::Sender<String>, _: &LoadedConfig| {
-        while let Err(error) = quarantine.mark(finding) {
+        while let Err(error) = quarantine.mark_untrusted(finding) {
             waiting.send_replace(error.to_string());
             sleep(MARK_INTERVAL).await;
         }
@@ -49,23 +50,23 @@ pub(super) async fn wait_for_marker(
     reject_clients_during(settings, finding, shutdown, marking).await
 }
 
-/// Waits until data that is marked as untrusted, if any, has been quarantined. Returns false if `shutdown` resolves
-/// first.
+/// If the data directory is marked for quarantine, waits until the data has been quarantined. Returns false if
+/// `shutdown` resolves first.
 pub(super) async fn wait_for_quarantine(
     settings: &Settings,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<bool, ServeError> {
-    let Some(finding) = Quarantine::new(&settings.data).finding() else { return Ok(true) };
+    let Some(finding) = Quarantine::new(&settings.data).marked_fault() else { return Ok(true) };
     tracing::warn!(reason = finding.reason(), "{}", finding.describe());
     let moving = async |waiting: &watch::Sender<String>, checked: &LoadedConfig| {
-        let dial = checked.certificates.dialer(&addresses::load(&settings.data).await);
+        let dial = checked.certificates.dialer(&addresses::load_cache(&settings.data).await);
         tallykeep_raft::quarantine_when_safe(&raft_settings(settings), dial, waiting).await;
     };
     reject_clients_during(settings, &finding, shutdown, moving).await
 }
 
-/// Rejects client requests while `work` runs. `work` publishes what it is waiting for, which the rejections include.
-/// Returns false if `shutdown` resolves first.
+/// Rejects client requests while `work` runs. `work` publishes a status message, which is included in the error
+/// responses. Returns false if `shutdown` resolves first.
 async fn reject_clients_during(
     settings: &Settings,
     finding: &IntegrityFault,
@@ -77,13 +78,17 @@ async fn reject_clients_during(
     let found = finding.describe();
     let why = Arc::new(move || format!("{found}; it waits to be rebuilt: {}", *why.borrow()));
     let (stop, stopping) = oneshot::channel::<()>();
-    let serving = tallykeep_http::serve_untrusted(
-        listen("clients", &addresses::load(&settings.data).await, settings.http_address()).await?,
+    let serving = tallykeep_http::serve_degraded(
+        listen("clients", &addresses::load_cache(&settings.data).await, settings.http_address())
+            .await?,
         checked.certificates.clients.clone(),
         connection_limits(settings),
         &checked.bindings,
         why,
-        Telemetry { tracer: Tracer::default(), slow_request: settings.telemetry.slow_request() },
+        Telemetry {
+            tracer: Tracer::default(),
+            slow_request: settings.telemetry.slow_request_threshold(),
+        },
         Box::pin(stopping.map(drop)),
     );
     // Keep renewing certificates, because the wait may be longer than their lifetime.

@@ -72,7 +72,7 @@ pub fn run(command: Command) -> Result<(), Error> {
                     format!("# {} is valid. All settings:\n\n{in_force}", file.display());
                 for certificate in certificates {
                     let until = time::format_seconds(certificate.expiry().certificate_ms);
-                    let name = certificate.listener();
+                    let name = certificate.listener_name();
                     text +=
                         &format!("\n# the certificate of [tls.{name}] is valid until {until}\n");
                 }

@@ -20,17 +20,19 @@ use tallykeep_tls::{Authority, check_cluster_name};
 
 use super::machine::{Machine, check_ports_free};
 use super::{Options, service, setting_error, write_error};
-use crate::config::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, Settings, wrangler_name};
+use crate::config::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, Settings, wrangler_file_name};
 use crate::recovery::restore;
 use crate::server::open_stores;
 
-/// A documentation address (RFC 5737), which is reachable only through the default route.
+/// An address that is reserved for documentation (RFC 5737). It is used to find the local address of this machine's
+/// default route.
 const DEFAULT_ROUTE_PROBE: (Ipv4Addr, u16) = (Ipv4Addr::new(203, 0, 113, 1), 1);
 
 /// Arguments of `tallykeep init`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Init {
-    /// The cluster's name, which is part of the names of its audit logs; by default `tallykeep`, or that in the backup.
+    /// The cluster's name, which is part of the names of its audit logs; by default `tallykeep`, or the name in the
+    /// restored backup.
     #[arg(long, value_name = "NAME")]
     #[arg(value_parser = |text: &str| check_cluster_name(text).map(|()| text.to_owned()))]
     cluster: Option<String>,
@@ -55,7 +57,7 @@ pub struct Init {
 
 impl Init {
     /// Describes the source of the cluster's initial state in one line.
-    fn describe_origin(&self) -> String {
+    fn describe_initial_state(&self) -> String {
         self.restore
             .as_ref()
             .map_or("no backup".to_owned(), |source| format!("the backup {source:?}"))
@@ -71,7 +73,9 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
     if args.restore.is_none() {
         machine.check_no_ca()?;
     }
-    if let Some(origin) = machine.read_note()?.filter(|noted| *noted != args.describe_origin()) {
+    if let Some(origin) =
+        machine.read_resume_note()?.filter(|noted| *noted != args.describe_initial_state())
+    {
         return Err(Error::Setting(format!(
             "an unfinished init was started with {origin}: repeat that command, or stop the node, and move the directory of {} \
              and the data away",
@@ -141,19 +145,19 @@ async fn prepare_node(machine: &mut Machine, args: &Init) -> Result<Settings, Er
     if let Some(path) = &args.wrangler {
         let text = fs::read_to_string(path)
             .map_err(|source| Error::File { path: path.clone(), source })?;
-        machine.write_file(&wrangler_name(path), &text)?;
-        shared.insert("wrangler".to_owned(), wrangler_name(path).into());
+        machine.write_file(&wrangler_file_name(path), &text)?;
+        shared.insert("wrangler".to_owned(), wrangler_file_name(path).into());
     }
     let (text, settings) = machine.build_config(node.id, &[node], &shared.to_string())?;
     match backup {
-        _ if machine.read_note()?.is_some() => {}
+        _ if machine.read_resume_note()?.is_some() => {}
         None => bootstrap(&settings).await.map_err(write_error(&machine.data))?,
         Some(file) => {
             restore::restore(&settings, &file, false).await.map_err(setting_error)?;
             eprintln!("Restored {file}.");
         }
     }
-    machine.set_note(&args.describe_origin())?;
+    machine.set_resume_note(&args.describe_initial_state())?;
     machine.chown_data().map_err(write_error(&machine.data))?;
     machine.write_config(&text)?;
     Ok(settings)

@@ -26,7 +26,8 @@ pub struct Join {
     cluster: String,
     /// The join token, from `tallykeep init` or `tallykeep members join-token`.
     ///
-    /// Other users of this machine can see arguments, and could use the token first: use the environment variable then.
+    /// Other users of this machine can see arguments, and could use the token before you. On a shared machine, use the
+    /// environment variable.
     #[arg(env = "TALLYKEEP_JOIN_TOKEN", hide_env_values = true)]
     token: String,
     /// How many seconds to wait until the node has caught up.
@@ -63,23 +64,24 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     }
 
     let cluster = SetupClient::new(&[&args.cluster], &ca, &token.secret)?;
-    let place = earlier.as_ref().zip(machine.read_note()?);
+    let place = earlier.as_ref().zip(machine.read_resume_note()?);
     let place = place.map(|(earlier, incarnation)| NodeAssignment { id: earlier.id, incarnation });
     let secret = machine.create_marker()?;
     let candidate = Candidate { secret, place, http: own.http.clone(), peer: own.peer.clone() };
-    let Admission { place, members, settings, files } = match cluster.admit(&candidate).await {
-        Err(error @ Error::Rejected(_)) => {
-            machine.remove_marker();
-            return Err(error);
-        }
-        admitted => admitted?,
-    };
+    let Admission { place, members, settings, files } =
+        match cluster.request_admission(&candidate).await {
+            Err(error @ Error::Rejected(_)) => {
+                machine.remove_marker();
+                return Err(error);
+            }
+            admitted => admitted?,
+        };
     let id = place.id;
     own.id = id;
     let settings = match earlier {
         Some(earlier) => earlier,
         None => {
-            machine.set_note(&place.incarnation)?;
+            machine.set_resume_note(&place.incarnation)?;
             for (name, text) in &files {
                 if name.contains('/') || name.starts_with('.') {
                     return Err(Error::Cluster(format!("the cluster sent a file named {name:?}")));

@@ -15,7 +15,7 @@ use serde::Serialize;
 use tallykeep_api_types::cluster::secret::Secret;
 use tallykeep_cli::Error;
 
-use super::service::has_unit;
+use super::service::has_systemd_unit;
 use super::{Options, setting_error, write_error};
 use crate::config::{CA_CERTIFICATE, CA_KEY, Node, Overrides, Settings};
 
@@ -29,12 +29,13 @@ const SECRET_MODE: u32 = 0o600;
 pub(super) struct Machine {
     pub config: PathBuf,
     pub data: PathBuf,
-    /// The path of the marker file, which exists until the command has finished. Its first line is a secret by which
-    /// the cluster recognizes this machine. Its second line is a note for a later attempt.
+    /// The path of the marker file, which exists until `init` or `join` has finished. Its first line is a secret by
+    /// which the cluster recognizes this machine. Its second line stores text that the command needs if it is run
+    /// again.
     marker: PathBuf,
-    /// Whether the marker file of an earlier attempt exists.
+    /// Whether an interrupted run of `init` or `join` has left its marker file.
     pub is_resumed: bool,
-    /// The directories that this attempt has created.
+    /// The directories that this run of `init` or `join` has created.
     created: Vec<PathBuf>,
 }
 
@@ -57,7 +58,7 @@ impl Machine {
             return Err(Error::Setting(message));
         }
         let machine = Self { config, data, marker, is_resumed, created: Vec::new() };
-        if machine.other_owner().is_none() && has_unit(&machine.config) {
+        if machine.owner_if_other_user().is_none() && has_systemd_unit(&machine.config) {
             let home = machine.home_dir().display();
             return Err(Error::Setting(format!(
                 "run this command as root. The directory above the data, {home}, must belong to the node's user, as after \
@@ -91,19 +92,19 @@ impl Machine {
     }
 
     /// Returns the user and group id of the node's user, or `None` if that user runs this process.
-    pub fn other_owner(&self) -> Option<(u32, u32)> {
+    pub fn owner_if_other_user(&self) -> Option<(u32, u32)> {
         let home = self.home_dir().metadata().ok()?;
         (home.uid() != rustix::process::geteuid().as_raw()).then_some((home.uid(), home.gid()))
     }
 
-    /// Loads the settings, if this attempt or an earlier one has written them.
+    /// Loads the node's settings, if this run of the setup or an interrupted one has written the configuration file.
     pub fn load_settings(&self) -> Result<Option<Settings>, Error> {
         let load = || Settings::load(&self.config, Overrides::default());
         let loaded = self.config.exists().then(load).transpose();
         loaded.map_err(setting_error)
     }
 
-    /// Creates the marker file unless it exists, and returns the secret in it.
+    /// Creates the file that marks the setup as in progress, unless it exists. Returns the secret in that file.
     pub fn create_marker(&mut self) -> Result<String, Error> {
         for (dir, mode) in [(self.file_path(""), 0o755), (self.home_dir().to_owned(), 0o700)] {
             if !dir.exists() {
@@ -119,13 +120,14 @@ impl Machine {
         Ok(self.marker_line(0)?.unwrap_or_default())
     }
 
-    /// Returns the note that an earlier attempt stored in the marker file.
-    pub fn read_note(&self) -> Result<Option<String>, Error> {
+    /// Returns the line of text that an interrupted run of the setup saved with [`Self::set_resume_note`].
+    pub fn read_resume_note(&self) -> Result<Option<String>, Error> {
         if self.is_resumed { self.marker_line(1) } else { Ok(None) }
     }
 
-    /// Stores a one-line note for a later attempt in the marker file, which must exist.
-    pub fn set_note(&self, note: &str) -> Result<(), Error> {
+    /// Saves one line of text in the setup's marker file, for use if the setup is interrupted and run again. The file
+    /// must exist.
+    pub fn set_resume_note(&self, note: &str) -> Result<(), Error> {
         let secret = self.marker_line(0)?.unwrap_or_default();
         self.write_atomic(&self.marker, SECRET_MODE, &format!("{secret}\n{note}\n"))
     }
@@ -160,7 +162,8 @@ impl Machine {
     /// Writes a file in the configuration directory. Every file except the CA's certificate gets the permissions of a
     /// secret.
     pub fn write_file(&self, name: &str, text: &str) -> Result<(), Error> {
-        let secret = if self.other_owner().is_some() { SHARED_SECRET_MODE } else { SECRET_MODE };
+        let secret =
+            if self.owner_if_other_user().is_some() { SHARED_SECRET_MODE } else { SECRET_MODE };
         let mode = if name == CA_CERTIFICATE { PUBLIC_MODE } else { secret };
         self.write_atomic(&self.file_path(name), mode, text)
     }
@@ -195,8 +198,8 @@ impl Machine {
         Ok((text, settings))
     }
 
-    /// Writes the configuration file. This must be the last step, because a later attempt that finds the file only
-    /// starts the node.
+    /// Writes the configuration file. This must be the last step of the setup, because a repeated run that finds this
+    /// file skips to starting the node.
     pub fn write_config(&self, text: &str) -> Result<(), Error> {
         self.write_atomic(&self.config, PUBLIC_MODE, text)
     }
@@ -206,7 +209,7 @@ impl Machine {
         let write = || {
             let dir = self.file_path("");
             let mut file = tempfile::NamedTempFile::new_in(&dir)?;
-            fchown(file.as_file(), None, self.other_owner().map(|(_, group)| group))?;
+            fchown(file.as_file(), None, self.owner_if_other_user().map(|(_, group)| group))?;
             file.as_file().set_permissions(Permissions::from_mode(mode))?;
             file.write_all(text.as_bytes())?;
             file.as_file().sync_all()?;
@@ -218,7 +221,7 @@ impl Machine {
 
     /// Recursively changes the owner of the data directory to the node's user.
     pub fn chown_data(&self) -> io::Result<()> {
-        self.other_owner().map_or(Ok(()), |owner| change_owner(CWD, &self.data, owner))
+        self.owner_if_other_user().map_or(Ok(()), |owner| change_owner(CWD, &self.data, owner))
     }
 }
 

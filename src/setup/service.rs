@@ -13,8 +13,8 @@ use super::machine::{Machine, check_ports_free};
 use super::{CONFIG, write_error};
 use crate::config::{CA_CERTIFICATE, Settings};
 
-/// Starts the node unless it is already running, and waits until it passes `probe`. Returns a client for the node that
-/// authenticates with `token`.
+/// Starts the node unless it is already running, and waits until `GET /{probe}` succeeds. Returns a client for the node
+/// that authenticates with `token`.
 pub(super) async fn start(
     machine: &Machine,
     settings: &Settings,
@@ -22,15 +22,15 @@ pub(super) async fn start(
     token: &str,
 ) -> Result<SetupClient, Error> {
     let log = machine.home_dir().join("tallykeep.log");
-    let has_unit = has_unit(&machine.config);
+    let has_unit = has_systemd_unit(&machine.config);
     if has_unit {
-        systemctl(&["enable", "--now", "--quiet"], Stdio::inherit())?;
+        run_systemctl(&["enable", "--now", "--quiet"], Stdio::inherit())?;
     } else if !machine.is_resumed || check_ports_free(settings.own_node()).is_ok() {
         spawn_node(machine, &log)?;
     }
     let ca = machine.read_file(CA_CERTIFICATE)?;
     let own = SetupClient::new(&[&settings.own_node().http], &ca, token)?;
-    if own.passes_probe(probe).await {
+    if own.passes_health_check(probe).await {
         return Ok(own);
     }
     let log = if has_unit { "`journalctl -u tallykeep`".into() } else { log.display().to_string() };
@@ -38,15 +38,15 @@ pub(super) async fn start(
 }
 
 /// Returns true if systemd is running and has the package's unit, and that unit uses the configuration at `config`.
-pub(super) fn has_unit(config: &Path) -> bool {
+pub(super) fn has_systemd_unit(config: &Path) -> bool {
     config == Path::new(CONFIG)
         && Path::new("/run/systemd/system").exists()
-        && systemctl(&["cat"], Stdio::null()).is_ok()
+        && run_systemctl(&["cat"], Stdio::null()).is_ok()
 }
 
-fn systemctl(arguments: &[&str], errors: Stdio) -> Result<(), Error> {
+fn run_systemctl(arguments: &[&str], stderr: Stdio) -> Result<(), Error> {
     let mut command = Command::new("systemctl");
-    command.args(arguments).arg("tallykeep.service").stdout(Stdio::null()).stderr(errors);
+    command.args(arguments).arg("tallykeep.service").stdout(Stdio::null()).stderr(stderr);
     match command.status() {
         Ok(status) if status.success() => Ok(()),
         _ => Err(Error::Setting(
@@ -68,7 +68,7 @@ fn spawn_node(machine: &Machine, log: &Path) -> Result<(), Error> {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
     // Use a separate process group, so that Ctrl-C does not stop the node.
     command.process_group(0);
-    if let Some((user, group)) = machine.other_owner() {
+    if let Some((user, group)) = machine.owner_if_other_user() {
         command.uid(user).gid(group);
     }
     let pid = command.spawn().map_err(write_error(&program))?.id();

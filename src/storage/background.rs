@@ -28,14 +28,14 @@ impl Background {
         Ok(Self { jobs: JobSender(jobs), thread: Some(thread) })
     }
 
-    pub(super) fn jobs(&self) -> JobSender {
+    pub(super) fn job_sender(&self) -> JobSender {
         self.jobs.clone()
     }
 }
 
 impl JobSender {
-    /// Queues a job, or returns false if the queue is full. Dropping a job that frees disk space is harmless, because
-    /// RocksDB's own compactions free the space later.
+    /// Queues a job, or discards it and returns false if the queue is full. Discarding a job that frees disk space is
+    /// harmless, because RocksDB's own compactions free the space later.
     pub(super) fn try_submit(&self, job: impl FnOnce() + Send + 'static) -> bool {
         let is_accepted = self.0.try_send(Some(Box::new(job))).is_ok();
         if !is_accepted {

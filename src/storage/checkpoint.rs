@@ -19,7 +19,8 @@ const NAME_BYTES_MAX: usize = 255;
 /// Size of the chunks in which a file is read for verification.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// The list of a checkpoint's files. It is stored next to the files, followed by a CRC-32, and is sent before them.
+/// The list of the files in a RocksDB checkpoint. It is stored next to the files, with a CRC-32 appended. In a
+/// transfer, it is sent before the files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// Opaque metadata that the checkpoint's creator supplied.
@@ -43,11 +44,11 @@ tallykeep_primitives::records! { Manifest = Format::new("the manifest of a check
 
 impl Manifest {
     /// Returns the total size of all files, in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub fn total_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
     }
 
-    /// The file with this name.
+    /// Returns the entry of the file called `name`, if the manifest lists it.
     pub fn file(&self, name: &str) -> Option<&FileEntry> {
         let found = self.files.binary_search_by(|file| file.name.as_str().cmp(name)).ok()?;
         self.files.get(found)
@@ -58,7 +59,7 @@ impl Manifest {
     ///
     /// # Errors
     /// `InvalidData` if the manifest is invalid.
-    pub fn check(&self) -> io::Result<()> {
+    pub fn validate(&self) -> io::Result<()> {
         let invalid = |message| Err(io::Error::new(io::ErrorKind::InvalidData, message));
         if self.files.len() > SNAPSHOT_FILES_MAX {
             return invalid(format!("too many files in a checkpoint: {}", self.files.len()));
@@ -89,7 +90,7 @@ pub(super) fn list_files(dir: &Path) -> io::Result<Vec<FileEntry>> {
     let mut found = Vec::new();
     for name in files::list_names(dir)? {
         if name != MANIFEST && !name.ends_with(".sst") {
-            let (bytes, crc32c) = files::checksum(&dir.join(&name))?;
+            let (bytes, crc32c) = files::size_and_crc(&dir.join(&name))?;
             found.push(FileEntry { name, bytes, crc32c });
         }
     }
@@ -103,9 +104,9 @@ pub(super) fn list_files(dir: &Path) -> io::Result<Vec<FileEntry>> {
 ///
 /// # Errors
 /// See [`list_files`]. Also fails if the manifest cannot be written.
-pub(super) fn write_manifest(dir: &Path, meta: Vec<u8>) -> io::Result<Manifest> {
+pub(super) fn create_manifest(dir: &Path, meta: Vec<u8>) -> io::Result<Manifest> {
     let manifest = Manifest { meta, files: list_files(dir)? };
-    manifest.check()?;
+    manifest.validate()?;
     store_manifest(dir, &manifest)?;
     Ok(manifest)
 }
@@ -132,7 +133,7 @@ pub(super) fn read_manifest(dir: &Path) -> io::Result<Manifest> {
         }
         _ => return Err(files::corruption(&path, "checksum mismatch")),
     };
-    manifest.check().map_err(|error| files::corruption(&path, error))?;
+    manifest.validate().map_err(|error| files::corruption(&path, error))?;
     Ok(manifest)
 }
 
@@ -142,7 +143,7 @@ pub(super) fn read_manifest(dir: &Path) -> io::Result<Manifest> {
 /// # Errors
 /// If a file cannot be read; `Corruption`, naming the file, if it is not as listed.
 pub(super) fn verify(dir: &Path, manifest: &Manifest) -> io::Result<()> {
-    manifest.check()?;
+    manifest.validate()?;
     let names = files::list_names(dir)?;
     if let Some(other) =
         names.iter().find(|name| *name != MANIFEST && manifest.file(name).is_none())
@@ -184,16 +185,16 @@ mod tests {
     fn a_manifest_describes_its_directory() {
         let dir = checkpoint_dir();
         assert_eq!(read_manifest(dir.path()).unwrap_err().kind(), io::ErrorKind::NotFound);
-        let written = write_manifest(dir.path(), b"meta".to_vec()).unwrap();
+        let written = create_manifest(dir.path(), b"meta".to_vec()).unwrap();
         assert_eq!(read_manifest(dir.path()).unwrap(), written);
-        assert_eq!((written.files.len(), written.bytes()), (2, 300_016));
+        assert_eq!((written.files.len(), written.total_bytes()), (2, 300_016));
         verify(dir.path(), &written).unwrap();
     }
 
     #[test]
     fn every_alteration_is_found() {
         let dir = checkpoint_dir();
-        let manifest = write_manifest(dir.path(), Vec::new()).unwrap();
+        let manifest = create_manifest(dir.path(), Vec::new()).unwrap();
         let table = dir.path().join("000012.dat");
         let check = || invalid_data_message(verify(dir.path(), &manifest));
 
@@ -225,11 +226,11 @@ mod tests {
         for name in ["", "..", ".hidden", "a/b", "a\\b", "/etc/passwd", "a\0", MANIFEST] {
             let file = FileEntry { name: name.to_owned(), bytes: 0, crc32c: 0 };
             let manifest = Manifest { meta: Vec::new(), files: vec![file] };
-            invalid_data_message(manifest.check());
+            invalid_data_message(manifest.validate());
         }
         let file = FileEntry { name: "twice".to_owned(), bytes: 0, crc32c: 0 };
         invalid_data_message(
-            Manifest { meta: Vec::new(), files: vec![file.clone(), file] }.check(),
+            Manifest { meta: Vec::new(), files: vec![file.clone(), file] }.validate(),
         );
     }
 }

@@ -20,15 +20,15 @@ pub(super) fn read(dir: &Path) -> io::Result<Option<u128>> {
     id.map(Some).ok_or_else(|| files::corruption(&path, "invalid data directory id"))
 }
 
-/// Durably writes the id into `dir`.
+/// Durably writes the data directory id into `dir`.
 ///
 /// # Errors
 /// If the file cannot be written.
 pub(super) fn write(dir: &Path, id: u128) -> io::Result<()> {
-    files::replace(dir, NAME, format_id(id).as_bytes())
+    files::replace_file(dir, NAME, format_id(id).as_bytes())
 }
 
-/// Formats the id with a checksum, which distinguishes a corrupt id from the id of another data directory.
+/// Formats a data directory id with a checksum, which distinguishes a corrupt id from the id of another data directory.
 fn format_id(id: u128) -> String {
     format!("{id:032x} {:08x}\n", crc32fast::hash(&id.to_be_bytes()))
 }

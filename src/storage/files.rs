@@ -24,7 +24,7 @@ pub const REBUILD: &str = "to rebuild this node from its peers, stop it, remove 
     while a majority of the other nodes is running";
 
 /// An `InvalidData` error about `path`.
-pub(super) fn invalid(path: &Path, message: impl std::fmt::Display) -> io::Error {
+pub(super) fn invalid_data(path: &Path, message: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {message}", path.display()))
 }
 
@@ -34,7 +34,7 @@ pub(super) fn corruption(path: &Path, message: impl std::fmt::Display) -> io::Er
 }
 
 /// Converts an error from reading `path`. An unreadable sector or a truncated file becomes a [`Corruption`].
-pub(super) fn read_error(path: &Path, error: io::Error) -> io::Error {
+pub(super) fn map_read_error(path: &Path, error: io::Error) -> io::Error {
     let is_lost = error.kind() == io::ErrorKind::UnexpectedEof;
     match is_lost || Errno::from_io_error(&error) == Some(Errno::IO) {
         true => corruption(path, error),
@@ -91,7 +91,7 @@ pub(super) fn rename_synced(from: &Path, to: &Path, parent: &Path) -> io::Result
 }
 
 /// Atomically replaces the file `name` in `dir`: after a crash it has either the old contents or the new.
-pub(super) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+pub(super) fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let next = dir.join(format!("{name}.next"));
     write_synced(&next, bytes)?;
     rename_synced(&next, &dir.join(name), dir)
@@ -102,7 +102,7 @@ pub(super) fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(read_error(path, error)),
+        Err(error) => Err(map_read_error(path, error)),
     }
 }
 
@@ -122,20 +122,20 @@ pub(super) fn list_names(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().into_string();
-        names.push(name.map_err(|name| invalid(dir, format!("invalid file name {name:?}")))?);
+        names.push(name.map_err(|name| invalid_data(dir, format!("invalid file name {name:?}")))?);
     }
     names.sort_unstable();
     Ok(names)
 }
 
 /// Returns the numeric entry names in `dir`, in ascending order.
-pub(super) fn list_numbers(dir: &Path) -> io::Result<BTreeSet<u64>> {
+pub(super) fn list_numeric_names(dir: &Path) -> io::Result<BTreeSet<u64>> {
     Ok(list_names(dir)?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
 /// Returns the length and the CRC-32C of a file that is small enough to read into memory.
-pub(super) fn checksum(path: &Path) -> io::Result<(u64, u32)> {
-    let bytes = fs::read(path).map_err(|error| read_error(path, error))?;
+pub(super) fn size_and_crc(path: &Path) -> io::Result<(u64, u32)> {
+    let bytes = fs::read(path).map_err(|error| map_read_error(path, error))?;
     let mut crc = Crc32c::default();
     crc.update(&bytes);
     Ok((bytes.len() as u64, crc.value()))
@@ -143,7 +143,7 @@ pub(super) fn checksum(path: &Path) -> io::Result<(u64, u32)> {
 
 /// Copies the files of a running node, as a restart would find them after a kill.
 #[cfg(test)]
-pub(super) fn crash_copy(dir: &Path) -> tempfile::TempDir {
+pub(super) fn copy_as_if_crashed(dir: &Path) -> tempfile::TempDir {
     fn copy(from: &Path, to: &Path) {
         for name in list_names(from).expect("a directory") {
             let (from, to) = (from.join(&name), to.join(&name));
@@ -163,10 +163,10 @@ pub(super) fn crash_copy(dir: &Path) -> tempfile::TempDir {
 
 /// Returns true if any file under `dir` contains `bytes`.
 #[cfg(test)]
-pub(super) fn contain(dir: &Path, bytes: &[u8]) -> bool {
+pub(super) fn any_file_contains(dir: &Path, bytes: &[u8]) -> bool {
     let mut paths = list_names(dir).expect("a directory").into_iter().map(|name| dir.join(name));
     paths.any(|path| match path.is_dir() {
-        true => contain(&path, bytes),
+        true => any_file_contains(&path, bytes),
         // RocksDB deletes obsolete files in the background.
         false => fs::read(&path).is_ok_and(|file| file.windows(bytes.len()).any(|at| at == bytes)),
     })

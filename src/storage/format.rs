@@ -54,7 +54,7 @@ pub fn prepare_data_dir(dir: &Path) -> io::Result<()> {
 
 /// Durably writes this build's format version into the data directory.
 pub(super) fn write_format(data_dir: &Path) -> io::Result<()> {
-    files::replace(data_dir, FILE, format!("{DATA_FORMAT}\n").as_bytes())
+    files::replace_file(data_dir, FILE, format!("{DATA_FORMAT}\n").as_bytes())
 }
 
 /// Returns true if a node has written to the data directory. Empty subdirectories are ignored, because they may be

@@ -30,7 +30,7 @@ pub(super) fn update_db_gauges(name: &str, db: &DB, families: &[&ColumnFamily]) 
     Ok(())
 }
 
-/// Sets the gauges of one table of the state.
+/// Updates the gauges of one table (RocksDB column family) of the state machine.
 pub(super) fn update_table_gauges(name: &str, db: &DB, family: &ColumnFamily) -> io::Result<()> {
     let gauges = gauges();
     for (gauge, property) in [

@@ -24,8 +24,8 @@ use crate::bounds::QUARANTINE_COPIES_MAX;
 const COPIES: &str = "set-aside";
 const DAMAGED: &str = "DAMAGED";
 const DIVERGED: &str = "DIVERGED";
-/// The subdirectories that are quarantined. Anything else in the data directory is not the node's, or is emptied at
-/// every start.
+/// The subdirectories of the data directory that a quarantine moves away. Anything else there either does not belong to
+/// the node, or is emptied at every start.
 pub(super) const PARTS: [&str; 3] = ["log", "state", "snapshots"];
 
 /// Marks and quarantines the untrusted data in one data directory.
@@ -44,7 +44,7 @@ impl Quarantine {
     ///
     /// # Errors
     /// If the marker file cannot be created.
-    pub fn mark(&self, finding: &IntegrityFault) -> io::Result<()> {
+    pub fn mark_untrusted(&self, finding: &IntegrityFault) -> io::Result<()> {
         let path = self.data.join(marker_name(finding));
         let mut mark =
             File::create(&path).map_err(|error| files::with_context("create", &path, error))?;
@@ -53,8 +53,9 @@ impl Quarantine {
         files::sync_dir(&self.data)
     }
 
-    /// Returns the finding in the marker file, or `None` if the data is not marked as untrusted.
-    pub fn finding(&self) -> Option<IntegrityFault> {
+    /// Returns the corruption or divergence that the marker file records, or `None` if the data is not marked as
+    /// untrusted.
+    pub fn marked_fault(&self) -> Option<IntegrityFault> {
         let what = |name| {
             let path = self.data.join(name);
             let text = path.exists().then(|| fs::read_to_string(path).unwrap_or_default())?;
@@ -66,8 +67,10 @@ impl Quarantine {
             .or_else(|| what(DAMAGED).map(IntegrityFault::Corrupt))
     }
 
-    /// Removes the marker if it records an I/O error and all files are readable again. Returns true if it was removed.
-    /// Storage that all nodes share may fail briefly, and then no node would have a majority to rebuild from.
+    /// Removes the corruption marker file if it records an I/O error and all files are readable again. Returns true if
+    /// the marker was removed.
+    /// Without this, a brief failure of storage that all nodes share would quarantine every node, and leave no majority
+    /// to rebuild from.
     ///
     /// # Errors
     /// If a file still cannot be read, or the marker cannot be removed.
@@ -75,25 +78,25 @@ impl Quarantine {
         let is_io_error = |finding: &IntegrityFault| matches!(finding, IntegrityFault::Corrupt(what) if what.contains(files::IO_ERROR));
         // An interrupted move must be completed instead.
         let is_whole = PARTS.iter().all(|part| self.data.join(part).exists());
-        if !is_whole || !self.finding().as_ref().is_some_and(is_io_error) {
+        if !is_whole || !self.marked_fault().as_ref().is_some_and(is_io_error) {
             return Ok(false);
         }
-        PARTS.iter().try_for_each(|part| read_all(&self.data.join(part)))?;
+        PARTS.iter().try_for_each(|part| check_readable(&self.data.join(part)))?;
         fs::remove_file(self.data.join(DAMAGED))?;
         files::sync_dir(&self.data).map(|()| true)
     }
 
-    /// Returns the finding of each quarantined copy.
+    /// Returns, for each quarantined copy of the data, the corruption or divergence that caused the quarantine.
     ///
     /// # Errors
     /// If the quarantine directory cannot be read.
-    pub fn copies(&self) -> io::Result<Vec<IntegrityFault>> {
+    pub fn list_faults(&self) -> io::Result<Vec<IntegrityFault>> {
         let numbers = self.copy_numbers()?.into_iter();
-        Ok(numbers.filter_map(|number| Self::new(&self.copy_dir(number)).finding()).collect())
+        Ok(numbers.filter_map(|number| Self::new(&self.copy_dir(number)).marked_fault()).collect())
     }
 
     /// Returns true if data was ever quarantined here, even if an operator has since deleted the copy.
-    pub fn was_used(&self) -> bool {
+    pub fn has_ever_quarantined(&self) -> bool {
         self.data.join(COPIES).exists()
     }
 
@@ -102,7 +105,7 @@ impl Quarantine {
     /// # Errors
     /// If there are too many copies or too little disk space. The message is written for the operator.
     pub fn check_capacity(&self, reserve_bytes: u64) -> io::Result<()> {
-        let copies = self.copies()?.len();
+        let copies = self.list_faults()?.len();
         if copies >= QUARANTINE_COPIES_MAX {
             return Err(io::Error::other(format!(
                 "{} already has {copies} copies: check the disk, and remove one",
@@ -125,12 +128,13 @@ impl Quarantine {
     /// # Errors
     /// If the data is not marked, is in use, or cannot be moved. A later call resumes the failed move.
     pub fn move_data(&self) -> io::Result<PathBuf> {
-        let finding =
-            self.finding().ok_or_else(|| io::Error::other("the data is not marked as corrupt"))?;
+        let finding = self
+            .marked_fault()
+            .ok_or_else(|| io::Error::other("the data is not marked as corrupt"))?;
         let state = self.data.join("state");
         let _lock = state.exists().then(|| files::lock_dir(&state)).transpose()?;
         let last = self.copy_numbers()?.last().copied();
-        let is_unfinished = |last: &u64| Self::new(&self.copy_dir(*last)).finding().is_none();
+        let is_unfinished = |last: &u64| Self::new(&self.copy_dir(*last)).marked_fault().is_none();
         let parts = PARTS.into_iter().filter(|part| self.data.join(part).exists());
         let parts: Vec<_> = parts.collect();
         let is_free =
@@ -155,7 +159,7 @@ impl Quarantine {
 
     fn copy_numbers(&self) -> io::Result<BTreeSet<u64>> {
         let dir = self.data.join(COPIES);
-        if dir.exists() { files::list_numbers(&dir) } else { Ok(BTreeSet::new()) }
+        if dir.exists() { files::list_numeric_names(&dir) } else { Ok(BTreeSet::new()) }
     }
 }
 
@@ -167,9 +171,9 @@ fn marker_name(finding: &IntegrityFault) -> &'static str {
 }
 
 /// Reads the file at `path`, or all files under it.
-fn read_all(path: &Path) -> io::Result<()> {
+fn check_readable(path: &Path) -> io::Result<()> {
     match path.is_dir() {
-        true => fs::read_dir(path)?.try_for_each(|entry| read_all(&entry?.path())),
+        true => fs::read_dir(path)?.try_for_each(|entry| check_readable(&entry?.path())),
         false => io::copy(&mut File::open(path)?, &mut io::sink()).map(drop),
     }
 }
@@ -195,9 +199,9 @@ mod tests {
             fs::write(data.join(part).join("file"), finding.detail()).unwrap();
         }
         let quarantine = Quarantine::new(data);
-        assert_eq!(quarantine.finding(), None);
-        quarantine.mark(finding).unwrap();
-        assert_eq!(Quarantine::new(data).finding().as_ref(), Some(finding));
+        assert_eq!(quarantine.marked_fault(), None);
+        quarantine.mark_untrusted(finding).unwrap();
+        assert_eq!(Quarantine::new(data).marked_fault().as_ref(), Some(finding));
         quarantine
     }
 
@@ -217,7 +221,7 @@ mod tests {
                 [DIVERGED, "FORMAT", "log", "snapshots", "state"]
             );
             assert_eq!(files::list_names(data.path()).unwrap(), [COPIES]);
-            assert_eq!(quarantine.copies().unwrap(), [finding]);
+            assert_eq!(quarantine.list_faults().unwrap(), [finding]);
         }
     }
 

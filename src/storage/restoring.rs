@@ -19,7 +19,7 @@ pub(super) const LOST_AND_FOUND: &str = "lost+found";
 /// emptied again.
 pub struct RestoreGuard {
     dir: PathBuf,
-    /// Locked, to keep out a second restore.
+    /// The file that marks the restore as unfinished. It is locked to prevent a concurrent restore.
     marker: File,
     /// Whether this restore created the directory.
     is_new: bool,
@@ -39,7 +39,7 @@ impl RestoreGuard {
         if is_new && let Some(parent) = dir.parent().filter(|parent| parent.is_dir()) {
             files::sync_dir(parent)?;
         }
-        let names = data_names(dir)?;
+        let names = list_data_entries(dir)?;
         if !names.is_empty() && !names.iter().any(|name| name == MARKER) {
             let message = format!(
                 "{} is not empty: a backup must be restored into an empty data directory",
@@ -57,7 +57,7 @@ impl RestoreGuard {
         files::sync_file(&path)?;
         files::sync_dir(dir)?;
         let restoring = Self { dir: dir.to_owned(), marker, is_new, is_finished: false };
-        restoring.clear()?;
+        restoring.remove_data()?;
         Ok(restoring)
     }
 
@@ -79,14 +79,14 @@ impl RestoreGuard {
     pub fn check_finished(dir: &Path) -> io::Result<()> {
         if dir.join(MARKER).exists() {
             let message = "a restore into this directory was interrupted: restore the backup again";
-            return Err(files::invalid(dir, message));
+            return Err(files::invalid_data(dir, message));
         }
         Ok(())
     }
 
-    /// Removes everything but the marker.
-    fn clear(&self) -> io::Result<()> {
-        for name in data_names(&self.dir)?.iter().filter(|name| *name != MARKER) {
+    /// Removes everything in the data directory except the file that marks the restore as unfinished.
+    fn remove_data(&self) -> io::Result<()> {
+        for name in list_data_entries(&self.dir)?.iter().filter(|name| *name != MARKER) {
             let path = self.dir.join(name);
             let is_dir = fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir());
             let removed = if is_dir { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
@@ -102,7 +102,7 @@ impl RestoreGuard {
     }
 
     fn undo(&self) -> io::Result<()> {
-        self.clear()?;
+        self.remove_data()?;
         self.remove_marker()?;
         if self.is_new { fs::remove_dir(&self.dir) } else { Ok(()) }
     }
@@ -121,7 +121,7 @@ impl Drop for RestoreGuard {
     }
 }
 
-fn data_names(dir: &Path) -> io::Result<Vec<String>> {
+fn list_data_entries(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = files::list_names(dir)?;
     names.retain(|name| name != LOST_AND_FOUND);
     Ok(names)

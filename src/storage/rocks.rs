@@ -17,10 +17,10 @@ use tallykeep_primitives::corruption::Corruption;
 use super::files;
 use super::traits::EraseError;
 
-/// Nice increment of RocksDB's threads. It gives them a third of a request thread's share of a busy CPU. With a much
-/// smaller share, compactions would fall so far behind that RocksDB stops all writes.
+/// Amount by which the Unix nice value of RocksDB's threads is raised. On a busy CPU, each gets a third as much time as
+/// a request thread. With much less, compactions would fall so far behind that RocksDB stops all writes.
 const NICE: i32 = 5;
-/// How long [`erase`] waits for readers of older rows.
+/// How long [`erase`] waits for readers that can still see the rows to be erased.
 const READERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of files that [`inspect`] keeps open.
 const INSPECT_FILES_MAX: i32 = 64;
@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// [`Corruption`] if stored data is lost.
 pub(super) fn to_io_error(action: &str, path: &Path, error: &rocksdb::Error) -> io::Error {
     let message = format!("cannot {action} {}: {error}", path.display());
-    if error.kind() == ErrorKind::Corruption || is_unreadable(error.as_ref()) {
+    if error.kind() == ErrorKind::Corruption || is_data_loss_error(error.as_ref()) {
         return Corruption::error(message);
     }
     // RocksDB passes on the operating system's error only as text.
@@ -40,7 +40,7 @@ pub(super) fn to_io_error(action: &str, path: &Path, error: &rocksdb::Error) -> 
 
 /// Returns true if a RocksDB error message reports a missing file or an unreadable sector. A failed write is not
 /// corruption, because no data that was on disk is lost.
-fn is_unreadable(message: &str) -> bool {
+fn is_data_loss_error(message: &str) -> bool {
     let has = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
     has(&["While pread", "While reading", "for random read", "for sequentially read"])
         && has(&[files::IO_ERROR, "No such file"])
@@ -48,16 +48,16 @@ fn is_unreadable(message: &str) -> bool {
 
 /// Fails if the database has table files but has lost `CURRENT`, the file that names its `MANIFEST`. RocksDB would
 /// create a new database and delete all tables. Also runs [`check_record_types`].
-pub(super) fn check_current(dir: &Path) -> io::Result<()> {
-    if dir.exists() && !dir.join("CURRENT").exists() && !table_names(dir)?.is_empty() {
+pub(super) fn check_current_file(dir: &Path) -> io::Result<()> {
+    if dir.exists() && !dir.join("CURRENT").exists() && !sst_file_names(dir)?.is_empty() {
         return Err(files::corruption(&dir.join("CURRENT"), "file is missing"));
     }
     check_record_types(dir)
 }
 
-/// Fails if the `MANIFEST` contains a record type that RocksDB never writes there. One flipped bit can produce a record
-/// type of recycled logs, and RocksDB then rereads that record forever without verifying its checksum
-/// (`db/log_reader.cc`). RocksDB detects all other corruption itself.
+/// Fails if the `MANIFEST` contains a record type that RocksDB never writes there. A single flipped bit can produce
+/// such a type, and RocksDB would then loop forever on the record (`db/log_reader.cc`). RocksDB detects all other
+/// corruption itself.
 fn check_record_types(dir: &Path) -> io::Result<()> {
     const BLOCK_BYTES: usize = 32 * 1024;
     const PADDING: u8 = 0;
@@ -128,18 +128,18 @@ pub(super) fn erase(db: &DB, ranges: &[(&ColumnFamily, &[u8], &[u8])]) -> Result
         db.compact_range_cf_opt(*family, Some(from), Some(to), &options);
     }
     // Files that were replaced are removed later, by the last reader or in the background.
-    let mut replaced: BTreeSet<String> = table_names(db.path())?;
+    let mut replaced: BTreeSet<String> = sst_file_names(db.path())?;
     wait_until(|| {
         let live = db.live_files().map_err(failed)?;
         let live: BTreeSet<_> = live.iter().map(|file| file.name.trim_start_matches('/')).collect();
-        let there = table_names(db.path())?;
+        let there = sst_file_names(db.path())?;
         replaced.retain(|name| there.contains(name) && !live.contains(&name[..]));
         Ok(replaced.is_empty())
     })
 }
 
 /// Returns the names of the table (SST) files in `dir`.
-pub(super) fn table_names(dir: &Path) -> io::Result<BTreeSet<String>> {
+pub(super) fn sst_file_names(dir: &Path) -> io::Result<BTreeSet<String>> {
     Ok(files::list_names(dir)?.into_iter().filter(|name| name.ends_with(".sst")).collect())
 }
 
@@ -176,17 +176,17 @@ pub(super) fn lower_priority() -> io::Result<()> {
     Ok(())
 }
 
-/// The options for which the `rocksdb` crate has no method.
+/// The RocksDB options for which the `rocksdb` crate has no setter, in RocksDB's string format.
 ///
-/// - Closing a file releases its unused preallocated space. On a disk that is mounted with `discard`, that delays the
-///   syncs of other files.
+/// - Files are not preallocated. Closing a file would release its unused space, which delays the syncs of other files
+///   on a disk that is mounted with `discard`.
 /// - Closing must not flush the state, see `state/current.rs`. The log has nothing to flush at that point.
 /// - Each table file gets a checksum while it is written, see `verify.rs`.
 const OTHER_OPTIONS: &str = "allow_fallocate=false;avoid_flush_during_shutdown=true;\
     file_checksum_gen_factory=FileChecksumGenCrc32cFactory";
 
-/// Returns the base options of both RocksDB instances.
-pub(super) fn options() -> Options {
+/// Returns the options that the Raft log's database and the state machine's database have in common.
+pub(super) fn base_options() -> Options {
     let options = Options::default().get_options_from_string(OTHER_OPTIONS);
     let mut options = options.expect("RocksDB knows these options");
     options.create_missing_column_families(true);
@@ -221,7 +221,7 @@ mod tests {
             ("IO error: While open a file for random read: 7.sst: Permission denied", false),
             ("IO error: While open a file for random read: 7.sst: Too many open files", false),
         ] {
-            assert_eq!(is_unreadable(message), is_corrupt, "{message}");
+            assert_eq!(is_data_loss_error(message), is_corrupt, "{message}");
         }
     }
 }

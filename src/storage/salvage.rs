@@ -23,13 +23,16 @@ const WAL_HEADER_BYTES: usize = 11;
 /// Entries of the Raft log, by index.
 type Entries = BTreeMap<u64, Vec<u8>>;
 
-/// The readable states and log entries of a possibly corrupt data directory.
+/// The copies of the state machine's data and the Raft log entries that can still be read from a possibly corrupt data
+/// directory.
 pub struct SalvageReader {
-    /// Each state that can be opened: those in `state/`, then the snapshots, then those whose `MANIFEST` was rebuilt.
+    /// Each copy of the state machine's data that can be opened: first those in `state/`, then the snapshots, then
+    /// those whose `MANIFEST` was rebuilt.
     pub bases: Vec<BaseState>,
     /// The readable entries of the Raft log, by index. There may be gaps.
     pub entries: BTreeMap<u64, Vec<u8>>,
-    /// Declared after `bases`, so that it outlives the databases that may be stored in it.
+    /// A temporary directory for repaired databases. It is declared after `bases`, so that it is removed only after
+    /// they are closed.
     scratch: TempDir,
     _lock: Option<File>,
 }
@@ -42,8 +45,9 @@ pub struct BaseState {
 }
 
 impl SalvageReader {
-    /// Opens everything that is readable in the data directory, and calls `on_loss` with a description of each part
-    /// that is not. Gaps in the log are not reported, because a state may cover them.
+    /// Opens everything that is readable in the data directory, and calls `on_loss` with a description of each
+    /// unreadable part. Gaps in the Raft log are not reported, because the missing entries may already have been
+    /// applied.
     ///
     /// # Errors
     /// `NotFound` if the directory has no state, snapshots or log; `WouldBlock` if a node is using it; `Unsupported` if
@@ -72,7 +76,7 @@ impl SalvageReader {
             // A truncated `MANIFEST` is still valid, but lacks the newest tables. That appears as a gap before the log.
             let first = remains.entries.range(next.unwrap_or(0)..).next().map(|(index, _)| *index);
             if next.is_none() || first > next {
-                let newer = remains.repair(dir).and_then(|dir| BaseState::open(&dir)).ok();
+                let newer = remains.repair_db(dir).and_then(|dir| BaseState::open(&dir)).ok();
                 if let Some(newer) = newer.filter(|newer| Some(newer.next) > next) {
                     on_loss(format!(
                         "the list of files in {}, so all files found there are read",
@@ -87,29 +91,30 @@ impl SalvageReader {
         Ok(remains)
     }
 
-    /// Reads the log in `dir`. If entries from the index `needed` on are missing, also searches the raw files for them.
-    fn read_log(&mut self, dir: &Path, needed: Option<u64>, on_loss: &mut dyn FnMut(String)) {
-        let read = rocks::open_read_only(&options(), dir).and_then(|db| {
+    /// Reads the Raft log in `dir`. If entries from the index `first_needed` on are missing, also searches the raw
+    /// files for them.
+    fn read_log(&mut self, dir: &Path, first_needed: Option<u64>, on_loss: &mut dyn FnMut(String)) {
+        let read = rocks::open_read_only(&salvage_options(), dir).and_then(|db| {
             log::salvage_entries(&db, &mut self.entries)?;
-            log::check_synced(&db, dir)?;
+            log::check_synced_writes(&db, dir)?;
             let unmarked = || files::corruption(dir, "the SYNCED file is missing or corrupt");
             SyncMarker::read(dir)?.map(drop).ok_or_else(unmarked)
         });
-        let indexes = self.entries.range(needed.unwrap_or(0)..).map(|(index, _)| *index);
+        let indexes = self.entries.range(first_needed.unwrap_or(0)..).map(|(index, _)| *index);
         let end = self.entries.last_key_value().map_or(0, |(last, _)| last + 1);
-        if read.is_ok() && indexes.eq(needed.unwrap_or(0)..end) {
+        if read.is_ok() && indexes.eq(first_needed.unwrap_or(0)..end) {
             return;
         }
         // Errors of this second attempt are ignored: missing entries are reported as a gap, or as a lost end.
         let mut found = Entries::new();
-        let _ = self.repair(dir).and_then(|repaired| {
-            log::salvage_entries(&rocks::open_read_only(&options(), &repaired)?, &mut found)
+        let _ = self.repair_db(dir).and_then(|repaired| {
+            log::salvage_entries(&rocks::open_read_only(&salvage_options(), &repaired)?, &mut found)
         });
         let mut names = files::list_names(dir).unwrap_or_default();
         names.retain(|name| name.ends_with(".log"));
         names.sort_by_key(|name| (name.len(), name.clone()));
         for name in names {
-            search_wal(&fs::read(dir.join(name)).unwrap_or_default(), &mut found);
+            salvage_wal_entries(&fs::read(dir.join(name)).unwrap_or_default(), &mut found);
         }
         match read {
             // The files may still contain entries that a later leader has replaced or truncated.
@@ -121,7 +126,7 @@ impl SalvageReader {
 
     /// Rebuilds the `MANIFEST` of the database in `dir` in a scratch directory, from symlinks to its files. Returns the
     /// scratch directory.
-    fn repair(&self, dir: &Path) -> io::Result<PathBuf> {
+    fn repair_db(&self, dir: &Path) -> io::Result<PathBuf> {
         let dir = fs::canonicalize(dir)?;
         let scratch = TempDir::new_in(&self.scratch)?.keep();
         for name in files::list_names(&dir)? {
@@ -137,7 +142,7 @@ impl SalvageReader {
 
 impl BaseState {
     fn open(dir: &Path) -> io::Result<Self> {
-        let state = StateDb::read_only(rocks::open_read_only(&options(), dir)?)?;
+        let state = StateDb::from_read_only(rocks::open_read_only(&salvage_options(), dir)?)?;
         let next = state.position(ReadOptions::default())?.index.map_or(0, |index| index + 1);
         Ok(Self { next, state })
     }
@@ -162,7 +167,7 @@ impl View for BaseState {
     }
 }
 
-fn options() -> Options {
+fn salvage_options() -> Options {
     let mut options = rocks::inspect_options();
     options.set_paranoid_checks(false);
     options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
@@ -171,14 +176,14 @@ fn options() -> Options {
 
 /// Returns the numbered subdirectories of `dir`, which need not exist.
 fn numbered_dirs(dir: &Path, on_loss: &mut dyn FnMut(String)) -> Vec<PathBuf> {
-    let numbers = if dir.exists() { files::list_numbers(dir) } else { Ok(BTreeSet::new()) };
+    let numbers = if dir.exists() { files::list_numeric_names(dir) } else { Ok(BTreeSet::new()) };
     let numbers = numbers.map_err(|error| on_loss(error.to_string())).unwrap_or_default();
     numbers.iter().map(|number| dir.join(number.to_string())).collect()
 }
 
 /// Scans the raw bytes of a write-ahead log and adds the log entries in it to `entries`. RocksDB drops the rest of a
 /// block after a corrupt record, but each entry has its own checksum, so it can be recognised at any offset.
-fn search_wal(file: &[u8], entries: &mut Entries) {
+fn salvage_wal_entries(file: &[u8], entries: &mut Entries) {
     let blocks = file.chunks(WAL_BLOCK_BYTES).filter_map(|block| block.get(WAL_HEADER_BYTES..));
     let bytes = blocks.collect::<Vec<_>>().concat();
     let mut rest = &bytes[..];
@@ -205,5 +210,5 @@ fn parse_entry(bytes: &[u8]) -> Option<(u64, Vec<u8>, &[u8])> {
     let (length, rest) = rest.split_at(digits);
     let length = length.iter().rev().fold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f));
     let (value, rest) = rest.split_at_checked(length)?;
-    Some((u64::from_be_bytes(*key), log::unseal(key, value.to_vec())?, rest))
+    Some((u64::from_be_bytes(*key), log::strip_crc(key, value.to_vec())?, rest))
 }

@@ -29,7 +29,7 @@ pub struct Snapshots {
 struct Shared {
     complete: PathBuf,
     incoming: PathBuf,
-    /// The number of the next directory in `incoming/`.
+    /// The number that names the next temporary directory in `incoming/`.
     next_draft: AtomicU64,
     newest: Mutex<Newest>,
 }
@@ -69,7 +69,7 @@ pub struct TempCheckpoint {
     draft: DraftDir,
 }
 
-/// A directory in `incoming/`. It is removed on drop, unless it has been renamed.
+/// A temporary directory in `incoming/` for an unfinished snapshot. It is removed on drop, unless it has been renamed.
 struct DraftDir {
     path: PathBuf,
 }
@@ -85,7 +85,7 @@ impl Snapshots {
         files::remove_dir(&incoming)?;
         files::create_dirs(&incoming)?;
         files::sync_dir(data_dir)?;
-        let numbers = files::list_numbers(&complete)?;
+        let numbers = files::list_numeric_names(&complete)?;
         let next = numbers.last().map_or(1, |last| last + 1);
         let mut snapshot = None;
         for number in numbers.into_iter().rev() {
@@ -117,18 +117,18 @@ impl Snapshots {
         Ok(self.newest().is_some() || dir_id::read(&self.shared.complete)?.is_some())
     }
 
-    /// Removes the snapshots unless they belong to the data directory `id`. This is safe because the state does not
-    /// depend on them.
+    /// Removes the snapshots unless they belong to the data directory whose id is `owner_id`. This is safe because the
+    /// live state database does not depend on snapshots.
     ///
     /// # Errors
     /// If a directory cannot be read or written.
-    pub fn remove_foreign(&self, id: u128) -> io::Result<()> {
+    pub fn remove_unless_owned_by(&self, owner_id: u128) -> io::Result<()> {
         let complete = &self.shared.complete;
         let known = match dir_id::read(complete) {
             Err(error) if Corruption::from_io(&error).is_some() => None,
             known => known?,
         };
-        if known == Some(id) {
+        if known == Some(owner_id) {
             return Ok(());
         }
         if let Some(other) = self.lock_newest().snapshot.take() {
@@ -138,7 +138,7 @@ impl Snapshots {
             }
             files::remove_dir(other.path())?;
         }
-        dir_id::write(complete, id)
+        dir_id::write(complete, owner_id)
     }
 
     /// The newest complete snapshot, if there is any.
@@ -150,9 +150,9 @@ impl Snapshots {
     ///
     /// # Errors
     /// If a directory cannot be read.
-    pub fn has_only_newest(&self) -> io::Result<bool> {
-        let newest = self.newest().map(|newest| newest.number());
-        let complete = files::list_numbers(&self.shared.complete)?;
+    pub fn has_no_stale_dirs(&self) -> io::Result<bool> {
+        let newest = self.newest().map(|newest| newest.sequence_number());
+        let complete = files::list_numeric_names(&self.shared.complete)?;
         Ok(complete.iter().all(|number| Some(*number) == newest)
             && files::list_names(&self.shared.incoming)?.is_empty())
     }
@@ -166,9 +166,9 @@ impl Snapshots {
         &self,
         write: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
     ) -> io::Result<SnapshotDir> {
-        let draft = self.new_draft();
+        let draft = self.new_draft_dir();
         let meta = write(&draft.path)?;
-        let manifest = checkpoint::write_manifest(&draft.path, meta)?;
+        let manifest = checkpoint::create_manifest(&draft.path, meta)?;
         self.publish(draft, manifest)
     }
 
@@ -181,7 +181,7 @@ impl Snapshots {
         &self,
         write: impl FnOnce(&Path) -> io::Result<T>,
     ) -> io::Result<(TempCheckpoint, T)> {
-        let checkpoint = TempCheckpoint { draft: self.new_draft() };
+        let checkpoint = TempCheckpoint { draft: self.new_draft_dir() };
         let written = write(&checkpoint.draft.path)?;
         Ok((checkpoint, written))
     }
@@ -189,11 +189,11 @@ impl Snapshots {
     /// Starts receiving the snapshot that `manifest` describes.
     ///
     /// # Errors
-    /// `InvalidData` if the manifest is invalid, see [`Manifest::check`]. An I/O error if the directory cannot be
+    /// `InvalidData` if the manifest is invalid, see [`Manifest::validate`]. An I/O error if the directory cannot be
     /// created.
     pub fn receive(&self, manifest: Manifest) -> io::Result<Incoming> {
-        manifest.check()?;
-        let draft = self.new_draft();
+        manifest.validate()?;
+        let draft = self.new_draft_dir();
         files::create_dirs(&draft.path)?;
         for file in &manifest.files {
             // Creates every file now, because no chunk will arrive for an empty one.
@@ -203,12 +203,13 @@ impl Snapshots {
         Ok(Incoming { snapshots: self.clone(), draft, manifest, open: None })
     }
 
-    fn new_draft(&self) -> DraftDir {
+    fn new_draft_dir(&self) -> DraftDir {
         let number = self.shared.next_draft.fetch_add(1, Ordering::Relaxed);
         DraftDir { path: self.shared.incoming.join(number.to_string()) }
     }
 
-    /// Publishes a draft as the newest snapshot. Its files and its directory must already be synced.
+    /// Publishes the temporary directory `draft` as the newest snapshot. The directory and its files must already be
+    /// synced.
     fn publish(&self, draft: DraftDir, manifest: Manifest) -> io::Result<SnapshotDir> {
         let mut newest = self.lock_newest();
         let path = self.shared.complete.join(newest.next.to_string());
@@ -233,7 +234,7 @@ impl SnapshotDir {
     }
 
     /// Returns the snapshot's sequence number on this node. Later snapshots have higher numbers.
-    pub fn number(&self) -> u64 {
+    pub fn sequence_number(&self) -> u64 {
         self.stored.number
     }
 
@@ -320,7 +321,7 @@ impl Incoming {
         if !fits {
             let message =
                 format!("{} bytes at offset {offset} do not match the manifest", chunk.len());
-            return Err(files::invalid(&path, message));
+            return Err(files::invalid_data(&path, message));
         }
         let failed = |error| files::with_context("write", &path, error);
         let file = match &mut self.open {
@@ -399,7 +400,7 @@ mod tests {
         let first = build(&snapshots, "first");
         let sending = first.clone();
         let second = build(&snapshots, "second");
-        assert!(second.number() > first.number());
+        assert!(second.sequence_number() > first.sequence_number());
         drop(first);
         assert_eq!(open(&sending, "text").read_chunk(100).unwrap(), b"first");
         let path = sending.path().to_owned();
@@ -410,7 +411,7 @@ mod tests {
         let snapshots = Snapshots::open(data.path()).unwrap();
         let newest = snapshots.newest().unwrap();
         assert_eq!(newest.meta(), b"second");
-        assert_eq!(newest.number(), 2);
+        assert_eq!(newest.sequence_number(), 2);
         checkpoint::verify(newest.path(), newest.manifest()).unwrap();
     }
 
@@ -463,13 +464,13 @@ mod tests {
         fs::create_dir(data.path().join(COMPLETE).join("2")).unwrap();
         let second = data.path().join(COMPLETE).join("2");
         files::write_synced(&second.join("text"), b"second").unwrap();
-        checkpoint::write_manifest(&second, b"second".to_vec()).unwrap();
+        checkpoint::create_manifest(&second, b"second".to_vec()).unwrap();
 
         let snapshots = Snapshots::open(data.path()).unwrap();
         assert_eq!(snapshots.newest().unwrap().meta(), b"second");
         assert_eq!(files::list_names(&data.path().join(COMPLETE)).unwrap(), ["2"]);
         assert_eq!(files::list_names(&data.path().join(INCOMING)).unwrap(), [""; 0]);
-        assert_eq!(build(&snapshots, "fourth").number(), 4);
+        assert_eq!(build(&snapshots, "fourth").sequence_number(), 4);
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub trait LogStorage: Send + Sync + 'static {
     /// The last entry; `None` if the log has no entries.
     ///
     /// # Errors
-    /// As [`LogStorage::read`].
+    /// If the log cannot be read, or the entry is corrupt.
     fn last(&self) -> io::Result<Option<(u64, Vec<u8>)>>;
 
     /// Removes the entries from `index` on. Does not sync: the next sync makes the removal durable too.
@@ -62,7 +62,7 @@ pub trait LogStorage: Send + Sync + 'static {
     /// Stores `bytes` under `meta`. `done` is called when they are on disk.
     ///
     /// # Errors
-    /// As [`LogStorage::put_meta`]. `done` is not called then.
+    /// If the log cannot be written, or `meta` is [`Meta::Purged`]. `done` is not called then.
     fn put_meta_synced(&self, meta: Meta, bytes: &[u8], done: SyncCallback) -> io::Result<()> {
         self.put_meta(meta, bytes)?;
         self.sync(done)
@@ -75,7 +75,7 @@ pub trait LogStorage: Send + Sync + 'static {
     fn get_meta(&self, meta: Meta) -> io::Result<Option<Vec<u8>>>;
 
     /// The index of the last purged entry, if any was purged.
-    fn purged_to(&self) -> Option<u64>;
+    fn last_purged_index(&self) -> Option<u64>;
 
     /// Physically removes purged and truncated entries from the log's files. Does nothing for an in-memory log.
     ///
@@ -131,8 +131,8 @@ pub enum EraseError {
     Io(#[from] io::Error),
 }
 
-/// Storage for the state machine's tables and their position in the log. A commit is readable immediately, and on disk
-/// after the next flush.
+/// Storage for the state machine's tables and the index of the last applied Raft log entry. A commit is readable
+/// immediately, and is on disk after the next flush.
 pub trait StateStorage: View + SnapshotSource {
     /// Atomically writes the effects of the entries up to `index`, together with that entry's metadata: `applied` and,
     /// if it has changed, `membership`. The write is readable immediately, and on disk after a flush.
@@ -157,7 +157,7 @@ pub trait StateStorage: View + SnapshotSource {
         Ok(0)
     }
 
-    /// The position of the state in the log.
+    /// Returns the last applied Raft log entry, and the cluster membership at that entry.
     fn position(&self) -> StatePosition;
 
     /// Returns the id of the data directory that this state belongs to, or `None` if it was never set. A log with
@@ -173,9 +173,8 @@ pub trait StateStorage: View + SnapshotSource {
     /// If the id cannot be written.
     fn set_data_dir_id(&self, id: u128) -> io::Result<()>;
 
-    /// Returns the state's position in the log and the SHA-256 of all rows of all tables. Equal states have equal
-    /// hashes, even if their files differ. The position is not hashed. Polls `keep_going` periodically, and stops when
-    /// it returns false.
+    /// Returns the last applied Raft log entry and the SHA-256 of all rows of all tables. The hash depends only on the
+    /// rows, not on the file layout or the log index. Polls `keep_going` periodically, and stops when it returns false.
     ///
     /// # Errors
     /// If the state cannot be read or written; `Interrupted` if `keep_going` returned false.
@@ -187,8 +186,8 @@ pub trait StateStorage: View + SnapshotSource {
     /// If the state cannot be written.
     fn flush(&self) -> io::Result<()>;
 
-    /// Flushes the state and creates a checkpoint in `dir`, which must not exist. Writes continue meanwhile. Returns
-    /// the checkpoint's position in the log.
+    /// Flushes the tables and creates a RocksDB checkpoint in `dir`, which must not exist. Writes continue meanwhile.
+    /// Returns the last Raft log entry that the checkpoint includes.
     ///
     /// # Errors
     /// If the checkpoint cannot be created. `dir` may then be partly written.
@@ -211,8 +210,8 @@ pub trait StateStorage: View + SnapshotSource {
     /// already be purged up to that position. The old state then remains current.
     fn install(&self, dir: &Path) -> io::Result<()>;
 
-    /// Returns the generation of the state's files, which increases each time a snapshot is installed. Returns 0 for an
-    /// in-memory state.
+    /// Returns a counter that increases each time an installed snapshot replaces the database files. Returns 0 for an
+    /// in-memory store.
     fn generation(&self) -> u64 {
         0
     }

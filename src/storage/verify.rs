@@ -71,7 +71,7 @@ impl VerifyingReader {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 files::corruption(&path, "file is missing")
             }
-            Err(error) => files::read_error(&path, error),
+            Err(error) => files::map_read_error(&path, error),
         };
         Err(monitor.report_if_corrupt(error))
     }
@@ -81,19 +81,19 @@ impl VerifyingReader {
     /// # Errors
     /// If the file cannot be read, or its checksum does not match.
     pub fn read_chunk(&mut self, bytes: usize) -> io::Result<Vec<u8>> {
-        let mut piece = vec![0; self.chunk_len(bytes)];
+        let mut piece = vec![0; self.next_chunk_len(bytes)];
         self.read_exact(&mut piece)?;
         Ok(piece)
     }
 
-    fn chunk_len(&self, bytes: usize) -> usize {
+    fn next_chunk_len(&self, bytes: usize) -> usize {
         usize::try_from(self.left).map_or(bytes, |left| left.min(bytes))
     }
 }
 
 impl Read for VerifyingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.chunk_len(buffer.len());
+        let bytes = self.next_chunk_len(buffer.len());
         let piece = &mut buffer[..bytes];
         let error = match self.file.read_exact(piece) {
             Ok(()) => {
@@ -104,13 +104,14 @@ impl Read for VerifyingReader {
                 }
                 files::corruption(&self.path, "checksum mismatch")
             }
-            Err(error) => files::read_error(&self.path, error),
+            Err(error) => files::map_read_error(&self.path, error),
         };
         Err(self.monitor.report_if_corrupt(error))
     }
 }
 
-/// The live table files of an open database, with their original sizes and checksums.
+/// The live table (SST) files of an open database, with the sizes and checksums that RocksDB recorded when it wrote
+/// them.
 #[derive(Debug, Default)]
 pub struct TableFiles {
     /// The directory that contains the files.
@@ -126,7 +127,7 @@ pub struct TableFiles {
 /// If the checkpoint cannot be opened. `Corruption` if its `MANIFEST` is corrupt, or does not list exactly the tables
 /// in `dir`.
 pub(super) fn checkpoint_tables(dir: &Path) -> io::Result<Vec<FileEntry>> {
-    let there = rocks::table_names(dir)?;
+    let there = rocks::sst_file_names(dir)?;
     if there.is_empty() {
         return Ok(Vec::new());
     }

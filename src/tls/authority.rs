@@ -12,11 +12,11 @@ use tallykeep_primitives::duration::DAY_MS;
 
 use super::certificate::Certificate;
 use super::files::{Error, FileContents, Files, parse_certificates};
-use super::name::node_name;
+use super::name::node_dns_name;
 use crate::bounds::CA_DAYS;
 
-/// The prefix of a CA's common name. A random number follows, so that a client that does not know the CA reports an
-/// unknown issuer, and not a bad signature.
+/// The prefix of a CA's common name. A random number follows the prefix, so that the name is unique. A client that
+/// trusts another CA then reports an unknown issuer instead of a bad signature.
 const NAME: &str = "tallykeep CA ";
 /// How far a new CA's validity is backdated, for machines whose clocks are behind.
 const BACKDATED_MS: u64 = 60 * 60 * 1000;
@@ -49,7 +49,7 @@ impl Authority {
         let name = format!("{NAME}{:08x}", rand::random::<u32>());
         let not_before_ms = now_ms.saturating_sub(BACKDATED_MS);
         let not_after_ms = now_ms + u64::from(CA_DAYS) * DAY_MS;
-        let mut params = params(&name, cluster, not_before_ms, not_after_ms);
+        let mut params = certificate_params(&name, cluster, not_before_ms, not_after_ms);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let signed = params.self_signed(&key).map_err(creation_error)?;
@@ -92,7 +92,8 @@ impl Authority {
             return Err(invalid("has expired"));
         }
         // Only the CA's name is copied into the certificates that it signs.
-        let issuer = Issuer::new(params(&name, &cluster, not_before_ms, not_after_ms), key);
+        let issuer =
+            Issuer::new(certificate_params(&name, &cluster, not_before_ms, not_after_ms), key);
         Ok(Self { issuer, certificate, cluster, not_before_ms, not_after_ms })
     }
 
@@ -105,7 +106,7 @@ impl Authority {
     /// are the names at which clients reach the node. The certificate expires at `not_after_ms`, in ms since the Unix
     /// epoch, or with the CA if that is earlier.
     ///
-    /// Its validity starts together with the CA's, so a clock that is ahead does no harm.
+    /// The certificate is valid from the same time as the CA, so it is accepted even if the issuer's clock is ahead.
     ///
     /// # Errors
     /// If a host is not ASCII, or no key can be generated.
@@ -116,9 +117,9 @@ impl Authority {
         not_after_ms: u64,
     ) -> Result<PemPair, String> {
         let key = KeyPair::generate().map_err(creation_error)?;
-        let name = node_name(cluster, id);
+        let name = node_dns_name(cluster, id);
         let not_after_ms = not_after_ms.min(self.not_after_ms);
-        let mut params = params(&name, cluster, self.not_before_ms, not_after_ms);
+        let mut params = certificate_params(&name, cluster, self.not_before_ms, not_after_ms);
         let names = [&name].into_iter().chain(hosts.iter().filter(|host| **host != name));
         let names = CertificateParams::new(names.cloned().collect::<Vec<_>>());
         params.subject_alt_names = names.map_err(creation_error)?.subject_alt_names;
@@ -131,7 +132,7 @@ impl Authority {
     }
 }
 
-fn params(subject: &str, cluster: &str, from_ms: u64, to_ms: u64) -> CertificateParams {
+fn certificate_params(subject: &str, cluster: &str, from_ms: u64, to_ms: u64) -> CertificateParams {
     let at = |ms: u64| date_time_ymd(1970, 1, 1) + Duration::from_secs(ms / 1000);
     let mut params = CertificateParams::default();
     params.not_before = at(from_ms);

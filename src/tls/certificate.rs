@@ -24,7 +24,7 @@ pub struct Certificate {
     pub issuer: String,
     /// The serial number, in hexadecimal.
     pub serial: String,
-    /// The DNS names and IP addresses in its subject alternative names.
+    /// The DNS names and IP addresses among the certificate's subject alternative names.
     pub names: Vec<String>,
     /// Whether it is a CA certificate.
     pub is_ca: bool,

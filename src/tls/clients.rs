@@ -62,7 +62,7 @@ fn build_config(
 }
 
 impl Reloadable for ClientTls {
-    fn listener(&self) -> &'static str {
+    fn listener_name(&self) -> &'static str {
         "clients"
     }
 

@@ -118,7 +118,7 @@ impl Files {
         key: &[u8],
     ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Error> {
         let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|error| Error::new(&self.key, describe(&error, "private key")))?;
+            .map_err(|error| Error::new(&self.key, describe_pem_error(&error, "private key")))?;
         Ok((parse_certificates(&self.certificate, certificate)?, key))
     }
 
@@ -159,8 +159,8 @@ pub(super) fn parse_certificates(
     let read = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
     match read {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err(Error::new(path, describe(&PemError::NoItemsFound, "certificate"))),
-        Err(error) => Err(Error::new(path, describe(&error, "certificate"))),
+        Ok(_) => Err(Error::new(path, describe_pem_error(&PemError::NoItemsFound, "certificate"))),
+        Err(error) => Err(Error::new(path, describe_pem_error(&error, "certificate"))),
     }
 }
 
@@ -174,7 +174,7 @@ fn parse_authorities(path: &Path, pem: &[u8]) -> Result<Ca, Error> {
 }
 
 /// Describes a PEM parse error without quoting the file. `expected` names the item that the file should contain.
-fn describe(error: &PemError, expected: &str) -> String {
+fn describe_pem_error(error: &PemError, expected: &str) -> String {
     match error {
         PemError::NoItemsFound => format!("contains no {expected} in PEM format"),
         PemError::Base64Decode(_) => format!("contains a {expected} with invalid Base64"),

@@ -1,7 +1,7 @@
 //! TLS between nodes, and between nodes and clients. The only crate that uses rustls.
 //!
 //! Between nodes, both sides present a certificate ([`PeerTls`]). It must be signed by a CA in the node's own CA file,
-//! and valid for the name that [`node_name`] returns. So other certificates from the same CA, and those of other
+//! and valid for the name that [`node_dns_name`] returns. So other certificates from the same CA, and those of other
 //! clusters, are rejected. Clients verify the node's certificate and need none themselves ([`ClientTls`]).
 //!
 //! Certificates are PEM files ([`Files`]), which may be replaced while the node runs: [`watch()`] reloads them, and keeps
@@ -33,7 +33,7 @@ pub use clients::{ClientStream, ClientTls, is_tls_handshake};
 pub use configs::install_provider;
 pub use expiry::{Expiry, Issued, Urgency};
 pub use files::{Error, FileContents, Files, Issuance};
-pub use name::{check_cluster_name, check_host, node_name};
+pub use name::{check_cluster_name, check_host, node_dns_name};
 pub use peers::{InboundStream, OutboundStream, PeerCertificate, PeerTls};
 pub use pin::{Fingerprint, fetch_pinned_ca};
 pub use rejection::TlsRejection;

@@ -7,7 +7,7 @@ use rustls::pki_types::ServerName;
 /// use.
 ///
 /// It is a DNS name and not a URI, because every CA can issue it, and every TLS library verifies it as a server's name.
-pub fn node_name(cluster: &str, id: u64) -> String {
+pub fn node_dns_name(cluster: &str, id: u64) -> String {
     format!("node-{id}.{cluster}.tallykeep.internal")
 }
 
@@ -36,7 +36,7 @@ pub fn check_host(host: &str) -> Result<(), String> {
 }
 
 pub(super) fn server_name(cluster: &str, id: u64) -> Result<ServerName<'static>, &'static str> {
-    match ServerName::try_from(node_name(cluster, id)) {
+    match ServerName::try_from(node_dns_name(cluster, id)) {
         Ok(name @ ServerName::DnsName(_)) => Ok(name),
         _ => Err("the cluster name is not a valid DNS name"),
     }

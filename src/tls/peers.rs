@@ -21,7 +21,7 @@ pub type OutboundStream<S> = client::TlsStream<S>;
 /// Opens and accepts TLS connections between nodes, with certificates that can be reloaded.
 pub struct PeerTls {
     cluster: String,
-    /// This node's own name.
+    /// The DNS name that this node's certificate must contain.
     name: ServerName<'static>,
     files: Files,
     current: RwLock<Current>,
@@ -81,7 +81,8 @@ impl PeerTls {
     }
 }
 
-/// Parses and checks the files.
+/// Parses the certificate files, checks that the certificate is valid for `name`, and builds the TLS configurations for
+/// peer connections.
 fn build_configs(
     files: &Files,
     contents: &FileContents,
@@ -95,7 +96,7 @@ fn build_configs(
 }
 
 impl Reloadable for PeerTls {
-    fn listener(&self) -> &'static str {
+    fn listener_name(&self) -> &'static str {
         "peers"
     }
 

@@ -53,7 +53,7 @@ fn write(dir: &Path, params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]
 /// Node `id` of cluster `test`, with a certificate of `ca`, which it trusts.
 fn node(id: u64, ca: &Issuer) -> PeerTls {
     let dir = tempfile::tempdir().unwrap();
-    let files = write(dir.path(), params(&[&node_name("test", id)]), ca, &[ca]);
+    let files = write(dir.path(), params(&[&node_dns_name("test", id)]), ca, &[ca]);
     PeerTls::load(files, "test", id).unwrap().0
 }
 
@@ -108,7 +108,7 @@ async fn a_certificate_of_another_ca_is_rejected_on_both_sides() {
 
     // The caller trusts both CAs, so the other node must reject the connection.
     let dir = tempfile::tempdir().unwrap();
-    let files = write(dir.path(), params(&[&node_name("test", 1)]), &other, &[&one, &other]);
+    let files = write(dir.path(), params(&[&node_dns_name("test", 1)]), &other, &[&one, &other]);
     let (caller, _) = PeerTls::load(files, "test", 1).unwrap();
     let (certified, heard) = handshake(&caller, &node(2, &one)).await;
     assert!(certified.err().unwrap().to_string().contains("UnknownIssuer"));
@@ -125,10 +125,10 @@ fn load_error(params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]) -> St
 #[test]
 fn a_certificate_that_peers_would_reject_is_not_used() {
     let (one, other) = (ca("one"), ca("other"));
-    let own = node_name("test", 1);
-    let why = load_error(params(&[&node_name("test", 2)]), &one, &[&one]);
+    let own = node_dns_name("test", 1);
+    let why = load_error(params(&[&node_dns_name("test", 2)]), &one, &[&one]);
     assert!(why.contains(&own) && why.contains("node.crt"), "{why}");
-    assert!(load_error(params(&[&node_name("prod", 1)]), &one, &[&one]).contains(&own));
+    assert!(load_error(params(&[&node_dns_name("prod", 1)]), &one, &[&one]).contains(&own));
     assert!(load_error(params(&[&own]), &other, &[&one]).contains("UnknownIssuer"));
 
     let mut expired = params(&[&own]);
@@ -154,13 +154,13 @@ fn an_invalid_file_is_named() {
         ("node.crt", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n", "node.crt"),
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let files = write(dir.path(), params(&[&node_name("test", 1)]), &one, &[&one]);
+        let files = write(dir.path(), params(&[&node_dns_name("test", 1)]), &one, &[&one]);
         fs::write(dir.path().join(name), text).unwrap();
         let why = PeerTls::load(files, "test", 1).err().expect("it is rejected").to_string();
         assert!(why.contains(said), "{name}: {why}");
     }
     let dir = tempfile::tempdir().unwrap();
-    let files = write(dir.path(), params(&[&node_name("test", 1)]), &one, &[&one]);
+    let files = write(dir.path(), params(&[&node_dns_name("test", 1)]), &one, &[&one]);
     // The key of another certificate.
     fs::write(&files.key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
     assert!(PeerTls::load(files.clone(), "test", 1).is_err());
@@ -175,7 +175,7 @@ async fn a_ca_is_replaced_without_an_interruption() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let put = |id: u64, ca: &Issuer, trusted: &[&Issuer]| {
         let dir = dirs[usize::try_from(id - 1).unwrap()].path();
-        write(dir, params(&[&node_name("test", id)]), ca, trusted)
+        write(dir, params(&[&node_dns_name("test", id)]), ca, trusted)
     };
     let nodes = [1, 2].map(|id| PeerTls::load(put(id, &old, &[&old]), "test", id).unwrap().0);
     let reload = |id: u64, ca: &Issuer, trusted: &[&Issuer]| {

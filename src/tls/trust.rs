@@ -42,7 +42,7 @@ impl Trust {
     /// Trusts no CA. This is for clients that do not use TLS.
     ///
     /// # Panics
-    /// Never: the provider has ciphers.
+    /// Never, because the crypto provider supports the default TLS versions.
     pub fn empty() -> Self {
         Self::from_roots(Arc::new(RootCertStore::empty())).expect("the provider has ciphers")
     }
@@ -52,7 +52,7 @@ impl Trust {
     }
 
     /// The configuration for `tls_backend_preconfigured` of `reqwest`.
-    pub fn for_reqwest(&self) -> ClientConfig {
+    pub fn reqwest_config(&self) -> ClientConfig {
         ClientConfig::clone(&self.config)
     }
 

@@ -17,7 +17,7 @@ use crate::bounds::{CERTIFICATE_POLL_INTERVAL, CERTIFICATE_WARN_INTERVAL_MS};
 /// A listener's TLS configuration, which can be reloaded from its [`Files`].
 pub trait Reloadable: Send + Sync + 'static {
     /// Returns the listener's name: `peers` or `clients`.
-    fn listener(&self) -> &'static str;
+    fn listener_name(&self) -> &'static str;
     /// Returns the paths of the listener's certificate files.
     fn files(&self) -> &Files;
     /// Replaces the configuration with one that is built from `contents`.
@@ -59,7 +59,7 @@ pub async fn watch(watched: Vec<(Arc<dyn Reloadable>, FileContents)>, clock: Arc
             let watched = watch.watched.clone();
             let read = tokio::task::spawn_blocking(move || watched.files().read()).await;
             let Ok(read) = read else { return };
-            watch.update(read, immediately);
+            watch.reload_if_changed(read, immediately);
             watch.renew_if_due(clock.wall_ms());
             watch.warn_if_expiring(clock.wall_ms());
         }
@@ -69,9 +69,9 @@ pub async fn watch(watched: Vec<(Arc<dyn Reloadable>, FileContents)>, clock: Arc
 /// The reload state of one listener's certificate files.
 struct FileWatch {
     watched: Arc<dyn Reloadable>,
-    /// The contents in use.
+    /// The contents of the certificate files that the listener currently uses.
     used: FileContents,
-    /// The result of the last read.
+    /// The result of the most recent read of the certificate files.
     last: Result<FileContents, Error>,
     /// Whether the contents in `last` were rejected. A rejection is logged only once.
     rejected: bool,
@@ -84,11 +84,11 @@ impl FileWatch {
         Self { watched, last: Ok(used.clone()), used, rejected: false, warn_at_ms: 0 }
     }
 
-    fn update(&mut self, read: Result<FileContents, Error>, immediately: bool) {
-        let is_unchanged = self.last == read;
+    fn reload_if_changed(&mut self, contents: Result<FileContents, Error>, immediately: bool) {
+        let is_unchanged = self.last == contents;
         if !is_unchanged {
             self.rejected = false;
-            self.last = read;
+            self.last = contents;
         }
         if self.last.as_ref().is_ok_and(|last| *last == self.used) {
             return;
@@ -96,7 +96,7 @@ impl FileWatch {
         if !immediately && (self.rejected || !is_unchanged) {
             return;
         }
-        let whom = self.watched.listener();
+        let whom = self.watched.listener_name();
         match self.last.clone().and_then(|new| self.watched.reload(&new).map(|()| new)) {
             Ok(new) => {
                 self.used = new;
@@ -114,7 +114,7 @@ impl FileWatch {
     /// Renews the certificate if it is self-issued and due for renewal.
     fn renew_if_due(&self, now_ms: u64) {
         let is_due = self.watched.expiry().issued.is_some_and(|issued| issued.renew_ms <= now_ms);
-        let whom = self.watched.listener();
+        let whom = self.watched.listener_name();
         match is_due.then(|| self.watched.reload(&self.used)) {
             None => {}
             Some(Ok(())) => {
@@ -132,7 +132,7 @@ impl FileWatch {
         self.warn_at_ms = now_ms + CERTIFICATE_WARN_INTERVAL_MS;
         let (urgency, why) = self.watched.expiry().urgency_at(now_ms);
         let (whom, certificate) =
-            (self.watched.listener(), self.watched.files().certificate.display().to_string());
+            (self.watched.listener_name(), self.watched.files().certificate.display().to_string());
         match urgency {
             Urgency::None => {}
             Urgency::Warn => tracing::warn!(whom, certificate, "{why}"),
@@ -155,7 +155,7 @@ mod tests {
     }
 
     impl Reloadable for Fake {
-        fn listener(&self) -> &'static str {
+        fn listener_name(&self) -> &'static str {
             "tests"
         }
 
@@ -191,7 +191,7 @@ mod tests {
         let fake = Arc::new(Fake { files: files.clone(), taken: Mutex::new(0) });
         let mut watch = FileWatch::new(fake.clone(), files.read().unwrap());
         let mut seen = |immediately| {
-            watch.update(files.read(), immediately);
+            watch.reload_if_changed(files.read(), immediately);
             (*fake.taken.lock().unwrap(), watch.rejected)
         };
         assert_eq!(seen(true), (0, false));

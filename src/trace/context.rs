@@ -29,7 +29,7 @@ pub struct Context {
 
 /// Generates unique ids from one random seed, because every request needs an id and a system call is slow.
 struct IdGenerator {
-    /// Random, and not 0.
+    /// A random, non-zero number that identifies this process.
     process: u64,
     next: AtomicU64,
 }
@@ -41,22 +41,24 @@ static IDS: LazyLock<IdGenerator> = LazyLock::new(|| IdGenerator {
 
 impl IdGenerator {
     /// A number that is unique in this process and looks random.
-    fn next(&self) -> u64 {
-        mix(self.next.fetch_add(1, Ordering::Relaxed))
+    fn next_id(&self) -> u64 {
+        splitmix64(self.next.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// The finalizer of SplitMix64 (Steele, Lea and Flood, 2014), which is a bijection.
-fn mix(number: u64) -> u64 {
+/// Scrambles `number` with the finalizer of SplitMix64 (Steele, Lea and Flood, 2014). Different inputs give different
+/// outputs.
+fn splitmix64(number: u64) -> u64 {
     let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
 }
 
 impl TraceId {
-    /// A new id: 63 random bits of this process, and a number that is unique in it.
-    pub fn unique() -> Self {
-        Self((u128::from(IDS.process) << 64) | u128::from(IDS.next()))
+    /// Generates a trace id. Its high half is a random number that is fixed for this process, and its low half is
+    /// unique within the process.
+    pub fn generate() -> Self {
+        Self((u128::from(IDS.process) << 64) | u128::from(IDS.next_id()))
     }
 
     /// Returns the id as 32 hexadecimal digits.
@@ -74,8 +76,8 @@ impl TraceId {
 
 impl SpanId {
     /// A new id, unique in this process.
-    pub fn unique() -> Self {
-        Self(IDS.next().max(1))
+    pub fn generate() -> Self {
+        Self(IDS.next_id().max(1))
     }
 }
 
@@ -93,7 +95,7 @@ impl fmt::Display for SpanId {
 
 impl Context {
     /// Parses the value of a `traceparent` header. A malformed one is ignored, as the standard demands.
-    pub fn parse(value: &[u8]) -> Option<Self> {
+    pub fn from_traceparent(value: &[u8]) -> Option<Self> {
         let (fields, rest) = value.split_at_checked(FIELDS_BYTES)?;
         let version = parse_hex(&fields[..2])?;
         // Later versions have the same four fields, and may add more after another dash.
@@ -147,7 +149,8 @@ mod tests {
             (format!("01-{TRACE}-{SPAN}-01-what-comes"), true),
             (format!("01-{TRACE}-{SPAN}-01-"), true),
         ] {
-            let context = Context::parse(value.as_bytes()).unwrap_or_else(|| panic!("{value}"));
+            let context =
+                Context::from_traceparent(value.as_bytes()).unwrap_or_else(|| panic!("{value}"));
             assert_eq!(context.trace.to_string(), TRACE);
             assert_eq!(context.trace.to_hex(), TRACE.as_bytes());
             assert_eq!(context.span.to_string(), SPAN);
@@ -179,7 +182,7 @@ mod tests {
             format!("00-{}é-{SPAN}-01", &TRACE[..30]),
             format!("00-{}-{SPAN}0-01", &TRACE[1..]),
         ] {
-            assert_eq!(Context::parse(value.as_bytes()), None, "{value}");
+            assert_eq!(Context::from_traceparent(value.as_bytes()), None, "{value}");
         }
     }
 
@@ -188,7 +191,7 @@ mod tests {
         let mut seen = HashSet::new();
         let mut low_halves = 0;
         for _ in 0..10_000 {
-            let id = TraceId::unique();
+            let id = TraceId::generate();
             assert!(seen.insert(id.0), "{id}");
             low_halves += u32::from(id.low_bits() < 1 << 63);
             let digits = String::from_utf8(id.to_hex().to_vec()).unwrap();

@@ -27,7 +27,7 @@ use crate::bounds::{
     SPANS_RETRY_AFTER_MAX, SPANS_RETRY_TIMEOUT,
 };
 
-/// The path of OTLP, after the collector's base URL.
+/// The path segments of the OTLP trace endpoint, which are appended to the collector's base URL.
 const PATH: [&str; 2] = ["v1", "traces"];
 
 /// Checks the URL of a collector. Does not connect to it.
@@ -39,7 +39,7 @@ pub fn check_endpoint(endpoint: &str) -> Result<(), String> {
 }
 
 /// Whether an endpoint uses TLS, so that its certificate is verified.
-pub fn is_secure(endpoint: &str) -> bool {
+pub fn uses_tls(endpoint: &str) -> bool {
     traces_url(endpoint).is_ok_and(|url| url.scheme() == "https")
 }
 
@@ -78,20 +78,23 @@ impl Exporter {
         queue: mpsc::Receiver<FinishedSpan>,
     ) -> Result<Self, String> {
         let client = Client::builder()
-            .tls_backend_preconfigured(export.trust.for_reqwest())
+            .tls_backend_preconfigured(export.trust.reqwest_config())
             .connect_timeout(CLIENT_CONNECT_TIMEOUT)
             .timeout(SPANS_EXPORT_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .build()
             .map_err(|error| {
-                format!("cannot create the HTTP client for the collector: {}", error_chain(&error))
+                format!(
+                    "cannot create the HTTP client for the collector: {}",
+                    format_errors(&error)
+                )
             })?;
         Ok(Self {
             queue,
             client,
             url: traces_url(&export.endpoint)?,
-            resource: Arc::new(otlp::resource(&export.cluster, export.node)),
+            resource: Arc::new(otlp::encode_resource(&export.cluster, export.node)),
             not_before: Instant::now(),
             outage: Outage::default(),
         })
@@ -110,11 +113,11 @@ impl Exporter {
                     Ok(_) => {}
                 }
             }
-            self.deliver(std::mem::take(&mut batch)).await;
+            self.export_batch(std::mem::take(&mut batch)).await;
         }
     }
 
-    async fn deliver(&mut self, batch: Vec<FinishedSpan>) {
+    async fn export_batch(&mut self, batch: Vec<FinishedSpan>) {
         let spans: u64 = batch.iter().map(FinishedSpan::span_count).sum();
         let failed = self.send_with_retries(batch, spans).await;
         let count = |what| metrics().spans.with_label_values(&[what]);
@@ -142,8 +145,9 @@ impl Exporter {
         let mut backoff = SPANS_BACKOFF_MIN;
         loop {
             match self.send(body.clone()).await {
-                Ok(Reply { partial_success: Some(partial) }) if partial.rejected() > 0 => {
-                    let (count, why) = (partial.rejected(), partial.error_message.escape_debug());
+                Ok(Reply { partial_success: Some(partial) }) if partial.rejected_count() > 0 => {
+                    let (count, why) =
+                        (partial.rejected_count(), partial.error_message.escape_debug());
                     self.log_failure(&format!("it rejected {count} of {spans} spans: {why}"));
                     return count.min(spans);
                 }
@@ -178,7 +182,7 @@ impl Exporter {
         let request = request.header(CONTENT_TYPE, "application/json").body(body);
         match request.send().await {
             Ok(response) => reply::read(response).await,
-            Err(error) => Err(ExportError::Retryable(error_chain(&error.without_url()), None)),
+            Err(error) => Err(ExportError::Retryable(format_errors(&error.without_url()), None)),
         }
     }
 
@@ -197,7 +201,7 @@ impl Exporter {
 }
 
 /// Formats an error and its sources as one line.
-fn error_chain(error: &dyn Error) -> String {
+fn format_errors(error: &dyn Error) -> String {
     let chain = std::iter::successors(Some(error), |&error| error.source());
     chain.map(|error| error.to_string()).collect::<Vec<_>>().join(": ")
 }

@@ -20,6 +20,6 @@ mod tests;
 mod tracer;
 
 pub use context::{Context, SpanId, TraceId};
-pub use export::{Exporter, check_endpoint, is_secure};
+pub use export::{Exporter, check_endpoint, uses_tls};
 pub use span::{RequestSpan, current};
 pub use tracer::{ExportConfig, RequestInfo, Tracer, start};

@@ -12,18 +12,18 @@ use serde_json::{Value, json};
 use super::context::SpanId;
 use super::tracer::FinishedSpan;
 
-/// `SPAN_KIND_INTERNAL` and `SPAN_KIND_SERVER`.
+/// The OTLP span kinds `SPAN_KIND_INTERNAL` and `SPAN_KIND_SERVER`.
 const KIND_INTERNAL: u8 = 1;
 const KIND_SERVER: u8 = 2;
-/// `STATUS_CODE_ERROR`.
+/// The OTLP span status `STATUS_CODE_ERROR`.
 const STATUS_ERROR: u8 = 2;
-/// Bits of `flags`: the trace is sampled; the next bit is valid; the parent is in another process.
+/// The bit of an OTLP span's `flags` which indicates that the trace is sampled.
 const SAMPLED: u32 = 0x001;
 const HAS_IS_REMOTE: u32 = 0x100;
 const PARENT_IS_REMOTE: u32 = 0x200;
 
 /// Returns the OTLP resource that describes this process.
-pub(super) fn resource(cluster: &str, node: u64) -> Value {
+pub(super) fn encode_resource(cluster: &str, node: u64) -> Value {
     json!({"attributes": [
         string_attr("service.name", "tallykeep"),
         string_attr("service.namespace", cluster),
@@ -44,8 +44,9 @@ pub(super) fn encode_batch(resource: &Value, batch: &[FinishedSpan]) -> Vec<u8> 
 /// Encodes a request's span and its child spans.
 fn encode_spans(finished: &FinishedSpan) -> Vec<Value> {
     let FinishedSpan { traced, children, ended, ended_at, request } = finished;
-    let span = traced.span();
-    let at = |moment: Instant| unix_nanos(*ended_at, ended.saturating_duration_since(moment));
+    let span = traced.data();
+    let at =
+        |moment: Instant| unix_nanos_before(*ended_at, ended.saturating_duration_since(moment));
     let trace = span.trace.to_string();
     let one = |id: SpanId, name: &str, kind: u8, began: Instant, ended: Instant| {
         json!({
@@ -80,7 +81,7 @@ fn encode_spans(finished: &FinishedSpan) -> Vec<Value> {
 
     let mut spans = vec![whole];
     for child in children {
-        let mut of = one(SpanId::unique(), child.name, KIND_INTERNAL, child.began, child.ended);
+        let mut of = one(SpanId::generate(), child.name, KIND_INTERNAL, child.began, child.ended);
         of["parentSpanId"] = json!(span.id.to_string());
         of["flags"] = json!(SAMPLED | HAS_IS_REMOTE);
         if let Some(leader) = child.leader {
@@ -91,9 +92,9 @@ fn encode_spans(finished: &FinishedSpan) -> Vec<Value> {
     spans
 }
 
-/// Formats `at - before` as nanoseconds since the Unix epoch.
-fn unix_nanos(at: Duration, before: Duration) -> String {
-    at.saturating_sub(before).as_nanos().to_string()
+/// Formats the Unix time that is `age` before `time`, in nanoseconds.
+fn unix_nanos_before(time: Duration, age: Duration) -> String {
+    time.saturating_sub(age).as_nanos().to_string()
 }
 
 fn string_attr(key: &str, value: &str) -> Value {

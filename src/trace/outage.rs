@@ -4,7 +4,7 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 
 use crate::bounds::{SPANS_LINE_INTERVAL, SPANS_REASON_CHARS_MAX};
 
-/// Decides when to log that an outage begins or ends.
+/// Decides when to log that the trace collector has become unreachable, or has recovered.
 #[derive(Debug)]
 pub(super) struct Outage {
     /// Limits the log lines that report the start of an outage.
@@ -23,7 +23,7 @@ impl Outage {
     /// Records a failed export. Returns true if it should be logged: once per outage, and at most once per
     /// [`SPANS_LINE_INTERVAL`].
     pub(super) fn on_failure(&mut self) -> bool {
-        if self.is_open || self.lines.allow().is_none() {
+        if self.is_open || self.lines.try_acquire().is_none() {
             return false;
         }
         self.is_open = true;

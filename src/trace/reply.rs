@@ -30,13 +30,14 @@ pub(super) struct Reply {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct PartialSuccess {
-    /// A 64-bit integer, and so a string. Some collectors write a number.
+    /// Number of spans that the collector rejected. OTLP encodes it as a JSON string, but some collectors send a JSON
+    /// number.
     rejected_spans: Value,
     pub(super) error_message: String,
 }
 
 impl PartialSuccess {
-    pub(super) fn rejected(&self) -> u64 {
+    pub(super) fn rejected_count(&self) -> u64 {
         let text = || self.rejected_spans.as_str()?.parse().ok();
         self.rejected_spans.as_u64().or_else(text).unwrap_or_default()
     }
@@ -46,7 +47,7 @@ impl PartialSuccess {
 pub(super) async fn read(response: Response) -> Result<Reply, ExportError> {
     let status = response.status();
     if status.is_success() {
-        return Ok(read_success(response).await);
+        return Ok(read_success_body(response).await);
     }
     let why = format!("it returned {status}");
     // The statuses that OTLP defines as retryable.
@@ -55,11 +56,11 @@ pub(super) async fn read(response: Response) -> Result<Reply, ExportError> {
     }
     let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
     let now = clock::to_unix_time(Instant::now());
-    Err(ExportError::Retryable(why, header.and_then(|value| retry_after(value, now))))
+    Err(ExportError::Retryable(why, header.and_then(|value| parse_retry_after(value, now))))
 }
 
 /// Reads the body of a successful response. If it is malformed or too long, the whole batch counts as accepted.
-async fn read_success(mut response: Response) -> Reply {
+async fn read_success_body(mut response: Response) -> Reply {
     let mut body = Vec::new();
     while let Ok(Some(piece)) = response.chunk().await {
         body.extend_from_slice(&piece);
@@ -73,7 +74,7 @@ async fn read_success(mut response: Response) -> Reply {
 /// Parses `Retry-After` into a delay, or returns `None` if it is invalid. The value is a number of seconds, or a date
 /// (RFC 9110, 10.2.3) in the format that HTTP prescribes for senders, which RFC 2822 also accepts. `now` is the time
 /// since the Unix epoch.
-fn retry_after(value: &str, now: Duration) -> Option<Duration> {
+fn parse_retry_after(value: &str, now: Duration) -> Option<Duration> {
     let value = value.trim();
     if let Ok(seconds) = value.parse() {
         return Some(Duration::from_secs(seconds));
@@ -105,7 +106,7 @@ mod tests {
             ("Sun, 31 Feb 1994 08:49:37 GMT", None),
             ("Wed, 01 Jan 1969 00:00:00 GMT", None),
         ] {
-            assert_eq!(retry_after(value, now), said_s.map(Duration::from_secs), "{value:?}");
+            assert_eq!(parse_retry_after(value, now), said_s.map(Duration::from_secs), "{value:?}");
         }
     }
 }

@@ -40,12 +40,12 @@ pub(super) struct ChildSpan {
 impl RequestSpan {
     /// A span that begins now.
     pub(super) fn new(trace: TraceId, parent: Option<SpanId>) -> Self {
-        let (id, began) = (SpanId::unique(), Instant::now());
+        let (id, began) = (SpanId::generate(), Instant::now());
         Self(Arc::new(SpanData { trace, id, parent, began, children: Mutex::default() }))
     }
 
     /// Returns the id of the trace that this span belongs to.
-    pub fn trace(&self) -> TraceId {
+    pub fn trace_id(&self) -> TraceId {
         self.0.trace
     }
 
@@ -62,25 +62,25 @@ impl RequestSpan {
         ended: Instant,
         leader: Option<u64>,
     ) {
-        let mut children = self.0.children();
+        let mut children = self.0.lock_children();
         if children.len() < SPAN_CHILDREN_MAX {
             children.push(ChildSpan { name, began, ended, leader });
         }
     }
 
-    pub(super) fn span(&self) -> &SpanData {
+    pub(super) fn data(&self) -> &SpanData {
         &self.0
     }
 }
 
 impl SpanData {
-    fn children(&self) -> MutexGuard<'_, Vec<ChildSpan>> {
+    fn lock_children(&self) -> MutexGuard<'_, Vec<ChildSpan>> {
         self.children.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Removes and returns the child spans that were added so far.
     pub(super) fn take_children(&self) -> Vec<ChildSpan> {
-        std::mem::take(&mut self.children())
+        std::mem::take(&mut self.lock_children())
     }
 }
 

@@ -103,7 +103,7 @@ async fn a_request_and_its_parts_arrive() {
     let (collector, url) = collector(&[]).await;
     let (tracer, exporter) = start(export(url, 0.0)).unwrap();
     let value = b"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    let traced = tracer.begin(Context::parse(value), None).unwrap();
+    let traced = tracer.start_span(Context::from_traceparent(value), None).unwrap();
     assert!(current().is_none());
     let within = async {
         let traced = current().unwrap();
@@ -113,7 +113,7 @@ async fn a_request_and_its_parts_arrive() {
     };
     traced.clone().scope(within).await;
     let exported = spans("exported");
-    tracer.end(traced, request(503));
+    tracer.end_span(traced, request(503));
     drop(tracer);
     exporter.run().await;
     assert!(spans("exported") >= exported + 3);
@@ -166,17 +166,17 @@ async fn the_client_decides_about_sampling_and_otherwise_the_ratio() {
     let of = |ratio| start(export("http://127.0.0.1:1".into(), ratio)).unwrap();
     let parent = |flags: &str| {
         let value = format!("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}");
-        Context::parse(value.as_bytes())
+        Context::from_traceparent(value.as_bytes())
     };
     let ((all, _all), (none, _none), (some, _some)) = (of(1.0), of(0.0), of(0.25));
-    assert!(all.begin(parent("00"), None).is_none());
-    let sampled = none.begin(parent("01"), Some(TraceId::unique())).unwrap();
-    assert_eq!(sampled.trace(), parent("01").unwrap().trace);
-    assert!(Tracer::default().begin(parent("01"), None).is_none());
-    let own = TraceId::unique();
-    assert_eq!(all.begin(None, Some(own)).unwrap().trace(), own);
+    assert!(all.start_span(parent("00"), None).is_none());
+    let sampled = none.start_span(parent("01"), Some(TraceId::generate())).unwrap();
+    assert_eq!(sampled.trace_id(), parent("01").unwrap().trace);
+    assert!(Tracer::default().start_span(parent("01"), None).is_none());
+    let own = TraceId::generate();
+    assert_eq!(all.start_span(None, Some(own)).unwrap().trace_id(), own);
     let share = |tracer: &Tracer| {
-        let begun = (0..10_000).filter(|_| tracer.begin(None, None).is_some());
+        let begun = (0..10_000).filter(|_| tracer.start_span(None, None).is_some());
         begun.count()
     };
     assert_eq!((share(&all), share(&none)), (10_000, 0));
@@ -189,12 +189,12 @@ async fn spans_are_dropped_and_counted_when_the_queue_is_full() {
     // The exporter does not run yet, so the queue fills.
     let (tracer, exporter) = start(export("http://127.0.0.1:1".into(), 1.0)).unwrap();
     let end = || {
-        let traced = tracer.begin(None, None).unwrap();
+        let traced = tracer.start_span(None, None).unwrap();
         let now = Instant::now();
         for _ in 0..2 * SPAN_CHILDREN_MAX {
             traced.add_child("queue", now, now, None);
         }
-        tracer.end(traced, request(200));
+        tracer.end_span(traced, request(200));
     };
     for _ in 0..SPANS_QUEUE_MAX {
         end();
@@ -224,11 +224,11 @@ async fn only_retryable_failures_are_retried() {
     let is_received = |count| collector.received.lock().unwrap().len() == count;
     // The first batch is retried and then rejected. The second one is accepted, except for one span.
     for (received, lost) in [(2, 1), (3, 2)] {
-        tracer.end(tracer.begin(None, None).unwrap(), request(200));
+        tracer.end_span(tracer.start_span(None, None).unwrap(), request(200));
         let is_done = || is_received(received) && spans("failed") >= failed + lost;
         until(&format!("{received} requests"), is_done).await;
     }
-    tracer.end(tracer.begin(None, None).unwrap(), request(200));
+    tracer.end_span(tracer.start_span(None, None).unwrap(), request(200));
     drop(tracer);
     running.await.unwrap();
     let received = collector.received.lock().unwrap();
@@ -244,7 +244,7 @@ async fn retry_after_is_honoured() {
     let (tracer, exporter) = start(export(url, 1.0)).unwrap();
     let running = tokio::spawn(exporter.run());
     let failed = spans("failed");
-    let end = || tracer.end(tracer.begin(None, None).unwrap(), request(200));
+    let end = || tracer.end_span(tracer.start_span(None, None).unwrap(), request(200));
     let received = || collector.received.lock().unwrap().len();
 
     // The first `Retry-After` is longer than the backoff, the second one longer than a batch is
@@ -280,7 +280,7 @@ fn an_endpoint_is_a_base_url() {
         (" https://collector.example", true),
     ] {
         assert_eq!(check_endpoint(good), Ok(()), "{good}");
-        assert_eq!(is_secure(good), is_https, "{good}");
+        assert_eq!(uses_tls(good), is_https, "{good}");
     }
     for bad in [
         "",
@@ -291,6 +291,6 @@ fn an_endpoint_is_a_base_url() {
         "http://c/?a",
         "http://c#a",
     ] {
-        assert!(check_endpoint(bad).is_err() && !is_secure(bad), "{bad}");
+        assert!(check_endpoint(bad).is_err() && !uses_tls(bad), "{bad}");
     }
 }

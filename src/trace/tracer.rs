@@ -14,7 +14,7 @@ use super::export::Exporter;
 use super::span::{ChildSpan, RequestSpan};
 use crate::bounds::SPANS_QUEUE_MAX;
 
-/// Settings of the export.
+/// Settings for exporting traces to an OpenTelemetry collector.
 #[derive(Clone, Debug)]
 pub struct ExportConfig {
     /// The collector's base URL, without `/v1/traces`.
@@ -45,7 +45,7 @@ struct Shared {
 pub struct RequestInfo {
     /// The HTTP method, or `_OTHER`.
     pub method: &'static str,
-    /// The route, without names that clients choose.
+    /// The route template, which omits client-chosen names such as object names.
     pub endpoint: String,
     /// The binding and its class.
     pub binding: Option<[String; 2]>,
@@ -61,7 +61,7 @@ pub(super) struct FinishedSpan {
     pub(super) traced: RequestSpan,
     pub(super) children: Vec<ChildSpan>,
     pub(super) ended: Instant,
-    /// The wall clock at `ended`, since the Unix epoch.
+    /// The Unix time at which the request ended.
     pub(super) ended_at: Duration,
     pub(super) request: RequestInfo,
 }
@@ -89,14 +89,18 @@ pub fn start(export: ExportConfig) -> Result<(Tracer, Exporter), String> {
 impl Tracer {
     /// Starts a request's span if the request is sampled. If the client sent a `parent`, its flag decides. Otherwise
     /// the sampling ratio decides, and the trace gets the id `trace_id`, or a new one.
-    pub fn begin(&self, parent: Option<Context>, trace_id: Option<TraceId>) -> Option<RequestSpan> {
+    pub fn start_span(
+        &self,
+        parent: Option<Context>,
+        trace_id: Option<TraceId>,
+    ) -> Option<RequestSpan> {
         let shared = self.0.as_ref()?;
         match parent {
             Some(Context { trace, span, is_sampled }) => {
                 is_sampled.then(|| RequestSpan::new(trace, Some(span)))
             }
             None => {
-                let trace = trace_id.unwrap_or_else(TraceId::unique);
+                let trace = trace_id.unwrap_or_else(TraceId::generate);
                 let is_sampled = u128::from(trace.low_bits()) < shared.threshold;
                 is_sampled.then(|| RequestSpan::new(trace, None))
             }
@@ -104,10 +108,10 @@ impl Tracer {
     }
 
     /// Ends the span of a request that has just completed, and queues it for export.
-    pub fn end(&self, traced: RequestSpan, request: RequestInfo) {
+    pub fn end_span(&self, traced: RequestSpan, request: RequestInfo) {
         let Some(shared) = &self.0 else { return };
         let ended = Instant::now();
-        let (children, ended_at) = (traced.span().take_children(), clock::to_unix_time(ended));
+        let (children, ended_at) = (traced.data().take_children(), clock::to_unix_time(ended));
         let finished = FinishedSpan { traced, children, ended, ended_at, request };
         let spans = finished.span_count();
         if shared.queue.try_send(finished).is_err() {

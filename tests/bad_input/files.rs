@@ -122,9 +122,9 @@ fn corrupt_copy(random: &mut StdRng) -> (TempDir, String) {
 /// Opens the log and reads all of it. Either this fails, or everything that was on disk is there.
 fn read_log(dir: &Path, context: &str) -> io::Result<()> {
     let flushed = Flushed::default();
-    flushed.advance(ENTRIES);
+    flushed.advance_to(ENTRIES);
     let log = LogStore::open(&dir.join("log"), flushed, LOG_BYTES)?;
-    let purged = log.purged_to();
+    let purged = log.last_purged_index();
     let entries = log.read(0..u64::MAX, usize::MAX)?;
     let vote = log.get_meta(Meta::Vote)?;
     let mark = log.get_meta(Meta::Purged)?;
@@ -161,7 +161,7 @@ fn read_state(dir: &Path, context: &str) -> io::Result<()> {
 fn read_snapshots(dir: &Path, context: &str) -> io::Result<()> {
     if let Some(snapshot) = Snapshots::open(dir)?.newest() {
         assert_eq!(snapshot.meta(), b"of this test", "{context}");
-        snapshot.manifest().check().expect("it was checked");
+        snapshot.manifest().validate().expect("it was checked");
     }
     Ok(())
 }

@@ -341,12 +341,12 @@ proptest! {
         batches in batches(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
-        let mut bytes = codec::encode_as(1, &batches);
+        let mut bytes = codec::encode_versioned(1, &batches);
         for (at, byte) in changes {
             let at = at.index(bytes.len());
             bytes[at] = byte;
         }
-        if let Ok(batches) = codec::decode_as::<Vec<Batch>>(1, &bytes) {
+        if let Ok(batches) = codec::decode_versioned::<Vec<Batch>>(1, &bytes) {
             assert_deterministic(&batches);
         }
     }

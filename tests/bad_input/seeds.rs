@@ -107,10 +107,10 @@ fn texts() -> Vec<Seed> {
     let mut seeds: Vec<Seed> = Vec::new();
     let limiters = Namespace::new("script-RateLimiter");
     let path = |id: &str| format!("/do/RATE_LIMITER/id/{id}/check").into_bytes();
-    let id = limiters.hex(limiters.object("a").id);
+    let id = limiters.format_id(limiters.object("a").id);
     seeds.push(("object_path", "id", path(&id.to_uppercase())));
     let foreign = Namespace::new("other-RateLimiter");
-    seeds.push(("object_path", "foreign", path(&foreign.hex(foreign.object("a").id))));
+    seeds.push(("object_path", "foreign", path(&foreign.format_id(foreign.object("a").id))));
     let long = "x".repeat(600);
     seeds.push(("object_path", "long", path(&long)));
     let body =
@@ -200,7 +200,7 @@ fn messages() -> Vec<Seed> {
             Command::One(import(false, &[(900, "a"), (900, "b")])),
         ]),
     };
-    add("hello", 0, encoded(&Identity::new("black-box", 2, None).hello(1)));
+    add("hello", 0, encoded(&Identity::new("black-box", 2, None).build_hello(1)));
     add("welcome", REPLY, encoded(&Ok::<Option<Start>, tallykeep_peer::HelloRejection>(None)));
     let refusal = tallykeep_peer::HelloRejection::from("this is node 1".to_owned());
     add("unwelcome", REPLY, encoded(&Err::<Option<Start>, _>(refusal)));
@@ -532,7 +532,7 @@ fn values() -> Vec<Seed> {
 
 /// Encodes a value as version 1, which all kinds have so far.
 fn encoded<T: Serialize>(value: &T) -> Vec<u8> {
-    codec::encode_as(1, value)
+    codec::encode_versioned(1, value)
 }
 
 fn sessions() -> Memory {

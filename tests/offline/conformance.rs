@@ -25,7 +25,7 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
         // The suite purges entries that it has not applied, which our log rejects. So all entries of this log are
         // marked as flushed.
         let flushed = Flushed::default();
-        flushed.advance(1_000);
+        flushed.advance_to(1_000);
         let log = LogStore::open(&dir.path().join("log"), flushed, 1 << 20).expect("a new log");
         let snapshots = Snapshots::open(dir.path()).expect("no snapshots");
         let (machine, _) =

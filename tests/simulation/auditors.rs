@@ -234,12 +234,12 @@ impl Auditor<'_> {
             AuditRequest::Checkpoint(Some(secret)) => {
                 self.checkpoint(self.find(secret).await?.object).await?
             }
-            AuditRequest::Checkpoint(None) => self.checkpoint(ledger::object()).await?,
+            AuditRequest::Checkpoint(None) => self.checkpoint(ledger::object_ref()).await?,
             AuditRequest::Bundle(Some((secret, is_segment))) => {
                 let LocatedEntry { object, sequence, .. } = self.find(secret).await?;
                 self.bundle(object, if is_segment { sequence } else { 0 }).await?;
             }
-            AuditRequest::Bundle(None) => self.bundle(ledger::object(), 0).await?,
+            AuditRequest::Bundle(None) => self.bundle(ledger::object_ref(), 0).await?,
             AuditRequest::Witnessed(events) => {
                 let last = self.cosign.last_witnessed().await?;
                 return Ok(last.is_some_and(|last| {
@@ -321,7 +321,7 @@ impl Auditor<'_> {
 
     async fn bundle(&self, object: ObjectRef, from: u64) -> Result<()> {
         let before = self.trust_policy().await?;
-        let Some(mut bundle) = self.cosign.bundle(&object, from).await? else { return Ok(()) };
+        let Some(mut bundle) = self.cosign.open_bundle(&object, from).await? else { return Ok(()) };
         let mut file = Vec::new();
         while let Some(lines) = bundle.next_lines().map_err(internal_error)? {
             lines.iter().for_each(|line| file.extend([line, &b"\n"[..]].concat()));
@@ -353,7 +353,7 @@ impl Auditor<'_> {
 
     /// Returns the trust policy with the current keys of the log and the nodes.
     async fn trust_policy(&self) -> Result<TrustPolicy> {
-        let ledger = self.shard(&ledger::object()).await?;
+        let ledger = self.shard(&ledger::object_ref()).await?;
         let ledger = ledger.ok_or_else(|| Error::unavailable("there is no ledger yet"))?;
         // The ledger's own policy also demands the witness, which may be silent.
         self.cosign.trust_policy(&Shard { number: 1, title: "any".to_owned(), ..ledger }).await

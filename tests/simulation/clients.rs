@@ -205,7 +205,7 @@ async fn snapshot(world: &World, process: &Process) -> Result<Box<dyn Snapshot>>
     let leads = matches!(process.node.leadership(), Leadership::Local { .. });
     if world.planted.reads_without_quorum && leads {
         // The planted bug: the node may no longer be the leader, without knowing it.
-        return Ok(process.node.state().without_cells());
+        return Ok(process.node.state().snapshot_without_cells());
     }
     process.node.reads().snapshot().await
 }

@@ -45,7 +45,7 @@ pub struct ImportedEntry {
     pub id: String,
     /// The entry's time, which is kept, in ms since the Unix epoch.
     pub timestamp: TimeMs,
-    /// The other fields.
+    /// The entry's fields other than `id` and `timestamp`.
     #[serde(flatten)]
     pub entry: LogEntry,
 }
@@ -78,7 +78,7 @@ pub struct Entry {
     /// The customer that owns the entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// The changes that were necessary to store the entry.
+    /// The changes that the server made to the client's values in order to store the entry.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub altered: Vec<Alteration>,
 }
@@ -89,7 +89,7 @@ pub struct Alteration {
     /// The kind of change: `latin1`, `quoted`, `escaped`, `cut`, `renamed`, `wrapped`, or `more` for changes that are
     /// not listed.
     pub how: String,
-    /// The position of the value in the entry, as a JSON Pointer.
+    /// The path of the altered value in the entry, as a JSON Pointer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
     /// The original length of a truncated string, in bytes.
@@ -98,7 +98,7 @@ pub struct Alteration {
     /// The SHA-256 of the original text, in hexadecimal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sha256: Option<String>,
-    /// The number of changes that are not listed.
+    /// For the kind `more`: the number of further alterations that are not listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
 }

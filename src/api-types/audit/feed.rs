@@ -22,7 +22,7 @@ with_filter! {
         pub cursor: Option<String>,
         /// Where to start if there is no `cursor`. By default at the oldest entry.
         pub start: Option<FeedStart>,
-        /// How long to wait if there is no entry, in ms; 0 by default.
+        /// How long to wait for a new entry if none is available, in ms; 0 by default.
         pub wait_ms: Option<Integer<0, FEED_WAIT_MS_MAX>>,
         /// The maximum number of entries; 100 by default.
         pub limit: Option<Integer<1, { QUERY_LIMIT_MAX as u64 }>>,
@@ -56,7 +56,7 @@ pub struct FeedPage {
 /// An audit entry, and the log that contains it.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct FeedItem {
-    /// The log's name, such as `2024-01-15`, or its id if no client has named it.
+    /// The log's name, such as `2024-01-15`, or its id if no client has addressed the log by name.
     pub log: String,
     /// The entry as it is stored.
     #[schemars(with = "Entry")]

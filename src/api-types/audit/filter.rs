@@ -7,8 +7,8 @@ use serde_json::value::RawValue;
 use tallykeep_primitives::bounded::{Name, TimeMs};
 use tallykeep_primitives::bounds::{FILTER_PATHS_MAX, FILTER_VALUES_MAX, NAME_BYTES_MAX};
 
-/// The filters of a request body. The values are raw JSON, because `http::json` must apply the same alterations to them
-/// as to the strings in entries.
+/// The filters of a request body, as raw JSON. The server alters some strings when it stores an entry, so `http::json`
+/// must alter the filter values in the same way.
 #[derive(Clone, Copy, Debug)]
 pub struct RawFilter<'a> {
     /// The inclusive lower bound on timestamps (`startTime`).
@@ -28,36 +28,38 @@ macro_rules! with_filter {
         $(#[$attribute])*
         pub struct $name<$a> {
             /// Only entries from this time on, in ms since the Unix epoch.
-            #[serde(default, deserialize_with = "crate::audit::filter::not_null")]
+            #[serde(default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
             #[schemars(with = "tallykeep_primitives::bounded::TimeMs")]
             pub start_time: Option<tallykeep_primitives::bounded::TimeMs>,
             /// Only entries up to and including this time, in ms since the Unix epoch. It must not be before `startTime`.
-            #[serde(default, deserialize_with = "crate::audit::filter::not_null")]
+            #[serde(default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
             #[schemars(with = "tallykeep_primitives::bounded::TimeMs")]
             pub end_time: Option<tallykeep_primitives::bounded::TimeMs>,
             /// Only entries with this `type`, or with one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
             #[schemars(schema_with = "crate::audit::filter::strings_schema")]
             pub r#type: Option<&$a serde_json::value::RawValue>,
             /// Only entries with this `action`, or with one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
             #[schemars(schema_with = "crate::audit::filter::strings_schema")]
             pub action: Option<&$a serde_json::value::RawValue>,
-            /// Only entries with this `userId`, or with one of these: as the client sent it, or as it is stored.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
+            /// Only entries with this `userId`, or with any `userId` in this list. Both the original value and the
+            /// altered, stored value match.
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
             #[schemars(schema_with = "crate::audit::filter::scalars_schema")]
             pub user_id: Option<&$a serde_json::value::RawValue>,
-            /// Only entries with this `ip`, or with one of these: as the client sent it, or as it is stored.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
+            /// Only entries with this `ip`, or with any `ip` in this list. Both the original value and the altered,
+            /// stored value match.
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
             #[schemars(schema_with = "crate::audit::filter::scalars_schema")]
             pub ip: Option<&$a serde_json::value::RawValue>,
             /// Only entries of this tenant, or of one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
             #[schemars(schema_with = "crate::audit::filter::names_schema")]
             pub tenant: Option<&$a serde_json::value::RawValue>,
             /// Only entries whose `details` have, at each of these paths, this value or one of these values. For example:
             /// `{"order.id":17,"status":["paid","sent"]}`.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::not_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
             #[schemars(schema_with = "crate::audit::filter::details_schema")]
             pub details: Option<&$a serde_json::value::RawValue>,
             $($fields)*
@@ -79,22 +81,22 @@ macro_rules! with_filter {
 pub(crate) use with_filter;
 
 /// Deserializes an optional field, rejecting null: treating null as absent would make the request match more entries.
-pub(crate) fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub(crate) fn deserialize_non_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
 
 pub(crate) fn strings_schema(_: &mut SchemaGenerator) -> Schema {
-    value_or_array(json_schema!({"type": "string", "minLength": 1}))
+    one_or_many_schema(json_schema!({"type": "string", "minLength": 1}))
 }
 
 pub(crate) fn scalars_schema(_: &mut SchemaGenerator) -> Schema {
-    value_or_array(json_schema!({"type": ["string", "number"]}))
+    one_or_many_schema(json_schema!({"type": ["string", "number"]}))
 }
 
 pub(crate) fn names_schema(generator: &mut SchemaGenerator) -> Schema {
-    value_or_array(Name::json_schema(generator))
+    one_or_many_schema(Name::json_schema(generator))
 }
 
 pub(crate) fn details_schema(_: &mut SchemaGenerator) -> Schema {
@@ -104,13 +106,13 @@ pub(crate) fn details_schema(_: &mut SchemaGenerator) -> Schema {
         "then": {
             "minProperties": 1, "maxProperties": FILTER_PATHS_MAX,
             "propertyNames": {"pattern": r"^[^.]+(\.[^.]+)*$", "maxLength": NAME_BYTES_MAX},
-            "additionalProperties": value_or_array(json_schema!({"type": ["string", "number", "boolean"]})),
+            "additionalProperties": one_or_many_schema(json_schema!({"type": ["string", "number", "boolean"]})),
         },
         "else": false,
     })
 }
 
-fn value_or_array(item: Schema) -> Schema {
+fn one_or_many_schema(item: Schema) -> Schema {
     json_schema!({"anyOf": [
         item,
         {"type": "array", "minItems": 1, "maxItems": FILTER_VALUES_MAX, "items": item},

@@ -38,18 +38,18 @@ with_filter! {
         pub by: Option<String>,
         /// Group the counts by intervals of this length, in ms. Intervals are aligned to the Unix epoch.
         pub interval_ms: Option<Integer<1, TIME_MS_MAX>>,
-        /// The `cursor` of the previous page of the same count.
+        /// The `cursor` from the previous response to the same `/count` request.
         #[schemars(length(max = CURSOR_CHARS_MAX))]
         pub cursor: Option<String>,
     }
 }
 
-/// The counts for a part of the log. If there is a cursor, repeat the request with it, and add up the counts of equal
-/// groups.
+/// A page of entry counts. To get the full counts, repeat the request with each returned cursor, and add up the counts
+/// that have the same `time` and `value`.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Counts {
-    /// The groups that have entries, oldest first.
+    /// The count for each combination of time interval and field value that has entries, oldest first.
     pub counts: Vec<GroupCount>,
     /// The sum of the counts on this page.
     pub total: u64,
@@ -97,8 +97,8 @@ pub struct Page {
     /// The cursor for the next page. Missing on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
-    /// Entries up to this time, in ms since the Unix epoch, may be only in the archive. Missing unless the query reaches
-    /// back that far.
+    /// Entries up to this time, in ms since the Unix epoch, may be only in the archive. Missing unless the query's time
+    /// range includes such entries.
     #[serde(rename = "archivedUntil", skip_serializing_if = "Option::is_none")]
     pub archived_until: Option<u64>,
 }
@@ -156,7 +156,7 @@ pub struct ImportResults {
 #[derive(Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum ImportResult {
-    /// The entry is in the log. In a dry run: it would be.
+    /// The log now contains the entry or, in a dry run, would contain it.
     Imported {
         /// Always 200.
         status: u16,
@@ -179,8 +179,8 @@ pub struct TailedRequest {
     pub method: String,
     /// The endpoint, such as `/check`.
     pub endpoint: String,
-    /// The object's binding. This field and the next four are null if the request addresses no object, or ended before
-    /// the object was resolved.
+    /// The binding of the addressed object. `binding`, `class`, `name`, `id` and `identifier` are null if the request
+    /// addresses no object, or ended before the object was resolved.
     pub binding: Option<String>,
     /// The object's class.
     pub class: Option<String>,

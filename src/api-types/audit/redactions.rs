@@ -7,7 +7,7 @@ use serde_json::json;
 use tallykeep_primitives::bounded::{Integer, Name, TimeMs};
 use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
 
-use super::filter::{not_null, with_filter};
+use super::filter::{deserialize_non_null, with_filter};
 
 /// An audit entry whose text is to be removed. Its id and its time stay, and all proofs remain valid.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -29,7 +29,7 @@ pub struct NewRedaction {
 pub struct Redaction {
     /// The zero-based index of the ledger event that records the redaction.
     pub ledger: u64,
-    /// The number of the erasure that removes the text from the nodes' files.
+    /// The sequence number of the erasure that removes the text from the nodes' files.
     pub erasure: u64,
     /// The nodes that have not completed this erasure yet.
     pub pending_nodes: Vec<u64>,
@@ -38,22 +38,23 @@ pub struct Redaction {
 }
 
 with_filter! {
-    /// Selects the audit entries to redact: those that match all filters, which work as in `/query`. Either both times
-    /// or another filter must be given. No field may be null or empty, because the request would then match more
-    /// entries.
+    /// Selects the audit entries to redact: those that match all filters, which work as in `/query`. The request needs
+    /// both `startTime` and `endTime`, or at least one other filter. No field may be null or empty, because the request
+    /// would then match more entries.
     #[derive(Debug, Deserialize, JsonSchema)]
     #[serde(rename_all = "camelCase")]
     #[schemars(deny_unknown_fields, example = json!({"userId": "alice@example.com", "reason": "erasure request 17", "dryRun": true}))]
     pub struct FilteredRedaction<'a> {
         /// The binding whose logs are searched; by default the one that `/log` writes to.
-        #[serde(default, deserialize_with = "not_null")]
+        #[serde(default, deserialize_with = "deserialize_non_null")]
         #[schemars(with = "Name")]
         pub binding: Option<Name>,
         /// Only entries of the log with this name; by default, entries of all daily and named logs.
-        #[serde(default, deserialize_with = "not_null")]
+        #[serde(default, deserialize_with = "deserialize_non_null")]
         #[schemars(with = "Name")]
         pub log: Option<Name>,
-        /// A human-readable reason. It is stored in the admin audit log, so it must not name the person.
+        /// A human-readable reason. It is stored in the admin audit log, so it must not name the person whose data is
+        /// redacted.
         pub reason: Name,
         /// Only count the entries, and change nothing.
         #[serde(default)]
@@ -61,7 +62,8 @@ with_filter! {
     }
 }
 
-/// Redactions of an earlier ledger, which a restore has undone.
+/// A request to repeat redactions that were undone by restoring a backup. The ledger from before the restore lists
+/// them.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"reason": "restore of Monday's backup", "entries": [
     {"object": "c1db36e1c8ade88ace21a45eee31ac0d86a8e953f95e775b", "index": 0, "id": "01a295da-17b2-7000-8000-6b0a1ff946ed"},
@@ -78,12 +80,13 @@ pub struct RepeatedRedactions {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct RedactedEntry {
-    /// The `object` field of the `opened` event of the entry's log.
+    /// The key of the log that contains the entry. Copy it from the `object` field of the ledger's `opened` event for
+    /// that log.
     #[schemars(pattern("^[0-9a-fA-F]{48}$"))]
     pub object: String,
-    /// The entry's `index` in the `redacted` event.
+    /// The entry's index in its log, as listed in the ledger's `redacted` event.
     pub index: Integer<0, { i64::MAX as u64 }>,
-    /// The entry's `id` in the `redacted` event.
+    /// The entry's id, as listed in the ledger's `redacted` event.
     pub id: Name,
 }
 
@@ -97,7 +100,7 @@ pub struct Redactions {
     pub redacted: u64,
     /// The number of entries that were not redacted, because a legal hold protects them.
     pub held: u64,
-    /// The number of logs that contain redacted or held entries.
+    /// The number of logs in which entries were redacted, or were protected by a legal hold.
     pub log_count: u64,
     /// The counts for the first 1,000 of the affected logs.
     pub logs: Vec<RedactedLog>,
@@ -126,7 +129,7 @@ pub struct RedactedLog {
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"erasure": 4, "pendingNodes": [3], "pendingArchive": false}))]
 pub struct Erasure {
-    /// The erasure's number.
+    /// The sequence number of the erasure.
     pub erasure: u64,
     /// The nodes that have not completed the erasure yet, or do not respond.
     pub pending_nodes: Vec<u64>,

@@ -30,9 +30,10 @@ const SUMS: &str = "SHA256SUMS";
 /// The block size of tar. A file's header has one block, and its content is padded to whole blocks.
 const BLOCK: usize = 512;
 const ZEROS: [u8; BLOCK] = [0; BLOCK];
-/// The number of empty blocks at the end.
+/// The number of empty blocks that end a tar file.
 const END_BLOCKS: u64 = 2;
-/// Maximum length of a file name. Together with [`STATE_DIR`], it fits into the header of any tar format.
+/// Maximum length of a file name. A name of this length, prefixed with [`STATE_DIR`], fits into the header of any tar
+/// format.
 const NAME_BYTES_MAX: usize = 90;
 /// Length of a SHA-256 hash in hexadecimal.
 const SUM_CHARS: u64 = 64;
@@ -55,15 +56,15 @@ pub struct BackupManifest {
     pub applied: u64,
     /// The cluster's clock at the last applied entry, in ms since the Unix epoch.
     pub clock_ms: u64,
-    /// The hash of the state, as `stateHash` in `GET /admin/cluster`.
+    /// The hash of the replicated state, like `stateHash` in `GET /admin/cluster`.
     pub state_hash: String,
     /// The newest command version that the Raft log may use.
     pub version: u8,
-    /// The files of the state.
+    /// The database files in the backup.
     pub files: Vec<File>,
 }
 
-/// A file of the state store's checkpoint, as listed in the manifest.
+/// A database file in a backup, as listed in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct File {
     /// The file's name, without a directory.
@@ -74,7 +75,7 @@ pub struct File {
 
 impl BackupManifest {
     /// Returns the size of the whole tar file, in bytes.
-    pub fn tar_bytes(&self) -> u64 {
+    pub fn tar_size(&self) -> u64 {
         let contents = self.to_json().len() as u64;
         let files = self.files.iter().map(|file| padded_len(file.bytes));
         let paths = self.checksummed_paths();
@@ -85,7 +86,7 @@ impl BackupManifest {
     }
 
     /// Returns the total size of the state files, in bytes.
-    pub fn state_bytes(&self) -> u64 {
+    pub fn state_size(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
     }
 
@@ -127,10 +128,10 @@ impl BackupManifest {
     }
 
     /// Builds the tar header of a file. The header depends only on the arguments and this manifest.
-    fn tar_header(&self, name: &str, bytes: u64) -> io::Result<Header> {
+    fn tar_header(&self, name: &str, size: u64) -> io::Result<Header> {
         let mut header = Header::new_ustar();
         header.set_path(name)?;
-        header.set_size(bytes);
+        header.set_size(size);
         header.set_mode(0o644);
         header.set_uid(0);
         header.set_gid(0);
@@ -142,13 +143,13 @@ impl BackupManifest {
 }
 
 /// Rounds `bytes` up to a multiple of the tar block size.
-fn padded_len(bytes: u64) -> u64 {
-    bytes.next_multiple_of(BLOCK as u64)
+fn padded_len(file_len: u64) -> u64 {
+    file_len.next_multiple_of(BLOCK as u64)
 }
 
-/// Returns the zeros that pad a file of length `bytes` to a whole tar block.
-fn padding(bytes: u64) -> &'static [u8] {
-    let missing = padded_len(bytes) - bytes;
+/// Returns the zeros that pad a file of length `file_len` to a whole tar block.
+fn tar_padding(file_len: u64) -> &'static [u8] {
+    let missing = padded_len(file_len) - file_len;
     &ZEROS[..usize::try_from(missing).expect("less than a block")]
 }
 
@@ -170,7 +171,7 @@ pub fn write<R: Read>(
         let sum = write_file(manifest, &name, file.bytes, open(file)?, &mut writer)?;
         sums.add(name, 0, sum);
     }
-    let text = sums.text();
+    let text = sums.to_text();
     write_file(manifest, SUMS, text.len() as u64, text.as_bytes(), &mut writer)?;
     for _ in 0..END_BLOCKS {
         writer.write_all(&ZEROS)?;
@@ -199,7 +200,7 @@ fn write_file(
         writer.write_all(piece)?;
         left -= piece.len() as u64;
     }
-    writer.write_all(padding(bytes))?;
+    writer.write_all(tar_padding(bytes))?;
     Ok(hash)
 }
 
@@ -221,7 +222,7 @@ impl Sums {
         self.lines.push(Sum { name, position, hex: hex::encode(hash.finalize()) });
     }
 
-    fn text(&self) -> String {
+    fn to_text(&self) -> String {
         self.lines.iter().map(|Sum { name, hex, .. }| format!("{hex}  {name}\n")).collect()
     }
 }
@@ -269,7 +270,7 @@ impl<R: Read> Reader<R> {
         if block != *contents.tar_header(MANIFEST, bytes)?.as_bytes() {
             return Err(corruption_error(0, MANIFEST, "invalid header"));
         }
-        blocks.expect(padding(bytes), MANIFEST)?;
+        blocks.expect_bytes(tar_padding(bytes), MANIFEST)?;
         let mut sums = Sums::default();
         sums.add(MANIFEST.to_owned(), BLOCK as u64, Sha256::new_with_prefix(&json));
         Ok(Self { blocks, contents, sums })
@@ -280,8 +281,9 @@ impl<R: Read> Reader<R> {
         &self.contents
     }
 
-    /// Reads and verifies the whole backup. Calls `on_chunk` with each chunk of each file, and its offset in the file.
-    /// The chunks are valid only if this succeeds. Returns the id of the backup: the SHA-256 of its checksums.
+    /// Reads and verifies the whole backup. Calls `on_chunk` with each chunk of each file, and the chunk's offset in
+    /// the file. The chunks are unverified until this function returns `Ok`. Returns the id of the backup: the SHA-256
+    /// of its `SHA256SUMS` file.
     ///
     /// # Errors
     /// As [`Reader::open`], and any error of `on_chunk`.
@@ -293,7 +295,7 @@ impl<R: Read> Reader<R> {
         let mut piece = vec![0; BACKUP_CHUNK_BYTES];
         for file in &contents.files {
             let name = format!("{STATE_DIR}{}", file.name);
-            blocks.expect(contents.tar_header(&name, file.bytes)?.as_bytes(), &name)?;
+            blocks.expect_bytes(contents.tar_header(&name, file.bytes)?.as_bytes(), &name)?;
             let position = blocks.position;
             let mut hash = Sha256::new();
             let mut offset = 0;
@@ -305,12 +307,12 @@ impl<R: Read> Reader<R> {
                 on_chunk(file, offset, piece)?;
                 offset += piece.len() as u64;
             }
-            blocks.expect(padding(file.bytes), &name)?;
+            blocks.expect_bytes(tar_padding(file.bytes), &name)?;
             sums.add(name, position, hash);
         }
-        let text = sums.text();
+        let text = sums.to_text();
         let mut found = vec![0; text.len()];
-        blocks.expect(contents.tar_header(SUMS, text.len() as u64)?.as_bytes(), SUMS)?;
+        blocks.expect_bytes(contents.tar_header(SUMS, text.len() as u64)?.as_bytes(), SUMS)?;
         blocks.read(&mut found, SUMS)?;
         let mut found = found.split_inclusive(|byte| *byte == b'\n');
         for Sum { name, position, hex } in &sums.lines {
@@ -318,9 +320,9 @@ impl<R: Read> Reader<R> {
                 return Err(corruption_error(*position, name, "checksum mismatch"));
             }
         }
-        blocks.expect(padding(text.len() as u64), SUMS)?;
+        blocks.expect_bytes(tar_padding(text.len() as u64), SUMS)?;
         for _ in 0..END_BLOCKS {
-            blocks.expect(&ZEROS, "the trailer")?;
+            blocks.expect_bytes(&ZEROS, "the trailer")?;
         }
         blocks.expect_eof()?;
         Ok(hex::encode(Sha256::digest(text)))
@@ -334,15 +336,15 @@ struct OffsetReader<R> {
 }
 
 impl<R: Read> OffsetReader<R> {
-    /// Fills `bytes` from the input. `part` names the file in error messages.
-    fn read(&mut self, mut bytes: &mut [u8], part: &str) -> io::Result<()> {
+    /// Fills `bytes` from the input. `file_name` is used in error messages.
+    fn read(&mut self, mut bytes: &mut [u8], file_name: &str) -> io::Result<()> {
         while !bytes.is_empty() {
             let read = match self.from.read(bytes) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 read => read?,
             };
             if read == 0 {
-                return Err(corruption_error(self.position, part, "unexpected end of file"));
+                return Err(corruption_error(self.position, file_name, "unexpected end of file"));
             }
             self.position += read as u64;
             bytes = &mut bytes[read..];
@@ -350,15 +352,15 @@ impl<R: Read> OffsetReader<R> {
         Ok(())
     }
 
-    /// Reads the next bytes, and fails unless they equal `bytes`.
-    fn expect(&mut self, bytes: &[u8], part: &str) -> io::Result<()> {
+    /// Reads the next bytes, and fails unless they equal `expected`.
+    fn expect_bytes(&mut self, expected: &[u8], file_name: &str) -> io::Result<()> {
         let position = self.position;
         let mut found = [0; BLOCK];
-        let found = &mut found[..bytes.len()];
-        self.read(found, part)?;
-        match found.iter().zip(bytes).position(|(found, byte)| found != byte) {
+        let found = &mut found[..expected.len()];
+        self.read(found, file_name)?;
+        match found.iter().zip(expected).position(|(found, byte)| found != byte) {
             None => Ok(()),
-            Some(at) => Err(corruption_error(position + at as u64, part, "unexpected byte")),
+            Some(at) => Err(corruption_error(position + at as u64, file_name, "unexpected byte")),
         }
     }
 
@@ -377,14 +379,14 @@ impl<R: Read> OffsetReader<R> {
 pub struct CorruptBackup(String);
 
 impl CorruptBackup {
-    /// Returns true if `error` wraps this error, as opposed to a failure to read the input.
+    /// Returns true if `error` wraps a [`CorruptBackup`], and false for other I/O errors.
     pub fn is_cause_of(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|cause| cause.is::<Self>())
     }
 }
 
-fn corruption_error(position: u64, part: &str, reason: &str) -> io::Error {
-    let message = format!("at byte {position}, in {part}: {reason}");
+fn corruption_error(offset: u64, file_name: &str, reason: &str) -> io::Error {
+    let message = format!("at byte {offset}, in {file_name}: {reason}");
     io::Error::new(ErrorKind::InvalidData, CorruptBackup(message))
 }
 
@@ -447,7 +449,7 @@ mod tests {
     #[test]
     fn an_archive_can_be_read_and_has_the_announced_length() {
         let bytes = tar_file(&contents());
-        assert_eq!(bytes.len() as u64, contents().tar_bytes());
+        assert_eq!(bytes.len() as u64, contents().tar_size());
         assert_eq!(Reader::open(&bytes[..]).unwrap().manifest(), &contents());
         let (bodies, id) = read(&bytes).unwrap();
         assert_eq!(bodies, BODIES);

@@ -21,7 +21,8 @@ pub struct Clock {
     pub wall_time: u64,
     /// The wall clock on which a majority of the nodes agrees, in ms since the Unix epoch; null if there is none.
     pub majority_time: Option<u64>,
-    /// The unconfirmed time by which the cluster's clock has jumped forward, in ms. Deletion is delayed by this amount.
+    /// How far the cluster's clock has jumped forward without an operator's confirmation, in ms. The deletion of
+    /// expired data is delayed by this amount.
     pub unconfirmed_ms: u64,
 }
 
@@ -49,7 +50,7 @@ impl Clock {
         }
     }
 
-    /// Returns a warning if deletion is paused until an operator confirms the clock.
+    /// Returns a warning if the deletion of expired data is paused until an operator confirms a clock jump.
     pub fn deletion_warning(&self) -> Option<&'static str> {
         (self.unconfirmed_ms > 0).then_some(
             "deletion is paused because the cluster's clock jumped forward: run `tallykeep clock confirm` if \
@@ -58,7 +59,7 @@ impl Clock {
     }
 }
 
-/// Confirms that the time which the cluster's clock has skipped has really passed.
+/// An operator's confirmation that a forward jump of the cluster's clock is correct.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"time": 1_795_442_144_218_u64}))]
 pub struct ConfirmClock {

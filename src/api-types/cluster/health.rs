@@ -28,9 +28,9 @@ pub struct Finding {
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Nothing fails yet.
+    /// Needs attention, but nothing is failing yet.
     Warning,
-    /// Something fails, or will within days.
+    /// Something is failing, or will fail within days.
     Problem,
 }
 

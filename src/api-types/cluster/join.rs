@@ -34,7 +34,8 @@ pub struct NewJoinToken {
 pub struct JoinTokenResponse {
     /// The client address of a node: `host:port`.
     pub address: String,
-    /// An API token with the scope `join`, a dot, and the SHA-256 of the CA's certificate. It is shown only once.
+    /// The join token, which is shown only once. Its format is an API token with the scope `join`, then a dot, then the
+    /// SHA-256 of the CA's certificate.
     pub token: String,
     /// When the token expires, in ms since the Unix epoch.
     pub expires_time: u64,
@@ -49,7 +50,8 @@ pub struct Candidate {
     /// with.
     #[schemars(length(min = JOIN_SECRET_BYTES_MIN))]
     pub secret: String,
-    /// The node id and cluster that an earlier attempt assigned to the machine, possibly with another join token.
+    /// The node id and cluster that an earlier attempt to join assigned to the machine. That attempt may have used
+    /// another join token.
     pub place: Option<NodeAssignment>,
     /// The machine's address for clients: `host:port`.
     pub http: String,
@@ -66,7 +68,7 @@ pub struct NodeAssignment {
     pub incarnation: String,
 }
 
-/// What a machine needs to start as a node.
+/// The response to a join request: the id, peers, settings and files that a machine needs to start as a node.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Admission {
     /// The id of the new node, and its cluster.
@@ -102,7 +104,7 @@ impl FromStr for JoinToken {
         let (secret, pin) = text.trim().split_once('.').ok_or(malformed)?;
         let mut ca_sha256 = [0; 32];
         hex::decode_to_slice(pin, &mut ca_sha256).map_err(|_| malformed)?;
-        secret::parse_id(secret).ok_or(malformed)?;
+        secret::parse_token_id(secret).ok_or(malformed)?;
         Ok(Self { secret: secret.to_owned(), ca_sha256 })
     }
 }

@@ -65,7 +65,8 @@ pub struct Object {
     pub keys: u64,
     /// The size of the object's storage, in bytes.
     pub bytes: u64,
-    /// When the object's alarm is due, in ms since the Unix epoch; null if unknown.
+    /// When the object's alarm (its scheduled cleanup, as in Durable Objects) is due, in ms since the Unix epoch; null
+    /// if unknown.
     pub alarm_time: Option<u64>,
     /// The maximum size of the object, in bytes; null without a quota.
     pub bytes_max: Option<u64>,

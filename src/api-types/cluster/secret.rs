@@ -53,25 +53,25 @@ impl fmt::Debug for Secret {
 ///
 /// # Errors
 /// If the system's random number generator fails.
-pub fn new_id() -> io::Result<[u8; 8]> {
+pub fn new_token_id() -> io::Result<[u8; 8]> {
     let mut bytes = [0; 8];
     OsRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
     Ok(bytes)
 }
 
 /// Returns the SHA-256 hash of a plain-text token.
-pub fn sha256(text: &str) -> [u8; 32] {
-    Sha256::digest(text.as_bytes()).into()
+pub fn sha256(token: &str) -> [u8; 32] {
+    Sha256::digest(token.as_bytes()).into()
 }
 
 /// Extracts the id from a plain-text token. Returns `None` if the token is malformed.
-pub fn parse_id(text: &str) -> Option<&str> {
+pub fn parse_token_id(text: &str) -> Option<&str> {
     let (id, _) = text.strip_prefix(PREFIX)?.rsplit_once('_')?;
     Some(id)
 }
 
 /// Compares two hashes in constant time.
-pub fn is_equal(left: &[u8; 32], right: &[u8; 32]) -> bool {
+pub fn hashes_equal(left: &[u8; 32], right: &[u8; 32]) -> bool {
     left.ct_eq(right).into()
 }
 
@@ -85,19 +85,19 @@ mod tests {
         let one = Secret::generate("00ff00ff00ff00ff").unwrap();
         let other = Secret::generate("00ff00ff00ff00ff").unwrap();
         assert_ne!(one.text(), other.text());
-        assert_eq!(parse_id(one.text()), Some("00ff00ff00ff00ff"));
+        assert_eq!(parse_token_id(one.text()), Some("00ff00ff00ff00ff"));
         assert_eq!(one.text().len(), 3 + 16 + 1 + 64);
         assert!(one.text().len() <= TOKEN_BYTES_MAX);
-        assert!(is_equal(&one.sha256(), &sha256(one.text())));
-        assert!(!is_equal(&one.sha256(), &other.sha256()));
+        assert!(hashes_equal(&one.sha256(), &sha256(one.text())));
+        assert!(!hashes_equal(&one.sha256(), &other.sha256()));
         assert_eq!(format!("{one:?}"), "Secret");
     }
 
     #[test]
     fn what_is_no_token_has_no_id() {
         for text in ["", "tk_", "tk_a", "xx_a_b", "TK_a_b"] {
-            assert_eq!(parse_id(text), None, "{text}");
+            assert_eq!(parse_token_id(text), None, "{text}");
         }
-        assert_eq!(parse_id("tk_operator_00"), Some(OPERATOR));
+        assert_eq!(parse_token_id("tk_operator_00"), Some(OPERATOR));
     }
 }

@@ -77,13 +77,13 @@ pub struct SettingsChange {
     /// How long usage statements are kept, in ms. A shorter time needs `confirm`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage_retention_ms: Option<RetentionMs>,
-    /// Whether the retention periods can only be increased. Locking cannot be undone, so it needs `confirm`, and so
-    /// does each later change of the retention.
+    /// Whether the retention periods are locked, so that they can only be increased. Locking cannot be undone, so it
+    /// needs `confirm`. Each later change of a locked retention also needs `confirm`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_locked: Option<bool>,
     /// The location of the archive: `file:///directory` or `s3://bucket/prefix`. Null disables the archive, which needs
     /// `confirm`.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_nullable", skip_serializing_if = "Option::is_none")]
     pub archive_url: Option<Option<Name>>,
     /// How long responses are stored for new idempotency keys, in ms.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -104,15 +104,15 @@ pub struct SettingsChange {
 #[schemars(deny_unknown_fields)]
 pub struct QuotaChange {
     /// The maximum size of an object, in bytes; null for no limit.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_nullable", skip_serializing_if = "Option::is_none")]
     pub object_bytes_max: Option<Option<ObjectBytesMax>>,
     /// The maximum number of objects; null for no limit.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_nullable", skip_serializing_if = "Option::is_none")]
     pub objects_max: Option<Option<ObjectsMax>>,
 }
 
 /// Reads null as `Some(None)`, so that it differs from a missing field.
-fn nullable<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+fn deserialize_nullable<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(deserializer).map(Some)

@@ -16,7 +16,7 @@ use crate::Finding;
     "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "release": "0.1.0", "certificates": [],
     "findings": []}))]
 pub struct Cluster {
-    /// The state of Raft.
+    /// The cluster's Raft status: leader, term and members.
     #[serde(flatten)]
     pub view: View,
     /// The version of tallykeep that the responding node runs.
@@ -37,8 +37,9 @@ pub struct Cluster {
 pub struct Backups {
     /// The directory or bucket that stores the backups.
     pub url: String,
-    /// When the newest verified backup of this cluster at `url` was created, by any node, in ms since the Unix epoch by
-    /// the cluster's clock. Null if the node has found none: the first backup can take some minutes.
+    /// The creation time of the newest verified backup that any node of this cluster has stored at `url`, in ms since
+    /// the Unix epoch on the cluster's clock. Null if the node has found no backup: the first one can take some
+    /// minutes.
     pub newest_time: Option<u64>,
     /// The time between two backups, in ms. A backup is overdue after twice this time.
     pub interval_ms: u64,
@@ -56,11 +57,11 @@ pub struct View {
     pub leader: Option<u64>,
     /// The node's Raft term.
     pub term: u64,
-    /// The newest version of commands that the log may contain.
+    /// The newest command format version that the Raft log may contain.
     pub version: u8,
     /// Whether the responding node was removed from the cluster. If so, `nodes` may be out of date.
     pub removed: bool,
-    /// The log position of the member list in `nodes`.
+    /// The position in the Raft log of the membership that `nodes` lists.
     pub membership: Membership,
     /// All nodes, ordered by id.
     pub nodes: Vec<Node>,
@@ -111,11 +112,11 @@ pub struct Node {
     pub ready: bool,
     /// How much free space the node's disk has.
     pub disk: Option<Disk>,
-    /// Whether the node's log has been waiting for an fsync for seconds.
+    /// Whether an fsync of the node's Raft log has been blocked for several seconds.
     pub disk_hangs: Option<bool>,
     /// The ids of the other nodes that respond to this node, and that could vote for it.
     pub reaches: Option<Vec<u64>>,
-    /// The newest version of commands that the node supports.
+    /// The newest command format version that the node supports.
     pub version_max: Option<u8>,
     /// The number of times the node has started, as known to the responding node.
     pub starts: Option<u64>,
@@ -155,7 +156,7 @@ impl Role {
     }
 }
 
-/// The free space of a node's disk, compared with the node's reserve (`storage.disk_reserve_bytes`).
+/// The level of free space on a node's disk, relative to the configured reserve (`storage.disk_reserve_bytes`).
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -172,12 +173,12 @@ pub enum Disk {
 }
 
 impl Disk {
-    /// Returns true if the free space is at least the configured reserve.
-    pub fn has_reserve(self) -> bool {
+    /// Returns true if the free disk space is at least `storage.disk_reserve_bytes`.
+    pub fn has_enough_space(self) -> bool {
         self < Disk::Low
     }
 
-    /// Returns the level as it is spelled in JSON.
+    /// Returns the name of this free-space level, as it is spelled in JSON.
     pub fn name(self) -> &'static str {
         match self {
             Disk::Ample => "ample",
@@ -206,10 +207,10 @@ pub struct Certificate {
     pub r#for: String,
     /// The serial number, in hexadecimal.
     pub serial: String,
-    /// When the certificate expires, or an intermediate one if that is earlier, in ms since the Unix epoch.
+    /// When the certificate or one of its intermediate certificates first expires, in ms since the Unix epoch.
     pub not_after: u64,
-    /// When the CA for the other side's certificates expires, in ms since the Unix epoch. Null if the other side needs
-    /// no certificate.
+    /// When the CA that verifies the certificates of connecting peers or clients expires, in ms since the Unix epoch.
+    /// Null if they need no certificate.
     pub ca_not_after: Option<u64>,
     /// Whether the node renews the certificate automatically. If so, `caNotAfter` refers to the issuing CA.
     pub renews: bool,
@@ -237,7 +238,7 @@ pub enum Change {
         /// The id of the voter that is removed in the same step.
         #[serde(default)]
         instead_of: Option<u64>,
-        /// Execute the step even if no majority of the resulting voters responds.
+        /// Whether to promote the node even if a majority of the resulting voters is not reachable.
         #[serde(default)]
         force: bool,
     },
@@ -245,7 +246,7 @@ pub enum Change {
     Remove {
         /// The node's id.
         id: u64,
-        /// Execute the step even if no majority of the remaining voters responds.
+        /// Whether to remove the node even if a majority of the remaining voters is not reachable.
         #[serde(default)]
         force: bool,
     },

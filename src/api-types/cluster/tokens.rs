@@ -8,7 +8,7 @@ use tallykeep_primitives::bounded::{Integer, Name};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::scopes::Scopes;
 
-use crate::audit::filter::not_null;
+use crate::audit::filter::deserialize_non_null;
 use crate::bounds::{TOKEN_REQUESTS_PER_SECOND_MAX, TOKEN_RESTRICTIONS_MAX, TOKEN_TTL_MS_MAX};
 
 /// How long a token is valid, in ms.
@@ -38,7 +38,11 @@ pub struct NewToken {
     pub name_prefixes: Vec<String>,
     /// Binds the token to this tenant: it only writes and reads the audit entries of that tenant. Only for the scopes
     /// `log` and `read`.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "deserialize_non_null",
+        skip_serializing_if = "Option::is_none"
+    )]
     #[schemars(with = "Name")]
     pub tenant: Option<Name>,
     /// How long the token is valid, in ms. By default it never expires.

@@ -15,7 +15,7 @@ use tallykeep_primitives::limit::{Limit, Limits};
 pub struct Domains {
     /// The domains to replace. Their stored policies that are not in `policies` are removed.
     pub domains: Vec<Name>,
-    /// The new policies of the domains. Patterns are matched in this order.
+    /// The new policies of the domains. Types that contain a wildcard are matched in this order.
     pub policies: Vec<DomainPolicy>,
     /// Whether to only report the changes, without applying them.
     #[serde(default)]
@@ -29,7 +29,7 @@ pub struct DomainPolicy {
     /// The policy's type. It starts with one of the domains, followed by `/`.
     pub r#type: Name,
     /// The limits. If the list is empty, matching requests are not limited.
-    #[serde(deserialize_with = "limits_or_none")]
+    #[serde(deserialize_with = "deserialize_limits")]
     #[schemars(with = "Vec<Limit>")]
     pub limits: Limits,
     /// Whether the policy allows all checks, and only reports those that it would deny.
@@ -42,7 +42,7 @@ pub struct DomainPolicy {
 #[schemars(example = json!({"changes": [{"type": "web/remote_address", "before": "50/1m", "after": "100/1m",
     "fromZero": [], "moved": false, "exceptions": 0}]}))]
 pub struct PolicyChanges {
-    /// The new policies in their order, then the removed ones.
+    /// The changes: first for the policies in the request, in the same order, then for the removed policies.
     pub changes: Vec<PolicyChange>,
 }
 
@@ -50,22 +50,23 @@ pub struct PolicyChanges {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyChange {
-    /// The type.
+    /// The policy's type.
     pub r#type: String,
     /// The policy before, as text; null if it is new.
     pub before: Option<String>,
     /// The policy afterwards, as text; null if it is removed.
     pub after: Option<String>,
-    /// The limits that start counting from zero, as text.
+    /// The new limits that inherit no count from the previous limits, and so start from zero, as text.
     pub from_zero: Vec<String>,
-    /// Whether the type is a pattern whose position among the remaining patterns has changed.
+    /// Whether the type contains a wildcard, and its position in the matching order has changed relative to the other
+    /// wildcard types that are kept.
     pub moved: bool,
     /// The number of stored exceptions. They are kept unless the policy is removed.
     pub exceptions: u64,
 }
 
 /// Deserializes a list of limits that may be empty.
-pub(crate) fn limits_or_none<'de, D: Deserializer<'de>>(
+pub(crate) fn deserialize_limits<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Limits, D::Error> {
     match Vec::deserialize(deserializer)? {

@@ -22,8 +22,8 @@ pub struct Check {
     pub r#type: Option<Name>,
     /// One or more limits: a check is counted in all of them, or in none. By default the policy of the `type` applies.
     pub config: Option<Limits>,
-    /// The number of requests that the check counts as; 1 by default. An object specifies a cost for each limit name. A
-    /// check with cost 0 counts nothing, and only returns the limiter's state.
+    /// The number of requests that the check counts as; 1 by default. A JSON object specifies a cost for each limit
+    /// name. A check with cost 0 counts nothing, and only returns the limiter's state.
     pub cost: Option<Cost>,
 }
 
@@ -62,7 +62,7 @@ pub enum CheckResults {
     Each {
         /// One result for each check, in order.
         results: Vec<CheckResult>,
-        /// The limits of the checks that had no `config`.
+        /// The policy limits that apply to the checks without a `config`.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         policies: Vec<AppliedLimits>,
     },
@@ -77,12 +77,13 @@ pub enum CheckResults {
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"type": "wix", "limits": [{"requests": 100, "windowMs": 60000}]}))]
 pub struct AppliedLimits {
-    /// The type.
+    /// The policy's type.
     pub r#type: String,
     /// The identifier, if these are the limits of one of its exceptions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identifier: Option<String>,
-    /// The limits. Empty if no check is denied, as with a shadow policy. A block is a limit of 0 requests.
+    /// The limits. Empty if no check is denied, as with a shadow policy. A blocked identifier has a limit of 0
+    /// requests.
     pub limits: Vec<Limit>,
     /// When the exception expires, in ms since the Unix epoch; missing if it is permanent.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -97,7 +98,7 @@ pub struct LimitDecision {
     pub allowed: bool,
     /// The number of further requests that are allowed now.
     pub remaining: u64,
-    /// When all requests are available again, in ms since the Unix epoch.
+    /// When the limit's full capacity is available again, in ms since the Unix epoch.
     pub reset_time: u64,
     /// How long to wait before the next attempt, in seconds. Present only if the check is denied.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -168,7 +169,7 @@ pub struct AtomicDecision {
     /// requests.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub results: Vec<CheckResult>,
-    /// The limits of the checks that had no `config`.
+    /// The policy limits that apply to the checks without a `config`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<AppliedLimits>,
     /// The reservation, if one was created.
@@ -194,7 +195,8 @@ pub struct Reserve {
     /// Several checks instead of one. All are counted, or none.
     #[schemars(length(min = 1, max = 16))]
     pub checks: Option<Vec<Check>>,
-    /// The time until the reservation expires, in ms; 60000 by default. The server may extend it by up to an eighth.
+    /// The time until the reservation expires, in ms; 60000 by default. The server may round this duration up by at
+    /// most 12.5%.
     pub ttl_ms: Option<TtlMs>,
     /// What happens when the reservation expires: `release` (the default) or `charge`.
     pub on_expiry: Option<OnExpiry>,
@@ -204,8 +206,8 @@ pub struct Reserve {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[schemars(example = json!({"cost": 1800}))]
 pub struct Commit {
-    /// The actual cost of the request; by default the reserved cost. An object specifies a cost for each limit name.
-    /// Omitted limits are charged the reserved cost.
+    /// The actual cost of the request; by default the reserved cost. A JSON object specifies a cost for each limit
+    /// name. Omitted limits are charged the reserved cost.
     pub cost: Option<Cost>,
 }
 
@@ -214,7 +216,7 @@ pub struct Commit {
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"ttlMs": 30000}))]
 pub struct Extend {
-    /// The time from now until the reservation expires, in ms. The server may extend it by up to an eighth.
+    /// The time from now until the reservation expires, in ms. The server may round this duration up by at most 12.5%.
     pub ttl_ms: TtlMs,
 }
 
@@ -260,7 +262,7 @@ pub struct Refund {
     pub identifier: Name,
     /// The type of the limiter.
     pub r#type: Option<Name>,
-    /// The number of requests to refund in each limit. An object specifies an amount for each limit name. Omitted
+    /// The number of requests to refund in each limit. A JSON object specifies an amount for each limit name. Omitted
     /// limits refund nothing.
     pub amount: Cost,
 }
@@ -294,9 +296,9 @@ pub struct Limiter {
     pub identifier: Option<String>,
     /// The type whose policy is shown; null if it is unknown.
     pub r#type: Option<String>,
-    /// The limits of the policy, then others that have a count.
+    /// The count of each limit of the policy, followed by any other limits that have counted requests.
     pub limits: Vec<LimitCount>,
-    /// The cluster's time, in ms since the Unix epoch.
+    /// The time on the cluster's clock, in ms since the Unix epoch.
     pub now: u64,
 }
 
@@ -308,8 +310,8 @@ pub struct LimitCount {
     pub name: Option<String>,
     /// How requests are counted.
     pub algorithm: Algorithm,
-    /// The limit as text, such as `100/1m`. If no limit applies to this count now, it is the limit that last updated
-    /// it.
+    /// The limit as text, such as `100/1m`. If the count belongs to no current limit, this is the limit that last
+    /// updated the count.
     pub rule: String,
     /// The number of requests that are currently counted, rounded up.
     pub count: u64,
@@ -385,13 +387,13 @@ pub struct StoreResponse {
     "period": null, "timeZone": null, "algorithm": "fixed-window", "burst": null, "name": null}], "shadow": false,
     "exceptions": 0, "revision": 7, "updatedTime": 1_795_442_144_218_u64}))]
 pub struct Policy {
-    /// The binding of the limiters that the policy applies to; null if the node's configuration no
-    /// longer has it.
+    /// The binding of the limiters that the policy applies to; null if that binding is no longer in the node's
+    /// configuration.
     pub binding: Option<String>,
     /// The type of the checks that the policy applies to.
     pub r#type: String,
     /// The limits. An imported policy may have none, and then allows all requests.
-    #[serde(deserialize_with = "super::domains::limits_or_none")]
+    #[serde(deserialize_with = "super::domains::deserialize_limits")]
     #[schemars(with = "Vec<tallykeep_primitives::limit::Limit>")]
     pub limits: Limits,
     /// Whether the policy allows all checks, and only reports those that it would deny.
@@ -445,7 +447,8 @@ pub struct Exceptions {
     pub cursor: Option<String>,
 }
 
-/// The effective rule for an identifier's checks that have no limits of their own, and its source.
+/// The limits that apply to an identifier's checks without a `config`, and whether they come from a policy or an
+/// exception.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"binding": "RATE_LIMITER", "type": "wix", "identifier": "user-123", "source": "exception",
     "explanation": "the identifier has an exception from the policy of its type: 500/1m", "shadow": false, "revision": 8,

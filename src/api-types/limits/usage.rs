@@ -25,7 +25,8 @@ pub struct UsagePeriod {
     pub end_time: u64,
     /// Whether the period is still open, or closed by a usage statement.
     pub status: UsageStatus,
-    /// The current limit or, for a closed period, the limit at its last request. Null if the identifier has no limit.
+    /// The number of requests that the limit allows. For a closed period, this is the value at the time of the period's
+    /// last request. Null if the identifier has no limit.
     pub quota: Option<u64>,
     /// The total cost of all allowed checks, charges and committed reservations.
     pub granted: u64,
@@ -33,11 +34,12 @@ pub struct UsagePeriod {
     pub refunded: u64,
     /// The part of `granted` that resets removed from the count.
     pub reset: u64,
-    /// The sum of the corrections after the statement.
+    /// The net usage that was recorded after the period's statement was written.
     pub late: i64,
     /// `granted - refunded - reset + late`, but at least 0.
     pub total: i64,
-    /// The paths of the receipts of the statement, and of its first 999 late corrections.
+    /// The URL paths of the receipts for the period's statement, and for the first 999 corrections that were recorded
+    /// after the statement.
     pub receipts: Vec<String>,
 }
 

@@ -20,12 +20,13 @@ use super::{Archiver, ClusterView};
 /// Maximum number of redaction events processed per pass.
 const PASS_EVENTS_MAX: usize = 256;
 
-/// The redacted entries of one log, by index: the id, and the sequence number of the event.
+/// The redacted entries of one log. Maps each entry's index to its id and to the index of the ledger event that
+/// redacted it.
 type Redactions = BTreeMap<u64, (String, u64)>;
 
 impl Archiver {
     /// Applies the ledger's next redactions to the archive. A file that cannot be edited does not block the others.
-    pub(super) async fn erase(&mut self) -> io::Result<()> {
+    pub(super) async fn apply_redactions(&mut self) -> io::Result<()> {
         let ClusterView { snapshot, record, .. } = ClusterView::read(self.node()).await?;
         let from = std::mem::take(&mut self.erase_from).max(record.erased);
         let events = ledger_events(&*snapshot, REDACTED, from, PASS_EVENTS_MAX)?;
@@ -103,7 +104,7 @@ impl Archiver {
     /// Replaces a file with a redacted copy, if it contains any of the redacted texts.
     async fn redact_file(&mut self, file: &File, redactions: &Redactions) -> Result<(), ReadError> {
         let download = self.archive.download(file).await?;
-        let mut upload = self.archive.create(file.meta.location.clone());
+        let mut upload = self.archive.start_upload(file.meta.location.clone());
         let copied = self.copy_redacted(download, &mut upload, redactions).await;
         if !matches!(copied, Ok(true)) {
             upload.abort().await;

@@ -22,34 +22,38 @@ use super::{Archiver, ClusterView};
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Verdict {
     Intact,
-    /// The nodes' current keys do not verify the file. The keys may have changed, so the file is kept, but does not
-    /// count.
+    /// The nodes' current keys do not verify the file's signatures. The keys may have changed, so the file is kept, but
+    /// its entries are not considered archived.
     Unsigned,
     /// The file is corrupt, for this reason.
     Corrupt(String),
 }
 
-/// Caches today's verdicts on the ledger's files. The ledger is append-only and the cluster keeps all of it, so an
-/// apparently unchanged file need not be read again for each expiry.
+/// Caches today's verification results for the ledger's archive files. The ledger is append-only and never expires, so
+/// a file with unchanged metadata need not be read again each time entries expire.
 #[derive(Default)]
 pub(super) struct VerdictCache {
     /// The day of the cached verdicts, in days since the Unix epoch.
     day: u32,
     files: BTreeMap<Path, (ObjectMeta, Verdict)>,
-    /// Number of ledger events found intact in this pass.
+    /// Number of ledger events whose archive files were verified during the archiver's current pass.
     pub checked: u64,
 }
 
 /// The missing or corrupt parts of a log's archive.
 struct Faults {
-    /// The first entry that the cluster has, and that is missing from the archive or in a corrupt file.
+    /// The index of the first entry to archive again: the cluster still stores it, but no intact archive file does.
     from: u64,
     corrupt: Vec<File>,
 }
 
 impl Archiver {
     /// Removes a log's entries before `until` from the cluster, once they and the ledger are verified to be archived.
-    pub(super) async fn expire(&mut self, task: &ArchiveTask, until: u64) -> io::Result<()> {
+    pub(super) async fn expire_entries(
+        &mut self,
+        task: &ArchiveTask,
+        until: u64,
+    ) -> io::Result<()> {
         let ArchiveTask { object, shard, .. } = task;
         // Use this policy for the ledger too. Its own policy requires the external witnesses, and an unavailable
         // witness must not cause the disks to fill up.
@@ -57,9 +61,9 @@ impl Archiver {
         self.ensure_archived(object, shard, &policy, shard.first_sequence..until).await?;
         self.sync_ledger().await?;
         let ClusterView { record, ledger, .. } = ClusterView::read(self.node()).await?;
-        let archived = record.first_unarchived(&ledger);
+        let archived = record.first_unarchived_sequence(&ledger);
         if self.ledger_files.checked < archived {
-            self.ensure_archived(&ledger::object(), &ledger, &policy, 0..archived).await?;
+            self.ensure_archived(&ledger::object_ref(), &ledger, &policy, 0..archived).await?;
             self.ledger_files.checked = archived;
         }
         let mut next_ms = Some(task.alarm_ms);
@@ -117,7 +121,7 @@ impl Archiver {
         files.retain(|file| file.entries.start < entries.end && entries.start < file.entries.end);
         let (mut covered, mut from, mut corrupt) = (entries.start, None::<u64>, Vec::new());
         for file in files {
-            match self.verdict(object, shard, policy, &file).await? {
+            match self.verify_cached(object, shard, policy, &file).await? {
                 Some(Verdict::Intact) if file.entries.start <= covered => {
                     covered = covered.max(file.entries.end);
                 }
@@ -137,9 +141,9 @@ impl Archiver {
         Ok(from.map(|from| Faults { from, corrupt }))
     }
 
-    /// Verifies a file, or returns its cached verdict. Returns `None` if it belongs to another history, after a disk
-    /// rollback.
-    async fn verdict(
+    /// Verifies an archive file, or returns the cached result. Returns `None` if the file's tree is not a prefix of the
+    /// cluster's log, which can happen after a disk rollback.
+    async fn verify_cached(
         &mut self,
         object: &ObjectRef,
         shard: &Shard,
@@ -156,7 +160,7 @@ impl Archiver {
         {
             return Ok(Some(verdict.clone()));
         }
-        let root = self.cluster_root(object, shard.number, file.entries.end).await?;
+        let root = self.read_root_hash(object, shard.number, file.entries.end).await?;
         let Some(root) = root.filter(|root| file.matches_root(root)) else { return Ok(None) };
         let verdict = match self.verify_file(file, shard, policy, &root).await {
             Ok(verdict) => verdict,
@@ -171,7 +175,7 @@ impl Archiver {
     }
 
     /// Returns the root hash of the first `size` entries of the cluster's copy of a log, if it has that many.
-    pub(super) async fn cluster_root(
+    pub(super) async fn read_root_hash(
         &self,
         object: &ObjectRef,
         number: u64,

@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 use tallykeep_cosign::Cosign;
 use tallykeep_machine::audit::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
 use tallykeep_machine::audit::ledger;
-use tallykeep_machine::audit::signers::signers;
+use tallykeep_machine::audit::signers::load_signers;
 use tallykeep_machine::{Cutoffs, Operation, Outcome, Settings, Shard, utc_day};
 use tallykeep_propose::Proposer;
 use tallykeep_query::audit::tree;
@@ -48,16 +48,16 @@ pub use location::Location;
 use replay::Replay;
 pub use store::Archive;
 
-/// How often the leader checks for redactions, and continues a sweep.
+/// How often the leader checks for new redactions, and archives the next batch of logs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two sweeps over all logs.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of logs processed per pass.
+/// Maximum number of logs that the archiver processes in one pass of its loop.
 const PASS_LOGS_MAX: usize = 256;
-/// Time budget for each of a pass's write and expire phases. Remaining logs wait for the next pass, so that redactions
-/// are not delayed for long.
+/// Maximum time that one pass of the archiver spends on writing files, and again on expiring entries. Remaining logs
+/// wait for the next pass, so that redactions are not delayed for long.
 const PHASE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Maintains the archive while this node is the leader. `open` opens the archive at a URL. Never returns.
@@ -93,7 +93,7 @@ pub async fn run(
     }
 }
 
-/// Runs one pass, if the cluster has an archive. `archiver` carries the state from one pass to the next.
+/// Runs one pass of the archiver, if an archive is configured. `archiver` keeps the progress between passes.
 async fn run_as_leader(
     archiver: &mut Option<Archiver>,
     cosign: &Cosign,
@@ -106,7 +106,9 @@ async fn run_as_leader(
         return Ok(());
     }
     // The generation of a restored cluster begins when its first node announces its keys.
-    if node.identity().incarnation().map(u128::from) != Some(signers(node.state())?.incarnation) {
+    if node.identity().incarnation().map(u128::from)
+        != Some(load_signers(node.state())?.incarnation)
+    {
         return Ok(());
     }
     let state = ClusterView::read(node).await?;
@@ -153,7 +155,8 @@ async fn run_as_leader(
 /// A linearizable view of the cluster's state.
 struct ClusterView {
     snapshot: Box<dyn Snapshot>,
-    /// Read from the live state, because snapshots contain no registers. It may be newer than `snapshot`.
+    /// The archive's progress. Database snapshots do not include this record, so it is read from the live state and may
+    /// be newer than `snapshot`.
     record: ArchiveRecord,
     ledger: Shard,
 }
@@ -161,7 +164,7 @@ struct ClusterView {
 impl ClusterView {
     async fn read(node: &Node) -> io::Result<Self> {
         let snapshot = node.reads().snapshot().await.map_err(io::Error::other)?;
-        let ledger = tree::load_shard(&*snapshot, &ledger::object())?;
+        let ledger = tree::load_shard(&*snapshot, &ledger::object_ref())?;
         let ledger = ledger.ok_or_else(|| io::Error::other("the cluster has no ledger yet"))?;
         Ok(Self { record: ArchiveRecord::load(node.state())?, ledger, snapshot })
     }
@@ -176,18 +179,19 @@ struct Archiver {
     home: Path,
     leadership: Leadership,
     generation: u64,
-    /// The last log that the sweep has processed, or `None` between sweeps.
+    /// The key of the last log processed in the current sweep over all logs, or `None` between sweeps.
     position: Option<Vec<u8>>,
     next_sweep: Instant,
-    /// Whether no pass has failed since the last sweep began.
+    /// Whether the archiver has had no error since it started its latest sweep over all logs.
     is_sweep_clean: bool,
-    /// Whether this pass has tried to finish a file.
+    /// Whether the archiver has tried to complete a file upload during its current pass.
     has_written: bool,
-    /// Whether a file may refer to more of the ledger than is archived.
+    /// Whether an archive file may refer to ledger events that are not archived yet.
     needs_ledger: bool,
     /// When to archive the ledger again, because outside witnesses had not cosigned its last segment.
     renew_ledger: Option<Instant>,
-    /// The ledger index at which the next pass resumes after skipping a failed redaction, or 0.
+    /// The index of the ledger event at which the archiver resumes applying redactions, after it skipped one that
+    /// failed. Otherwise 0.
     erase_from: u64,
     replay: Replay,
     ledger_files: VerdictCache,
@@ -200,17 +204,17 @@ impl Archiver {
 
     async fn run_pass(&mut self) -> io::Result<()> {
         self.archive.check_dir().map_err(io::Error::other)?;
-        self.replay().await?;
+        self.reapply_redactions().await?;
         // A file that cannot be edited must not stop the expiry of all logs.
-        let erased = self.erase().await;
-        let swept = self.sweep().await;
+        let erased = self.apply_redactions().await;
+        let swept = self.sweep_logs().await;
         erased.and(swept).and(self.sync_ledger().await)
     }
 
     /// Archives the ledger if other files depend on its new events, or if it has not been archived today.
     async fn sync_ledger(&mut self) -> io::Result<()> {
         let ClusterView { record, ledger, .. } = ClusterView::read(self.node()).await?;
-        let archived = record.first_unarchived(&ledger);
+        let archived = record.first_unarchived_sequence(&ledger);
         let is_behind = archived < record.ledger_needed
             || self.renew_ledger.is_some_and(|at| at <= Instant::now())
             || (self.needs_ledger && archived < ledger.next_sequence);
@@ -222,9 +226,9 @@ impl Archiver {
         Ok(())
     }
 
-    /// Archives the next logs, and expires their due entries. After a failure, the sweep resumes with the following
-    /// log.
-    async fn sweep(&mut self) -> io::Result<()> {
+    /// Archives the next batch of logs, and removes their expired entries from the cluster. If one log fails, the next
+    /// call resumes with the following log.
+    async fn sweep_logs(&mut self) -> io::Result<()> {
         if self.position.is_none() && Instant::now() < self.next_sweep {
             return Ok(());
         }
@@ -240,7 +244,7 @@ impl Archiver {
                     (Phase::Write, Some(from), _) => {
                         self.write_file(&task.object, from).await.map(drop)
                     }
-                    (Phase::Expire, _, Some(until)) => self.expire(task, until).await,
+                    (Phase::Expire, _, Some(until)) => self.expire_entries(task, until).await,
                     _ => continue,
                 };
                 if let Err(error) = done {
@@ -254,7 +258,7 @@ impl Archiver {
                 break;
             }
         }
-        self.position = tasks.last().filter(|_| !is_last).map(ArchiveTask::position);
+        self.position = tasks.last().filter(|_| !is_last).map(ArchiveTask::sweep_key);
         self.next_sweep = Instant::now() + SWEEP_INTERVAL;
         result
     }
@@ -263,8 +267,8 @@ impl Archiver {
         let ClusterView { snapshot, .. } = ClusterView::read(self.node()).await?;
         let state = self.node().state();
         let (clock, steady_ms) = (self.node().progress().borrow().clock, self.node().steady_ms());
-        let cutoffs = Cutoffs::load(state, clock.confirmed_ms(steady_ms))?;
-        let (after, now_ms) = (self.position.as_deref(), clock.date_ms(steady_ms));
+        let cutoffs = Cutoffs::load(state, clock.to_confirmed_ms(steady_ms))?;
+        let (after, now_ms) = (self.position.as_deref(), clock.to_unix_ms(steady_ms));
         run_blocking("archive", || {
             tallykeep_query::archive_tasks(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoffs)
         })

@@ -16,7 +16,7 @@ use tallykeep_tlog::{Event, LEDGER, RedactedEntry};
 use super::store::{File, ReadError, log_dir};
 use super::{Archiver, ClusterView};
 
-/// The ids of entries, by the numbers of their logs and their indexes.
+/// Entry ids, keyed by shard number and then by the entry's index in that shard.
 type Entries = BTreeMap<u64, BTreeMap<u64, String>>;
 
 /// The leader's progress in reapplying redactions that the cluster may have lost.
@@ -32,12 +32,13 @@ pub(super) enum Replay {
 }
 
 impl Archiver {
-    /// Reapplies lost redactions. Succeeds once the cluster has none of their texts, except those under a legal hold.
-    pub(super) async fn replay(&mut self) -> io::Result<()> {
+    /// Reapplies redactions that the archive records but the cluster has lost, for example in a restore. Skips entries
+    /// under a legal hold.
+    pub(super) async fn reapply_redactions(&mut self) -> io::Result<()> {
         let ClusterView { record, ledger, .. } = ClusterView::read(self.node()).await?;
         let holds = legal_hold::list(self.node().state())?;
         let archived = match &self.replay {
-            Replay::Due => record.first_unarchived(&ledger),
+            Replay::Due => record.first_unarchived_sequence(&ledger),
             Replay::Held { holds: known, archived } if *known != holds => *archived,
             Replay::Held { .. } | Replay::Done => return Ok(()),
         };
@@ -68,14 +69,15 @@ impl Archiver {
         Ok(())
     }
 
-    /// Returns the files of this incarnation's ledger that extend past `archived` events and differ from the cluster's
-    /// ledger.
+    /// Returns the archived ledger files of this incarnation that differ from the cluster's ledger. Checks only files
+    /// that extend past the first `archived` events.
     async fn find_forks(&self, archived: u64) -> io::Result<Vec<File>> {
         let mut forks = Vec::new();
         let files = self.archive.list_files(&log_dir(&self.home, LEDGER, ledger::NUMBER)?).await?;
         for file in files.into_iter().filter(|file| file.entries.end > archived) {
-            let root =
-                self.cluster_root(&ledger::object(), ledger::NUMBER, file.entries.end).await?;
+            let root = self
+                .read_root_hash(&ledger::object_ref(), ledger::NUMBER, file.entries.end)
+                .await?;
             if !root.is_some_and(|root| file.matches_root(&root)) {
                 let path = &file.meta.location;
                 tracing::error!(%path, "the archive has a different history of the ledger: keeping it");

@@ -37,11 +37,11 @@ pub struct Archive {
     creates_dir: bool,
 }
 
-/// A file with a segment of a log, as its name describes it.
+/// An archive file that stores a segment of a log. The fields are parsed from the file's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct File {
     pub meta: ObjectMeta,
-    /// The sequence numbers of its entries.
+    /// The sequence numbers of the entries in the file.
     pub entries: Range<u64>,
     root: [u8; ROOT_BYTES],
 }
@@ -197,7 +197,7 @@ impl Archive {
         Ok(Download { text, reader, is_at_end: false })
     }
 
-    pub(super) fn create(&self, path: Path) -> Upload {
+    pub(super) fn start_upload(&self, path: Path) -> Upload {
         Upload(GzipEncoder::new(BufWriter::new(self.store.clone(), path)))
     }
 }
@@ -213,7 +213,7 @@ type Text = BufReader<GzipDecoder<buffered::BufReader>>;
 /// A file that is being read, and compared with its checkpoint.
 pub(super) struct Download {
     text: Text,
-    /// Receives only whole lines, and is read only while it has some buffered.
+    /// Parses the downloaded lines. Its buffer receives only whole lines, and is never read while empty.
     reader: Reader<VecDeque<u8>>,
     is_at_end: bool,
 }
@@ -271,7 +271,8 @@ async fn read_line(text: &mut Text) -> Result<Vec<u8>, ReadError> {
     }
 }
 
-/// A file that is being written. It appears, or replaces the one with its name, when it is finished.
+/// An archive file that is being uploaded. The file becomes visible only when the upload finishes, and replaces any
+/// file with the same name.
 pub(super) struct Upload(GzipEncoder<BufWriter>);
 
 impl Upload {

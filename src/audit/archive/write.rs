@@ -21,16 +21,17 @@ use super::{Archiver, ClusterView};
 const RENEW_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 impl Archiver {
-    /// Writes the ledger's new events. If there are none, its last one is written again, with new signatures.
+    /// Writes the ledger's new events to the archive. If there are none, writes the last event again with new
+    /// signatures.
     pub(super) async fn write_ledger(&mut self) -> io::Result<()> {
         let ClusterView { record, ledger, .. } = ClusterView::read(self.node()).await?;
-        let from = record.first_unarchived(&ledger).min(ledger.next_sequence - 1);
-        self.write_file(&ledger::object(), from).await.map(drop)
+        let from = record.first_unarchived_sequence(&ledger).min(ledger.next_sequence - 1);
+        self.write_file(&ledger::object_ref(), from).await.map(drop)
     }
 
     /// Writes a log's entries from index `from` onward to a new file, and returns the file's path.
     pub(super) async fn write_file(&mut self, object: &ObjectRef, from: u64) -> io::Result<Path> {
-        let bundle = self.cosign.bundle(object, from).await.map_err(io::Error::other)?;
+        let bundle = self.cosign.open_bundle(object, from).await.map_err(io::Error::other)?;
         let bundle = bundle.filter(|bundle| bundle.shard().first_sequence <= from);
         let mut bundle =
             bundle.ok_or_else(|| io::Error::other("entries expired in the meantime"))?;
@@ -39,7 +40,7 @@ impl Archiver {
         let dir = log_dir(&self.home, &shard.title, shard.number)?;
         self.archive.remove_unfinished(&dir)?;
         let path = File::path(&dir, &(from..size), &root);
-        let mut upload = self.archive.create(path.clone());
+        let mut upload = self.archive.start_upload(path.clone());
         if let Err(error) = upload_bundle(&mut bundle, &mut upload).await {
             upload.abort().await;
             return Err(error);
@@ -59,8 +60,8 @@ impl Archiver {
         Ok(path)
     }
 
-    /// Completes an upload, unless leadership was lost: another leader may have erased one of the file's texts
-    /// meanwhile.
+    /// Completes an upload, unless this node has lost leadership. In that case, the new leader may have erased an
+    /// entry's text that the file still contains.
     pub(super) async fn commit_upload(&mut self, upload: Upload) -> io::Result<()> {
         if let Err(error) = self.check_leadership().await {
             upload.abort().await;

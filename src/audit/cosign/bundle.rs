@@ -24,7 +24,7 @@ pub struct Bundle {
     header: Header,
     /// The index of the next entry; `None` until the header is read.
     next: Option<u64>,
-    /// The indexes of the ledger events that justify the missing texts among the entries read so far.
+    /// The indexes of the ledger events that record the expiry or redaction of the entries read so far.
     events: BTreeSet<u64>,
     /// The source of receipts for `events`, if the log has expired or redacted entries.
     ledger: Option<SignedLedger>,
@@ -39,7 +39,7 @@ pub(super) struct SignedLedger {
 
 impl SignedLedger {
     /// Builds the receipt of the event with this index.
-    pub(super) fn prove(&self, event: u64) -> io::Result<tallykeep_tlog::Proof> {
+    pub(super) fn prove_event(&self, event: u64) -> io::Result<tallykeep_tlog::Proof> {
         let redacted = |_| Err(Corruption::error("a ledger event is redacted"));
         tree::receipt(&*self.snapshot, &self.shard, event, self.signed.clone(), redacted)?
             .ok_or_else(|| Corruption::error("a ledger event is marked as expired"))
@@ -52,7 +52,7 @@ impl Cosign {
     ///
     /// # Errors
     /// A 503 if there is no leader, or if too few nodes have signed in time.
-    pub async fn bundle(&self, object: &ObjectRef, from: u64) -> Result<Option<Bundle>> {
+    pub async fn open_bundle(&self, object: &ObjectRef, from: u64) -> Result<Option<Bundle>> {
         let Some((_, shard)) = self.read_shard(object).await? else { return Ok(None) };
         let number = shard.number;
         let (signed, witnessed) = if number == ledger::NUMBER {
@@ -73,14 +73,14 @@ impl Cosign {
         }
         let needs_events = !events.is_empty() || shard.redacted > 0;
         let ledger = if needs_events { Some(self.signed_ledger().await?) } else { None };
-        let before = tree::open(&*snapshot, &shard, from).frontier().map_err(Error::unreadable)?;
+        let before = tree::open(&*snapshot, &shard, from).frontier().map_err(Error::read_failed)?;
         let header = Header { signed, from, before, witnessed };
         Ok(Some(Bundle { snapshot, shard, header, next: None, events, ledger }))
     }
 
     /// Returns the ledger with a signed checkpoint that covers all events so far.
     pub(super) async fn signed_ledger(&self) -> Result<SignedLedger> {
-        let object = ledger::object();
+        let object = ledger::object_ref();
         let missing = || Error::internal("this node has no ledger");
         let (_, shard) = self.read_shard(&object).await?.ok_or_else(missing)?;
         let signed = self.checkpoint(&object, shard.number, shard.next_sequence).await?;
@@ -91,7 +91,7 @@ impl Cosign {
     /// Takes a linearizable snapshot, and reads the object's shard from it.
     async fn read_shard(&self, object: &ObjectRef) -> Result<Option<(Box<dyn Snapshot>, Shard)>> {
         let snapshot = self.node().reads().snapshot().await?;
-        let shard = tree::load_shard(&*snapshot, object).map_err(Error::unreadable)?;
+        let shard = tree::load_shard(&*snapshot, object).map_err(Error::read_failed)?;
         Ok(shard.map(|shard| (snapshot, shard)))
     }
 }
@@ -121,7 +121,7 @@ impl Bundle {
             let Some((event, ledger)) = self.events.pop_first().zip(self.ledger.as_ref()) else {
                 return Ok(None);
             };
-            return Ok(Some(vec![Line::Event(ledger.prove(event)?).to_bytes().into()]));
+            return Ok(Some(vec![Line::Event(ledger.prove_event(event)?).to_bytes().into()]));
         }
         self.next = Some(first + count);
         let lines = tree::bundle_lines(&*self.snapshot, &self.shard, first, count as usize)?;

@@ -25,14 +25,16 @@ tallykeep_peer::calls! {
 /// Registers the handlers of the signing and erasure RPCs.
 pub fn route(router: &mut Router, cosign: &Cosign) {
     let inner = &cosign.inner;
-    router.add(HEAD, inner, async |inner, _, request| {
+    router.register(HEAD, inner, async |inner, _, request| {
         Ok(timeout(REQUEST_TIMEOUT, inner.checkpoint(&request, false)).await??.to_text())
     });
-    router.add(COSIGN, inner, async |inner, _, request| {
+    router.register(COSIGN, inner, async |inner, _, request| {
         timeout(REQUEST_TIMEOUT, inner.cosigner.cosign(request)).await?
     });
-    router.add(LOG_KEY, inner, async |inner, _, theirs| {
-        timeout(REQUEST_TIMEOUT, inner.keys.exchange(&inner.node, theirs)).await?
+    router.register(LOG_KEY, inner, async |inner, _, theirs| {
+        timeout(REQUEST_TIMEOUT, inner.keys.exchange_seeds(&inner.node, theirs)).await?
     });
-    router.add(ERASED, inner, async |inner, _, ()| Ok(erase::load_progress(&inner.node)?.erasure));
+    router.register(ERASED, inner, async |inner, _, ()| {
+        Ok(erase::load_progress(&inner.node)?.erasure)
+    });
 }

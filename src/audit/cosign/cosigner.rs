@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use tallykeep_machine::audit::head;
-use tallykeep_machine::audit::signers::signers;
+use tallykeep_machine::audit::signers::load_signers;
 use tallykeep_machine::{ObjectRef, Shard};
 use tallykeep_primitives::codec::Format;
 use tallykeep_primitives::corruption::Corruption;
@@ -31,7 +31,8 @@ pub struct SignRequest {
     pub(super) size: u64,
     /// Whether the tree must have exactly `size` leaves, because the ledger records it as a head.
     pub(super) is_exact: bool,
-    /// A Raft log index at which every node's shard has `size` leaves, if the sender knows one.
+    /// A Raft log index after which the shard has at least `size` entries on every node, if the sender knows such an
+    /// index.
     pub(super) since: Option<u64>,
 }
 
@@ -52,8 +53,8 @@ impl CosignReply {
     }
 }
 
-/// The last tree of a shard that this node signed, or stored before a snapshot replaced its state. The node signs only
-/// trees that are consistent with it.
+/// The size and root hash of the last tree that this node signed for a shard. The node signs only trees that are
+/// consistent with it. It is also updated before a Raft snapshot is installed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SignedTree {
     size: u64,
@@ -64,8 +65,8 @@ pub(super) struct SignedTree {
 tallykeep_primitives::records! { SignedTree = Format::new("the last signed tree"); }
 
 impl SignedTree {
-    /// Returns the storage key. It is derived from the whole origin, because a snapshot can give two logs the same
-    /// number.
+    /// Returns the key under which a shard's last signed tree is stored. The key is derived from the log's full name,
+    /// because installing a Raft snapshot can reassign a shard number to another log.
     fn meta_key(node: &Node, shard: &Shard) -> Meta {
         Meta::Signed(Sha256::digest(origin(node, shard)).into())
     }
@@ -79,12 +80,12 @@ impl SignedTree {
     ///
     /// # Errors
     /// [`Corruption`] if it is not.
-    pub(super) fn check(&self, snapshot: &dyn Snapshot, shard: &Shard) -> io::Result<()> {
+    pub(super) fn check_prefix_of(&self, snapshot: &dyn Snapshot, shard: &Shard) -> io::Result<()> {
         let is_there = self.size <= shard.next_sequence;
         if is_there && tree::open(snapshot, shard, self.size).root()? == self.root {
             return Ok(());
         }
-        Err(log_changed())
+        Err(log_changed_error())
     }
 
     /// Checks that one of the two trees is a prefix of the other. This needs a consistency proof: the stored subtree
@@ -98,18 +99,23 @@ impl SignedTree {
         let proof = tree(new.size).consistency_proof(old.size)?;
         match verify_consistency((old.size, &old.root), (new.size, &new.root), &proof) {
             true => Ok(()),
-            false => Err(log_changed()),
+            false => Err(log_changed_error()),
         }
     }
 
     /// Checks that this tree is a prefix of the shard, and consistent with `other`, another tree of the shard.
-    fn check_with(&self, other: &Self, snapshot: &dyn Snapshot, shard: &Shard) -> io::Result<()> {
-        self.check(snapshot, shard)?;
+    fn check_against(
+        &self,
+        other: &Self,
+        snapshot: &dyn Snapshot,
+        shard: &Shard,
+    ) -> io::Result<()> {
+        self.check_prefix_of(snapshot, shard)?;
         self.check_consistent(other, |size| tree::open(snapshot, shard, size))
     }
 }
 
-fn log_changed() -> io::Error {
+fn log_changed_error() -> io::Error {
     Corruption::error("the audit log has changed since this node signed it")
 }
 
@@ -125,10 +131,11 @@ impl Cosigner {
         Self { node, keys, signing: PerShard::default() }
     }
 
-    /// Stores a log's current tree as if this node had signed it.
+    /// Records a log's current tree as if this node had signed it, so that the node later signs only extensions of that
+    /// tree.
     pub(super) async fn pin_tree(&self, object: &ObjectRef) -> io::Result<()> {
         let node = &self.node;
-        let Some(shard) = tree::load_shard(&*node.state().without_cells(), object)? else {
+        let Some(shard) = tree::load_shard(&*node.state().snapshot_without_cells(), object)? else {
             return Ok(());
         };
         let signing = self.signing.get(shard.number);
@@ -136,8 +143,10 @@ impl Cosigner {
         let current = SignedTree { size: shard.next_sequence, root: shard.tree.root() };
         if let Some(last) = SignedTree::load(node, &shard)? {
             // A log that was already altered must not overwrite the evidence.
-            let continues =
-                || last.check_with(&current, &*node.state().without_cells(), &shard).is_ok();
+            let continues = || {
+                last.check_against(&current, &*node.state().snapshot_without_cells(), &shard)
+                    .is_ok()
+            };
             if last.size >= current.size || !continues() {
                 return Ok(());
             }
@@ -175,18 +184,18 @@ impl Cosigner {
         let (known, title) = (last.clone(), shard.title.clone());
         let read = blocking(move || {
             let signed = SignedTree { size, root: tree::open(&*snapshot, &shard, size).root()? };
-            known.map_or(Ok(()), |known| known.check_with(&signed, &*snapshot, &shard))?;
+            known.map_or(Ok(()), |known| known.check_against(&signed, &*snapshot, &shard))?;
             Ok(signed)
         });
         let signed = read.await.inspect_err(|error| _ = report_if_corrupt(&title, error))?;
         let root = signed.root;
         // A node that has lost its disk has a new key.
-        let announced = signers(node.state())?.nodes.remove(&node.id());
-        let has_new_key = announced.is_some_and(|key| key != self.keys.public());
+        let announced = load_signers(node.state())?.nodes.remove(&node.id());
+        let has_new_key = announced.is_some_and(|key| key != self.keys.public_key());
         // A cosignature asserts that the tree was the largest at its timestamp. For a head, that was true when it was
         // recorded.
         let at_ms = match &last {
-            Some(last) if last.size > size => head::first_covering(node.state(), number, size)?
+            Some(last) if last.size > size => head::find_covering_head(node.state(), number, size)?
                 .filter(|head| head.size == size)
                 .map(|head| head.at_ms),
             _ => Some(node.now_ms()),

@@ -28,11 +28,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// This node's progress in erasing redacted texts.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct ErasureProgress {
-    /// The number of the state whose files were erased. A state received from another node may still contain the texts.
+    /// The generation of the database whose files were erased. A newer generation, installed from another node's
+    /// snapshot, may still contain the redacted texts.
     state: u64,
     /// All redactions before this sequence number of the ledger are erased.
     ledger: u64,
-    /// The number of the last erasure.
+    /// The sequence number of the last erasure that this node has completed.
     pub(super) erasure: u64,
 }
 
@@ -42,7 +43,7 @@ tallykeep_primitives::records! { ErasureProgress = Format::new("the record of er
 pub(super) async fn run(node: Node) {
     loop {
         sleep(POLL_INTERVAL).await;
-        if let Err(error) = erase(&node).await {
+        if let Err(error) = erase_redacted(&node).await {
             tracing::warn!(%error, "redacted audit entries are not erased yet");
             // Other errors mean that a wait has already timed out, and the obstacle may disappear at any moment.
             if matches!(error, EraseError::Io(_)) {
@@ -52,14 +53,14 @@ pub(super) async fn run(node: Node) {
     }
 }
 
-async fn erase(node: &Node) -> Result<(), EraseError> {
+async fn erase_redacted(node: &Node) -> Result<(), EraseError> {
     let (state, erased) = (node.state().generation(), load_progress(node)?);
     // Read this before the ledger, so that the ledger contains all redactions of this erasure.
     let erasure = redaction::newest_erasure(node.state())?;
     if erased.erasure >= erasure {
         return Ok(());
     }
-    let (snapshot, shard) = shards::read(node, &ledger::object(), ledger::NUMBER)?;
+    let (snapshot, shard) = shards::read(node, &ledger::object_ref(), ledger::NUMBER)?;
     let redactions =
         blocking(move || tallykeep_query::redactions(&*snapshot, erased.ledger)).await?;
     node.erase(ranges_to_compact(&redactions)).await?;
@@ -74,8 +75,9 @@ pub(super) fn load_progress(node: &Node) -> io::Result<ErasureProgress> {
     Ok(erased.filter(|erased| erased.state == node.state().generation()).unwrap_or_default())
 }
 
-/// Returns the key ranges to compact. Each shard gets one range that spans its redacted entries, because each range is
-/// compacted separately, and one for its whole index, because the entries' terms are no longer known.
+/// Returns the key ranges to compact in order to erase redacted texts: two per shard. One spans all of the shard's
+/// redacted entries, because each range costs a separate compaction. The other is the shard's whole index, because the
+/// index keys of a redacted entry are no longer known.
 fn ranges_to_compact(redactions: &[Redaction]) -> Vec<KeyRange> {
     let mut spans = BTreeMap::new();
     for &Redaction { shard, index } in redactions {
@@ -83,7 +85,7 @@ fn ranges_to_compact(redactions: &[Redaction]) -> Vec<KeyRange> {
         (*first, *last) = (index.min(*first), index.max(*last));
     }
     let ranges = spans.into_iter().flat_map(|(shard, (first, last))| {
-        let (from, to) = keys::entries(shard);
+        let (from, to) = keys::entry_range(shard);
         let entries = (Table::Entry, keys::entry(shard, first), keys::entry(shard, last + 1));
         [entries, (Table::Index, from, to)]
     });

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// While this node is the leader, records the head of each log `interval_ms` after its first change. Never returns.
 pub(super) async fn run(cosign: Cosign, interval_ms: u64) {
     loop {
-        match record_due(&cosign, interval_ms).await {
+        match record_due_heads(&cosign, interval_ms).await {
             // One command records a limited number of heads, so more may be due.
             Ok(true) => continue,
             Ok(false) => {}
@@ -29,11 +29,11 @@ pub(super) async fn run(cosign: Cosign, interval_ms: u64) {
 }
 
 /// Records the heads that are due, if this node is the leader. Returns true if any were due.
-async fn record_due(cosign: &Cosign, interval_ms: u64) -> Result<bool> {
+async fn record_due_heads(cosign: &Cosign, interval_ms: u64) -> Result<bool> {
     let node = cosign.node();
     let until_ms = node.steady_ms().saturating_sub(interval_ms);
     let is_due = matches!(node.leadership(), Leadership::Local { .. })
-        && head::is_due(node.state(), until_ms).map_err(Error::unreadable)?;
+        && head::has_due_heads(node.state(), until_ms).map_err(Error::read_failed)?;
     if is_due {
         cosign.inner.proposer.execute(None, Operation::RecordHeads { until_ms }).await?;
     }
@@ -41,14 +41,14 @@ async fn record_due(cosign: &Cosign, interval_ms: u64) -> Result<bool> {
 }
 
 impl Cosign {
-    /// Records in the ledger all entries acknowledged before this call, and waits until this node has applied the
-    /// result.
-    pub(super) async fn record_pending(&self) -> Result<()> {
+    /// Records heads in the ledger that cover all entries acknowledged before this call, and waits until this node has
+    /// applied them.
+    pub(super) async fn record_pending_heads(&self) -> Result<()> {
         let node = self.node();
         node.reads().barrier(deadline::current()).await?;
         // Exclude later changes, or this loop might never end on a busy cluster.
         let until_ms = node.steady_ms();
-        while head::is_due(node.state(), until_ms).map_err(Error::unreadable)? {
+        while head::has_due_heads(node.state(), until_ms).map_err(Error::read_failed)? {
             self.inner.proposer.execute(None, Operation::RecordHeads { until_ms }).await?;
             node.reads().barrier(deadline::current()).await?;
         }
@@ -63,8 +63,9 @@ impl Cosign {
         shard: &Shard,
     ) -> Result<Option<RecordedHead>> {
         if shard.unrecorded.is_none() {
-            let head = head::first_covering(self.node().state(), shard.number, shard.next_sequence);
-            return head.map_err(Error::unreadable);
+            let head =
+                head::find_covering_head(self.node().state(), shard.number, shard.next_sequence);
+            return head.map_err(Error::read_failed);
         }
         let record = Operation::RecordHead(object.clone());
         Ok(match self.inner.proposer.execute(None, record).await?.outcome {

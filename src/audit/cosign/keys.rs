@@ -15,7 +15,7 @@ use rand::rngs::OsRng;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use tallykeep_machine::audit::signers::{SignersRecord, signers};
+use tallykeep_machine::audit::signers::{SignersRecord, load_signers};
 use tallykeep_machine::{Enroll, Operation};
 use tallykeep_primitives::codec::Format;
 use tallykeep_propose::Proposer;
@@ -41,7 +41,7 @@ pub(super) type Seed = [u8; 32];
 #[derive(Clone, Serialize, Deserialize)]
 struct Seeds {
     node: Seed,
-    /// The proposed keys of the log, until one of them is accepted.
+    /// Candidates for the key that signs the audit logs. Once the cluster accepts one, the others are discarded.
     log: BTreeSet<Seed>,
 }
 
@@ -50,7 +50,7 @@ tallykeep_primitives::records! { Seeds = Format::new("the signing keys"); }
 pub(super) struct Keys {
     seeds: Mutex<Seeds>,
     node: SecretKey,
-    /// Locked while the keys are stored.
+    /// Locked while the keys are being written to disk.
     storing: tokio::sync::Mutex<()>,
 }
 
@@ -73,16 +73,16 @@ impl Keys {
     }
 
     /// Returns the log's secret key for this public key, if this node has it.
-    pub(super) fn log_key(&self, public: [u8; 32]) -> Option<SecretKey> {
+    pub(super) fn find_signing_key(&self, public: [u8; 32]) -> Option<SecretKey> {
         self.seeds().log.iter().map(SecretKey::new).find(|key| key.public() == public)
     }
 
     /// Returns this node's public key.
-    pub(super) fn public(&self) -> [u8; 32] {
+    pub(super) fn public_key(&self) -> [u8; 32] {
         self.node.public()
     }
 
-    /// Signs as this node, whose name is `name`, at this time in s since the Unix epoch.
+    /// Cosigns `text` with this node's key, under the key name `name`. `at_s` is the signature's Unix time in seconds.
     pub(super) fn cosign(&self, name: String, text: &str, at_s: u64) -> Signature {
         self.node.cosign(name, text, at_s)
     }
@@ -91,7 +91,7 @@ impl Keys {
     ///
     /// # Errors
     /// If there are too many keys, or they cannot be stored.
-    pub(super) async fn exchange(
+    pub(super) async fn exchange_seeds(
         &self,
         node: &Node,
         peer_seeds: BTreeSet<Seed>,
@@ -141,17 +141,17 @@ pub(super) async fn announce(node: Node, proposer: Proposer, keys: Arc<Keys>) {
     }
 }
 
-/// Performs one step of the announcement. Returns true if this node's key is already registered and it has the log's
-/// key.
+/// Performs one step of registering this node's public key with the cluster. Returns true if the key is already
+/// registered, and this node has the shared key that signs the logs.
 async fn try_announce(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<bool> {
-    let SignersRecord { log, nodes, incarnation: known } = signers(node.state())?;
+    let SignersRecord { log, nodes, incarnation: known } = load_signers(node.state())?;
     // Without one, this node has not joined its cluster yet.
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(false) };
     // The keys of another cluster, whose backup was restored here, are of no use.
     let log = log.filter(|_| known == incarnation);
-    let (id, key) = (node.id(), keys.public());
+    let (id, key) = (node.id(), keys.public_key());
     let is_announced = nodes.get(&id) == Some(&key) && known == incarnation;
-    if let Some(accepted) = log.and_then(|public| keys.log_key(public)) {
+    if let Some(accepted) = log.and_then(|public| keys.find_signing_key(public)) {
         // Discard the other candidates.
         let public = accepted.public();
         keys.update_log_keys(node, |log| {
@@ -162,7 +162,7 @@ async fn try_announce(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Resu
             return Ok(true);
         }
         let enroll = Enroll { node: id, key, log: public, replaces: None, incarnation };
-        return propose(proposer, enroll).await;
+        return propose_enrollment(proposer, enroll).await;
     }
     let peers: Vec<_> = node.voters().into_iter().filter(|peer| *peer != id).collect();
     let own = keys.seeds().log.clone();
@@ -171,11 +171,11 @@ async fn try_announce(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Resu
     let replies = join_all(replies).await.into_iter().filter_map(|reply| reply.ok()?.ok());
     let replies: Vec<_> = replies.collect();
     for theirs in &replies {
-        keys.exchange(node, theirs.clone()).await?;
+        keys.exchange_seeds(node, theirs.clone()).await?;
     }
     let has_stored = match log {
         // A majority has stored the accepted key, so it is lost only if no node has it any more.
-        Some(public) => keys.log_key(public).is_none() && replies.len() == peers.len(),
+        Some(public) => keys.find_signing_key(public).is_none() && replies.len() == peers.len(),
         None => replies.len() >= peers.len().div_ceil(2),
     };
     if !has_stored {
@@ -186,12 +186,16 @@ async fn try_announce(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Resu
     }
     let first = keys.seeds().log.first().map(SecretKey::new);
     let first = first.ok_or_else(|| io::Error::other("this node has no key for the log"))?;
-    propose(proposer, Enroll { node: id, key, log: first.public(), replaces: log, incarnation })
-        .await
+    propose_enrollment(
+        proposer,
+        Enroll { node: id, key, log: first.public(), replaces: log, incarnation },
+    )
+    .await
 }
 
-/// Proposes an enrollment. Always returns `false`, because only the next poll shows whether it was accepted.
-async fn propose(proposer: &Proposer, enroll: Enroll) -> io::Result<bool> {
+/// Proposes the command that registers this node's keys. Always returns `false` (not registered yet), because only the
+/// caller's next check shows whether the cluster accepted the keys.
+async fn propose_enrollment(proposer: &Proposer, enroll: Enroll) -> io::Result<bool> {
     let enrolled = proposer.execute(None, Operation::Enroll(enroll)).await;
     enrolled.map(|_| false).map_err(io::Error::other)
 }

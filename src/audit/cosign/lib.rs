@@ -68,8 +68,8 @@ pub use witness::{AddCheckpoint, Failure as WitnessFailure, HttpWitness, Witness
 const COSIGN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the leader waits for the remaining cosignatures once a majority has signed.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
-/// Age at which a cached checkpoint is signed again. Its cosignatures prove that the log had not grown until their
-/// time.
+/// Age at which a cached checkpoint is signed again. A cosignature proves only that the log had not grown by the time
+/// of signing, so it must stay recent.
 const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 /// How long to wait after a failure before the leader is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -105,7 +105,8 @@ struct Inner {
     newest: PerShard<Option<CachedCheckpoint>>,
     /// The external witnesses in this node's configuration file.
     witnesses: Vec<Witness>,
-    /// The value of the difference counter when the last complete scrub started. That scrub recounted any that remain.
+    /// The number of audit log alterations that had been detected when the last complete scrub started. These are
+    /// considered resolved, because the scrub counted again any that still exist.
     resolved_differences: AtomicU64,
 }
 
@@ -150,7 +151,7 @@ impl Cosign {
     }
 
     /// Returns the number of audit log alterations that this node has detected since its last complete scrub started.
-    pub fn unresolved_differences(&self) -> u64 {
+    pub fn unresolved_alterations(&self) -> u64 {
         let resolved = self.inner.resolved_differences.load(Ordering::Relaxed);
         metrics().audit_differences.get().saturating_sub(resolved)
     }
@@ -160,16 +161,16 @@ impl Cosign {
         self.inner.trust_policy("").is_ok()
     }
 
-    /// Pins the trees of all audit logs on this node before a snapshot replaces them. Raft trusts the snapshot's
-    /// sender, so a malicious node could otherwise get a second node, and thus a majority, to sign an altered log that
-    /// was not yet signed.
-    pub fn pin_logs(&self) -> BoxFuture<'static, io::Result<()>> {
+    /// Records the current tree of every audit log as if this node had signed it. Call this before installing a Raft
+    /// snapshot. Otherwise a malicious leader could send a snapshot with altered entries that were not signed yet, and
+    /// get this node's signature, and thus a majority, for them.
+    pub fn pin_log_trees(&self) -> BoxFuture<'static, io::Result<()>> {
         let inner = self.inner.clone();
         Box::pin(async move {
             // Scan all objects instead of the shard alarms, because commands can move an alarm during the scan.
             let mut from = Some(Vec::new());
             while let Some(first) = from {
-                let snapshot = inner.node.state().without_cells();
+                let snapshot = inner.node.state().snapshot_without_cells();
                 let logs;
                 (logs, from) = blocking(move || shards::list_logs(&*snapshot, &first)).await?;
                 // Together, they share an fsync.
@@ -191,8 +192,8 @@ impl Cosign {
     /// if this node's tree differs from theirs.
     pub async fn prove(&self, entry: LocatedEntry) -> Result<Proof> {
         let LocatedEntry { object, shard, sequence, salt, .. } = entry;
-        let head = head::first_covering(self.node().state(), shard.number, sequence + 1);
-        let signed = match head.map_err(Error::unreadable)? {
+        let head = head::find_covering_head(self.node().state(), shard.number, sequence + 1);
+        let signed = match head.map_err(Error::read_failed)? {
             Some(head) => self.checkpoint_at(&object, shard.number, head.size).await?,
             None if shard.number == ledger::NUMBER => {
                 self.ledger_checkpoints(sequence + 1).await?.0
@@ -206,11 +207,11 @@ impl Cosign {
         let current = timeout_at(deadline::current(), current).await;
         let current =
             current.map_err(|_| Error::unavailable("this node did not catch up in time"))?;
-        let (snapshot, current) = current.map_err(Error::unreadable)?;
+        let (snapshot, current) = current.map_err(Error::read_failed)?;
         let read = blocking(move || {
             tree::receipt(&*snapshot, &current, sequence, signed, |event| {
                 // Without the ledger, the entry was redacted after it was found.
-                ledger.map(|ledger| ledger.prove(event)).transpose()
+                ledger.map(|ledger| ledger.prove_event(event)).transpose()
             })
         });
         match read.await {
@@ -219,7 +220,7 @@ impl Cosign {
             Err(error) if report_if_corrupt(&shard.title, &error) => {
                 Err(Error::internal(error.to_string()))
             }
-            Err(error) => Err(Error::unreadable(error)),
+            Err(error) => Err(Error::read_failed(error)),
         }
     }
 
@@ -229,7 +230,7 @@ impl Cosign {
     /// As [`Self::prove`].
     pub async fn prove_event(&self, event: u64) -> Result<Proof> {
         let ledger = self.signed_ledger().await?;
-        blocking(move || ledger.prove(event)).await.map_err(Error::unreadable)
+        blocking(move || ledger.prove_event(event)).await.map_err(Error::read_failed)
     }
 
     /// Returns the newest checkpoint of a shard with at least `size` entries, signed by the log and a majority of the
@@ -245,7 +246,7 @@ impl Cosign {
     ) -> Result<SignedCheckpoint> {
         let request =
             SignRequest { object: object.clone(), shard, size, is_exact: false, since: None };
-        with_retries(|| Box::pin(self.inner.checkpoint(&request, true))).await
+        retry_until_deadline(|| Box::pin(self.inner.checkpoint(&request, true))).await
     }
 
     /// Returns the signed checkpoint for a head that the ledger records, with exactly `size` entries.
@@ -257,7 +258,7 @@ impl Cosign {
     ) -> Result<SignedCheckpoint> {
         let request =
             SignRequest { object: object.clone(), shard, size, is_exact: true, since: None };
-        with_retries(|| Box::pin(self.inner.checkpoint(&request, true))).await
+        retry_until_deadline(|| Box::pin(self.inner.checkpoint(&request, true))).await
     }
 
     /// Returns the trust policy for this shard's checkpoints. For the ledger, it includes this node's witnesses.
@@ -266,7 +267,8 @@ impl Cosign {
     /// A 503 if not all nodes have announced their keys in time.
     pub async fn trust_policy(&self, shard: &Shard) -> Result<TrustPolicy> {
         let origin = origin(&self.inner.node, shard);
-        let policy = with_retries(|| Box::pin(ready(self.inner.trust_policy(&origin)))).await?;
+        let policy =
+            retry_until_deadline(|| Box::pin(ready(self.inner.trust_policy(&origin)))).await?;
         let witnesses = self.inner.witnesses.iter().map(|witness| witness.key().clone());
         Ok(match shard.number {
             ledger::NUMBER => policy.with_witnesses(witnesses.collect()),
@@ -276,7 +278,9 @@ impl Cosign {
 }
 
 /// Retries `attempt` until it succeeds or the request's deadline passes.
-async fn with_retries<'a, T>(attempt: impl Fn() -> BoxFuture<'a, io::Result<T>>) -> Result<T> {
+async fn retry_until_deadline<'a, T>(
+    attempt: impl Fn() -> BoxFuture<'a, io::Result<T>>,
+) -> Result<T> {
     let deadline = deadline::current();
     let mut why = "timed out".to_owned();
     while let Ok(done) = timeout_at(deadline, attempt()).await {
@@ -339,12 +343,12 @@ impl Inner {
             return Err(io::Error::other("not all nodes have announced their keys"));
         };
         let log = VerifierKey { name: origin.to_owned(), kind: KeyKind::Log, public: log };
-        Ok(TrustPolicy::majority(log, nodes))
+        Ok(TrustPolicy::requiring_majority(log, nodes))
     }
 
     /// Returns the public keys that the nodes have announced.
     fn signers(&self) -> io::Result<SignersRecord> {
-        let record = signers::signers(self.node.state())?;
+        let record = signers::load_signers(self.node.state())?;
         let incarnation = self.node.identity().incarnation().map(u128::from);
         match incarnation == Some(record.incarnation) {
             true => Ok(record),
@@ -369,7 +373,7 @@ impl Inner {
         let checkpoint = Checkpoint { origin: origin(node, &shard), size, root };
         let text = checkpoint.text();
         let record = self.signers()?;
-        let log = record.log.and_then(|public| self.keys.log_key(public));
+        let log = record.log.and_then(|public| self.keys.find_signing_key(public));
         let log =
             log.ok_or_else(|| io::Error::other("this node does not have the log's key yet"))?;
         let mut signatures = vec![log.sign(checkpoint.origin.clone(), &text)];

@@ -26,11 +26,13 @@ use tallykeep_tlog::Frontier;
 use super::cosigner::SignedTree;
 use super::{Cosign, blocking, report_altered, report_if_corrupt, shards};
 
-/// The time from the beginning of one pass to the next.
+/// The time from the start of one scrub of all audit logs to the start of the next.
 const INTERVAL: Duration = Duration::from_hours(24);
-/// The pause between two passes while there are differences, so that the health finding ends soon after a repair.
+/// The pause between two scrubs while a log is known to be altered. It is short, so that the health finding clears soon
+/// after a repair.
 const RECHECK_INTERVAL: Duration = Duration::from_mins(10);
-/// The pause after each read, as a multiple of the time that the read took. So 10^8 entries take less than a day.
+/// The scrub's pause after each read, as a multiple of the time that the read took. At this rate, 10^8 entries take
+/// less than a day.
 const PAUSE_FACTOR: u32 = 49;
 /// Number of entries verified per step: less than a millisecond of work, because a step can delay requests for that
 /// long.
@@ -47,7 +49,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 struct Pass {
     /// The title of the first corrupt log.
     altered: Option<String>,
-    /// Whether a log could not be read. Such a pass does not resolve earlier differences.
+    /// Whether the scrub failed to read a log. An incomplete scrub does not clear previously detected alterations.
     is_incomplete: bool,
 }
 
@@ -85,7 +87,7 @@ pub(super) async fn run(cosign: Cosign) {
                 .report(IntegrityFault::Corrupt(format!("the audit log {log} was changed")));
         }
         sleep(RECHECK_INTERVAL).await;
-        while Instant::now() < next && cosign.unresolved_differences() == 0 {
+        while Instant::now() < next && cosign.unresolved_alterations() == 0 {
             sleep(RECHECK_INTERVAL).await;
         }
     }
@@ -96,11 +98,11 @@ async fn scrub_all(cosign: &Cosign, pass: &mut Pass) -> io::Result<()> {
     let node = cosign.node();
     // The ledger is created when the retention is first set. The snapshot is taken after this check, so it contains the
     // ledger.
-    let is_configured = !SettingsRecord::load(node.state())?.is_seeding();
+    let is_configured = !SettingsRecord::load(node.state())?.is_initializing();
     let state = node.clone();
     let compare = move || {
-        let snapshot = state.state().without_cells();
-        if is_configured && tree::load_shard(&*snapshot, &ledger::object())?.is_none() {
+        let snapshot = state.state().snapshot_without_cells();
+        if is_configured && tree::load_shard(&*snapshot, &ledger::object_ref())?.is_none() {
             return Ok(vec![("ledger".to_owned(), "the ledger was removed".to_owned())]);
         }
         tallykeep_query::find_alterations(&*snapshot, state.now_ms() + CLOCK_DIFFERENCE_MS)
@@ -109,9 +111,9 @@ async fn scrub_all(cosign: &Cosign, pass: &mut Pass) -> io::Result<()> {
         Ok(alterations) => alterations.iter().for_each(|(log, what)| report_altered(log, what)),
         Err(error) => _ = pass.record_failure("ledger", &error),
     }
-    scrub_log(cosign, ledger::object(), pass).await;
+    scrub_log(cosign, ledger::object_ref(), pass).await;
     // Each shard has an alarm.
-    let (mut from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
+    let (mut from, to) = keys::alarm_range(Alarm::Shard, 0, u64::MAX - 1);
     loop {
         let alarms = node.state().scan(Table::Alarm, &from, &to, SCAN_SHARDS)?;
         let Some((last, _)) = alarms.last() else { return Ok(()) };
@@ -129,7 +131,7 @@ async fn scrub_all(cosign: &Cosign, pass: &mut Pass) -> io::Result<()> {
 async fn scrub_log(cosign: &Cosign, object: ObjectRef, pass: &mut Pass) {
     let pauses = if pass.altered.is_some() { 0 } else { PAUSE_FACTOR };
     let node = cosign.node();
-    let shard = match tree::load_shard(&*node.state().without_cells(), &object) {
+    let shard = match tree::load_shard(&*node.state().snapshot_without_cells(), &object) {
         Ok(Some(shard)) => shard,
         Ok(None) => return,
         Err(error) => {
@@ -141,7 +143,7 @@ async fn scrub_log(cosign: &Cosign, object: ObjectRef, pass: &mut Pass) {
     };
     let is_altered = match verify_entries(node, &object, &shard, pauses).await {
         Ok(Some(entries)) => {
-            let is_outvoted = check_copies(cosign, &object, shard.number, pauses).await;
+            let is_outvoted = is_outvoted_by_peers(cosign, &object, shard.number, pauses).await;
             metrics().audit_verified.inc_by(entries);
             is_outvoted
         }
@@ -153,9 +155,15 @@ async fn scrub_log(cosign: &Cosign, object: ObjectRef, pass: &mut Pass) {
     }
 }
 
-/// Compares a log with the other nodes' copies, and has them cosign it. In a log that was never signed, an attacker
-/// could change an entry together with all hashes. Returns true if a majority has different entries.
-async fn check_copies(cosign: &Cosign, object: &ObjectRef, number: u64, pause_factor: u32) -> bool {
+/// Compares a log with the other nodes' copies, and has the nodes cosign it. Returns true if a majority has different
+/// entries. Local checks are not enough: in a log that was never signed, an attacker could change an entry together
+/// with all hashes.
+async fn is_outvoted_by_peers(
+    cosign: &Cosign,
+    object: &ObjectRef,
+    number: u64,
+    pause_factor: u32,
+) -> bool {
     let began = Instant::now();
     let Ok((_, shard)) = shards::read(cosign.node(), object, number) else { return false };
     let head = (shard.next_sequence, shard.tree.root());
@@ -174,7 +182,7 @@ async fn verify_entries(
     let (number, size) = (shard.number, shard.next_sequence);
     if let Some(signed) = SignedTree::load(node, shard)? {
         let Some((snapshot, shard)) = shards::find(node, object, number)? else { return Ok(None) };
-        blocking(move || signed.check(&*snapshot, &shard)).await?;
+        blocking(move || signed.check_prefix_of(&*snapshot, &shard)).await?;
     }
     let mut found = Frontier::default();
     for first in (0..size).step_by(STEP_ENTRIES as usize) {
@@ -187,8 +195,8 @@ async fn verify_entries(
                 found.push(index, leaf, |level, index, root| roots.push((level, index, root)));
             }
             for root in roots {
-                if !tree::has_root(&*snapshot, &shard, root)? {
-                    return Err(tree_mismatch(number));
+                if !tree::has_subtree_root(&*snapshot, &shard, root)? {
+                    return Err(tree_mismatch_error(number));
                 }
             }
             Ok(found)
@@ -197,11 +205,11 @@ async fn verify_entries(
         sleep(began.elapsed() * pause_factor).await;
     }
     if found != shard.tree {
-        return Err(tree_mismatch(number));
+        return Err(tree_mismatch_error(number));
     }
     Ok(Some(size))
 }
 
-fn tree_mismatch(shard: u64) -> io::Error {
+fn tree_mismatch_error(shard: u64) -> io::Error {
     Corruption::error(format!("the entries of shard {shard} do not match its tree"))
 }

@@ -26,7 +26,7 @@ pub(super) fn find(
     object: &ObjectRef,
     number: u64,
 ) -> io::Result<Option<ShardSnapshot>> {
-    let snapshot = node.state().without_cells();
+    let snapshot = node.state().snapshot_without_cells();
     // A shard that was removed may exist again, with another number.
     let shard = tree::load_shard(&*snapshot, object)?.filter(|shard| shard.number == number);
     Ok(shard.map(|shard| (snapshot, shard)))

@@ -30,7 +30,8 @@ pub struct Header {
     pub signed: SignedCheckpoint,
     /// The index of the bundle's first entry. If it is not 0, the bundle is a *segment* of its log.
     pub from: u64,
-    /// The frontier of the tree of all entries before `from`.
+    /// The subtree hashes that summarize all entries before `from`, so that the root hash can be computed without those
+    /// entries.
     pub before: Frontier,
     /// In a bundle of the ledger: earlier checkpoints, which witnesses have cosigned.
     pub witnessed: Vec<SignedCheckpoint>,
@@ -145,7 +146,7 @@ pub struct Reader<R> {
     /// The number of the last line that was read, from 1.
     line: u64,
     header: Header,
-    /// The index of the next entry, and the tree up to there.
+    /// The index of the next entry to read. `tree` summarizes all entries before it.
     index: u64,
     tree: Frontier,
     /// Whether an unexpired entry has been read.
@@ -159,7 +160,8 @@ impl<R: BufRead> Reader<R> {
     /// If the first line is not a valid header.
     pub fn new(mut file: R) -> io::Result<Self> {
         let header = read_line(&mut file, 1)?.and_then(|line| Header::parse(&line));
-        let header = header.ok_or_else(|| invalid(1, "this is not the beginning of a bundle"))?;
+        let header =
+            header.ok_or_else(|| invalid_line_error(1, "this is not the beginning of a bundle"))?;
         let (index, tree) = (header.from, header.before.clone());
         Ok(Self { file, line: 1, header, index, tree, has_text: false })
     }
@@ -194,16 +196,19 @@ impl<R: BufRead> Reader<R> {
         }
         let (leaf, entry) = match self.next_line()? {
             Some(Line::Expired(_)) if self.has_text => {
-                return Err(invalid(self.line, "an entry is hidden, as if it had expired"));
+                return Err(invalid_line_error(
+                    self.line,
+                    "an entry is hidden, as if it had expired",
+                ));
             }
             Some(Line::Expired(leaf)) => (leaf, None),
             Some(Line::Entry(entry)) => {
                 self.has_text = true;
-                (entry.leaf().map_err(|why| invalid(self.line, why))?, Some(entry))
+                (entry.leaf().map_err(|why| invalid_line_error(self.line, why))?, Some(entry))
             }
             Some(Line::Event(_)) | None => {
                 let why = format!("the bundle ends after entry {index}, and the log had {size}");
-                return Err(invalid(self.line, &why));
+                return Err(invalid_line_error(self.line, &why));
             }
         };
         self.tree.push(index, leaf.hash(), |_, _, _| ());
@@ -218,7 +223,9 @@ impl<R: BufRead> Reader<R> {
     pub fn next_event(&mut self) -> io::Result<Option<Proof>> {
         match self.next_line()? {
             Some(Line::Event(proof)) => Ok(Some(proof)),
-            Some(_) => Err(invalid(self.line, "the bundle has more entries than the log had")),
+            Some(_) => {
+                Err(invalid_line_error(self.line, "the bundle has more entries than the log had"))
+            }
             None => Ok(None),
         }
     }
@@ -226,7 +233,7 @@ impl<R: BufRead> Reader<R> {
     fn next_line(&mut self) -> io::Result<Option<Line>> {
         self.line += 1;
         let Some(line) = read_line(&mut self.file, self.line)? else { return Ok(None) };
-        Line::parse(&line).map(Some).ok_or_else(|| invalid(self.line, "malformed line"))
+        Line::parse(&line).map(Some).ok_or_else(|| invalid_line_error(self.line, "malformed line"))
     }
 }
 
@@ -237,11 +244,13 @@ fn read_line(file: &mut impl BufRead, line_number: u64) -> io::Result<Option<Vec
     match line.pop() {
         None => Ok(None),
         Some(b'\n') => Ok(Some(line)),
-        Some(_) if line.len() as u64 + 1 == LINE_BYTES_MAX => Err(invalid(line_number, "too long")),
-        Some(_) => Err(invalid(line_number, "unexpected end of file")),
+        Some(_) if line.len() as u64 + 1 == LINE_BYTES_MAX => {
+            Err(invalid_line_error(line_number, "too long"))
+        }
+        Some(_) => Err(invalid_line_error(line_number, "unexpected end of file")),
     }
 }
 
-fn invalid(line: u64, reason: &str) -> io::Error {
+fn invalid_line_error(line: u64, reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {reason}"))
 }

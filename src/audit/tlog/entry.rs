@@ -47,8 +47,8 @@ pub struct Leaf {
     pub at_ms: u64,
     /// The salted hash of the entry's text. See [`payload_hash`].
     pub payload: Hash,
-    /// When the entry was imported, in ms since the Unix epoch. The `at_ms` of an imported entry is only the importer's
-    /// claim.
+    /// When the entry was imported, in ms since the Unix epoch. For an imported entry, `at_ms` was supplied by the
+    /// importer and is not verified.
     pub imported_ms: Option<u64>,
 }
 
@@ -88,7 +88,7 @@ pub struct Entry {
     pub salt: Salt,
     /// The entry's JSON object, on one line.
     pub text: Vec<u8>,
-    /// See [`Leaf::imported_ms`].
+    /// When the entry was imported, in ms since the Unix epoch, or `None` if it was not imported.
     pub imported_ms: Option<u64>,
 }
 
@@ -99,7 +99,7 @@ impl Entry {
     /// If the text is malformed, or a JSON parser could read an id or a timestamp from it that differs from the leaf's.
     pub fn leaf(&self) -> Result<Leaf, &'static str> {
         let (id, at_ms, _) =
-            Self::split(&self.text).ok_or("an entry must begin with its id and its time")?;
+            Self::split_json(&self.text).ok_or("an entry must begin with its id and its time")?;
         let mut json = serde_json::Deserializer::from_slice(&self.text);
         let checked = json.deserialize_map(OneIdAndTime).and_then(|()| json.end());
         checked.map_err(|_| "an entry must be one JSON object, with one id and one time")?;
@@ -117,7 +117,7 @@ impl Entry {
     }
 
     /// Splits `{"id":"<id>","timestamp":<ms>,<fields>}` into these three parts.
-    pub(super) fn split(text: &[u8]) -> Option<(&str, u64, &str)> {
+    pub(super) fn split_json(text: &[u8]) -> Option<(&str, u64, &str)> {
         let fields =
             std::str::from_utf8(text).ok()?.strip_prefix(r#"{"id":""#)?.strip_suffix('}')?;
         let (id, fields) = fields.split_once(r#"","timestamp":"#)?;
@@ -167,7 +167,7 @@ pub fn redacted_text(id: &str, at_ms: u64, ledger: u64, payload: &Hash) -> Strin
 /// Extracts the event index and the payload hash from a [`redacted_text`]. The text must match exactly, because no hash
 /// protects the text of a redacted entry.
 pub fn parse_redacted(text: &[u8]) -> Option<(u64, Hash)> {
-    let (id, at_ms, members) = Entry::split(text)?;
+    let (id, at_ms, members) = Entry::split_json(text)?;
     let (ledger, payload) = members.strip_suffix("\"}")?.rsplit_once(r#","payload":""#)?;
     let ledger = ledger.rsplit_once(r#""ledger":"#)?.1;
     let (ledger, payload) = (parse_decimal(ledger)?, hash_from_base64(payload)?);

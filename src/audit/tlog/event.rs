@@ -20,7 +20,7 @@ pub enum Event {
     Opened {
         /// The log's number.
         shard: u64,
-        /// The log's day, name or id, as in its origin.
+        /// The log's title: its day, name or object id, percent-encoded.
         log: String,
         /// The log's location: its namespace and object id, in hex. Only one log at a time is stored there.
         object: String,
@@ -81,10 +81,11 @@ pub enum Event {
         from_time: u64,
         /// The time after the jump.
         to_time: u64,
-        /// The time up to which expiry had advanced.
+        /// The time that was used for expiring entries, which excludes jumps of the clock that no operator has
+        /// confirmed.
         confirmed_time: u64,
     },
-    /// An operator has confirmed that skipped time has really passed.
+    /// An operator has confirmed that the time skipped by a forward jump of the cluster's clock has really passed.
     ClockConfirmed {
         /// The confirmed duration, in ms.
         skipped_ms: u64,
@@ -105,12 +106,14 @@ pub enum Event {
     },
     /// The cluster was created, restored from a backup, or recovered from one surviving node.
     Cluster {
-        /// 32 hexadecimal digits, which are part of the origins of its logs.
+        /// The cluster's new incarnation, as 32 hexadecimal digits. It is part of the name of every log in a
+        /// checkpoint.
         incarnation: String,
     },
-    /// The retention of the usage logs was set or changed. The lock of [`Event::Retention`] applies to it too.
+    /// The retention of the usage logs was set or changed. If [`Event::Retention`] has locked the retention, this one
+    /// can only be lengthened too.
     UsageRetention {
-        /// The age at which their entries expire from now on, in ms.
+        /// The age at which entries of the usage logs expire from now on, in ms.
         retention_ms: u64,
     },
 }
@@ -154,7 +157,7 @@ impl Event {
     /// Parses a ledger entry into its timestamp and its event. Accepts only the exact output of [`Self::json_fields`],
     /// so that all JSON parsers see the same event.
     pub fn parse(text: &[u8]) -> Option<(u64, Self)> {
-        let (_, at_ms, members) = Entry::split(text)?;
+        let (_, at_ms, members) = Entry::split_json(text)?;
         let event: Self = serde_json::from_slice(text).ok()?;
         (event.json_fields() == members).then_some((at_ms, event))
     }

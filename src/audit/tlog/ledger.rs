@@ -8,25 +8,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::event::{Event, Head};
 use super::origin::Origin;
 
-/// The state that results from the events so far.
+/// The open logs and the retention settings that result from replaying the ledger's events.
 #[derive(Debug, Default)]
 pub struct LedgerState {
     /// The logs that were opened and have not expired, by shard number.
     pub open_logs: BTreeMap<u64, OpenLog>,
     /// Every retention that was set, in the order of the events.
     pub retentions: Vec<Retention>,
-    /// The locations of the open logs.
+    /// The namespace and object id of each open log, in hex.
     objects: BTreeSet<String>,
     last_shard: u64,
     is_locked: bool,
-    /// The highest [`Self::cutoff_ms`] that the events show: for the logs of clients, and for the usage logs.
+    /// The highest expiry cutoff ([`Self::cutoff_ms`]) reached in the events so far: first for the audit logs of
+    /// clients, then for the usage logs.
     past_cutoffs_ms: [Option<u64>; 2],
 }
 
 /// A log that has not expired.
 #[derive(Debug)]
 pub struct OpenLog {
-    /// The log's day, name or id, as in its origin.
+    /// The log's title: its day, name or object id, percent-encoded.
     pub title: String,
     /// The log's location: its namespace and object id, in hex.
     pub object: String,
@@ -39,7 +40,7 @@ pub struct Retention {
     pub event: u64,
     /// The time of the event, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// Whether it applies to the usage logs instead of the logs of clients.
+    /// Whether this retention applies to the usage logs instead of the audit logs of clients.
     pub is_usage: bool,
     /// The age at which entries expire from then on, in ms.
     pub retention_ms: u64,

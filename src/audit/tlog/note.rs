@@ -98,20 +98,20 @@ impl SecretKey {
     }
 
     /// Returns the verifier key with this name and signature type.
-    pub fn verifier(&self, name: String, kind: KeyKind) -> VerifierKey {
+    pub fn verifier_key(&self, name: String, kind: KeyKind) -> VerifierKey {
         VerifierKey { name, kind, public: self.public() }
     }
 
     /// Signs a text as the log called `name`.
     pub fn sign(&self, name: String, text: &str) -> Signature {
-        let key = self.verifier(name, KeyKind::Log);
+        let key = self.verifier_key(name, KeyKind::Log);
         let bytes = [&key.id(), self.0.sign(text.as_bytes()).as_ref()].concat();
         Signature { name: key.name, bytes }
     }
 
-    /// Signs a text as the cosigner called `name`, at this time in s since the Unix epoch.
+    /// Cosigns `text` under the key name `name`. `at_s` is the signature's Unix time in seconds.
     pub fn cosign(&self, name: String, text: &str, at_s: u64) -> Signature {
-        let key = self.verifier(name, KeyKind::Cosigner);
+        let key = self.verifier_key(name, KeyKind::Cosigner);
         let signed = self.0.sign(cosignature_message(at_s, text).as_bytes());
         let bytes = [&key.id(), &at_s.to_be_bytes()[..], signed.as_ref()].concat();
         Signature { name: key.name, bytes }
@@ -163,13 +163,13 @@ mod tests {
             (KeyKind::Log, key.sign(name(), "text\n")),
             (KeyKind::Cosigner, key.cosign(name(), "text\n", 1_700_000_000)),
         ] {
-            let verifier = key.verifier(name(), kind);
+            let verifier = key.verifier_key(name(), kind);
             assert_eq!(VerifierKey::parse(&verifier.to_text()), Some(verifier.clone()));
             assert_eq!(Signature::parse(signature.to_line().trim_end()), Some(signature.clone()));
             assert!(verifier.verify("text\n", &signature));
             assert!(!verifier.verify("text", &signature));
-            assert!(!other.verifier(name(), kind).verify("text\n", &signature));
-            assert!(!key.verifier("other".to_owned(), kind).verify("text\n", &signature));
+            assert!(!other.verifier_key(name(), kind).verify("text\n", &signature));
+            assert!(!key.verifier_key("other".to_owned(), kind).verify("text\n", &signature));
             for byte in 0..signature.bytes.len() {
                 let mut wrong = signature.clone();
                 wrong.bytes[byte] ^= 1;

@@ -45,8 +45,8 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// Returns true if `text` is an output of [`Self::encode_title`], optionally prefixed with [`USAGE_TITLE`]. A
-    /// second encoding would allow one log to impersonate another.
+    /// Returns true if `text` is an output of [`Self::encode_title`], optionally prefixed with [`USAGE_TITLE`]. Other
+    /// encodings of the same name are rejected, because they would let one log impersonate another.
     pub fn is_title(text: &str) -> bool {
         let text = text.strip_prefix(USAGE_TITLE).unwrap_or(text);
         let name = percent_decode_str(text).decode_utf8();
@@ -60,7 +60,7 @@ impl<'a> Origin<'a> {
 
     /// Returns the origin of the ledger that records this log.
     #[must_use]
-    pub fn ledger(&self) -> Self {
+    pub fn ledger_origin(&self) -> Self {
         Self { title: LEDGER, shard: 0, ..*self }
     }
 
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn only_the_ledger_has_its_name() {
         let day = Origin::parse("prod/5f1c/2026-12-21/7").unwrap();
-        assert_eq!(day.ledger().to_string(), "prod/5f1c/ledger/0");
+        assert_eq!(day.ledger_origin().to_string(), "prod/5f1c/ledger/0");
         assert!(day.is_node(&Origin::node_name("prod", 3)) && !day.is_node("prod/nodes.example"));
         for other in ["c/i/ledger/2", "c/i/a/0", "c/i/a/01", "c/a/1", "c/i/a/b/1", "c/i/\u{202e}/1"]
         {

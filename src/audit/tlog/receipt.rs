@@ -33,16 +33,16 @@ impl Extra {
     /// Parses what [`Self::to_bytes`] writes.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         /// Splits `text` into its first line and, if there is a newline, the rest.
-        fn line(text: &str) -> (&str, Option<&str>) {
+        fn split_first_line(text: &str) -> (&str, Option<&str>) {
             text.split_once('\n').map_or((text, None), |(line, rest)| (line, Some(rest)))
         }
         let (salt, rest) = bytes.split_first_chunk::<SALT_BYTES>()?;
-        let (text, rest) = line(std::str::from_utf8(rest).ok()?);
-        let (imported_ms, rest) = match rest.and_then(|rest| rest.strip_prefix(IMPORTED)).map(line)
-        {
-            Some((at_ms, rest)) => (Some(parse_decimal(at_ms)?), rest),
-            None => (None, rest),
-        };
+        let (text, rest) = split_first_line(std::str::from_utf8(rest).ok()?);
+        let (imported_ms, rest) =
+            match rest.and_then(|rest| rest.strip_prefix(IMPORTED)).map(split_first_line) {
+                Some((at_ms, rest)) => (Some(parse_decimal(at_ms)?), rest),
+                None => (None, rest),
+            };
         let redaction = match rest {
             Some(proof) => Some(Proof::parse(proof)?),
             None => None,

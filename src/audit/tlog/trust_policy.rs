@@ -11,9 +11,9 @@ use super::parse_decimal;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrustPolicy {
     logs: Vec<VerifierKey>,
-    /// In the order of the file, because groups may only have members that precede them.
+    /// The named witnesses and groups, in the order of the file. A group may only refer to rules that precede it.
     rules: Vec<(String, Rule)>,
-    /// The name of a rule; `None` if no witness is needed.
+    /// The name of the witness or group that must cosign a checkpoint; `None` if no cosignature is needed.
     quorum: Option<String>,
 }
 
@@ -37,7 +37,7 @@ enum Rule {
 
 impl TrustPolicy {
     /// Creates a trust policy that requires the log's signature and cosignatures from a majority of `witnesses`.
-    pub fn majority(log: VerifierKey, witnesses: Vec<VerifierKey>) -> Self {
+    pub fn requiring_majority(log: VerifierKey, witnesses: Vec<VerifierKey>) -> Self {
         let names: Vec<_> = (1..=witnesses.len()).map(|number| format!("node{number}")).collect();
         let group = Rule::Group(witnesses.len() / 2 + 1, names.clone());
         let mut rules: Vec<_> =
@@ -46,8 +46,8 @@ impl TrustPolicy {
         Self { logs: vec![log], rules, quorum: Some("majority".to_owned()) }
     }
 
-    /// Extends a [`Self::majority`] policy to also require a majority of these external witnesses, if there are any.
-    /// Any two majorities share a witness, which does not cosign two different histories.
+    /// Extends a trust policy from [`Self::requiring_majority`] to also require a majority of these external witnesses,
+    /// if there are any. Any two majorities share a witness, so two conflicting histories cannot both be accepted.
     #[must_use]
     pub fn with_witnesses(mut self, witnesses: Vec<VerifierKey>) -> Self {
         if witnesses.is_empty() {
@@ -159,11 +159,13 @@ impl TrustPolicy {
         })
     }
 
-    /// Returns the keys that may sign for the log `origin`, under its name. All logs of one ledger share a key.
+    /// Returns the keys that may sign checkpoints of the log `origin`, with `origin` as their key name. All logs of one
+    /// ledger share a key.
     fn log_keys(&self, origin: &str) -> impl Iterator<Item = VerifierKey> {
-        let ledger = Origin::parse(origin).map(|origin| origin.ledger());
-        let shares_ledger =
-            move |name: &str| Origin::parse(name).is_some_and(|log| Some(log.ledger()) == ledger);
+        let ledger = Origin::parse(origin).map(|origin| origin.ledger_origin());
+        let shares_ledger = move |name: &str| {
+            Origin::parse(name).is_some_and(|log| Some(log.ledger_origin()) == ledger)
+        };
         let keys =
             self.logs.iter().filter(move |log| log.name == origin || shares_ledger(&log.name));
         keys.map(|log| VerifierKey { name: origin.to_owned(), ..*log })
@@ -185,9 +187,9 @@ impl TrustPolicy {
     /// Verifies a checkpoint's signatures and the quorum. Returns the cosignatures of the trust policy's witnesses.
     ///
     /// # Errors
-    /// If the quorum is not met, or as [`Self::cosigners`].
+    /// If the quorum is not met, or as [`Self::verify_cosignatures`].
     pub fn check(&self, signed: &SignedCheckpoint) -> Result<Vec<Cosignature>, String> {
-        let cosigned = self.cosigners(signed)?;
+        let cosigned = self.verify_cosignatures(signed)?;
         if !self.has_quorum(&cosigned) {
             let count = cosigned.len();
             return Err(format!(
@@ -202,7 +204,10 @@ impl TrustPolicy {
     ///
     /// # Errors
     /// If no trusted log has signed, or a signature by a trusted key is invalid.
-    pub fn cosigners(&self, signed: &SignedCheckpoint) -> Result<Vec<Cosignature>, String> {
+    pub fn verify_cosignatures(
+        &self,
+        signed: &SignedCheckpoint,
+    ) -> Result<Vec<Cosignature>, String> {
         let origin = &signed.checkpoint.origin;
         let cosigned = self.check_signatures(signed)?;
         cosigned.ok_or_else(|| {
@@ -210,7 +215,7 @@ impl TrustPolicy {
         })
     }
 
-    /// Like [`Self::cosigners`], but returns `None` if no trusted log has signed.
+    /// Like [`Self::verify_cosignatures`], but returns `None` if no trusted log has signed.
     ///
     /// # Errors
     /// If a signature by a trusted key is invalid.
@@ -270,8 +275,11 @@ mod tests {
         let (log, nodes) = keys();
         let nodes = (1..)
             .zip(nodes)
-            .map(|(id, key)| key.verifier(format!("c/node{id}"), KeyKind::Cosigner));
-        TrustPolicy::majority(log.verifier("c/1".to_owned(), KeyKind::Log), nodes.collect())
+            .map(|(id, key)| key.verifier_key(format!("c/node{id}"), KeyKind::Cosigner));
+        TrustPolicy::requiring_majority(
+            log.verifier_key("c/1".to_owned(), KeyKind::Log),
+            nodes.collect(),
+        )
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub enum Action {
         /// The period.
         #[serde(flatten)]
         period: Period,
-        /// The limit at the last request; `None` if the identifier had none.
+        /// The limit that applied to the period's last request; `None` if the identifier was unlimited.
         quota: Option<u64>,
         /// The cost of all admitted checks, charges and committed reservations.
         granted: u64,
@@ -66,7 +66,8 @@ pub enum Action {
         /// The amount added to the total.
         amount: i64,
     },
-    /// After the statement, a reservation was settled, or the clock was set back into the period.
+    /// A period's total changed after its statement was written, because a reservation was committed or released, or
+    /// the cluster's clock was set back into the period.
     LateCorrection {
         /// The period.
         #[serde(flatten)]

@@ -12,7 +12,7 @@ use tallykeep_tlog::{
 use super::input::{Input, Kind};
 use super::ledger::Ledger;
 use super::records::{EventTime, Log, Records};
-use super::{Period, cosigners, parse_origin};
+use super::{Period, parse_origin, valid_cosignatures};
 
 /// Why a checkpoint is trusted.
 #[derive(Clone)]
@@ -31,7 +31,8 @@ pub(super) type LogKey = (String, u64);
 pub(super) struct VerifiedFiles<'a> {
     pub receipts: Vec<Receipt<'a>>,
     pub logs: BTreeMap<LogKey, VerifiedLog<'a>>,
-    /// Files of a cluster that was restored before the period.
+    /// Files that were skipped, because they belong to an incarnation that a restore replaced before the verified
+    /// period began.
     pub skipped: Vec<&'a Path>,
 }
 
@@ -64,12 +65,12 @@ pub(super) struct LogStats {
     pub delay_ms: u64,
 }
 
-/// The entries of a file whose texts are missing, and that no ledger event has justified yet.
+/// The expired or redacted entries of a file for which no ledger event has been verified yet.
 #[derive(Default)]
 struct MissingTexts {
     /// The index after the last expired entry.
     expired: Option<u64>,
-    /// The indexes and leaves of redacted entries, by the event that each names.
+    /// The indexes and leaves of redacted entries, keyed by the index of the ledger event that each entry cites.
     redacted: BTreeMap<u64, Vec<(u64, Leaf)>>,
 }
 
@@ -79,8 +80,9 @@ pub(super) struct Checker<'a> {
     period: Period,
     /// The roots that a log has signed in the files, by origin and size.
     roots: BTreeMap<(&'a str, u64), Vec<(Hash, &'a Path)>>,
-    /// The trees that receipts refer to, by log and size. The value is set once a bundle that the ledger vouches for
-    /// covers the tree: the true root hash, and the index of that bundle's first entry.
+    /// The trees that receipts refer to, keyed by shard number and tree size. The value is set once a trusted bundle
+    /// covers that tree. It contains the tree's root hash as computed from the bundle, and the index of the bundle's
+    /// first entry.
     linked: BTreeMap<(u64, u64), Option<(Hash, u64)>>,
     checked: VerifiedFiles<'a>,
 }
@@ -93,7 +95,9 @@ impl<'a> Checker<'a> {
         period: Period,
     ) -> Self {
         let mut roots = BTreeMap::<_, Vec<_>>::new();
-        for input in inputs.iter().filter(|input| cosigners(policy, input.checkpoint()).is_ok()) {
+        for input in
+            inputs.iter().filter(|input| valid_cosignatures(policy, input.checkpoint()).is_ok())
+        {
             let Checkpoint { origin, size, root } = &input.checkpoint().checkpoint;
             let known = roots.entry((origin.as_str(), *size)).or_default();
             if known.iter().all(|(known, _)| known != root) {
@@ -120,10 +124,10 @@ impl<'a> Checker<'a> {
             return Ok(());
         }
         if let Kind::Receipt(proof) = &input.kind {
-            self.check_comparable(input.origin(), proof)?;
+            self.check_receipt_size(input.origin(), proof)?;
         }
         let trust = self.establish_trust(input.checkpoint());
-        if trust.is_err() && input.is_in_dir && self.has_ended_before_period(input.origin()) {
+        if trust.is_err() && input.is_in_dir && self.is_from_before_period(input.origin()) {
             self.checked.skipped.push(&input.path);
             return Ok(());
         }
@@ -156,8 +160,8 @@ impl<'a> Checker<'a> {
         Some((records, records.logs.get(&origin.shard)?))
     }
 
-    /// Whether the log's cluster was replaced by a restored one before the period.
-    fn has_ended_before_period(&self, origin: Origin<'_>) -> bool {
+    /// Returns true if the log belongs to an incarnation that a restore replaced before the verified period began.
+    fn is_from_before_period(&self, origin: Origin<'_>) -> bool {
         let ledger = self.ledger.filter(|ledger| ledger.origin().incarnation != origin.incarnation);
         let mut all = ledger.map_or(&[][..], |ledger| &ledger.records.incarnations).windows(2);
         let has_ended =
@@ -165,9 +169,10 @@ impl<'a> Checker<'a> {
         all.any(|pair| pair[0].1 == origin.incarnation && has_ended(pair[1].0))
     }
 
-    /// Checks that a receipt can be compared with the first recorded head that includes its entry, if there is one. A
-    /// tree of another size can be linked to that head only through the entries in a bundle.
-    fn check_comparable(&self, origin: Origin<'_>, proof: &Proof) -> Result<(), String> {
+    /// Checks that the ledger can confirm a receipt's tree. The tree must have the size of the first head in the ledger
+    /// that includes the entry, if there is such a head. Another size is accepted only if a trusted bundle covers that
+    /// tree.
+    fn check_receipt_size(&self, origin: Origin<'_>, proof: &Proof) -> Result<(), String> {
         let size = proof.signed.checkpoint.size;
         let first = self
             .recorded_log(origin)
@@ -208,14 +213,14 @@ impl<'a> Checker<'a> {
             Some(false) => {
                 return Err(format!("fork: the ledger has a different history of {origin}"));
             }
-            None if ledger.is_some_and(|ledger| ledger.origin() != origin.ledger()) => {
+            None if ledger.is_some_and(|ledger| ledger.origin() != origin.ledger_origin()) => {
                 return Err(format!(
                     "fork: the cluster was restored, and its ledger lacks this checkpoint of {origin}"
                 ));
             }
             None => {}
         }
-        let cosigned = cosigners(self.policy, signed)?;
+        let cosigned = valid_cosignatures(self.policy, signed)?;
         if self.policy.has_quorum(&cosigned) {
             return Ok(Trust::Signed(cosigned));
         }
@@ -263,14 +268,17 @@ impl<'a> Checker<'a> {
         let (extra, leaf) = proof.verify_entry()?;
         let mut recorded = None;
         if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded_log(origin)) {
-            recorded = records.check_time(log, proof.index, &leaf)?;
+            recorded = records.check_entry_time(log, proof.index, &leaf)?;
             records.check_expiry(log, proof.index, leaf.at_ms..=leaf.at_ms)?;
         }
         let mut missing = MissingTexts::default();
         missing
             .redacted
             .extend(extra.entry.redaction_event().map(|event| (event, vec![(proof.index, leaf)])));
-        extra.redaction.iter().try_for_each(|event| self.justify(origin, &mut missing, event))?;
+        extra
+            .redaction
+            .iter()
+            .try_for_each(|event| self.explain_missing_texts(origin, &mut missing, event))?;
         missing.check_empty()?;
         self.checked.receipts.push(Receipt { proof, extra, trust, recorded });
         Ok(())
@@ -292,7 +300,7 @@ impl<'a> Checker<'a> {
         if log.and_then(|log| log.head_covering(size)).is_some_and(|head| head.size > size) {
             return Err(format!("fork: the ledger has no head of {origin} with {size} entries"));
         }
-        let ledger_origin = self.ledger_for(origin).map_or(origin.ledger(), Ledger::origin);
+        let ledger_origin = self.ledger_for(origin).map_or(origin.ledger_origin(), Ledger::origin);
         let key = (ledger_origin.to_string(), origin.shard);
         let known = self.checked.logs.get(&key);
         // Bundles may overlap.
@@ -316,7 +324,7 @@ impl<'a> Checker<'a> {
             let redaction = item.entry.as_ref().and_then(tallykeep_tlog::Entry::redaction_event);
             if let Some((records, log)) = recorded {
                 compared = compared.and_then(|()| {
-                    let recorded = records.check_time(log, index, &leaf)?;
+                    let recorded = records.check_entry_time(log, index, &leaf)?;
                     counts.delay_ms = counts
                         .delay_ms
                         .max(recorded.map_or(0, |head| head.at_ms).saturating_sub(leaf.added_ms()));
@@ -339,7 +347,7 @@ impl<'a> Checker<'a> {
         compared?;
         let first_text = missing.expired.unwrap_or(header.from);
         while let Some(event) = reader.next_event().map_err(|error| error.to_string())? {
-            self.justify(origin, &mut missing, &event)?;
+            self.explain_missing_texts(origin, &mut missing, &event)?;
         }
         missing.check_empty()?;
         for (tree, found) in linked {
@@ -359,18 +367,19 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// Verifies the receipt of a ledger event, and removes the entries that it justifies from `missing`.
-    fn justify(
+    /// Verifies the receipt of a ledger event that records an expiry or a redaction, and removes the affected entries
+    /// from `missing`.
+    fn explain_missing_texts(
         &self,
-        of: Origin<'_>,
+        log_origin: Origin<'_>,
         missing: &mut MissingTexts,
         proof: &Proof,
     ) -> Result<(), String> {
         let wrong =
             |why: &str| format!("the receipt of event {} of the ledger: {why}", proof.index);
         let origin = parse_origin(&proof.signed).map_err(|why| wrong(&why))?;
-        let is_same_cluster = origin == of.ledger()
-            || (self.ledger_for(origin).is_some() && self.ledger_for(of).is_some());
+        let is_same_cluster = origin == log_origin.ledger_origin()
+            || (self.ledger_for(origin).is_some() && self.ledger_for(log_origin).is_some());
         if !origin.is_ledger() || !is_same_cluster {
             return Err(wrong("it belongs to another log"));
         }
@@ -380,7 +389,7 @@ impl<'a> Checker<'a> {
             return Err(wrong("the ledger is truncated before it. Give a newer ledger"));
         }
         match proof.verify_event().map_err(wrong)? {
-            Event::Redacted { shard, entries } if shard == of.shard => {
+            Event::Redacted { shard, entries } if shard == log_origin.shard => {
                 let named: BTreeSet<_> =
                     entries.iter().map(|entry| (entry.index, entry.id.as_str())).collect();
                 let redacted = missing.redacted.remove(&proof.index);
@@ -388,15 +397,17 @@ impl<'a> Checker<'a> {
                     if !named.contains(&(index, &leaf.id)) {
                         return Err(wrong(&format!("it has not redacted entry {}", index + 1)));
                     }
-                    if let Some((records, log)) = self.recorded_log(of) {
+                    if let Some((records, log)) = self.recorded_log(log_origin) {
                         records.check_redaction(log, index, leaf.at_ms, proof.index)?;
                     }
                 }
                 Ok(())
             }
             event => {
-                let expired =
-                    event.head().filter(|head| head.shard == of.shard).map(|head| head.expired);
+                let expired = event
+                    .head()
+                    .filter(|head| head.shard == log_origin.shard)
+                    .map(|head| head.expired);
                 let explained = missing.expired.take_if(|hidden| expired >= Some(*hidden));
                 explained.map(drop).ok_or_else(|| wrong("no entry needs it"))
             }

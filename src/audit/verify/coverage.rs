@@ -22,7 +22,7 @@ const ARCHIVED_WITHIN_MS: u64 = 2 * 24 * 60 * 60 * 1000;
 
 /// Adds a finding for each missing range of entries. An archive must contain all logs, with their texts. Other files
 /// must cover their own logs completely. Returns the number of entries that are too new to be archived.
-pub(super) fn check(
+pub(super) fn report_gaps(
     logs: &BTreeMap<LogKey, VerifiedLog<'_>>,
     ledger: Option<&Ledger>,
     is_archive: bool,
@@ -43,7 +43,7 @@ pub(super) fn check(
         // The ledger may be older than a bundle.
         let needed =
             recorded.and_then(Log::last_head).map_or(0, |head| head.size)..entries.checkpoint.size;
-        let gaps = subtract(vec![needed], has(entries));
+        let gaps = subtract_ranges(vec![needed], has(entries));
         findings.extend(
             gaps.iter().map(|gap| describe_gap(&entries.checkpoint.origin, gap, "has a gap")),
         );
@@ -83,11 +83,11 @@ pub(super) fn check(
         let has = entries.map(has).unwrap_or_default();
         let end = has.iter().map(|range| range.end).max();
         let due = if is_archive && period.until_ms.is_none() {
-            due_in_archive(log, newest_ms)
+            archive_due_index(log, newest_ms)
         } else {
             u64::MAX
         };
-        for gap in subtract(ranges_in_period(log, period), has) {
+        for gap in subtract_ranges(ranges_in_period(log, period), has) {
             unarchived += gap.end - due.clamp(gap.start, gap.end);
             let what = match end {
                 None => "is missing",
@@ -112,7 +112,7 @@ fn describe_gap(log: &str, gap: &Range<u64>, problem: &str) -> String {
 }
 
 /// Returns the index before which all entries must be archived at `now_ms`, in ms since the Unix epoch.
-fn due_in_archive(log: &Log, now_ms: u64) -> u64 {
+fn archive_due_index(log: &Log, now_ms: u64) -> u64 {
     let old = log
         .heads
         .iter()
@@ -121,8 +121,8 @@ fn due_in_archive(log: &Log, now_ms: u64) -> u64 {
     overdue.max(log.archived).max(log.last_head().map_or(0, |head| head.expired))
 }
 
-/// Returns the sorted index ranges of the recorded entries whose heads overlap `period`, either by the timestamps that
-/// the heads claim or by the time at which they were recorded.
+/// Returns the sorted index ranges of a log's entries that may fall in `period`. The entries that a head adds are
+/// included if their timestamps overlap the period, or if the ledger recorded the head during the period.
 fn ranges_in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
     let (mut ranges, mut before) = (Vec::<Range<u64>>::new(), 0);
     let (since_ms, until_ms) = (period.since_ms.unwrap_or(0), period.until_ms.unwrap_or(u64::MAX));
@@ -149,7 +149,10 @@ fn ranges_in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
 }
 
 /// Returns the parts of `needed` that no range in `covered` includes.
-pub(super) fn subtract(needed: Vec<Range<u64>>, mut covered: Vec<Range<u64>>) -> Vec<Range<u64>> {
+pub(super) fn subtract_ranges(
+    needed: Vec<Range<u64>>,
+    mut covered: Vec<Range<u64>>,
+) -> Vec<Range<u64>> {
     covered.retain(|range| !range.is_empty());
     covered.sort_by_key(|range| range.start);
     let mut gaps = Vec::new();

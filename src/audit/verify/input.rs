@@ -12,7 +12,7 @@ use tallykeep_tlog::archive::{file_name, log_dir_name};
 use tallykeep_tlog::bundle::{Header, LINE_BYTES_MAX, Reader};
 use tallykeep_tlog::{Checkpoint, Origin, Proof, SignedCheckpoint};
 
-use super::with_path;
+use super::prefix_with_path;
 
 /// Maximum nesting depth of directories.
 const DEPTH_MAX: usize = 32;
@@ -20,7 +20,7 @@ const DEPTH_MAX: usize = 32;
 /// All input files of one verification.
 #[derive(Default)]
 pub(super) struct Inputs {
-    /// Sorted by log. A log's bundles come first, by their first entries.
+    /// The files, sorted by log. Within a log, bundles come before receipts, sorted by the index of their first entry.
     pub files: Vec<Input>,
     /// Whether a directory was given.
     pub has_archive: bool,
@@ -54,7 +54,7 @@ impl Inputs {
             } else {
                 Input::read(path).map(|input| inputs.files.push(input))
             };
-            findings.extend(found.err().map(|error| with_path(path, error)));
+            findings.extend(found.err().map(|error| prefix_with_path(path, error)));
         }
         inputs.files.sort_by_cached_key(|input| {
             let from = if let Kind::Bundle(header) = &input.kind { header.from } else { u64::MAX };
@@ -65,7 +65,7 @@ impl Inputs {
 
     fn add_dir(&mut self, dir: &Path, depth: usize, findings: &mut Vec<String>) -> io::Result<()> {
         if depth == DEPTH_MAX {
-            return Err(invalid("too many nested directories"));
+            return Err(invalid_data("too many nested directories"));
         }
         let mut entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
         entries.sort_by_key(fs::DirEntry::file_name);
@@ -74,7 +74,7 @@ impl Inputs {
             let found = if kind.is_dir() {
                 self.add_dir(&path, depth + 1, findings)
             } else if !kind.is_file() {
-                Err(invalid("neither a file nor a directory"))
+                Err(invalid_data("neither a file nor a directory"))
             } else if is_unfinished(&path) {
                 self.unfinished.push(path);
                 continue;
@@ -85,7 +85,7 @@ impl Inputs {
                     is_named
                 })
             };
-            findings.extend(found.err().map(|error| with_path(&path, error)));
+            findings.extend(found.err().map(|error| prefix_with_path(&path, error)));
         }
         Ok(())
     }
@@ -109,25 +109,27 @@ impl Input {
             Some(b'{') => Kind::Bundle(Reader::new(file)?.header().clone()),
             _ => {
                 let proof = read_text(file).ok().and_then(|text| Proof::parse(&text));
-                Kind::Receipt(proof.ok_or_else(|| invalid("neither a receipt nor a bundle"))?)
+                Kind::Receipt(proof.ok_or_else(|| invalid_data("neither a receipt nor a bundle"))?)
             }
         };
         let input = Self { path: path.to_owned(), copy, kind, is_in_dir: false };
-        super::parse_origin(input.checkpoint()).map_err(invalid)?;
+        super::parse_origin(input.checkpoint()).map_err(invalid_data)?;
         Ok(input)
     }
 
     /// Checks that the names of this file and its directory follow the archive's layout.
     fn check_name(&self) -> io::Result<()> {
         let Kind::Bundle(Header { from, signed, .. }) = &self.kind else {
-            return Err(invalid("an archive has only bundles. Give a receipt by its own path"));
+            return Err(invalid_data(
+                "an archive has only bundles. Give a receipt by its own path",
+            ));
         };
         let (origin, Checkpoint { size, root, .. }) = (self.origin(), &signed.checkpoint);
         let name = Path::new(&log_dir_name(origin.title, origin.shard))
             .join(file_name(&(*from..*size), root));
         match self.path.canonicalize()?.ends_with(&name) {
             true => Ok(()),
-            false => Err(invalid(format!(
+            false => Err(invalid_data(format!(
                 "the file was moved or renamed: in an archive it is {}. Give other files by their own paths",
                 name.display()
             ))),
@@ -175,11 +177,11 @@ fn copy_to_temp(mut pipe: impl Read) -> io::Result<NamedTempFile> {
 pub(super) fn read_text(file: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     if file.take(LINE_BYTES_MAX).read_to_end(&mut bytes)? as u64 == LINE_BYTES_MAX {
-        return Err(invalid("the file is too long"));
+        return Err(invalid_data("the file is too long"));
     }
-    String::from_utf8(bytes).map_err(|_| invalid("the file is not UTF-8"))
+    String::from_utf8(bytes).map_err(|_| invalid_data("the file is not UTF-8"))
 }
 
-fn invalid(reason: impl Into<String>) -> io::Error {
+fn invalid_data(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }

@@ -14,7 +14,7 @@ use tallykeep_tlog::{
 use super::input::{Input, Kind};
 use super::records::Records;
 use super::times::WitnessTimes;
-use super::{cosigners, with_path};
+use super::{prefix_with_path, valid_cosignatures};
 
 /// The prefix of the ledger that the trust policy's quorum has cosigned.
 pub(super) struct Ledger {
@@ -24,14 +24,16 @@ pub(super) struct Ledger {
     pub size: u64,
     /// The latest cosignature of each cosigner that covers the first `size` events.
     pub signers: Vec<Cosignature>,
-    /// A quorum had seen no later event at this time, in ms since the Unix epoch.
+    /// The time at which the quorum cosigned the ledger, in ms since the Unix epoch. The ledger is known to be complete
+    /// up to this time.
     pub as_of_ms: u64,
-    /// See [`WitnessTimes::longest_wait`].
+    /// The timestamp of the event that waited longest for a witness, and the time of the cosignature, if the wait was
+    /// unusually long.
     pub longest_wait: Option<(u64, u64)>,
     pub records: Records,
 }
 
-/// The events in the bundles of one origin.
+/// The events collected from all bundles of one incarnation's ledger.
 #[derive(Default)]
 struct History {
     tree: MemoryTree,
@@ -56,7 +58,10 @@ impl Ledger {
             let Some(header) = ledger_header(policy, input) else { continue };
             let history = histories.entry(&header.signed.checkpoint.origin).or_default();
             findings.extend(
-                history.add(policy, input, header).err().map(|why| with_path(&input.path, why)),
+                history
+                    .add_bundle(policy, input, header)
+                    .err()
+                    .map(|why| prefix_with_path(&input.path, why)),
             );
         }
         // A restored cluster has a new origin, and begins with the events of the old one.
@@ -73,11 +78,13 @@ impl Ledger {
         {
             let Checkpoint { origin: of, size, root } = &other.checkpoint;
             if of == origin && tree.root_at(*size) == Some(*root) {
-                signed.extend(cosigners(policy, other).ok().map(|cosigned| (*size, cosigned)));
+                signed.extend(
+                    valid_cosignatures(policy, other).ok().map(|cosigned| (*size, cosigned)),
+                );
             }
         }
         let witnessed = WitnessTimes::new(Origin::parse(origin)?, &signed);
-        let (size, signers) = quorum_size(policy, signed);
+        let (size, signers) = largest_cosigned_size(policy, signed);
         match (size, tree.size()) {
             (0, _) => findings.push(format!("too few nodes and witnesses of the trust policy have signed the ledger {origin}")),
             (size, all) if size < all => findings.push(format!(
@@ -90,7 +97,7 @@ impl Ledger {
         let as_of_ms = quorum_time_s(policy, &signers).saturating_mul(1000);
         // A trust policy without a quorum leaves no signature with a time.
         let signed_ms = if signers.is_empty() { u64::MAX } else { as_of_ms };
-        witnessed.check(&events, signed_ms, since_ms, findings);
+        witnessed.report_false_times(&events, signed_ms, since_ms, findings);
         let longest_wait = witnessed.longest_wait(&events, since_ms);
         let records = Records::replay(events, &witnessed, signed_ms, since_ms, findings);
         Some(Self {
@@ -117,7 +124,7 @@ impl Ledger {
     /// Whether a log belongs to this ledger's cluster, in its current incarnation or an earlier one.
     pub fn covers_log(&self, origin: Origin<'_>) -> bool {
         let was = |(_, incarnation): &(u64, String)| incarnation == origin.incarnation;
-        origin.ledger() == self.origin()
+        origin.ledger_origin() == self.origin()
             || (origin.cluster == self.origin().cluster
                 && self.records.incarnations.iter().any(was))
     }
@@ -133,12 +140,18 @@ impl Ledger {
 /// Returns the file's header, if the file is a bundle of a ledger that the trust policy trusts.
 fn ledger_header<'a>(policy: &TrustPolicy, input: &'a Input) -> Option<&'a Header> {
     let Kind::Bundle(header) = &input.kind else { return None };
-    (input.origin().is_ledger() && cosigners(policy, &header.signed).is_ok()).then_some(header)
+    (input.origin().is_ledger() && valid_cosignatures(policy, &header.signed).is_ok())
+        .then_some(header)
 }
 
 impl History {
     /// Adds a bundle, which must overlap or directly follow the events added so far.
-    fn add(&mut self, policy: &TrustPolicy, input: &Input, header: &Header) -> Result<(), String> {
+    fn add_bundle(
+        &mut self,
+        policy: &TrustPolicy,
+        input: &Input,
+        header: &Header,
+    ) -> Result<(), String> {
         let fork = |index: u64| {
             format!("fork: another file has a different history of the ledger, by event {index}")
         };
@@ -176,7 +189,7 @@ impl History {
             {
                 return Err("fork: a witnessed checkpoint is not one of this ledger".to_owned());
             }
-            self.signed.push((*size, cosigners(policy, signed)?));
+            self.signed.push((*size, valid_cosignatures(policy, signed)?));
         }
         Ok(())
     }
@@ -184,7 +197,7 @@ impl History {
 
 /// Returns the largest tree size that the quorum has cosigned, and the cosignatures. Cosigning a tree covers all of its
 /// prefixes.
-fn quorum_size(
+fn largest_cosigned_size(
     policy: &TrustPolicy,
     mut signed: Vec<(u64, Vec<Cosignature>)>,
 ) -> (u64, Vec<Cosignature>) {
@@ -201,8 +214,8 @@ fn quorum_size(
     (0, Vec::new())
 }
 
-/// Returns the latest time such that the cosignatures from then on still form a quorum, in seconds since the Unix
-/// epoch.
+/// Returns the latest Unix time, in seconds, for which the cosignatures made at or after that time still satisfy the
+/// quorum.
 fn quorum_time_s(policy: &TrustPolicy, signers: &[Cosignature]) -> u64 {
     let is_met_since = |at_s: &u64| {
         policy.has_quorum(

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use tallykeep_primitives::terminal::plain;
+use tallykeep_primitives::terminal::sanitize;
 use tallykeep_primitives::time;
 use tallykeep_tlog::{Cosignature, Origin, SignedCheckpoint, TrustPolicy};
 
@@ -79,12 +79,12 @@ pub fn run(args: &Args) -> ExitCode {
     match verify_args(args) {
         Ok(lines) => {
             // Ignore write errors: the reader may have closed the pipe.
-            let _ = lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", plain(line)));
+            let _ = lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", sanitize(line)));
             ExitCode::SUCCESS
         }
         Err(errors) => {
             for error in errors.iter().take(FINDINGS_SHOWN_MAX) {
-                eprintln!("tallykeep: {}", plain(error));
+                eprintln!("tallykeep: {}", sanitize(error));
             }
             if errors.len() > FINDINGS_SHOWN_MAX {
                 eprintln!("tallykeep: and {} more", errors.len() - FINDINGS_SHOWN_MAX);
@@ -94,13 +94,14 @@ pub fn run(args: &Args) -> ExitCode {
     }
 }
 
-/// Returns the lines for standard output, or else those for standard error.
+/// Runs the verification that `args` specifies. Returns the lines for standard output on success, and the lines for
+/// standard error on failure.
 fn verify_args(args: &Args) -> Result<Vec<String>, Vec<String>> {
     if args.since.zip(args.until).is_some_and(|(since, until)| since > until) {
         return Err(vec!["--since is after --until".to_owned()]);
     }
     let policy =
-        read_trust_policy(&args.policy).map_err(|why| vec![with_path(&args.policy, why)])?;
+        read_trust_policy(&args.policy).map_err(|why| vec![prefix_with_path(&args.policy, why)])?;
     let period = Period { since_ms: args.since, until_ms: args.until };
     verify(&policy, &args.files, period)
         .map_err(|findings| findings.iter().map(|why| format!("NOT PROVEN: {why}")).collect())
@@ -142,11 +143,16 @@ pub fn verify(
     }
     let mut checker = Checker::new(policy, ledger.as_ref(), &inputs.files, period);
     for file in &inputs.files {
-        findings.extend(checker.check(file).err().map(|why| with_path(&file.path, why)));
+        findings.extend(checker.check(file).err().map(|why| prefix_with_path(&file.path, why)));
     }
     let checked = checker.finish();
-    let unarchived =
-        coverage::check(&checked.logs, ledger.as_ref(), inputs.has_archive, period, &mut findings);
+    let unarchived = coverage::report_gaps(
+        &checked.logs,
+        ledger.as_ref(),
+        inputs.has_archive,
+        period,
+        &mut findings,
+    );
     if !findings.is_empty() {
         return Err(findings);
     }
@@ -157,9 +163,12 @@ pub fn verify(
 ///
 /// External witnesses count only for the ledger. They accept any log that is new to them, so a forger could have them
 /// cosign a second log for the same day.
-fn cosigners(policy: &TrustPolicy, signed: &SignedCheckpoint) -> Result<Vec<Cosignature>, String> {
+fn valid_cosignatures(
+    policy: &TrustPolicy,
+    signed: &SignedCheckpoint,
+) -> Result<Vec<Cosignature>, String> {
     let origin = parse_origin(signed)?;
-    let mut cosigned = policy.cosigners(signed)?;
+    let mut cosigned = policy.verify_cosignatures(signed)?;
     cosigned.retain(|one| origin.is_ledger() || origin.is_node(&one.name));
     Ok(cosigned)
 }
@@ -169,6 +178,6 @@ fn parse_origin(signed: &SignedCheckpoint) -> Result<Origin<'_>, String> {
         .ok_or_else(|| "this is not a log of tallykeep".to_owned())
 }
 
-fn with_path(path: &Path, message: impl std::fmt::Display) -> String {
+fn prefix_with_path(path: &Path, message: impl std::fmt::Display) -> String {
     format!("{}: {message}", path.display())
 }

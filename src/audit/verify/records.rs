@@ -8,7 +8,7 @@ use std::ops::{Range, RangeInclusive};
 use tallykeep_primitives::time::format_millis;
 use tallykeep_tlog::{Event, Head, Leaf, LedgerState, USAGE_TITLE};
 
-use super::times::{CLOCK_TOLERANCE_MS, WitnessTimes, live_head};
+use super::times::{CLOCK_TOLERANCE_MS, WitnessTimes, non_import_head};
 
 /// The result of replaying the ledger. All times are in ms since the Unix epoch.
 #[derive(Default)]
@@ -22,8 +22,9 @@ pub(super) struct Records {
     pub clock_rollbacks: Vec<(u64, u64, u64)>,
     /// When each legal hold was released, and its name.
     pub releases: Vec<(u64, String)>,
-    /// By log number: the shortest time in ms between recording entries and expiring them, if it is below the
-    /// retention. Only the entries' claimed timestamps justify such an expiry.
+    /// Logs whose entries expired sooner after being recorded than the retention allows, by shard number. The value is
+    /// the shortest such time, in ms. Such an expiry is valid only if the entries' own timestamps, which cannot be
+    /// verified, are correct.
     pub early_expiries: BTreeMap<u64, u64>,
     since_ms: u64,
     /// When the trust policy's quorum cosigned the ledger.
@@ -51,11 +52,11 @@ pub(super) struct Log {
 pub(super) struct EventTime {
     pub event: u64,
     pub at_ms: u64,
-    /// See [`WitnessTimes::latest_times`].
+    /// An upper bound on the real time of the event. See [`WitnessTimes::upper_bounds_ms`].
     pub latest_ms: u64,
-    /// See [`WitnessTimes::first_seen_ms`].
+    /// The first time at which a witness cosigned a ledger that included the event.
     pub witnessed_ms: Option<u64>,
-    /// See [`WitnessTimes::last_absent_ms`].
+    /// The last time at which a witness cosigned a ledger that did not yet include the event.
     absent_ms: Option<u64>,
 }
 
@@ -77,7 +78,7 @@ impl Records {
         since_ms: u64,
         findings: &mut Vec<String>,
     ) -> Self {
-        let latest_times = witnessed.latest_times(&events, as_of_ms);
+        let latest_times = witnessed.upper_bounds_ms(&events, as_of_ms);
         let (mut records, mut latest_ms) = (Self { since_ms, as_of_ms, ..Self::default() }, 0);
         for (index, (at_ms, event)) in (0..).zip(events) {
             let now = EventTime {
@@ -98,7 +99,8 @@ impl Records {
             } else {
                 Ok(())
             };
-            let dated = live_head(&event).map_or(Ok(()), |head| records.check_dates(now, head));
+            let dated =
+                non_import_head(&event).map_or(Ok(()), |head| records.check_head_times(now, head));
             let broken = records.apply(now, event).and(in_order).and(dated);
             findings.extend(broken.err().map(|why| {
                 format!("event {index} of the ledger, at {}: {why}", format_millis(at_ms))
@@ -166,12 +168,13 @@ impl Records {
         self.logs.get_mut(&shard).expect("the state rejects events about logs that are not open")
     }
 
-    /// Checks that the entries that a head adds are not dated before their log's last event.
-    fn check_dates(&self, now: EventTime, head: &Head) -> Result<(), String> {
+    /// Checks that the entries that `head` adds have no timestamp earlier than the log's previous head, or than its
+    /// opening if it has no head yet.
+    fn check_head_times(&self, now: EventTime, head: &Head) -> Result<(), String> {
         let Some(log) = self.logs.get(&head.shard) else { return Ok(()) };
         let (before, size) =
             log.heads.last().map_or((log.opened, 0), |(before, last)| (*before, last.size));
-        let from_ms = self.earliest_between(before, now);
+        let from_ms = self.earliest_ms_between(before, now);
         let is_possible = |first_ms| from_ms <= first_ms && first_ms <= head.last_time;
         if head.size > size && !head.first_time.is_some_and(is_possible) {
             return Err(format!("it has false times for new entries of the log {}", log.title));
@@ -187,7 +190,8 @@ impl Records {
         self.reject_if_held(index, event, |held_ms| times_ms.iter().all(|ms| held_ms.contains(ms)))
     }
 
-    /// Adds a head, and checks the expiry of entries as far as the heads show their times.
+    /// Adds a head to its log. If the head reports newly expired entries, checks that they were allowed to expire,
+    /// using the time ranges in the log's heads.
     fn add_head(&mut self, now: EventTime, head: Head) -> Result<(), String> {
         let log = self.log_mut(head.shard);
         let before = log.last_head().map_or(0, |last| last.expired);
@@ -229,8 +233,9 @@ impl Records {
         Ok(())
     }
 
-    /// Checks that no legal hold covered any part of a log when `event` removed entry `index`, because a hold protects
-    /// the whole log. The log contained the entries of `heads`, except for the first ones if `is_trimmed`.
+    /// Checks that no legal hold overlapped any part of a log when ledger event `event` removed entry `index`, because
+    /// a hold protects the whole log. `heads` describe the entries that the log then contained. `is_trimmed` means that
+    /// some entries of the first head had already expired.
     fn check_log_not_held(
         &self,
         mut heads: &[(EventTime, Head)],
@@ -251,8 +256,9 @@ impl Records {
         Ok(())
     }
 
-    /// Checks that no legal hold protected the entry with this index and timestamp when `event` redacted it. A
-    /// redaction that precedes the entry's head takes effect only at that head.
+    /// Checks that no legal hold protected the entry with this index and timestamp when ledger event `event` redacted
+    /// it. If the first head that includes the entry was recorded later, the holds in force at that head are checked
+    /// too.
     pub fn check_redaction(
         &self,
         log: &Log,
@@ -261,7 +267,7 @@ impl Records {
         event: u64,
     ) -> Result<(), String> {
         let added =
-            log.find_transition(|head| head.size > index).1.map_or(u64::MAX - 1, |head| head.event);
+            log.find_first_head(|head| head.size > index).1.map_or(u64::MAX - 1, |head| head.event);
         [event, event.max(added)]
             .into_iter()
             .try_for_each(|event| self.check_holds(index, at_ms..=at_ms, event))
@@ -277,19 +283,19 @@ impl Records {
     }
 
     /// Returns the earliest time that the clock showed between two events.
-    fn earliest_between(&self, first: EventTime, last: EventTime) -> u64 {
+    fn earliest_ms_between(&self, first: EventTime, last: EventTime) -> u64 {
         self.rollback_target_ms(first.event..=last.event).unwrap_or(u64::MAX).min(first.at_ms)
     }
 
     /// Checks that the leaf's time lies between the last head without entry `index` and the first head that includes
     /// it. Returns when the latter was recorded, if it exists.
-    pub fn check_time(
+    pub fn check_entry_time(
         &self,
         log: &Log,
         index: u64,
         leaf: &Leaf,
     ) -> Result<Option<EventTime>, String> {
-        let (before, Some(first)) = log.find_transition(|head| head.size > index) else {
+        let (before, Some(first)) = log.find_first_head(|head| head.size > index) else {
             return Ok(None);
         };
         // Periods are selected by these times.
@@ -312,7 +318,7 @@ impl Records {
                 index + 1
             ));
         }
-        let from_ms = self.earliest_between(before, first);
+        let from_ms = self.earliest_ms_between(before, first);
         if (from_ms..=first.at_ms).contains(&added_ms) {
             return Ok(Some(first));
         }
@@ -331,10 +337,10 @@ impl Records {
         index: u64,
         times_ms: RangeInclusive<u64>,
     ) -> Result<(), String> {
-        let (_, Some(expired)) = log.find_transition(|head| head.expired > index) else {
+        let (_, Some(expired)) = log.find_first_head(|head| head.expired > index) else {
             return Ok(());
         };
-        let added = log.find_transition(|head| head.size > index).1.unwrap_or(expired);
+        let added = log.find_first_head(|head| head.size > index).1.unwrap_or(expired);
         if added.at_ms.max(*times_ms.end()) < self.since_ms {
             return Ok(());
         }
@@ -407,7 +413,8 @@ impl Log {
         Ok(())
     }
 
-    /// Returns true if this log still exists, and had the same title as `other` at the same time.
+    /// Returns true if this log could be mistaken for `other`: it has the same title, has not expired, and was opened
+    /// before `other` expired.
     pub fn is_confusable_with(&self, other: &Self) -> bool {
         self.title == other.title
             && self.expired.is_none()
@@ -424,9 +431,9 @@ impl Log {
         self.heads.get(first).map(|(_, head)| head)
     }
 
-    /// Finds the first head that satisfies the monotonic `predicate`. Returns the log's preceding event, and that
-    /// head's event.
-    fn find_transition(&self, predicate: impl Fn(&Head) -> bool) -> (EventTime, Option<EventTime>) {
+    /// Finds the first head that satisfies `predicate`, which all later heads must satisfy too. Returns when the
+    /// previous head (or the log's opening) was recorded, and when the found head was recorded.
+    fn find_first_head(&self, predicate: impl Fn(&Head) -> bool) -> (EventTime, Option<EventTime>) {
         let first = self.heads.partition_point(|(_, head)| !predicate(head));
         let before = first.checked_sub(1).map_or(self.opened, |before| self.heads[before].0);
         (before, self.heads.get(first).map(|(moment, _)| *moment))

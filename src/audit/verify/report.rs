@@ -8,7 +8,7 @@ use tallykeep_tlog::{Checkpoint, Cosignature, Origin, Retention};
 
 use super::Period;
 use super::check::{LogStats, Receipt, Trust, VerifiedFiles, VerifiedLog};
-use super::coverage::{RECORDED_WITHIN_MS, subtract};
+use super::coverage::{RECORDED_WITHIN_MS, subtract_ranges};
 use super::input::Inputs;
 use super::ledger::Ledger;
 
@@ -115,7 +115,7 @@ impl Report<'_> {
             let title = Origin::parse(&entries.checkpoint.origin).map_or("", |origin| origin.title);
             let has = entries.ranges.iter().map(|(all, first_text)| *first_text..all.end).collect();
             let all = || std::iter::once(0..entries.checkpoint.size).collect();
-            let has = subtract(all(), subtract(all(), has));
+            let has = subtract_ranges(all(), subtract_ranges(all(), has));
             let has: Vec<_> =
                 has.iter().map(|range| format!("{} to {}", range.start + 1, range.end)).collect();
             let has = if has.is_empty() { "without texts".to_owned() } else { has.join(", ") };

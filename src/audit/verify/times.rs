@@ -8,8 +8,9 @@ pub(super) const CLOCK_TOLERANCE_MS: u64 = 60 * 60 * 1000;
 /// An archive normally has a cosignature for each day. A gap longer than this, in ms, is noted in the report.
 const UNWITNESSED_MS_USUAL: u64 = 26 * 60 * 60 * 1000;
 
-/// Returns the event's head, unless its new entries may be imported ones. An import can also seal a day.
-pub(super) fn live_head(event: &Event) -> Option<&Head> {
+/// Returns the head that the event records, unless the head may add imported entries. That applies to `Imported`
+/// events, and to `Sealed` events because an import can seal a log.
+pub(super) fn non_import_head(event: &Event) -> Option<&Head> {
     match event {
         Event::Head(head) | Event::Expired(head) => Some(head),
         _ => None,
@@ -18,11 +19,11 @@ pub(super) fn live_head(event: &Event) -> Option<&Head> {
 
 /// The times at which external witnesses cosigned the ledger, according to the files, in ms since the Unix epoch.
 pub(super) struct WitnessTimes {
-    /// The size and the time of each cosignature, by size.
+    /// The ledger size and the timestamp of each cosignature, sorted by size.
     marks: Vec<(u64, u64)>,
-    /// For each cosignature, the earliest time among it and all that follow it.
+    /// For each index in `marks`, the minimum timestamp from that index to the end.
     earliest_ms: Vec<u64>,
-    /// For each cosignature, the latest time among it and all that precede it.
+    /// For each index in `marks`, the maximum timestamp from the start up to that index.
     latest_ms: Vec<u64>,
 }
 
@@ -61,7 +62,7 @@ impl WitnessTimes {
 
     /// Returns an upper bound on the real time of each event. This is its timestamp, unless the clock was later set
     /// back below it or the event was cosigned earlier. `as_of_ms` is when the quorum cosigned all events.
-    pub fn latest_times(&self, events: &[(u64, Event)], as_of_ms: u64) -> Vec<u64> {
+    pub fn upper_bounds_ms(&self, events: &[(u64, Event)], as_of_ms: u64) -> Vec<u64> {
         let (mut times, mut later_ms) = (vec![0; events.len()], as_of_ms);
         for (index, (at_ms, _)) in events.iter().enumerate().rev() {
             later_ms =
@@ -71,9 +72,10 @@ impl WitnessTimes {
         times
     }
 
-    /// Reports backdated events: the event or its entries are dated long before a cosignature, from `since_ms` on, that
-    /// does not cover it. Also reports a ledger whose last event is dated in the future.
-    pub fn check(
+    /// Adds a finding for each backdated event. An event is backdated if a witness cosigned the ledger without it long
+    /// after the timestamp of the event or its entries. Cosignatures before `since_ms` are ignored. Also adds a finding
+    /// if the last event's timestamp is well after `as_of_ms`.
+    pub fn report_false_times(
         &self,
         events: &[(u64, Event)],
         as_of_ms: u64,
@@ -89,7 +91,7 @@ impl WitnessTimes {
             while let Some((index, (at_ms, event))) =
                 further.next_if(|(index, _)| *index as u64 >= *size)
             {
-                let first_ms = live_head(event).and_then(|head| head.first_time);
+                let first_ms = non_import_head(event).and_then(|head| head.first_time);
                 let at_ms = first_ms.unwrap_or(u64::MAX).min(*at_ms);
                 earliest = earliest.into_iter().chain([(at_ms, index)]).min();
             }

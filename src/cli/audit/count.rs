@@ -14,7 +14,7 @@ use super::filters::Conditions;
 use super::query::warn_if_archived;
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::terminal::{self, format_table, plain, to_json};
+use crate::terminal::{self, format_table, sanitize, to_json};
 use crate::{Error, time};
 
 /// Arguments of `tallykeep count`.
@@ -91,10 +91,10 @@ async fn fetch_counts(args: &Args) -> Result<Counts, Error> {
     Ok(all)
 }
 
-/// Formats a group as the table cells time, value and count.
+/// Formats one group of counted entries as three table cells: the time, the field's value, and the count.
 fn format_row(group: &GroupCount) -> [String; 3] {
     let value = group.value.as_ref().map_or("-", |value| value.get());
     let value = serde_json::from_str(value).unwrap_or_else(|_| value.to_owned());
     let time = group.time.map(time::format_millis).unwrap_or_default();
-    [time, plain(&value).into_owned(), group.count.to_string()]
+    [time, sanitize(&value).into_owned(), group.count.to_string()]
 }

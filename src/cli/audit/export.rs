@@ -115,7 +115,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     check_overwrite(&args.file, args.force).map_err(failed)?;
     let mut partial = PartialFile::create(&args.file).map_err(failed)?;
     let bytes = tokio::select! {
-        saved = export.save(&mut partial.file) => saved?.map_err(failed)?,
+        saved = export.save_to_file(&mut partial.file) => saved?.map_err(failed)?,
         _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "interrupted"))),
     };
     let synced = partial.file.sync_all().and_then(|()| check_overwrite(&args.file, args.force));
@@ -146,17 +146,17 @@ enum ExportError {
 impl Export {
     /// Writes the export to `file` and returns its length in bytes. An interrupted export is restarted, with at most
     /// one attempt per node.
-    async fn save(&self, file: &mut File) -> Result<io::Result<u64>, Error> {
+    async fn save_to_file(&self, file: &mut File) -> Result<io::Result<u64>, Error> {
         let mut left = self.client.nodes().count();
         loop {
             left -= 1;
-            match self.copy(file).await {
+            match self.stream_to(file).await {
                 Ok(bytes) => return Ok(Ok(bytes)),
                 Err(ExportError::NotStarted(error)) => return Err(error),
                 Err(ExportError::Write(error)) => return Ok(Err(error)),
                 Err(ExportError::Interrupted(error)) if left == 0 => {
                     let what = "no node sent the complete export; nothing was saved";
-                    return Err(Error::from_request(&error, what));
+                    return Err(Error::from_client_error(&error, what));
                 }
                 Err(ExportError::Interrupted(_)) => self.bar.reset(),
             }
@@ -169,7 +169,7 @@ impl Export {
     /// Writes the export to standard output. An interrupted export is not restarted, because the output cannot be
     /// retracted.
     async fn print(&self) -> Result<ExitCode, Error> {
-        match self.copy(&mut io::stdout()).await {
+        match self.stream_to(&mut io::stdout()).await {
             Ok(_) => self.bar.finish_and_clear(),
             Err(ExportError::NotStarted(error)) => return Err(error),
             Err(ExportError::Write(error)) if error.kind() == ErrorKind::BrokenPipe => {}
@@ -178,14 +178,14 @@ impl Export {
             }
             Err(ExportError::Interrupted(error)) => {
                 let what = "the export was interrupted; the output is incomplete";
-                return Err(Error::from_request(&error, what));
+                return Err(Error::from_client_error(&error, what));
             }
         }
         Ok(ExitCode::SUCCESS)
     }
 
     /// Streams the export from the first available node to `writer`. Returns the length in bytes.
-    async fn copy(&self, writer: &mut impl Write) -> Result<u64, ExportError> {
+    async fn stream_to(&self, writer: &mut impl Write) -> Result<u64, ExportError> {
         let begun = self.client.stream(&self.request).await;
         let stream = begun.map_err(|error| ExportError::NotStarted(error.into()))?;
         let mut export =

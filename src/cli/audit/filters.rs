@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use tallykeep_client::Filter;
 
-use crate::time::{parse_end, parse_start};
+use crate::time::{parse_range_end, parse_range_start};
 
 /// Filter conditions. An entry must meet all of them.
 #[derive(Clone, Debug, clap::Args)]
@@ -35,10 +35,10 @@ pub(crate) struct Conditions {
     /// Only entries from this time on.
     ///
     /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-    #[arg(long, value_name = "TIME", value_parser = parse_start)]
+    #[arg(long, value_name = "TIME", value_parser = parse_range_start)]
     since: Option<u64>,
     /// Only entries up to this time, in the same formats as `--since`. A date includes that whole day.
-    #[arg(long, value_name = "TIME", value_parser = parse_end)]
+    #[arg(long, value_name = "TIME", value_parser = parse_range_end)]
     until: Option<u64>,
 }
 
@@ -66,8 +66,8 @@ fn parse_detail(text: &str) -> Result<(String, String), &'static str> {
     Ok((path.to_owned(), value.to_owned()))
 }
 
-/// Parses a boolean or a plain decimal number, but only if it formats back to exactly `text`. For example, `0e12345`
-/// may be an id, and is not parsed as 0.
+/// Parses a boolean or a plain decimal number, but only if formatting the value yields exactly `text` again. For
+/// example, `0e12345` may be an id, and is not parsed as 0.
 fn parse_scalar(text: &str) -> Option<Value> {
     let value: Value = text.parse().ok()?;
     let is_plain = value.is_boolean() || value.is_number() && !text.contains('e');

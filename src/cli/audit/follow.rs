@@ -24,7 +24,7 @@ use super::query::Printer;
 use crate::Error;
 use crate::bounds::{COMMAND_PAGE_ENTRIES, FOLLOW_RETRY_INTERVAL, FOLLOW_WAIT_MAX};
 use crate::nodes::Nodes;
-use crate::terminal::{self, plain, to_json};
+use crate::terminal::{self, sanitize, to_json};
 
 /// Arguments of `tallykeep query --follow`.
 #[derive(Clone, Debug, clap::Args)]
@@ -43,7 +43,7 @@ pub(crate) struct FollowArgs {
     start: Option<Start>,
 }
 
-/// The position at which a feed starts if there is no cursor.
+/// Where `tallykeep query --follow` starts reading the feed if no cursor has been saved.
 #[derive(Clone, Copy, Debug, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 enum Start {
@@ -82,7 +82,7 @@ pub(crate) async fn run(
     };
     let (mut interrupt, mut terminate) =
         (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
-    let cursor = position.as_deref().map(load_position).transpose()?.flatten();
+    let cursor = position.as_deref().map(load_cursor).transpose()?.flatten();
     // Check this even without a cursor: the last run may have crashed while printing its first page.
     if position.is_some() && output_needs_newline() {
         terminal::print(b"\n")?;
@@ -132,7 +132,7 @@ async fn fetch_page(
             Ok(page) => return Ok(page),
             Err(error) => error,
         };
-        let said = plain(&error.to_string()).into_owned();
+        let said = sanitize(&error.to_string()).into_owned();
         match Error::from(error) {
             Error::Cluster(_) => eprintln!("cannot read the feed, trying again: {said}"),
             other => return Err(other),
@@ -141,8 +141,8 @@ async fn fetch_page(
     }
 }
 
-/// Reads the cursor from a position file. Returns `None` if the file does not exist.
-fn load_position(path: &Path) -> Result<Option<String>, Error> {
+/// Reads the saved feed cursor from the `--position` file. Returns `None` if the file does not exist.
+fn load_cursor(path: &Path) -> Result<Option<String>, Error> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -151,7 +151,7 @@ fn load_position(path: &Path) -> Result<Option<String>, Error> {
 }
 
 /// Returns a handle to standard output if it is a regular file.
-fn output_file() -> io::Result<Option<File>> {
+fn stdout_as_file() -> io::Result<Option<File>> {
     let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     Ok(output.metadata()?.is_file().then_some(output))
 }
@@ -159,7 +159,7 @@ fn output_file() -> io::Result<Option<File>> {
 /// Returns true if standard output is a file whose last line is unterminated or unreadable. The next entry must then
 /// start on a new line.
 fn output_needs_newline() -> bool {
-    let Ok(Some(output)) = output_file() else { return false };
+    let Ok(Some(output)) = stdout_as_file() else { return false };
     let is_cut = || -> io::Result<bool> {
         let Some(last) = output.metadata()?.len().checked_sub(1) else { return Ok(false) };
         let mut byte = [0];
@@ -170,14 +170,14 @@ fn output_needs_newline() -> bool {
     is_cut().unwrap_or(true)
 }
 
-/// Syncs standard output if it is a file. Without the sync, a power failure could lose entries before the saved
-/// position.
+/// Syncs standard output to disk if it is a file. Otherwise a power failure could lose printed entries that the saved
+/// cursor has already passed.
 fn sync_output() -> Result<(), Error> {
-    let synced = output_file().and_then(|file| file.map_or(Ok(()), |file| file.sync_data()));
+    let synced = stdout_as_file().and_then(|file| file.map_or(Ok(()), |file| file.sync_data()));
     synced.map_err(|source| Error::Write { path: "standard output".into(), source })
 }
 
-/// A pending replacement of the position file.
+/// A pending replacement of the `--position` file, which stores the cursor at which to resume the feed.
 struct PositionFile<'a> {
     path: &'a Path,
     partial: PartialFile,

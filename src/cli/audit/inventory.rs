@@ -56,12 +56,13 @@ impl ClusterLogs {
         Ok(Self { client, logs })
     }
 
-    /// Returns a predicate that is true if an entry with the given timestamp (ms since the Unix epoch) has expired. The
-    /// predicate uses the cluster's confirmed clock, its legal holds, and any shorter retention that applied earlier.
+    /// Returns a predicate that is true if an entry with the given timestamp (Unix time in ms) has expired. The
+    /// predicate considers the confirmed time on the cluster's clock, the legal holds, and any shorter retention period
+    /// that applied earlier.
     ///
     /// # Errors
     /// If the ledger, the clock or the holds cannot be read.
-    pub async fn expiry_predicate(&self) -> Result<impl Fn(u64) -> bool + use<>, Error> {
+    pub async fn fetch_expiry_predicate(&self) -> Result<impl Fn(u64) -> bool + use<>, Error> {
         let (mut until_ms, mut retention_ms) = (0, u64::MAX);
         let note = |event: Event| {
             let next_ms = event.details["retentionMs"].as_u64();
@@ -88,7 +89,7 @@ impl ClusterLogs {
     ///
     /// # Errors
     /// If no node sends a complete export.
-    pub async fn entry_ids(
+    pub async fn fetch_entry_ids(
         &self,
         object: &str,
         times_ms: RangeInclusive<u64>,

@@ -8,7 +8,7 @@ use tallykeep_primitives::bounded::{Name, TimeMs};
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::target::parse_segment;
-use crate::terminal::{format_table, plain, to_json};
+use crate::terminal::{format_table, sanitize, to_json};
 use crate::{Endpoints, Error, time};
 
 const PATH: [&str; 2] = ["admin", "holds"];
@@ -37,12 +37,12 @@ enum Command {
         /// Keep entries from this time on; by default all of them.
         ///
         /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-        #[arg(long, value_name = "TIME", value_parser = time::parse_start)]
+        #[arg(long, value_name = "TIME", value_parser = time::parse_range_start)]
         since: Option<u64>,
         /// Keep entries up to this time, in the same formats; by default also all later ones.
         ///
         /// A date includes that whole day.
-        #[arg(long, value_name = "TIME", value_parser = time::parse_end)]
+        #[arg(long, value_name = "TIME", value_parser = time::parse_range_end)]
         until: Option<u64>,
     },
     /// End a hold. Entries that are past their retention then expire within an hour.
@@ -84,7 +84,7 @@ fn format_holds(holds: &[LegalHold]) -> String {
     let mut rows = vec![["NAME", "FROM", "TO", "REASON"].map(String::from)];
     rows.extend(holds.iter().map(|hold| {
         let LegalHold { name, reason, start_time, end_time } = hold;
-        let text = |text: &str| plain(text).into_owned();
+        let text = |text: &str| sanitize(text).into_owned();
         [text(name), time::format_millis(*start_time), time::format_millis(*end_time), text(reason)]
     }));
     format_table(&rows)

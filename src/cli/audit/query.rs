@@ -14,7 +14,7 @@ use super::follow::{self, FollowArgs};
 use crate::bounds::{COMMAND_CELL_COLUMNS, COMMAND_PAGE_ENTRIES};
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::terminal::{self, Table, plain, to_json, truncate};
+use crate::terminal::{self, Table, sanitize, to_json, truncate};
 use crate::{Error, time};
 
 /// Arguments of `tallykeep query`.
@@ -58,7 +58,7 @@ pub struct Args {
 /// # Errors
 /// If the cluster rejects the query, no node responds in time, or the output cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let mut printer = if args.json { Printer::Lines } else { Printer::table(args.wide) };
+    let mut printer = if args.json { Printer::Lines } else { Printer::new_table(args.wide) };
     if args.following.follow {
         let (binding, filter) = (args.target.binding.as_deref(), args.filters.to_filter());
         return follow::run(args.following, &args.nodes, binding, filter, printer).await;
@@ -82,7 +82,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         match page.cursor {
             None => return Ok(ExitCode::SUCCESS),
             Some(more) if left == 0 => {
-                eprintln!("there are more: --all, or --cursor {}", plain(&more));
+                eprintln!("there are more: --all, or --cursor {}", sanitize(&more));
                 return Ok(ExitCode::SUCCESS);
             }
             more => query.cursor = more,
@@ -104,7 +104,8 @@ pub(crate) enum Printer {
     Lines,
     Table {
         table: Table<7>,
-        /// The header. It is printed with the first page, so that both have the same column widths.
+        /// The table's header row, until it is printed. It is printed with the first page, so that the header and the
+        /// page have the same column widths.
         head: Option<[&'static str; 7]>,
         /// Maximum width of a cell, in terminal columns.
         cell: usize,
@@ -112,7 +113,7 @@ pub(crate) enum Printer {
 }
 
 impl Printer {
-    fn table(wide: bool) -> Self {
+    fn new_table(wide: bool) -> Self {
         let head = ["TIME", "ID", "TYPE", "ACTION", "USER", "IP", "DETAILS"];
         let cell = if wide { usize::MAX } else { COMMAND_CELL_COLUMNS };
         Self::Table { table: Table::new(), head: Some(head), cell }
@@ -168,7 +169,7 @@ fn format_row(entry: &RawValue, width: usize) -> [String; 7] {
     let [id, kind, action, user, ip] =
         [columns.id, columns.r#type, columns.action, columns.user_id, columns.ip].map(text);
     [timestamp, id, kind, action, user, ip, details]
-        .map(|cell| cell.map_or("-".into(), |cell| truncate(&plain(&cell), width).into_owned()))
+        .map(|cell| cell.map_or("-".into(), |cell| truncate(&sanitize(&cell), width).into_owned()))
 }
 
 #[cfg(test)]
@@ -192,7 +193,7 @@ mod tests {
         let id = "01a208b0-f3da-7000-8000-d7a1c3587c45";
         let hostile = r"\u{1b}[2J\nroot";
         assert_eq!(
-            Printer::table(false).format_page(&page),
+            Printer::new_table(false).format_page(&page),
             [
                 row(["TIME", "ID", "TYPE", "ACTION", "USER", "IP", "DETAILS"]),
                 row(["2021-10-18T12:00:00.007Z", id, "t", "a", "u", "::1", r#"{"n":1.0}"#]),
@@ -213,7 +214,7 @@ mod tests {
     fn long_cells_are_cut_unless_they_are_wanted() {
         let long = format!(r#"{{"details":{{"t":"{}"}}}}"#, "x".repeat(100));
         let page = entries(&[&long]);
-        assert!(Printer::table(false).format_page(&page).ends_with("xxx…\n"));
-        assert!(Printer::table(true).format_page(&page).ends_with("xxx\"}\n"));
+        assert!(Printer::new_table(false).format_page(&page).ends_with("xxx…\n"));
+        assert!(Printer::new_table(true).format_page(&page).ends_with("xxx\"}\n"));
     }
 }

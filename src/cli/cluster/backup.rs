@@ -93,10 +93,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 /// Downloads a backup from the first available node into the file. Does not fail over once a node has started sending.
 async fn download(client: &Client, file: File) -> Result<io::Result<BackupInfo>, Error> {
     let stream = client.stream(&Request::get(["admin", "backup"])).await?;
-    let bar = transfer_bar(stream.length().unwrap_or_default());
+    let bar = transfer_progress_bar(stream.length().unwrap_or_default());
     let chunks = to_byte_stream(stream.stall_timeout(STREAM_STALL_TIMEOUT));
     let from = SyncIoBridge::new(StreamReader::new(chunks));
-    let received = tokio::task::spawn_blocking(move || receive(TeeReader { from, to: file, bar }));
+    let received =
+        tokio::task::spawn_blocking(move || verify_and_save(TeeReader { from, to: file, bar }));
     Ok(received.await.map_err(io::Error::other).flatten())
 }
 
@@ -112,10 +113,10 @@ fn to_byte_stream(
     }))
 }
 
-/// Reads and verifies the whole backup, and so copies it into the file.
-fn receive(copied: TeeReader<impl Read>) -> io::Result<BackupInfo> {
-    let (file, bar) = (copied.to.try_clone()?, copied.bar.clone());
-    let (contents, id) = verify(BufReader::new(copied))?;
+/// Reads and verifies the whole backup, while the reader copies it into the output file. Then syncs the file.
+fn verify_and_save(tee: TeeReader<impl Read>) -> io::Result<BackupInfo> {
+    let (file, bar) = (tee.to.try_clone()?, tee.bar.clone());
+    let (contents, id) = verify(BufReader::new(tee))?;
     file.sync_all()?;
     Ok((contents, id, bar.position()))
 }
@@ -137,7 +138,7 @@ impl<R: Read> Read for TeeReader<R> {
 }
 
 /// Creates a progress bar for transferring `bytes` bytes.
-pub fn transfer_bar(bytes: u64) -> ProgressBar {
+pub fn transfer_progress_bar(bytes: u64) -> ProgressBar {
     let template = "{bar:40} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}";
     progress_bar(template, Some(bytes)).with_finish(ProgressFinish::AndClear)
 }

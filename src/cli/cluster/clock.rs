@@ -28,7 +28,7 @@ enum Command {
     Show,
     /// Set the cluster's clock to the nodes' wall clocks, forward or back. Correct the wall clocks first.
     ///
-    /// This deletes nothing: after a step forward, deletion waits for `confirm`.
+    /// This deletes nothing: after the clock is set forward, expired entries are kept until `tallykeep clock confirm`.
     Set,
     /// Confirm that the cluster's clock is correct. Entries that have expired according to it are then deleted.
     Confirm {

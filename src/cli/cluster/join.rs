@@ -37,7 +37,7 @@ impl SetupClient {
     }
 
     /// Returns true if a node responds to `GET /{probe}` with success before the timeout.
-    pub async fn passes_probe(&self, probe: &str) -> bool {
+    pub async fn passes_health_check(&self, probe: &str) -> bool {
         let response = self.0.call(&Request::get([probe])).await;
         response.and_then(|response| response.json::<IgnoredAny>()).is_ok()
     }
@@ -49,7 +49,7 @@ impl SetupClient {
     pub async fn create_join_command(&self, request: &NewJoinToken) -> Result<String, Error> {
         let created = self.post(&["admin", "join-tokens"], request).await;
         let JoinTokenResponse { address, token, .. } = created
-            .map_err(|error| Error::from_request(&error, "no node created a token in time"))?;
+            .map_err(|error| Error::from_client_error(&error, "no node created a token in time"))?;
         // A shell would expand the brackets of an IPv6 address.
         let quote = if address.starts_with('[') { "'" } else { "" };
         Ok(format!("tallykeep join {quote}{address}{quote} {token}"))
@@ -59,8 +59,8 @@ impl SetupClient {
     ///
     /// # Errors
     /// [`Error::Rejected`] if the token was not consumed. After any other error, it may have been consumed.
-    pub async fn admit(&self, candidate: &Candidate) -> Result<Admission, Error> {
-        self.post(&["admin", "join"], candidate).await.map_err(|error| join_error(&error))
+    pub async fn request_admission(&self, candidate: &Candidate) -> Result<Admission, Error> {
+        self.post(&["admin", "join"], candidate).await.map_err(|error| to_join_error(&error))
     }
 
     /// Waits up to `timeout` until the candidate is promoted to voter. Returns a table of the members.
@@ -85,7 +85,7 @@ impl SetupClient {
                         "the cluster cannot reach this machine at {}: check the firewall and --address",
                         candidate.peer
                     )),
-                    _ => join_error(&error),
+                    _ => to_join_error(&error),
                 });
             }
             sleep(PROMOTE_INTERVAL).await;
@@ -101,13 +101,13 @@ impl SetupClient {
     }
 }
 
-fn join_error(error: &tallykeep_client::Error) -> Error {
+fn to_join_error(error: &tallykeep_client::Error) -> Error {
     match error.code().and_then(Code::parse) {
         Some(Code::Unauthenticated) => Error::Rejected(
             "the join token is wrong, has expired or was revoked: get a new one from `tallykeep members join-token` on a \
              machine of the cluster"
                 .to_owned(),
         ),
-        _ => Error::from_request(error, "the cluster did not respond in time"),
+        _ => Error::from_client_error(error, "the cluster did not respond in time"),
     }
 }

@@ -21,8 +21,8 @@ use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
 use crate::terminal::{format_table, to_json};
 use crate::{Endpoints, Error};
 
-/// How long to wait for the other nodes after the first node has responded. It is longer than a node waits for an
-/// unresponsive peer.
+/// How long to wait for the other nodes after the first node has responded. This timeout is longer than the time that a
+/// node waits for an unresponsive peer.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `tallykeep members`.
@@ -121,7 +121,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
         Command::Remove { id, unsafe_without_quorum } => {
             let remove = Change::Remove { id: *id, force: *unsafe_without_quorum };
-            send_change(&client, &remove).await.map_err(change_error)?
+            send_change(&client, &remove).await.map_err(to_command_error)?
         }
         Command::Replace { old, new } => {
             add_learner(&client, new).await?;
@@ -129,7 +129,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
         Command::TransferLeader { id } => {
             let lead = Change::Lead { id: *id };
-            send_change(&client, &lead).await.map_err(change_error)?
+            send_change(&client, &lead).await.map_err(to_command_error)?
         }
     };
     print!("{table}");
@@ -155,16 +155,16 @@ async fn promote(client: &Client, new: &NewNode, old: Option<u64>) -> Result<Str
 async fn apply_with_retry(
     client: &Client,
     change: &Change,
-    passing: Code,
+    retry_on: Code,
     timeout: Duration,
 ) -> Result<String, Error> {
     let deadline = Instant::now() + timeout;
     loop {
         match send_change(client, change).await {
-            Err(error) if error.code() == Some(passing.as_str()) && Instant::now() < deadline => {
+            Err(error) if error.code() == Some(retry_on.as_str()) && Instant::now() < deadline => {
                 sleep(CLIENT_RETRY_INTERVAL).await;
             }
-            taken => return taken.map_err(change_error),
+            taken => return taken.map_err(to_command_error),
         }
     }
 }
@@ -182,7 +182,7 @@ async fn send_change(client: &Client, change: &Change) -> tallykeep_client::Resu
     Ok(format_members(&changed.members))
 }
 
-fn change_error(error: tallykeep_client::Error) -> Error {
+fn to_command_error(error: tallykeep_client::Error) -> Error {
     let what = match error.may_be_carried_out() {
         true => {
             "the change is not confirmed, and may still be applied once a majority of the nodes responds: \
@@ -190,13 +190,13 @@ fn change_error(error: tallykeep_client::Error) -> Error {
         }
         false => "no node accepted the change in time; nothing was changed",
     };
-    Error::from_request(&error, what)
+    Error::from_client_error(&error, what)
 }
 
 /// Returns a table of the nodes in the newest committed member list. Lists from removed nodes are ignored, because they
 /// may be stale.
 async fn list_members(client: &Client) -> Result<String, Error> {
-    let views = fetch_views(client).await?;
+    let views = fetch_cluster_views(client).await?;
     let members = views.iter().filter(|view| !view.removed);
     // A newer list has a greater value.
     let age = |view: &View| (view.membership.term, view.membership.index);
@@ -215,7 +215,7 @@ async fn list_members(client: &Client) -> Result<String, Error> {
 }
 
 /// Fetches the cluster status from every node that responds promptly, and waits for at least one node.
-async fn fetch_views(client: &Client) -> Result<Vec<View>, Error> {
+async fn fetch_cluster_views(client: &Client) -> Result<Vec<View>, Error> {
     let request = Request::get(["admin", "cluster"]);
     loop {
         let ask = async |node: Client| node.call(&request).await?.json::<View>();
@@ -236,7 +236,7 @@ async fn fetch_views(client: &Client) -> Result<Vec<View>, Error> {
         let response =
             client.call(&request).await.and_then(|response| response.json::<IgnoredAny>());
         response.map_err(|error| {
-            Error::from_request(&error, "no node reported the cluster's status")
+            Error::from_client_error(&error, "no node reported the cluster's status")
         })?;
     }
 }

@@ -18,7 +18,7 @@ use crate::bounds::COMMAND_CELL_COLUMNS;
 use crate::error::format_error;
 use crate::nodes::Nodes;
 use crate::target::parse_segment;
-use crate::terminal::{self, Table, format_table, plain, to_json, truncate};
+use crate::terminal::{self, Table, format_table, sanitize, to_json, truncate};
 use crate::{Error, time};
 
 /// Arguments of `tallykeep objects`.
@@ -62,10 +62,11 @@ enum Command {
     Limiter {
         #[command(flatten)]
         object: Object,
-        /// The identifier (default: the name's part after the type).
+        /// The identifier. By default, the part of the limiter's name `type:identifier` after the type.
         #[arg(long)]
         identifier: Option<String>,
-        /// The type whose policy applies (default: the name's part before the identifier).
+        /// The type whose policy applies. By default, the part of the limiter's name `type:identifier` before the
+        /// identifier.
         #[arg(long = "type", value_name = "TYPE")]
         kind: Option<String>,
     },
@@ -142,7 +143,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             let response = context.client.call(&Request::get(["admin", "bindings"])).await?;
             for Binding { name, .. } in response.json::<Bindings>()?.bindings {
                 if !args.json {
-                    terminal::print(format!("{}:\n", plain(&name)).as_bytes())?;
+                    terminal::print(format!("{}:\n", sanitize(&name)).as_bytes())?;
                 }
                 context.print_objects(&name, &prefix, pages.clone()).await?;
             }
@@ -150,7 +151,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Get { object, pages } => {
             let mut is_first = true;
             context
-                .print_pages(&Request::get(object.path("objects")), pages, |response| {
+                .print_pages(&Request::get(object.path_segments("objects")), pages, |response| {
                     let ObjectDetails { object, storage, cursor } = response.json()?;
                     let head = if is_first { format_header(&object) } else { String::new() };
                     is_first = false;
@@ -159,7 +160,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 .await?;
         }
         Command::Limiter { object, identifier, kind } => {
-            let get = Request::get(object.path("limiters"))
+            let get = Request::get(object.path_segments("limiters"))
                 .parameters([("identifier", identifier), ("type", kind)]);
             let response = context.client.call(&get).await?;
             let limiter: Limiter = response.json()?;
@@ -172,7 +173,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 
 impl Object {
     /// Returns the segments of the object's admin API path. `resource` is `objects` or `limiters`.
-    fn path<'a>(&'a self, resource: &'a str) -> [&'a str; 5] {
+    fn path_segments<'a>(&'a self, resource: &'a str) -> [&'a str; 5] {
         let (by, which) = match (&self.name, &self.id) {
             (Some(name), _) => ("name", name),
             (None, Some(id)) => ("id", id),
@@ -205,20 +206,20 @@ impl Context {
         .await
     }
 
-    /// Fetches pages and prints them. `read` returns the text of a page, its number of items, and the cursor of the
-    /// next page.
+    /// Fetches pages and prints them. `format_page` returns the text of a page, its number of items, and the cursor of
+    /// the next page.
     async fn print_pages(
         &self,
         list: &Request,
         pages: Pages,
-        mut read: impl FnMut(&Response) -> Result<(String, usize, Option<String>), Error>,
+        mut format_page: impl FnMut(&Response) -> Result<(String, usize, Option<String>), Error>,
     ) -> Result<(), Error> {
         let mut left = if pages.all { u64::MAX } else { pages.limit };
         let mut cursor = pages.cursor;
         loop {
             let page = list.clone().parameter("limit", left.min(OBJECTS_LIMIT_MAX as u64));
             let response = self.client.call(&page.parameters([("cursor", cursor)])).await?;
-            let (text, count, next) = read(&response)?;
+            let (text, count, next) = format_page(&response)?;
             left = left.saturating_sub(count as u64);
             if !terminal::print_response(&response, self.as_json, || text)? {
                 return Ok(());
@@ -281,22 +282,22 @@ fn format_bindings(bindings: &[Binding]) -> String {
     let mut rows = vec![head.map(str::to_owned)];
     rows.extend(bindings.iter().map(|binding| {
         [
-            plain(&binding.name).into_owned(),
-            plain(&binding.class).into_owned(),
+            sanitize(&binding.name).into_owned(),
+            sanitize(&binding.class).into_owned(),
             binding.objects.to_string(),
             binding.bytes.to_string(),
-            number(binding.objects_max),
-            number(binding.object_bytes_max),
+            format_count(binding.objects_max),
+            format_count(binding.object_bytes_max),
         ]
     }));
     format_table(&rows)
 }
 
 fn object_cells(object: &api::Object) -> [String; 6] {
-    let name = object.name.as_deref().map_or_else(|| "-".into(), plain);
+    let name = object.name.as_deref().map_or_else(|| "-".into(), sanitize);
     [
         truncate(&name, COMMAND_CELL_COLUMNS).into_owned(),
-        plain(&object.id).into_owned(),
+        sanitize(&object.id).into_owned(),
         object.keys.to_string(),
         object.bytes.to_string(),
         format_quota_use(object),
@@ -317,7 +318,7 @@ fn format_header(object: &api::Object) -> String {
     let head = format_table(&[
         pair("name", name),
         pair("id", id),
-        pair("class", plain(&object.class).into_owned()),
+        pair("class", sanitize(&object.class).into_owned()),
         pair("keys", keys),
         pair("bytes", bytes),
         pair("used", used),
@@ -328,14 +329,14 @@ fn format_header(object: &api::Object) -> String {
 
 fn format_storage(storage: &[Row]) -> String {
     let rows = storage.iter().map(|Row { key, value }| {
-        let value = plain(value.get());
-        [plain(key).into_owned(), truncate(&value, 2 * COMMAND_CELL_COLUMNS).into_owned()]
+        let value = sanitize(value.get());
+        [sanitize(key).into_owned(), truncate(&value, 2 * COMMAND_CELL_COLUMNS).into_owned()]
     });
     format_table(&rows.collect::<Vec<_>>())
 }
 
 fn format_limiter(limiter: &Limiter) -> String {
-    let text = |text: &Option<String>| plain(text.as_deref().unwrap_or("-")).into_owned();
+    let text = |text: &Option<String>| sanitize(text.as_deref().unwrap_or("-")).into_owned();
     let rows = [
         ["identifier".to_owned(), text(&limiter.identifier)],
         ["type".to_owned(), text(&limiter.r#type)],
@@ -346,10 +347,10 @@ fn format_limiter(limiter: &Limiter) -> String {
         vec![["LIMIT", "COUNT", "OF POLICY", "REMAINING", "ALL AVAILABLE"].map(str::to_owned)];
     limits.extend(limiter.limits.iter().map(|limit| {
         [
-            plain(&limit.rule).into_owned(),
+            sanitize(&limit.rule).into_owned(),
             limit.count.to_string(),
-            number(limit.limit),
-            number(limit.remaining),
+            format_count(limit.limit),
+            format_count(limit.remaining),
             limit.reset_time.map_or_else(|| "-".to_owned(), time::format_millis),
         ]
     }));
@@ -363,11 +364,11 @@ fn format_top_limiters(since_ms: u64, limiters: &[TopLimiter]) -> String {
             true => one.refused.to_string(),
             false => format!("{}-{}", one.refused_min, one.refused),
         };
-        let name = plain(one.name.as_deref().unwrap_or(&one.id)).into_owned();
-        let identifier = plain(&one.identifier);
+        let name = sanitize(one.name.as_deref().unwrap_or(&one.id)).into_owned();
+        let identifier = sanitize(&one.identifier);
         [
             denials,
-            plain(&one.binding).into_owned(),
+            sanitize(&one.binding).into_owned(),
             truncate(&name, COMMAND_CELL_COLUMNS).into_owned(),
             truncate(&identifier, COMMAND_CELL_COLUMNS).into_owned(),
         ]
@@ -375,7 +376,7 @@ fn format_top_limiters(since_ms: u64, limiters: &[TopLimiter]) -> String {
     format!("since {}\n{}", time::format_millis(since_ms), format_table(&rows))
 }
 
-fn number(number: Option<u64>) -> String {
+fn format_count(number: Option<u64>) -> String {
     number.map_or_else(|| "-".to_owned(), |number| number.to_string())
 }
 

@@ -14,7 +14,7 @@ use tallykeep_primitives::error::Code;
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::status;
-use crate::terminal::{self, agrees, format_table, plain, to_json};
+use crate::terminal::{self, ask_confirmation, format_table, sanitize, to_json};
 use crate::{Endpoints, Error};
 
 const PATH: [&str; 2] = ["admin", "settings"];
@@ -52,7 +52,8 @@ struct Set {
     /// How long usage statements are kept.
     #[arg(long, value_name = "SPAN", group = "change")]
     usage_retention: Option<DurationMs<RetentionMs>>,
-    /// Lock both retentions: they can only be lengthened from now on. This cannot be undone.
+    /// Lock the retention periods of audit entries and usage statements, so that they can only be lengthened. This
+    /// cannot be undone.
     #[arg(long, group = "change")]
     lock_retention: bool,
     /// Where finished days of the audit log are written: `file:///folder`, `s3://bucket/prefix`, or `none`.
@@ -123,7 +124,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Applies a settings change. Sends it without confirmation first, so that the operator sees what it would delete.
+/// Applies a settings change. The request is first sent unconfirmed, so that the operator sees which entries the change
+/// would delete.
 async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Response, Error> {
     let quota = QuotaChange {
         object_bytes_max: set.object_bytes_max.map(|max| max.0),
@@ -151,8 +153,8 @@ async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Res
         return Ok(response);
     }
     let said = problem["detail"].as_str().and_then(|detail| detail.split(HOW_TO_CONFIRM).next());
-    eprintln!("{}", plain(said.unwrap_or_default()));
-    if !set.yes && !agrees() {
+    eprintln!("{}", sanitize(said.unwrap_or_default()));
+    if !set.yes && !ask_confirmation() {
         return Err(Error::Rejected("nothing was changed: confirm with --yes".to_owned()));
     }
     send(&SettingsChange { confirm: true, ..change }).await
@@ -161,7 +163,8 @@ async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Res
 /// Formats the settings as a table, with the names that a configuration file uses.
 fn format_settings(settings: &Settings) -> String {
     let limit = |max: Option<u64>| max.map_or("none".to_owned(), |max| max.to_string());
-    let row = |name: &str, value: String| [plain(name).into_owned(), plain(&value).into_owned()];
+    let row =
+        |name: &str, value: String| [sanitize(name).into_owned(), sanitize(&value).into_owned()];
     let mut rows = vec![
         row("revision", settings.revision.to_string()),
         row("retention", format_ms(settings.retention_ms)),

@@ -16,7 +16,7 @@ use tallykeep_client::{Client, Request as Call, Stream};
 use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
 
 use crate::bounds::{COMMAND_TIMEOUT, TAIL_LINE_BYTES_MAX, TAIL_RETRY_INTERVAL};
-use crate::terminal::{self, plain};
+use crate::terminal::{self, sanitize};
 use crate::{Endpoints, Error, time};
 
 /// Maximum number of events that are queued for printing.
@@ -60,7 +60,7 @@ struct Dropped {
 
 /// An update from a node's stream.
 enum Update {
-    /// The JSON of a request.
+    /// The JSON record of a request that the node has completed.
     Request(String),
     /// A notice for the user: the node's URL, and the message.
     Notice(String, String),
@@ -85,7 +85,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     // The streams end when this function returns and drops them.
     let mut streams = JoinSet::new();
     for (node, client) in client.nodes() {
-        streams.spawn(follow_node(node.to_owned(), client, call.clone(), sender.clone()));
+        streams.spawn(tail_node(node.to_owned(), client, call.clone(), sender.clone()));
     }
     drop(sender);
     let mut left = args.limit.unwrap_or(u64::MAX);
@@ -97,7 +97,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 Err(error) => return Err(Error::Cluster(format!("malformed event: {error}"))),
             },
             Update::Notice(node, what) => {
-                eprintln!("tallykeep: {node}: {}", plain(&what));
+                eprintln!("tallykeep: {node}: {}", sanitize(&what));
                 continue;
             }
             Update::Failed(error) => return Err(error),
@@ -112,7 +112,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 
 /// Streams events from one node, and reconnects as needed, until the receiver is dropped or the node rejects the
 /// request.
-async fn follow_node(node: String, client: Client, call: Call, sender: mpsc::Sender<Update>) {
+async fn tail_node(node: String, client: Client, call: Call, sender: mpsc::Sender<Update>) {
     let notice = |what: String| Update::Notice(node.clone(), what);
     let mut is_lost = false;
     loop {
@@ -217,13 +217,13 @@ fn format_request(request: &TailedRequest) -> String {
     let TailedRequest { time, node, method, endpoint, status, duration_ms, .. } = request;
     let took = Duration::from_secs_f64(duration_ms.clamp(0.0, 1e9) / 1000.0);
     let mut line = format!("{}  {node}  {status}  {took:.1?}  ", time::format_millis(*time));
-    line.push_str(&plain(&format!("{method} {endpoint}")));
+    line.push_str(&sanitize(&format!("{method} {endpoint}")));
     let object = request.name.as_ref().or(request.id.as_ref());
     let parts =
         [request.binding.as_ref(), request.class.as_ref(), object, request.identifier.as_ref()];
     for part in parts.into_iter().flatten() {
         line.push_str("  ");
-        line.push_str(&plain(part));
+        line.push_str(&sanitize(part));
     }
     line
 }

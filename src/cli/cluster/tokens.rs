@@ -17,7 +17,7 @@ use tallykeep_primitives::bounded::Name;
 use tallykeep_primitives::scopes::Scopes;
 
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::terminal::{format_table, plain, print_value, to_json};
+use crate::terminal::{format_table, print_value, sanitize, to_json};
 use crate::{Endpoints, Error, time};
 
 const PATH: [&str; 2] = ["admin", "tokens"];
@@ -168,7 +168,11 @@ async fn revoke(client: &Client, id_or_name: &str, as_json: bool) -> Result<(), 
     for Token { id, name, .. } in found {
         let delete = Request::delete(PATH.into_iter().chain([id.as_str()]));
         let response: DeleteResponse = client.call(&delete).await?.json()?;
-        print_value(&response, as_json, &format!("the token {} ({id}) is revoked\n", plain(name)));
+        print_value(
+            &response,
+            as_json,
+            &format!("the token {} ({id}) is revoked\n", sanitize(name)),
+        );
     }
     Ok(())
 }
@@ -213,14 +217,14 @@ fn format_tokens(tokens: &[Token]) -> String {
     let mut rows = vec![heading.map(String::from)];
     let any = |list: Vec<String>| if list.is_empty() { "any".to_owned() } else { list.join(",") };
     rows.extend(tokens.iter().map(|token| {
-        let prefixes = token.name_prefixes.iter().map(|prefix| format!("{}*", plain(prefix)));
+        let prefixes = token.name_prefixes.iter().map(|prefix| format!("{}*", sanitize(prefix)));
         [
-            plain(&token.id).into_owned(),
-            plain(&token.name).into_owned(),
+            sanitize(&token.id).into_owned(),
+            sanitize(&token.name).into_owned(),
             token.scopes.names().collect::<Vec<_>>().join(","),
-            any(token.bindings.iter().map(|binding| plain(binding).into_owned()).collect()),
+            any(token.bindings.iter().map(|binding| sanitize(binding).into_owned()).collect()),
             any(prefixes.collect()),
-            token.tenant.as_deref().map_or("-".to_owned(), |tenant| plain(tenant).into_owned()),
+            token.tenant.as_deref().map_or("-".to_owned(), |tenant| sanitize(tenant).into_owned()),
             time::format_seconds(token.created_time),
             token.expires_time.map_or("never".to_owned(), time::format_seconds),
             token.requests_per_second.map_or("-".to_owned(), |rate| rate.to_string()),
@@ -276,7 +280,7 @@ mod tests {
         let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode, SECRET_MODE);
         let text = std::fs::read_to_string(&path).unwrap();
-        assert_eq!(secret::parse_id(text.trim_end()), Some(OPERATOR));
+        assert_eq!(secret::parse_token_id(text.trim_end()), Some(OPERATOR));
         // Nothing is overwritten.
         assert!(matches!(create_operator_token(&path), Err(Error::Write { .. })));
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);

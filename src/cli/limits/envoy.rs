@@ -19,7 +19,7 @@ pub(crate) struct EnvoyImport {
     pub(crate) domains: Domains,
     /// One message for each feature that policies cannot express, including what happens instead.
     pub(crate) unsupported: Vec<String>,
-    /// The paths of all nodes, with their keys and values.
+    /// The paths of the descriptors that have been imported so far, including keys and values, to detect duplicates.
     seen: BTreeSet<String>,
 }
 
@@ -108,11 +108,11 @@ impl EnvoyImport {
             self.domains.domains.push(name);
         }
         let top = DescriptorType::from_domain(domain.as_bytes());
-        descriptors.iter().flatten().try_for_each(|node| self.add_node(&top, node))
+        descriptors.iter().flatten().try_for_each(|node| self.add_descriptor(&top, node))
     }
 
     /// Adds a descriptor node and its descendants.
-    fn add_node(&mut self, parent: &DescriptorType, node: &Node) -> Result<(), String> {
+    fn add_descriptor(&mut self, parent: &DescriptorType, node: &Node) -> Result<(), String> {
         let (key, value) = (node.key.as_bytes(), node.value.as_deref().unwrap_or_default());
         let is_shared = node.share_threshold == Some(true);
         let type_ = match value {
@@ -150,12 +150,12 @@ impl EnvoyImport {
             }
         }
         self.unsupported.extend(lost.into_iter().map(|why| format!("{type_}: {why}")));
-        below.iter().try_for_each(|node| self.add_node(&type_, node))
+        below.iter().try_for_each(|node| self.add_descriptor(&type_, node))
     }
 }
 
 impl Node {
-    /// Returns a message for each feature of this node that a policy cannot express.
+    /// Returns a message for each feature of this Envoy descriptor that a policy cannot express.
     fn unsupported_features(&self) -> Vec<&'static str> {
         let replaces = self.rate_limit.as_ref().and_then(|limit| limit.replaces.as_ref());
         let has_metadata = self.metadata.as_ref().is_some_and(|metadata| !metadata.is_empty());
@@ -184,7 +184,10 @@ impl RateLimit {
             )),
             (Some(unit), false) => {
                 let name = self.name.clone().filter(|name| !name.is_empty());
-                Ok(Some(Limit { name, ..unit.limit(self.requests_per_unit.unwrap_or(0).into()) }))
+                Ok(Some(Limit {
+                    name,
+                    ..unit.to_limit(self.requests_per_unit.unwrap_or(0).into())
+                }))
             }
         }
     }

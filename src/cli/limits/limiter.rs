@@ -123,7 +123,7 @@ impl Limiter {
 /// # Errors
 /// If the cluster rejects the check, or no node responds in time.
 pub async fn check(args: Check) -> Result<ExitCode, Error> {
-    let (response, as_json) = count(args, "check", Body::default()).await?;
+    let (response, as_json) = send_check(args, "check", Body::default()).await?;
     print_decision(&response, &response.decision()?, as_json, None)
 }
 
@@ -132,7 +132,7 @@ pub async fn check(args: Check) -> Result<ExitCode, Error> {
 /// # Errors
 /// See [`check`].
 pub async fn charge(args: Check) -> Result<ExitCode, Error> {
-    let (response, as_json) = count(args, "charge", Body::default()).await?;
+    let (response, as_json) = send_check(args, "charge", Body::default()).await?;
     print_decision(&response, &response.decision()?, as_json, None)
 }
 
@@ -144,13 +144,17 @@ pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let Reserve { check, ttl, charge_on_expiry } = args;
     let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
     let body = Body { ttl_ms: ttl, on_expiry, ..Body::default() };
-    let (response, as_json) = count(check, "reserve", body).await?;
+    let (response, as_json) = send_check(check, "reserve", body).await?;
     let reserved = response.reserved()?;
     print_decision(&response, &reserved.decision, as_json, reserved.reservation)
 }
 
 /// Sends a check to an endpoint. Returns the response, and whether to print it as JSON.
-async fn count(args: Check, endpoint: &str, body: Body<'_>) -> Result<(Response, bool), Error> {
+async fn send_check(
+    args: Check,
+    endpoint: &str,
+    body: Body<'_>,
+) -> Result<(Response, bool), Error> {
     let Check { limiter, limits, cost } = args;
     let config = (!limits.is_empty()).then(|| Limits::new(limits));
     let config = config.transpose().map_err(Error::Rejected)?;
@@ -225,7 +229,7 @@ fn format_decision(decision: &Decision) -> String {
         vec![["LIMIT", "ALLOWED", "REMAINING", "ALL AVAILABLE", "RETRY AFTER"].map(str::to_owned)];
     limits.extend(decision.limits.iter().map(|limit| {
         [
-            terminal::plain(limit.name.as_deref().unwrap_or("-")).into_owned(),
+            terminal::sanitize(limit.name.as_deref().unwrap_or("-")).into_owned(),
             allowed(limit.allowed).to_owned(),
             format!("{} of {}", limit.remaining, limit.limit),
             time::format_millis(limit.reset_time_ms),

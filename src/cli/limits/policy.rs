@@ -20,7 +20,7 @@ use super::envoy::{EnvoyImport, format_change};
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::clock;
 use crate::target::parse_segment;
-use crate::terminal::{format_table, plain, print_value, to_json};
+use crate::terminal::{format_table, print_value, sanitize, to_json};
 use crate::{Endpoints, Error, exit, time};
 
 /// Arguments of `tallykeep policy`.
@@ -106,7 +106,7 @@ enum Command {
     },
     /// Show which limits apply to an identifier, and why.
     Explain(IdentifierArgs),
-    /// Make the policies of Envoy's domains equal to configuration files of envoyproxy/ratelimit.
+    /// Replace the policies of Envoy's domains with those in configuration files of envoyproxy/ratelimit.
     ///
     /// All policies change atomically. Policies of these domains that are not in the files are removed. If the files
     /// use features that policies cannot express, these are listed, nothing is changed, and the exit code is 1.
@@ -134,7 +134,7 @@ struct ChangeFlags {
     /// Only show which limits would start counting from zero.
     #[arg(long)]
     dry_run: bool,
-    /// Continue even if a limit replaces a similar one and starts counting from zero.
+    /// Continue even if a new limit replaces a similar limit, which resets its counts to zero.
     #[arg(long)]
     confirm: bool,
 }
@@ -163,7 +163,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             let all: Policies = context.call(Request::get(["admin", "policies"])).await?;
             print_value(&all, args.json, &format_policies(&all.policies));
         }
-        Command::Get { r#type } => print(&get(r#type).await?, args.json),
+        Command::Get { r#type } => print_policy(&get(r#type).await?, args.json),
         Command::Put { r#type, limits, shadow, revision, flags } => {
             let limits = Limits::new(limits.clone()).map_err(Error::Rejected)?;
             let body = to_json(&NewPolicy { limits, shadow: *shadow });
@@ -172,16 +172,16 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 Some(revision) => put.if_revision(*revision),
                 None => put,
             };
-            if context.store(put, *flags).await? {
-                print(&get(r#type).await?, args.json);
+            if context.put_policy(put, *flags).await? {
+                print_policy(&get(r#type).await?, args.json);
             }
         }
         Command::Except { which, delete: true, .. } => {
             // Without the revision, a retry would also delete the exception that this one overrides.
-            let Rule { revision, .. } = context.call(Request::get(which.path())).await?;
-            let delete = Request::delete(which.path()).if_revision(revision);
+            let Rule { revision, .. } = context.call(Request::get(which.path_segments())).await?;
+            let delete = Request::delete(which.path_segments()).if_revision(revision);
             context.call::<DeleteResponse>(delete).await?;
-            context.explain(which).await?;
+            context.print_explanation(which).await?;
         }
         Command::Except { which, limits, unlimited, blocked, ttl, flags, .. } => {
             let limits = match limits.is_empty() {
@@ -193,9 +193,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 None => None,
             };
             let exception = Exception { limits, unlimited: *unlimited, blocked: *blocked, until };
-            let put = Request::put(which.path(), to_json(&exception));
-            if context.store(put, *flags).await? {
-                context.explain(which).await?;
+            let put = Request::put(which.path_segments(), to_json(&exception));
+            if context.put_policy(put, *flags).await? {
+                context.print_explanation(which).await?;
             }
         }
         Command::Exceptions { r#type } => {
@@ -209,7 +209,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             }
             print_value(&all, args.json, &format_exceptions(&all.exceptions));
         }
-        Command::Explain(which) => context.explain(which).await?,
+        Command::Explain(which) => context.print_explanation(which).await?,
         Command::Import { files, dry_run, force } => {
             return context.import(files, *dry_run, *force).await;
         }
@@ -233,16 +233,16 @@ struct Context {
 }
 
 impl IdentifierArgs {
-    fn path(&self) -> [String; 5] {
+    fn path_segments(&self) -> [String; 5] {
         let Self { r#type, identifier } = self;
         ["admin", "policies", r#type, "identifiers", identifier].map(str::to_owned)
     }
 }
 
 impl Context {
-    /// Reports which limits the request `put` would restart from zero, and then sends it. Returns false after a dry
-    /// run.
-    async fn store(&self, put: Request, flags: ChangeFlags) -> Result<bool, Error> {
+    /// Sends the policy change `put`, after reporting which limits the change would reset to a count of zero. In a dry
+    /// run, only reports them and returns false.
+    async fn put_policy(&self, put: Request, flags: ChangeFlags) -> Result<bool, Error> {
         let with = |name, is_set: bool| {
             put.clone().parameters([(name, is_set.then(|| "true".to_owned()))])
         };
@@ -267,8 +267,8 @@ impl Context {
         TimeMs::new(clock.time.saturating_add(ttl_ms)).map_err(Error::Rejected)
     }
 
-    async fn explain(&self, which: &IdentifierArgs) -> Result<(), Error> {
-        let rule: Rule = self.call(Request::get(which.path())).await?;
+    async fn print_explanation(&self, args: &IdentifierArgs) -> Result<(), Error> {
+        let rule: Rule = self.call(Request::get(args.path_segments())).await?;
         print_value(&rule, self.as_json, &format!("{}\n", rule.explanation));
         Ok(())
     }
@@ -315,7 +315,7 @@ impl Context {
     }
 }
 
-fn print(policy: &Policy, as_json: bool) {
+fn print_policy(policy: &Policy, as_json: bool) {
     print_value(policy, as_json, &format_policies(std::slice::from_ref(policy)));
 }
 
@@ -339,7 +339,7 @@ fn format_exceptions(exceptions: &[ExceptedIdentifier]) -> String {
             None => "unlimited".to_owned(),
         };
         let until = exception.until.map(|until| time::format_millis(until.get()));
-        [plain(identifier).into_owned(), limits, until.unwrap_or_else(|| "-".to_owned())]
+        [sanitize(identifier).into_owned(), limits, until.unwrap_or_else(|| "-".to_owned())]
     }));
     format_table(&rows)
 }

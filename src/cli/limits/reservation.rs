@@ -56,7 +56,7 @@ struct ReservationArgs {
     /// The id that `tallykeep reserve` has printed.
     #[arg(value_parser = parse_segment)]
     reservation: String,
-    /// The limiter, if the reservation addressed it by name or id.
+    /// The limiter's name or id, if one was given when the reservation was created.
     #[command(flatten)]
     target: Target,
 }

@@ -8,7 +8,7 @@ use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
 
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::terminal::{self, Table, plain, to_json};
+use crate::terminal::{self, Table, sanitize, to_json};
 use crate::{Endpoints, Error, time};
 
 /// Arguments of `tallykeep usage`.
@@ -31,10 +31,10 @@ pub struct Args {
     /// Only periods whose last moment is at this time or later.
     ///
     /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-    #[arg(long, value_name = "TIME", value_parser = time::parse_start)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_range_start)]
     since: Option<u64>,
     /// Only periods whose last moment is at this time or earlier. A date includes that whole day.
-    #[arg(long, value_name = "TIME", value_parser = time::parse_end)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_range_end)]
     until: Option<u64>,
     /// The output format.
     #[arg(long, value_enum, default_value_t = Format::Table)]
@@ -86,7 +86,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         let rows = header.take().into_iter().chain(rows);
         let text = match args.format {
             Format::Table => {
-                let rows = rows.map(|row| row.map(|cell| plain(&cell).into_owned()));
+                let rows = rows.map(|row| row.map(|cell| sanitize(&cell).into_owned()));
                 table.format_rows(&rows.collect::<Vec<_>>()).into_bytes()
             }
             Format::Json => {
@@ -112,10 +112,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 /// Downloads the receipt at `path`, one of [`UsagePeriod::receipts`], to the file `ID.tlog-proof` in `dir`.
 async fn save_receipt(client: &Client, path: &str, dir: &Path) -> Result<(), Error> {
     let is_id = |id: &str| id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
-    let (route, id) = path
-        .split_once("?id=")
-        .filter(|(_, id)| is_id(id))
-        .ok_or_else(|| Error::Cluster(format!("malformed path of a receipt: {}", plain(path))))?;
+    let (route, id) = path.split_once("?id=").filter(|(_, id)| is_id(id)).ok_or_else(|| {
+        Error::Cluster(format!("malformed path of a receipt: {}", sanitize(path)))
+    })?;
     let receipt = client.call(&Request::get(route.split('/').skip(1)).parameter("id", id)).await?;
     receipt.error_for_status()?;
     let file = dir.join(format!("{id}.tlog-proof"));

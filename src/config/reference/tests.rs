@@ -6,7 +6,7 @@ use toml::Value;
 
 use super::*;
 use crate::config::Settings;
-use crate::config::sources::{from_environment, variable_name};
+use crate::config::sources::{env_var_name, read_env_overrides};
 use crate::config::tests::parse;
 
 /// A file with every setting.
@@ -93,15 +93,15 @@ fn every_setting_can_be_given_by_the_environment() {
             Value::String(text) => text.clone(),
             other => other.to_string(),
         };
-        (OsString::from(variable_name(&name)), OsString::from(text))
+        (OsString::from(env_var_name(&name)), OsString::from(text))
     });
-    let given = from_environment(&environment.collect()).unwrap();
+    let given = read_env_overrides(&environment.collect()).unwrap();
     assert_eq!(Settings::parse(Path::new("node.toml"), "", &given), Ok(parse(FULL).unwrap()));
 }
 
 #[test]
 fn what_is_in_force_is_a_file_that_means_the_same() {
-    let dev = Settings::dev("/data".into(), "127.0.0.1:7001".parse().unwrap());
+    let dev = Settings::for_development("/data".into(), "127.0.0.1:7001".parse().unwrap());
     for settings in [dev, parse(FULL).unwrap()] {
         let file = settings.to_toml().unwrap();
         let again = parse(&file).unwrap_or_else(|said| panic!("{said}\n{file}"));

@@ -23,7 +23,7 @@ use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::background;
 use tallykeep_runtime::deadline;
 
-use super::budget::{Budget, Claim, Client};
+use super::budget::{Budget, Client, Permit};
 use super::client_budget::ClientBudget;
 use super::error::Problem;
 use crate::bounds::{BODY_BYTES_DISCARDED_MAX, BODY_BYTES_FREE, BODY_BYTES_SHORT};
@@ -48,7 +48,7 @@ impl<const MAX: usize> Payload<MAX> {
     ///
     /// # Errors
     /// See [`api::parse_object`].
-    pub(crate) fn read<T: DeserializeOwned>(self) -> Result<T> {
+    pub(crate) fn parse_lenient<T: DeserializeOwned>(self) -> Result<T> {
         self.parse(|body| api::parse_object(body))
     }
 
@@ -56,7 +56,7 @@ impl<const MAX: usize> Payload<MAX> {
     ///
     /// # Errors
     /// See [`api::parse_strict`].
-    pub(crate) fn read_exactly<T: DeserializeOwned>(self) -> Result<T> {
+    pub(crate) fn parse_strict<T: DeserializeOwned>(self) -> Result<T> {
         self.parse(|body| api::parse_strict(body))
     }
 
@@ -69,8 +69,8 @@ impl<const MAX: usize> Payload<MAX> {
         parse(&self.0)
     }
 
-    /// Parses a body of audit entries, which is slow if they contain many fields. A large body waits for a slot in
-    /// `long_bodies`, and is parsed off this thread, which also serves Raft.
+    /// Parses a body of audit entries, which is slow if they contain many fields. A large body first waits for a permit
+    /// from `long_bodies`, and is parsed on another thread, because the current thread also runs Raft.
     ///
     /// # Errors
     /// Any error of `parse` or [`Budget::acquire`].
@@ -106,7 +106,7 @@ impl<S: Send + Sync, const MAX: usize> FromRequest<S> for Payload<MAX> {
             return Err(Problem(too_large(MAX)));
         }
         let mut rejection = None;
-        let read = timeout(REQUEST_TIMEOUT, read(body, MAX, &memory, &mut rejection));
+        let read = timeout(REQUEST_TIMEOUT, read_body(body, MAX, &memory, &mut rejection));
         let read = deadline::pause_during(read).await;
         match (rejection, read) {
             (_, Ok(Err(error))) | (Some(error), _) => Err(Problem(error)),
@@ -121,10 +121,10 @@ impl<S: Send + Sync, const MAX: usize> FromRequest<S> for Payload<MAX> {
 
 /// Reads a body of at most `max` bytes. Most bodies arrive in one chunk, which is not copied. Large and multi-chunk
 /// bodies are charged to `memory`. If the budget is exhausted, sets `rejection` and discards the body.
-async fn read(
+async fn read_body(
     mut body: Body,
     max: usize,
-    memory: &Claim,
+    memory: &Permit,
     rejection: &mut Option<Error>,
 ) -> Result<Bytes> {
     let mut first = Bytes::new();
@@ -162,7 +162,7 @@ async fn read(
 }
 
 /// Decodes the body according to its `Content-Encoding`, and charges the decompressed size to `memory`.
-fn decompress(headers: &HeaderMap, body: Bytes, max: usize, memory: &Claim) -> Result<Bytes> {
+fn decompress(headers: &HeaderMap, body: Bytes, max: usize, memory: &Permit) -> Result<Bytes> {
     let encoding = headers.get(CONTENT_ENCODING).map_or(&b"identity"[..], |value| value.as_bytes());
     if encoding.eq_ignore_ascii_case(b"identity") {
         return Ok(body);

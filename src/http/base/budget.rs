@@ -4,8 +4,8 @@
 //! half of what other clients leave free** ([`bounds::share`]). The rule needs no configuration, and no list of
 //! clients.
 //!
-//! A [`Claim`] represents the units that a client uses. It lasts as long as the resource is in use, even if the client
-//! has disconnected: until the task finishes ([`Claim::run`]), or until the last byte of the memory is freed.
+//! A [`Permit`] represents the units that a client uses. It lasts as long as the resource is in use, even if the client
+//! has disconnected: until the task finishes ([`Permit::run`]), or until the last byte of the memory is freed.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -35,16 +35,16 @@ impl Client {
         Self(client)
     }
 
-    /// Returns the client for an IP address. All addresses of one [`network`] are the same client.
+    /// Returns the client for an IP address. All addresses of one [`client_network`] are the same client.
     pub(crate) fn from_address(address: IpAddr) -> Self {
-        Self(match network(address) {
+        Self(match client_network(address) {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
             IpAddr::V6(ip) => ip.octets(),
         })
     }
 
     /// Returns the client's id, which is identical on every node.
-    pub(crate) fn bytes(self) -> [u8; 16] {
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
         self.0
     }
 }
@@ -57,7 +57,7 @@ impl fmt::Debug for Client {
 
 /// Returns the network that an ISP usually assigns to one customer: an IPv4 address, or the first 64 bits of an IPv6
 /// address.
-fn network(address: IpAddr) -> IpAddr {
+fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(ip) => ip.into(),
         IpAddr::V6(ip) => {
@@ -67,7 +67,7 @@ fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// A resource that clients share.
+/// A limited resource, such as memory or concurrent exports, that is divided fairly between clients.
 pub(crate) struct Budget {
     /// The resource's name in errors, such as `exports`.
     name: &'static str,
@@ -87,20 +87,21 @@ struct Allocations {
 /// A request that waits for one unit.
 struct Waiter {
     client: Client,
-    reply: oneshot::Sender<Arc<Claim>>,
+    reply: oneshot::Sender<Arc<Permit>>,
 }
 
-/// Units of a budget that are allocated to a client. Dropping the claim releases them.
-pub(crate) struct Claim {
+/// Units of a budget that are allocated to a client. Dropping the permit releases them.
+pub(crate) struct Permit {
     budget: Arc<Budget>,
     client: Client,
-    /// Changed only under the budget's lock.
+    /// Number of allocated units. Changed only while the budget is locked.
     units: AtomicUsize,
 }
 
-/// Returns true if a client that uses `own` of `total` units may claim `more`, while other clients use `others`.
-fn fits_share(total: usize, others: usize, own: usize, more: usize) -> bool {
-    own.saturating_add(more) as u64 <= bounds::share(total as u64, others as u64)
+/// Returns true if a client that already uses `used` of `total` units may take `extra` more without exceeding its fair
+/// share.
+fn fits_share(total: usize, used_by_others: usize, used: usize, extra: usize) -> bool {
+    used.saturating_add(extra) as u64 <= bounds::share(total as u64, used_by_others as u64)
 }
 
 impl Allocations {
@@ -130,9 +131,9 @@ impl Allocations {
 }
 
 impl Budget {
-    /// Creates a budget with `units` free units. The name, such as `exports`, appears in errors.
-    pub(crate) fn new(what: &'static str, units: usize) -> Arc<Self> {
-        Arc::new(Self { name: what, units, held: Mutex::default() })
+    /// Creates a budget with `units` free units. `label`, such as `exports`, names the resource in errors.
+    pub(crate) fn new(label: &'static str, units: usize) -> Arc<Self> {
+        Arc::new(Self { name: label, units, held: Mutex::default() })
     }
 
     /// Returns the number of units that `client` currently uses.
@@ -140,37 +141,41 @@ impl Budget {
         self.lock().used_by(client)
     }
 
-    /// Claims units for a client, without waiting.
+    /// Allocates `units` to a client, without waiting.
     ///
     /// # Errors
     /// `Overloaded` if the units would exceed the client's share.
-    pub(crate) fn claim(self: &Arc<Self>, client: Client, units: usize) -> Result<Arc<Claim>> {
-        let claim = self.empty_claim(client);
+    pub(crate) fn try_acquire(
+        self: &Arc<Self>,
+        client: Client,
+        units: usize,
+    ) -> Result<Arc<Permit>> {
+        let claim = self.empty_permit(client);
         claim.grow(units)?;
         Ok(claim)
     }
 
-    /// Creates a claim of zero units, which can grow later.
-    pub(crate) fn empty_claim(self: &Arc<Self>, client: Client) -> Arc<Claim> {
-        self.new_claim(client, 0)
+    /// Creates a permit for zero units, which can grow later.
+    pub(crate) fn empty_permit(self: &Arc<Self>, client: Client) -> Arc<Permit> {
+        self.new_permit(client, 0)
     }
 
-    /// Creates a claim for units that are already allocated.
-    fn new_claim(self: &Arc<Self>, client: Client, units: usize) -> Arc<Claim> {
-        Arc::new(Claim { budget: self.clone(), client, units: AtomicUsize::new(units) })
+    /// Creates a permit for units that are already allocated.
+    fn new_permit(self: &Arc<Self>, client: Client, units: usize) -> Arc<Permit> {
+        Arc::new(Permit { budget: self.clone(), client, units: AtomicUsize::new(units) })
     }
 
-    /// Waits until one unit is available to `client`, and claims it.
+    /// Waits until one unit is available to `client`, and returns a permit for it.
     ///
     /// # Errors
     /// `Overloaded` if the request's deadline passes first, or if too many requests are waiting.
-    pub(crate) async fn acquire(self: &Arc<Self>, client: Client) -> Result<Arc<Claim>> {
+    pub(crate) async fn acquire(self: &Arc<Self>, client: Client) -> Result<Arc<Permit>> {
         let (reply, turn) = oneshot::channel();
         {
             let mut held = self.lock();
             if held.can_allocate(self.units, client, 1) {
                 held.allocate(client, 1);
-                return Ok(self.new_claim(client, 1));
+                return Ok(self.new_permit(client, 1));
             }
             held.waiting.retain(|waiting| !waiting.reply.is_closed());
             let own = held.waiting.iter().filter(|waiting| waiting.client == client).count();
@@ -202,7 +207,7 @@ impl Budget {
             drop(held);
             // If the request was just cancelled, the claim is dropped here. Dropping it takes the lock, so the lock
             // must have been released.
-            let _ = reply.send(self.new_claim(client, 1));
+            let _ = reply.send(self.new_permit(client, 1));
         }
     }
 
@@ -212,16 +217,16 @@ impl Budget {
     }
 }
 
-impl Claim {
-    /// Returns the number of claimed units.
+impl Permit {
+    /// Returns the number of units that this permit covers.
     pub(super) fn units(&self) -> usize {
         self.units.load(Ordering::Relaxed)
     }
 
-    /// Adds `units` to the claim.
+    /// Adds `units` to the permit.
     ///
     /// # Errors
-    /// `Overloaded` if the units would exceed the client's share. The claim is then unchanged.
+    /// `Overloaded` if the units would exceed the client's share. The permit is then unchanged.
     pub(crate) fn grow(&self, units: usize) -> Result<()> {
         let mut held = self.budget.lock();
         if !held.can_allocate(self.budget.units, self.client, units) {
@@ -232,15 +237,15 @@ impl Claim {
         Ok(())
     }
 
-    /// Adds `units` even if they exceed the client's share, for memory that is already in use. Later claims may then be
-    /// rejected.
+    /// Adds `units` to the permit even if they exceed the client's share. Used for memory that is already allocated.
+    /// The client's later requests may then be rejected.
     pub(super) fn force_grow(&self, units: usize) {
         self.budget.lock().allocate(self.client, units);
         self.units.fetch_add(units, Ordering::Relaxed);
     }
 
-    /// Runs `work` in a task that keeps the claim until it finishes, even if the caller stops waiting. In that case the
-    /// token passed to `work` is cancelled, and `work` should return soon.
+    /// Runs `work` in a task that keeps the permit until it finishes, even if the caller stops waiting. In that case
+    /// the cancellation token passed to `work` is cancelled, and `work` should return soon.
     ///
     /// # Errors
     /// `Internal` if `work` panics.
@@ -268,7 +273,7 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for Permit {
     fn drop(&mut self) {
         let units = *self.units.get_mut();
         if units > 0 {
@@ -303,8 +308,8 @@ mod tests {
     }
 
     /// Claims one unit at a time for `client` until a claim is rejected, and returns the claims.
-    fn greedy(budget: &Arc<Budget>, client: Client) -> Vec<Arc<Claim>> {
-        std::iter::from_fn(|| budget.claim(client, 1).ok()).collect()
+    fn greedy(budget: &Arc<Budget>, client: Client) -> Vec<Arc<Permit>> {
+        std::iter::from_fn(|| budget.try_acquire(client, 1).ok()).collect()
     }
 
     #[test]
@@ -314,9 +319,9 @@ mod tests {
         assert_eq!(first.len(), 8);
         let others: Vec<_> = (2..6).map(|number| greedy(&budget, client(number))).collect();
         assert_eq!(others.iter().map(Vec::len).collect::<Vec<_>>(), [4, 2, 1, 1]);
-        assert!(budget.claim(client(6), 1).is_err());
+        assert!(budget.try_acquire(client(6), 1).is_err());
         drop(others);
-        assert_eq!(budget.claim(client(1), 1).err().unwrap().code.as_str(), "overloaded");
+        assert_eq!(budget.try_acquire(client(1), 1).err().unwrap().code.as_str(), "overloaded");
         drop(first);
         assert!(budget.lock().by_client.is_empty(), "whoever holds none is forgotten");
         for units in 1..4 {
@@ -328,13 +333,13 @@ mod tests {
     #[test]
     fn a_claim_grows_as_far_as_its_client_may() {
         let budget = Budget::new("bytes", 100);
-        let claim = budget.claim(client(1), 30).unwrap();
+        let claim = budget.try_acquire(client(1), 30).unwrap();
         claim.grow(20).unwrap();
         assert!(claim.grow(1).is_err());
         assert_eq!(claim.units(), 50);
         claim.force_grow(30);
-        assert!(budget.claim(client(2), 11).is_err());
-        let other = budget.claim(client(2), 10).unwrap();
+        assert!(budget.try_acquire(client(2), 11).is_err());
+        let other = budget.try_acquire(client(2), 10).unwrap();
         drop((claim, other));
         assert_eq!(budget.lock().units, 0);
     }
@@ -390,7 +395,7 @@ mod tests {
         assert!(timeout(Duration::from_millis(10), &mut work).await.is_err());
         drop(work);
         ended.notified().await;
-        assert!(budget.claim(client(2), 1).is_err(), "the work goes on");
+        assert!(budget.try_acquire(client(2), 1).is_err(), "the work goes on");
         end.notify_one();
         budget.acquire(client(2)).await.unwrap();
     }

@@ -15,7 +15,7 @@ pub(crate) struct Cancellable<T> {
 }
 
 impl<T> Cancellable<T> {
-    /// Wraps a reader, whose reads fail once the token is cancelled.
+    /// Wraps a snapshot or a source of snapshots, so that reads fail once the cancellation token is cancelled.
     pub(crate) fn new(read: T, is_gone: CancellationToken) -> Self {
         Self { read, is_gone }
     }
@@ -79,8 +79,8 @@ impl Snapshot for Cancellable<Box<dyn Snapshot>> {
 }
 
 impl SnapshotSource for Cancellable<Arc<dyn SnapshotSource>> {
-    fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
-        let CellSnapshot(snapshot) = self.read.with_cells(keys);
+    fn snapshot_with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
+        let CellSnapshot(snapshot) = self.read.snapshot_with_cells(keys);
         CellSnapshot(Box::new(Cancellable::new(snapshot, self.is_gone.clone())))
     }
 

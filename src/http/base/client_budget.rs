@@ -18,20 +18,20 @@ use hyper::body::{Frame, SizeHint};
 
 use tallykeep_primitives::error::{Error, Result};
 
-use super::budget::{Budget, Claim, Client};
+use super::budget::{Budget, Client, Permit};
 use super::error::Problem;
 use crate::bounds::{CLIENT_WINDOW_BYTES, REQUEST_BYTES, RESPONSE_BYTES_FREE};
 
 /// Overhead that HTTP/2 adds to the size of each header, in bytes (RFC 9113, section 6.5.2).
 const HEADER_BYTES: usize = 32;
 
-/// The client that sent a request, and the request's claim on the memory budget.
+/// The client that sent a request, and the memory that is allocated to the request.
 #[derive(Clone)]
 pub(crate) struct ClientBudget {
-    /// The client whose share of each resource the request uses.
+    /// The client to which the request's use of shared resources is charged.
     pub(crate) client: Client,
     /// The memory that the request uses, in bytes.
-    pub(crate) memory: Arc<Claim>,
+    pub(crate) memory: Arc<Permit>,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for ClientBudget {
@@ -45,12 +45,13 @@ impl<S: Send + Sync> FromRequestParts<S> for ClientBudget {
 }
 
 impl ClientBudget {
-    /// Creates the budget for a new request, with no memory claimed yet.
+    /// Creates the budget for a new request, with no memory allocated yet.
     pub(crate) fn new(client: Client, memory: &Arc<Budget>) -> Self {
-        Self { client, memory: memory.empty_claim(client) }
+        Self { client, memory: memory.empty_permit(client) }
     }
 
-    /// Claims the memory that an HTTP/2 request uses while in flight, except for a body that its handler reads.
+    /// Charges the memory that an HTTP/2 request uses while in flight to the client's budget. A body that the handler
+    /// reads is charged separately.
     ///
     /// # Errors
     /// `Overloaded` if the memory exceeds the client's share.
@@ -87,16 +88,16 @@ impl ClientBudget {
     }
 }
 
-/// A response body whose chunks keep a memory claim alive until they are sent.
+/// A response body that stays charged to the memory budget until its chunks are sent.
 struct ChargedBody {
     body: Body,
-    memory: Arc<Claim>,
+    memory: Arc<Permit>,
 }
 
 /// A chunk of a [`ChargedBody`].
 struct ChargedChunk {
     bytes: Bytes,
-    _memory: Arc<Claim>,
+    _memory: Arc<Permit>,
 }
 
 impl AsRef<[u8]> for ChargedChunk {
@@ -130,7 +131,7 @@ impl HttpBody for ChargedBody {
 
 #[cfg(test)]
 impl ClientBudget {
-    /// A client with enough memory for every test.
+    /// Creates a budget with enough memory for every test.
     pub(crate) fn unlimited() -> Self {
         Self::new(
             Client::from_address([127, 0, 0, 1].into()),
@@ -164,9 +165,9 @@ mod tests {
         assert!(pieces.next().await.is_none());
         drop(pieces);
         // One piece is still waiting to be sent, as with a slow HTTP/2 client.
-        assert!(memory.claim(client, 1).is_err());
+        assert!(memory.try_acquire(client, 1).is_err());
         drop(piece);
-        assert!(memory.claim(client, MOST / 2).is_ok());
+        assert!(memory.try_acquire(client, MOST / 2).is_ok());
     }
 
     #[tokio::test]
@@ -181,8 +182,8 @@ mod tests {
         assert_eq!(held(MOST, true).status(), StatusCode::SERVICE_UNAVAILABLE);
         let changed = held(MOST, false);
         assert_eq!(changed.status(), StatusCode::OK);
-        assert!(memory.claim(Client::from_address([10, 0, 0, 2].into()), 1).is_err());
+        assert!(memory.try_acquire(Client::from_address([10, 0, 0, 2].into()), 1).is_err());
         drop(changed);
-        assert!(memory.claim(client, MOST / 2).is_ok());
+        assert!(memory.try_acquire(client, MOST / 2).is_ok());
     }
 }

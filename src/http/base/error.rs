@@ -24,14 +24,14 @@ use crate::bounds::{REQUEST_LINES_INTERVAL, REQUEST_LINES_MAX};
 const RETRY_AFTER_SECONDS: &str = "1";
 
 /// Returns the HTTP status of an error code.
-pub(crate) fn status(code: Code) -> StatusCode {
+pub(crate) fn http_status(code: Code) -> StatusCode {
     StatusCode::from_u16(code.status()).expect("the table of errors contains only valid statuses")
 }
 
 /// The cause of an error, attached to the response for the node's log.
 #[derive(Clone, Debug)]
 pub(crate) struct Cause {
-    /// The problem's `code`.
+    /// The `code` of the error response.
     pub(crate) code: Code,
     /// The message of an internal error.
     pub(crate) fault: Option<String>,
@@ -55,9 +55,10 @@ impl LoggedStatus {
     }
 }
 
-/// Builds the problem details of an error. The items of a batch have no `request_id`.
-fn problem(error: &Error, request_id: Option<&RequestId>) -> api::Problem {
-    let status = status(error.code);
+/// Builds the problem details (RFC 9457) of an error. `request_id` is `None` for the error of a single item in a batch
+/// request.
+fn to_problem(error: &Error, request_id: Option<&RequestId>) -> api::Problem {
+    let status = http_status(error.code);
     let title = status.canonical_reason().expect("every status used here has a phrase");
     api::Problem {
         r#type: "about:blank",
@@ -86,8 +87,8 @@ impl From<Error> for Problem {
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let Self(error) = self;
-        let status = status(error.code);
-        let mut response = json_response(&problem(&error, request_id::current().as_ref()));
+        let status = http_status(error.code);
+        let mut response = json_response(&to_problem(&error, request_id::current().as_ref()));
         response.extensions_mut().insert(Cause::from_error(&error));
         *response.status_mut() = status;
         let headers = response.headers_mut();
@@ -107,13 +108,14 @@ pub(crate) fn item_problem(error: &Error) -> api::Problem {
     if error.code == Code::Internal {
         log_item_failure(error.code.as_str(), &error.message);
     }
-    problem(error, None)
+    to_problem(error, None)
 }
 
-/// Logs an internal error in one item of a batch. The request as a whole may succeed, and would then not be logged.
+/// Logs an internal error in one item of a batch request. Without this line the error would go unnoticed, because the
+/// request as a whole may succeed.
 fn log_item_failure(code: &str, fault: &str) {
     static ITEMS: LogThrottle = LogThrottle::new(REQUEST_LINES_MAX, REQUEST_LINES_INTERVAL);
-    let Some(left_out) = ITEMS.allow() else { return };
+    let Some(left_out) = ITEMS.try_acquire() else { return };
     let left_out = Some(left_out).filter(|left_out| *left_out > 0);
     let id = request_id::current();
     let request_id = id.as_ref().map(RequestId::as_str);
@@ -121,7 +123,7 @@ fn log_item_failure(code: &str, fault: &str) {
 }
 
 /// Returns the 404 error for a path without a route.
-pub(crate) fn no_route(uri: &Uri) -> Problem {
+pub(crate) fn no_route_error(uri: &Uri) -> Problem {
     Problem(Error::not_found(format!("there is no route {}", uri.path())))
 }
 
@@ -135,7 +137,7 @@ pub(crate) fn method_not_allowed(method: &Method, uri: &Uri, allow: &HeaderValue
 
 /// Encodes the response to a connection that exceeds the total or the per-address limit. The response is raw bytes,
 /// because no request has been read yet.
-pub(crate) fn too_many_connections(is_per_address: bool) -> Vec<u8> {
+pub(crate) fn connection_limit_response(is_per_address: bool) -> Vec<u8> {
     let detail = match is_per_address {
         false => "this node has too many connections",
         true => "this address has too many connections to this node",
@@ -145,15 +147,15 @@ pub(crate) fn too_many_connections(is_per_address: bool) -> Vec<u8> {
 }
 
 /// Encodes the response to a client that sends plain HTTP to a TLS port.
-pub(crate) fn not_tls() -> Vec<u8> {
+pub(crate) fn not_tls_response() -> Vec<u8> {
     raw_response(&Code::NotTls.into(), "")
 }
 
 /// Encodes an HTTP/1.1 error response that closes the connection. Each line of `headers` must end with CRLF.
 fn raw_response(error: &Error, headers: &str) -> Vec<u8> {
-    let (status, id) = (status(error.code), RequestId::new());
+    let (status, id) = (http_status(error.code), RequestId::new());
     let body =
-        serde_json::to_vec(&problem(error, Some(&id))).expect("a problem serializes to JSON");
+        serde_json::to_vec(&to_problem(error, Some(&id))).expect("a problem serializes to JSON");
     let head = format!(
         "HTTP/1.1 {status}\r\n{CONTENT_TYPE}: application/problem+json\r\n{headers}\
          {}: {}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
@@ -164,7 +166,8 @@ fn raw_response(error: &Error, headers: &str) -> Vec<u8> {
     [head.into_bytes(), body].concat()
 }
 
-/// Converts an outcome that the command's caller does not handle into an API error.
+/// Converts a state machine outcome that the handler did not expect into an API error: the matching error for a
+/// rejection, and otherwise an internal error.
 pub(crate) fn from_outcome(outcome: &Outcome) -> Error {
     match outcome {
         Outcome::Rejected(rejection) => from_rejection(*rejection),
@@ -225,9 +228,9 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
     }
 }
 
-/// Returns the error for a request about a tenant other than `token_tenant`. The error does not depend on the requested
-/// tenant.
-pub(crate) fn other_tenant(token_tenant: &str) -> Error {
+/// Returns the error for a request that names a tenant other than `token_tenant`, to which its token is bound. The
+/// error is the same for every requested tenant.
+pub(crate) fn wrong_tenant_error(token_tenant: &str) -> Error {
     let message = format!("the token is bound to the tenant {token_tenant:?}, and allows no other");
     Error::new(Code::TenantNotAllowed, message)
 }

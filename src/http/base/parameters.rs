@@ -50,7 +50,8 @@ pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
                 return Err(Error::invalid_field(message));
             }
             let text = if field == Field::Tenant {
-                let tenant = str::from_utf8(value).map_err(|_| invalid("tenant must be UTF-8"))?;
+                let tenant =
+                    str::from_utf8(value).map_err(|_| invalid_parameter("tenant must be UTF-8"))?;
                 check_name("tenant", tenant)?;
                 tenant.to_owned()
             } else {
@@ -64,28 +65,28 @@ pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
     let escape = match csv_escape.as_deref() {
         None => true,
         Some("none") => false,
-        Some(_) => return Err(invalid("csvEscape must be none, or left out")),
+        Some(_) => return Err(invalid_parameter("csvEscape must be none, or left out")),
     };
     let bom = match csv_bom.as_deref() {
         None => false,
         Some("true") => true,
-        Some(_) => return Err(invalid("csvBom must be true, or left out")),
+        Some(_) => return Err(invalid_parameter("csvBom must be true, or left out")),
     };
     let format = match format.as_deref() {
         None | Some("json") => Format::Json,
         Some("ndjson") => Format::Ndjson,
         Some("csv") => Format::Csv { escape, bom },
-        Some(_) => return Err(invalid("format must be json, csv or ndjson")),
+        Some(_) => return Err(invalid_parameter("format must be json, csv or ndjson")),
     };
     filter.order = match order.as_deref() {
         None | Some("desc") => Order::Desc,
         Some("asc") => Order::Asc,
-        Some(_) => return Err(invalid("order must be desc or asc")),
+        Some(_) => return Err(invalid_parameter("order must be desc or asc")),
     };
     filter.start_ms = start_ms.map(|value| parse_time_ms("startTime", &value)).transpose()?;
     filter.end_ms = end_ms.map(|value| parse_time_ms("endTime", &value)).transpose()?;
     if let Some(details) = details {
-        filter.details = json::details(details.as_bytes())?;
+        filter.details = json::parse_details_filter(details.as_bytes())?;
     }
     filter.validate()?;
     Ok(ExportParameters { format, filter })
@@ -129,11 +130,13 @@ fn parse_with_repeated<const N: usize>(
         let index = names.iter().position(|known| *known == name);
         let index =
             index.ok_or_else(|| match [&names[..], repeated].concat().join(", ").as_str() {
-                "" => invalid(format!("unknown parameter {name:?}")),
-                known => invalid(format!("unknown parameter {name:?}; expected one of: {known}")),
+                "" => invalid_parameter(format!("unknown parameter {name:?}")),
+                known => invalid_parameter(format!(
+                    "unknown parameter {name:?}; expected one of: {known}"
+                )),
             })?;
         if values[index].replace(value).is_some() {
-            return Err(invalid(format!("{name} appears twice")));
+            return Err(invalid_parameter(format!("{name} appears twice")));
         }
     }
     Ok(values)
@@ -141,7 +144,8 @@ fn parse_with_repeated<const N: usize>(
 
 /// Parses a parameter that is `true` or `false`. The default is `false`.
 pub(crate) fn parse_flag(name: &str, text: Option<&str>) -> Result<bool> {
-    text.map_or(Ok(false), str::parse).map_err(|_| invalid(format!("{name} must be true or false")))
+    text.map_or(Ok(false), str::parse)
+        .map_err(|_| invalid_parameter(format!("{name} must be true or false")))
 }
 
 /// Parses the parameter `limit`, an integer from 1 to `max`.
@@ -149,14 +153,14 @@ pub(crate) fn parse_limit(text: Option<&str>, default: usize, max: usize) -> Res
     let Some(text) = text else { return Ok(default) };
     parse_digits::<usize>(text)
         .filter(|limit| (1..=max).contains(limit))
-        .ok_or_else(|| invalid(format!("limit must be an integer from 1 to {max}")))
+        .ok_or_else(|| invalid_parameter(format!("limit must be an integer from 1 to {max}")))
 }
 
 /// Parses a parameter that is a time in ms since the Unix epoch.
 pub(crate) fn parse_time_ms(name: &str, value: &str) -> Result<u64> {
-    parse_digits::<u64>(value)
-        .filter(|ms| *ms <= TIME_MS_MAX)
-        .ok_or_else(|| invalid(format!("{name} must be an integer from 0 to {TIME_MS_MAX}, in ms")))
+    parse_digits::<u64>(value).filter(|ms| *ms <= TIME_MS_MAX).ok_or_else(|| {
+        invalid_parameter(format!("{name} must be an integer from 0 to {TIME_MS_MAX}, in ms"))
+    })
 }
 
 /// Parses a decimal integer without a sign.
@@ -169,7 +173,7 @@ pub(crate) fn check_name(label: &str, text: &str) -> Result<()> {
     bounded::Name::check(text).map_err(|why| Error::invalid_field(format!("{label}: {why}")))
 }
 
-pub(crate) fn invalid(message: impl Into<String>) -> Error {
+pub(crate) fn invalid_parameter(message: impl Into<String>) -> Error {
     Error::new(Code::InvalidParameter, message)
 }
 

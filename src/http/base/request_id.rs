@@ -39,9 +39,9 @@ impl RequestId {
         }
     }
 
-    /// Generates a unique id of 32 hexadecimal digits. A trace that starts with the request uses the same id.
+    /// Generates a unique id of 32 hexadecimal digits. If the request starts a new trace, this is also the trace id.
     pub(crate) fn new() -> Self {
-        let own = TraceId::unique();
+        let own = TraceId::generate();
         let value =
             HeaderValue::from_bytes(&own.to_hex()).expect("digits are a valid header value");
         Self { value, own: Some(own) }
@@ -53,7 +53,7 @@ impl RequestId {
     }
 
     /// Converts the id into a header value.
-    pub(crate) fn into_value(self) -> HeaderValue {
+    pub(crate) fn into_header(self) -> HeaderValue {
         self.value
     }
 
@@ -68,7 +68,7 @@ impl RequestId {
     }
 }
 
-/// Whether a client's id can be used in headers, log lines and audit entries.
+/// Returns true if a request id that a client sent is safe to use in headers, log lines and audit entries.
 fn is_valid_id(value: &[u8]) -> bool {
     (1..=REQUEST_ID_BYTES_MAX).contains(&value.len()) && value.iter().all(u8::is_ascii_graphic)
 }

@@ -42,7 +42,7 @@ impl<S: Send + Sync> FromRequestParts<S> for DetectsTruncation {
     }
 }
 
-/// A message from the thread to the response.
+/// A message from the thread that writes a streamed body to the response that sends it.
 enum StreamMessage {
     Bytes(Bytes),
     /// The body is complete. Without this message, the body ends in an error.
@@ -55,8 +55,8 @@ pub(crate) struct ChunkSender {
     pace: WaitBudget,
 }
 
-/// The time that the thread may still wait for its client: at most [`STREAM_STALL_TIMEOUT`]. Each byte that the client
-/// reads extends the time, at the rate [`STREAM_BYTES_PER_SECOND_MIN`].
+/// Limits how long the thread that writes a streamed body waits for a slow client. Waiting uses up the time, and every
+/// [`STREAM_BYTES_PER_SECOND_MIN`] bytes sent add one second, up to [`STREAM_STALL_TIMEOUT`].
 struct WaitBudget {
     max: Duration,
     left: Duration,
@@ -66,7 +66,7 @@ struct WaitBudget {
 /// Runs `write` on a new thread, and returns the body that it streams. If `write` returns before calling
 /// [`ChunkSender::finish`], the body ends in an error.
 pub(crate) fn spawn_body(write: impl FnOnce(ChunkSender) + Send + 'static) -> Body {
-    let (pieces, body) = queue(STREAM_STALL_TIMEOUT, STREAM_BYTES_PER_SECOND_MIN);
+    let (pieces, body) = body_channel(STREAM_STALL_TIMEOUT, STREAM_BYTES_PER_SECOND_MIN);
     let runtime = Handle::current();
     background::spawn("http-stream", move || {
         let _runtime = runtime.enter();
@@ -76,7 +76,7 @@ pub(crate) fn spawn_body(write: impl FnOnce(ChunkSender) + Send + 'static) -> Bo
 }
 
 /// Creates a bounded queue, and returns its sender and the body that reads from it.
-fn queue(most: Duration, bytes_per_second: u32) -> (ChunkSender, Body) {
+fn body_channel(most: Duration, bytes_per_second: u32) -> (ChunkSender, Body) {
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
     let pieces = stream::unfold(Some(receiver), |receiver| async {
         let mut receiver = receiver?;
@@ -137,7 +137,7 @@ pub(crate) enum ClientError {
 }
 
 impl ClientError {
-    /// Returns the client's error that `error` carries, or `None` if this node has failed.
+    /// Returns the `ClientError` inside `error`, or `None` if the client did not cause the error.
     pub(crate) fn from_io(error: &io::Error) -> Option<&Self> {
         error.get_ref()?.downcast_ref()
     }
@@ -172,7 +172,7 @@ mod tests {
 
     /// Returns the number of chunks of an endless body that a client receives if it reads 1,000 bytes every 20 ms.
     async fn chunks_received(bytes_per_second: u32) -> usize {
-        let (mut pieces, body) = queue(Duration::from_millis(200), bytes_per_second);
+        let (mut pieces, body) = body_channel(Duration::from_millis(200), bytes_per_second);
         let sending = spawn_blocking(move || while pieces.send(vec![b'x'; 1000]).is_ok() {});
         let mut body = body.into_data_stream();
         let mut taken = 0;

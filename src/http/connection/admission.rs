@@ -14,11 +14,11 @@ use tallykeep_tls::ClientTls;
 
 use super::limits::{ConnectionLimits, ConnectionPermit};
 use super::protocol::Server;
-use crate::base::budget::{Budget, Claim, Client};
+use crate::base::budget::{Budget, Client, Permit};
 use crate::base::error;
 
-/// A node that reached its connection limit counts as full until more than this fraction (1/n) of its connections is
-/// free. Otherwise it would be full again with the next client, and log that each time.
+/// After reaching its connection limit, a node logs no further warning until more than 1/n of the limit has been free,
+/// where n is this number. Otherwise a node at its limit would log a warning for nearly every new client.
 const RECOVERY_DIVISOR: usize = 16;
 
 /// Minimum time between two log lines about addresses that have reached their connection limit.
@@ -27,7 +27,7 @@ const ADDRESS_LINE_INTERVAL: Duration = Duration::from_secs(60);
 /// Accepts connections, up to the limits.
 pub(super) struct Acceptor {
     free: Arc<Semaphore>,
-    /// Divides the connections between the addresses that are limited.
+    /// Divides the connection limit fairly between client addresses, except exempt ones.
     address_budget: Arc<Budget>,
     /// Whether connections are being rejected. Only the first rejection is logged.
     full: bool,
@@ -70,7 +70,7 @@ impl Acceptor {
         }
         // A dual-stack listener reports an IPv4 address as an IPv4-mapped IPv6 address.
         let from = from.ip().to_canonical();
-        let Ok(slot) = self.claim_slot(from) else {
+        let Ok(slot) = self.acquire_slot(from) else {
             return self.reject(&stream, true);
         };
         let admission = ConnectionPermit { _permit: permit, _slot: slot };
@@ -83,21 +83,21 @@ impl Acceptor {
         };
     }
 
-    /// Claims a connection slot for an address. Returns `None` if the address is exempt, and fails if it has reached
-    /// its limit.
-    fn claim_slot(&mut self, from: IpAddr) -> Result<Option<Arc<Claim>>, ()> {
+    /// Acquires a connection slot for a client address. Returns `None` if the address is exempt from the per-address
+    /// limit, and fails if the address has reached that limit.
+    fn acquire_slot(&mut self, from: IpAddr) -> Result<Option<Arc<Permit>>, ()> {
         if !(self.server.bounds.shares)(from) {
             return Ok(None);
         }
         let client = Client::from_address(from);
         let ConnectionLimits { max, max_per_address } = self.server.bounds.connections;
         if self.address_budget.used_by(client) < max_per_address.unwrap_or(max)
-            && let Ok(slot) = self.address_budget.claim(client, 1)
+            && let Ok(slot) = self.address_budget.try_acquire(client, 1)
         {
             return Ok(Some(slot));
         }
         metrics().http_address_rejected_connections.inc();
-        if self.address_lines.allow().is_some() {
+        if self.address_lines.try_acquire().is_some() {
             tracing::warn!(
                 "{from} has reached the connection limit of one address: rejecting new connections"
             );
@@ -108,7 +108,7 @@ impl Acceptor {
     /// Sends a 503 response, if the connection does not use TLS and the socket accepts it without blocking.
     fn reject(&self, stream: &TcpStream, is_per_address: bool) {
         if self.tls.is_none() {
-            let _ = stream.try_write(&error::too_many_connections(is_per_address));
+            let _ = stream.try_write(&error::connection_limit_response(is_per_address));
         }
     }
 

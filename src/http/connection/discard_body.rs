@@ -24,7 +24,7 @@ use crate::bounds::{CLIENT_LINGER_TIMEOUT, CLIENT_UNREAD_BYTES_MAX};
 
 /// A request body that passes its unread remainder to [`UnreadBody`] when dropped.
 struct LentBody {
-    /// Present until the drop.
+    /// The wrapped body. It is only `None` while this value is being dropped.
     body: Option<Incoming>,
     back: Option<oneshot::Sender<Incoming>>,
 }
@@ -37,8 +37,9 @@ pub(super) struct UnreadBody {
     waits: bool,
 }
 
-/// Lends a request's body to the request's handler.
-pub(super) fn lend(request: hyper::Request<Incoming>) -> (Request, UnreadBody) {
+/// Wraps a request's body, so that any part that the handler does not read can be drained through the returned
+/// [`UnreadBody`].
+pub(super) fn track_unread_body(request: hyper::Request<Incoming>) -> (Request, UnreadBody) {
     let waits = request.version() < Version::HTTP_2 && request.headers().contains_key(EXPECT);
     if request.body().is_end_stream() {
         return (request.map(|_| Body::empty()), UnreadBody { left: None, waits });

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::base::budget::Claim;
+use crate::base::budget::Permit;
 use crate::bounds::{
     CLIENT_FIRST_REQUEST_TIMEOUT, CLIENT_HANDSHAKE_TIMEOUT, CLIENT_IDLE_TIMEOUT,
     CLIENT_STALL_TIMEOUT,
@@ -24,7 +24,7 @@ pub struct ConnectionLimits {
 /// The permits that a connection keeps while it is open.
 pub(super) struct ConnectionPermit {
     pub(super) _permit: OwnedSemaphorePermit,
-    pub(super) _slot: Option<Arc<Claim>>,
+    pub(super) _slot: Option<Arc<Permit>>,
 }
 
 /// Connection limits and timeouts. Tests override them.
@@ -47,7 +47,7 @@ impl ServerOptions {
     pub(super) fn new(connections: ConnectionLimits) -> Self {
         Self {
             connections,
-            shares: is_limited_address,
+            shares: has_connection_limit,
             handshake: CLIENT_HANDSHAKE_TIMEOUT,
             first_request: CLIENT_FIRST_REQUEST_TIMEOUT,
             idle: CLIENT_IDLE_TIMEOUT,
@@ -58,6 +58,6 @@ impl ServerOptions {
 
 /// Returns true if the per-address limit applies. Loopback addresses are exempt: their connections usually come from a
 /// proxy, and a local attacker has better ways to harm the node.
-pub(super) fn is_limited_address(address: IpAddr) -> bool {
+pub(super) fn has_connection_limit(address: IpAddr) -> bool {
     !address.is_loopback()
 }

@@ -18,10 +18,10 @@ use crate::bounds::CLIENT_LINGER_TIMEOUT;
 
 /// A TCP stream that is sent back to its owner when dropped, and whose writes time out.
 pub(super) struct LentStream {
-    /// Present until the drop.
+    /// The wrapped stream. It is only `None` while this value is being dropped.
     stream: Option<TcpStream>,
     back: Option<oneshot::Sender<TcpStream>>,
-    /// How long the client may read nothing while there is data for it.
+    /// How long a write may block because the client is not reading.
     stall: Duration,
     /// The timer for `stall`. Set while a write is blocked.
     stalled: Option<Pin<Box<Sleep>>>,
@@ -29,7 +29,7 @@ pub(super) struct LentStream {
 
 /// Wraps `stream`, and returns a receiver that gets the stream back when the wrapper is dropped. Writes fail once the
 /// client has read nothing for the duration `stall`.
-pub(super) fn lend(
+pub(super) fn wrap_stream(
     stream: TcpStream,
     stall: Duration,
 ) -> (LentStream, oneshot::Receiver<TcpStream>) {

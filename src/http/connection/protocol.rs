@@ -32,7 +32,7 @@ use crate::bounds::{
 };
 use crate::middleware::request::RequestPipeline;
 
-fn builder() -> Builder<TokioExecutor> {
+fn connection_builder() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     // The same timeout ends a slow head and an idle connection: hyper does not distinguish them.
     builder
@@ -100,7 +100,7 @@ pub(super) struct Server {
 impl Server {
     pub(super) fn new(bounds: ServerOptions, requests: RequestPipeline) -> Self {
         Self {
-            builder: builder(),
+            builder: connection_builder(),
             requests,
             bounds,
             draining: AtomicBool::new(false),
@@ -120,7 +120,7 @@ impl Server {
             tracing::debug!("a client disconnected immediately: {error}");
             return;
         }
-        let (stream, returned) = lingering_close::lend(stream, self.bounds.stall);
+        let (stream, returned) = lingering_close::wrap_stream(stream, self.bounds.stall);
         self.serve_requests(stream, from).await;
         if let Ok(stream) = returned.await {
             lingering_close::close(stream).await;
@@ -142,11 +142,11 @@ impl Server {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             if !tallykeep_tls::is_tls_handshake(first[0]) {
-                stream.write_all(&error::not_tls()).await?;
+                stream.write_all(&error::not_tls_response()).await?;
                 lingering_close::close(stream).await;
                 return Err(io::Error::other("not TLS"));
             }
-            let (stream, returned) = lingering_close::lend(stream, self.bounds.stall);
+            let (stream, returned) = lingering_close::wrap_stream(stream, self.bounds.stall);
             match tls.accept(stream).await {
                 Ok(stream) => Ok((stream, returned)),
                 Err(error) => {
@@ -186,7 +186,7 @@ impl Server {
             activity.record_request(request.version());
             let taken = (request.version() == Version::HTTP_2).then(|| activity.taken.clone());
             let pending = activity.pending.clone();
-            let (request, unread) = discard_body::lend(request);
+            let (request, unread) = discard_body::track_unread_body(request);
             let server = Arc::clone(self);
             async move {
                 let mut response = server.requests.handle(request, from).await;
@@ -226,28 +226,28 @@ impl Server {
         }
     }
 
-    /// Awaits `serving`. Returns `None` if the client stops reading its responses.
+    /// Drives the connection future `serving` to completion. Returns `None` if the client stops reading its responses.
     async fn run_until_stalled<T>(
         &self,
         mut serving: Pin<&mut impl Future<Output = T>>,
-        taken: &PollFlag,
+        body_polled: &PollFlag,
     ) -> Option<T> {
         loop {
             match timeout(self.bounds.stall, serving.as_mut()).await {
                 Ok(ended) => return Some(ended),
-                Err(_) if taken.was_polled() => {}
+                Err(_) if body_polled.was_polled() => {}
                 Err(_) => return None,
             }
         }
     }
 
-    /// Awaits `serving`, or returns the reason to close the connection early: the server is shutting down, or no
-    /// request arrived in time. hyper's timeout does not cover a client that has not yet revealed its HTTP version, and
-    /// keep-alive does not cover an HTTP/2 client that acknowledges pings but sends no requests.
+    /// Drives the connection future `serving` to completion, or returns the reason to close the connection early: the
+    /// server is shutting down, or no request arrived in time. hyper's own timeouts miss two cases: a client that has
+    /// not yet revealed its HTTP version, and an HTTP/2 client that acknowledges pings but sends no requests.
     ///
-    /// A connection is polled several times per request, and polling a token or a timer takes a lock. So the token is
-    /// only polled to register a new waker, the first timer only until a request has arrived, and the second only for
-    /// HTTP/2, where hyper has no idle timeout.
+    /// This future is polled several times per request, and polling a cancellation token or a timer takes a lock. So
+    /// the shutdown token is only polled when the waker changes, the first-request timer only until a request arrives,
+    /// and the idle timer only for HTTP/2.
     async fn run_until_close<T>(
         &self,
         mut serving: Pin<&mut impl Future<Output = T>>,

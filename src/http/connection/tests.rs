@@ -19,7 +19,7 @@ use tower::ServiceExt;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_trace::Tracer;
 
-use super::limits::is_limited_address;
+use super::limits::has_connection_limit;
 use super::*;
 use crate::base::budget::Budget;
 use crate::bindings::Bindings;
@@ -52,7 +52,7 @@ struct TestServer {
 fn bounds(max: usize) -> ServerOptions {
     ServerOptions {
         connections: ConnectionLimits { max, max_per_address: None },
-        shares: is_limited_address,
+        shares: has_connection_limit,
         handshake: LONG,
         first_request: LONG,
         idle: LONG,

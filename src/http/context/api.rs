@@ -35,7 +35,7 @@ pub(crate) type ApiState = State<Arc<Api>>;
 
 /// The state that all handlers share.
 pub struct Api {
-    /// Proposes commands, which is the only way to change the state.
+    /// Proposes commands to Raft, which is the only way to change the replicated state.
     pub(crate) proposer: Proposer,
     /// This node, as a member of the cluster.
     pub(crate) cluster: Node,
@@ -57,11 +57,11 @@ pub struct Api {
     pub(crate) memory: Arc<Budget>,
     /// The budgets for concurrent work.
     pub(crate) work: WorkBudgets,
-    /// Finds the policies for descriptors of Envoy.
+    /// The cached trees that match Envoy's rate limit descriptors to policies.
     pub(crate) trees: TreeCache,
 }
 
-/// The parts of a node that the routes only report on.
+/// The components of a node that the API does not control, but whose status it reports.
 #[derive(Default)]
 pub struct Monitored {
     /// The certificates that this node uses.
@@ -72,7 +72,8 @@ pub struct Monitored {
     pub archive_error: watch::Sender<Option<String>>,
 }
 
-/// Resource budgets that all clients share. A memory limit reduces them; the default is for a node without one.
+/// The sizes of the resource budgets that all clients share. They are smaller on a node with a memory limit;
+/// `default()` is for a node without a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budgets {
     /// Maximum memory of requests in flight, in bytes.
@@ -99,7 +100,7 @@ pub(crate) struct WorkBudgets {
     pub(crate) feeds: Arc<Budget>,
     /// Limits reads of object listings and object contents.
     inspections: Arc<Budget>,
-    /// Limits computations of the hash of the whole state.
+    /// Limits concurrent computations of the hash of the replicated state.
     pub(crate) hashes: Arc<Budget>,
     /// Limits `/metrics` requests.
     pub(crate) metrics: Arc<Budget>,
@@ -128,7 +129,7 @@ impl WorkBudgets {
 impl Api {
     /// Waits for a query slot, and calls `read` on a blocking thread with a linearizable snapshot. Reads from the
     /// snapshot fail once the client has disconnected.
-    pub(crate) async fn query<T: Send + 'static>(
+    pub(crate) async fn run_query<T: Send + 'static>(
         &self,
         client: Client,
         read: impl FnOnce(&dyn Snapshot) -> Result<T> + Send + 'static,
@@ -144,8 +145,9 @@ impl Api {
         slot.run(work).await
     }
 
-    /// Waits for an inspection slot, and calls `read` on a blocking thread with the state and the cluster's time.
-    pub(crate) async fn inspect<T: Send + 'static>(
+    /// Calls `read` on a blocking thread with the replicated state and the time on the cluster's clock. Waits first if
+    /// too many reads of object listings or contents are running.
+    pub(crate) async fn run_inspection<T: Send + 'static>(
         &self,
         client_budget: &ClientBudget,
         read: impl FnOnce(&dyn SnapshotSource, u64) -> Result<T> + Send + 'static,
@@ -153,7 +155,7 @@ impl Api {
         let slot = self.work.inspections.acquire(client_budget.client).await?;
         let reads = self.cluster.reads().clone();
         let work = |cancellation: CancellationToken| async move {
-            let (now_ms, source) = reads.object_source().await?;
+            let (now_ms, source) = reads.time_and_snapshot_source().await?;
             let source = Cancellable::new(source, cancellation);
             spawn_blocking(move || read(&source, now_ms))
                 .await

@@ -37,7 +37,7 @@ struct KeyedRequest {
     /// The client that owns the request's token. `None` if tokens are disabled, because a retry may come from another
     /// address.
     owner: Option<Client>,
-    /// The client whose share of the key storage this key uses.
+    /// The client that is charged for storing this key. Each client may use only a share of the storage for keys.
     client: [u8; 16],
     /// The path and the query.
     target: String,
@@ -54,7 +54,7 @@ pub struct Key {
 
 /// The destination of a request, within which an idempotency key is unique.
 pub(crate) enum Scope<'a> {
-    /// A root endpoint, for objects of this namespace.
+    /// An endpoint without an object in its path, such as `/check`, and the namespace that it operates on.
     Root(NamespaceId, &'static str),
     /// A single object.
     Object(&'a ObjectRef),
@@ -70,13 +70,13 @@ impl FromRequestParts<Arc<Api>> for KeyHeader {
             return Ok(Self(None));
         }
         if parts.headers.get_all(KEY).iter().count() > 1 {
-            return Err(Problem(invalid("must appear only once")));
+            return Err(Problem(invalid_key("must appear only once")));
         }
-        let key = parse(value.as_bytes())?;
+        let key = parse_key_header(value.as_bytes())?;
         let target = parts.uri.path_and_query().map_or("", |target| target.as_str()).to_owned();
         let ClientBudget { client, .. } = ClientBudget::from_request_parts(parts, api).await?;
         let owner = api.guard.needs_tokens().then_some(client);
-        let mut client = client.bytes();
+        let mut client = client.to_bytes();
         // Audit entries use a separate share, so that a client's flood of checks cannot block its logging.
         if route.is_some_and(|route| route.class == Some(Class::AuditLogger)) {
             client = client.map(|byte| !byte);
@@ -95,7 +95,7 @@ impl KeyHeader {
     ) -> Option<IdempotencyKey> {
         let KeyedRequest { key: Key { name, ttl_s }, owner, client, target } = self.0.as_deref()?;
         let mut id = Sha256::new();
-        id.update(owner.map(Client::bytes).unwrap_or_default());
+        id.update(owner.map(Client::to_bytes).unwrap_or_default());
         match scope() {
             Scope::Root(namespace, endpoint) => {
                 id.update([0]);
@@ -140,7 +140,7 @@ fn truncated_digest(hash: Sha256) -> [u8; 16] {
 ///
 /// # Errors
 /// `invalid_idempotency_key`. The message states the limit.
-pub fn parse(value: &[u8]) -> Result<Key> {
+pub fn parse_key_header(value: &[u8]) -> Result<Key> {
     let key = match value.strip_prefix(b"\"") {
         Some(rest) => {
             let (name, behind) = parse_quoted(rest)?;
@@ -150,7 +150,7 @@ pub fn parse(value: &[u8]) -> Result<Key> {
         None => Key { name: parse_unquoted(value)?, ttl_s: None },
     };
     if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.name.len()) {
-        return Err(malformed());
+        return Err(malformed_key());
     }
     Ok(key)
 }
@@ -163,30 +163,30 @@ fn parse_quoted(mut rest: &[u8]) -> Result<(String, &[u8])> {
         match byte {
             b'"' => return Ok((key, rest)),
             b'\\' => {
-                let (&escaped, behind) = rest.split_first().ok_or_else(malformed)?;
+                let (&escaped, behind) = rest.split_first().ok_or_else(malformed_key)?;
                 if !matches!(escaped, b'"' | b'\\') {
-                    return Err(malformed());
+                    return Err(malformed_key());
                 }
                 key.push(char::from(escaped));
                 rest = behind;
             }
             b' '..=b'~' => key.push(char::from(byte)),
-            _ => return Err(malformed()),
+            _ => return Err(malformed_key()),
         }
     }
-    Err(malformed())
+    Err(malformed_key())
 }
 
 /// Parses `;ttl=SECONDS`, the only supported parameter. Its value is an Integer of RFC 9651 (section 3.3.1).
 fn parse_ttl_s(parameters: &[u8]) -> Result<u64> {
-    let text = str::from_utf8(parameters).map_err(|_| malformed())?;
+    let text = str::from_utf8(parameters).map_err(|_| malformed_key())?;
     let digits = text.strip_prefix(';').map(|text| text.trim_start_matches(' '));
-    let digits = digits.and_then(|text| text.strip_prefix("ttl=")).ok_or_else(malformed)?;
+    let digits = digits.and_then(|text| text.strip_prefix("ttl=")).ok_or_else(malformed_key)?;
     let bound = IDEMPOTENCY_TTL_S_MAX;
     let is_integer =
         (1..=15).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_digit());
     let ttl_s = digits.parse().ok().filter(|ttl_s| is_integer && (1..=bound).contains(ttl_s));
-    ttl_s.ok_or_else(|| invalid(&format!("must have a ttl from 1 to {bound} seconds, or none")))
+    ttl_s.ok_or_else(|| invalid_key(&format!("must have a ttl from 1 to {bound} seconds, or none")))
 }
 
 /// Parses an unquoted key, which must not contain header delimiters.
@@ -194,20 +194,20 @@ fn parse_unquoted(value: &[u8]) -> Result<String> {
     let is_plain =
         |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\' | b',' | b';');
     if !value.iter().all(is_plain) {
-        return Err(malformed());
+        return Err(malformed_key());
     }
     Ok(value.iter().map(|byte| char::from(*byte)).collect())
 }
 
-fn malformed() -> Error {
+fn malformed_key() -> Error {
     let bound = IDEMPOTENCY_KEY_BYTES_MAX;
-    invalid(&format!(
+    invalid_key(&format!(
         "must be 1 to {bound} ASCII characters: either in double quotes, optionally followed by \
          ;ttl=SECONDS, or unquoted without spaces, commas and semicolons"
     ))
 }
 
-fn invalid(rule: &str) -> Error {
+fn invalid_key(rule: &str) -> Error {
     Error::new(Code::InvalidIdempotencyKey, format!("Idempotency-Key {rule}"))
 }
 
@@ -239,7 +239,7 @@ mod tests {
             (&quoted, &long),
         ] {
             let key = Key { name: key.to_owned(), ttl_s: None };
-            assert_eq!(parse(value.as_bytes()).unwrap(), key, "{value}");
+            assert_eq!(parse_key_header(value.as_bytes()).unwrap(), key, "{value}");
         }
         let longer = format!("{long}k");
         let quoted = format!("\"{longer}\"");
@@ -264,7 +264,7 @@ mod tests {
             &longer,
             &quoted,
         ] {
-            let error = parse(value.as_bytes()).unwrap_err();
+            let error = parse_key_header(value.as_bytes()).unwrap_err();
             assert_eq!(error.code, Code::InvalidIdempotencyKey, "{value}");
             assert!(error.message.contains("255"), "{error}");
         }
@@ -278,7 +278,7 @@ mod tests {
             (r#""k";ttl=2592000"#, IDEMPOTENCY_TTL_S_MAX),
         ] {
             let key = Key { name: "k".to_owned(), ttl_s: Some(ttl_s) };
-            assert_eq!(parse(value.as_bytes()).unwrap(), key, "{value}");
+            assert_eq!(parse_key_header(value.as_bytes()).unwrap(), key, "{value}");
         }
         for (value, bound) in [
             (r#""k";ttl=0"#, "2592000"),
@@ -293,7 +293,7 @@ mod tests {
             (r#""k";a;ttl=60"#, ";ttl=SECONDS"),
             ("k;ttl=60", ";ttl=SECONDS"),
         ] {
-            let error = parse(value.as_bytes()).unwrap_err();
+            let error = parse_key_header(value.as_bytes()).unwrap_err();
             assert_eq!(error.code, Code::InvalidIdempotencyKey, "{value}");
             assert!(error.message.contains(bound), "{value}: {error}");
         }
@@ -301,7 +301,7 @@ mod tests {
 
     fn key(key: &str, target: &str, scope: Scope, body: &'static str) -> IdempotencyKey {
         let client = [1; 16];
-        let (key, target) = (parse(key.as_bytes()).unwrap(), target.to_owned());
+        let (key, target) = (parse_key_header(key.as_bytes()).unwrap(), target.to_owned());
         let sent = KeyedRequest { key, owner: None, client, target };
         let header = KeyHeader(Some(Box::new(sent)));
         header.to_key(|| scope, &Payload::from_static(body)).unwrap()

@@ -16,7 +16,8 @@ use crate::base::json::TenantRule;
 use crate::middleware::auth::Restrictions;
 use crate::routing::target::Target;
 
-/// The objects that a request addresses: the one named in the path or, for a root route, those of a binding.
+/// The objects that a request addresses: the object named in the path or, if the path names none, all objects of a
+/// binding.
 pub(crate) struct ObjectScope {
     pub(crate) namespace: Namespace,
     /// The object named in the path, if any.
@@ -36,7 +37,7 @@ impl FromRequestParts<Arc<Api>> for ObjectScope {
             target.and_then(|target| Some((target, target.route()?, target.route()?.class?)));
         let (target, route, class) = found
             .ok_or_else(|| Problem(Error::internal("the route does not declare its objects")))?;
-        let (object, binding) = if target.names_object() {
+        let (object, binding) = if target.has_object() {
             target.object(&api.bindings).map(|(object, binding)| (Some(object), binding))?
         } else {
             (None, api.bindings.resolve(class, target.binding_name()?)?)
@@ -76,12 +77,13 @@ impl ObjectScope {
         Ok(object)
     }
 
-    /// Checks that the request's token allows the policy of `type_` for an identifier. Otherwise a client could put its
-    /// own object in the path, and learn the limits of another client's customer.
+    /// Checks that the request's token may use the policy of `type_` for `identifier`. Without this check, a client
+    /// could name one of its own objects in the path, and read the limits of an identifier that belongs to another
+    /// client.
     ///
     /// # Errors
     /// `name_not_allowed`.
-    pub(crate) fn check_policy(&self, type_: &str, identifier: &str) -> Result<()> {
+    pub(crate) fn authorize_policy(&self, type_: &str, identifier: &str) -> Result<()> {
         match self.object {
             Some(_) => self.restrictions.check_name(Some(&format!("{type_}:{identifier}"))),
             None => Ok(()),
@@ -99,7 +101,7 @@ impl ObjectScope {
     }
 
     /// Returns the tenants that are allowed in new entries.
-    pub(crate) fn tenants(&self) -> TenantRule<'_> {
+    pub(crate) fn tenant_rule(&self) -> TenantRule<'_> {
         self.restrictions.tenant().map_or(TenantRule::Any, TenantRule::Only)
     }
 
@@ -113,7 +115,7 @@ impl ObjectScope {
             filter.is_confined = true;
             let asked = filter.texts.insert(Field::Tenant, [own.to_owned()].into());
             if asked.iter().flatten().any(|tenant| tenant != own) {
-                return Err(error::other_tenant(own));
+                return Err(error::wrong_tenant_error(own));
             }
         }
         Ok(match self.object {

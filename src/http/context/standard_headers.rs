@@ -24,8 +24,9 @@ pub enum StandardHeaders {
 }
 
 impl StandardHeaders {
-    /// Adds the headers for a decision made at `now_ms`. `limit` is the capacity of the limit that decided the check.
-    pub(crate) fn add(
+    /// Adds the IETF rate limit headers for a check that was decided at `now_ms`. `limit` is the capacity of the limit
+    /// that decided the check.
+    pub(crate) fn insert_into(
         self,
         headers: &mut HeaderMap,
         limit: u64,
@@ -90,7 +91,7 @@ mod tests {
         let one = limit_decision(99, 61_001, None);
         let mut headers = HeaderMap::new();
         let shown = api::Decision { limit_decision: one, limits: Vec::new(), would_refuse: false };
-        StandardHeaders::Draft12.add(&mut headers, 100, &shown, 1_000);
+        StandardHeaders::Draft12.insert_into(&mut headers, 100, &shown, 1_000);
         assert_eq!(headers[POLICY], r#""default";q=100"#);
         assert_eq!(headers[AVAILABLE], r#""default";a=99;w=61"#);
 
@@ -105,7 +106,7 @@ mod tests {
             named(None, 7, limit_decision(6, 0, None)),
         ];
         let shown = api::Decision { limits, ..shown };
-        StandardHeaders::Draft12.add(&mut headers, 100, &shown, 1_000);
+        StandardHeaders::Draft12.insert_into(&mut headers, 100, &shown, 1_000);
         assert_eq!(
             headers[POLICY],
             r#""a\"%C3%A9";q=999999999999999, "default";q=5, "default-2";q=7"#

@@ -37,7 +37,8 @@ impl TreeCache {
     }
 }
 
-/// Returns the sort key of a policy for matching: imported patterns come first, in the order of their file.
+/// Returns the key by which policies are sorted before they are matched against Envoy descriptors. Wildcard patterns
+/// imported from an Envoy configuration come first, in the order of that file.
 pub(crate) fn match_order(record: &PolicyRecord) -> u32 {
     record.position.unwrap_or(u32::MAX)
 }

@@ -37,7 +37,7 @@ use crate::context::scope::ObjectScope;
 use crate::middleware::tail;
 
 /// `POST /check/batch`: decides several checks, independently or atomically.
-pub(crate) async fn check(
+pub(crate) async fn check_batch(
     State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
@@ -46,7 +46,7 @@ pub(crate) async fn check(
     let key = header.to_key(|| scope.key_scope(), &body);
     let mut is_atomic = false;
     let items: Vec<Result<api::Check>> = body.parse(|body| {
-        let items = json::items(body, |text| {
+        let items = json::split_items(body, |text| {
             let CheckBatch { checks, atomic } = parse_strict(text)?;
             is_atomic = atomic;
             Ok(checks.0)
@@ -55,13 +55,13 @@ pub(crate) async fn check(
     })?;
     if is_atomic {
         let checks = reserve::build_checks(&scope, items.into_iter())?;
-        let subjects = api.tail.subjects(checks.iter().map(Some));
+        let subjects = api.tail.capture_subjects(checks.iter().map(Some));
         let response = reserve::check_atomically(&api, key, checks, None, false).await;
         return Ok(tail::attach_subjects(subjects, response.into_response()));
     }
     let command = |item: Result<_>| item.and_then(|item| check::build_check(&scope, item));
     let items: Vec<Result<Check>> = items.into_iter().map(command).collect();
-    let mut subjects = api.tail.subjects(items.iter().map(|item| item.as_ref().ok()));
+    let mut subjects = api.tail.capture_subjects(items.iter().map(|item| item.as_ref().ok()));
     let response = check_each(&api, key, items).await.map(|(results, policies)| {
         for (subject, result) in subjects.iter_mut().zip(&results) {
             subject.status = Some(result.status());
@@ -78,13 +78,13 @@ async fn check_each(
     items: Vec<Result<Check>>,
 ) -> Result<(Vec<CheckResult>, Vec<AppliedLimits>), Problem> {
     let types: Vec<_> = items.iter().flatten().map(check::policy_type).collect();
-    let policies = check::applied_limits(api, items.iter().flatten().collect()).await?;
+    let policies = check::read_policy_limits(api, items.iter().flatten().collect()).await?;
     let items = items.into_iter().map(|check| check.map(Operation::Check));
     let results = execute_batch(api, key, items.collect()).await?;
     let mut types = types.into_iter();
     let results = results.into_iter().map(|result| {
         let type_ = result.as_ref().ok().and_then(|_| types.next().flatten());
-        check_result(result, type_.as_deref())
+        to_batch_result(result, type_.as_deref())
     });
     Ok((results.collect(), policies))
 }
@@ -92,9 +92,9 @@ async fn check_each(
 /// `POST /log/batch`: appends several entries to the shard that `/log` would use.
 ///
 /// Log shippers send a JSON array or NDJSON, and only read the response status. So in these formats, an invalid entry
-/// or an exceeded quota fails the whole request. Their batch size cannot be controlled, so their requests may be
-/// larger. Some shippers accept only short responses.
-pub(crate) async fn log(
+/// or an exceeded quota fails the whole request. These formats also allow larger requests, because a shipper's batch
+/// size cannot be controlled. The response is kept short, because some shippers reject long ones.
+pub(crate) async fn append_batch(
     State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
@@ -104,16 +104,16 @@ pub(crate) async fn log(
 ) -> HttpResult {
     api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
     let key = header.to_key(|| scope.key_scope(), &body);
-    let mapping = json::Mapping::parse_batch(uri.query().unwrap_or_default())?;
-    let (shard, tenants) = (scope.shard(), scope.tenants());
+    let mapping = json::Mapping::parse_for_batch(uri.query().unwrap_or_default())?;
+    let (shard, tenants) = (scope.shard(), scope.tenant_rule());
     let parse = |body: &[u8]| {
-        let json::Entries { items, is_batch } = json::entries(mapping.select_events(body)?)?;
+        let json::Entries { items, is_batch } = json::split_entries(mapping.select_events(body)?)?;
         if is_batch && body.len() > BODY_BYTES_MAX {
             return Err(too_large(BODY_BYTES_MAX));
         }
         let log = |item: &[u8]| {
             let entry =
-                mapping.map_event(item, tenants).map(|entry| entry.for_shard(shard.clone()));
+                mapping.map_event(item, tenants).map(|entry| entry.into_command(shard.clone()));
             // A mapping can expand a short event into a long entry.
             let bytes = entry.as_ref().map_or(0, codec::encoded_len);
             client_budget.memory.grow(bytes.saturating_sub(item.len()))?;
@@ -125,7 +125,7 @@ pub(crate) async fn log(
         body.parse_entries(client_budget.client, &api.work.long_bodies, parse).await?;
     if !is_batch {
         require_all_ok(&items)?;
-        log_in_parts(&api, key, items.into_iter().flatten()).await?;
+        append_in_chunks(&api, key, items.into_iter().flatten()).await?;
         return Ok(json_response(&LogResults::All(SuccessResponse { success: true })));
     }
     let items = items.into_iter().map(|item| item.map(Operation::Log)).collect();
@@ -140,7 +140,7 @@ pub(crate) async fn log(
 ///
 /// # Errors
 /// If an entry could not be logged. The code is `UnknownOutcome` if other entries were logged.
-async fn log_in_parts(
+async fn append_in_chunks(
     api: &Api,
     key: Option<IdempotencyKey>,
     entries: impl Iterator<Item = NewEntry>,
@@ -160,23 +160,23 @@ async fn log_in_parts(
         if part.is_empty() {
             break;
         }
-        let key = key.map(|key| key.for_part(number));
+        let key = key.map(|key| key.derive_for_part(number));
         let results = execute_batch(api, key, part).await;
         let done = results.and_then(|results| {
             let results: Vec<_> = results.into_iter().map(to_log_result).collect();
             logged_count += results.iter().flatten().count();
             require_all_ok(&results)
         });
-        done.map_err(
-            |error| if logged_count == 0 { error } else { partial_error(logged_count, &error) },
-        )?;
+        done.map_err(|error| {
+            if logged_count == 0 { error } else { partial_log_error(logged_count, &error) }
+        })?;
     }
     Ok(())
 }
 
 /// Builds the error for a request that logged only some of its entries. Any other code would imply that nothing
 /// changed.
-fn partial_error(logged_count: usize, error: &Error) -> Error {
+fn partial_log_error(logged_count: usize, error: &Error) -> Error {
     let message = format!(
         "{logged_count} of the entries are in the log, and the others are not: {}; with an Idempotency-Key, the same \
          request can be sent again without logging an entry twice",
@@ -224,7 +224,7 @@ async fn execute_batch(
 }
 
 /// Converts the outcome of a check to its batch result. `type_` is the policy's type, if the check specified no limits.
-fn check_result(result: Result<OperationResult>, type_: Option<&str>) -> CheckResult {
+fn to_batch_result(result: Result<OperationResult>, type_: Option<&str>) -> CheckResult {
     let failed = |error: Error| CheckResult::Failed(error::item_problem(&error));
     match result {
         Ok(OperationResult { outcome: Outcome::Checked(decision), replayed }) => {
@@ -297,7 +297,7 @@ mod tests {
             ),
             (Err(Error::invalid_field("why")), problem(400, "Bad Request", "invalid_field", "why")),
         ] {
-            assert_eq!(json!(check_result(result, Some("wix"))), expected);
+            assert_eq!(json!(to_batch_result(result, Some("wix"))), expected);
         }
         let entry = executed(Outcome::Logged { id: [0x11; 16] }, false);
         assert_eq!(

@@ -96,7 +96,7 @@ static SERVED: LazyLock<Vec<(&str, StaticBody)>> = LazyLock::new(|| {
 });
 
 /// `GET /ui`: serves the HTML page of the web interface.
-pub(crate) async fn page(headers: HeaderMap) -> Response {
+pub(crate) async fn serve_index(headers: HeaderMap) -> Response {
     file_response(PAGE, &headers).expect("the page is a file")
 }
 
@@ -106,9 +106,9 @@ pub(crate) async fn redirect_trailing_slash() -> Response {
 }
 
 /// `GET /ui/…`: serves a static file of the web interface.
-pub(crate) async fn file(headers: HeaderMap, uri: Uri) -> Response {
+pub(crate) async fn serve_file(headers: HeaderMap, uri: Uri) -> Response {
     let name = uri.path().strip_prefix("/ui/").unwrap_or_default();
-    file_response(name, &headers).unwrap_or_else(|| error::no_route(&uri).into_response())
+    file_response(name, &headers).unwrap_or_else(|| error::no_route_error(&uri).into_response())
 }
 
 fn file_response(name: &str, headers: &HeaderMap) -> Option<Response> {

@@ -102,7 +102,7 @@ impl RequestPipeline {
         };
         let mut response = deadline::scope(id.scope(responding)).await;
         if let (Some(guard), Some(bearer)) = (&self.guard, bearer) {
-            response = guard.limit_to_token(response, bearer);
+            response = guard.abort_on_token_end(response, bearer);
         }
         if self.guard.as_ref().is_some_and(|guard| guard.is_leader()) {
             response.headers_mut().insert(LEADER, HeaderValue::from_static("true"));

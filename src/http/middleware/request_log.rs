@@ -17,8 +17,8 @@ use crate::bounds::{REQUEST_LINES_INTERVAL, REQUEST_LINES_MAX};
 pub(super) struct RequestLog {
     /// A request that takes at least this long is slow.
     slow: Duration,
-    /// Throttles lines about internal errors. They are separate, because clients can cause many lines of the other
-    /// kinds.
+    /// Throttles log lines about internal errors. They have their own throttle, so that lines that clients can provoke
+    /// do not suppress them.
     faulty: LogThrottle,
     failed: LogThrottle,
     late: LogThrottle,
@@ -41,7 +41,7 @@ pub(crate) struct CompletedRequest<'a> {
     pub(crate) cause: Option<&'a Cause>,
 }
 
-/// Writes a line with the fields that all lines have.
+/// Writes a log line for a request, with the fields that are common to all such lines.
 macro_rules! write_line {
     ($level:ident, $of:expr, $left_out:expr, $($message:tt)+) => {
         tracing::$level!(
@@ -64,10 +64,10 @@ impl RequestLog {
     pub(crate) fn new(slow: Duration) -> Self {
         Self {
             slow,
-            faulty: throttle(),
-            failed: throttle(),
-            late: throttle(),
-            rejected: throttle(),
+            faulty: new_throttle(),
+            failed: new_throttle(),
+            late: new_throttle(),
+            rejected: new_throttle(),
         }
     }
 
@@ -81,23 +81,24 @@ impl RequestLog {
         let CompletedRequest { status, elapsed, endpoint, cause, .. } = *completed;
         if is_failed(status, endpoint) {
             if let Some(fault) = cause.and_then(|cause| cause.fault.as_deref()) {
-                let Some(left_out) = self.faulty.allow() else { return };
+                let Some(left_out) = self.faulty.try_acquire() else { return };
                 write_line!(error, completed, left_out, "a request failed: {fault}");
             } else {
-                let Some(left_out) = self.failed.allow() else { return };
+                let Some(left_out) = self.failed.try_acquire() else { return };
                 write_line!(warn, completed, left_out, "a request could not be served");
             }
         } else if is_rejected(status, endpoint) {
-            let Some(left_out) = self.rejected.allow() else { return };
+            let Some(left_out) = self.rejected.try_acquire() else { return };
             write_line!(warn, completed, left_out, "an admin request was rejected");
         } else if elapsed >= self.slow {
-            let Some(left_out) = self.late.allow() else { return };
+            let Some(left_out) = self.late.try_acquire() else { return };
             write_line!(warn, completed, left_out, "a request was slow");
         }
     }
 }
 
-/// Whether a request failed. `/readyz` is left out: probes poll it, and a node that is not ready is no failure.
+/// Returns true if a request is logged as failed. `/readyz` is excluded, because probes poll it, and a node that is not
+/// ready has not failed.
 fn is_failed(status: StatusCode, endpoint: &str) -> bool {
     status.is_server_error() && endpoint != "/readyz"
 }
@@ -108,7 +109,7 @@ fn is_rejected(status: StatusCode, endpoint: &str) -> bool {
         && endpoint.starts_with("/admin")
 }
 
-const fn throttle() -> LogThrottle {
+const fn new_throttle() -> LogThrottle {
     LogThrottle::new(REQUEST_LINES_MAX, REQUEST_LINES_INTERVAL)
 }
 

@@ -19,20 +19,20 @@ use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::error::Result;
 use tallykeep_runtime::metrics::metrics;
 
-use crate::base::budget::{Budget, Claim, Client};
+use crate::base::budget::{Budget, Client, Permit};
 use crate::base::error::LoggedStatus;
 use crate::base::request_id::RequestId;
 use crate::bounds::{TAIL_QUEUE_MAX, TAILS_MAX};
 use crate::routing::target::Target;
 
-/// A cheap handle to publish requests to tail clients.
+/// A cheap handle that publishes completed requests to the clients of `/admin/tail`.
 #[derive(Clone)]
 pub(crate) struct Tail {
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    /// The number of tail clients.
+    /// The number of connected `/admin/tail` clients.
     watchers: AtomicUsize,
     slots: Arc<Budget>,
     events: broadcast::Sender<Arc<TailedRequest>>,
@@ -41,7 +41,7 @@ struct Shared {
     now_ms: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
-/// The details of a request in flight that are captured for tail clients.
+/// The details of a request in flight that are captured for `/admin/tail` clients.
 pub(crate) struct CapturedRequest {
     method: Method,
     /// The object's name and id, if the path has them.
@@ -49,21 +49,21 @@ pub(crate) struct CapturedRequest {
     id: Option<String>,
 }
 
-/// The object and identifier of a request or one of its checks, for requests whose path does not name them. Attached to
-/// the response.
+/// The object and identifier that a request, or one of its checks, operated on. Handlers attach it to the response for
+/// `/admin/tail`, if the path does not name the object.
 #[derive(Clone, Default)]
 pub(crate) struct Subject {
     name: Option<String>,
     identifier: Option<String>,
-    /// The status of a check that has its own result.
+    /// The HTTP status of this check, if it has its own result within a batch request.
     pub(crate) status: Option<u16>,
 }
 
-/// The subscription of one tail client. Dropping it unsubscribes.
+/// The subscription of one `/admin/tail` client. Dropping it unsubscribes.
 pub(crate) struct Watcher {
     tail: Tail,
     pub(crate) events: broadcast::Receiver<Arc<TailedRequest>>,
-    _slot: Arc<Claim>,
+    _slot: Arc<Permit>,
 }
 
 impl Tail {
@@ -80,17 +80,17 @@ impl Tail {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Ends the responses to all tail clients.
+    /// Ends the streamed responses of all `/admin/tail` clients.
     pub(crate) fn close(&self) {
         self.shared.ended.cancel();
     }
 
     /// Completes when the node starts to shut down.
-    pub(crate) async fn ended(&self) {
+    pub(crate) async fn wait_for_shutdown(&self) {
         self.shared.ended.cancelled().await;
     }
 
-    fn is_watched(&self) -> bool {
+    fn has_subscribers(&self) -> bool {
         self.shared.watchers.load(Ordering::Relaxed) > 0
     }
 
@@ -100,7 +100,7 @@ impl Tail {
         request: &Request<B>,
         target: &Target,
     ) -> Option<CapturedRequest> {
-        let is_published = self.is_watched() && request.uri().path() != "/admin/tail";
+        let is_published = self.has_subscribers() && request.uri().path() != "/admin/tail";
         // A longer name is not valid.
         let name = || target.object_name().filter(|name| name.len() <= OBJECT_NAME_BYTES_MAX);
         let id = || target.object_id().filter(|id| id.len() == 64);
@@ -111,24 +111,25 @@ impl Tail {
         })
     }
 
-    /// Returns the subject of a request, or `None` if there are no tail clients.
-    pub(crate) fn subject(&self, object: &ObjectRef, identifier: &str) -> Option<Subject> {
-        self.is_watched().then(|| Subject::new(object, identifier))
+    /// Captures the object and identifier of a request for `/admin/tail`. Returns `None` if no client is subscribed.
+    pub(crate) fn capture_subject(&self, object: &ObjectRef, identifier: &str) -> Option<Subject> {
+        self.has_subscribers().then(|| Subject::new(object, identifier))
     }
 
-    /// Returns the subject of each check, or nothing if there are no tail clients. Pass `None` for an invalid check.
-    pub(crate) fn subjects<'a>(
+    /// Captures the object and identifier of each check for `/admin/tail`, or nothing if no client is subscribed. Pass
+    /// `None` for an invalid check.
+    pub(crate) fn capture_subjects<'a>(
         &self,
         checks: impl Iterator<Item = Option<&'a Check>>,
     ) -> Vec<Subject> {
         let of = |check: &Check| Subject::new(&check.object, &check.identifier);
-        match self.is_watched() {
+        match self.has_subscribers() {
             true => checks.map(|check| check.map(of).unwrap_or_default()).collect(),
             false => Vec::new(),
         }
     }
 
-    /// Sends a completed request to the tail clients. `labels` are its binding, class and endpoint.
+    /// Sends a completed request to the `/admin/tail` clients. `labels` are the request's binding, class and endpoint.
     pub(crate) fn publish(
         &self,
         captured: CapturedRequest,
@@ -170,9 +171,9 @@ impl Tail {
         }
     }
 
-    /// Subscribes a tail client. Fails if the client exceeds its share of subscriptions.
+    /// Subscribes a client of `/admin/tail`. Fails if the client exceeds its share of subscriptions.
     pub(crate) fn subscribe(&self, client: Client) -> Result<Watcher> {
-        let slot = self.shared.slots.claim(client, 1)?;
+        let slot = self.shared.slots.try_acquire(client, 1)?;
         let events = self.shared.events.subscribe();
         self.shared.watchers.fetch_add(1, Ordering::Relaxed);
         metrics().tail_clients.inc();
@@ -200,7 +201,7 @@ impl Drop for Watcher {
     }
 }
 
-/// Attaches the request's subjects to its response, for tail clients.
+/// Attaches the objects and identifiers that a request operated on to its response, for `/admin/tail`.
 pub(crate) fn attach_subjects(
     subjects: impl IntoIterator<Item = Subject>,
     mut response: Response,
@@ -235,7 +236,7 @@ mod tests {
         tail.publish(seen, labels, took, &id, &mut Response::new(Body::empty()));
         let object = tallykeep_machine::Namespace::new("a").object("wix:u");
         let mut response =
-            attach_subjects(tail.subject(&object, "u"), Response::new(Body::empty()));
+            attach_subjects(tail.capture_subject(&object, "u"), Response::new(Body::empty()));
         *response.status_mut() = axum::http::StatusCode::TOO_MANY_REQUESTS;
         tail.publish(see("/check").unwrap(), labels, took, &id, &mut response);
         tail.publish(

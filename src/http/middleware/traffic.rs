@@ -34,9 +34,10 @@ pub struct Telemetry {
 /// Counts, times, traces and logs the requests of each endpoint of each binding.
 pub(crate) struct Traffic {
     bindings: Bindings,
-    /// The endpoints of each route by its index: one per binding of its class, or a single one if it has no class.
+    /// The metrics of each route, by route index. A route has one item for each binding of its class, or a single item
+    /// if it has no class.
     routes: Vec<Vec<Endpoint>>,
-    /// Requests without a route.
+    /// The metrics of requests that match no route.
     other: Endpoint,
     tail: Tail,
     tracer: Tracer,
@@ -116,7 +117,7 @@ impl Traffic {
         let began = Instant::now();
         let headers = request.headers();
         let (id, parent) = (RequestId::from_headers(headers), parent_context(headers));
-        let traced = self.tracer.begin(parent, id.trace_id());
+        let traced = self.tracer.start_span(parent, id.trace_id());
         InFlight {
             endpoint: self.endpoint_index(target),
             method: request.method().clone(),
@@ -162,23 +163,23 @@ impl Traffic {
                 status: status.as_u16(),
                 request_id: id.as_str().to_owned(),
             };
-            self.tracer.end(traced, info);
+            self.tracer.end_span(traced, info);
         }
         match status {
             StatusCode::OK => endpoint.ok.inc(),
             StatusCode::TOO_MANY_REQUESTS => endpoint.too_many.inc(),
             status => endpoint.status_counter(status).inc(),
         }
-        response.headers_mut().insert(request_id::HEADER, id.into_value());
+        response.headers_mut().insert(request_id::HEADER, id.into_header());
     }
 
-    /// Ends the responses to all tail clients.
-    pub(crate) fn end_tail(&self) {
+    /// Ends the streamed responses of all `/admin/tail` clients.
+    pub(crate) fn close_tail_streams(&self) {
         self.tail.close();
     }
 
     fn endpoint_index(&self, target: &Target) -> Option<(usize, usize)> {
-        let route = target.path_route()?;
+        let route = target.any_route_for_path()?;
         let Some(class) = route.object_class() else { return Some((route.index, 0)) };
         let requested = target.binding(&self.bindings)?;
         let mut of_class = self.bindings.iter().filter(|binding| binding.class == class);
@@ -190,7 +191,7 @@ impl Traffic {
     }
 }
 
-/// The time that a long-polling request waited at its client's request. Attached to the response, and subtracted from
+/// The time that a long-polling request spent waiting for new data. It is attached to the response, and subtracted from
 /// the request's latency.
 #[derive(Clone, Copy)]
 pub(crate) struct LongPollTime(pub(crate) Duration);
@@ -199,7 +200,7 @@ pub(crate) struct LongPollTime(pub(crate) Duration);
 fn parent_context(headers: &HeaderMap) -> Option<Context> {
     let mut sent = headers.get_all(TRACEPARENT).iter();
     let (first, second) = (sent.next()?, sent.next());
-    second.is_none().then(|| Context::parse(first.as_bytes())).flatten()
+    second.is_none().then(|| Context::from_traceparent(first.as_bytes())).flatten()
 }
 
 /// Returns the method's name for logs. Clients can send any string as a method, so unknown methods become `_OTHER`.
@@ -280,7 +281,8 @@ mod tests {
                 assert_eq!((found.as_str(), index.as_str()), (binding, endpoint), "{path}");
             }
         }
-        let metrics = String::from_utf8(tallykeep_runtime::metrics::text().unwrap()).unwrap();
+        let metrics =
+            String::from_utf8(tallykeep_runtime::metrics::encode_text().unwrap()).unwrap();
         for endpoint in ["/export", "/admin"] {
             let series = format!(r#"endpoint="{endpoint}",status="503""#);
             assert!(metrics.contains(&series), "{series} is not in {metrics}");

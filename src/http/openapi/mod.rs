@@ -30,7 +30,7 @@ use crate::bounds::IDEMPOTENCY_TTL_S_MAX;
 use crate::context::api::Api;
 use crate::routing::route::{Access, AddressedBy, Route};
 
-/// The introduction of the document.
+/// The introductory text of the OpenAPI document.
 const INTRODUCTION: &str = "Exact rate limits and an audit log on machines of your own. Every node \
     accepts every request. A 200 means: fsynced on a majority of the nodes.\n\nBodies are JSON, whatever \
     their `Content-Type` says; under `/admin` it has to be `application/json`. Errors are problems (RFC 9457); programs compare their `code`. A 4xx has \
@@ -46,7 +46,7 @@ const TOKEN: &str = "An API token, `tk_…`, created by `POST /admin/tokens`, or
 
 /// The description of a route in `/openapi.json`.
 pub(crate) struct Doc {
-    /// The `operationId`, without `ByName` and `ById`.
+    /// The `operationId`, without the suffix `ByName` or `ById` that is added for paths that address an object.
     pub(crate) id: &'static str,
     pub(crate) summary: &'static str,
     /// Adds the route's own parameters, request body and responses.
@@ -90,10 +90,10 @@ pub(super) fn build_document<'a>(
         },
         "servers": [{"url": "/"}],
         "tags": [
-            {"name": tag(Some(Class::RateLimiter)), "description": "Objects of the class `RateLimiter`."},
-            {"name": tag(Some(Class::AuditLogger)),
+            {"name": class_tag(Some(Class::RateLimiter)), "description": "Objects of the class `RateLimiter`."},
+            {"name": class_tag(Some(Class::AuditLogger)),
                 "description": "Objects of the class `AuditLogger`: shards of a log, a day each at the root."},
-            {"name": tag(None), "description": "Administration, monitoring and health probes."},
+            {"name": class_tag(None), "description": "Administration, monitoring and health probes."},
         ],
         "paths": paths,
         "components": {
@@ -102,12 +102,12 @@ pub(super) fn build_document<'a>(
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": TOKEN}},
         },
     });
-    portable::rewrite(&mut document);
+    portable::make_schemas_portable(&mut document);
     StaticBody::new(document.to_string().into_bytes(), "application/json")
 }
 
 /// Returns the OpenAPI tag that groups the routes for objects of this class.
-fn tag(class: Option<Class>) -> &'static str {
+fn class_tag(class: Option<Class>) -> &'static str {
     match class {
         Some(Class::RateLimiter) => "rate limits",
         Some(Class::AuditLogger) => "audit log",
@@ -133,13 +133,13 @@ fn build_operation(
     if let Some(by) = by {
         let any = names.all_classes();
         let named = route.class.map_or(&any, |class| names.for_class(class));
-        operation = add_object_path(operation, by, named);
+        operation = add_object_parameters(operation, by, named);
     } else if let Some(class) = route.object_class() {
         let description = "The binding to use instead of the default binding.";
         operation =
-            operation.query("binding", description, names.for_class(class).binding_schema());
+            operation.query_param("binding", description, names.for_class(class).binding_schema());
     }
-    if by.is_some() || route.class.is_some() || route.admin_subject().is_some() {
+    if by.is_some() || route.class.is_some() || route.admin_resource().is_some() {
         // A binding, an object, a policy or a node may not exist.
         statuses.push(404);
     }
@@ -147,13 +147,13 @@ fn build_operation(
         operation.add_parameter(idempotency_key_header());
         let replayed =
             "`true` if the request was executed before, and this is the stored response.";
-        operation = operation.header(200, "Idempotency-Replayed", replayed, "string");
+        operation = operation.response_header(200, "Idempotency-Replayed", replayed, "string");
         statuses.extend([422, 507]);
     }
     if operation.json.get("requestBody").is_some() {
         statuses.extend([413, 415]);
     }
-    if route.admin_subject().is_some() && route.method != Method::GET {
+    if route.admin_resource().is_some() && route.method != Method::GET {
         statuses.extend([409, 415, 507]);
     }
     if route.is_recorded {
@@ -167,32 +167,32 @@ fn build_operation(
     let mut operation = operation.json;
     operation["operationId"] = json!(format!("{}{suffix}", doc.id));
     operation["summary"] = json!(doc.summary);
-    operation["tags"] = json!([tag(route.object_class())]);
+    operation["tags"] = json!([class_tag(route.object_class())]);
     for status in statuses {
-        operation["responses"][status.to_string()] = problem_ref(status);
+        operation["responses"][status.to_string()] = error_response_ref(status);
     }
     operation
 }
 
 /// Adds the path parameters that address an object.
-fn add_object_path<'a>(
+fn add_object_parameters<'a>(
     operation: Operation<'a>,
     by: AddressedBy,
     names: &ClassNames,
 ) -> Operation<'a> {
     let binding = names.bindings.first().map_or("", String::as_str);
     let description = "A binding of this node's configuration.";
-    let operation = operation.path("binding", description, names.binding_schema(), binding);
+    let operation = operation.path_param("binding", description, names.binding_schema(), binding);
     match by {
         AddressedBy::Id => {
             let id = json!({"type": "string", "pattern": "^[0-9a-fA-F]{64}$"});
             let example = names.id.as_deref().unwrap_or_default();
-            operation.path("id", "The object's id, as `idFromName` gives it.", id, example)
+            operation.path_param("id", "The object's id, as `idFromName` gives it.", id, example)
         }
         AddressedBy::Name => {
             let name =
                 json!({"type": "string", "minLength": 1, "maxLength": OBJECT_NAME_BYTES_MAX});
-            operation.path("name", "The object's name, percent-encoded.", name, names.object)
+            operation.path_param("name", "The object's name, percent-encoded.", name, names.object)
         }
     }
 }
@@ -230,7 +230,7 @@ fn add_security(operation: &mut Value, access: Access, needs_tokens: bool) {
     operation["security"] = json!(any);
     let responses = &mut operation["responses"];
     for status in [401, 403] {
-        responses[status.to_string()] = problem_ref(status);
+        responses[status.to_string()] = error_response_ref(status);
     }
     match responses.get_mut("429") {
         // A check has a 429 of its own.
@@ -244,12 +244,12 @@ fn add_security(operation: &mut Value, access: Access, needs_tokens: bool) {
             denial["content"]["application/problem+json"] =
                 problem["content"]["application/problem+json"].clone();
         }
-        None => responses["429"] = problem_ref(429),
+        None => responses["429"] = error_response_ref(429),
     }
 }
 
 /// Returns a reference to the shared error response for a status.
-fn problem_ref(status: u16) -> Value {
+fn error_response_ref(status: u16) -> Value {
     json!({"$ref": format!("#/components/responses/Problem{status}")})
 }
 

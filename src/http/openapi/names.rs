@@ -34,7 +34,7 @@ impl Names {
     pub(super) fn new(bindings: &Bindings) -> Self {
         let named = |class: Class, object: &'static str| {
             let bound = || bindings.iter().filter(|binding| binding.class == class);
-            let id = |namespace: &Namespace| namespace.hex(namespace.object(object).id);
+            let id = |namespace: &Namespace| namespace.format_id(namespace.object(object).id);
             ClassNames {
                 bindings: bound().map(|binding| binding.name.clone()).collect(),
                 object,
@@ -47,14 +47,14 @@ impl Names {
         }
     }
 
-    /// Returns the names of all classes together. The example object belongs to the first binding.
+    /// Returns the binding names of all object classes together. The example object belongs to the first binding.
     pub(super) fn all_classes(&self) -> ClassNames {
         let first = if self.limiters.bindings.is_empty() { &self.logs } else { &self.limiters };
         let bindings = [&self.limiters.bindings[..], &self.logs.bindings].concat();
         ClassNames { bindings, object: first.object, id: first.id.clone() }
     }
 
-    /// Returns the names for one class.
+    /// Returns the binding names and the example object for one object class.
     pub(super) fn for_class(&self, class: Class) -> &ClassNames {
         match class {
             Class::RateLimiter => &self.limiters,

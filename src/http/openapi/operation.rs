@@ -34,7 +34,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Adds error responses with these statuses.
-    pub(crate) fn errors(mut self, statuses: &[u16]) -> Self {
+    pub(crate) fn error_statuses(mut self, statuses: &[u16]) -> Self {
         self.problems.extend(statuses);
         self
     }
@@ -46,7 +46,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Adds an optional query parameter.
-    pub(crate) fn query(mut self, name: &str, description: &str, schema: Value) -> Self {
+    pub(crate) fn query_param(mut self, name: &str, description: &str, schema: Value) -> Self {
         self.add_parameter(
             json!({"name": name, "in": "query", "description": description, "schema": schema}),
         );
@@ -54,7 +54,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Adds a path parameter.
-    pub(super) fn path(
+    pub(super) fn path_param(
         mut self,
         name: &str,
         description: &str,
@@ -69,30 +69,30 @@ impl<'a> Operation<'a> {
     }
 
     /// Declares `T` as the request body.
-    pub(crate) fn accepts<T: JsonSchema>(self) -> Self {
+    pub(crate) fn request_body<T: JsonSchema>(self) -> Self {
         let schema = self.schemas.requests.subschema_for::<T>();
-        self.accepts_schema(schema)
+        self.request_schema(schema)
     }
 
     /// Declares `T` as the request body, and forbids unknown fields.
-    pub(crate) fn accepts_strict<T: JsonSchema>(self) -> Self {
+    pub(crate) fn strict_request_body<T: JsonSchema>(self) -> Self {
         let mut schema = T::json_schema(&mut self.schemas.requests);
         schema.insert("additionalProperties".to_owned(), false.into());
-        self.accepts_schema(schema)
+        self.request_schema(schema)
     }
 
-    fn accepts_schema(mut self, schema: Schema) -> Self {
+    fn request_schema(mut self, schema: Schema) -> Self {
         self.json["requestBody"] =
             json!({"required": true, "content": {"application/json": {"schema": schema}}});
         self
     }
 
     /// Declares `T` as the body of the 200 response.
-    pub(crate) fn returns<T: JsonSchema>(self) -> Self {
-        self.returns_with_status::<T>(200)
+    pub(crate) fn response_body<T: JsonSchema>(self) -> Self {
+        self.response_for_status::<T>(200)
     }
 
-    pub(super) fn returns_with_status<T: JsonSchema>(mut self, status: u16) -> Self {
+    pub(super) fn response_for_status<T: JsonSchema>(mut self, status: u16) -> Self {
         let schema = self.schemas.responses.subschema_for::<T>();
         let description = T::json_schema(&mut self.schemas.responses).remove("description");
         self.json["responses"][status.to_string()] = json!({"description": description, "content": {"application/json": {"schema": schema}}});
@@ -100,16 +100,16 @@ impl<'a> Operation<'a> {
     }
 
     /// Declares a 200 response with a text body of this content type, alone or in addition to JSON.
-    pub(crate) fn returns_text(self, content_type: &str, description: &str) -> Self {
-        self.returns_content("string", content_type, description)
+    pub(crate) fn text_response(self, content_type: &str, description: &str) -> Self {
+        self.add_ok_body("string", content_type, description)
     }
 
     /// Declares a 200 response with a JSON object whose fields are not described.
-    pub(crate) fn returns_object(self, description: &str) -> Self {
-        self.returns_content("object", "application/json", description)
+    pub(crate) fn object_response(self, description: &str) -> Self {
+        self.add_ok_body("object", "application/json", description)
     }
 
-    fn returns_content(mut self, json_type: &str, content_type: &str, description: &str) -> Self {
+    fn add_ok_body(mut self, json_type: &str, content_type: &str, description: &str) -> Self {
         let response = &mut self.json["responses"]["200"];
         if response.is_null() {
             *response = json!({"description": description});
@@ -124,7 +124,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Adds a header to the response with this status.
-    pub(crate) fn header(
+    pub(crate) fn response_header(
         mut self,
         status: u16,
         name: &str,

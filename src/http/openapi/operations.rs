@@ -24,53 +24,60 @@ fn name_schema() -> Value {
 
 const CURSOR: &str = "The `cursor` of the previous page of the same list.";
 
-pub(crate) fn check(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_check(operation: Operation<'_>) -> Operation<'_> {
     let note = "The limiter is the path's object, or the one named `type:identifier`, or `identifier` where there is no \
          `type`. A window begins with its first allowed request. A denied check counts nothing, and is not kept under \
          its `Idempotency-Key`.";
-    decision_responses::<api::Decision>(operation.description(note).accepts::<api::Check>())
+    add_decision_responses::<api::Decision>(
+        operation.description(note).request_body::<api::Check>(),
+    )
 }
 
-pub(crate) fn check_batch(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_check_batch(operation: Operation<'_>) -> Operation<'_> {
     operation
         .description(
             "With `atomic`, the checks are counted together: all or none. The response then also has the fields of a \
              single check, and is a 429 if they are denied.",
         )
-        .accepts::<api::CheckBatch<'_>>()
-        .returns::<api::CheckResults>()
-        .returns_with_status::<api::AtomicDecision>(429)
-        .header(429, "Retry-After", "Seconds to wait.", "integer")
+        .request_body::<api::CheckBatch<'_>>()
+        .response_body::<api::CheckResults>()
+        .response_for_status::<api::AtomicDecision>(429)
+        .response_header(429, "Retry-After", "Seconds to wait.", "integer")
 }
 
-pub(crate) fn reserve(operation: Operation<'_>) -> Operation<'_> {
-    decision_responses::<api::AtomicDecision>(operation.accepts_strict::<api::Reserve>())
+pub(crate) fn describe_reserve(operation: Operation<'_>) -> Operation<'_> {
+    add_decision_responses::<api::AtomicDecision>(operation.strict_request_body::<api::Reserve>())
 }
 
 /// Adds the path parameter and the response of the routes for one reservation.
-pub(crate) fn reservation(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_reservation(operation: Operation<'_>) -> Operation<'_> {
     let id = json!({"type": "string", "format": "uuid"});
     let example = api::EXAMPLE_RESERVATION;
     operation
-        .path("reservation", "The reservation's id.", id, example)
-        .returns::<api::Reservation>()
-        .errors(&[409, 507])
+        .path_param("reservation", "The reservation's id.", id, example)
+        .response_body::<api::Reservation>()
+        .error_statuses(&[409, 507])
 }
 
 /// Adds the 200 and 429 responses of a rate limit decision, with their headers.
-fn decision_responses<T: JsonSchema>(operation: Operation<'_>) -> Operation<'_> {
+fn add_decision_responses<T: JsonSchema>(operation: Operation<'_>) -> Operation<'_> {
     let remaining = "Requests that the window still allows.";
-    let both = operation.returns::<T>().returns_with_status::<T>(429);
-    let both = both.header(429, "Retry-After", "Seconds to wait.", "integer");
+    let both = operation.response_body::<T>().response_for_status::<T>(429);
+    let both = both.response_header(429, "Retry-After", "Seconds to wait.", "integer");
     [200, 429].into_iter().fold(both, |operation, status| {
         operation
-            .header(status, "X-RateLimit-Limit", "The limit that was applied.", "integer")
-            .header(status, "X-RateLimit-Remaining", remaining, "integer")
-            .header(status, "X-RateLimit-Reset", "When the window ends, as in RFC 3339.", "string")
+            .response_header(status, "X-RateLimit-Limit", "The limit that was applied.", "integer")
+            .response_header(status, "X-RateLimit-Remaining", remaining, "integer")
+            .response_header(
+                status,
+                "X-RateLimit-Reset",
+                "When the window ends, as in RFC 3339.",
+                "string",
+            )
     })
 }
 
-pub(crate) fn log(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_append(operation: Operation<'_>) -> Operation<'_> {
     operation.description(
         "The parameters `type`, `action`, `userId` and `ip` of the query string are for entries that lack them: a string, \
          or a JSON Pointer to a value in the entry. `tenant` is the same, but overrides the entry's own. \
@@ -79,7 +86,7 @@ pub(crate) fn log(operation: Operation<'_>) -> Operation<'_> {
     )
 }
 
-pub(crate) fn export(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_export(operation: Operation<'_>) -> Operation<'_> {
     let time = || json!({"type": "integer", "minimum": 0, "maximum": TIME_MS_MAX});
     let text =
         || json!({"type": "array", "items": {"type": "string"}, "maxItems": FILTER_VALUES_MAX});
@@ -88,43 +95,43 @@ pub(crate) fn export(operation: Operation<'_>) -> Operation<'_> {
             "A response that ends without its last chunk is incomplete. It is compressed with gzip for clients that \
              accept that.",
         )
-        .query("format", "The default is `json`.", json!({"enum": ["json", "ndjson", "csv"]}))
-        .query(
+        .query_param("format", "The default is `json`.", json!({"enum": ["json", "ndjson", "csv"]}))
+        .query_param(
             "csvEscape",
             "In CSV, cells that a spreadsheet would run get an apostrophe, unless this is `none`.",
             json!({"enum": ["none"]}),
         )
-        .query("csvBom", "CSV begins with a byte order mark, for Excel.", json!({"enum": ["true"]}))
-        .query("order", "The default is newest first.", json!({"enum": ["desc", "asc"]}))
-        .query("startTime", "From this time on, in ms since the Unix epoch.", time())
-        .query("endTime", "Up to this time, in ms; not before `startTime`.", time())
-        .query("type", "Only entries with one of these values of `type`.", text())
-        .query("action", "Only entries with one of these values of `action`.", text())
-        .query("userId", "Only entries with one of these values of `userId`, as it was sent or as it is stored.", text())
-        .query("ip", "Only entries with one of these values of `ip`, as it was sent or as it is stored.", text())
-        .query("tenant", "Only entries with one of these values of `tenant`.", json!({"type": "array", "items": name_schema(), "maxItems": FILTER_VALUES_MAX}))
-        .query(
+        .query_param("csvBom", "CSV begins with a byte order mark, for Excel.", json!({"enum": ["true"]}))
+        .query_param("order", "The default is newest first.", json!({"enum": ["desc", "asc"]}))
+        .query_param("startTime", "From this time on, in ms since the Unix epoch.", time())
+        .query_param("endTime", "Up to this time, in ms; not before `startTime`.", time())
+        .query_param("type", "Only entries with one of these values of `type`.", text())
+        .query_param("action", "Only entries with one of these values of `action`.", text())
+        .query_param("userId", "Only entries with one of these values of `userId`, as it was sent or as it is stored.", text())
+        .query_param("ip", "Only entries with one of these values of `ip`, as it was sent or as it is stored.", text())
+        .query_param("tenant", "Only entries with one of these values of `tenant`.", json!({"type": "array", "items": name_schema(), "maxItems": FILTER_VALUES_MAX}))
+        .query_param(
             "details",
             "The filter `details` of a query, as JSON.",
             json!({"type": "string", "contentMediaType": "application/json", "examples": [r#"{"order.id":17}"#]}),
         )
-        .returns::<api::Page>()
-        .returns_text("application/x-ndjson", "One entry per line.")
-        .returns_text("text/csv", "RFC 4180, with a header line.")
-        .header(200, "Content-Disposition", "`attachment`, with a file name.", "string")
-        .header(200, "X-Csv-Escape", "With CSV: `apostrophe-v1` or `none`.", "string")
-        .header(200, "X-Archived-Until", "As `archivedUntil` of a query, in ms.", "integer")
+        .response_body::<api::Page>()
+        .text_response("application/x-ndjson", "One entry per line.")
+        .text_response("text/csv", "RFC 4180, with a header line.")
+        .response_header(200, "Content-Disposition", "`attachment`, with a file name.", "string")
+        .response_header(200, "X-Csv-Escape", "With CSV: `apostrophe-v1` or `none`.", "string")
+        .response_header(200, "X-Archived-Until", "As `archivedUntil` of a query, in ms.", "integer")
 }
 
-pub(crate) fn proof(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_proof(operation: Operation<'_>) -> Operation<'_> {
     let time = json!({"type": "integer", "minimum": 0, "maximum": TIME_MS_MAX});
     let mut operation = operation
         .description(
             "The response proves what the log contains without this node: a majority of the nodes has signed it. \
              `tallykeep verify` checks it, and so do other programs for transparency logs.",
         )
-        .query("timestamp", "The entry's time in ms, if the id was not generated by tallykeep.", time)
-        .returns_text("text/plain", "A tlog-proof; see docs/guide/evidence.md.");
+        .query_param("timestamp", "The entry's time in ms, if the id was not generated by tallykeep.", time)
+        .text_response("text/plain", "A tlog-proof; see docs/guide/evidence.md.");
     operation.add_parameter(json!({
         "name": "id", "in": "query", "required": true, "description": "The entry's id.",
         "schema": {"type": "string"}, "example": api::EXAMPLE_RESERVATION,
@@ -132,61 +139,65 @@ pub(crate) fn proof(operation: Operation<'_>) -> Operation<'_> {
     operation
 }
 
-pub(crate) fn objects(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_list_objects(operation: Operation<'_>) -> Operation<'_> {
     let binding = operation.names.all_classes().binding_schema();
     let prefix = json!({"type": "string", "maxLength": OBJECT_NAME_BYTES_MAX});
     let mut operation = operation
-        .query("prefix", "Only objects whose names start with this prefix.", prefix)
-        .query("limit", "The maximum number of objects.", limit_schema(OBJECTS_LIMIT_MAX))
-        .query("cursor", CURSOR, json!({"type": "string"}))
-        .returns::<api::Objects>();
+        .query_param("prefix", "Only objects whose names start with this prefix.", prefix)
+        .query_param("limit", "The maximum number of objects.", limit_schema(OBJECTS_LIMIT_MAX))
+        .query_param("cursor", CURSOR, json!({"type": "string"}))
+        .response_body::<api::Objects>();
     operation.add_parameter(json!({
         "name": "binding", "in": "query", "required": true, "description": "The objects' binding.", "schema": binding,
     }));
     operation
 }
 
-pub(crate) fn object(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_show_object(operation: Operation<'_>) -> Operation<'_> {
     operation
-        .query("limit", "The maximum number of keys.", limit_schema(OBJECTS_LIMIT_MAX))
-        .query("cursor", CURSOR, json!({"type": "string"}))
-        .returns::<api::ObjectDetails>()
+        .query_param("limit", "The maximum number of keys.", limit_schema(OBJECTS_LIMIT_MAX))
+        .query_param("cursor", CURSOR, json!({"type": "string"}))
+        .response_body::<api::ObjectDetails>()
 }
 
-pub(crate) fn limiter(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_show_limiter(operation: Operation<'_>) -> Operation<'_> {
     let identifier = "The identifier; by default the one in the object's name.";
     operation
-        .query("identifier", identifier, name_schema())
-        .query("type", "The policy's type; by default the one in the object's name.", name_schema())
-        .returns::<api::Limiter>()
+        .query_param("identifier", identifier, name_schema())
+        .query_param(
+            "type",
+            "The policy's type; by default the one in the object's name.",
+            name_schema(),
+        )
+        .response_body::<api::Limiter>()
 }
 
-pub(crate) fn usage(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_usage(operation: Operation<'_>) -> Operation<'_> {
     let integer = |max: u64| json!({"type": "integer", "minimum": 0, "maximum": max});
     let time = || integer(tallykeep_primitives::bounds::TIME_MS_MAX);
     operation
         .description("With `format=csv`, the response is `text/csv` with all periods. See docs/guide/usage.md.")
-        .query("type", "Only the policy of this type.", name_schema())
-        .query("identifier", "Only this identifier.", name_schema())
-        .query("status", "Only open periods, or only closed ones.", json!({"type": "string", "enum": ["open", "closed"]}))
-        .query("minPercent", "Only open periods that have reached this share of their limit.", integer(ALERT_PERCENT_MAX.into()))
-        .query("startTime", "Only periods whose last millisecond is this one or later.", time())
-        .query("endTime", "Only periods whose last millisecond is this one or earlier.", time())
-        .query("limit", "The maximum number of periods. An identifier's open periods are never split.", limit_schema(USAGE_LIMIT_MAX))
-        .query("cursor", CURSOR, json!({"type": "string"}))
-        .returns::<api::UsagePage>()
+        .query_param("type", "Only the policy of this type.", name_schema())
+        .query_param("identifier", "Only this identifier.", name_schema())
+        .query_param("status", "Only open periods, or only closed ones.", json!({"type": "string", "enum": ["open", "closed"]}))
+        .query_param("minPercent", "Only open periods that have reached this share of their limit.", integer(ALERT_PERCENT_MAX.into()))
+        .query_param("startTime", "Only periods whose last millisecond is this one or later.", time())
+        .query_param("endTime", "Only periods whose last millisecond is this one or earlier.", time())
+        .query_param("limit", "The maximum number of periods. An identifier's open periods are never split.", limit_schema(USAGE_LIMIT_MAX))
+        .query_param("cursor", CURSOR, json!({"type": "string"}))
+        .response_body::<api::UsagePage>()
 }
 
-pub(crate) fn top(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_top_limiters(operation: Operation<'_>) -> Operation<'_> {
     let binding = operation.names.for_class(Class::RateLimiter).binding_schema();
     operation
         .description("Covers the last five to ten minutes. Each node has its own counts.")
-        .query("binding", "Only limiters of this binding.", binding)
-        .query("limit", "The maximum number of limiters.", limit_schema(TOP_LIMIT_MAX))
-        .returns::<api::TopLimiters>()
+        .query_param("binding", "Only limiters of this binding.", binding)
+        .query_param("limit", "The maximum number of limiters.", limit_schema(TOP_LIMIT_MAX))
+        .response_body::<api::TopLimiters>()
 }
 
-pub(crate) fn tail(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_tail(operation: Operation<'_>) -> Operation<'_> {
     let binding = operation.names.all_classes().binding_schema();
     let status = "([1-5]xx|[1-5][0-9][0-9])";
     operation
@@ -194,114 +205,134 @@ pub(crate) fn tail(operation: Operation<'_>) -> Operation<'_> {
             "Server-sent events: the data of `request` is a request as JSON, that of `dropped` the number of those that the \
              client was too slow for. Each check of a batch is an event, with its own status. The stream does not end.",
         )
-        .query("binding", "Requests for objects of this binding.", binding)
-        .query("name", "Requests for objects of this name; `*` stands for any characters.", json!({"type": "string"}))
-        .query("endpoint", "Requests at this endpoint, such as `/check`, and its batches.", json!({"type": "string"}))
-        .query(
+        .query_param("binding", "Requests for objects of this binding.", binding)
+        .query_param("name", "Requests for objects of this name; `*` stands for any characters.", json!({"type": "string"}))
+        .query_param("endpoint", "Requests at this endpoint, such as `/check`, and its batches.", json!({"type": "string"}))
+        .query_param(
             "status",
             "Responses with these statuses, such as `429,5xx`.",
             json!({"type": "string", "pattern": format!("^{status}(,{status})*$")}),
         )
-        .query(
+        .query_param(
             "sample",
             "The fraction of requests to send.",
             json!({"type": "number", "exclusiveMinimum": 0, "maximum": 1}),
         )
-        .returns_text("text/event-stream", "Events.")
+        .text_response("text/event-stream", "Events.")
 }
 
 /// Adds the `binding` parameter that all policy routes share.
-pub(crate) fn policies(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn add_binding_param(operation: Operation<'_>) -> Operation<'_> {
     let binding = operation.names.for_class(Class::RateLimiter).binding_schema();
     let description = "The binding. By default the one that `/check` uses, or all in a list.";
-    operation.query("binding", description, binding)
+    operation.query_param("binding", description, binding)
 }
 
 /// Adds the parameters of the routes for one policy.
-pub(crate) fn policy(operation: Operation<'_>) -> Operation<'_> {
-    policies(operation).path("type", "The type, percent-encoded.", name_schema(), "wix")
+pub(crate) fn add_policy_params(operation: Operation<'_>) -> Operation<'_> {
+    add_binding_param(operation).path_param(
+        "type",
+        "The type, percent-encoded.",
+        name_schema(),
+        "wix",
+    )
 }
 
-pub(crate) fn exceptions(operation: Operation<'_>) -> Operation<'_> {
-    policy(operation)
-        .query("limit", "The maximum number of identifiers.", limit_schema(EXCEPTIONS_LIMIT_MAX))
-        .query("cursor", CURSOR, json!({"type": "string"}))
-        .returns::<api::Exceptions>()
+pub(crate) fn describe_list_exceptions(operation: Operation<'_>) -> Operation<'_> {
+    add_policy_params(operation)
+        .query_param(
+            "limit",
+            "The maximum number of identifiers.",
+            limit_schema(EXCEPTIONS_LIMIT_MAX),
+        )
+        .query_param("cursor", CURSOR, json!({"type": "string"}))
+        .response_body::<api::Exceptions>()
 }
 
 /// Adds the parameters of a route that changes one policy.
-pub(crate) fn policy_change(operation: Operation<'_>) -> Operation<'_> {
-    if_match(policy(operation))
+pub(crate) fn describe_policy_change(operation: Operation<'_>) -> Operation<'_> {
+    add_if_match_header(add_policy_params(operation))
 }
 
 /// Adds the parameter and the response of `GET /admin/redactions`.
-pub(crate) fn erasure(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_erasure_status(operation: Operation<'_>) -> Operation<'_> {
     let number = json!({"type": "integer", "format": "int64", "minimum": 0, "maximum": i64::MAX});
     let description = "The `erasure` in the response to a redaction; by default the newest.";
-    operation.query("erasure", description, number).returns::<api::Erasure>()
+    operation.query_param("erasure", description, number).response_body::<api::Erasure>()
 }
 
 /// Adds the parameters and the response of the routes that store limits.
-pub(crate) fn new_limits(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_store_limits(operation: Operation<'_>) -> Operation<'_> {
     let confirm = "Proceed even if a limit replaces a similar one and starts from zero.";
     operation
-        .query("dryRun", "Change nothing.", flag_schema())
-        .query("confirm", confirm, flag_schema())
-        .returns::<api::StoreResponse>()
-        .errors(&[409])
+        .query_param("dryRun", "Change nothing.", flag_schema())
+        .query_param("confirm", confirm, flag_schema())
+        .response_body::<api::StoreResponse>()
+        .error_statuses(&[409])
 }
 
 fn flag_schema() -> Value {
     json!({"type": "boolean"})
 }
 
-fn if_match(mut operation: Operation<'_>) -> Operation<'_> {
+fn add_if_match_header(mut operation: Operation<'_>) -> Operation<'_> {
     operation.add_parameter(json!({
         "name": "If-Match", "in": "header", "schema": {"type": "string", "pattern": "^\"[0-9]{1,15}\"$"},
         "description": "The current `revision` in quotes, or `\"0\"` if there must be none: 412 if there is another one.",
     }));
-    operation.errors(&[412])
+    operation.error_statuses(&[412])
 }
 
 /// Adds the parameters of the routes for one identifier of a policy's type.
-pub(crate) fn exception(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn add_exception_params(operation: Operation<'_>) -> Operation<'_> {
     let description = "The identifier, percent-encoded.";
-    policy(operation).path("identifier", description, name_schema(), "user-123")
+    add_policy_params(operation).path_param("identifier", description, name_schema(), "user-123")
 }
 
 /// Adds the parameters of a route that changes an identifier's exception.
-pub(crate) fn exception_change(operation: Operation<'_>) -> Operation<'_> {
-    if_match(exception(operation))
+pub(crate) fn describe_exception_change(operation: Operation<'_>) -> Operation<'_> {
+    add_if_match_header(add_exception_params(operation))
 }
 
-pub(crate) fn settings(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_settings(operation: Operation<'_>) -> Operation<'_> {
     let etag = "The settings' `revision` in quotes.";
-    operation.returns::<api::Settings>().header(200, "ETag", etag, "string")
+    operation.response_body::<api::Settings>().response_header(200, "ETag", etag, "string")
 }
 
-pub(crate) fn change_settings(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_settings_change(operation: Operation<'_>) -> Operation<'_> {
     let note = "A change that can delete audit entries, or that locks a retention, gets a 409 `confirmation_required` \
         unless it is confirmed. Its `detail` says what the change would delete.";
-    settings(if_match(operation))
+    describe_settings(add_if_match_header(operation))
         .description(note)
-        .accepts_strict::<api::SettingsChange>()
-        .errors(&[404, 409])
+        .strict_request_body::<api::SettingsChange>()
+        .error_statuses(&[404, 409])
 }
 
-pub(crate) fn legal_hold(operation: Operation<'_>) -> Operation<'_> {
-    operation.path("name", "The legal hold's name, percent-encoded.", name_schema(), "case-17")
+pub(crate) fn add_hold_name_param(operation: Operation<'_>) -> Operation<'_> {
+    operation.path_param(
+        "name",
+        "The legal hold's name, percent-encoded.",
+        name_schema(),
+        "case-17",
+    )
 }
 
-pub(crate) fn revoke(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_revoke_token(operation: Operation<'_>) -> Operation<'_> {
     let id = json!({"type": "string", "pattern": "^[0-9a-f]{16}$"});
-    operation.path("id", "The token's id.", id, "0f1e2d3c4b5a6978").returns::<api::DeleteResponse>()
+    operation
+        .path_param("id", "The token's id.", id, "0f1e2d3c4b5a6978")
+        .response_body::<api::DeleteResponse>()
 }
 
-pub(crate) fn import(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_import(operation: Operation<'_>) -> Operation<'_> {
     operation
         .description("In the order of their timestamps and ids. For `tallykeep import`.")
-        .query("keepExpired", "Also import entries that are past the retention.", flag_schema())
-        .query("dryRun", "Change nothing.", flag_schema())
-        .accepts::<api::ImportBatch<'_>>()
-        .returns::<api::ImportResults>()
+        .query_param(
+            "keepExpired",
+            "Also import entries that are past the retention.",
+            flag_schema(),
+        )
+        .query_param("dryRun", "Change nothing.", flag_schema())
+        .request_body::<api::ImportBatch<'_>>()
+        .response_body::<api::ImportResults>()
 }

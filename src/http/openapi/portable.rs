@@ -10,8 +10,8 @@ use serde_json::{Map, Value, json};
 
 type JsonObject = Map<String, Value>;
 
-/// Rewrites every schema of a document.
-pub(super) fn rewrite(document: &mut Value) {
+/// Rewrites every schema of an OpenAPI document into a form that client generators support.
+pub(super) fn make_schemas_portable(document: &mut Value) {
     let named = document["components"]["schemas"].clone();
     let mut rewrite = |value: &mut Value| {
         rewrite_schema(value.try_into().expect("a schema is an object or a boolean"), &named);
@@ -22,8 +22,8 @@ pub(super) fn rewrite(document: &mut Value) {
     for_each_schema(&mut document["paths"], &mut rewrite);
 }
 
-/// Replaces an inline request body schema with a reference, and returns the schema with its new name. Otherwise
-/// generators would name the schema after any of the operations that use it.
+/// Replaces an inline request body schema with a reference, and returns the schema with its new name. Otherwise client
+/// generators would name the schema after an arbitrary operation that uses it.
 pub(super) fn extract_body_schema(operation: &mut Value, id: &str) -> Option<(String, Value)> {
     let schema = operation.pointer_mut("/requestBody/content/application~1json/schema")?;
     let name = format!("{}{}Request", id[..1].to_uppercase(), &id[1..]);
@@ -91,7 +91,7 @@ fn add_union(schema: &mut JsonObject, keyword: &str, variants: Vec<Value>, defin
         // Generators know this form of an optional value.
         schema.insert(keyword.to_owned(), variants.into());
     } else {
-        schema.extend(type_conditions(variants));
+        schema.extend(to_if_then_else(variants));
     }
 }
 
@@ -156,9 +156,10 @@ fn merge_objects(schema: &mut JsonObject, variants: &[&Value]) {
     }
 }
 
-/// Converts variants of different JSON types, such as a limit or an array of limits, to `if` conditions. Generated
-/// clients get a field that accepts any value. Only the first variant may lack a `type`.
-fn type_conditions(variants: Vec<Value>) -> JsonObject {
+/// Converts a union of different JSON types, such as a limit or an array of limits, to a chain of `if`/`then`/`else`
+/// conditions on the type. Client generators ignore these conditions, and generate a field that accepts any value. Only
+/// the first variant may lack a `type`.
+fn to_if_then_else(variants: Vec<Value>) -> JsonObject {
     let flat = variants.into_iter().flat_map(|variant| match variant["anyOf"].as_array() {
         Some(inner) => inner.clone(),
         None => vec![variant],

@@ -31,14 +31,14 @@ macro_rules! methods {
             access: Access,
             handler: H,
         ) -> RouteBuilder {
-            route(Method::$method, path, access, handler)
+            new_route(Method::$method, path, access, handler)
         }
     )*};
 }
 
 methods! { get: GET, post: POST, put: PUT, delete: DELETE, }
 
-fn route<H: Handler<T, Arc<Api>>, T: 'static>(
+fn new_route<H: Handler<T, Arc<Api>>, T: 'static>(
     method: Method,
     path: &'static str,
     access: Access,
@@ -68,52 +68,54 @@ fn route<H: Handler<T, Arc<Api>>, T: 'static>(
 }
 
 impl RouteBuilder {
-    /// Serves the route for every object of this class, and at the root for the class's default binding.
-    pub(super) fn per_object(mut self, class: Class) -> Self {
+    /// Serves the route under `/do/{object}` for every object of this class, and without that prefix for the class's
+    /// default binding.
+    pub(super) fn with_object_paths(mut self, class: Class) -> Self {
         self.0.route.has_object_paths = true;
         self.0.route.checks_names = class == Class::RateLimiter;
-        self.class(class)
+        self.object_class(class)
     }
 
-    pub(super) fn checks_names(mut self) -> Self {
+    pub(super) fn handler_checks_prefixes(mut self) -> Self {
         self.0.route.checks_names = true;
         self
     }
 
     /// Sets the class of the objects that the route accesses, without serving it under `/do/{object}`.
-    pub(super) fn class(mut self, class: Class) -> Self {
+    pub(super) fn object_class(mut self, class: Class) -> Self {
         self.0.route.class = Some(class);
         self
     }
 
-    pub(super) fn idempotent(mut self) -> Self {
+    pub(super) fn accept_idempotency_key(mut self) -> Self {
         self.0.route.is_idempotent = true;
         self
     }
 
-    /// Records requests to this route in the admin audit log, although they change nothing.
-    pub(super) fn audit_logged(mut self) -> Self {
+    /// Records requests to this route in the admin audit log, even though the route is read-only.
+    pub(super) fn record_in_admin_log(mut self) -> Self {
         self.0.route.is_recorded = true;
         self
     }
 
-    pub(super) fn node_local(mut self) -> Self {
+    pub(super) fn mark_node_local(mut self) -> Self {
         self.0.route.is_node_local = true;
         self
     }
 
-    pub(super) fn returns_entries(mut self) -> Self {
+    pub(super) fn mark_audit_read(mut self) -> Self {
         self.0.route.returns_entries = true;
         self
     }
 
-    /// Opens the route to tokens that are bound to a tenant. tests/cluster/audit/tenants.rs then needs a request for it.
-    pub(super) fn allow_tenants(mut self) -> Self {
+    /// Allows tokens that are bound to a tenant to use this route. Each such route needs a test request in
+    /// tests/cluster/audit/tenants.rs.
+    pub(super) fn allow_tenant_tokens(mut self) -> Self {
         self.0.route.allows_tenants = true;
         self
     }
 
-    pub(super) fn doc(
+    pub(super) fn openapi_doc(
         mut self,
         id: &'static str,
         summary: &'static str,
@@ -123,7 +125,7 @@ impl RouteBuilder {
         self.0
     }
 
-    pub(super) fn undocumented(self) -> Entry {
+    pub(super) fn without_openapi_doc(self) -> Entry {
         self.0
     }
 }

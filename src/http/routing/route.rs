@@ -39,8 +39,8 @@ pub(crate) struct Route {
     pub(crate) is_node_local: bool,
     /// Whether the route returns audit entries. With `auth.record_reads`, such requests are recorded too.
     pub(crate) returns_entries: bool,
-    /// Whether a token that is bound to a tenant may use the route's root path. The handler restricts the request to
-    /// that tenant.
+    /// Whether a token that is bound to a tenant may use the route, provided that the path names no object. The handler
+    /// restricts the request to that tenant.
     pub(crate) allows_tenants: bool,
 }
 
@@ -74,11 +74,11 @@ impl Route {
     /// Returns the class of the objects that clients access through this route. Returns `None` under `/admin`, whose
     /// routes are cluster-wide.
     pub(crate) fn object_class(&self) -> Option<Class> {
-        self.class.filter(|_| self.admin_subject().is_none())
+        self.class.filter(|_| self.admin_resource().is_none())
     }
 
     /// Returns the path segment after `/admin/`, such as `policies`.
-    pub(crate) fn admin_subject(&self) -> Option<&'static str> {
+    pub(crate) fn admin_resource(&self) -> Option<&'static str> {
         self.path.strip_prefix("/admin/")?.split('/').next()
     }
 
@@ -87,9 +87,10 @@ impl Route {
         ["/admin", "/ui"].into_iter().find(|all| self.path.starts_with(all)).unwrap_or(self.path)
     }
 
-    /// Returns the route's name in log lines and spans. Under `/admin`, it is more specific than the label.
+    /// Returns the route's name in log lines and spans. Under `/admin`, it is more specific than the route's label in
+    /// metrics.
     pub(crate) fn endpoint(&self) -> &'static str {
-        match self.admin_subject() {
+        match self.admin_resource() {
             Some(subject) => &self.path[.."/admin/".len() + subject.len()],
             None => self.label(),
         }

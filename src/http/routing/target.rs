@@ -27,7 +27,7 @@ pub(crate) struct Target {
     /// The route for the request's method, if there is one.
     route: Option<&'static Route>,
     object: Option<PathObject>,
-    /// The query parameter `binding`, which selects another binding for a root route.
+    /// The query parameter `binding`, which overrides the default binding if the path names none.
     chosen: Option<Result<String>>,
 }
 
@@ -48,7 +48,7 @@ struct PathObject {
     text: Result<String>,
 }
 
-/// Finds the targets of requests among a list of routes.
+/// Resolves the method and path of a request to its route and object.
 pub(crate) struct Router(matchit::Router<PathRoutes>);
 
 impl Router {
@@ -102,7 +102,9 @@ impl Router {
     /// Returns the target of a request, including the binding that its query string selects.
     pub(crate) fn target<B>(&'static self, request: &Request<B>) -> Target {
         let mut target = self.find(request.method(), request.uri().path());
-        if target.object.is_none() && target.path_route().and_then(Route::object_class).is_some() {
+        if target.object.is_none()
+            && target.any_route_for_path().and_then(Route::object_class).is_some()
+        {
             let pairs = request.uri().query().unwrap_or_default().split('&');
             let pairs = pairs.filter(|pair| is_binding_param(pair)).collect::<Vec<_>>().join("&");
             target.chosen = parse_params(&pairs, ["binding"]).map(|[name]| name).transpose();
@@ -129,13 +131,18 @@ impl Target {
 
     /// Returns the request's route or, if the path does not support the method, any route of the path. Use it only for
     /// properties that all routes of a path share.
-    pub(crate) fn path_route(&self) -> Option<&'static Route> {
+    pub(crate) fn any_route_for_path(&self) -> Option<&'static Route> {
         self.route.or_else(|| self.path?.routes.first().copied())
     }
 
     /// Returns the 404 or 405 response for a request without a route.
-    pub(crate) fn reject(&self, method: &Method, uri: &Uri, bindings: &Bindings) -> Response {
-        let Some(path) = self.path else { return error::no_route(uri).into_response() };
+    pub(crate) fn no_route_response(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        bindings: &Bindings,
+    ) -> Response {
+        let Some(path) = self.path else { return error::no_route_error(uri).into_response() };
         // If the object has no such route, the path is unknown for every method.
         if self.object.is_some()
             && let Err(error) = self.object(bindings)
@@ -148,7 +155,7 @@ impl Target {
 
     /// Returns the binding that the request addresses, if it exists and is of the route's class.
     pub(crate) fn binding<'a>(&self, bindings: &'a Bindings) -> Option<&'a Binding> {
-        let class = self.path_route()?.class?;
+        let class = self.any_route_for_path()?.class?;
         match self.object.as_ref().map(|named| &named.binding).or(self.chosen.as_ref()) {
             None => bindings.root_binding(class),
             Some(name) => bindings.get(name.as_ref().ok()?).filter(|found| found.class == class),
@@ -171,7 +178,7 @@ impl Target {
     }
 
     /// Whether the path names an object.
-    pub(crate) fn names_object(&self) -> bool {
+    pub(crate) fn has_object(&self) -> bool {
         self.object.is_some()
     }
 
@@ -201,7 +208,7 @@ impl Target {
             named.ok_or_else(|| Error::not_found("the path names no object"))?;
         let name = binding.as_deref().map_err(Error::clone)?;
         let binding = bindings.find(name)?;
-        let class = self.path_route().and_then(|route| route.class);
+        let class = self.any_route_for_path().and_then(|route| route.class);
         if class.is_some_and(|class| class != binding.class) {
             let class = binding.class.name();
             return Err(Error::not_found(format!(
@@ -295,25 +302,25 @@ mod tests {
             "/admin/secret",
         ] {
             assert!(post(path).is_none() && get(path).is_none(), "{path}");
-            assert!(ROUTER.find(&Method::POST, path).path_route().is_none(), "{path}");
+            assert!(ROUTER.find(&Method::POST, path).any_route_for_path().is_none(), "{path}");
         }
         // An unsupported method needs the same access as the path's routes.
         let patch = ROUTER.find(&Method::PATCH, "/check");
         assert!(patch.route().is_none());
-        assert_eq!(patch.path_route().unwrap().access, Access::Scopes(Scopes::CHECK));
+        assert_eq!(patch.any_route_for_path().unwrap().access, Access::Scopes(Scopes::CHECK));
     }
 
     #[test]
     fn what_changes_something_under_admin_is_recorded_and_needs_admin() {
         for route in routes() {
-            let changes = route.method != Method::GET && route.admin_subject().is_some();
+            let changes = route.method != Method::GET && route.admin_resource().is_some();
             assert_eq!(
                 route.is_recorded,
                 changes || route.path == "/admin/backup",
                 "{}",
                 route.path
             );
-            if changes && route.admin_subject() != Some("join") {
+            if changes && route.admin_resource() != Some("join") {
                 assert_eq!(route.access, Access::Scopes(Scopes::ADMIN), "{}", route.path);
             }
         }

@@ -29,14 +29,15 @@ pub struct ArchiveRecord {
     pub generation: u64,
     /// Whether the redactions archived by other incarnations have been applied to this incarnation.
     pub is_replayed: bool,
-    /// The ledger's size after its last `archived` event. The ledger must be archived up to this size before entries
-    /// expire.
+    /// The ledger's size after the last event that records the archiving of a log. Entries expire only once the ledger
+    /// itself is archived up to this size.
     pub ledger_needed: u64,
     /// When the ledger was last archived, in ms since the Unix epoch.
     pub ledger_ms: u64,
-    /// The ledger's redactions before this sequence number have been erased from all archive files.
+    /// Every redaction whose ledger event has a lower sequence number than this has been erased from all archive files.
     pub erased: u64,
-    /// The number of [`ArchiveStep::Rewind`]s.
+    /// Number of times that a node has reported that archive files must be checked for redacted text again; see
+    /// [`ArchiveStep::Rewind`].
     pub rewinds: u64,
 }
 
@@ -50,7 +51,7 @@ impl ArchiveRecord {
     }
 
     /// Returns the sequence number of the shard's first entry that is neither expired nor archived.
-    pub fn first_unarchived(&self, shard: &Shard) -> u64 {
+    pub fn first_unarchived_sequence(&self, shard: &Shard) -> u64 {
         let archived = if shard.archive_generation == self.generation { shard.archived } else { 0 };
         archived.max(shard.first_sequence)
     }
@@ -83,23 +84,25 @@ pub enum ArchiveStep {
         /// The sequence number after the last entry.
         size: u64,
     },
-    /// The leader has just read back a log's entries before `until`. Removes the expired ones: the whole shard, or at
-    /// most [`EXPIRE_ENTRIES_MAX`] entries. The outcome is [`Outcome::Expired`].
+    /// The leader has verified that the archive contains a log's entries before the sequence number `until`. Removes
+    /// those that have expired: the whole shard, or at most [`EXPIRE_ENTRIES_MAX`] entries. The outcome is
+    /// [`Outcome::Expired`].
     Expire {
         /// The log's object.
         object: ObjectRef,
         /// The log's shard number.
         shard: u64,
-        /// The time in the shard's alarm row, in ms since the Unix epoch.
+        /// The time under which the shard is scheduled for expiry in the alarm table, in ms since the Unix epoch.
         alarm_ms: u64,
         /// The sequence number after the last entry that may be removed.
         until: u64,
     },
-    /// Advances [`ArchiveRecord::erased`].
+    /// More redactions have been erased from the archive files. Advances [`ArchiveRecord::erased`].
     Erased {
         /// The new value of [`ArchiveRecord::erased`].
         until: u64,
-        /// [`ArchiveRecord::rewinds`] before the files were listed.
+        /// The value of [`ArchiveRecord::rewinds`] before the leader listed the archive files. A different value means
+        /// that this step is outdated.
         rewinds: u64,
     },
     /// Lowers [`ArchiveRecord::erased`]. A node lost its leadership while writing a file, so the file may contain text
@@ -108,7 +111,8 @@ pub enum ArchiveStep {
         /// The value of [`ArchiveRecord::erased`] when the node started to write.
         to: u64,
     },
-    /// Sets [`ArchiveRecord::is_replayed`].
+    /// The redactions that other incarnations archived have been applied to this one. Sets
+    /// [`ArchiveRecord::is_replayed`].
     Replayed,
 }
 
@@ -130,7 +134,7 @@ impl Watermark {
     /// # Errors
     /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View, namespace: NamespaceId) -> io::Result<Self> {
-        Ok(read(view, Table::Register, &keys::watermark(namespace))?.unwrap_or_default())
+        Ok(read(view, Table::Register, &keys::watermark_key(namespace))?.unwrap_or_default())
     }
 }
 
@@ -159,7 +163,7 @@ pub(crate) fn apply_report(tx: &mut Transaction, report: &ArchiveReport) -> io::
             mark_archived(tx, &mut record, object, shard, from, size)?;
         }
         ArchiveStep::Expire { ref object, shard, alarm_ms, until } => {
-            let alarm_ms = expire(tx, &record, object, shard, alarm_ms, until)?;
+            let alarm_ms = expire_archived(tx, &record, object, shard, alarm_ms, until)?;
             return Ok(Outcome::Expired { alarm_ms });
         }
         ArchiveStep::Erased { until, rewinds } if rewinds == record.rewinds => {
@@ -184,7 +188,7 @@ fn mark_archived(
 ) -> io::Result<()> {
     let Some(mut record) = audit::find_object(&tx.rows, object)? else { return Ok(()) };
     let ObjectState::Shard(shard) = &mut record.state else { return Ok(()) };
-    let unarchived = archive.first_unarchived(shard);
+    let unarchived = archive.first_unarchived_sequence(shard);
     if shard.number != shard_number || from > unarchived || size > shard.next_sequence {
         return Ok(());
     }
@@ -204,13 +208,13 @@ fn mark_archived(
     Ok(())
 }
 
-/// Removes a shard's expired entries before `until`, if they are archived. Returns the time of the shard's new alarm if
-/// some entries were removed and others before `until` remain.
-fn expire(
+/// Removes a shard's expired entries before the sequence number `until`, if they are archived. If some were removed and
+/// others before `until` remain, returns the new time under which the shard is scheduled for expiry.
+fn expire_archived(
     tx: &mut Transaction,
     archive: &ArchiveRecord,
     object: &ObjectRef,
-    number: u64,
+    shard_number: u64,
     alarm_ms: u64,
     until: u64,
 ) -> io::Result<Option<u64>> {
@@ -220,30 +224,30 @@ fn expire(
         return Ok(None);
     };
     let Some(shard) = audit::find_shard(&tx.rows, object)? else { return Ok(None) };
-    let Some(ledger) = audit::find_shard(&tx.rows, &ledger::object())? else { return Ok(None) };
+    let Some(ledger) = audit::find_shard(&tx.rows, &ledger::object_ref())? else { return Ok(None) };
     let alarm = keys::shard_alarm(alarm_ms, &keys::object(object));
     let is_due = alarm_ms <= cutoff_ms && tx.rows.get(Table::Alarm, &alarm)?.is_some();
-    let is_archived = shard.number == number
-        && (shard.first_sequence + 1..=archive.first_unarchived(&shard)).contains(&until)
-        && archive.first_unarchived(&ledger) >= archive.ledger_needed;
+    let is_archived = shard.number == shard_number
+        && (shard.first_sequence + 1..=archive.first_unarchived_sequence(&shard)).contains(&until)
+        && archive.first_unarchived_sequence(&ledger) >= archive.ledger_needed;
     let holds = legal_hold::list(&tx.rows)?;
     if !is_due || !is_archived || legal_hold::covers_shard(&holds, &shard) {
         return Ok(None);
     }
     let mut done = TickStats::default();
     let budget = EXPIRE_ENTRIES_MAX;
-    let alarm_ms = audit::expire(tx, &alarm, &holds, cutoff_ms, until, budget, &mut done)?;
+    let alarm_ms = audit::expire_shard(tx, &alarm, &holds, cutoff_ms, until, budget, &mut done)?;
     if done.entries + done.shards == 0 {
         return Ok(None);
     }
     // The cutoff underestimates the timestamps only for a run that lies in the future.
-    let last_ms = shard.runs().map(|run| run.last_ms.min(cutoff_ms)).max();
+    let last_ms = shard.sorted_runs().map(|run| run.last_ms.min(cutoff_ms)).max();
     let mut watermark = Watermark::load(&tx.rows, object.namespace)?;
     let until_ms =
         if shard.day.is_some() { &mut watermark.days_ms } else { &mut watermark.others_ms };
     *until_ms = last_ms.max(*until_ms);
     watermark.last_day = watermark.last_day.max(shard.day);
-    tx.rows.write(Table::Register, keys::watermark(object.namespace), &watermark);
+    tx.rows.write(Table::Register, keys::watermark_key(object.namespace), &watermark);
     tx.events.push(outcome::Event::Ticked(done));
     Ok(alarm_ms.filter(|_| shard.first_sequence + done.entries < until))
 }

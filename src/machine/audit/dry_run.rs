@@ -17,7 +17,8 @@ use crate::outcome::ImportStatus;
 use crate::table::{Overlay, Table, View};
 use crate::{Machine, Transaction, keys};
 
-/// A summary of what the earlier requests of a dry run would have written, as far as later entries depend on it.
+/// A summary of what the earlier requests of a dry-run import would have written. It contains only what is needed to
+/// validate later entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DryRunCursor {
     /// Number of shards that the earlier requests would have created.
@@ -32,12 +33,13 @@ pub struct DryRunCursor {
     shard_bytes: u64,
 }
 
-/// Simulates an import into the daily logs of `namespace` at the date `now_ms`, continuing from `cursor`. Returns the
-/// status of each entry, and the cursor for the next request, which is `None` until an entry would be added.
+/// Simulates an import into the daily logs of `namespace` at the Unix time `now_ms`, continuing from `cursor`. Returns
+/// the status of each entry, and the cursor for the next request. That cursor is `None` if no entry would have been
+/// added so far.
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
-pub fn import(
+pub fn simulate_import(
     view: &dyn View,
     now_ms: u64,
     namespace: &Namespace,
@@ -45,18 +47,18 @@ pub fn import(
     cursor: Option<DryRunCursor>,
 ) -> io::Result<(Vec<ImportStatus>, Option<DryRunCursor>)> {
     let mut machine = Machine::load(view)?;
-    machine.registers.steady_ms = machine.steady_ms().max(machine.clock().steady_ms(now_ms));
+    machine.registers.steady_ms = machine.steady_ms().max(machine.clock().to_steady_ms(now_ms));
     let tx = &mut machine.begin(Overlay::new(view, import.entries.len()), [0; RANDOM_BYTES]).0;
     if let Some(cursor) = &cursor {
-        resume(tx, namespace, import, cursor)?;
+        restore_from_cursor(tx, namespace, import, cursor)?;
     }
-    let objects = tx.usage.objects(namespace.id());
+    let objects = tx.usage.object_count(namespace.id());
     let placed = import::import(tx, import)?;
     let last =
         import.entries.iter().zip(&placed).rfind(|(_, placed)| **placed == ImportStatus::Added);
     let Some((last, _)) = last else { return Ok((placed, cursor)) };
     let shard_bytes = audit::find_shard(&tx.rows, &last.object)?.map_or(0, |it| it.quota_bytes());
-    let opened = tx.usage.objects(namespace.id()) - objects;
+    let opened = tx.usage.object_count(namespace.id()) - objects;
     let progress = DryRunCursor {
         opened: opened.saturating_add(cursor.map_or(0, |cursor| cursor.opened)),
         at_ms: last.at_ms,
@@ -69,7 +71,7 @@ pub fn import(
 
 /// Restores the state that `cursor` summarizes: adds its last entry again, and deducts from the quotas what the earlier
 /// requests would have used.
-fn resume(
+fn restore_from_cursor(
     tx: &mut Transaction,
     namespace: &Namespace,
     next: &Import,
@@ -81,9 +83,9 @@ fn resume(
     let body = again.map_or_else(|| format!(r#"{{"id":"{id}"}}"#).into(), |it| it.body.clone());
     let (object, day) = daily_shard(namespace, at_ms);
     let last = ImportedEntry { object: object.clone(), day, at_ms, terms: Terms::default(), body };
-    let objects = tx.usage.objects(namespace.id());
+    let objects = tx.usage.object_count(namespace.id());
     import::import(tx, &Import { keep_expired: true, entries: vec![last] })?;
-    let others = opened.saturating_sub(tx.usage.objects(namespace.id()) - objects);
+    let others = opened.saturating_sub(tx.usage.object_count(namespace.id()) - objects);
     if let Some(quota) = tx.settings.quotas.get_mut(&namespace.id()) {
         quota.objects_max = quota.objects_max.map(|max| max.saturating_sub(others));
     }
@@ -161,7 +163,7 @@ mod tests {
             for entries in file.chunks(request_entries) {
                 let request = Import { keep_expired, entries: entries.to_vec() };
                 let placed;
-                (placed, progress) = import(&unchanged, NOW_MS, &namespace, &request, progress)?;
+                (placed, progress) = simulate_import(&unchanged, NOW_MS, &namespace, &request, progress)?;
                 prop_assert_eq!(vec![Outcome::Imported(placed)], apply(&mut rows, request));
             }
         }

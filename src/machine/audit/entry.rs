@@ -14,10 +14,10 @@ use crate::object::{Namespace, ObjectRef};
 
 /// Builds a UUIDv7 (RFC 9562, section 6.2, method 1): `at_ms` ‖ a 26-bit counter ‖ 48 random bits. The counter,
 /// `number`, numbers the entries within one millisecond, so ids sort in log order.
-pub(crate) fn id(at_ms: u64, number: u32, random: [u8; 6]) -> [u8; 16] {
+pub(crate) fn build_uuid_v7(at_ms: u64, counter: u32, random: [u8; 6]) -> [u8; 16] {
     let mut tail = [0; 10];
-    let high = u16::try_from((number >> 14) & 0xfff).expect("12 bits");
-    let low = u16::try_from(number & 0x3fff).expect("14 bits");
+    let high = u16::try_from((counter >> 14) & 0xfff).expect("12 bits");
+    let low = u16::try_from(counter & 0x3fff).expect("14 bits");
     tail[..2].copy_from_slice(&high.to_be_bytes());
     tail[2..4].copy_from_slice(&low.to_be_bytes());
     tail[4..].copy_from_slice(&random);
@@ -25,7 +25,7 @@ pub(crate) fn id(at_ms: u64, number: u32, random: [u8; 6]) -> [u8; 16] {
 }
 
 /// Derives an entry's salt from the id in its body and the random bytes of its batch.
-pub(crate) fn salt(random: &[u8; SALT_BYTES], body: &[u8]) -> Salt {
+pub(crate) fn derive_salt(random: &[u8; SALT_BYTES], body: &[u8]) -> Salt {
     let hash = Sha256::new_with_prefix(random).chain_update(entry_id(body)).finalize();
     *hash.first_chunk().expect("32 bytes")
 }
@@ -78,8 +78,8 @@ mod tests {
     fn ids_sort_in_the_order_in_which_they_are_made() {
         let at_ms = 1_700_000_000_000;
         let mut ids: Vec<[u8; 16]> =
-            (0..40_000).map(|number| id(at_ms, number, [number as u8; 6])).collect();
-        ids.push(id(at_ms + 1, 0, [0; 6]));
+            (0..40_000).map(|number| build_uuid_v7(at_ms, number, [number as u8; 6])).collect();
+        ids.push(build_uuid_v7(at_ms + 1, 0, [0; 6]));
         assert!(ids.is_sorted_by(|one, next| one < next));
         assert!(ids.iter().all(|id| Uuid::from_bytes(*id).get_version_num() == 7));
     }

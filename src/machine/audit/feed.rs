@@ -49,7 +49,7 @@ impl Extent {
     }
 
     /// Returns the keys of the extent's two index rows.
-    pub(crate) fn keys(&self, namespace: NamespaceId) -> [Vec<u8>; 2] {
+    pub(crate) fn index_keys(&self, namespace: NamespaceId) -> [Vec<u8>; 2] {
         [
             keys::extent_by_offset(namespace, self.next_offset()),
             keys::extent_by_sequence(self.shard, self.next_sequence()),
@@ -62,8 +62,8 @@ impl Extent {
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
-pub fn load_tip(view: &dyn View, namespace: NamespaceId) -> io::Result<Option<Extent>> {
-    read(view, Table::Index, &keys::feed_tip(namespace))
+pub fn load_last_extent(view: &dyn View, namespace: NamespaceId) -> io::Result<Option<Extent>> {
+    read(view, Table::Index, &keys::last_extent_key(namespace))
 }
 
 /// A bounded history of a feed's expiries, used to detect whether a reader has missed entries. Entries do not expire in
@@ -71,7 +71,8 @@ pub fn load_tip(view: &dyn View, namespace: NamespaceId) -> io::Result<Option<Ex
 /// distinguish a new gap from an old one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiries {
-    /// The expiries that no later expiry exceeds in both offset and time, oldest first.
+    /// The recorded removals of expired entries, oldest first. A removal is omitted if a later one has both a higher
+    /// offset and a later timestamp.
     furthest: Vec<Expiry>,
 }
 
@@ -91,7 +92,7 @@ impl Expiries {
     /// # Errors
     /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View, namespace: NamespaceId) -> io::Result<Self> {
-        Ok(read(view, Table::Index, &keys::feed_expiries(namespace))?.unwrap_or_default())
+        Ok(read(view, Table::Index, &keys::feed_expiries_key(namespace))?.unwrap_or_default())
     }
 
     /// Returns the number of expiries so far.
@@ -102,8 +103,8 @@ impl Expiries {
     /// Returns the newest timestamp, in ms since the Unix epoch, among the entries at or after `offset` that have
     /// expired since [`Self::count`] returned `count`. The result is an upper bound: it may be too late, or `Some`
     /// although no such entry exists.
-    pub fn newest_ms(&self, count: u64, offset: u64) -> Option<u64> {
-        let since = self.furthest.iter().filter(|expiry| expiry.number > count);
+    pub fn newest_expired_ms(&self, since_count: u64, offset: u64) -> Option<u64> {
+        let since = self.furthest.iter().filter(|expiry| expiry.number > since_count);
         since.filter(|expiry| expiry.offset >= offset).map(|expiry| expiry.newest_ms).max()
     }
 
@@ -121,36 +122,40 @@ impl Expiries {
 }
 
 /// Assigns the next feed offset to the entry that is about to be appended to `shard`.
-pub(crate) fn append(tx: &mut Transaction, object: &ObjectRef, shard: &Shard) -> io::Result<()> {
+pub(crate) fn assign_offset(
+    tx: &mut Transaction,
+    object: &ObjectRef,
+    shard: &Shard,
+) -> io::Result<()> {
     if shard.number == ledger::NUMBER {
         return Ok(());
     }
     let sequence = shard.next_sequence;
     let new = Extent { offset: 0, entries: 0, object: object.id, shard: shard.number, sequence };
-    let mut tip = load_tip(&tx.rows, object.namespace)?.unwrap_or(new);
+    let mut tip = load_last_extent(&tx.rows, object.namespace)?.unwrap_or(new);
     if tip.shard != shard.number {
         if tip.entries > 0 {
-            for key in tip.keys(object.namespace) {
+            for key in tip.index_keys(object.namespace) {
                 tx.rows.write(Table::Index, key, &tip);
             }
         }
         tip = Extent { offset: tip.next_offset(), ..new };
     }
     tip.entries += 1;
-    tx.rows.write(Table::Index, keys::feed_tip(object.namespace), &tip);
+    tx.rows.write(Table::Index, keys::last_extent_key(object.namespace), &tip);
     Ok(())
 }
 
-/// Returns true if a shard has few enough extents to be removed in one step. If not, it has more than
-/// [`REMOVE_EXTENTS_MAX`] entries.
-pub(crate) fn is_removable(view: &dyn View, shard: &Shard) -> io::Result<bool> {
+/// Returns true if a shard has few enough extents to be removed in one step. A shard for which this is false always has
+/// more than [`REMOVE_EXTENTS_MAX`] entries.
+pub(crate) fn can_remove_shard(view: &dyn View, shard: &Shard) -> io::Result<bool> {
     let all = shard.first_sequence..shard.next_sequence;
     Ok(scan_extents(view, shard.number, all, REMOVE_EXTENTS_MAX + 1)?.len() <= REMOVE_EXTENTS_MAX)
 }
 
 /// Records that a shard's entries with the sequence numbers `expired` have expired, and removes the extents that end in
 /// that range. `newest_ms` is the latest timestamp among those entries.
-pub(crate) fn expire(
+pub(crate) fn record_expiry(
     tx: &mut Transaction,
     namespace: NamespaceId,
     shard: u64,
@@ -160,28 +165,28 @@ pub(crate) fn expire(
     if shard == ledger::NUMBER || expired.is_empty() {
         return Ok(());
     }
-    let (tip, sequence) = (load_tip(&tx.rows, namespace)?, expired.end - 1);
+    let (tip, sequence) = (load_last_extent(&tx.rows, namespace)?, expired.end - 1);
     let extent = find_extent(&tx.rows, tip, shard, sequence)?
         .filter(|extent| extent.sequence <= sequence)
         .ok_or_else(|| corrupt("an audit entry is missing from its feed"))?;
     let offset = extent.offset + (sequence - extent.sequence);
     let mut expiries = Expiries::load(&tx.rows, namespace)?;
     expiries.push(offset, newest_ms);
-    tx.rows.write(Table::Index, keys::feed_expiries(namespace), &expiries);
+    tx.rows.write(Table::Index, keys::feed_expiries_key(namespace), &expiries);
     if tip == Some(extent) && extent.next_sequence() == expired.end {
         let empty = Extent { offset: extent.next_offset(), entries: 0, ..extent };
-        tx.rows.write(Table::Index, keys::feed_tip(namespace), &empty);
+        tx.rows.write(Table::Index, keys::last_extent_key(namespace), &empty);
     }
     for extent in scan_extents(&tx.rows, shard, expired, usize::MAX)? {
-        for key in extent.keys(namespace) {
+        for key in extent.index_keys(namespace) {
             tx.rows.delete(Table::Index, key);
         }
     }
     Ok(())
 }
 
-/// Returns the shard's first extent that contains the entry `sequence` or a later entry. `tip` is the tip of the
-/// namespace's feed.
+/// Returns the shard's first extent that contains the entry `sequence` or a later entry. `tip` is the last extent of
+/// the namespace's feed.
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
@@ -195,7 +200,8 @@ pub fn find_extent(
     Ok(scan_extents(view, shard, sequence..u64::MAX, 1)?.pop().or(last))
 }
 
-/// Returns the first `limit` extents of a shard whose last entry is in `sequences`, excluding the tip.
+/// Returns the first `limit` extents of a shard whose last entry is in `sequences`. The feed's last extent is stored
+/// separately, and is not included.
 fn scan_extents(
     view: &dyn View,
     shard: u64,
@@ -229,7 +235,7 @@ mod tests {
             for count in 0..=expired.len() {
                 let unread = expired[count..].iter().filter(|(offset, _)| *offset >= from);
                 let newest_ms = unread.map(|(_, at_ms)| *at_ms).max();
-                let reported = expiries.newest_ms(count as u64, from);
+                let reported = expiries.newest_expired_ms(count as u64, from);
                 prop_assert!(reported >= newest_ms);
                 let is_merged = expired.len() > FEED_EXPIRIES_MAX;
                 prop_assert!(is_merged || reported == newest_ms);

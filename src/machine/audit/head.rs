@@ -6,7 +6,7 @@
 //!   decides when to record the head ([`Operation::RecordHeads`](crate::Operation::RecordHeads)).
 //! - No head spans a new legal hold, a change of the retention, or a backward step of the clock. So a verifier can
 //!   determine under which rules entries expired, and the timestamps within a head are in order.
-//! - A shard has one row for each of its sizes recorded in the ledger ([`keys::head`]).
+//! - A shard has one row for each of its sizes recorded in the ledger ([`keys::head_key`]).
 
 use std::io;
 
@@ -37,7 +37,7 @@ pub struct PendingHead {
 pub struct RecordedHead {
     /// The size of the tree.
     pub size: u64,
-    /// The ledger index of the last event that records this size.
+    /// The sequence number of the last ledger event that records this size.
     pub event: u64,
     /// The time of the ledger event, in ms since the Unix epoch.
     pub at_ms: u64,
@@ -47,8 +47,13 @@ pub struct RecordedHead {
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
-pub fn first_covering(view: &dyn View, shard: u64, size: u64) -> io::Result<Option<RecordedHead>> {
-    let rows = view.scan(Table::Tree, &keys::head(shard, size), &keys::head(shard, u64::MAX), 1)?;
+pub fn find_covering_head(
+    view: &dyn View,
+    shard: u64,
+    size: u64,
+) -> io::Result<Option<RecordedHead>> {
+    let rows =
+        view.scan(Table::Tree, &keys::head_key(shard, size), &keys::head_key(shard, u64::MAX), 1)?;
     rows.first().map(|(_, value)| codec::decode_stored(value)).transpose()
 }
 
@@ -56,8 +61,8 @@ pub fn first_covering(view: &dyn View, shard: u64, size: u64) -> io::Result<Opti
 ///
 /// # Errors
 /// If the view cannot be read.
-pub fn is_due(view: &dyn View, until_ms: u64) -> io::Result<bool> {
-    let (from, to) = keys::alarms_between(Alarm::Head, 0, until_ms);
+pub fn has_due_heads(view: &dyn View, until_ms: u64) -> io::Result<bool> {
+    let (from, to) = keys::alarm_range(Alarm::Head, 0, until_ms);
     Ok(!view.scan(Table::Alarm, &from, &to, 1)?.is_empty())
 }
 
@@ -80,9 +85,9 @@ pub(crate) fn mark_changed(
     unrecorded.first_ms = unrecorded.first_ms.into_iter().chain(entry_ms).min();
 }
 
-/// Records a shard's head in the ledger, wrapped in the variant `event`. `key` is the key of the shard's object, whose
-/// row the caller must write.
-pub(crate) fn record(
+/// Records a shard's head in the ledger. `event` builds the ledger event from the head. `key` is the key of the shard's
+/// object; the caller must write that object's row.
+pub(crate) fn record_head(
     tx: &mut Transaction,
     key: &[u8],
     shard: &mut Shard,
@@ -102,7 +107,7 @@ pub(crate) fn record(
     };
     let event = ledger::log(tx, &event(head))?;
     let recorded = RecordedHead { size: head.size, event, at_ms: tx.now_ms() };
-    tx.rows.write(Table::Tree, keys::head(shard.number, head.size), &recorded);
+    tx.rows.write(Table::Tree, keys::head_key(shard.number, head.size), &recorded);
     Ok(recorded)
 }
 
@@ -119,16 +124,16 @@ pub(crate) fn record_if_changed(
     let ObjectState::Shard(shard) = &mut object.state else { return Ok(None) };
     let number = shard.number;
     if shard.unrecorded.is_none() {
-        let recorded = read(&tx.rows, Table::Tree, &keys::head(number, shard.next_sequence))?;
+        let recorded = read(&tx.rows, Table::Tree, &keys::head_key(number, shard.next_sequence))?;
         return Ok(recorded.map(|recorded| (number, recorded)));
     }
-    let recorded = record(tx, key, shard, event)?;
+    let recorded = record_head(tx, key, shard, event)?;
     tx.rows.write(Table::Object, key.to_vec(), &object);
     Ok(Some((number, recorded)))
 }
 
 /// Records the head of one log now.
-pub(crate) fn record_one(tx: &mut Transaction, object: &ObjectRef) -> io::Result<Outcome> {
+pub(crate) fn record_log_head(tx: &mut Transaction, object: &ObjectRef) -> io::Result<Outcome> {
     Ok(match record_if_changed(tx, &keys::object(object), Event::Head)? {
         Some((shard, head)) => Outcome::Recorded { shard, head },
         None => Outcome::Rejected(Rejection::UnknownEntry),
@@ -136,17 +141,17 @@ pub(crate) fn record_one(tx: &mut Transaction, object: &ObjectRef) -> io::Result
 }
 
 /// Records the heads of up to [`HEADS_MAX`] logs that changed at or before the steady time `until_ms`.
-pub(crate) fn record_due(tx: &mut Transaction, until_ms: u64) -> io::Result<Outcome> {
-    record_until(tx, until_ms, HEADS_MAX).map(|()| Outcome::Done)
+pub(crate) fn record_due_heads(tx: &mut Transaction, until_ms: u64) -> io::Result<Outcome> {
+    record_heads_until(tx, until_ms, HEADS_MAX).map(|()| Outcome::Done)
 }
 
 /// Records the heads of all changed logs. Call this before changing the retention, the legal holds or the clock.
-pub(crate) fn record_all(tx: &mut Transaction) -> io::Result<()> {
-    record_until(tx, tx.steady_ms(), usize::MAX)
+pub(crate) fn record_all_heads(tx: &mut Transaction) -> io::Result<()> {
+    record_heads_until(tx, tx.steady_ms(), usize::MAX)
 }
 
-fn record_until(tx: &mut Transaction, until_ms: u64, limit: usize) -> io::Result<()> {
-    let (from, to) = keys::alarms_between(Alarm::Head, 0, until_ms);
+fn record_heads_until(tx: &mut Transaction, until_ms: u64, limit: usize) -> io::Result<()> {
+    let (from, to) = keys::alarm_range(Alarm::Head, 0, until_ms);
     for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, limit)? {
         let (_, key) = keys::split_alarm(&alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
         record_if_changed(tx, key, Event::Head)?

@@ -31,11 +31,11 @@ type SortKey<'a> = (u64, &'a [u8]);
 
 /// The position of a sort key among a shard's entries.
 pub(crate) enum EntryPosition {
-    /// After the last entry.
+    /// The key sorts after the shard's last entry.
     After,
-    /// Before the last entry, and no entry has this time and id.
+    /// The key sorts before the shard's last entry, and no entry has this time and id.
     Between,
-    /// At an existing entry, whose encoded row is included.
+    /// The key belongs to an existing entry. Contains that entry's encoded row.
     At(Vec<u8>),
 }
 
@@ -82,11 +82,11 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
             && let ObjectState::Shard(shard) = &record.state
         {
             // The expired entries are due one retention from now.
-            audit::move_alarm(&mut tx.rows, &entry.object, shard, now_ms)?;
+            audit::move_expiry_alarm(&mut tx.rows, &entry.object, shard, now_ms)?;
         }
         let ImportedEntry { object, day, at_ms, terms, body } = entry;
-        let entry =
-            EntryRecord::new(*at_ms, *terms, tx.salt(body), body).with_import_time(Some(now_ms));
+        let entry = EntryRecord::new(*at_ms, *terms, tx.entry_salt(body), body)
+            .with_import_time(Some(now_ms));
         let is_shard = audit::append(tx, &mut record, object, Some(*day), entry)?;
         assert!(is_shard, "the object must be a shard");
         grown.insert(keys::object(object));
@@ -128,7 +128,7 @@ fn compare_duplicate(
     if stored.body == &sent.body[..] {
         return Ok(ImportStatus::Present);
     }
-    if redaction::ledger_event(stored)?.is_none() {
+    if redaction::find_redaction_event(stored)?.is_none() {
         return Ok(ImportStatus::Rejected(Rejection::ImportConflict));
     }
     // The stored entry has no text to compare with. It stays redacted, but the Raft log now contains its text again.
@@ -147,7 +147,7 @@ pub(crate) fn locate_entry(
     hint: &mut Option<(u64, u64)>,
 ) -> io::Result<EntryPosition> {
     let mut position = EntryPosition::After;
-    for run in shard.runs() {
+    for run in shard.sorted_runs() {
         position = locate_in_run(rows, shard.number, run, key, hint)?;
         if matches!(position, EntryPosition::At(_)) {
             break;
@@ -156,7 +156,8 @@ pub(crate) fn locate_entry(
     Ok(position)
 }
 
-/// Finds the position of a sort key within one run of a shard. See [`locate_entry`].
+/// Finds where a sort key belongs within one run (consecutive entries whose timestamps never decrease). See
+/// [`locate_entry`].
 fn locate_in_run(
     rows: &Overlay,
     shard: u64,

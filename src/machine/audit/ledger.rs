@@ -17,14 +17,14 @@ use crate::{Transaction, keys};
 pub const NUMBER: u64 = 0;
 
 /// Returns the ledger's object, which belongs to no binding.
-pub fn object() -> ObjectRef {
+pub fn object_ref() -> ObjectRef {
     let name = Some(LEDGER.to_owned());
     ObjectRef { namespace: NamespaceId([0; 8]), id: ObjectId([0; 16]), name }
 }
 
 /// Appends an event to the ledger, and returns its sequence number.
 pub(crate) fn log(tx: &mut Transaction, event: &Event) -> io::Result<u64> {
-    let (object, now_ms) = (object(), tx.now_ms());
+    let (object, now_ms) = (object_ref(), tx.now_ms());
     let known = audit::find_object(&tx.rows, &object)?;
     let mut record =
         known.unwrap_or_else(|| audit::new_shard_record(now_ms, NUMBER, &object, now_ms));
@@ -38,14 +38,18 @@ pub(crate) fn log(tx: &mut Transaction, event: &Event) -> io::Result<u64> {
     // The low bits of the sequence number that fit into an id are enough to order the entries of one millisecond.
     let body = entry::build_body(tx.build_id(now_ms, sequence as u32), now_ms, members.as_bytes());
     let terms = [Some(term_hash(LEDGER)), Some(term_hash(action)), None, None, None];
-    let entry = EntryRecord::new(now_ms, terms, tx.salt(&body), &body);
+    let entry = EntryRecord::new(now_ms, terms, tx.entry_salt(&body), &body);
     // The object is always a shard: no name hashes to this id, so no client can create a limiter there.
     audit::append(tx, &mut record, &object, None, entry)?;
     Ok(sequence)
 }
 
 /// Records the creation of a shard in the ledger.
-pub(crate) fn log_opened(tx: &mut Transaction, shard: u64, object: &ObjectRef) -> io::Result<()> {
+pub(crate) fn log_shard_created(
+    tx: &mut Transaction,
+    shard: u64,
+    object: &ObjectRef,
+) -> io::Result<()> {
     log(tx, &Event::Opened { shard, log: object.title(), object: encode_object(object) }).map(drop)
 }
 

@@ -64,7 +64,7 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcom
     match hold {
         Some(hold) => {
             let (start_time, end_time) = (hold.start_ms, hold.end_ms);
-            head::record_all(tx)?;
+            head::record_all_heads(tx)?;
             ledger::log(tx, &Event::Held { hold: escaped_name, start_time, end_time })?;
             holds.insert(name.clone(), hold.clone());
         }
@@ -79,10 +79,10 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcom
 
 /// Returns true if a legal hold covers any entry of the shard. The whole shard is then kept.
 pub fn covers_shard(holds: &LegalHolds, shard: &Shard) -> bool {
-    shard.runs().any(|run| is_held(holds, run.first_ms, run.last_ms))
+    shard.sorted_runs().any(|run| overlaps_hold(holds, run.first_ms, run.last_ms))
 }
 
 /// Returns true if a legal hold overlaps the range from `first_ms` to `last_ms`, in ms since the Unix epoch.
-pub fn is_held(holds: &LegalHolds, first_ms: u64, last_ms: u64) -> bool {
+pub fn overlaps_hold(holds: &LegalHolds, first_ms: u64, last_ms: u64) -> bool {
     holds.values().any(|hold| hold.start_ms <= last_ms && first_ms <= hold.end_ms)
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - The sequence numbers of a shard are dense, and timestamps decrease only where the clock was set back
-//!   ([`Shard::runs`]). So within each run, a time range is a range of sequence numbers.
+//!   ([`Shard::sorted_runs`]). So within each run, a time range is a range of sequence numbers.
 //! - The machine stores the body of an entry without parsing it. Only an import reads the id in it.
 //! - A shard has a row and exactly one alarm row while it has entries, and neither otherwise. Only the [`ledger`] has
 //!   no alarm, because it never expires. The alarm's time is the timestamp of the oldest entry, or later if expired
@@ -58,8 +58,8 @@ const IMPORTED: u8 = 0x80;
 const ENTRY_VERSION: u8 = 1;
 
 /// A row of [`Table::Entry`]: `version (1) ‖ ms (8, big-endian) ‖ salt (16) ‖ checksum (4) ‖ fields (1) ‖ terms (8
-/// each) ‖ body`. Bit n of `fields` is set if the entry has the indexed field n, and so a term for it. If the highest
-/// bit is set, the time of the import (8) follows `fields`.
+/// each) ‖ body`, with sizes in bytes. A term is the hash of an indexed field's value. Bit n of `fields` is set if the
+/// entry has the indexed field n. If the highest bit is set, the time of the import (8) follows `fields`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRecord<'a> {
     /// The entry's timestamp, in ms since the Unix epoch.
@@ -182,7 +182,7 @@ impl<'a> EntryRecord<'a> {
 pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> io::Result<Outcome> {
     let now_ms = tx.now_ms();
     let (object, day) = resolve_shard(tx, &new.shard);
-    let id = tx.next_id();
+    let id = tx.next_entry_id();
     let body = entry::build_body(id, now_ms, &new.fields);
     let known = find_object(&tx.rows, &object)?;
     if let Some(rejection) = check_append(tx, &object, known.as_ref(), &body) {
@@ -192,7 +192,7 @@ pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> io::Result<Outcome> {
         Some(record) => record,
         None => create_shard(tx, now_ms, &object)?,
     };
-    let entry = EntryRecord::new(now_ms, new.terms, tx.salt(&body), &body);
+    let entry = EntryRecord::new(now_ms, new.terms, tx.entry_salt(&body), &body);
     if !append(tx, &mut record, &object, day, entry)? {
         return Ok(Outcome::Rejected(Rejection::OtherClass));
     }
@@ -203,13 +203,13 @@ pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> io::Result<Outcome> {
 fn resolve_shard(tx: &mut Transaction, shard: &ShardRef) -> (ObjectRef, Option<u32>) {
     match shard {
         ShardRef::Day { key } => {
-            let (object, day) = tx.today(key);
+            let (object, day) = tx.todays_shard(key);
             (object.clone(), Some(*day))
         }
         ShardRef::Object { object, key } => match &object.name {
             Some(name) => (object.clone(), entry::parse_day(name)),
             // Only the id is known. Clients can compute the id of the day's shard themselves.
-            None => match tx.today(key) {
+            None => match tx.todays_shard(key) {
                 (today, day) if today.id == object.id => (today.clone(), Some(*day)),
                 _ => (object.clone(), None),
             },
@@ -257,7 +257,7 @@ pub(super) fn create_shard(
     let number = tx.registers.shards;
     let alarm = keys::shard_alarm(first_ms, &keys::object(object));
     tx.rows.put(Table::Alarm, alarm, Vec::new());
-    ledger::log_opened(tx, number, object)?;
+    ledger::log_shard_created(tx, number, object)?;
     Ok(new_shard_record(tx.now_ms(), number, object, first_ms))
 }
 
@@ -291,49 +291,50 @@ pub(super) fn append(
         && let Some(day) = day
     {
         shard.day = Some(day);
-        tx.rows.put(Table::Day, keys::day(object.namespace, day), object.id.0.to_vec());
+        tx.rows.put(Table::Day, keys::day_key(object.namespace, day), object.id.0.to_vec());
     }
     // A client may have created today's log by name on an earlier day.
     let today = utc_day(tx.now_ms());
-    if shard.day == Some(today) && (shard.entries() == 0 || utc_day(shard.last_ms) < today) {
-        seal_before(tx, object.namespace, today)?;
+    if shard.day == Some(today) && (shard.entry_count() == 0 || utc_day(shard.last_ms) < today) {
+        seal_shards_before(tx, object.namespace, today)?;
     }
     if record.name.is_none() {
         record.name.clone_from(&object.name);
     }
     // The shard has a row only if it has entries.
-    let before = (shard.entries() > 0).then(|| shard.quota_bytes());
+    let before = (shard.entry_count() > 0).then(|| shard.quota_bytes());
     let sequence = shard.next_sequence;
     if entry.at_ms < shard.last_ms {
         let step = TimeRegression { sequence, from_ms: shard.last_ms, to_ms: entry.at_ms };
         shard.steps_back.push(step);
         if entry.at_ms < shard.first_ms {
-            move_alarm(&mut tx.rows, object, shard, entry.at_ms)?;
+            move_expiry_alarm(&mut tx.rows, object, shard, entry.at_ms)?;
         }
     }
-    feed::append(tx, object, shard)?;
+    feed::assign_offset(tx, object, shard)?;
     for key in keys::index_keys(shard.number, sequence, entry.terms) {
         tx.rows.put(Table::Index, key, Vec::new());
     }
     tx.rows.put(Table::Entry, keys::entry(shard.number, sequence), entry.encode());
     let number = shard.number;
     shard.tree.push(sequence, tallykeep_tlog::leaf_hash(&entry.leaf()), |level, index, root| {
-        tx.rows.put(Table::Tree, keys::tree(number, level, index), root.to_vec());
+        tx.rows.put(Table::Tree, keys::tree_node(number, level, index), root.to_vec());
     });
     shard.next_sequence += 1;
     shard.last_ms = entry.at_ms;
     shard.bytes += entry.body.len() as u64;
     let after = shard.quota_bytes();
     tx.usage.resize(object.namespace, before, Some(after));
-    tx.usage.warn_if_near(&tx.settings.quotas, object, before, after);
+    tx.usage.warn_near_quota(&tx.settings.quotas, object, before, after);
     let key = keys::object(object);
     head::mark_changed(tx, &key, shard, Some(entry.at_ms));
     tx.rows.write(Table::Object, key, record);
     Ok(true)
 }
 
-/// Moves a shard's alarm to `to_ms`, if the alarm is still at the timestamp of the shard's first entry.
-pub(super) fn move_alarm(
+/// Reschedules a shard's expiry alarm to `to_ms`. Does nothing unless the alarm is still set to the timestamp of the
+/// shard's first entry.
+pub(super) fn move_expiry_alarm(
     rows: &mut Overlay,
     object: &ObjectRef,
     shard: &Shard,
@@ -349,8 +350,8 @@ pub(super) fn move_alarm(
 }
 
 /// Seals the namespace's unsealed daily shards before `day`, by recording their heads in the ledger.
-fn seal_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Result<()> {
-    let (from, to) = (keys::day(namespace, 0), keys::day(namespace, day));
+fn seal_shards_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Result<()> {
+    let (from, to) = (keys::day_key(namespace, 0), keys::day_key(namespace, day));
     for (_, id) in tx.rows.scan(Table::Day, &from, &to, usize::MAX)? {
         let key = [&namespace.0[..], &id].concat();
         let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, &key)?;
@@ -358,7 +359,7 @@ fn seal_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Re
         if let ObjectState::Shard(shard) = &mut record.state
             && !std::mem::replace(&mut shard.is_sealed, true)
         {
-            head::record(tx, &key, shard, Event::Sealed)?;
+            head::record_head(tx, &key, shard, Event::Sealed)?;
             tx.rows.write(Table::Object, key, &record);
         }
     }
@@ -367,7 +368,7 @@ fn seal_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Re
 
 /// Removes expired audit entries within the limits of one tick: whole shards, and at most `entries_max` individual
 /// entries. If an archive is configured, [`super::audit::archive`] removes them instead.
-pub(super) fn tick(
+pub(super) fn remove_expired(
     tx: &mut Transaction,
     entries_max: usize,
     stats: &mut TickStats,
@@ -379,7 +380,7 @@ pub(super) fn tick(
     let mut due = Vec::new();
     for (is_usage, cutoff_ms) in [(false, logs_ms), (true, usage_ms)] {
         let Some(cutoff_ms) = cutoff_ms else { continue };
-        let (from, to) = keys::shard_alarms(is_usage, cutoff_ms);
+        let (from, to) = keys::shard_alarm_range(is_usage, cutoff_ms);
         let alarms = tx.rows.scan(Table::Alarm, &from, &to, TICK_SHARDS_MAX)?;
         stats.more |= alarms.len() == TICK_SHARDS_MAX;
         due.extend(alarms.into_iter().map(|(alarm, _)| (alarm, cutoff_ms)));
@@ -391,23 +392,23 @@ pub(super) fn tick(
             break;
         }
         let before = stats.entries;
-        expire(tx, &alarm, &holds, cutoff_ms, u64::MAX, budget, stats)?;
+        expire_shard(tx, &alarm, &holds, cutoff_ms, u64::MAX, budget, stats)?;
         budget -= stats.entries - before;
     }
     stats.more |= budget == 0;
     Ok(())
 }
 
-/// Removes the entries of the alarm's shard that are due by `cutoff_ms` and precede the sequence number `until`: either
-/// the whole shard, or at most `budget` entries. Returns the time of the shard's new alarm, or `None` if the shard was
-/// removed.
-pub(super) fn expire(
+/// Removes expired entries from the shard that the row key `alarm` refers to: either the whole shard, or at most
+/// `budget` entries. Only entries up to the timestamp `cutoff_ms` and before the sequence number `until` are removed.
+/// Returns the time of the shard's next expiry alarm, or `None` if the shard was removed.
+pub(super) fn expire_shard(
     tx: &mut Transaction,
     alarm: &[u8],
     holds: &LegalHolds,
     cutoff_ms: u64,
-    until: u64,
-    budget: u64,
+    until_sequence: u64,
+    entries_max: u64,
     stats: &mut TickStats,
 ) -> io::Result<Option<u64>> {
     let (_, object) = keys::split_alarm(alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
@@ -429,14 +430,14 @@ pub(super) fn expire(
     }
     let (runs, before) = (run_cutoffs(shard, tx.now_ms(), cutoff_ms), shard.quota_bytes());
     let first = shard.first_sequence;
-    if until >= shard.next_sequence
+    if until_sequence >= shard.next_sequence
         && runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms)
-        && feed::is_removable(&tx.rows, shard)?
+        && feed::can_remove_shard(&tx.rows, shard)?
     {
         let newest_ms = runs.iter().map(|(run, _)| run.last_ms).fold(0, u64::max);
-        feed::expire(tx, namespace, shard.number, first..shard.next_sequence, newest_ms)?;
+        feed::record_expiry(tx, namespace, shard.number, first..shard.next_sequence, newest_ms)?;
         shard.first_sequence = shard.next_sequence;
-        head::record(tx, object, shard, Event::Expired)?;
+        head::record_head(tx, object, shard, Event::Expired)?;
         remove_shard(&mut tx.rows, namespace, object, shard);
         tx.usage.resize(namespace, Some(before), None);
         stats.shards += 1;
@@ -444,9 +445,14 @@ pub(super) fn expire(
     }
     let (run, due_ms) = runs[0];
     // The last entry is removed only together with its shard.
-    let until = until.min(run.next_sequence).min(shard.next_sequence - 1);
-    let (removed, newest_ms) = trim(&mut tx.rows, shard, due_ms, budget.min(until - first))?;
-    feed::expire(tx, namespace, shard.number, first..first + removed, newest_ms)?;
+    let until_sequence = until_sequence.min(run.next_sequence).min(shard.next_sequence - 1);
+    let (removed, newest_ms) = remove_oldest_entries(
+        &mut tx.rows,
+        shard,
+        due_ms,
+        entries_max.min(until_sequence - first),
+    )?;
+    feed::record_expiry(tx, namespace, shard.number, first..first + removed, newest_ms)?;
     shard.steps_back.retain(|step| step.sequence >= shard.first_sequence);
     if removed > 0 {
         head::mark_changed(tx, object, shard, None);
@@ -455,33 +461,34 @@ pub(super) fn expire(
     tx.usage.resize(namespace, Some(before), Some(shard.quota_bytes()));
     // A run with future timestamps expires with the first entry after it. The alarm is set for that entry once, and
     // again while the run is being removed.
-    let next_ms = shard.runs().nth(1).map(|next| next.first_ms);
+    let next_ms = shard.sorted_runs().nth(1).map(|next| next.first_ms);
     let next_ms = next_ms.filter(|next_ms| *next_ms > cutoff_ms || removed > 0);
     let alarm_ms = shard.first_ms.min(next_ms.unwrap_or(u64::MAX));
     tx.rows.write(Table::Object, object.to_vec(), &record);
     set_alarm(tx, alarm_ms)
 }
 
-/// Returns the runs of a shard, each with the timestamp up to which its entries are due. That is normally `cutoff_ms`.
-/// But a run that still lies in the future expires with the first entry after it, because it would otherwise block the
+/// Splits a shard into runs (consecutive entries whose timestamps never decrease), and returns each with the timestamp
+/// up to which its entries expire. That is normally `cutoff_ms`. After the clock was set back, a run may have
+/// timestamps in the future. Such a run expires together with the first entry after it. Otherwise it would block the
 /// removal of all later entries, possibly for years.
 pub fn run_cutoffs(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, u64)> {
-    let next = shard.runs().skip(1).map(Some).chain([None]);
+    let next = shard.sorted_runs().skip(1).map(Some).chain([None]);
     let due = |(run, next): (Run, Option<Run>)| {
         let is_older = run.last_ms > now_ms && next.is_some_and(|next| next.first_ms <= cutoff_ms);
         (run, if is_older { run.last_ms } else { cutoff_ms })
     };
-    shard.runs().zip(next).map(due).collect()
+    shard.sorted_runs().zip(next).map(due).collect()
 }
 
 /// Removes a shard whose entries are all due.
 fn remove_shard(rows: &mut Overlay, namespace: NamespaceId, object: &[u8], shard: &Shard) {
-    let (from, to) = keys::entries(shard.number);
+    let (from, to) = keys::entry_range(shard.number);
     rows.delete_range(Table::Entry, from.clone(), to.clone());
     rows.delete_range(Table::Tree, from.clone(), to.clone());
     rows.delete_range(Table::Index, from, to);
     if let Some(day) = shard.day {
-        rows.delete(Table::Day, keys::day(namespace, day));
+        rows.delete(Table::Day, keys::day_key(namespace, day));
     }
     rows.delete(Table::Object, object.to_vec());
 }
@@ -490,13 +497,13 @@ fn remove_shard(rows: &mut Overlay, namespace: NamespaceId, object: &[u8], shard
 /// entries, and their latest timestamp.
 ///
 /// The caller ensures that at least one entry remains.
-fn trim(
+fn remove_oldest_entries(
     rows: &mut Overlay,
     shard: &mut Shard,
     cutoff_ms: u64,
-    budget: u64,
+    entries_max: u64,
 ) -> io::Result<(u64, u64)> {
-    let (_, to) = keys::entries(shard.number);
+    let (_, to) = keys::entry_range(shard.number);
     let (mut removed, mut newest_ms) = (0, 0);
     loop {
         let from = keys::entry(shard.number, shard.first_sequence);
@@ -507,17 +514,18 @@ fn trim(
         for (key, value) in next {
             let entry = EntryRecord::decode(&value)?;
             shard.first_ms = entry.at_ms;
-            if entry.at_ms > cutoff_ms || removed == budget {
+            if entry.at_ms > cutoff_ms || removed == entries_max {
                 return Ok((removed, newest_ms));
             }
             newest_ms = newest_ms.max(entry.at_ms);
-            let sequence = keys::sequence(&key).ok_or_else(|| corrupt("invalid entry key"))?;
+            let sequence =
+                keys::parse_sequence(&key).ok_or_else(|| corrupt("invalid entry key"))?;
             for key in keys::index_keys(shard.number, sequence, entry.terms) {
                 rows.delete(Table::Index, key);
             }
             shard.bytes -= entry.body.len() as u64;
             shard.first_sequence = sequence + 1;
-            rows.put(Table::Tree, keys::tree(shard.number, 0, sequence), entry.leaf());
+            rows.put(Table::Tree, keys::tree_node(shard.number, 0, sequence), entry.leaf());
             rows.delete(Table::Entry, key);
             removed += 1;
         }

@@ -37,28 +37,31 @@ pub(crate) struct Erasures {
 }
 
 impl Erasures {
-    /// Starts a new erasure: each node must erase all redacted entries, and its Raft log up to this point.
+    /// Starts a new erasure: each node must remove all redacted text from its files, and purge its Raft log up to this
+    /// point.
     pub(crate) fn begin(&mut self) {
         *self = Self { newest: self.newest + 1, has_stray_text: false };
     }
 
-    /// Records whether `commands` contain entries that were not stored. `outcomes` belong to the commands that were
-    /// just applied.
-    pub(crate) fn track_unstored(&mut self, commands: &[Command], outcomes: &[Outcome]) {
+    /// Records whether `commands` contain audit entries that were not stored, because their text remains in the Raft
+    /// log and may need erasure. `outcomes` are the results of those commands.
+    pub(crate) fn track_unstored_entries(&mut self, commands: &[Command], outcomes: &[Outcome]) {
         let operations = commands.iter().flat_map(Command::operations);
         let sent: usize = operations.map(Operation::entry_count).sum();
-        self.has_stray_text |= sent > outcomes.iter().map(count_stored).sum();
+        self.has_stray_text |= sent > outcomes.iter().map(count_stored_entries).sum();
     }
 }
 
 /// Returns the number of audit entries that a command with this outcome has stored.
-fn count_stored(outcome: &Outcome) -> usize {
+fn count_stored_entries(outcome: &Outcome) -> usize {
     match outcome {
         Outcome::Logged { .. } => 1,
         Outcome::Imported(placed) => placed.iter().filter(|it| **it == ImportStatus::Added).count(),
-        Outcome::Several(results) => {
-            results.iter().filter(|it| !it.replayed).map(|it| count_stored(&it.outcome)).sum()
-        }
+        Outcome::Several(results) => results
+            .iter()
+            .filter(|it| !it.replayed)
+            .map(|it| count_stored_entries(&it.outcome))
+            .sum(),
         _ => 0,
     }
 }
@@ -72,7 +75,7 @@ pub fn newest_erasure(view: &dyn View) -> io::Result<u64> {
 }
 
 /// Returns the number of the erasure that removes all texts redacted so far. Starts a new erasure if needed.
-pub(crate) fn erase(tx: &mut Transaction) -> Outcome {
+pub(crate) fn ensure_erasure(tx: &mut Transaction) -> Outcome {
     let erasures = &mut tx.registers.erasures;
     if erasures.has_stray_text {
         erasures.begin();
@@ -106,9 +109,9 @@ pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
         let entry = EntryRecord::decode(&row)?;
         results.push(if entry_id(entry.body) != id.as_bytes() {
             Some(unknown)
-        } else if let Some(ledger) = ledger_event(&entry)? {
+        } else if let Some(ledger) = find_redaction_event(&entry)? {
             Some(RedactStatus::Earlier { ledger })
-        } else if legal_hold::is_held(&holds, entry.at_ms, entry.at_ms) {
+        } else if legal_hold::overlaps_hold(&holds, entry.at_ms, entry.at_ms) {
             Some(RedactStatus::Rejected(Rejection::UnderLegalHold))
         } else {
             rows.insert(*index, (id, row));
@@ -138,11 +141,11 @@ fn write_placeholder(
     shard: &mut Shard,
     index: u64,
     entry: &EntryRecord<'_>,
-    ledger: u64,
+    event_sequence: u64,
 ) {
     let id = String::from_utf8_lossy(entry_id(entry.body));
     let payload = tallykeep_tlog::payload_hash(&entry.salt, entry.body);
-    let body = tallykeep_tlog::redacted_text(&id, entry.at_ms, ledger, &payload);
+    let body = tallykeep_tlog::redacted_text(&id, entry.at_ms, event_sequence, &payload);
     let terms = [Some(term_hash(REDACTED)), Some(term_hash(REDACTED)), None, None, None];
     for key in keys::index_keys(shard.number, index, entry.terms) {
         rows.delete(Table::Index, key);
@@ -158,7 +161,11 @@ fn write_placeholder(
 }
 
 /// Handles a retry of the entry that was logged with this id: starts an erasure if the entry has been redacted.
-pub(crate) fn on_duplicate(tx: &mut Transaction, new: &NewEntry, id: [u8; 16]) -> io::Result<()> {
+pub(crate) fn erase_if_redacted(
+    tx: &mut Transaction,
+    new: &NewEntry,
+    id: [u8; 16],
+) -> io::Result<()> {
     let at_ms = keys::id_time_ms(&id);
     let object = match &new.shard {
         ShardRef::Day { key } => daily_shard(&Namespace::from_key(*key), at_ms).0,
@@ -169,7 +176,7 @@ pub(crate) fn on_duplicate(tx: &mut Transaction, new: &NewEntry, id: [u8; 16]) -
         && shard.redacted > 0
         && let EntryPosition::At(row) =
             import::locate_entry(&tx.rows, &shard, (at_ms, id.as_bytes()), &mut None)?
-        && ledger_event(&EntryRecord::decode(&row)?)?.is_some()
+        && find_redaction_event(&EntryRecord::decode(&row)?)?.is_some()
     {
         tx.registers.erasures.begin();
     }
@@ -180,7 +187,7 @@ pub(crate) fn on_duplicate(tx: &mut Transaction, new: &NewEntry, id: [u8; 16]) -
 ///
 /// # Errors
 /// `Corruption` if the entry is malformed.
-pub fn ledger_event(entry: &EntryRecord<'_>) -> io::Result<Option<u64>> {
+pub fn find_redaction_event(entry: &EntryRecord<'_>) -> io::Result<Option<u64>> {
     if entry.salt != NO_SALT {
         return Ok(None);
     }

@@ -19,11 +19,11 @@ use crate::{Transaction, keys};
 /// The stored public keys of the log and the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignersRecord {
-    /// The log's key. `None` if no node has ever enrolled.
+    /// The public key that signs the logs' checkpoints. `None` if no node has registered its keys yet.
     pub log: Option<[u8; 32]>,
     /// The cluster's incarnation, which is part of the names of its logs.
     pub incarnation: u128,
-    /// The key of each node that has enrolled.
+    /// The public signing key of each node that has registered one, by node id.
     pub nodes: BTreeMap<u64, [u8; 32]>,
 }
 
@@ -31,13 +31,14 @@ pub struct SignersRecord {
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
-pub fn signers(view: &dyn View) -> io::Result<SignersRecord> {
+pub fn load_signers(view: &dyn View) -> io::Result<SignersRecord> {
     Ok(read(view, Table::Register, keys::SIGNERS)?.unwrap_or_default())
 }
 
-/// Stores a node's public key. The first node to enroll also sets the log's key, which stays until a node replaces it.
-pub(crate) fn enroll(tx: &mut Transaction, enroll: &Enroll) -> io::Result<Outcome> {
-    let mut record = signers(&tx.rows)?;
+/// Stores a node's public signing key. The first node to do so also sets the key that signs the logs, which stays until
+/// a node replaces it.
+pub(crate) fn register_node_key(tx: &mut Transaction, enroll: &Enroll) -> io::Result<Outcome> {
+    let mut record = load_signers(&tx.rows)?;
     let Enroll { node, key, log, replaces, incarnation } = enroll;
     if record.incarnation != *incarnation {
         // After a restore from a backup, the stored keys belong to the nodes of the old cluster.

@@ -27,25 +27,30 @@ pub struct WitnessedNote {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct WitnessesRecord {
-    /// The incarnation that the notes belong to. Witnesses treat each incarnation's ledger as a separate log.
+    /// The incarnation that the cosigned checkpoints belong to. Witnesses treat each incarnation's ledger as a separate
+    /// log.
     incarnation: u128,
-    /// The latest note of each witness, by the name of its key.
+    /// The latest checkpoint that each witness has cosigned, by the name of the witness's key.
     notes: BTreeMap<String, WitnessedNote>,
 }
 
-/// Reads each witness's latest note for this incarnation's ledger, by the name of the witness's key.
+/// Reads the latest checkpoint of this incarnation's ledger that each witness has cosigned, by the name of the
+/// witness's key.
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
-pub fn notes(view: &dyn View, incarnation: u128) -> io::Result<BTreeMap<String, WitnessedNote>> {
+pub fn load_checkpoints(
+    view: &dyn View,
+    incarnation: u128,
+) -> io::Result<BTreeMap<String, WitnessedNote>> {
     let record: WitnessesRecord = read(view, Table::Register, keys::WITNESSES)?.unwrap_or_default();
     Ok(if record.incarnation == incarnation { record.notes } else { BTreeMap::new() })
 }
 
-/// Stores cosigned notes, unless a witness's stored note is for a larger checkpoint.
-pub(crate) fn store_notes(tx: &mut Transaction, new: &CosignedNotes) -> io::Result<Outcome> {
+/// Stores each witness's cosigned checkpoint, unless a larger checkpoint is already stored for that witness.
+pub(crate) fn store_checkpoints(tx: &mut Transaction, new: &CosignedNotes) -> io::Result<Outcome> {
     let (incarnation, size, at_ms) = (new.incarnation, new.size, tx.now_ms());
-    let mut notes = notes(&tx.rows, incarnation)?;
+    let mut notes = load_checkpoints(&tx.rows, incarnation)?;
     for (name, note) in &new.notes {
         if notes.get(name).is_none_or(|last| last.size <= size) {
             notes.insert(name.clone(), WitnessedNote { size, at_ms, note: note.clone() });

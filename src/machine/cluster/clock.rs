@@ -20,24 +20,26 @@ use crate::cluster::token;
 use crate::format::{CLOCK_ERROR_MS_MAX, CLOCK_SET_SINCE_MS};
 use crate::outcome::{Outcome, Rejection};
 
-/// Short gaps, such as restarts, need no confirmation while their sum is at most the elapsed time divided by this
-/// number.
+/// The clock may skip short gaps, such as restarts, without an operator's confirmation. Their sum must not exceed the
+/// elapsed time divided by this number.
 const TOLERATED_ONE_IN: u64 = 100;
 
-/// The mapping between steady time and the date.
+/// The cluster's clock: the mapping between steady time and Unix time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clock {
-    /// How far the date is ahead of steady time, in ms.
+    /// How far the cluster's clock is ahead of steady time, in ms.
     pub offset_ms: i64,
     /// Skipped time that no operator has confirmed yet, in ms. Deletion is delayed by this amount.
     pub unconfirmed_ms: u64,
-    /// Number of times that the clock was moved. A move invalidates the nodes' earlier measurements.
+    /// Number of times that the clock was set forward or back. Each change invalidates the nodes' earlier measurements
+    /// of the clock's error.
     pub moves: u64,
     /// Number of times that the clock was set back.
     set_backs: u32,
     /// The date to which the clock was last set back, in ms since the Unix epoch.
     set_back_to_ms: u64,
-    /// The steady time at which past gaps stop counting against the tolerance, in ms. See [`TOLERATED_ONE_IN`].
+    /// The steady time, in ms, until which past gaps in the clock use up the allowance for gaps that need no
+    /// confirmation. See [`TOLERATED_ONE_IN`].
     tolerated_until_ms: u64,
 }
 
@@ -50,48 +52,49 @@ pub(crate) struct ClockCorrection {
 
 impl ClockCorrection {
     /// Returns how far the time `at_ms` must be shifted back, in ms.
-    pub(crate) fn shift_ms(self, at_ms: u64) -> u64 {
+    pub(crate) fn shift_for_ms(self, at_ms: u64) -> u64 {
         if at_ms > self.after_ms { self.by_ms.min(at_ms) } else { 0 }
     }
 
     pub(crate) fn apply(self, at_ms: &mut u64) {
-        *at_ms -= self.shift_ms(*at_ms);
+        *at_ms -= self.shift_for_ms(*at_ms);
     }
 }
 
 impl Clock {
-    /// Converts a steady time to a date, in ms since the Unix epoch.
-    pub fn date_ms(&self, steady_ms: u64) -> u64 {
+    /// Converts a steady time to the time on the cluster's clock, in ms since the Unix epoch.
+    pub fn to_unix_ms(&self, steady_ms: u64) -> u64 {
         steady_ms.saturating_add_signed(self.offset_ms)
     }
 
-    /// Converts a date to a steady time, in ms.
-    pub fn steady_ms(&self, date_ms: u64) -> u64 {
-        date_ms.saturating_sub_signed(self.offset_ms)
+    /// Converts a time on the cluster's clock to a steady time, in ms.
+    pub fn to_steady_ms(&self, unix_ms: u64) -> u64 {
+        unix_ms.saturating_sub_signed(self.offset_ms)
     }
 
-    /// Converts a steady time to the confirmed date, which governs deletion, in ms since the Unix epoch.
-    pub fn confirmed_ms(&self, steady_ms: u64) -> u64 {
-        self.date_ms(steady_ms).saturating_sub(self.unconfirmed_ms)
+    /// Converts a steady time to the time that governs deletion, in ms since the Unix epoch: the cluster's clock, minus
+    /// any skipped time that no operator has confirmed.
+    pub fn to_confirmed_ms(&self, steady_ms: u64) -> u64 {
+        self.to_unix_ms(steady_ms).saturating_sub(self.unconfirmed_ms)
     }
 
-    /// Returns the correction for dates that were stored when the offset was `offset_ms`, or `None` if the offset has
-    /// not decreased since.
-    pub(crate) fn correction(&self, offset_ms: i64) -> Option<ClockCorrection> {
+    /// Returns the correction for timestamps that were stored when [`Self::offset_ms`] was `offset_ms`, or `None` if
+    /// the clock has not been set back since.
+    pub(crate) fn correction_since(&self, offset_ms: i64) -> Option<ClockCorrection> {
         let by_ms = offset_ms.abs_diff(self.offset_ms);
         (offset_ms > self.offset_ms)
             .then_some(ClockCorrection { after_ms: self.set_back_to_ms, by_ms })
     }
 
-    /// Returns the counter value for the id of a millisecond's first entry. If a millisecond repeats because the clock
-    /// was set back, its new ids sort after the earlier ones.
+    /// Returns the initial value of the counter that orders entry ids within one millisecond. The value increases when
+    /// the clock is set back, so that new ids in a repeated millisecond sort after the earlier ones.
     pub(crate) fn first_id_counter(&self) -> u32 {
         (self.set_backs % 64) << 20
     }
 
-    /// Returns true if a gap at this steady time needs no confirmation, and in that case counts it against the
-    /// tolerance.
-    fn try_tolerate(&mut self, steady_ms: u64, gap_ms: u64) -> bool {
+    /// Returns true if the clock may skip `gap_ms` without an operator's confirmation. If so, deducts the gap from the
+    /// allowance for such gaps.
+    fn try_tolerate_gap(&mut self, steady_ms: u64, gap_ms: u64) -> bool {
         let cost_ms = gap_ms.saturating_mul(TOLERATED_ONE_IN);
         let until_ms = self.tolerated_until_ms.max(steady_ms).saturating_add(cost_ms);
         let is_tolerated = until_ms - steady_ms <= CLOCK_ERROR_MS_MAX * TOLERATED_ONE_IN;
@@ -102,12 +105,13 @@ impl Clock {
     }
 }
 
-/// Moves the date to `to_ms`. Every move except a tolerated short gap is recorded in the ledger.
+/// Sets the cluster's clock to the Unix time `to_ms`. The change is recorded in the ledger, unless it only skips a gap
+/// that is short enough to need no confirmation.
 pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> io::Result<Outcome> {
     let (from_ms, confirmed_ms, to_ms) = (tx.now_ms(), tx.confirmed_ms(), to_ms.min(TIME_MS_MAX));
     let by_ms = from_ms.abs_diff(to_ms);
     if to_ms < from_ms {
-        crate::audit::head::record_all(tx)?;
+        crate::audit::head::record_all_heads(tx)?;
     }
     tx.today.clear();
     let registers = &mut *tx.registers;
@@ -118,11 +122,11 @@ pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> io::Result<Outcome> {
         (clock.set_backs, clock.set_back_to_ms) = (clock.set_backs.wrapping_add(1), to_ms);
         // The remaining skipped time is how long the cluster was really down.
         let left_ms = clock.unconfirmed_ms.saturating_sub(by_ms);
-        let is_tolerated = clock.try_tolerate(registers.steady_ms, left_ms);
+        let is_tolerated = clock.try_tolerate_gap(registers.steady_ms, left_ms);
         clock.unconfirmed_ms = if is_tolerated { 0 } else { left_ms };
         registers.id_counter = clock.first_id_counter();
         token::correct_times(tx, ClockCorrection { after_ms: to_ms, by_ms })?;
-    } else if clock.try_tolerate(registers.steady_ms, by_ms) {
+    } else if clock.try_tolerate_gap(registers.steady_ms, by_ms) {
         registers.steady_ms = registers.steady_ms.saturating_add(by_ms);
         return Ok(Outcome::Done);
     } else {
@@ -137,9 +141,9 @@ pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> io::Result<Outcome> {
     Ok(Outcome::Done)
 }
 
-/// Confirms all skipped time, so that deletion follows the date again. Rejected unless the cluster's date is close to
-/// the operator's date `at_ms`.
-pub(crate) fn confirm(tx: &mut Transaction, at_ms: u64) -> io::Result<Outcome> {
+/// Confirms all time that the clock has skipped, so that deletion is no longer delayed. Rejected unless the cluster's
+/// clock is close to `at_ms`, the Unix time that the operator sent.
+pub(crate) fn confirm_skipped_time(tx: &mut Transaction, at_ms: u64) -> io::Result<Outcome> {
     if tx.now_ms().abs_diff(at_ms) > CLOCK_ERROR_MS_MAX {
         return Ok(Outcome::Rejected(Rejection::ClockDiffers));
     }

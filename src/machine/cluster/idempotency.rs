@@ -32,7 +32,7 @@ use crate::limits::reservation;
 use crate::outcome::{OperationResult, Outcome, Rejection};
 use crate::table::{Overlay, Table, View, corrupt, read};
 
-/// Maximum number of keys in an alarm row.
+/// Maximum number of idempotency keys that one row of the alarm table schedules for removal.
 const ALARM_KEYS_MAX: usize = 64;
 
 /// The stored record of an idempotency key.
@@ -50,21 +50,21 @@ pub struct KeyRecord {
     pub removed_ms: u64,
     /// The number of operations in the request.
     pub operations: u32,
-    /// The outcomes of the operations that changed state, by position in the request. Never empty.
+    /// The outcomes of the operations that changed state, by the operation's index in the request. Never empty.
     pub outcomes: BTreeMap<u32, Outcome>,
 }
 
 /// The stored totals of all idempotency keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeysRecord {
-    /// The number of alarm rows for keys.
+    /// Number of rows in the alarm table that schedule the removal of idempotency keys.
     pub alarms: u64,
     /// Number of alarm rows ever created, which is the number of the next one.
     pub next_alarm: u64,
-    /// No key has an earlier alarm than this time, in ms of steady time. Scans start here, so that they do not
-    /// step over every deleted alarm.
+    /// Lower bound for the times at which keys are scheduled for removal, in ms of steady time. Scans start here, so
+    /// that they do not step over deleted rows.
     pub from_ms: u64,
-    /// The capacity that all clients use together.
+    /// Number of outcomes stored for all clients together, by the time at which they are removed.
     pub used: KeyUsage,
 }
 
@@ -75,7 +75,7 @@ pub struct KeyUsage(BTreeMap<u64, u64>);
 
 impl KeyUsage {
     /// Rounds `expires_ms` up by at most an eighth of the time from `now_ms`, so that few distinct expiry times exist.
-    pub fn round_up(now_ms: u64, expires_ms: u64) -> u64 {
+    pub fn round_expiry(now_ms: u64, expires_ms: u64) -> u64 {
         let kept_ms = expires_ms.saturating_sub(now_ms);
         let step_ms = (kept_ms.checked_next_power_of_two().unwrap_or(1 << 63) / 16).max(1);
         expires_ms.checked_next_multiple_of(step_ms).unwrap_or(expires_ms)
@@ -97,15 +97,15 @@ impl KeyUsage {
         self.0.retain(|until_ms, _| *until_ms > now_ms);
     }
 
-    /// Reads the capacity that one client uses.
+    /// Reads the number of outcomes stored for one client's idempotency keys.
     fn load(rows: &Overlay, client: &[u8; 16]) -> io::Result<Self> {
-        Ok(read(rows, Table::Register, &keys::client(client))?.unwrap_or_default())
+        Ok(read(rows, Table::Register, &keys::client_usage_key(client))?.unwrap_or_default())
     }
 
     fn write(&self, rows: &mut Overlay, client: &[u8; 16]) {
         match self.0.is_empty() {
-            true => rows.delete(Table::Register, keys::client(client)),
-            false => rows.write(Table::Register, keys::client(client), self),
+            true => rows.delete(Table::Register, keys::client_usage_key(client)),
+            false => rows.write(Table::Register, keys::client_usage_key(client), self),
         }
     }
 }
@@ -116,11 +116,11 @@ impl KeysRecord {
     }
 }
 
-/// The in-memory state of idempotency keys: their totals, and the additions of the current group.
+/// The in-memory state of idempotency keys: their totals, and the keys that the current group has added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeyStore {
     pub(crate) totals: KeysRecord,
-    /// The current group's additions, by client. Empty between groups.
+    /// The keys that the current group has added, by client. Empty between groups.
     added: BTreeMap<[u8; 16], PendingKeys>,
 }
 
@@ -128,8 +128,8 @@ pub(crate) struct KeyStore {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PendingKeys {
     used: KeyUsage,
-    /// The new keys, by [`KeyRecord::removed_ms`]. Once `used` has changed, the map has an element, possibly an empty
-    /// list.
+    /// The ids of the new keys, by [`KeyRecord::removed_ms`]. Whenever `used` has changed, the map has at least one
+    /// entry, whose list may be empty.
     ids: BTreeMap<u64, Vec<[u8; 16]>>,
 }
 
@@ -157,7 +157,7 @@ impl KeyStore {
                 fingerprint: *fingerprint,
                 client: *client,
                 expires_ms,
-                removed_ms: KeyUsage::round_up(now_ms, expires_ms),
+                removed_ms: KeyUsage::round_expiry(now_ms, expires_ms),
                 operations: count,
                 outcomes: BTreeMap::new(),
             }
@@ -186,7 +186,7 @@ impl KeyStore {
         for (position, operation) in (0..).zip(operations) {
             if let Some(outcome) = record.outcomes.get(&position) {
                 if let (Operation::Log(new), Outcome::Logged { id }) = (operation, outcome) {
-                    redaction::on_duplicate(tx, new, *id)?;
+                    redaction::erase_if_redacted(tx, new, *id)?;
                 }
                 let outcome = reservation::replay_outcome(tx, outcome.clone())?;
                 results.push(OperationResult { outcome, replayed: true });
@@ -208,15 +208,15 @@ impl KeyStore {
         Ok(Outcome::Several(results))
     }
 
-    /// Writes the alarms and the totals of the keys that were stored since the last call.
-    pub(crate) fn finish(&mut self, rows: &mut Overlay) {
+    /// Schedules the removal of the keys that were stored since the last call, and writes the updated totals.
+    pub(crate) fn write_pending(&mut self, rows: &mut Overlay) {
         let totals = &mut self.totals;
         let added = std::mem::take(&mut self.added).into_iter();
         for (client, PendingKeys { used, ids }) in added.filter(|(_, added)| !added.ids.is_empty())
         {
             for (removed_ms, ids) in ids {
                 for ids in ids.chunks(ALARM_KEYS_MAX) {
-                    let alarm = keys::key_alarm(removed_ms, totals.next_alarm, &client);
+                    let alarm = keys::idempotency_alarm(removed_ms, totals.next_alarm, &client);
                     rows.put(Table::Alarm, alarm, ids.concat());
                     totals.alarms += 1;
                     totals.next_alarm += 1;
@@ -228,22 +228,22 @@ impl KeyStore {
     }
 
     /// Removes up to about `limit` expired keys. Returns true if more may be due.
-    pub(crate) fn tick(
+    pub(crate) fn remove_expired(
         &mut self,
         rows: &mut Overlay,
         now_ms: u64,
         limit: usize,
     ) -> io::Result<bool> {
-        self.finish(rows);
+        self.write_pending(rows);
         let totals = &mut self.totals;
         if totals.alarms == 0 {
             return Ok(false);
         }
-        let (from, to) = keys::alarms_between(Alarm::Key, totals.from_ms, now_ms);
+        let (from, to) = keys::alarm_range(Alarm::Key, totals.from_ms, now_ms);
         let mut removed = 0;
         for (alarm, ids) in rows.scan(Table::Alarm, &from, &to, limit)? {
-            let (at_ms, client) =
-                keys::split_key_alarm(&alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
+            let (at_ms, client) = keys::split_idempotency_alarm(&alarm)
+                .ok_or_else(|| corrupt("invalid alarm key"))?;
             for id in ids.chunks(16) {
                 // The key may have been used again since.
                 let record: Option<KeyRecord> = read(rows, Table::Key, id)?;

@@ -24,8 +24,8 @@ use crate::outcome::{NearQuota, Rejection};
 use crate::records::USAGE;
 use crate::table::{Overlay, Table, View, read_as};
 
-/// Fixed overhead per key, in bytes, added to the size of its identifier or entry. It covers the rest of the documented
-/// key (`ratelimit:`, or `log:{timestamp}:{id}`) and of its value.
+/// Fixed overhead in bytes that a quota adds to the size of each identifier or audit entry. It represents the rest of
+/// the storage key in the Durable Objects guide (`ratelimit:`, or `log:{timestamp}:{id}`), and the rest of the value.
 pub const KEY_BYTES: u64 = 64;
 
 /// An object that uses this percentage of its quota is reported as nearly full.
@@ -83,77 +83,82 @@ impl StorageUse {
         (self.namespaces, self.has_changed) = (earlier.namespaces, earlier.has_changed);
     }
 
-    /// Returns a rejection if growing an object from `before` bytes (`None` if it is new) to `after` bytes would exceed
-    /// a quota.
+    /// Returns a rejection if growing an object from `old_bytes` (`None` if it is new) to `new_bytes` would exceed a
+    /// quota.
     pub(crate) fn check_growth(
         &mut self,
         quotas: &Quotas,
         object: &ObjectRef,
-        before: Option<u64>,
-        after: u64,
+        old_bytes: Option<u64>,
+        new_bytes: u64,
     ) -> Option<Rejection> {
         let quota = quotas.get(&object.namespace)?;
         if quota.exempt == Some(object.id) {
             return None;
         }
-        let objects = self.objects(object.namespace);
-        if let Some(max) = quota.objects_max.filter(|max| before.is_none() && objects >= *max) {
-            self.warn(object, None, objects, max, true);
+        let objects = self.object_count(object.namespace);
+        if let Some(max) = quota.objects_max.filter(|max| old_bytes.is_none() && objects >= *max) {
+            self.record_warning(object, None, objects, max, true);
             return Some(Rejection::ObjectsFull);
         }
-        if let Some(max) = quota.object_bytes_max.filter(|max| after > *max) {
-            self.warn(object, Some(object.id), before.unwrap_or(0), max, true);
+        if let Some(max) = quota.object_bytes_max.filter(|max| new_bytes > *max) {
+            self.record_warning(object, Some(object.id), old_bytes.unwrap_or(0), max, true);
             return Some(Rejection::ObjectFull);
         }
         None
     }
 
-    /// Updates the totals after an object's size has changed from `old` to `new` bytes. `None` means that the
+    /// Updates the totals after an object's size has changed from `old_bytes` to `new_bytes`. `None` means that the
     /// object does not exist.
-    pub(crate) fn resize(&mut self, namespace: NamespaceId, old: Option<u64>, new: Option<u64>) {
-        if old == new {
+    pub(crate) fn resize(
+        &mut self,
+        namespace: NamespaceId,
+        old_bytes: Option<u64>,
+        new_bytes: Option<u64>,
+    ) {
+        if old_bytes == new_bytes {
             return;
         }
         let usage = self.namespaces.entry(namespace).or_default();
-        let objects = usage.objects + u64::from(new.is_some());
-        usage.objects = objects.saturating_sub(u64::from(old.is_some()));
-        let bytes = usage.bytes.saturating_add(new.unwrap_or(0));
-        usage.bytes = bytes.saturating_sub(old.unwrap_or(0));
+        let objects = usage.objects + u64::from(new_bytes.is_some());
+        usage.objects = objects.saturating_sub(u64::from(old_bytes.is_some()));
+        let bytes = usage.bytes.saturating_add(new_bytes.unwrap_or(0));
+        usage.bytes = bytes.saturating_sub(old_bytes.unwrap_or(0));
         self.has_changed = true;
     }
 
-    /// Records a warning if an object that has grown to `after` bytes, or its namespace, is near its quota.
-    pub(crate) fn warn_if_near(
+    /// Records a warning if an object that has grown to `new_bytes`, or its namespace, is near its quota.
+    pub(crate) fn warn_near_quota(
         &mut self,
         quotas: &Quotas,
         object: &ObjectRef,
-        before: Option<u64>,
-        after: u64,
+        old_bytes: Option<u64>,
+        new_bytes: u64,
     ) {
         let Some(Quota { object_bytes_max, objects_max, exempt }) = quotas.get(&object.namespace)
         else {
             return;
         };
-        if let Some(max) = object_bytes_max.filter(|max| is_near_quota(after, *max))
+        if let Some(max) = object_bytes_max.filter(|max| is_near_quota(new_bytes, *max))
             && *exempt != Some(object.id)
         {
-            self.warn(object, Some(object.id), after, max, false);
+            self.record_warning(object, Some(object.id), new_bytes, max, false);
         }
-        let objects = self.objects(object.namespace);
+        let objects = self.object_count(object.namespace);
         if let Some(max) =
-            objects_max.filter(|max| before.is_none() && is_near_quota(objects, *max))
+            objects_max.filter(|max| old_bytes.is_none() && is_near_quota(objects, *max))
         {
-            self.warn(object, None, objects, max, false);
+            self.record_warning(object, None, objects, max, false);
         }
     }
 
     /// Returns the number of objects in a namespace.
-    pub(crate) fn objects(&self, namespace: NamespaceId) -> u64 {
+    pub(crate) fn object_count(&self, namespace: NamespaceId) -> u64 {
         self.namespaces.get(&namespace).map_or(0, |usage| usage.objects)
     }
 
     /// Records a quota warning. A batch keeps one per object, with the last size and whether any growth was rejected.
-    fn warn(
+    fn record_warning(
         &mut self,
         target: &ObjectRef,
         object: Option<ObjectId>,
@@ -169,7 +174,7 @@ impl StorageUse {
     }
 
     /// Writes the totals if they have changed, and returns the batch's quota warnings.
-    pub(crate) fn finish(&mut self, rows: &mut Overlay) -> impl Iterator<Item = NearQuota> {
+    pub(crate) fn finish_batch(&mut self, rows: &mut Overlay) -> impl Iterator<Item = NearQuota> {
         if std::mem::take(&mut self.has_changed) {
             rows.put(Table::Register, keys::USAGE.to_vec(), USAGE.encode(&self.namespaces));
         }
@@ -199,12 +204,12 @@ mod tests {
         let (mut usage, quotas, object) = setup(QUOTA);
         let memory = Memory::default();
         let finish = |usage: &mut StorageUse| {
-            usage.finish(&mut Overlay::new(&memory, 0)).collect::<Vec<_>>()
+            usage.finish_batch(&mut Overlay::new(&memory, 0)).collect::<Vec<_>>()
         };
-        usage.warn_if_near(&quotas, &object, Some(1), 799);
+        usage.warn_near_quota(&quotas, &object, Some(1), 799);
         assert!(finish(&mut usage).is_empty());
-        usage.warn_if_near(&quotas, &object, Some(1), 800);
-        usage.warn_if_near(&quotas, &object, Some(800), 900);
+        usage.warn_near_quota(&quotas, &object, Some(1), 800);
+        usage.warn_near_quota(&quotas, &object, Some(800), 900);
         let full = Some(Rejection::ObjectFull);
         assert_eq!(usage.check_growth(&quotas, &object, Some(900), 1001), full);
         let near = NearQuota {

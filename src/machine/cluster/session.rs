@@ -29,7 +29,7 @@ pub struct SessionRecord {
     pub acked_below: u64,
 }
 
-/// The open sessions in memory, as a copy of their rows. Each node has at most one.
+/// An in-memory copy of the open sessions' rows. Each node has at most one open session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sessions {
     open: BTreeMap<u64, (SessionRecord, BTreeSet<u64>)>,
@@ -48,10 +48,10 @@ impl Sessions {
     pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
         let mut open = BTreeMap::new();
         for (key, value) in view.scan(Table::Session, &[], &[0xff; 9], usize::MAX)? {
-            let session = keys::sequence(&key).unwrap_or_default();
-            let (from, to) = keys::outcomes(session);
+            let session = keys::parse_sequence(&key).unwrap_or_default();
+            let (from, to) = keys::outcome_range(session);
             let outcomes = view.scan(Table::Outcome, &from, &to, usize::MAX)?;
-            let kept = outcomes.iter().filter_map(|(key, _)| keys::sequence(key)).collect();
+            let kept = outcomes.iter().filter_map(|(key, _)| keys::parse_sequence(key)).collect();
             open.insert(session, (codec::decode_stored(&value)?, kept));
         }
         Ok(Self { open })
@@ -61,7 +61,7 @@ impl Sessions {
     pub(crate) fn open(&mut self, rows: &mut Overlay, now_ms: u64, session: u64, node: u64) {
         self.close_if(rows, |record| record.node == node);
         let record = SessionRecord { node, used_ms: now_ms, acked_below: 1 };
-        rows.write(Table::Session, keys::session(session), &record);
+        rows.write(Table::Session, keys::session_key(session), &record);
         self.open.insert(session, (record, BTreeSet::new()));
     }
 
@@ -81,7 +81,7 @@ impl Sessions {
             return Ok(GroupStatus::Acknowledged);
         }
         if kept.contains(&sequence) {
-            let key = keys::outcome(session, sequence);
+            let key = keys::outcome_key(session, sequence);
             let outcomes = read_as(&OUTCOMES, rows, Table::Outcome, &key)?;
             let outcomes = outcomes.ok_or_else(|| corrupt("a stored outcome is missing"))?;
             return Ok(GroupStatus::Applied(outcomes));
@@ -102,10 +102,10 @@ impl Sessions {
         outcomes: &Vec<Outcome>,
     ) {
         let Some((record, kept)) = self.open.get_mut(&session) else { return };
-        rows.put(Table::Outcome, keys::outcome(session, sequence), OUTCOMES.encode(outcomes));
+        rows.put(Table::Outcome, keys::outcome_key(session, sequence), OUTCOMES.encode(outcomes));
         kept.insert(sequence);
         record.used_ms = now_ms;
-        rows.write(Table::Session, keys::session(session), record);
+        rows.write(Table::Session, keys::session_key(session), record);
     }
 
     /// Deletes the outcomes that the node has acknowledged.
@@ -117,18 +117,18 @@ impl Sessions {
         record.acked_below = acked_below;
         let still = kept.split_off(&acked_below);
         for sequence in std::mem::replace(kept, still) {
-            rows.delete(Table::Outcome, keys::outcome(session, sequence));
+            rows.delete(Table::Outcome, keys::outcome_key(session, sequence));
         }
-        rows.write(Table::Session, keys::session(session), record);
+        rows.write(Table::Session, keys::session_key(session), record);
     }
 
     fn close_if(&mut self, rows: &mut Overlay, should_close: impl Fn(&SessionRecord) -> bool) {
         for (session, (_, kept)) in self.open.extract_if(.., |_, (record, _)| should_close(record))
         {
             for sequence in kept {
-                rows.delete(Table::Outcome, keys::outcome(session, sequence));
+                rows.delete(Table::Outcome, keys::outcome_key(session, sequence));
             }
-            rows.delete(Table::Session, keys::session(session));
+            rows.delete(Table::Session, keys::session_key(session));
         }
     }
 }

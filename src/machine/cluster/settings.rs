@@ -60,7 +60,8 @@ impl Default for KeySettings {
     }
 }
 
-/// Used until the first [`Seed`]: audit entries do not expire, and there are no quotas.
+/// The settings that apply until a node first reports its configuration files ([`Seed`]): audit entries do not expire,
+/// and there are no quotas.
 impl Default for Settings {
     fn default() -> Self {
         let (idempotency, quotas) = (KeySettings::default(), Quotas::new());
@@ -77,8 +78,8 @@ impl Settings {
         Ok(SettingsRecord::load(view)?.settings)
     }
 
-    /// Returns the timestamp up to which audit entries are due for removal at the date `now_ms`, or `None` if none can
-    /// be due. Both are in ms since the Unix epoch.
+    /// Returns the timestamp up to which audit entries are due for removal at `now_ms`, or `None` if none can be due.
+    /// Both are in ms since the Unix epoch.
     ///
     /// If an archive is configured, the cutoff advances in steps of a day, or of the retention if that is shorter.
     /// Archive files are read back before entries expire, and a busy log would otherwise have due entries all the time.
@@ -88,9 +89,9 @@ impl Settings {
         (kept_ms - kept_ms % step_ms).checked_sub(1)
     }
 
-    /// Returns true if the retention is locked, and the settings `after` would unlock or shorten it.
-    pub fn lock_forbids(&self, after: &Self) -> bool {
-        self.retention_locked && (!after.retention_locked || after.retention_ms < self.retention_ms)
+    /// Returns true if the retention is locked, and the settings `new` would unlock or shorten it.
+    pub fn lock_forbids_change(&self, new: &Self) -> bool {
+        self.retention_locked && (!new.retention_locked || new.retention_ms < self.retention_ms)
     }
 }
 
@@ -104,8 +105,8 @@ pub struct Cutoffs {
 }
 
 impl Cutoffs {
-    /// Computes the cutoffs at the date `now_ms`. Nothing is due while the cluster waits for a node's configuration
-    /// file.
+    /// Computes the cutoffs at the Unix time `now_ms`. Nothing is due while the cluster waits for a node's
+    /// configuration file.
     ///
     /// # Errors
     /// If the view cannot be read or is corrupt.
@@ -157,7 +158,7 @@ pub struct ExplicitQuota {
 impl ExplicitSettings {
     /// Returns true if the file protects audit entries more than `settings` do: by a longer retention, a lock or an
     /// archive.
-    fn keeps_more_than(&self, settings: &Settings) -> bool {
+    fn retains_more_than(&self, settings: &Settings) -> bool {
         self.retention_ms.is_some_and(|ms| ms > settings.retention_ms)
             || (self.retention_locked == Some(true) && !settings.retention_locked)
             || (self.archive.is_some() && settings.archive.is_none())
@@ -179,7 +180,7 @@ impl ExplicitSettings {
 pub struct FileSettings {
     /// The settings that the files set explicitly.
     pub stated: ExplicitSettings,
-    /// The default quota of each of the node's bindings. A namespace that has a quota keeps it.
+    /// The default quota for each of the node's bindings. It applies only to a namespace that has no quota yet.
     pub default_quotas: Quotas,
     /// Initial policies. They are stored only in a new cluster that has never had a policy.
     pub policies: Vec<SetPolicy>,
@@ -203,18 +204,20 @@ pub struct Seed {
     pub file: FileSettings,
 }
 
-/// The stored cluster settings, with their revision and the state of seeding.
+/// The stored cluster settings, with their revision and the progress of initializing them from the nodes' configuration
+/// files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsRecord {
     /// The current settings.
     pub settings: Settings,
     /// Incremented with each change; 0 before the first.
     pub revision: u64,
-    /// The incarnation of the last [`Seed`].
+    /// The cluster's incarnation when a node last reported its configuration files ([`Seed`]).
     pub incarnation: Option<u128>,
     /// The nodes whose configuration files must be accepted before any audit entry expires.
     pub awaited: BTreeSet<u64>,
-    /// The explicit settings received so far while a new cluster is being seeded, by node. Empty otherwise.
+    /// The explicit settings that each node has reported, while a new cluster is initializing its settings. Empty
+    /// otherwise.
     pub files: BTreeMap<u64, ExplicitSettings>,
     /// The bindings of each voter, as of its last start.
     pub bindings: BTreeMap<u64, BindingKeys>,
@@ -233,18 +236,18 @@ impl SettingsRecord {
 
     /// Returns the age at which audit entries currently expire, in ms; `u64::MAX` while the cluster waits for a node's
     /// file.
-    pub fn expiry_ms(&self) -> u64 {
+    pub fn effective_retention_ms(&self) -> u64 {
         if self.awaited.is_empty() { self.settings.retention_ms } else { u64::MAX }
     }
 
     /// Returns true if this is a new cluster whose settings a configuration file may still change.
-    pub fn is_seeding(&self) -> bool {
+    pub fn is_initializing(&self) -> bool {
         self.revision == 0 || !self.files.is_empty()
     }
 
     /// Adopts each binding on which a majority of the `voters` agrees, and drops names that no voter uses. Other
     /// bindings are unchanged.
-    fn elect_bindings(&mut self, voters: usize) {
+    fn adopt_majority_bindings(&mut self, voters: usize) {
         for (name, key) in self.bindings.values().flatten() {
             let votes = self.bindings.values().filter(|all| all.get(name) == Some(key)).count();
             if votes > voters / 2 {
@@ -255,7 +258,8 @@ impl SettingsRecord {
         self.agreed_bindings.retain(|name, _| is_used(name));
     }
 
-    /// Returns the record that results from applying `seed`, without updating the revision.
+    /// Returns the record that results from applying a node's report of its configuration files, without updating the
+    /// revision.
     #[must_use]
     pub fn with_seed(&self, seed: &Seed) -> Self {
         let Seed { node, incarnation, voters, file } = seed;
@@ -266,21 +270,21 @@ impl SettingsRecord {
         }
         after.bindings.insert(*node, file.bindings.clone());
         after.bindings.retain(|node, _| voters.contains(node));
-        after.elect_bindings(voters.len());
+        after.adopt_majority_bindings(voters.len());
         for (namespace, default) in &file.default_quotas {
             let quota = after.settings.quotas.entry(*namespace);
             let quota = quota.or_insert_with(|| file.stated.override_quota(*namespace, *default));
             quota.exempt = quota.exempt.or(default.exempt);
         }
-        if self.is_seeding() {
+        if self.is_initializing() {
             // A removed node never sends its file, so it is not awaited. After a restore it stays awaited until an
             // operator decides, because its file retained more.
             after.awaited.retain(|node| voters.contains(node));
             if after.awaited.remove(node) || self.revision == 0 {
                 after.files.insert(*node, file.stated.clone());
             }
-            merge(&after.files, &mut after.settings);
-        } else if !file.stated.keeps_more_than(&after.settings) {
+            merge_file_settings(&after.files, &mut after.settings);
+        } else if !file.stated.retains_more_than(&after.settings) {
             after.awaited.remove(node);
         }
         if after.awaited.is_empty() {
@@ -292,7 +296,7 @@ impl SettingsRecord {
 
 /// Merges the files' explicit settings into `settings`. If files disagree, the longest retention wins, and only a file
 /// with that retention can lock it. For other settings, the node with the lowest id wins.
-fn merge(files: &BTreeMap<u64, ExplicitSettings>, settings: &mut Settings) {
+fn merge_file_settings(files: &BTreeMap<u64, ExplicitSettings>, settings: &mut Settings) {
     let longest = files.values().filter_map(|file| file.retention_ms).max();
     settings.retention_ms = longest.unwrap_or(RETENTION_MS_DEFAULT);
     let locks = |file: &ExplicitSettings| {
@@ -312,10 +316,10 @@ fn merge(files: &BTreeMap<u64, ExplicitSettings>, settings: &mut Settings) {
 }
 
 /// Applies the settings from a node's configuration files, where the cluster has not decided them yet.
-pub(crate) fn seed(tx: &mut Transaction, seed: &Seed) -> io::Result<Outcome> {
+pub(crate) fn apply_seed(tx: &mut Transaction, seed: &Seed) -> io::Result<Outcome> {
     let before = SettingsRecord::load(&tx.rows)?;
     // A policy that an operator has removed is not restored.
-    if before.is_seeding() && !policy::was_ever_set(&tx.rows)? {
+    if before.is_initializing() && !policy::was_any_policy_set(&tx.rows)? {
         for set in &seed.file.policies {
             policy::set(tx, set)?;
         }
@@ -334,7 +338,7 @@ pub(crate) fn configure(
     if revision.is_some_and(|revision| revision != before.revision) {
         return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
-    if before.settings.lock_forbids(settings) {
+    if before.settings.lock_forbids_change(settings) {
         return Ok(Outcome::Rejected(Rejection::RetentionLocked));
     }
     let (settings, awaited, files) = (settings.clone(), BTreeSet::new(), BTreeMap::new());
@@ -342,7 +346,7 @@ pub(crate) fn configure(
 }
 
 /// Replaces the settings like [`configure`], and also sets the retention of the usage logs, in ms.
-pub(crate) fn configure_usage(
+pub(crate) fn configure_with_usage(
     tx: &mut Transaction,
     settings: &Settings,
     revision: u64,
@@ -353,7 +357,7 @@ pub(crate) fn configure_usage(
     if revision != record.revision {
         return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
-    if before.lock_forbids(settings)
+    if before.lock_forbids_change(settings)
         || (before.retention_locked && retention_ms < usage_log::retention_ms(&tx.rows)?)
     {
         return Ok(Outcome::Rejected(Rejection::RetentionLocked));
@@ -382,7 +386,7 @@ fn store(
     };
     if retention(&after) != retention(before) {
         let (retention_ms, locked) = retention(&after);
-        crate::audit::head::record_all(tx)?;
+        crate::audit::head::record_all_heads(tx)?;
         ledger::log(tx, &tallykeep_tlog::Event::Retention { retention_ms, locked })?;
     }
     if after.settings.archive.is_some() && after.settings.archive != before.settings.archive {

@@ -155,8 +155,8 @@ impl TokensRecord {
     }
 }
 
-/// Stores a token, and removes expired tokens to free their names and capacity. A token that has expired only by the
-/// unconfirmed date is kept, unless the new token replaces it.
+/// Stores a token, and removes expired tokens to free their names and capacity. A token that has expired only because
+/// of a clock jump that no operator has confirmed is kept, unless the new token replaces it.
 pub(crate) fn create(tx: &mut Transaction, new: &NewToken) -> io::Result<Outcome> {
     let (now_ms, confirmed_ms) = (tx.now_ms(), tx.confirmed_ms());
     let is_taken = |stored_token: &StoredToken| {
@@ -173,24 +173,24 @@ pub(crate) fn create(tx: &mut Transaction, new: &NewToken) -> io::Result<Outcome
         return Ok(Outcome::Rejected(Rejection::TokensFull));
     }
     for stored in expired {
-        tx.rows.delete(Table::Register, keys::token(stored.id));
+        tx.rows.delete(Table::Register, keys::token_key(stored.id));
     }
     let record = TokenRecord { token: new.token.clone(), created_ms: now_ms };
-    tx.rows.write(Table::Register, keys::token(new.id), &record);
-    record_change(tx, live.len() as u64 + 1);
+    tx.rows.write(Table::Register, keys::token_key(new.id), &record);
+    update_totals(tx, live.len() as u64 + 1);
     Ok(Outcome::TokenCreated { created_ms: now_ms })
 }
 
-/// Shifts back the tokens that were created in the future after the clock was set back, so that they keep their
-/// original lifetimes.
+/// After the clock was set back, shifts back the times of the tokens whose creation time is now in the future, so that
+/// they keep their original lifetimes.
 pub(crate) fn correct_times(tx: &mut Transaction, correction: ClockCorrection) -> io::Result<()> {
     for StoredToken { id, mut record } in list(&tx.rows)? {
-        let by_ms = correction.shift_ms(record.created_ms);
+        let by_ms = correction.shift_for_ms(record.created_ms);
         if by_ms > 0 {
             record.created_ms -= by_ms;
             record.token.expires_ms = record.token.expires_ms.map(|ms| ms.saturating_sub(by_ms));
-            tx.rows.write(Table::Register, keys::token(id), &record);
-            record_change(tx, tx.tokens.tokens);
+            tx.rows.write(Table::Register, keys::token_key(id), &record);
+            update_totals(tx, tx.tokens.tokens);
         }
     }
     Ok(())
@@ -198,8 +198,8 @@ pub(crate) fn correct_times(tx: &mut Transaction, correction: ClockCorrection) -
 
 /// Binds a join token to the first host that claims it, and assigns that host a node id. The same host gets the same id
 /// again.
-pub(crate) fn claim(tx: &mut Transaction, claim: &TokenClaim) -> io::Result<Outcome> {
-    let key = keys::token(claim.token);
+pub(crate) fn claim_join_token(tx: &mut Transaction, claim: &TokenClaim) -> io::Result<Outcome> {
+    let key = keys::token_key(claim.token);
     let record: Option<TokenRecord> = table::read(&tx.rows, Table::Register, &key)?;
     let Some(mut record) = record.filter(|record| !record.token.is_expired(tx.now_ms())) else {
         return Ok(Outcome::Rejected(Rejection::TokenUsed));
@@ -215,7 +215,7 @@ pub(crate) fn claim(tx: &mut Transaction, claim: &TokenClaim) -> io::Result<Outc
             *unused = Some(Claimant { sha256: claim.sha256, node });
             tx.tokens.node_max = tx.tokens.node_max.max(node);
             tx.rows.write(Table::Register, key, &record);
-            record_change(tx, tx.tokens.tokens);
+            update_totals(tx, tx.tokens.tokens);
             node
         }
         Some(_) => return Ok(Outcome::Rejected(Rejection::TokenUsed)),
@@ -225,16 +225,16 @@ pub(crate) fn claim(tx: &mut Transaction, claim: &TokenClaim) -> io::Result<Outc
 
 /// Removes a token.
 pub(crate) fn revoke(tx: &mut Transaction, id: TokenId) -> io::Result<Outcome> {
-    let key = keys::token(id);
+    let key = keys::token_key(id);
     let existed = tx.rows.get(Table::Register, &key)?.is_some();
     if existed {
         tx.rows.delete(Table::Register, key);
-        record_change(tx, tx.tokens.tokens - 1);
+        update_totals(tx, tx.tokens.tokens - 1);
     }
     Ok(Outcome::TokenRevoked { existed })
 }
 
-fn record_change(tx: &mut Transaction, tokens: u64) {
+fn update_totals(tx: &mut Transaction, tokens: u64) {
     *tx.tokens = TokensRecord { tokens, changes: tx.tokens.changes + 1, ..*tx.tokens };
     tx.rows.write(Table::Register, keys::TOKENS.to_vec(), tx.tokens);
 }
@@ -244,10 +244,10 @@ fn record_change(tx: &mut Transaction, tokens: u64) {
 /// # Errors
 /// If the view cannot be read or is corrupt.
 pub fn list(view: &dyn View) -> io::Result<Vec<StoredToken>> {
-    let (from, to) = keys::tokens();
+    let (from, to) = keys::token_range();
     let stored = view.scan(Table::Register, &from, &to, usize::MAX)?;
     let stored = stored.into_iter().map(|(key, value): Row| {
-        let id = keys::split_token(&key).ok_or_else(|| corrupt("invalid token key"))?;
+        let id = keys::parse_token_key(&key).ok_or_else(|| corrupt("invalid token key"))?;
         Ok(StoredToken { id, record: codec::decode_stored(&value)? })
     });
     stored.collect()

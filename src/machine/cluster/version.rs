@@ -15,18 +15,18 @@ use crate::records::VERSION;
 use crate::table::{Table, View, read_as};
 use crate::{Transaction, keys};
 
-/// The log version of a new cluster.
+/// The version of the Raft log's format with which a new cluster starts.
 pub const VERSION_MIN: u8 = 1;
-/// The newest log version that this build supports. It contains the same commands as [`VERSION_MIN`], so that every
-/// cluster and every test goes through an upgrade.
+/// The newest version of the Raft log's format that this build supports. It has the same commands as [`VERSION_MIN`],
+/// and exists so that every cluster and every test goes through an upgrade.
 pub const VERSION_MAX: u8 = 2;
 
-/// Reads the newest version that the log may use.
+/// Reads the newest format version that the Raft log may use.
 pub(crate) fn load(view: &dyn View) -> io::Result<u8> {
     Ok(read_as(&VERSION, view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN))
 }
 
-/// Raises the log version, which allows commands up to `version` in later entries.
+/// Raises the format version of the Raft log, which allows commands up to `version` in later entries.
 pub(crate) fn raise(tx: &mut Transaction, version: u8) -> io::Result<Outcome> {
     if version > *tx.version {
         *tx.version = version;
@@ -48,7 +48,10 @@ impl Batch {
     /// Encodes the batch in the oldest version that supports all of its commands.
     pub fn encode(&self) -> Vec<u8> {
         let commands = self.groups.iter().flat_map(|group| group.commands.iter());
-        codec::encode_as(commands.map(Command::version).max().unwrap_or(VERSION_MIN), self)
+        codec::encode_versioned(
+            commands.map(Command::min_version).max().unwrap_or(VERSION_MIN),
+            self,
+        )
     }
 
     /// Decodes a batch that the leader encoded. Fails if the batch has a later version than `max`.
@@ -60,11 +63,11 @@ impl Batch {
         if version > max {
             return Err(too_new_error("a log entry", version, max));
         }
-        codec::decode_as(version, bytes)
+        codec::decode_versioned(version, bytes)
     }
 }
 
-/// Checks that a node accepts the state's version.
+/// Checks that a node that supports format versions up to `max` can read stored state of `version`.
 ///
 /// # Errors
 /// `InvalidData`, with both versions and what to do.
@@ -93,12 +96,12 @@ mod tests {
 
     #[test]
     fn a_newer_batch_is_rejected_with_its_version() {
-        let bytes = codec::encode_as(3, &raise(3));
+        let bytes = codec::encode_versioned(3, &raise(3));
         assert_eq!(Batch::decode(&bytes, 3).unwrap(), raise(3));
         let error = Batch::decode(&bytes, 2).unwrap_err().to_string();
         assert!(error.contains("version 3") && error.contains("up to 2"), "{error}");
         let first = Batch { at_ms: 1, random: [0; RANDOM_BYTES], groups: Vec::new() };
-        let first = codec::encode_as(VERSION_MIN, &first);
+        let first = codec::encode_versioned(VERSION_MIN, &first);
         assert_eq!(Batch::decode(&first, 2).unwrap().at_ms, 1);
         for bytes in [&[][..], &[1, 0], &[0], &[2], &bytes[..3]] {
             assert!(Batch::decode(bytes, VERSION_MAX).is_err(), "{bytes:?}");

@@ -30,7 +30,7 @@ pub struct DomainPolicy {
     pub type_: String,
     /// The policy's limits and mode.
     pub policy: NewPolicy,
-    /// See [`policy::PolicyRecord::position`].
+    /// The policy's rank in the matching order: among types with patterns, the smallest value is tried first.
     pub position: u32,
 }
 
@@ -58,11 +58,11 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetDomains) -> io::Result<Outcome>
     let removed = removed.map(|type_| (type_, None));
     let changes: Vec<_> =
         removed.chain(set.policies.iter().map(|new| (&new.type_, Some(new)))).collect();
-    tx.all_or_none(changes.len(), |tx| {
+    tx.run_atomically(changes.len(), |tx| {
         for (type_, new) in changes {
             let policy = new.map(|new| new.policy.clone());
             let change = SetPolicy { namespace, type_: type_.clone(), policy, revision: None };
-            let outcome = policy::set_with_position(tx, &change, new.map(|new| new.position))?;
+            let outcome = policy::set_with_match_order(tx, &change, new.map(|new| new.position))?;
             if matches!(outcome, Outcome::Rejected(_)) {
                 return Ok((outcome, false));
             }

@@ -14,20 +14,20 @@ use crate::command::{Check, CheckLimits};
 use crate::limits::{limiter, policy};
 use crate::outcome::{Decision, Outcome, Rejection};
 
-/// The checks for one request of a gateway.
+/// The rate limit checks for one request from a gateway such as Envoy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayChecks {
-    /// The checks. The request is admitted only if all of them are.
+    /// The checks. The request is allowed only if all of them are.
     pub checks: Vec<Check>,
     /// Whether the checks are counted even if the request is denied.
     pub is_charged: bool,
 }
 
-/// Decides a gateway's checks atomically. If the request is denied, each decision reports what remains afterwards, and
-/// when a retry of its check would be admitted. The longest wait applies to the whole request.
+/// Decides a gateway's checks atomically. If the request is denied, each decision reports the remaining requests after
+/// the denial, and when a retry of its check would be allowed. The client must wait for the longest of these times.
 pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> io::Result<Outcome> {
     let GatewayChecks { checks, is_charged } = hits;
-    let (decided, is_counted) = tx.all_or_none(checks.len(), |tx| {
+    let (decided, is_counted) = tx.run_atomically(checks.len(), |tx| {
         let decided = checks.iter().map(|check| decide(tx, check));
         let decided = decided.collect::<io::Result<Vec<_>>>()?;
         let is_counted = decided.iter().all(|one| match one {
@@ -49,7 +49,7 @@ pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> io::Resul
     }
     for (check, decision) in checks.iter().zip(&decisions) {
         if is_counted && decision.would_deny && !check.cost.is_zero() {
-            limiter::meter_shadowed(tx, check)?;
+            limiter::meter_shadow_request(tx, check)?;
         }
     }
     let mut uncounted = None;
@@ -74,10 +74,11 @@ pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> io::Resul
     Ok(Outcome::Hit { decisions, rejection, uncounted })
 }
 
-/// A decision, with the rejection that it stands in for if the limiter could not count the check.
+/// The decision on a gateway's check. If the limiter could not count the check, the decision is a fallback, and is
+/// paired with the reason.
 type GatewayResult = Result<(Decision, Option<Rejection>), Rejection>;
 
-/// Decides one check, and counts it if its limits admit it. Returns a rejection only if the check's policy does not
+/// Decides one check, and counts it if its limits allow it. Returns a rejection only if the check's policy does not
 /// exist.
 fn decide(tx: &mut Transaction, check: &Check) -> io::Result<GatewayResult> {
     let rejection = match limiter::check(tx, check, CountMode::Hit)? {
@@ -104,7 +105,7 @@ fn preview_retry(
     was_allowed: bool,
 ) -> io::Result<Option<Decision>> {
     // Claiming several parts forces a savepoint, so that the check is rolled back.
-    let again = tx.all_or_none(usize::MAX, |tx| Ok((decide(tx, check)?, false)))?;
+    let again = tx.run_atomically(usize::MAX, |tx| Ok((decide(tx, check)?, false)))?;
     let next = match again {
         Ok((again, _)) if !again.limit_decision.allowed => Some(again),
         _ => limiter::peek(tx, check)?.ok().map(|mut peeked| {

@@ -36,9 +36,9 @@ use crate::{Transaction, keys};
 /// The stored record of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRecord {
-    /// The limits. An imported policy may have none: then it admits everything, and counts nothing.
+    /// The limits. An imported policy may have none: then it allows everything, and counts nothing.
     pub limits: Limits,
-    /// Whether the policy only reports the requests that it would deny, and admits them all.
+    /// Whether the policy only reports the requests that it would deny, and allows them all.
     pub is_shadow: bool,
     /// When the policy was stored, in ms since the Unix epoch.
     pub updated_ms: u64,
@@ -46,8 +46,8 @@ pub struct PolicyRecord {
     pub revision: u64,
     /// The number of stored exceptions.
     pub exceptions: u64,
-    /// The matching order of an imported policy: among types with patterns, the smaller position is tried first. `None`
-    /// for other policies.
+    /// The rank of a policy imported from Envoy in the matching order: among types with patterns, the smallest value is
+    /// tried first. `None` for other policies.
     pub position: Option<u32>,
     /// The refill rates of the policy's earlier token bucket limits.
     pub past: Rates,
@@ -86,7 +86,7 @@ pub struct ExceptionRecord {
     pub until_ms: Option<u64>,
     /// When the exception was stored, in ms since the Unix epoch.
     pub updated_ms: u64,
-    /// The value of [`PoliciesRecord::changes`] when this exception, or one beneath it, was last stored.
+    /// The value of [`PoliciesRecord::changes`] when this exception, or one that it overrides, was last stored.
     pub revision: u64,
 }
 
@@ -97,13 +97,13 @@ impl ExceptionRecord {
     }
 
     /// Returns the source of the exception's refill rates, which determines their precedence.
-    pub(crate) fn source(&self) -> RateSource {
+    pub(crate) fn rate_source(&self) -> RateSource {
         let Self { until_ms, updated_ms, revision, .. } = *self;
         until_ms.map_or(RateSource::Lasting, |_| RateSource::Timed { updated_ms, revision })
     }
 
-    /// Returns true if this new exception replaces `old`. A block replaces only another block, because it may be lifted
-    /// early.
+    /// Returns true if this new exception replaces `old` instead of temporarily overriding it. A block replaces only
+    /// another block, because the overridden exception must apply again if the block is lifted early.
     fn replaces(&self, old: &Self) -> bool {
         let is_block = |one: &Self| matches!(one.exception, Exception::Blocked { .. });
         match (self.until_ms, old.until_ms) {
@@ -118,7 +118,7 @@ impl ExceptionRecord {
 /// The row of an identifier's exceptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exceptions {
-    /// The stacked exceptions, from the top down.
+    /// The identifier's exceptions, highest precedence first.
     pub layers: Vec<ExceptionRecord>,
     /// The refill rates of the token bucket limits of past exceptions.
     pub past: Rates,
@@ -135,12 +135,12 @@ impl Exceptions {
     fn remove_if(&mut self, now_ms: u64, predicate: impl Fn(&ExceptionRecord) -> bool) {
         for old in self.layers.extract_if(.., |layer| predicate(layer)) {
             let during_ms = old.updated_ms..old.ends_ms().min(now_ms);
-            self.past.retire(old.exception.limits(), &during_ms, old.source());
+            self.past.add_past(old.exception.limits(), &during_ms, old.rate_source());
         }
     }
 }
 
-/// Returns the revision of an identifier's topmost exception, or 0 if there are no exceptions.
+/// Returns the revision of an identifier's exception with the highest precedence, or 0 if there are no exceptions.
 pub fn top_revision(layers: &[ExceptionRecord]) -> u64 {
     layers.first().map_or(0, |top| top.revision)
 }
@@ -171,17 +171,18 @@ pub struct StoredPolicy {
 
 /// Stores or removes a policy. Storing the same one again changes nothing.
 pub(crate) fn set(tx: &mut Transaction, set: &SetPolicy) -> io::Result<Outcome> {
-    set_with_position(tx, set, None)
+    set_with_match_order(tx, set, None)
 }
 
-/// Stores or removes a policy like [`set`], and updates its [`PolicyRecord::position`] if one is given.
-pub(crate) fn set_with_position(
+/// Stores or removes a policy like [`set`], and updates its rank in the matching order ([`PolicyRecord::position`]) if
+/// one is given.
+pub(crate) fn set_with_match_order(
     tx: &mut Transaction,
     set: &SetPolicy,
     position: Option<u32>,
 ) -> io::Result<Outcome> {
     let SetPolicy { namespace, type_, policy, revision } = set;
-    let key = keys::policy(*namespace, type_);
+    let key = keys::policy_key(*namespace, type_);
     let before = find(&tx.rows, *namespace, type_)?;
     let existed = before.is_some();
     let content =
@@ -196,7 +197,7 @@ pub(crate) fn set_with_position(
     if revision.is_some_and(|expected| before.as_ref().map_or(0, |old| old.revision) != expected) {
         return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
-    let mut all = totals(&tx.rows)?;
+    let mut all = load_totals(&tx.rows)?;
     all.changes += 1;
     all.revision = all.changes;
     let (mut sweep, name) = (SweepRecord::load(&tx.rows)?, (*namespace, type_.clone()));
@@ -210,7 +211,7 @@ pub(crate) fn set_with_position(
             }
             all.policies += u64::from(!existed);
             let (exceptions, past) = before.map_or_else(Default::default, |mut old| {
-                old.past.retire(&old.limits, &(old.updated_ms..tx.now_ms()), RateSource::Policy);
+                old.past.add_past(&old.limits, &(old.updated_ms..tx.now_ms()), RateSource::Policy);
                 (old.exceptions, old.past)
             });
             let record = PolicyRecord {
@@ -240,13 +241,14 @@ pub(crate) fn set_with_position(
     Ok(done)
 }
 
-/// Stores an exception, or removes the top one. The type must have a policy. Storing the same one again changes nothing.
+/// Stores an exception, or removes the identifier's exception with the highest precedence. The type must have a policy.
+/// Storing the same exception again changes nothing.
 pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Result<Outcome> {
     let SetException { namespace, type_, identifier, exception, until_ms, revision } = set;
     if find(&tx.rows, *namespace, type_)?.is_none() {
         return Ok(Outcome::Rejected(Rejection::NoPolicy));
     }
-    let (key, now_ms) = (keys::exception(*namespace, type_, identifier), tx.now_ms());
+    let (key, now_ms) = (keys::exception_key(*namespace, type_, identifier), tx.now_ms());
     let stored: Option<Exceptions> = read(&tx.rows, Table::Register, &key)?;
     let was_stored = u64::from(stored.is_some());
     let mut row = stored.unwrap_or_default().without_expired(now_ms);
@@ -266,7 +268,7 @@ pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
     if revision.is_some_and(|expected| top_revision(layers) != expected) {
         return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
-    let mut revision = totals(&tx.rows)?.changes + 1;
+    let mut revision = load_totals(&tx.rows)?.changes + 1;
     if let Some(exception) = exception.clone() {
         let new = ExceptionRecord { exception, until_ms: *until_ms, updated_ms: now_ms, revision };
         row.remove_if(now_ms, |old| new.replaces(old));
@@ -281,12 +283,14 @@ pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
         row.remove_if(now_ms, |layer| layer.revision == top);
     }
     let is_stored = row != Exceptions::default();
-    if row.layers.len() > EXCEPTION_LAYERS_MAX || (was_stored == 0 && !ensure_capacity(tx)?) {
+    if row.layers.len() > EXCEPTION_LAYERS_MAX
+        || (was_stored == 0 && !ensure_exception_capacity(tx)?)
+    {
         return Ok(Outcome::Rejected(Rejection::ExceptionsFull));
     }
     let policy = find(&tx.rows, *namespace, type_)?;
     let mut policy = policy.ok_or_else(|| corrupt("the policy of an exception is missing"))?;
-    let mut all = totals(&tx.rows)?;
+    let mut all = load_totals(&tx.rows)?;
     all.changes = revision;
     for count in [&mut all.exceptions, &mut policy.exceptions] {
         *count = *count + u64::from(is_stored) - was_stored;
@@ -295,26 +299,26 @@ pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
         true => tx.rows.write(Table::Register, key, &row),
         false => tx.rows.delete(Table::Register, key),
     }
-    tx.rows.write(Table::Register, keys::policy(*namespace, type_), &policy);
+    tx.rows.write(Table::Register, keys::policy_key(*namespace, type_), &policy);
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
     Ok(done)
 }
 
 /// Removes expired exceptions if many are stored. Returns true if there is capacity for another identifier's
 /// exceptions.
-fn ensure_capacity(tx: &mut Transaction) -> io::Result<bool> {
-    let stored = totals(&tx.rows)?.exceptions;
+fn ensure_exception_capacity(tx: &mut Transaction) -> io::Result<bool> {
+    let stored = load_totals(&tx.rows)?.exceptions;
     if stored < SWEEP_ROWS_MAX as u64 {
         return Ok(true);
     }
     let rows_max = if stored < EXCEPTIONS_MAX { SWEEP_ROWS_EACH } else { SWEEP_ROWS_MAX };
     sweep::remove_expired(tx, rows_max)?;
-    Ok(totals(&tx.rows)?.exceptions < EXCEPTIONS_MAX)
+    Ok(load_totals(&tx.rows)?.exceptions < EXCEPTIONS_MAX)
 }
 
 /// Removes all exceptions of a policy. Returns the number of identifiers that had exceptions.
 fn remove_exceptions(tx: &mut Transaction, namespace: NamespaceId, type_: &str) -> io::Result<u64> {
-    let (from, to) = keys::exceptions(namespace, type_);
+    let (from, to) = keys::exception_range(namespace, type_);
     let rows = tx.rows.scan(Table::Register, &from, &to, usize::MAX)?;
     let removed = rows.len() as u64;
     rows.into_iter().for_each(|(key, _)| tx.rows.delete(Table::Register, key));
@@ -330,7 +334,7 @@ pub fn find(
     namespace: NamespaceId,
     type_: &str,
 ) -> io::Result<Option<PolicyRecord>> {
-    read(view, Table::Register, &keys::policy(namespace, type_))
+    read(view, Table::Register, &keys::policy_key(namespace, type_))
 }
 
 /// Reads the policy of a type, if there is one, and an identifier's exceptions at `now_ms`.
@@ -347,7 +351,7 @@ pub fn find_with_exceptions(
     let Some(policy) = find(view, namespace, type_)? else { return Ok(None) };
     let row: Option<Exceptions> = match policy.exceptions {
         0 => None,
-        _ => read(view, Table::Register, &keys::exception(namespace, type_, identifier))?,
+        _ => read(view, Table::Register, &keys::exception_key(namespace, type_, identifier))?,
     };
     Ok(Some((policy, row.unwrap_or_default().without_expired(now_ms))))
 }
@@ -355,7 +359,7 @@ pub fn find_with_exceptions(
 /// One page of a policy's exceptions.
 #[derive(Debug, Default)]
 pub struct ExceptionsPage {
-    /// The exceptions, sorted by identifier and then from the top down.
+    /// The exceptions, sorted by identifier and then by descending precedence.
     pub exceptions: Vec<(String, ExceptionRecord)>,
     /// The identifier with which the next page begins, if there is one.
     pub next: Option<String>,
@@ -377,11 +381,11 @@ pub fn list_exceptions(
         return Ok(None);
     }
     let (from, (_, to)) =
-        (keys::exception(namespace, type_, first), keys::exceptions(namespace, type_));
+        (keys::exception_key(namespace, type_, first), keys::exception_range(namespace, type_));
     let mut page = ExceptionsPage::default();
     let rows = view.scan(Table::Register, &from, &to, limit + 1)?;
     for (index, (key, value)) in rows.iter().enumerate() {
-        let identifier = keys::split_exception(key, type_);
+        let identifier = keys::exception_identifier(key, type_);
         let identifier = identifier.ok_or_else(|| corrupt("invalid exception key"))?;
         if index == limit {
             page.next = Some(identifier.to_owned());
@@ -398,7 +402,7 @@ pub fn list_exceptions(
 /// # Errors
 /// If the view cannot be read or is corrupt.
 pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
-    let (from, to) = keys::policies();
+    let (from, to) = keys::policy_range();
     let rows = view.scan(Table::Register, &from, &to, usize::MAX)?;
     let stored = rows.into_iter().map(|(key, value)| {
         let (namespace, type_) =
@@ -413,8 +417,8 @@ pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
-pub fn was_ever_set(view: &dyn View) -> io::Result<bool> {
-    Ok(totals(view)?.changes > 0)
+pub fn was_any_policy_set(view: &dyn View) -> io::Result<bool> {
+    Ok(load_totals(view)?.changes > 0)
 }
 
 /// Returns a number that increases whenever a policy is stored or removed.
@@ -422,9 +426,9 @@ pub fn was_ever_set(view: &dyn View) -> io::Result<bool> {
 /// # Errors
 /// If the view cannot be read or is corrupt.
 pub fn revision(view: &dyn View) -> io::Result<u64> {
-    Ok(totals(view)?.revision)
+    Ok(load_totals(view)?.revision)
 }
 
-pub(crate) fn totals(view: &dyn View) -> io::Result<PoliciesRecord> {
+pub(crate) fn load_totals(view: &dyn View) -> io::Result<PoliciesRecord> {
     Ok(read(view, Table::Register, keys::POLICIES)?.unwrap_or_default())
 }

@@ -49,15 +49,17 @@ pub struct ReservationRecord {
     pub namespace: NamespaceId,
     /// The reservation's limiter, if it has only one.
     pub object: Option<ObjectId>,
-    /// The client that created the reservation. It counts against that client's share until it is settled.
+    /// The client that created the reservation. Until it is settled, the reservation counts against that client's
+    /// maximum number of reservations.
     #[serde(with = "serde_bytes")]
     pub client: [u8; 16],
     /// The reservation's current state.
     pub state: ReservationState,
     /// When the reservation expires, in ms of steady time.
     pub expires_ms: u64,
-    /// The time of the reservation's alarm row, in ms of steady time: at or before its expiry while it is active, and
-    /// afterwards the time of its removal. `None` if ticks visit it in id order.
+    /// When a tick must next process the reservation, in ms of steady time. While the reservation is active, this is at
+    /// or before its expiry. Afterwards it is the time of its removal. `None` if the reservation has no row in the
+    /// alarm table, because ticks find it by the expiry time in its id.
     pub alarm_ms: Option<u64>,
     /// What the reservation has counted; `None` once it is settled.
     pub open: Option<Unsettled>,
@@ -70,7 +72,7 @@ pub struct Unsettled {
     pub on_expiry: OnExpiry,
     /// What the reservation has counted, for each of its checks.
     pub parts: Vec<ReservedCounts>,
-    /// [`Clock::offset_ms`] when the claims were written.
+    /// The value of [`Clock::offset_ms`] when `parts` was written, used to detect that the clock was set back.
     pub offset_ms: i64,
 }
 
@@ -84,8 +86,8 @@ pub struct ReservedCounts {
     /// The type whose policy supplied the limits, if any. A commit may then name limits that this identifier does not
     /// have.
     pub policy: Option<String>,
-    /// One claim for each limit and meter. Limits have no claim if the identifier is unlimited, or was admitted only by
-    /// shadow mode.
+    /// What the reservation has counted in each limit and meter. The limits are omitted if the identifier is unlimited,
+    /// or was allowed only by shadow mode.
     pub claims: Vec<LimitClaim>,
 }
 
@@ -98,10 +100,12 @@ pub struct ReservationsRecord {
     pub open: u64,
     /// Number of reservations ever created, which is also the counter in the newest id.
     pub created: u64,
-    /// The cursor for expiry: no reservation with a smaller id and without an alarm row is active.
+    /// The id from which ticks continue to expire reservations. An active reservation with a smaller id has its own row
+    /// in the alarm table.
     #[serde(with = "serde_bytes")]
     pub from_id: [u8; 16],
-    /// The cursor for removal: all reservations with a smaller id and without an alarm row are removed.
+    /// The id from which ticks continue to remove reservations. A stored reservation with a smaller id has its own row
+    /// in the alarm table.
     #[serde(with = "serde_bytes")]
     pub removed_id: [u8; 16],
     /// Lower bound for the times of the reservations' alarm rows, in ms of steady time.
@@ -113,7 +117,7 @@ pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
     let now_ms = tx.steady_ms();
     let expires_ms = all.reserve.map(|new| {
         // Rounded up, so that few reservations expire at different times: see `limiter/concurrency.rs`.
-        KeyUsage::round_up(now_ms, now_ms.saturating_add(new.ttl_ms.max(1)))
+        KeyUsage::round_expiry(now_ms, now_ms.saturating_add(new.ttl_ms.max(1)))
     });
     if let Some(new) = all.reserve
         && !tx.reservations.has_capacity(&new.client)
@@ -121,12 +125,12 @@ pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
         return Ok(Outcome::Rejected(Rejection::ReservationsFull));
     }
     let clock = *tx.clock();
-    let until_ms = expires_ms.map(|expires_ms| clock.date_ms(expires_ms));
+    let until_ms = expires_ms.map(|expires_ms| clock.to_unix_ms(expires_ms));
     let number = tx.reservations.totals.created + 1;
     let count = until_ms.map_or(CountMode::Checked, |until_ms| {
         CountMode::Reserved(ReservationRef { number, until_ms })
     });
-    let counted = tx.all_or_none(all.checks.len(), |tx| {
+    let counted = tx.run_atomically(all.checks.len(), |tx| {
         let counted = check_each(tx, &all.checks, count)?;
         let is_kept =
             matches!(&counted, Ok((all, _)) if all.iter().all(|one| one.limit_decision.allowed));
@@ -142,7 +146,7 @@ pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
         {
             return Ok(Outcome::CheckRejected { position, rejection: Rejection::CostExceedsLimit });
         }
-        refresh_decisions(tx, &all.checks, count, &mut decisions)?;
+        recompute_decisions(tx, &all.checks, count, &mut decisions)?;
         limiter::extend_retry_time(tx, &all.checks, count, &mut decisions)?;
         return Ok(Outcome::CheckedAll { decisions, reservation: None });
     }
@@ -169,15 +173,15 @@ pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
         alarm_ms: None,
         open: Some(Unsettled { on_expiry: new.on_expiry, parts, offset_ms: clock.offset_ms }),
     };
-    let id = tx.reservation_id(expires_ms);
-    tx.reservations.add_stored(1);
-    tx.reservations.add_open(&new.client, 1);
+    let id = tx.next_reservation_id(expires_ms);
+    tx.reservations.add_to_stored_count(1);
+    tx.reservations.add_to_open_count(&new.client, 1);
     tx.rows.write(Table::Reservation, id.to_vec(), &record);
-    let expires_ms = clock.date_ms(expires_ms);
+    let expires_ms = clock.to_unix_ms(expires_ms);
     Ok(Outcome::CheckedAll { decisions, reservation: Some(NewReservation { id, expires_ms }) })
 }
 
-/// The decisions and claims of all checks; or the index of the first rejected check, and the reason.
+/// The decisions of all checks, and what each has reserved; or the index of the first rejected check, and the reason.
 type CheckResults = Result<(Vec<Decision>, Vec<Vec<LimitClaim>>), (u32, Rejection)>;
 
 fn check_each(
@@ -199,9 +203,9 @@ fn check_each(
     Ok(Ok((decisions, claims)))
 }
 
-/// Recomputes the decisions of the admitted checks after a denial, because the rollback has restored their remaining
-/// requests.
-fn refresh_decisions(
+/// After an atomic check was denied and rolled back, recomputes the decisions of its allowed checks, so that they
+/// report the right number of remaining requests.
+fn recompute_decisions(
     tx: &mut Transaction,
     checks: &[Check],
     count: CountMode,
@@ -218,7 +222,8 @@ fn refresh_decisions(
     Ok(())
 }
 
-/// Updates a stored outcome for a retry of its request. A reservation is confirmed only while it is still active.
+/// Updates a stored outcome for a retry of its request. If the outcome contains a reservation that is no longer active,
+/// returns a rejection instead.
 pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> io::Result<Outcome> {
     let Outcome::CheckedAll { reservation: Some(new), .. } = &mut outcome else {
         return Ok(outcome);
@@ -229,7 +234,7 @@ pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> io::Resu
     let Reservation { state, expires_ms } = record.status(&tx.rows, tx.steady_ms(), tx.clock())?;
     new.expires_ms = expires_ms;
     Ok(match state {
-        ReservationState::Active if !record.has_lapsed(tx) => outcome,
+        ReservationState::Active if !record.is_past_expiry(tx) => outcome,
         ReservationState::Active | ReservationState::Expired => expired,
         _ => Outcome::Rejected(Rejection::ReservationSettled),
     })
@@ -242,7 +247,7 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
         return Ok(Outcome::Rejected(Rejection::UnknownReservation));
     };
     let now_ms = tx.steady_ms();
-    let is_too_late = matches!(settlement, Settlement::Extend { .. }) && record.has_lapsed(tx);
+    let is_too_late = matches!(settlement, Settlement::Extend { .. }) && record.is_past_expiry(tx);
     if record.state == ReservationState::Active && (record.expires_ms <= now_ms || is_too_late) {
         // As if a tick had just run.
         expire(tx, id, &mut record)?;
@@ -254,31 +259,32 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
         return Ok(Outcome::Rejected(Rejection::ReservationExpired));
     }
     let Some(open) = &mut record.open else {
-        return Ok(match settlement.is_applied(&record.state) {
+        return Ok(match settlement.was_applied_to(&record.state) {
             true => Outcome::Settled(record.stored_status(now_ms, tx.clock())),
             false => Outcome::Rejected(Rejection::ReservationSettled),
         });
     };
     let state = match settlement {
         Settlement::Commit { cost } => {
-            if cost.as_ref().is_some_and(|cost| !open.accepts_names(cost)) {
+            if cost.as_ref().is_some_and(|cost| !open.accepts_limit_names(cost)) {
                 return Ok(Outcome::Rejected(Rejection::UnknownLimit));
             }
             ReservationState::Committed { cost: cost.clone() }
         }
         Settlement::Release => ReservationState::Released,
         Settlement::Extend { ttl_ms } => {
-            record.expires_ms = KeyUsage::round_up(now_ms, now_ms.saturating_add((*ttl_ms).max(1)));
+            record.expires_ms =
+                KeyUsage::round_expiry(now_ms, now_ms.saturating_add((*ttl_ms).max(1)));
             ReservationState::Active
         }
     };
-    let rejection = tx.all_or_none(open.parts.len(), |tx| {
+    let rejection = tx.run_atomically(open.parts.len(), |tx| {
         let rejection = match &state {
             ReservationState::Committed { cost } => {
                 open.settle(tx, |claim| actual_cost(claim, cost.as_ref()))?
             }
             ReservationState::Released => open.settle(tx, |_| 0)?,
-            _ => open.extend(tx, tx.clock().date_ms(record.expires_ms))?,
+            _ => open.extend(tx, tx.clock().to_unix_ms(record.expires_ms))?,
         };
         Ok((rejection, rejection.is_none()))
     })?;
@@ -286,7 +292,7 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
         return Ok(Outcome::Rejected(rejection));
     }
     if state != ReservationState::Active {
-        tx.reservations.add_open(&record.client, -1);
+        tx.reservations.add_to_open_count(&record.client, -1);
         record.open = None;
         schedule_removal(tx, id, &mut record);
     } else if record.expires_ms < record.alarm_ms.unwrap_or(keys::id_time_ms(id)) {
@@ -299,7 +305,7 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
     Ok(Outcome::Settled(record.stored_status(now_ms, tx.clock())))
 }
 
-/// Returns the actual cost of a claim, given the cost in the commit.
+/// Returns the actual cost for one limit of a reservation (`claim`), given the cost in the commit.
 fn actual_cost(claim: &LimitClaim, cost: Option<&Cost>) -> u64 {
     match cost {
         // The request has finished, so it no longer counts as concurrent.
@@ -315,7 +321,7 @@ fn actual_cost(claim: &LimitClaim, cost: Option<&Cost>) -> u64 {
 
 impl Settlement {
     /// Returns true if `state` shows that the same settlement was already applied.
-    fn is_applied(&self, state: &ReservationState) -> bool {
+    fn was_applied_to(&self, state: &ReservationState) -> bool {
         match (self, state) {
             (Self::Commit { cost }, ReservationState::Committed { cost: before }) => cost == before,
             (Self::Release, ReservationState::Released) => true,
@@ -332,7 +338,7 @@ impl ReservationRecord {
         if let (ReservationState::Active, Some(mut open)) = (&stored.state, self.open.clone()) {
             open.correct_times(clock);
             for part in &open.parts {
-                if limiter::is_dropped(view, clock, part, clock.date_ms(now_ms))? {
+                if limiter::has_lost_reservation(view, clock, part, clock.to_unix_ms(now_ms))? {
                     return Ok(Reservation { state: ReservationState::Expired, ..stored });
                 }
             }
@@ -348,12 +354,12 @@ impl ReservationRecord {
             ReservationState::Active if self.expires_ms <= now_ms => ReservationState::Expired,
             state => state.clone(),
         };
-        Reservation { state, expires_ms: clock.date_ms(self.expires_ms) }
+        Reservation { state, expires_ms: clock.to_unix_ms(self.expires_ms) }
     }
 
-    /// Returns true if the date has jumped past the reservation's expiry. Other requests may then have taken its
-    /// capacity in a concurrency limit.
-    fn has_lapsed(&self, tx: &Transaction) -> bool {
+    /// Returns true if the cluster's clock has jumped past the reservation's expiry. Other requests may then have taken
+    /// the reservation's capacity in a concurrency limit.
+    fn is_past_expiry(&self, tx: &Transaction) -> bool {
         let ends_ms = |open: &Unsettled| self.expires_ms.saturating_add_signed(open.offset_ms);
         self.open.as_ref().is_some_and(|open| ends_ms(open) <= tx.now_ms())
     }
@@ -366,7 +372,7 @@ impl ReservationRecord {
 
 impl Unsettled {
     /// Returns true if every name in `cost` is a limit of the reservation. Always true if a policy supplied limits.
-    fn accepts_names(&self, cost: &Cost) -> bool {
+    fn accepts_limit_names(&self, cost: &Cost) -> bool {
         let has = |name: &String| {
             let mut claims = self.parts.iter().flat_map(|part| &part.claims);
             claims.any(|claim| claim.limit.name.as_ref() == Some(name))
@@ -374,9 +380,9 @@ impl Unsettled {
         self.parts.iter().any(|part| part.policy.is_some()) || cost.by_name.keys().all(has)
     }
 
-    /// Shifts the claims back like their counters, if the clock was set back.
+    /// If the clock was set back, shifts back the reservation's stored times, so that they still match its counters.
     fn correct_times(&mut self, clock: &Clock) {
-        if let Some(correction) = clock.correction(self.offset_ms) {
+        if let Some(correction) = clock.correction_since(self.offset_ms) {
             let claims = self.parts.iter_mut().flat_map(|part| &mut part.claims);
             let marks = claims.filter_map(|claim| claim.mark.as_mut());
             marks.for_each(|mark| correction.apply(&mut mark.until_ms));
@@ -384,7 +390,8 @@ impl Unsettled {
         self.offset_ms = clock.offset_ms;
     }
 
-    /// Settles all claims at the actual cost that `cost` returns. Returns the first rejection, if any.
+    /// Settles the reservation in each limit and meter, at the actual cost that `cost` returns. Returns the first
+    /// rejection, if any.
     fn settle(
         &mut self,
         tx: &mut Transaction,
@@ -392,7 +399,7 @@ impl Unsettled {
     ) -> io::Result<Option<Rejection>> {
         self.correct_times(tx.clock());
         for part in &mut self.parts {
-            if let Some(rejection) = limiter::settle_claims(tx, part, &cost)? {
+            if let Some(rejection) = limiter::settle_reserved(tx, part, &cost)? {
                 return Ok(Some(rejection));
             }
         }
@@ -402,7 +409,7 @@ impl Unsettled {
     fn extend(&mut self, tx: &mut Transaction, until_ms: u64) -> io::Result<Option<Rejection>> {
         self.correct_times(tx.clock());
         for ReservedCounts { object, identifier, claims, .. } in &mut self.parts {
-            let rejection = limiter::extend_claims(tx, object, identifier, claims, until_ms)?;
+            let rejection = limiter::extend_reserved(tx, object, identifier, claims, until_ms)?;
             if rejection.is_some() {
                 return Ok(rejection);
             }
@@ -428,7 +435,8 @@ fn expire(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) -
     Ok(())
 }
 
-/// How long after the time in its id a reservation without an alarm row is removed, in ms.
+/// The time from a reservation's initial expiry to its removal, in ms, unless a row in the alarm table schedules the
+/// removal for another time.
 const REMOVED_AFTER_MS: u64 = RESERVATION_KEPT_MS + RESERVATION_LATE_MS;
 
 /// Schedules the removal of a reservation that has just ended; it is kept until then for retried commits. The caller
@@ -467,8 +475,8 @@ pub fn find(
     }))
 }
 
-/// Reads a reservation like [`find`], and returns its status at the steady time `now_ms`. `view` may change during the
-/// call.
+/// Reads a reservation like [`find`], and returns its status at the steady time `now_ms`. The result is valid even if
+/// `view` changes during the call.
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
@@ -496,7 +504,7 @@ pub fn read_status(
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
-pub fn totals(view: &dyn View) -> io::Result<ReservationsRecord> {
+pub fn load_totals(view: &dyn View) -> io::Result<ReservationsRecord> {
     Ok(read(view, Table::Register, keys::RESERVATIONS)?.unwrap_or_default())
 }
 
@@ -514,15 +522,15 @@ pub(crate) struct Reservations {
 
 impl Reservations {
     pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
-        let (from, to) = keys::open_counts();
+        let (from, to) = keys::reservation_count_range();
         let rows = view.scan(Table::Register, &from, &to, usize::MAX)?;
         let open = rows.iter().map(|(key, own)| {
-            let client =
-                keys::split_open_count(key).ok_or_else(|| corrupt("invalid client key"))?;
+            let client = keys::parse_reservation_count_key(key)
+                .ok_or_else(|| corrupt("invalid client key"))?;
             Ok((client, OPEN_RESERVATIONS.decode_stored(own)?))
         });
         let open = open.collect::<io::Result<_>>()?;
-        Ok(Self { totals: totals(view)?, open, ..Self::default() })
+        Ok(Self { totals: load_totals(view)?, open, ..Self::default() })
     }
 
     fn has_capacity(&self, client: &[u8; 16]) -> bool {
@@ -540,13 +548,13 @@ impl Reservations {
     }
 
     /// Adds to the number of stored reservations.
-    fn add_stored(&mut self, stored: i64) {
-        self.totals.reservations = self.totals.reservations.saturating_add_signed(stored);
+    fn add_to_stored_count(&mut self, delta: i64) {
+        self.totals.reservations = self.totals.reservations.saturating_add_signed(delta);
         self.has_changed = true;
     }
 
     /// Adds to the number of a client's open reservations.
-    fn add_open(&mut self, client: &[u8; 16], open: i64) {
+    fn add_to_open_count(&mut self, client: &[u8; 16], open: i64) {
         self.totals.open = self.totals.open.saturating_add_signed(open);
         let own = self.open.entry(*client).or_default();
         *own = own.saturating_add_signed(open);
@@ -558,12 +566,12 @@ impl Reservations {
     }
 
     /// Writes the rows that have changed.
-    pub(crate) fn finish(&mut self, rows: &mut Overlay) {
+    pub(crate) fn write_changes(&mut self, rows: &mut Overlay) {
         if std::mem::take(&mut self.has_changed) {
             rows.write(Table::Register, keys::RESERVATIONS.to_vec(), &self.totals);
         }
         for client in std::mem::take(&mut self.changed) {
-            let key = keys::open_count(&client);
+            let key = keys::reservation_count_key(&client);
             match self.open.get(&client) {
                 Some(own) => rows.put(Table::Register, key, OPEN_RESERVATIONS.encode(own)),
                 None => rows.delete(Table::Register, key),
@@ -580,8 +588,8 @@ pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
         return Ok((0, false));
     }
     let (mut left, mut expired) = (max, 0);
-    let to = keys::first_id_at(now_ms.saturating_add(1));
-    all.from_id = visit_in_order(tx, &mut left, (all.from_id, to), |tx, id, record| {
+    let to = keys::min_id_at(now_ms.saturating_add(1));
+    all.from_id = visit_in_id_order(tx, &mut left, (all.from_id, to), |tx, id, record| {
         if record.alarm_ms.is_some() || record.state != ReservationState::Active {
             return Ok(1);
         }
@@ -589,15 +597,19 @@ pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
         expired += u64::from(expire_if_due(tx, id, record)?);
         Ok(identifiers)
     })?;
-    let to = keys::first_id_at(now_ms.saturating_add(1).saturating_sub(REMOVED_AFTER_MS));
-    all.removed_id =
-        visit_in_order(tx, &mut left, (all.removed_id, to.min(all.from_id)), |tx, id, record| {
+    let to = keys::min_id_at(now_ms.saturating_add(1).saturating_sub(REMOVED_AFTER_MS));
+    all.removed_id = visit_in_id_order(
+        tx,
+        &mut left,
+        (all.removed_id, to.min(all.from_id)),
+        |tx, id, record| {
             if record.alarm_ms.is_none() {
                 remove(tx, id, &record);
             }
             Ok(1)
-        })?;
-    let (from, to) = keys::alarms_between(Alarm::Reservation, all.from_ms, now_ms);
+        },
+    )?;
+    let (from, to) = keys::alarm_range(Alarm::Reservation, all.from_ms, now_ms);
     for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, left)? {
         if left == 0 {
             break;
@@ -631,7 +643,7 @@ const ROWS_AT_ONCE: usize = 256;
 
 /// Calls `visit` for the reservations between two ids, in order, until `budget` is used up. `visit` returns the number
 /// of identifiers that it has handled, which is deducted from `budget`. Returns the id at which to resume.
-fn visit_in_order(
+fn visit_in_id_order(
     tx: &mut Transaction,
     budget: &mut usize,
     (mut from, to): ([u8; 16], [u8; 16]),
@@ -682,21 +694,21 @@ fn remove(tx: &mut Transaction, id: &[u8; 16], record: &ReservationRecord) {
         tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Reservation, alarm_ms, id));
     }
     if record.open.is_some() {
-        tx.reservations.add_open(&record.client, -1);
+        tx.reservations.add_to_open_count(&record.client, -1);
     }
-    tx.reservations.add_stored(-1);
+    tx.reservations.add_to_stored_count(-1);
     tx.rows.delete(Table::Reservation, id.to_vec());
 }
 
 /// Returns when a tick must next visit the reservations in id order, in ms of steady time, or `None` if that is after
 /// `until_ms`.
-pub(crate) fn next_visit_ms(
+pub(crate) fn next_scan_due_ms(
     view: &dyn View,
     totals: &ReservationsRecord,
     until_ms: u64,
 ) -> io::Result<Option<u64>> {
     let next = |from: &[u8; 16], after_ms: u64| -> io::Result<Option<u64>> {
-        let to = keys::first_id_at(until_ms.saturating_sub(after_ms).saturating_add(1));
+        let to = keys::min_id_at(until_ms.saturating_sub(after_ms).saturating_add(1));
         let next = view.scan(Table::Reservation, from, &to, 1)?;
         Ok(next.first().map(|(id, _)| keys::id_time_ms(id).saturating_add(after_ms)))
     };

@@ -42,14 +42,14 @@ impl SweepRecord {
 /// Scans the exceptions of the next `count` identifiers, and removes those that have expired.
 pub(crate) fn remove_expired(tx: &mut Transaction, count: usize) -> io::Result<()> {
     let mut sweep = SweepRecord::load(&tx.rows)?;
-    let (first, to) = keys::all_exceptions();
+    let (first, to) = keys::all_exceptions_range();
     let mut rows = tx.rows.scan(Table::Register, &sweep.next.unwrap_or(first), &to, count + 1)?;
     sweep.next = rows.get(count).map(|(key, _)| key.clone());
     rows.truncate(count);
     for (key, value) in rows {
         let exceptions: Exceptions = codec::decode_stored(&value)?;
         if exceptions.without_expired(tx.confirmed_ms()).layers.is_empty() {
-            remove(tx, key)?;
+            remove_exception_row(tx, key)?;
         }
     }
     sweep.store(tx);
@@ -57,27 +57,28 @@ pub(crate) fn remove_expired(tx: &mut Transaction, count: usize) -> io::Result<(
 }
 
 /// Removes some exceptions of a deleted policy. Returns whether there may be more.
-pub(crate) fn tick(tx: &mut Transaction) -> io::Result<bool> {
+pub(crate) fn remove_orphaned_exceptions(tx: &mut Transaction) -> io::Result<bool> {
     let mut sweep = SweepRecord::load(&tx.rows)?;
     let Some((namespace, type_)) = sweep.deleted.first() else { return Ok(false) };
-    let (from, to) = keys::exceptions(*namespace, type_);
+    let (from, to) = keys::exception_range(*namespace, type_);
     let rows = tx.rows.scan(Table::Register, &from, &to, SWEEP_ROWS_MAX)?;
     if rows.len() < SWEEP_ROWS_MAX {
         sweep.deleted.pop_first();
         sweep.store(tx);
     }
-    rows.into_iter().try_for_each(|(key, _)| remove(tx, key))?;
+    rows.into_iter().try_for_each(|(key, _)| remove_exception_row(tx, key))?;
     Ok(!sweep.deleted.is_empty())
 }
 
 /// Removes the row of an identifier's exceptions, and decrements the totals.
-fn remove(tx: &mut Transaction, key: Vec<u8>) -> io::Result<()> {
-    let owner = keys::policy_of_exception(&key).ok_or_else(|| corrupt("invalid exception key"))?;
+fn remove_exception_row(tx: &mut Transaction, key: Vec<u8>) -> io::Result<()> {
+    let owner =
+        keys::exception_to_policy_key(&key).ok_or_else(|| corrupt("invalid exception key"))?;
     if let Some(mut policy) = read::<PolicyRecord>(&tx.rows, Table::Register, &owner)? {
         policy.exceptions -= 1;
         tx.rows.write(Table::Register, owner, &policy);
     }
-    let mut all = policy::totals(&tx.rows)?;
+    let mut all = policy::load_totals(&tx.rows)?;
     all.exceptions -= 1;
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
     tx.rows.delete(Table::Register, key);
@@ -164,7 +165,7 @@ mod tests {
             let rows = self.rows.table(Table::Register);
             let rows = rows.filter(|(key, _)| key.starts_with(b"except")).count() as u64;
             let policy = policy::find(&self.rows, NAMESPACE, "t").unwrap();
-            let total = policy::totals(&self.rows).unwrap().exceptions;
+            let total = policy::load_totals(&self.rows).unwrap().exceptions;
             [rows, total, policy.map_or(0, |policy| policy.exceptions)]
         }
     }
@@ -175,7 +176,7 @@ mod tests {
         assert_eq!(replica.add_exceptions(10_000..10_002, None), 2);
         assert_eq!(replica.counts(), [10_002; 3]);
 
-        let all = policy::totals(&replica.rows).unwrap();
+        let all = policy::load_totals(&replica.rows).unwrap();
         let nearly_full = PoliciesRecord { exceptions: EXCEPTIONS_MAX - 1, ..all };
         replica.rows.put(Table::Register, keys::POLICIES.to_vec(), codec::encode(&nearly_full));
         assert_eq!(replica.add_exceptions(10_002..10_004, None), 1);
@@ -203,10 +204,10 @@ mod tests {
         for left in [10_005, 5] {
             assert_eq!(replica.counts(), [left, left, 0]);
             assert_eq!(replica.policy(true), Outcome::Rejected(Rejection::ExceptionsLeft));
-            assert_eq!(next_alarm(&replica.rows, 1).unwrap(), Some(1));
+            assert_eq!(next_tick_ms(&replica.rows, 1).unwrap(), Some(1));
             replica.system(Command::Tick);
         }
-        assert_eq!(next_alarm(&replica.rows, 1).unwrap(), None);
+        assert_eq!(next_tick_ms(&replica.rows, 1).unwrap(), None);
         assert_eq!(replica.policy(true), Outcome::PolicySet { before: None });
         assert_eq!(replica.counts(), [0; 3]);
     }

@@ -35,7 +35,7 @@ pub fn retention_ms(view: &dyn View) -> io::Result<u64> {
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
-pub fn log_retention_ms(view: &dyn View, namespace: NamespaceId) -> io::Result<u64> {
+pub fn namespace_retention_ms(view: &dyn View, namespace: NamespaceId) -> io::Result<u64> {
     if namespace == NAMESPACE {
         retention_ms(view)
     } else {
@@ -47,7 +47,7 @@ pub fn log_retention_ms(view: &dyn View, namespace: NamespaceId) -> io::Result<u
 pub(crate) fn set_retention(tx: &mut Transaction, retention_ms: u64) -> io::Result<()> {
     let record = MetersRecord::load(&tx.rows)?;
     if record.retention_ms.is_some() {
-        head::record_all(tx)?;
+        head::record_all_heads(tx)?;
     }
     crate::audit::ledger::log(tx, &Event::UsageRetention { retention_ms })?;
     MetersRecord { retention_ms: Some(retention_ms), ..record }.store(tx);
@@ -71,7 +71,7 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
             audit::create_shard(tx, now_ms, &object)?
         }
     };
-    let body = entry::build_body(tx.next_id(), now_ms, new.json_fields().as_bytes());
+    let body = entry::build_body(tx.next_entry_id(), now_ms, new.json_fields().as_bytes());
     let mut terms = Terms::default();
     for (field, text) in [
         (Field::Type, &*new.r#type),
@@ -80,7 +80,7 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
     ] {
         terms[field as usize] = Some(term_hash(text));
     }
-    let entry = EntryRecord::new(now_ms, terms, tx.salt(&body), &body);
+    let entry = EntryRecord::new(now_ms, terms, tx.entry_salt(&body), &body);
     match audit::append(tx, &mut record, &object, Some(day), entry)? {
         true => Ok(()),
         false => Err(corrupt("a usage log is a limiter")),
@@ -96,9 +96,10 @@ pub(crate) fn has_statement(
 ) -> io::Result<bool> {
     let (object, _) = entry::daily_shard(&Namespace::new(NAME), period.end_time);
     let Some(shard) = audit::find_shard(view, &object)? else { return Ok(false) };
-    let key = |sequence| keys::index(shard.number, Field::UserId, term_hash(identifier), sequence);
+    let key =
+        |sequence| keys::index_key(shard.number, Field::UserId, term_hash(identifier), sequence);
     for (key, _) in view.scan(Table::Index, &key(0), &key(u64::MAX), usize::MAX)? {
-        let sequence = keys::sequence(&key).ok_or_else(|| corrupt("invalid index key"))?;
+        let sequence = keys::parse_sequence(&key).ok_or_else(|| corrupt("invalid index key"))?;
         let row = view.get(Table::Entry, &keys::entry(shard.number, sequence))?;
         let row = row.ok_or_else(|| corrupt("an indexed entry is missing"))?;
         if let Some(UsageEntry { r#type, action: Action::Statement { period: of, .. }, user_id }) =

@@ -145,7 +145,7 @@ impl goldenscript::Runner for Runner {
             "raw" => self.raw(),
             "alarm" => {
                 // Ids have 48 bits for the time.
-                let next = next_alarm(&self.rows, (1 << 48) - 2)?;
+                let next = next_tick_ms(&self.rows, (1 << 48) - 2)?;
                 next.map_or("none".to_owned(), |at_ms| at_ms.to_string())
             }
             name => {
@@ -240,7 +240,8 @@ impl Runner {
             return Ok(vec![Command::One(new_token(subject, args)?)]);
         }
         if ["archived", "expire", "erased", "rewind"].contains(&name) {
-            let object = if subject == "ledger" { ledger::object() } else { self.object(subject) };
+            let object =
+                if subject == "ledger" { ledger::object_ref() } else { self.object(subject) };
             let generation = number(args, "generation")?.unwrap_or(1);
             let mut given = |key| number(args, key).map(Option::unwrap_or_default);
             let step = match name {
@@ -892,22 +893,24 @@ impl Runner {
     fn key(&self, table: Table, key: &[u8]) -> String {
         let number = |at: usize| u64::from_be_bytes(*key[at..].first_chunk().unwrap());
         match table {
-            Table::Register => match (keys::split_policy(key), keys::split_token(key)) {
+            Table::Register => match (keys::split_policy(key), keys::parse_token_key(key)) {
                 (Some((namespace, type_)), _) if namespace == self.namespace.id() => {
                     format!("policy {type_}")
                 }
                 (Some((_, type_)), _) => format!("policy elsewhere/{type_}"),
                 (None, Some(id)) => format!("token {}", u64::from_be_bytes(id.0)),
-                (None, None) => match (keys::split_client(key), key.strip_prefix(b"except")) {
-                    (Some(client), _) => format!("keys of {}", text(&client)),
-                    (_, Some(exception)) => {
-                        format!("exception {}", String::from_utf8_lossy(&exception[10..]))
+                (None, None) => {
+                    match (keys::parse_client_usage_key(key), key.strip_prefix(b"except")) {
+                        (Some(client), _) => format!("keys of {}", text(&client)),
+                        (_, Some(exception)) => {
+                            format!("exception {}", String::from_utf8_lossy(&exception[10..]))
+                        }
+                        _ => match key.strip_prefix(b"reservation/") {
+                            Some(client) => format!("reservations of {}", text(client)),
+                            None => String::from_utf8_lossy(key).into_owned(),
+                        },
                     }
-                    _ => match key.strip_prefix(b"reservation/") {
-                        Some(client) => format!("reservations of {}", text(client)),
-                        None => String::from_utf8_lossy(key).into_owned(),
-                    },
-                },
+                }
             },
             Table::Object | Table::Cell => self.subject(key),
             Table::Alarm => {
@@ -993,7 +996,7 @@ fn count_operation(
     }
     if name == "refund" {
         let amount: Cost = serde_json::from_str(options.get("amount").ok_or("how many?")?)?;
-        let amount = amount.named_only();
+        let amount = amount.zero_unnamed_limits();
         let type_ = |option| options.get(option).map(|type_| (*type_).to_owned());
         let charged = type_("charged").map(CheckLimits::Policy).map(RefundScope::Charged);
         let scope = charged.unwrap_or(RefundScope::All(type_("policy")));

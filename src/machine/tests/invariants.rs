@@ -71,7 +71,7 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
         let (object, _, identifier) = keys::split_cell(key).unwrap();
         let usage = counted.entry(object.to_vec()).or_default();
         usage.cells += 1;
-        usage.bytes += cell.bytes(identifier);
+        usage.bytes += cell.quota_bytes(identifier);
         expected.insert(keys::alarm(Alarm::Window, cell.alarm_ms, key));
     }
     assert_eq!(alarms(rows, Alarm::Window), expected, "a cell has one alarm, an alarm one cell");
@@ -91,7 +91,7 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     let mut entries: BTreeMap<u64, Vec<(u64, EntryRecord)>> = BTreeMap::new();
     for (key, value) in rows.table(Table::Entry) {
         let shard = u64::from_be_bytes(*key.first_chunk().unwrap());
-        let entry = (keys::sequence(key).unwrap(), EntryRecord::decode(value).unwrap());
+        let entry = (keys::parse_sequence(key).unwrap(), EntryRecord::decode(value).unwrap());
         entries.entry(shard).or_default().push(entry);
     }
     let (mut oldest, mut index, mut days) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
@@ -105,21 +105,23 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
             let next_sequence = last_sequence + 1;
             Run { first_sequence, next_sequence, first_ms: first.at_ms, last_ms: last.at_ms }
         });
-        assert!(runs.eq(shard.runs()), "times decrease only where the shard says so");
+        assert!(runs.eq(shard.sorted_runs()), "times decrease only where the shard says so");
         assert!(shard.steps_back.len() as u64 <= moves, "and only if the clock was set back");
         let bytes: usize = entries.iter().map(|(_, entry)| entry.body.len()).sum();
         assert_eq!(shard.bytes, bytes as u64);
         for (sequence, entry) in &entries {
             for (field, term) in Field::ALL.into_iter().zip(entry.terms) {
-                index.extend(term.map(|term| keys::index(shard.number, field, term, *sequence)));
+                index
+                    .extend(term.map(|term| keys::index_key(shard.number, field, term, *sequence)));
             }
         }
         if shard.number != ledger::NUMBER {
-            oldest.insert(object.clone(), shard.runs().map(|run| run.first_ms).min().unwrap());
+            oldest
+                .insert(object.clone(), shard.sorted_runs().map(|run| run.first_ms).min().unwrap());
         }
         if let Some(day) = shard.day {
             let (namespace, id) = object.split_first_chunk::<8>().unwrap();
-            days.insert(keys::day(NamespaceId(*namespace), day), id.to_vec());
+            days.insert(keys::day_key(NamespaceId(*namespace), day), id.to_vec());
         }
     }
     assert!(entries.is_empty(), "entries without a shard: {entries:?}");
@@ -144,7 +146,7 @@ fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
     let (mut keys, mut offsets) = (Vec::new(), BTreeSet::new());
     for (object, shard) in shards {
         let namespace = keys::split_object(object).unwrap().namespace;
-        let tip = feed::load_tip(rows, namespace).unwrap();
+        let tip = feed::load_last_extent(rows, namespace).unwrap();
         let mut from = shard.first_sequence;
         while shard.number != ledger::NUMBER && from != shard.next_sequence {
             let extent = feed::find_extent(rows, tip, shard.number, from).unwrap();
@@ -154,12 +156,12 @@ fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
             assert!(
                 (extent.offset..extent.next_offset()).all(|at| offsets.insert((namespace, at)))
             );
-            keys.extend(extent.keys(namespace).into_iter().filter(|_| extent != tip));
+            keys.extend(extent.index_keys(namespace).into_iter().filter(|_| extent != tip));
             from = extent.next_sequence();
         }
     }
     // Tips and expiries outlive all shards.
-    let bytes = keys::feed_tip(NamespaceId([0; 8])).len();
+    let bytes = keys::last_extent_key(NamespaceId([0; 8])).len();
     let own = rows.table(Table::Index).map(|(key, _)| key.to_vec());
     keys.extend(own.filter(|key| key.starts_with(&[u8::MAX; 8]) && key.len() == bytes));
     keys
@@ -168,7 +170,7 @@ fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
 /// The tree of a shard has a leaf for every entry that was ever added, also for those that have expired.
 /// Each of its heads in the ledger has a row and the right root. The last one is current, unless the shard has an alarm.
 fn assert_trees(rows: &Memory, shards: &Shards) {
-    let (from, to) = keys::entries(ledger::NUMBER);
+    let (from, to) = keys::entry_range(ledger::NUMBER);
     let mut heads = BTreeMap::new();
     for (event, (_, value)) in (0..).zip(rows.scan(Table::Entry, &from, &to, usize::MAX).unwrap()) {
         let (at_ms, parsed) =
@@ -193,7 +195,7 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
                     entry.leaf()
                 }
                 None => {
-                    let key = keys::tree(shard.number, 0, sequence);
+                    let key = keys::tree_node(shard.number, 0, sequence);
                     let leaf =
                         rows.get(Table::Tree, &key).unwrap().expect("an expired entry has a leaf");
                     expected.insert(key, leaf.clone());
@@ -201,11 +203,11 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
                 }
             };
             tree.push(sequence, tallykeep_tlog::leaf_hash(&leaf), |level, index, root| {
-                expected.insert(keys::tree(shard.number, level, index), root.to_vec());
+                expected.insert(keys::tree_node(shard.number, level, index), root.to_vec());
             });
             if let Some((head, recorded)) = heads.get(&(shard.number, sequence + 1)) {
                 assert_eq!(head.root, tree.root());
-                expected.insert(keys::head(shard.number, head.size), codec::encode(recorded));
+                expected.insert(keys::head_key(shard.number, head.size), codec::encode(recorded));
             }
         }
         assert_eq!(tree, shard.tree);
@@ -229,7 +231,7 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
         assert!(record.expires_ms <= record.removed_ms);
         let lists_it = |(alarm, ids): (&[u8], &[u8])| {
             found.contains(alarm)
-                && keys::split_key_alarm(alarm) == Some((record.removed_ms, record.client))
+                && keys::split_idempotency_alarm(alarm) == Some((record.removed_ms, record.client))
                 && ids.chunks(16).any(|listed| listed == id)
         };
         assert!(rows.table(Table::Alarm).any(lists_it), "a key has an alarm");
@@ -239,11 +241,11 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     }
     assert_eq!(machine.keys.totals.alarms, found.len() as u64, "the alarms of keys are counted");
     let clients: BTreeSet<_> =
-        found.iter().map(|alarm| keys::split_key_alarm(alarm).unwrap().1).collect();
+        found.iter().map(|alarm| keys::split_idempotency_alarm(alarm).unwrap().1).collect();
     let mut taken = 0;
     let mut named = BTreeSet::new();
     for (key, value) in rows.table(Table::Register) {
-        if let Some(client) = keys::split_client(key) {
+        if let Some(client) = keys::parse_client_usage_key(key) {
             taken += codec::decode::<KeyUsage>(value).unwrap().count_at(now_ms);
             named.insert(client);
         }
@@ -293,7 +295,7 @@ fn assert_usage(rows: &Memory) {
     for (key, value) in rows.table(Table::Object) {
         let usage = counted.entry(NamespaceId(*key.first_chunk().unwrap())).or_default();
         usage.objects += 1;
-        usage.bytes += codec::decode::<ObjectRecord>(value).unwrap().state.bytes();
+        usage.bytes += codec::decode::<ObjectRecord>(value).unwrap().state.quota_bytes();
     }
     let mut stored = quota::load_sizes(rows).unwrap();
     stored.retain(|_, usage| *usage != NamespaceSize::default());
@@ -307,7 +309,7 @@ fn alarms(rows: &Memory, kind: Alarm) -> BTreeSet<Vec<u8>> {
 
 /// Ticks visit each reservation, by its id or by one alarm row. The total and per-client counts are correct.
 fn assert_reservations(rows: &Memory) {
-    let totals = reservation::totals(rows).unwrap();
+    let totals = reservation::load_totals(rows).unwrap();
     let (mut expected, mut clients) = (BTreeSet::new(), BTreeMap::<_, u64>::new());
     let mut reservations = 0;
     for (id, value) in rows.table(Table::Reservation) {
@@ -327,7 +329,7 @@ fn assert_reservations(rows: &Memory) {
             "what it has counted is kept until it is settled"
         );
         if record.open.is_some() {
-            *clients.entry(keys::open_count(&record.client)).or_default() += 1;
+            *clients.entry(keys::reservation_count_key(&record.client)).or_default() += 1;
         }
     }
     let found = alarms(rows, Alarm::Reservation);

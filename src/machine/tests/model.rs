@@ -338,7 +338,7 @@ impl Model {
                     fingerprint: key.fingerprint,
                     client: key.client,
                     expires_ms,
-                    removed_ms: KeyUsage::round_up(now_ms, expires_ms),
+                    removed_ms: KeyUsage::round_expiry(now_ms, expires_ms),
                     operations: operations.len() as u32,
                     outcomes: BTreeMap::new(),
                 }
@@ -861,7 +861,7 @@ impl Model {
         assert_eq!(Settings::load(rows).unwrap(), self.settings);
         for (key, value) in rows.table(Table::Session) {
             let record: SessionRecord = codec::decode(value).unwrap();
-            assert_eq!(Some(&record), self.sessions.get(&keys::sequence(key).unwrap()));
+            assert_eq!(Some(&record), self.sessions.get(&keys::parse_sequence(key).unwrap()));
         }
         assert_eq!(rows.table(Table::Session).count(), self.sessions.len());
         let kept = self.applied.iter().filter(|((session, sequence), _)| {
@@ -926,14 +926,14 @@ impl Model {
             ((namespace, type_), (policy, record.updated_ms))
         });
         assert_eq!(found.collect::<BTreeMap<_, _>>(), self.policies, "the policies");
-        assert_eq!(policy::was_ever_set(rows).unwrap(), self.had_policies);
+        assert_eq!(policy::was_any_policy_set(rows).unwrap(), self.had_policies);
 
         let found = token::list(rows).unwrap().into_iter().map(|stored| (stored.id, stored.record));
         assert_eq!(found.collect::<BTreeMap<_, _>>(), self.tokens, "the tokens");
         assert_eq!(machine.token_changes(), self.token_changes);
 
-        assert_eq!(signers::signers(rows).unwrap(), self.signers, "the keys of nodes");
-        assert_eq!(witnesses::notes(rows, self.witnessed.0).unwrap(), self.witnessed.1);
+        assert_eq!(signers::load_signers(rows).unwrap(), self.signers, "the keys of nodes");
+        assert_eq!(witnesses::load_checkpoints(rows, self.witnessed.0).unwrap(), self.witnessed.1);
         assert_eq!(legal_hold::list(rows).unwrap(), self.holds, "the legal holds");
 
         let sizes = self.sizes();

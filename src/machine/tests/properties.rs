@@ -112,7 +112,7 @@ proptest! {
         }
         let is_due = |replica: &Replica| {
             let steady_ms = replica.machine.steady_ms();
-            next_alarm(&replica.rows, steady_ms).unwrap().is_some_and(|at_ms| at_ms <= steady_ms)
+            next_tick_ms(&replica.rows, steady_ms).unwrap().is_some_and(|at_ms| at_ms <= steady_ms)
         };
         for ticks in 0.. {
             if !is_due(&replica) {

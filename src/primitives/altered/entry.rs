@@ -4,15 +4,18 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use super::{
-    Alteration, Changes, Key, Name, Names, Pointer, Source, Writer, json, shorten, truncate,
+    Alteration, Changes, Key, Name, Names, Pointer, Source, Writer, to_json_string, truncate,
+    truncate_fields,
 };
 use crate::bounded;
 use crate::bounds::{BODY_BYTES_MAX, DETAILS_BYTES_MAX, ENTRY_BYTES_MAX};
 
-/// Approximate maximum number of values in an oversized entry that is still converted field by field.
+/// An entry that exceeds the size of a `/log` body and contains more than about this many JSON values is stored as one
+/// truncated string.
 const VALUES_MAX: usize = 100_000;
 
-/// Fields with a fixed position: the name that clients use, and the name in the stored entry.
+/// The fields that come first in a stored entry, in order. Each pair is the name that clients send, and the name that
+/// is stored.
 const KNOWN_FIELDS: [(&str, &str); 9] = [
     ("type", "type"),
     ("action", "action"),
@@ -29,12 +32,12 @@ const KNOWN_FIELDS: [(&str, &str); 9] = [
 const INDEXED_FIELDS: [&str; 4] = ["type", "action", "userId", "ip"];
 /// Fields for which `null` is equivalent to a missing field.
 const OPTIONAL: [&str; 4] = ["userId", "ip", DETAILS, TENANT];
-/// Fields that are kept whole if an entry is too long, because their size is already bounded. `tenant` is kept only if
-/// it is valid.
+/// Fields that are not truncated when an entry is too long, because their size is already bounded. `tenant` is exempt
+/// only if it is valid.
 const SHORT: [&str; 6] = ["type", "action", "userId", "ip", DETAILS, TENANT];
 const DETAILS: &str = "details";
 const TENANT: &str = "tenant";
-/// The field that lists the changes.
+/// The name of the field that lists what the server changed in order to store an entry.
 const ALTERED: &str = "altered";
 
 /// An audit entry in its stored form.
@@ -42,15 +45,16 @@ const ALTERED: &str = "altered";
 pub struct Entry<'a> {
     /// The values of `type`, `action`, `userId` and `ip`.
     pub texts: [Option<Cow<'a, str>>; 4],
-    /// The entry's tenant, or the reason why it is invalid: see [`tenant`]. An invalid tenant is stored like any other
-    /// field.
+    /// The entry's tenant, or the reason why it is invalid: see [`parse_tenant`]. An invalid tenant is stored like any
+    /// other field.
     pub tenant: Result<Option<String>, String>,
     /// The JSON of all fields except `id` and `timestamp`, without braces. If anything was altered, the last field is
     /// `"altered":[…]`.
     pub members: Vec<u8>,
 }
 
-/// Why an entry is rejected. Values that an attacker controls cannot cause these errors.
+/// Why an audit entry is rejected. Unusual values that end users may control, such as a `userId`, are altered instead,
+/// so that an attacker cannot prevent logging.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
     /// The entry is not a JSON object.
@@ -144,7 +148,7 @@ impl<'a> Entry<'a> {
             };
             let text = &source.text()[value.clone()];
             is_tenant_altered |=
-                given[index].0 == ALTERED && Changes::contains_path(text, "/tenant");
+                given[index].0 == ALTERED && Changes::json_lists_path(text, "/tenant");
             let is_own = given[index].0 != ALTERED || Changes::parse(text).is_some();
             if is_own && own[index].is_none() {
                 own[index] = Some(text);
@@ -189,13 +193,13 @@ impl<'a> EntryBuilder<'a> {
         let name = self.writer.write_name(key, &mut self.names, None);
         let pointer = Pointer::field(None, &name);
         if let Some(field) = INDEXED_FIELDS.iter().position(|text| *text == name) {
-            self.texts[field] = self.write_indexed(INDEXED_FIELDS[field], value, &pointer)?;
+            self.texts[field] = self.write_indexed_field(INDEXED_FIELDS[field], value, &pointer)?;
         } else if name == DETAILS {
             self.write_details(value, &pointer);
         } else {
             if name == TENANT {
                 self.tenant =
-                    tenant(self.source.original_bytes(&self.source.text()[value.clone()]));
+                    parse_tenant(self.source.original_bytes(&self.source.text()[value.clone()]));
             }
             self.writer.write_value(value.start, &pointer);
         }
@@ -212,7 +216,7 @@ impl<'a> EntryBuilder<'a> {
         let Some(tenant) = tenant else { return };
         self.writer.out.push(b',');
         self.writer.write_name(Key::new(TENANT), &mut self.names, None);
-        self.writer.out.extend_from_slice(json(&tenant).as_bytes());
+        self.writer.out.extend_from_slice(to_json_string(&tenant).as_bytes());
         self.tenant = Ok(Some(tenant.to_owned()));
     }
 
@@ -223,11 +227,11 @@ impl<'a> EntryBuilder<'a> {
         let (short, original) = truncate(text);
         let pointer = Pointer::field(None, &name);
         self.writer.changes.add(&pointer, Alteration::Cut, Some(original));
-        self.writer.out.extend_from_slice(json(&short).as_bytes());
+        self.writer.out.extend_from_slice(to_json_string(&short).as_bytes());
     }
 
     /// Writes the value of a filterable field, and returns its stored text.
-    fn write_indexed(
+    fn write_indexed_field(
         &mut self,
         name: &'static str,
         range: Range<usize>,
@@ -243,10 +247,10 @@ impl<'a> EntryBuilder<'a> {
             return Err(EntryError::Missing(name));
         }
         let text = Name::from_json(self.source, range);
-        if text.is_original() {
+        if text.is_unaltered() {
             self.writer.out.extend_from_slice(value.as_bytes());
         } else {
-            self.writer.out.extend_from_slice(json(&text.text).as_bytes());
+            self.writer.out.extend_from_slice(to_json_string(&text.text).as_bytes());
         }
         Ok(Some(text.record_changes(pointer, &mut self.writer.changes)))
     }
@@ -265,7 +269,7 @@ impl<'a> EntryBuilder<'a> {
         if self.writer.out.len() - start > DETAILS_BYTES_MAX {
             let details = self.writer.out.split_off(start);
             let changes = &mut self.writer.changes;
-            let details = shorten(&details, DETAILS_BYTES_MAX, &[], Some(pointer), changes);
+            let details = truncate_fields(&details, DETAILS_BYTES_MAX, &[], Some(pointer), changes);
             self.writer.out.extend_from_slice(&details);
         }
     }
@@ -281,7 +285,7 @@ impl<'a> EntryBuilder<'a> {
             let entry = [b"{", &members[..], b"}"].concat();
             let bytes_max = ENTRY_BYTES_MAX + 2;
             let kept = &SHORT[..SHORT.len() - usize::from(tenant.is_err())];
-            let entry = shorten(&entry, bytes_max, kept, None, &mut changes);
+            let entry = truncate_fields(&entry, bytes_max, kept, None, &mut changes);
             members = entry[1..entry.len() - 1].to_vec();
         }
         if !changes.is_empty() {
@@ -292,11 +296,12 @@ impl<'a> EntryBuilder<'a> {
     }
 }
 
-/// Parses the JSON of a tenant; `None` for `null`. A tenant is never altered, because that could make two of them equal.
+/// Parses the JSON value of an entry's `tenant`, and returns `None` for `null`. A tenant is never escaped or truncated,
+/// because that could make two different tenants equal.
 ///
 /// # Errors
 /// A message that describes the expected value, if `json` is not a string that is a valid [`bounded::Name`].
-pub fn tenant(json: &[u8]) -> Result<Option<String>, String> {
+pub fn parse_tenant(json: &[u8]) -> Result<Option<String>, String> {
     let text: Option<String> =
         serde_json::from_slice(json).map_err(|_| "expected a string of valid Unicode")?;
     text.as_deref().map_or(Ok(()), bounded::Name::check)?;

@@ -7,7 +7,7 @@
 //! - other values: see `writer.rs`;
 //! - values that are too long: see `shorten.rs`.
 //!
-//! A `tenant` is the exception. It decides who may read the entry, so it has to be valid as it is: see [`tenant`].
+//! A `tenant` is the exception. It decides who may read the entry, so it has to be valid as it is: see [`parse_tenant`].
 //!
 //! Invariants:
 //! - Altering is idempotent. Filters are altered in the same way, so both the original and the stored text find the
@@ -28,11 +28,11 @@ use sha2::{Digest, Sha256};
 
 use crate::bounds::{ALTERED_BYTES_MAX, CUT_BYTES};
 
-pub use entry::{Entry, EntryError, is_nonempty_string, tenant};
+pub use entry::{Entry, EntryError, is_nonempty_string, parse_tenant};
 pub use name::Name;
-pub use source::{Source, latin1};
+pub use source::{Source, decode_latin1};
 
-use shorten::shorten;
+use shorten::truncate_fields;
 use writer::{Key, Names, Writer};
 
 /// How a value was altered.
@@ -51,7 +51,7 @@ enum Alteration {
     Renamed,
     /// The value was not an object, and was wrapped in one as the field `value`.
     Wrapped,
-    /// The list was full. Further changes are only counted.
+    /// Marks the last item of a full list. It counts the changes that did not fit.
     More,
 }
 
@@ -89,7 +89,7 @@ fn truncate(text: &str) -> (String, Original) {
     (format!("{beginning}...sha256:{}", original.sha256), original)
 }
 
-/// The position of a value in the entry, for a JSON Pointer.
+/// The location of a value in an audit entry, which can be written as a JSON Pointer.
 #[derive(Clone, Copy)]
 struct Pointer<'a> {
     above: Option<&'a Pointer<'a>>,
@@ -105,12 +105,12 @@ enum Step<'a> {
 }
 
 impl<'a> Pointer<'a> {
-    /// Creates a pointer to a child of the value at `above`, or of the entry itself.
+    /// Creates a pointer to a child of the given parent value, or of the entry itself if the parent is `None`.
     fn new(above: Option<&'a Pointer<'a>>, step: Step<'a>) -> Self {
         Self { above, step, depth: above.map_or(0, |above| above.depth) + 1 }
     }
 
-    /// Creates a pointer to a field of the value at `above`, or of the entry itself.
+    /// Creates a pointer to a field of the given parent value, or of the entry itself if the parent is `None`.
     fn field(above: Option<&'a Pointer<'a>>, name: &'a str) -> Self {
         Self::new(above, Step::Member(name))
     }
@@ -130,7 +130,7 @@ impl<'a> Pointer<'a> {
     }
 }
 
-/// The changes to an entry.
+/// The changes that the server made in order to store an entry. They become its field `altered`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Changes {
     /// The list's items, as JSON.
@@ -141,20 +141,24 @@ struct Changes {
 
 impl Changes {
     /// Parses the value of `altered`. Returns `None` unless [`Changes::into_json`] could have written it.
-    fn parse(value: &str) -> Option<Self> {
-        let mut list: Vec<Change> = serde_json::from_str(value).ok()?;
-        if list.is_empty() || value.len() > ALTERED_BYTES_MAX || json(&list) != value {
+    fn parse(altered_json: &str) -> Option<Self> {
+        let mut list: Vec<Change> = serde_json::from_str(altered_json).ok()?;
+        if list.is_empty()
+            || altered_json.len() > ALTERED_BYTES_MAX
+            || to_json_string(&list) != altered_json
+        {
             return None;
         }
         let last = list.pop_if(|last| last.how == Alteration::More);
-        let listed = json(&list);
+        let listed = to_json_string(&list);
         let more = last.and_then(|last| last.count).unwrap_or(0);
         Some(Self { listed: listed[1..listed.len() - 1].to_owned(), more })
     }
 
-    /// Whether the value of `altered` lists a change at `path`, even if another program has formatted it.
-    fn contains_path(value: &str, path: &str) -> bool {
-        let list: Vec<Change> = serde_json::from_str(value).unwrap_or_default();
+    /// Returns true if the JSON of an entry's `altered` field lists a change at `path`. Also accepts JSON that another
+    /// program has reformatted.
+    fn json_lists_path(altered_json: &str, path: &str) -> bool {
+        let list: Vec<Change> = serde_json::from_str(altered_json).unwrap_or_default();
         list.iter().any(|change| change.path.as_deref() == Some(path))
     }
 
@@ -165,7 +169,7 @@ impl Changes {
             pointer.write(&mut path);
             let path = Some(Name::new(&path).text.into_owned());
             let (bytes, sha256) = original.map(|text| (text.bytes, text.sha256)).unzip();
-            let change = json(&Change { path, how, bytes, sha256, count: None });
+            let change = to_json_string(&Change { path, how, bytes, sha256, count: None });
             if self.listed.len() + change.len() + LAST_BYTES_MAX <= ALTERED_BYTES_MAX {
                 self.push(&change);
                 return;
@@ -192,15 +196,15 @@ impl Changes {
             let (path, bytes, sha256) = (None, None, None);
             let last =
                 Change { path, how: Alteration::More, bytes, sha256, count: Some(self.more) };
-            self.push(&json(&last));
+            self.push(&to_json_string(&last));
         }
         format!("[{}]", self.listed)
     }
 }
 
-/// Space for the brackets and the last item, which counts the unlisted changes.
+/// Bytes reserved in the `altered` list for its brackets and for a final item that counts the changes that did not fit.
 const LAST_BYTES_MAX: usize = 64;
 
-fn json(value: &impl Serialize) -> String {
+fn to_json_string(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("it serializes to JSON")
 }

@@ -4,12 +4,12 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::ops::Range;
 
-use super::source::latin1;
+use super::source::decode_latin1;
 use super::writer::compact;
 use super::{Alteration, Changes, Original, Pointer, Source, truncate};
 use crate::bounds::NAME_BYTES_MAX;
 
-/// The stored form of a text that filters can match.
+/// The stored form of a string that queries can filter by, such as an entry's `userId`.
 ///
 /// It contains no control characters, and at most [`NAME_BYTES_MAX`] bytes. Filters are converted in the same way, so
 /// that a filter with the original text matches the entry.
@@ -32,7 +32,7 @@ impl<'a> Name<'a> {
             Ok(text) => Self::new(text),
             Err(_) => {
                 let changes = vec![(Alteration::Latin1, None)];
-                Self { text: latin1(bytes).into(), changes }.sanitize()
+                Self { text: decode_latin1(bytes).into(), changes }.sanitize()
             }
         }
     }
@@ -60,7 +60,7 @@ impl<'a> Name<'a> {
     }
 
     /// Whether the text is unchanged.
-    pub(super) fn is_original(&self) -> bool {
+    pub(super) fn is_unaltered(&self) -> bool {
         self.changes.is_empty()
     }
 
@@ -127,8 +127,9 @@ pub(super) fn utf16_units(lexeme: &str) -> Vec<u16> {
     units
 }
 
-/// Converts code units to text, and returns whether anything was escaped: unpaired surrogates and, unless they are
-/// kept, control characters. If so, `\` is doubled, so that the original can be restored.
+/// Converts UTF-16 code units to a string, escaping unpaired surrogates and, unless `keeps_controls` is set, control
+/// characters. The flag is true if anything was escaped. In that case each `\` is doubled too, so that the original can
+/// be restored.
 pub(super) fn escape_units(units: &[u16], keeps_controls: bool) -> (String, bool) {
     let is_kept = |character: char| keeps_controls || !character.is_control();
     let characters = || char::decode_utf16(units.iter().copied());

@@ -4,17 +4,17 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use super::name::{escape_units, utf16_units};
-use super::{Alteration, Changes, Key, Pointer, Source, json, truncate};
+use super::{Alteration, Changes, Key, Pointer, Source, to_json_string, truncate};
 use crate::bounds::CUT_BYTES;
 
 /// Truncates the largest fields of `object` until its size is at most `bytes_max`. Fields in `kept` are not truncated,
 /// and must be short enough. If there are too many fields, one truncated field, `value`, replaces all others.
 ///
-/// `above` is the position of the object, if it is not the entry itself.
+/// `above` points to the object within the entry, and is `None` if the object is the entry itself.
 ///
 /// # Panics
 /// If `object` is not a JSON object.
-pub(super) fn shorten(
+pub(super) fn truncate_fields(
     object: &[u8],
     bytes_max: usize,
     kept: &[&str],
@@ -41,7 +41,7 @@ pub(super) fn shorten(
             break;
         }
         let (short, original) = truncate(&value_text(value));
-        let short = json(&short);
+        let short = to_json_string(&short);
         if short.len() < value.len() {
             bytes -= value.len() - short.len();
             cuts.push((index, short, original));
@@ -58,7 +58,7 @@ pub(super) fn shorten(
         let (short, original) = truncate(&to_json(&others));
         changes.add(&Pointer::field(above, "value"), Alteration::Cut, Some(original));
         members = kept;
-        members.push(("value".into(), json(&short).into()));
+        members.push(("value".into(), to_json_string(&short).into()));
     }
     to_json(&members).into_bytes()
 }
@@ -72,6 +72,6 @@ fn value_text(value: &str) -> Cow<'_, str> {
 }
 
 fn to_json(members: &[(Cow<'_, str>, Cow<'_, str>)]) -> String {
-    let members = members.iter().map(|(name, value)| format!("{}:{value}", json(name)));
+    let members = members.iter().map(|(name, value)| format!("{}:{value}", to_json_string(name)));
     format!("{{{}}}", members.collect::<Vec<_>>().join(","))
 }

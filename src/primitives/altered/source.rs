@@ -36,7 +36,7 @@ impl<'a> Source<'a> {
 
     /// Returns the original bytes of `part`, which must be a slice of [`Source::text`].
     pub fn original_bytes(&self, part: &str) -> &'a [u8] {
-        &self.bytes[self.range(part)]
+        &self.bytes[self.range_of(part)]
     }
 
     /// Returns the byte ranges of the fields of this JSON object.
@@ -45,7 +45,7 @@ impl<'a> Source<'a> {
     /// If this is not a JSON object.
     pub(super) fn field_ranges(&self) -> serde_json::Result<Vec<FieldRanges>> {
         let Object(members) = serde_json::from_str(&self.text)?;
-        let range = |value: &RawValue| self.range(value.get());
+        let range = |value: &RawValue| self.range_of(value.get());
         Ok(members.into_iter().map(|(name, value)| (range(name), range(value))).collect())
     }
 
@@ -62,7 +62,7 @@ impl<'a> Source<'a> {
     ///
     /// # Errors
     /// If this is not a JSON object.
-    pub fn values<const N: usize>(
+    pub fn field_values<const N: usize>(
         &self,
         names: [&str; N],
     ) -> serde_json::Result<[Option<&str>; N]> {
@@ -77,7 +77,7 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the byte range of `part`, which must be a slice of [`Source::text`].
-    pub fn range(&self, part: &str) -> Range<usize> {
+    pub fn range_of(&self, part: &str) -> Range<usize> {
         let start = part.as_ptr() as usize - self.text.as_ptr() as usize;
         start..start + part.len()
     }
@@ -90,13 +90,13 @@ impl<'a> Source<'a> {
         let bytes = &self.bytes[range];
         match std::str::from_utf8(bytes) {
             Ok(text) => (Cow::Borrowed(text), false),
-            Err(_) => (Cow::Owned(latin1(bytes)), true),
+            Err(_) => (Cow::Owned(decode_latin1(bytes)), true),
         }
     }
 }
 
 /// Decodes bytes as Latin-1.
-pub fn latin1(bytes: &[u8]) -> String {
+pub fn decode_latin1(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| char::from(*byte)).collect()
 }
 

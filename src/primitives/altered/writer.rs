@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::name::{escape_units, strip_quotes, utf16_units};
-use super::{Alteration, Changes, Pointer, Source, Step, json};
+use super::{Alteration, Changes, Pointer, Source, Step, to_json_string};
 use crate::bounds::JSON_DEPTH_MAX;
 
 /// Writes JSON values without the white space outside of strings. Number literals, escapes and the order of fields are
@@ -26,7 +26,7 @@ pub(super) struct Writer<'a> {
 pub(super) struct Key<'a> {
     /// The decoded name.
     pub text: Cow<'a, str>,
-    /// The name's lexeme, if it can be written unchanged.
+    /// The name's original JSON string literal, if it can be written unchanged.
     lexeme: Option<Cow<'a, str>>,
     is_latin1: bool,
     is_escaped: bool,
@@ -59,7 +59,7 @@ pub(super) struct Names<'a>(BTreeMap<Cow<'a, str>, u64>);
 impl<'a> Names<'a> {
     /// Registers a unique field name, and returns it: `name` itself or, if that is taken, `name` with a number
     /// appended.
-    fn add(&mut self, name: Cow<'a, str>) -> Cow<'a, str> {
+    fn insert_unique(&mut self, name: Cow<'a, str>) -> Cow<'a, str> {
         let Some(count) = self.0.get(&name) else {
             self.0.insert(name.clone(), 1);
             return name;
@@ -92,11 +92,11 @@ impl<'a> Writer<'a> {
         names: &mut Names<'a>,
         above: Option<&Pointer<'_>>,
     ) -> Cow<'a, str> {
-        let name = names.add(key.text.clone());
+        let name = names.insert_unique(key.text.clone());
         let is_renamed = name != key.text;
         match key.lexeme.filter(|_| !is_renamed) {
             Some(lexeme) => self.out.extend_from_slice(lexeme.as_bytes()),
-            None => self.out.extend_from_slice(json(&name).as_bytes()),
+            None => self.out.extend_from_slice(to_json_string(&name).as_bytes()),
         }
         self.out.push(b':');
         let pointer = Pointer::field(above, &name);
@@ -124,7 +124,7 @@ impl<'a> Writer<'a> {
             b'{' | b'[' if pointer.depth == JSON_DEPTH_MAX => {
                 let end = value_end(text, at);
                 let (value, is_latin1) = self.source.decode(at..end);
-                self.out.extend_from_slice(json(&compact(&value)).as_bytes());
+                self.out.extend_from_slice(to_json_string(&compact(&value)).as_bytes());
                 if is_latin1 {
                     self.changes.add(pointer, Alteration::Latin1, None);
                 }
@@ -186,7 +186,7 @@ impl<'a> Writer<'a> {
         if is_latin1 || has_surrogates {
             let (text, is_escaped) = escape_units(&utf16_units(&lexeme), true);
             if is_latin1 || is_escaped {
-                self.out.extend_from_slice(json(&text).as_bytes());
+                self.out.extend_from_slice(to_json_string(&text).as_bytes());
                 for (is_changed, how) in
                     [(is_latin1, Alteration::Latin1), (is_escaped, Alteration::Escaped)]
                 {

@@ -19,10 +19,10 @@ use crate::limit::Limit;
 
 pub use tree::{Entry, PolicyMatch, Tree};
 
-/// The identifier that is used if the type fixes all values.
+/// The identifier under which Envoy descriptors are counted if their policy has a single count for all of them.
 pub const SHARED_IDENTIFIER: &str = "all";
 
-/// The type of a policy for descriptors.
+/// The `type` of a policy for Envoy descriptors: a domain, followed by keys with optional values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DescriptorType(String);
 
@@ -69,14 +69,14 @@ pub fn check_type(type_: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Whether a type requires a value or a pattern of one of its keys.
-pub fn has_value(type_: &str) -> bool {
+/// Returns true if a policy type requires a specific value or pattern for any descriptor key, as in `domain/key=value`.
+pub fn constrains_values(type_: &str) -> bool {
     type_.split('/').skip(1).any(|key| key.contains('='))
 }
 
-/// Returns the identifier under which a descriptor is counted. `values` are its values for the keys that the policy's
-/// type does not fix. A single value is not escaped; several are escaped and joined by `/`.
-pub fn identifier(values: &[&[u8]]) -> String {
+/// Returns the identifier under which an Envoy descriptor is counted. `values` are the descriptor's values that the
+/// policy counts separately. A single value is not escaped; several are escaped and joined by `/`.
+pub fn to_identifier(values: &[&[u8]]) -> String {
     match values {
         [] => SHARED_IDENTIFIER.to_owned(),
         [value] => name_or_hash(value),
@@ -138,7 +138,7 @@ impl Unit {
     }
 
     /// Returns a limit of `requests` per unit.
-    pub fn limit(self, requests: u64) -> Limit {
+    pub fn to_limit(self, requests: u64) -> Limit {
         match self.period() {
             Some(period) => Limit { period: Some(period), ..Limit::new(requests, 0) },
             None => Limit::new(requests, self.window_ms()),
@@ -208,7 +208,7 @@ mod tests {
     fn a_unit_is_found_by_its_number_its_name_and_its_limit() {
         for unit in Unit::ALL {
             assert_eq!(Unit::from_number(unit as i32), Some(unit));
-            assert_eq!(Unit::from_limit(&unit.limit(7)), Some(unit));
+            assert_eq!(Unit::from_limit(&unit.to_limit(7)), Some(unit));
         }
         assert_eq!(Unit::from_name("MINUTE"), Some(Unit::Minute));
         assert_eq!((Unit::from_name("unknown"), Unit::from_number(0)), (None, None));
@@ -227,8 +227,8 @@ mod tests {
 
     #[test]
     fn any_bytes_have_an_identifier_of_their_own() {
-        assert_eq!(identifier(&[b"/health"]), "/health");
-        assert_eq!(identifier(&[b"/health", "zoë".as_bytes()]), "%2Fhealth/zoë");
+        assert_eq!(to_identifier(&[b"/health"]), "/health");
+        assert_eq!(to_identifier(&[b"/health", "zoë".as_bytes()]), "%2Fhealth/zoë");
         let (long, longer) = ([b'x'; 600], [b'x'; 601]);
         let values: [&[u8]; 12] = [
             b"", b"a", b"a/", b"/a", b"%2Fa", b"%", b"\t", b"\xfe", b"\xff", b"%FF", &long, &longer,
@@ -236,8 +236,8 @@ mod tests {
         let mut seen = std::collections::BTreeSet::new();
         for first in values {
             assert_eq!(unescape(&escape(first)), first);
-            let pairs = values.map(|second| (2, identifier(&[first, second])));
-            for (count, one) in pairs.into_iter().chain([(1, identifier(&[first]))]) {
+            let pairs = values.map(|second| (2, to_identifier(&[first, second])));
+            for (count, one) in pairs.into_iter().chain([(1, to_identifier(&[first]))]) {
                 assert_eq!(Name::check(&one), Ok(()), "{one}");
                 assert!(seen.insert((count, one.clone())), "{one}");
             }

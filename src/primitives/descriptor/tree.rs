@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use memchr::memmem;
 
-use super::{SHARED_IDENTIFIER, identifier, unescape};
+use super::{SHARED_IDENTIFIER, to_identifier, unescape};
 
-/// A key and its value.
+/// One entry of an Envoy descriptor: a key and its value.
 pub type Entry<'a> = (&'a [u8], &'a [u8]);
 
-/// A tree of policy types, for matching descriptors.
+/// A tree of policy types, which finds the policies that apply to an Envoy descriptor.
 #[derive(Debug)]
 pub struct Tree {
     domains: BTreeMap<Vec<u8>, Node>,
@@ -34,15 +34,15 @@ struct Node {
     keys: BTreeMap<Vec<u8>, Branches>,
 }
 
-/// The nodes for the values of one key.
+/// The child nodes for one descriptor key, by the value that they require.
 #[derive(Debug, Default)]
 struct Branches {
     exact: BTreeMap<Vec<u8>, Node>,
-    /// In the order in which they are tried; [`Value::Any`] is the last.
+    /// The children for patterns and for any value, in the order in which they are tried. [`Value::Any`] comes last.
     others: Vec<(Value, Node)>,
 }
 
-/// What a type requires of a key's value.
+/// The condition that a policy type places on the value of a descriptor key.
 #[derive(Debug, PartialEq, Eq)]
 enum Value {
     Exact(Vec<u8>),
@@ -59,7 +59,7 @@ impl Tree {
     pub fn new(types: impl IntoIterator<Item = String>) -> Self {
         let mut domains = BTreeMap::<_, Node>::new();
         for type_ in types {
-            let (domain, steps) = parse(&type_);
+            let (domain, steps) = parse_policy_type(&type_);
             if !steps.is_empty() {
                 let top = domains.entry(domain).or_default();
                 let node =
@@ -70,8 +70,9 @@ impl Tree {
         Self { domains }
     }
 
-    /// Returns the policies that apply to a descriptor: at most one, except for Kuadrant. Kuadrant puts the entries of
-    /// all its limits in one descriptor, so every policy whose keys and values appear in it applies, in any order.
+    /// Returns the policies that apply to an Envoy descriptor: normally at most one. The Kuadrant gateway combines the
+    /// entries for all its limits in one descriptor. For such a descriptor, returns every policy whose keys and values
+    /// appear in it, in any order.
     pub fn find(&self, domain: &[u8], entries: &[Entry]) -> Vec<PolicyMatch<'_>> {
         let Some(top) = self.domains.get(domain) else { return Vec::new() };
         if !entries.iter().any(is_kuadrant_marker) {
@@ -82,12 +83,13 @@ impl Tree {
         found
     }
 
-    /// Checks that some descriptor would be counted under this type and identifier. A type without keys always passes.
+    /// Checks that an Envoy descriptor exists that would be counted under this policy type and identifier. A type
+    /// without descriptor keys always passes.
     ///
     /// # Errors
     /// A message that explains why no descriptor matches.
     pub fn check_identifier(&self, type_: &str, identifier: &str) -> Result<(), String> {
-        let (domain, steps) = parse(type_);
+        let (domain, steps) = parse_policy_type(type_);
         let count = steps.iter().filter(|(_, value)| value.is_variable()).count();
         let is_hash = identifier.len() == 64 && hex::decode(identifier).is_ok();
         let open = match count {
@@ -101,7 +103,7 @@ impl Tree {
             1 => vec![identifier.as_bytes().to_vec()],
             _ => identifier.split('/').map(unescape).collect(),
         };
-        let spelt = super::identifier(&open.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        let spelt = super::to_identifier(&open.iter().map(Vec::as_slice).collect::<Vec<_>>());
         if open.len() != count || spelt != identifier {
             return Err(format!(
                 "expected {count} values separated by /, with /, = and % escaped as %2F, %3D and %25"
@@ -144,7 +146,7 @@ impl Node {
     fn match_path(&self, entries: &[Entry]) -> Option<PolicyMatch<'_>> {
         let (mut node, mut open) = (self, Vec::new());
         for (key, value) in entries {
-            let (is_open, next) = node.keys.get(*key)?.matching(value).next()?;
+            let (is_open, next) = node.keys.get(*key)?.matching_nodes(value).next()?;
             open.extend(is_open.then_some(*value));
             node = next;
         }
@@ -155,29 +157,30 @@ impl Node {
     fn collect_matches<'a>(
         &'a self,
         entries: &BTreeMap<&[u8], &[u8]>,
-        open: &[&[u8]],
+        variable_values: &[&[u8]],
         found: &mut Vec<PolicyMatch<'a>>,
     ) {
-        found.extend(self.to_match(open));
+        found.extend(self.to_match(variable_values));
         for (key, branches) in &self.keys {
             let Some(value) = entries.get(&key[..]) else { continue };
-            for (is_open, node) in branches.matching(value) {
-                let open: Vec<_> = open.iter().copied().chain(is_open.then_some(*value)).collect();
-                node.collect_matches(entries, &open, found);
+            for (is_open, node) in branches.matching_nodes(value) {
+                let variable_values: Vec<_> =
+                    variable_values.iter().copied().chain(is_open.then_some(*value)).collect();
+                node.collect_matches(entries, &variable_values, found);
             }
         }
     }
 
-    fn to_match(&self, open: &[&[u8]]) -> Option<PolicyMatch<'_>> {
+    fn to_match(&self, variable_values: &[&[u8]]) -> Option<PolicyMatch<'_>> {
         let type_ = self.type_.as_ref()?;
-        Some(PolicyMatch { type_, identifier: identifier(open) })
+        Some(PolicyMatch { type_, identifier: to_identifier(variable_values) })
     }
 }
 
 impl Branches {
     /// Returns the nodes that match `value`, most specific first. The flag is true if the value becomes part of the
     /// identifier.
-    fn matching(&self, value: &[u8]) -> impl Iterator<Item = (bool, &Node)> {
+    fn matching_nodes(&self, value: &[u8]) -> impl Iterator<Item = (bool, &Node)> {
         let others = self.others.iter().filter(move |(required, _)| required.matches(value));
         let others = others.map(|(required, node)| (required.is_variable(), node));
         self.exact.get(value).map(|node| (false, node)).into_iter().chain(others)
@@ -185,7 +188,7 @@ impl Branches {
 }
 
 impl Value {
-    /// Whether the value is a part of the identifier.
+    /// Returns true if each matching value is counted separately, and so becomes part of the identifier.
     fn is_variable(&self) -> bool {
         matches!(self, Self::Any | Self::Pattern { is_shared: false, .. })
     }
@@ -209,7 +212,7 @@ impl Value {
 }
 
 /// Parses a type into its domain, and its keys with their value requirements.
-fn parse(type_: &str) -> (Vec<u8>, Vec<(Vec<u8>, Value)>) {
+fn parse_policy_type(type_: &str) -> (Vec<u8>, Vec<(Vec<u8>, Value)>) {
     let mut segments = type_.split('/');
     let domain = unescape(segments.next().unwrap_or_default());
     let steps = segments.map(|segment| {
@@ -227,7 +230,8 @@ fn parse(type_: &str) -> (Vec<u8>, Vec<(Vec<u8>, Value)>) {
     (domain, steps.collect())
 }
 
-/// Returns true for an entry by which Kuadrant marks an applicable limit, such as `limit.per_user__5f1c=1`.
+/// Returns true for a descriptor entry that the Kuadrant gateway adds to mark which of its limits applies, such as
+/// `limit.per_user__5f1c=1`.
 fn is_kuadrant_marker((key, value): &Entry) -> bool {
     *value == b"1" && (key.starts_with(b"limit.") || key.starts_with(b"tokenlimit."))
 }
@@ -339,7 +343,7 @@ mod tests {
     #[test]
     fn an_identifier_that_no_descriptor_has_is_found_out() {
         let tree = tree(&["d/ip", "d/ip=1", "d/path=%2Fa*", "d/path==%2Fb*/user", "d/path/user"]);
-        let hash = identifier(&[b""]);
+        let hash = to_identifier(&[b""]);
         for (type_, identifier, why) in [
             ("plain", "any/thing", None),
             ("d/ip", "/health", None),

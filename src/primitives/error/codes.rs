@@ -193,7 +193,10 @@ mod tests {
     fn codes_are_sorted_and_unique_and_survive_encoding() {
         assert!(Code::ALL.is_sorted_by_key(|code| (code.status(), code.as_str())));
         for code in Code::ALL {
-            assert_eq!(codec::decode_as::<Code>(1, &codec::encode_as(1, code)).unwrap(), *code);
+            assert_eq!(
+                codec::decode_versioned::<Code>(1, &codec::encode_versioned(1, code)).unwrap(),
+                *code
+            );
         }
     }
 }

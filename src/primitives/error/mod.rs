@@ -54,9 +54,9 @@ impl Error {
         Code::UnknownOutcome.into()
     }
 
-    /// Converts a failure to read this node's state. Corruption becomes [`Code::NoLeader`], because another node can
+    /// Converts a failure to read this node's database. Corruption becomes [`Code::NoLeader`], because another node can
     /// serve the request. Every other failure becomes [`Code::Internal`].
-    pub fn unreadable(error: std::io::Error) -> Self {
+    pub fn read_failed(error: std::io::Error) -> Self {
         match Corruption::from_io(&error) {
             Some(corruption) => Self::unavailable(IntegrityFault::from(corruption).describe()),
             None => Self::internal(format!("cannot read the state: {error}")),

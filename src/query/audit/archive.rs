@@ -10,7 +10,7 @@ use tallykeep_machine::{Cutoffs, ObjectRef, Settings, Shard, Table, View, parse_
 
 use super::ledger::ledger_events;
 use super::shards::load_shard;
-use super::span::{SequenceRange, missing_entry};
+use super::span::{SequenceRange, missing_entry_error};
 use crate::bounds::DAY_OVER_MS;
 use crate::{Filter, Scope, Snapshot, inconsistent};
 
@@ -21,7 +21,7 @@ pub struct ArchiveTask {
     pub object: ObjectRef,
     /// The log's shard.
     pub shard: Shard,
-    /// The time of the shard's alarm, in ms since the Unix epoch.
+    /// The time under which the shard is listed in the expiry index (the alarm table), in ms since the Unix epoch.
     pub alarm_ms: u64,
     /// The sequence number of the first entry to archive, if any are due.
     pub write_from: Option<u64>,
@@ -30,14 +30,14 @@ pub struct ArchiveTask {
 }
 
 impl ArchiveTask {
-    /// Returns the position at which a sweep resumes after this log.
-    pub fn position(&self) -> Vec<u8> {
+    /// Returns this log's key in the expiry index. The archiver resumes its sweep over all logs after this key.
+    pub fn sweep_key(&self) -> Vec<u8> {
         keys::shard_alarm(self.alarm_ms, &keys::object(&self.object))
     }
 }
 
-/// Returns the tasks for the next `limit` logs after a [position](ArchiveTask::position), oldest first, excluding the
-/// ledger. `now_ms` is the current time, in ms since the Unix epoch.
+/// Returns the archiver's tasks for the next `limit` logs after the key `after` (see [`ArchiveTask::sweep_key`]),
+/// oldest first, excluding the ledger. `now_ms` is the time on the cluster's clock, in ms since the Unix epoch.
 ///
 /// # Errors
 /// If the state cannot be read.
@@ -50,7 +50,7 @@ pub fn archive_tasks(
     cutoffs: Cutoffs,
 ) -> io::Result<Vec<ArchiveTask>> {
     let (archive, holds) = (ArchiveRecord::load(registers)?, legal_hold::list(registers)?);
-    let (first, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX);
+    let (first, to) = keys::alarm_range(Alarm::Shard, 0, u64::MAX);
     let from = after.map_or(first, |after| [after, &[0]].concat());
     let alarms = snapshot.scan(Table::Alarm, &from, &to, limit)?;
     let tasks = alarms.iter().map(|(alarm, _)| {
@@ -58,18 +58,19 @@ pub fn archive_tasks(
         let cutoff_ms =
             cutoffs.for_namespace(object.namespace).filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
         let cutoff_ms = cutoff_ms.filter(|_| !legal_hold::covers_shard(&holds, &shard));
-        let until = cutoff_ms.map(|cutoff_ms| due_end(snapshot, &shard, now_ms, cutoff_ms));
+        let until = cutoff_ms.map(|cutoff_ms| expirable_until(snapshot, &shard, now_ms, cutoff_ms));
         let expire_until = until.transpose()?.filter(|until| *until > shard.first_sequence);
-        let first = archive.first_unarchived(&shard);
-        let is_written =
-            expire_until > Some(first) || has_other_day(snapshot, &shard, first, now_ms)?;
+        let first = archive.first_unarchived_sequence(&shard);
+        let is_written = expire_until > Some(first)
+            || has_entries_not_from_today(snapshot, &shard, first, now_ms)?;
         let write_from = is_written.then_some(first);
         Ok(ArchiveTask { object, shard, alarm_ms, write_from, expire_until })
     });
     tasks.collect()
 }
 
-/// Resolves the key of a shard's alarm to its time (ms since the Unix epoch), its object and its shard.
+/// Decodes a key of the expiry index (the alarm table). Returns the key's time in ms since the Unix epoch, and the
+/// object and shard that it refers to.
 pub(crate) fn resolve_alarm(
     snapshot: &dyn Snapshot,
     alarm: &[u8],
@@ -81,9 +82,14 @@ pub(crate) fn resolve_alarm(
     Ok((alarm_ms, object, shard))
 }
 
-/// Returns the sequence number up to which entries can expire next: all entries, or those that are due in the first
-/// run.
-fn due_end(snapshot: &dyn Snapshot, shard: &Shard, now_ms: u64, cutoff_ms: u64) -> io::Result<u64> {
+/// Returns the sequence number before which entries can expire now. Unless all entries are old enough, only the shard's
+/// first run (entries in timestamp order) is considered.
+fn expirable_until(
+    snapshot: &dyn Snapshot,
+    shard: &Shard,
+    now_ms: u64,
+    cutoff_ms: u64,
+) -> io::Result<u64> {
     let runs = audit::run_cutoffs(shard, now_ms, cutoff_ms);
     if runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms) {
         return Ok(shard.next_sequence);
@@ -95,13 +101,18 @@ fn due_end(snapshot: &dyn Snapshot, shard: &Shard, now_ms: u64, cutoff_ms: u64) 
 
 /// Returns true if an entry from `first` onward is dated on a past day, or on a future day because the clock was ahead.
 /// The log's name does not show this, because a client can write to any day's log by name.
-fn has_other_day(view: &dyn View, shard: &Shard, first: u64, now_ms: u64) -> io::Result<bool> {
+fn has_entries_not_from_today(
+    view: &dyn View,
+    shard: &Shard,
+    first: u64,
+    now_ms: u64,
+) -> io::Result<bool> {
     if first >= shard.next_sequence {
         return Ok(false);
     }
     let row = view.get(Table::Entry, &keys::entry(shard.number, first))?;
-    let row = row.ok_or_else(|| missing_entry(shard.number, SequenceRange::single(first)))?;
-    let later_runs = shard.runs().filter(|run| run.first_sequence > first);
+    let row = row.ok_or_else(|| missing_entry_error(shard.number, SequenceRange::single(first)))?;
+    let later_runs = shard.sorted_runs().filter(|run| run.first_sequence > first);
     let at_ms = later_runs.map(|run| run.first_ms).fold(EntryRecord::decode(&row)?.at_ms, u64::min);
     // An entry can still be logged to the day before, if the next leader's clock is behind.
     let is_past = utc_day(at_ms) < utc_day(now_ms.saturating_sub(DAY_OVER_MS));
@@ -113,15 +124,15 @@ fn has_other_day(view: &dyn View, shard: &Shard, first: u64, now_ms: u64) -> io:
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn is_archive_erasing(view: &dyn View) -> io::Result<bool> {
+pub fn has_pending_archive_erasure(view: &dyn View) -> io::Result<bool> {
     let erased = ArchiveRecord::load(view)?.erased;
     Ok(Settings::load(view)?.archive.is_some()
         && !ledger_events(view, tallykeep_tlog::REDACTED, erased, 1)?.is_empty())
 }
 
-/// Returns an upper bound on the time of the last entry that expired into the archive, in ms since the Unix epoch, if
-/// the query's time range may include such entries. The bound is tracked per namespace, not per log. `view` must
-/// include registers, and be at least as new as the data that the query read.
+/// If the query's time range may include entries that now exist only in the archive, returns an upper bound on their
+/// timestamps, in ms since the Unix epoch. The bound is tracked per namespace, not per log. `view` must be the live
+/// state, which is at least as new as the data that the query read.
 ///
 /// # Errors
 /// If the state cannot be read.
@@ -152,7 +163,8 @@ mod tests {
         let mut log = Log::default();
         log.append(30, 30 * DAY_MS, [Some("t"), Some("a"), None, None]);
         let shard = log.shard(30).unwrap();
-        let is_written = |day| has_other_day(&log.rows, &shard, 0, day * DAY_MS + DAY_MS / 2);
+        let is_written =
+            |day| has_entries_not_from_today(&log.rows, &shard, 0, day * DAY_MS + DAY_MS / 2);
         assert_eq!([2, 30, 31].map(|day| is_written(day).unwrap()), [true, false, true]);
     }
 }

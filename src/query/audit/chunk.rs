@@ -13,8 +13,8 @@ use crate::{Order, inconsistent};
 /// An entry's sequence number and its row's value.
 pub(crate) type EntryRow = (u64, Bytes);
 
-/// A size-bounded buffer of entry rows, which are added in key order. It keeps the first rows (in descending order, the
-/// last): at least one, and more up to [`READ_BYTES_MAX`].
+/// A buffer of entry rows, which are added in key order. It keeps as many rows as fit into [`READ_BYTES_MAX`], and at
+/// least one. An ascending query keeps the first rows, and a descending query the last.
 pub(crate) struct Chunk {
     order: Order,
     /// The sequence number and the length of each row.
@@ -35,7 +35,7 @@ impl Chunk {
 
     /// Adds the next row. Returns whether the chunk needs more rows.
     pub fn add(&mut self, key: &[u8], value: &[u8]) -> bool {
-        let Some(sequence) = keys::sequence(key) else {
+        let Some(sequence) = keys::parse_sequence(key) else {
             self.is_corrupt = true;
             return false;
         };

@@ -50,12 +50,12 @@ impl GroupBy {
     }
 
     /// Returns the value by which an entry is grouped, and adds the cost of parsing to `rows_read`.
-    fn value(&self, entry: &Match, rows_read: &mut usize) -> io::Result<Option<Scalar>> {
+    fn extract_value(&self, entry: &Match, rows_read: &mut usize) -> io::Result<Option<Scalar>> {
         let fields = EntryFields::parse(&entry.text)?;
         match self {
             // A JSON field that is not indexed does not count as that field: see `Field::Tenant`.
             Self::Field(field) if entry.terms[*field as usize].is_none() => Ok(None),
-            Self::Field(field) => Ok(fields.get(*field).map(Scalar::string)),
+            Self::Field(field) => Ok(fields.get(*field).map(Scalar::from_string)),
             Self::Details(path) => {
                 *rows_read += parsing_cost(&entry.text) * path.depth();
                 path.find(fields.details)
@@ -99,7 +99,7 @@ pub struct Counts {
     pub cursor: Option<String>,
 }
 
-/// The limits of one page, which ends with the entry or chunk that reaches one of them.
+/// The size limits of one page of counts. The page ends as soon as any limit is reached.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
     pub groups: usize,
@@ -125,7 +125,7 @@ pub fn count(
     count_with_budget(snapshot, scope, filter, grouping, cursor, budget)
 }
 
-/// Like [`count`], with a custom budget.
+/// Counts matching entries like [`count`], but ends the page at the limits in `budget`.
 pub(crate) fn count_with_budget(
     snapshot: &dyn Snapshot,
     scope: &Scope,
@@ -153,7 +153,8 @@ struct Counter<'a> {
 }
 
 impl Counter<'_> {
-    /// Counts without reading the entries.
+    /// Counts the matching entries from their sequence numbers alone, without reading them. Returns where the next page
+    /// starts.
     fn count_sequence_numbers(&mut self, snapshot: &dyn Snapshot) -> io::Result<Option<Position>> {
         let interval_ms = self.grouping.interval_ms;
         while let Some((time_ms, count)) = self.walk.next_count(snapshot, interval_ms)? {
@@ -178,7 +179,7 @@ impl Counter<'_> {
                 }
                 rows_read += parsing_cost(&found.text);
                 let value = match &self.grouping.by {
-                    Some(by) => by.value(&found, &mut rows_read)?,
+                    Some(by) => by.extract_value(&found, &mut rows_read)?,
                     None => None,
                 };
                 let group = Group { time_ms: self.grouping.interval_start_ms(found.at_ms), value };

@@ -62,7 +62,7 @@ impl Csv {
     ///
     /// # Errors
     /// If a body is not an entry's JSON object.
-    pub fn rows<B: AsRef<[u8]>>(self, bodies: &[B]) -> io::Result<Vec<u8>> {
+    pub fn format_rows<B: AsRef<[u8]>>(self, bodies: &[B]) -> io::Result<Vec<u8>> {
         let mut cells = WriterBuilder::new()
             .quote_style(QuoteStyle::Necessary)
             .terminator(Terminator::CRLF)
@@ -77,7 +77,7 @@ impl Csv {
                 .ok_or_else(|| io::Error::other("an entry's timestamp is out of range"))?
                 .to_rfc3339_opts(SecondsFormat::Millis, true);
             let texts = [&entry.type_, &entry.action, &entry.user_id, &entry.ip]
-                .map(|text| self.cell(text.as_ref().map_or("", |text| &text.0)));
+                .map(|text| self.escape_cell(text.as_ref().map_or("", |text| &text.0)));
             let texts = texts.iter().map(|text| text.as_bytes());
             cells.write_record([entry.id.as_bytes(), time.as_bytes()].into_iter().chain(texts))?;
             cells.flush()?;
@@ -85,7 +85,7 @@ impl Csv {
             rows.extend_from_slice(row.strip_suffix(ROW_END).unwrap_or(row));
             written = cells.get_ref().len();
             // `details` is always in quotes, as in the guide; the writer has one style for all.
-            let other = other_fields(body.as_ref())?;
+            let other = extra_fields_json(body.as_ref())?;
             for json in [entry.details.map(RawValue::get), other.as_deref()] {
                 rows.push(b',');
                 if let Some(json) = json {
@@ -99,14 +99,14 @@ impl Csv {
         Ok(rows)
     }
 
-    fn cell(self, text: &str) -> Cow<'_, str> {
+    fn escape_cell(self, text: &str) -> Cow<'_, str> {
         if self.escape { spreadsheet::escape(text) } else { Cow::Borrowed(text) }
     }
 }
 
 /// Returns a JSON object of the fields that have no column, or whose empty cell would look like a missing field.
 /// Returns `None` if there are no such fields.
-fn other_fields(body: &[u8]) -> io::Result<Option<String>> {
+fn extra_fields_json(body: &[u8]) -> io::Result<Option<String>> {
     let source = Source::new(body);
     let mut other = Vec::new();
     for (name, value) in source.fields()? {
@@ -142,7 +142,7 @@ mod tests {
             r#"{"id":"abd","timestamp":1634558400007,"type":"a,b","action":"say \"hi\"","ip":"","details":{},"more":1.0}"#,
             r#"{"id":"abe","timestamp":0,"type":"=1+1","action":"'@x","userId":"'fine","details":{}}"#,
         ];
-        let rows = String::from_utf8(csv.rows(&bodies).unwrap()).unwrap();
+        let rows = String::from_utf8(csv.format_rows(&bodies).unwrap()).unwrap();
         assert_eq!(
             rows,
             "abc,2021-10-18T12:00:00.000Z,wix_request,api_call,user-123,192.168.1.1,\
@@ -151,13 +151,13 @@ mod tests {
              abe,1970-01-01T00:00:00.000Z,'=1+1,''@x,'fine,,\"{}\",\r\n"
         );
         assert_eq!(csv.header(), b"id,timestamp,type,action,userId,ip,details,other\r\n");
-        let plain = String::from_utf8(Csv::new(false).rows(&bodies[2..]).unwrap()).unwrap();
+        let plain = String::from_utf8(Csv::new(false).format_rows(&bodies[2..]).unwrap()).unwrap();
         assert_eq!(plain, "abe,1970-01-01T00:00:00.000Z,=1+1,'@x,'fine,,\"{}\",\r\n");
     }
 
     #[test]
     fn a_body_that_is_no_entry_is_an_error() {
-        assert!(Csv::new(true).rows(&["{}"]).is_err());
+        assert!(Csv::new(true).format_rows(&["{}"]).is_err());
     }
 
     proptest! {
@@ -170,7 +170,7 @@ mod tests {
                 "id": "i", "timestamp": 1, "type": texts[0], "action": texts[1],
                 "userId": texts[2], "ip": texts[3], "details": {"a": texts[0]},
             });
-            let rows = Csv::new(escape).rows(&[body.to_string()]).unwrap();
+            let rows = Csv::new(escape).format_rows(&[body.to_string()]).unwrap();
             let read = cells(&rows);
             prop_assert_eq!(read.len(), 1);
             for (cell, text) in read[0][2..6].iter().zip(&texts) {

@@ -12,7 +12,7 @@ use super::details::Scalar;
 use super::filter::{Filter, Scope};
 use crate::opaque;
 
-/// A position between two entries, valid only for the same query.
+/// The position between two entries at which a query resumes. A cursor is valid only for the query that returned it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     /// The query's scope and filter: see [`fingerprint`].
@@ -28,7 +28,8 @@ pub(crate) struct Position {
     pub day: Option<u32>,
     /// The shard's number.
     pub shard: u64,
-    /// The boundary in the shard, as [`crate::Order::before`] returns it.
+    /// The sequence number at which reading resumes in the shard: at it in ascending order, below it in descending
+    /// order.
     pub boundary: u64,
 }
 
@@ -50,7 +51,7 @@ impl Cursor {
     /// # Errors
     /// `bad_cursor` if the text is not a cursor, or belongs to another query.
     pub fn parse(text: &str, scope: &Scope, filter: &Filter) -> Result<Self> {
-        Self::parse_for(text, scope, fingerprint(scope, filter, None))
+        Self::parse_matching(text, scope, fingerprint(scope, filter, None))
     }
 
     /// Parses a cursor from a page of the same count.
@@ -63,10 +64,10 @@ impl Cursor {
         filter: &Filter,
         grouping: &Grouping,
     ) -> Result<Self> {
-        Self::parse_for(text, scope, fingerprint(scope, filter, Some(grouping)))
+        Self::parse_matching(text, scope, fingerprint(scope, filter, Some(grouping)))
     }
 
-    fn parse_for(text: &str, scope: &Scope, query: [u8; 8]) -> Result<Self> {
+    fn parse_matching(text: &str, scope: &Scope, query: [u8; 8]) -> Result<Self> {
         let cursor = opaque::from_text::<Self>(text, CURSOR_CHARS_MAX)
             .ok_or_else(|| bad_cursor("invalid cursor: use one that this query returned"))?;
         let of_a_day = matches!(scope, Scope::Namespace(_));
@@ -99,8 +100,10 @@ fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [
             .map(|(path, all)| (path.as_str(), Vec::from_iter(all.iter().map(Scalar::as_json)))),
     );
     let times = (filter.start_ms, filter.end_ms, filter.order);
-    let bytes =
-        codec::encode_as(1, &(location, times, texts, details, grouping.map(Grouping::name)));
+    let bytes = codec::encode_versioned(
+        1,
+        &(location, times, texts, details, grouping.map(Grouping::name)),
+    );
     *Sha256::digest(bytes).first_chunk().expect("a digest has 32 bytes")
 }
 

@@ -78,7 +78,9 @@ impl Scalar {
         let json: Cow<'_, str> = match json.as_bytes().first()? {
             b'n' | b'[' | b'{' => return None,
             b'"' if json.contains('\\') => {
-                return serde_json::from_str::<String>(json).ok().map(|text| Self::string(&text));
+                return serde_json::from_str::<String>(json)
+                    .ok()
+                    .map(|text| Self::from_string(&text));
             }
             b'-' | b'0'..=b'9' if json.contains(['.', 'e', 'E']) => {
                 let number = json.parse::<f64>().ok().filter(|number| number.is_finite());
@@ -90,7 +92,7 @@ impl Scalar {
     }
 
     /// Creates a string scalar.
-    pub(crate) fn string(text: &str) -> Self {
+    pub(crate) fn from_string(text: &str) -> Self {
         Self(serde_json::Value::from(text).to_string())
     }
 

@@ -12,7 +12,7 @@ use super::archive::resolve_alarm;
 use super::span::SequenceRange;
 use crate::{Filter, Snapshot};
 
-/// Number of alarms read per scan.
+/// Number of rows of the expiry index (the alarm table) read per scan.
 const ALARMS_READ: usize = 256;
 
 /// Counts of the entries that are older than a retention.
@@ -45,14 +45,14 @@ pub fn preview_expiry(
     let mut all = ExpiryPreview { until_ms, ..ExpiryPreview::default() };
     // A tick that had to keep a shard has postponed its alarm by this interval.
     let last_ms = until_ms.saturating_add(HOLD_RECHECK_MS);
-    let (mut from, to) = keys::shard_alarms(false, last_ms);
+    let (mut from, to) = keys::shard_alarm_range(false, last_ms);
     loop {
         let alarms = snapshot.scan(Table::Alarm, &from, &to, ALARMS_READ)?;
         let Some((last, _)) = alarms.last() else { return Ok(all) };
         from = [last, &[0][..]].concat();
         for (alarm, _) in &alarms {
             let (_, _, shard) = resolve_alarm(snapshot, alarm)?;
-            if shard.runs().all(|run| run.first_ms > until_ms) {
+            if shard.sorted_runs().all(|run| run.first_ms > until_ms) {
                 continue;
             }
             let filter = Filter { end_ms: Some(until_ms), ..Filter::default() };
@@ -68,7 +68,7 @@ pub fn preview_expiry(
             all.entries += due;
             all.logs += 1;
             if settings.archive.is_none() {
-                let archived = archive.first_unarchived(&shard) - shard.first_sequence;
+                let archived = archive.first_unarchived_sequence(&shard) - shard.first_sequence;
                 all.unarchived += due.saturating_sub(archived);
             }
         }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::audit::feed::{Expiries, Extent, load_tip};
+use tallykeep_machine::audit::feed::{Expiries, Extent, load_last_extent};
 use tallykeep_machine::{
     NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, entry_id, keys, read,
 };
@@ -37,9 +37,10 @@ pub struct Cursor {
     feed: Feed,
     /// The next offset to read. All earlier entries were read, filtered out, or had expired before the reader started.
     position: u64,
-    /// The value of [`Expiries::count`] when the cursor was created.
+    /// The number of expiries in the feed ([`Expiries::count`]) when the cursor was created. Used to detect that unread
+    /// entries have expired since.
     expiries: u64,
-    /// The [`fingerprint`] at `position`.
+    /// A checksum of the entry just before `position`. Used to detect that the offset now refers to a different entry.
     fingerprint: Option<u32>,
 }
 
@@ -62,7 +63,7 @@ pub trait Sink {
     fn accepts_log(&self, log: &ObjectRef) -> bool;
 
     /// Receives an entry's JSON object. Returns false to end the page before this entry.
-    fn take(&mut self, log: &ObjectRef, text: Bytes) -> bool;
+    fn try_push(&mut self, log: &ObjectRef, text: Bytes) -> bool;
 }
 
 impl Cursor {
@@ -85,12 +86,12 @@ impl Cursor {
     ///
     /// # Errors
     /// If the view cannot be read or is corrupt.
-    pub fn is_behind(&self, view: &dyn View) -> io::Result<bool> {
-        Ok(self.position < end_offset(load_tip(view, self.feed.namespace)?))
+    pub fn has_unread_entries(&self, view: &dyn View) -> io::Result<bool> {
+        Ok(self.position < end_offset(load_last_extent(view, self.feed.namespace)?))
     }
 
     /// Checks that resuming `feed` at this cursor skips no entry in the filter's time range.
-    fn check(
+    fn check_resumable(
         &self,
         view: &dyn View,
         feed: Feed,
@@ -104,7 +105,7 @@ impl Cursor {
         // A cluster that restarts from a disk snapshot keeps its incarnation, and reassigns lost offsets to other
         // entries.
         let found = fingerprint(view, feed.namespace, tip, self.position);
-        let fingerprints = self.fingerprint.zip(found.map_err(Error::unreadable)?);
+        let fingerprints = self.fingerprint.zip(found.map_err(Error::read_failed)?);
         if self.feed.incarnation != feed.incarnation
             || self.position > end_offset(tip)
             || self.expiries > expiries.count()
@@ -114,7 +115,9 @@ impl Cursor {
                            again without it";
             return Err(Error::new(Code::ForeignCursor, message));
         }
-        if expiries.newest_ms(self.expiries, self.position) >= Some(filter.start_ms.unwrap_or(0)) {
+        if expiries.newest_expired_ms(self.expiries, self.position)
+            >= Some(filter.start_ms.unwrap_or(0))
+        {
             let message = "entries after the cursor have expired before they were read: start again without it";
             return Err(Error::new(Code::CursorExpired, message));
         }
@@ -148,7 +151,8 @@ fn fingerprint(
     Ok(Some(crc32fast::hash(&[entry_id(entry.body), &entry.at_ms.to_be_bytes()].concat())))
 }
 
-/// Returns the first `limit` extents that end after `offset`, excluding the tip.
+/// Returns the first `limit` extents that end after `offset`. The newest extent is stored separately, and is not
+/// included.
 fn extents_from(
     view: &dyn View,
     namespace: NamespaceId,
@@ -178,19 +182,20 @@ pub fn page(
     sink: &mut dyn Sink,
 ) -> Result<Cursor> {
     let namespace = feed.namespace;
-    let tip = load_tip(snapshot, namespace).map_err(Error::unreadable)?;
-    let expiries = Expiries::load(snapshot, namespace).map_err(Error::unreadable)?;
+    let tip = load_last_extent(snapshot, namespace).map_err(Error::read_failed)?;
+    let expiries = Expiries::load(snapshot, namespace).map_err(Error::read_failed)?;
     let position = match start {
         Start::Oldest => 0,
         Start::Now => end_offset(tip),
-        Start::At(cursor) => {
-            cursor.check(snapshot, feed, tip, &expiries, filter).map(|()| cursor.position)?
-        }
+        Start::At(cursor) => cursor
+            .check_resumable(snapshot, feed, tip, &expiries, filter)
+            .map(|()| cursor.position)?,
     };
     let ahead = VecDeque::new();
     let mut walk = Walk { snapshot, namespace, tip, filter, sink, ahead, rows_read: 0 };
-    let position = walk.read_from(position).map_err(Error::unreadable)?;
-    let fingerprint = fingerprint(snapshot, namespace, tip, position).map_err(Error::unreadable)?;
+    let position = walk.read_from(position).map_err(Error::read_failed)?;
+    let fingerprint =
+        fingerprint(snapshot, namespace, tip, position).map_err(Error::read_failed)?;
     Ok(Cursor { feed, position, expiries: expiries.count(), fingerprint })
 }
 
@@ -208,7 +213,7 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// Reads one page, starting at `position`. Returns the position at which the next page starts.
+    /// Reads one page, starting at the feed offset `position`. Returns the offset at which the next page starts.
     fn read_from(&mut self, mut position: u64) -> io::Result<u64> {
         for _ in 0..FEED_EXTENTS_MAX {
             if position == end_offset(self.tip) || self.rows_read >= QUERY_ROWS_MAX {
@@ -223,7 +228,7 @@ impl Walk<'_> {
         Ok(position)
     }
 
-    /// Reads the next extent. Returns the position after what was read, and whether the page ends.
+    /// Reads the next extent, starting at `offset`. Returns the next offset to read, and whether the page is complete.
     fn read_extent(&mut self, offset: u64) -> io::Result<(u64, bool)> {
         if self.ahead.is_empty() && self.tip.is_some_and(|tip| offset < tip.offset) {
             self.ahead = extents_from(self.snapshot, self.namespace, offset, READ_ROWS_FIRST)?;
@@ -259,7 +264,7 @@ impl Walk<'_> {
             let matches = reader.next(snapshot, filter, usize::MAX, &mut self.rows_read)?;
             let Some(matches) = matches else { return Ok(None) };
             for Match { sequence, text, .. } in matches {
-                if !self.sink.take(&log, text) {
+                if !self.sink.try_push(&log, text) {
                     return Ok(Some(sequence));
                 }
             }

@@ -39,7 +39,7 @@ impl Order {
     ///
     /// A boundary lies between two entries, and is represented by the higher sequence number in both orders. An
     /// ascending read resumes at this number, and a descending read resumes below it.
-    pub(crate) fn before(self, sequence: u64) -> u64 {
+    pub(crate) fn boundary_before(self, sequence: u64) -> u64 {
         match self {
             Order::Asc => sequence,
             Order::Desc => sequence.saturating_add(1),
@@ -47,7 +47,7 @@ impl Order {
     }
 
     /// Returns the boundary just after `sequence` when reading in this order.
-    pub(crate) fn after(self, sequence: u64) -> u64 {
+    pub(crate) fn boundary_after(self, sequence: u64) -> u64 {
         match self {
             Order::Asc => sequence.saturating_add(1),
             Order::Desc => sequence,
@@ -55,8 +55,8 @@ impl Order {
     }
 }
 
-/// Selects the entries that match every field that is set. Texts have the form that entries store, which may differ
-/// from what the client sent.
+/// Selects the entries that match every field that is set. Values are compared with the stored form of an entry, which
+/// may differ from what the client sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     /// Not before this time, in ms since the Unix epoch.
@@ -67,8 +67,8 @@ pub struct Filter {
     pub texts: BTreeMap<Field, BTreeSet<String>>,
     /// The accepted values at each path in `details`. An entry must match every path.
     pub details: BTreeMap<DetailsPath, BTreeSet<Scalar>>,
-    /// Whether the caller may see only the tenant in `texts`. If so, only the tenant index is used: with other indexes,
-    /// the entries of other tenants would affect where a page ends.
+    /// Whether the caller is restricted to the tenant that this filter selects. If so, only the tenant index is used,
+    /// because with other indexes the page boundaries would leak information about other tenants' entries.
     pub is_confined: bool,
     /// The order of the results.
     pub order: Order,
@@ -82,8 +82,8 @@ impl Filter {
         self
     }
 
-    /// Rejects a filter that cannot match any entry. The parsers of bodies and query strings bound its times and its
-    /// number of values.
+    /// Rejects a filter that cannot match any entry. The size of its times and the number of its values are checked
+    /// earlier, when the request is parsed.
     ///
     /// # Errors
     /// `invalid_field` for an empty `type` or `action`. `invalid_range` for a range of times that ends before it starts.
@@ -114,7 +114,8 @@ impl Filter {
         self.details.is_empty() && self.texts.keys().all(|field| self.uses_index(*field))
     }
 
-    /// Returns true if the run overlaps the filter's time range.
+    /// Returns true if the timestamps of `run` (consecutive entries in timestamp order) overlap the filter's time
+    /// range.
     pub(crate) fn overlaps(&self, run: &Run) -> bool {
         self.start_ms.is_none_or(|start| start <= run.last_ms)
             && self.end_ms.is_none_or(|end| end >= run.first_ms)
@@ -142,7 +143,7 @@ impl Filter {
     }
 
     /// Returns the extra cost of matching an entry against this filter, measured in rows.
-    pub(crate) fn cost(&self, body: &[u8]) -> usize {
+    pub(crate) fn matching_cost(&self, body: &[u8]) -> usize {
         let depths: usize = self.details.keys().map(DetailsPath::depth).sum();
         body.len() / PARSED_BYTES_PER_ROW + parsing_cost(body) * depths
     }
@@ -153,7 +154,7 @@ pub(crate) fn parsing_cost(body: &[u8]) -> usize {
     body.len().div_ceil(PARSED_BYTES_PER_ROW)
 }
 
-/// Returns the terms under which an entry must be indexed.
+/// Returns the index terms of an entry: the hashes of its field values under which it must be indexed.
 ///
 /// # Errors
 /// If the body is not that of an entry.

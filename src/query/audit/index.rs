@@ -10,7 +10,7 @@ use tallykeep_primitives::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 use super::span::SequenceRange;
 use crate::{Filter, Order, Snapshot, inconsistent, scan};
 
-/// Minimum number of index rows that a stream reads at once. Applies when most rows are skipped.
+/// Minimum number of index rows read at once for one index term. This size is used when the search skips most rows.
 const ROWS_MIN: usize = 8;
 
 /// Yields the sequence numbers in a shard that the indexes list for every field of a filter, under any accepted value.
@@ -23,10 +23,11 @@ pub(crate) struct Intersection {
     fields: Vec<Union>,
 }
 
-/// The sequence numbers under any of the terms of one field. A stream is removed at its end.
+/// The sequence numbers of the entries that have any of the accepted values of one field. There is one stream per
+/// value, which is removed once exhausted.
 struct Union(Vec<Stream>);
 
-/// The sequence numbers under one term.
+/// The sequence numbers that the index lists for one value of one field.
 struct Stream {
     field: Field,
     term: u64,
@@ -73,17 +74,17 @@ impl Intersection {
             let union = &mut self.fields[turn];
             let found = union.seek(snapshot, self.number, self.order, *span, rows_read)?;
             let Some(found) = found else {
-                span.finish(self.order);
+                span.skip_to_end(self.order);
                 break;
             };
             if candidate != Some(found) {
                 (candidate, agreeing) = (Some(found), 0);
-                span.resume(self.order, self.order.before(found));
+                span.resume(self.order, self.order.boundary_before(found));
             }
             agreeing += 1;
             if agreeing == self.fields.len() {
                 matches.push(found);
-                span.resume(self.order, self.order.after(found));
+                span.resume(self.order, self.order.boundary_after(found));
                 (candidate, agreeing) = (None, 0);
                 if matches.len() == limit {
                     break;
@@ -142,13 +143,13 @@ impl Stream {
             } else {
                 (self.rows * 2).min(READ_INDEX_ROWS_MAX)
             };
-            let (from, to) =
-                span.keys(|sequence| keys::index(number, self.field, self.term, sequence));
+            let (from, to) = span
+                .to_key_range(|sequence| keys::index_key(number, self.field, self.term, sequence));
             let rows = scan(snapshot, order, Table::Index, (&from, &to), self.rows)?;
             *rows_read += rows.len().max(1);
             for (key, _) in rows {
                 let sequence =
-                    keys::sequence(&key).ok_or_else(|| inconsistent("invalid index key"))?;
+                    keys::parse_sequence(&key).ok_or_else(|| inconsistent("invalid index key"))?;
                 self.ahead.push_back(sequence);
             }
         }

@@ -41,7 +41,7 @@ fn redactions_in(value: &[u8]) -> io::Result<Vec<Redaction>> {
 /// # Errors
 /// If the state cannot be read or is corrupt.
 pub fn redactions(snapshot: &dyn Snapshot, first: u64) -> io::Result<Vec<Redaction>> {
-    let (from, (_, to)) = (keys::entry(ledger::NUMBER, first), keys::entries(ledger::NUMBER));
+    let (from, (_, to)) = (keys::entry(ledger::NUMBER, first), keys::entry_range(ledger::NUMBER));
     let mut redactions = Vec::new();
     snapshot.visit_range(Table::Entry, (&from, &to), false, &mut |_, value| {
         redactions.push(redactions_in(value));
@@ -60,11 +60,12 @@ pub fn ledger_events(
     first: u64,
     limit: usize,
 ) -> io::Result<Vec<(u64, Event)>> {
-    let key = |sequence| keys::index(ledger::NUMBER, Field::Action, term_hash(action), sequence);
+    let key =
+        |sequence| keys::index_key(ledger::NUMBER, Field::Action, term_hash(action), sequence);
     let rows = view.scan(Table::Index, &key(first), &key(u64::MAX), limit)?;
     let events = rows.iter().map(|(key, _)| {
         let missing = || inconsistent("an indexed ledger event is missing");
-        let sequence = keys::sequence(key).ok_or_else(missing)?;
+        let sequence = keys::parse_sequence(key).ok_or_else(missing)?;
         let row = view.get(Table::Entry, &keys::entry(ledger::NUMBER, sequence))?;
         Ok((sequence, decode_event(&row.ok_or_else(missing)?)?.1))
     });
@@ -90,7 +91,8 @@ pub fn find_opened_logs(
     snapshot: &dyn Snapshot,
     shards: impl Iterator<Item = u64>,
 ) -> io::Result<Vec<OpenedLog>> {
-    let size = load_shard(snapshot, &ledger::object())?.map_or(0, |ledger| ledger.next_sequence);
+    let size =
+        load_shard(snapshot, &ledger::object_ref())?.map_or(0, |ledger| ledger.next_sequence);
     let find = |target: u64| {
         // Logs are numbered in the order of their events.
         let (mut low, mut high) = (0, size);
@@ -137,9 +139,9 @@ pub(crate) fn has_redaction(
 }
 
 /// Replays the whole ledger. Returns the resulting state, and a message for each invalid event.
-fn replay(snapshot: &dyn Snapshot) -> io::Result<(LedgerState, Vec<String>)> {
+fn replay_ledger(snapshot: &dyn Snapshot) -> io::Result<(LedgerState, Vec<String>)> {
     let (mut state, mut wrong, mut index) = (LedgerState::default(), Vec::new(), 0);
-    let (from, to) = keys::entries(ledger::NUMBER);
+    let (from, to) = keys::entry_range(ledger::NUMBER);
     snapshot.visit_range(Table::Entry, (&from, &to), false, &mut |_, value| {
         let event = decode_event(value).map_err(|error| error.to_string());
         let applied = event.and_then(|(at_ms, event)| state.apply(index, at_ms, &event));
@@ -151,18 +153,19 @@ fn replay(snapshot: &dyn Snapshot) -> io::Result<(LedgerState, Vec<String>)> {
 }
 
 /// Compares the audit shards with the ledger and the day index. Returns the log's title and a message for each
-/// alteration found. `now_ms` is the cluster's time, in ms since the Unix epoch.
+/// alteration found. `now_ms` is the time on the cluster's clock, in ms since the Unix epoch.
 ///
 /// # Errors
 /// If the state cannot be read. Corruption is returned as an alteration instead.
 pub fn find_alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(String, String)>> {
-    let (mut known, mut wrong) = replay(snapshot)?;
-    if load_shard(snapshot, &ledger::object())?.is_some_and(|ledger| ledger.first_sequence > 0) {
+    let (mut known, mut wrong) = replay_ledger(snapshot)?;
+    if load_shard(snapshot, &ledger::object_ref())?.is_some_and(|ledger| ledger.first_sequence > 0)
+    {
         wrong.push("events are marked as expired, but must never expire".to_owned());
     }
     let mut found: Vec<_> = wrong.into_iter().map(|what| ("ledger".to_owned(), what)).collect();
     // Each shard has an alarm.
-    let (from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
+    let (from, to) = keys::alarm_range(Alarm::Shard, 0, u64::MAX - 1);
     let mut objects = Vec::new();
     snapshot.visit_range(Table::Alarm, (&from, &to), true, &mut |alarm, _| {
         let object = keys::split_alarm(alarm).and_then(|(_, object)| keys::split_object(object));
@@ -216,12 +219,12 @@ fn check_shard(
     }
     if let Some(day) = day
         && (shard.day != Some(day)
-            || snapshot.get(Table::Day, &keys::day(object.namespace, day))?.as_deref()
+            || snapshot.get(Table::Day, &keys::day_key(object.namespace, day))?.as_deref()
                 != Some(&object.id.0[..]))
     {
         wrong.push("this log is missing from the day index, so queries miss it");
     }
-    let ends = shard.runs().flat_map(|run| {
+    let ends = shard.sorted_runs().flat_map(|run| {
         [(run.first_sequence, run.first_ms), (run.next_sequence.saturating_sub(1), run.last_ms)]
     });
     for (sequence, at_ms) in ends {
@@ -233,7 +236,7 @@ fn check_shard(
     if let Some(last) = shard.first_sequence.checked_sub(1) {
         let expired = read_leaves(snapshot, shard, last, 1)?;
         // An entry is not younger than the ones after it, whatever its time.
-        let next_ms = shard.runs().map(|run| run.first_ms).min().unwrap_or(u64::MAX);
+        let next_ms = shard.sorted_runs().map(|run| run.first_ms).min().unwrap_or(u64::MAX);
         let at_ms =
             expired.first().and_then(|leaf| leaf_time_ms(leaf)).map(|at_ms| at_ms.min(next_ms));
         let cutoff_ms = replayed.cutoff_ms(object.namespace == usage_log::NAMESPACE, now_ms);

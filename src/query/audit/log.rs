@@ -14,7 +14,7 @@ use crate::Filter;
 /// The namespace of all shards in memory.
 pub const NAMESPACE: NamespaceId = NamespaceId([9; 8]);
 
-/// The log, and whatever else a test puts into its tables.
+/// An in-memory audit log for tests, with any other rows that a test adds to its tables.
 #[derive(Debug, Default)]
 pub struct Log {
     /// The snapshot to read from.
@@ -38,11 +38,17 @@ impl Log {
     /// Appends an entry as the machine does, and returns its body.
     pub fn append(&mut self, day: u32, at_ms: u64, texts: Texts) -> Vec<u8> {
         let [type_, action, user_id, ip] = texts.map(|text| text.map(term_hash));
-        self.append_under(day, at_ms, texts, [type_, action, user_id, ip, None])
+        self.append_with_terms(day, at_ms, texts, [type_, action, user_id, ip, None])
     }
 
     /// Appends an entry that is indexed under the given terms.
-    pub fn append_under(&mut self, day: u32, at_ms: u64, texts: Texts, terms: Terms) -> Vec<u8> {
+    pub fn append_with_terms(
+        &mut self,
+        day: u32,
+        at_ms: u64,
+        texts: Texts,
+        terms: Terms,
+    ) -> Vec<u8> {
         self.entries += 1;
         let mut body = format!("{{\"id\":\"{}\",\"timestamp\":{at_ms}", self.entries);
         for (name, text) in ["type", "action", "userId", "ip"].iter().zip(texts) {
@@ -56,7 +62,7 @@ impl Log {
         let mut shard = self.shard(day).unwrap_or_else(|| {
             self.shards += 1;
             let id = Self::object(day).id.0.to_vec();
-            self.rows.put(Table::Day, keys::day(NAMESPACE, day), id);
+            self.rows.put(Table::Day, keys::day_key(NAMESPACE, day), id);
             Shard {
                 number: self.shards,
                 title: "a".to_owned(),
@@ -86,7 +92,11 @@ impl Log {
             sequence,
             tallykeep_tlog::leaf_hash(&entry.leaf()),
             |level, index, root| {
-                self.rows.put(Table::Tree, keys::tree(shard.number, level, index), root.to_vec());
+                self.rows.put(
+                    Table::Tree,
+                    keys::tree_node(shard.number, level, index),
+                    root.to_vec(),
+                );
             },
         );
         for key in keys::index_keys(shard.number, sequence, terms) {
@@ -94,7 +104,7 @@ impl Log {
         }
         shard.next_sequence += 1;
         shard.last_ms = at_ms;
-        self.put(day, shard);
+        self.put_shard(day, shard);
         body
     }
 
@@ -103,28 +113,28 @@ impl Log {
         let mut shard = self.shard(day).expect("the test has made this shard");
         for _ in 0..entries.min(shard.next_sequence - shard.first_sequence - 1) {
             let sequence = shard.first_sequence;
-            let (_, terms) = self.first(&shard);
+            let (_, terms) = self.first_entry(&shard);
             for key in keys::index_keys(shard.number, sequence, terms) {
                 self.rows.delete(Table::Index, &key);
             }
             let key = keys::entry(shard.number, sequence);
             let value = self.rows.get(Table::Entry, &key).unwrap().expect("an entry");
             let leaf = EntryRecord::decode(&value).unwrap().leaf();
-            self.rows.put(Table::Tree, keys::tree(shard.number, 0, sequence), leaf);
+            self.rows.put(Table::Tree, keys::tree_node(shard.number, 0, sequence), leaf);
             self.rows.delete(Table::Entry, &key);
             shard.first_sequence += 1;
         }
-        (shard.first_ms, _) = self.first(&shard);
-        self.put(day, shard);
+        (shard.first_ms, _) = self.first_entry(&shard);
+        self.put_shard(day, shard);
     }
 
     /// Removes a shard as a whole.
     pub fn remove(&mut self, day: u32) {
         let Some(shard) = self.shard(day) else { return };
-        self.rows.delete(Table::Day, &keys::day(NAMESPACE, day));
+        self.rows.delete(Table::Day, &keys::day_key(NAMESPACE, day));
         self.rows.delete(Table::Object, &keys::object(&Self::object(day)));
         // Both tables' keys begin with the shard's number.
-        let (from, to) = keys::entries(shard.number);
+        let (from, to) = keys::entry_range(shard.number);
         self.rows.delete_range(Table::Entry, &from, &to);
         self.rows.delete_range(Table::Index, &from, &to);
     }
@@ -146,13 +156,13 @@ impl Log {
     }
 
     /// Returns the entries that match a filter, in ascending order, by checking every entry.
-    pub fn brute_force(&self, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
+    pub fn filter_by_full_scan(&self, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
         let days = self.rows.table(Table::Day);
         let days = days.map(|(key, _)| u32::from_be_bytes(*key.last_chunk().unwrap()));
         let mut found = Vec::new();
         for day in days.filter(|of| day.is_none_or(|day| day == *of)) {
             let number = self.shard(day).unwrap().number;
-            let (from, to) = keys::entries(number);
+            let (from, to) = keys::entry_range(number);
             for (_, value) in self.rows.scan(Table::Entry, &from, &to, usize::MAX).unwrap() {
                 let entry = EntryRecord::decode(&value).unwrap();
                 let json: serde_json::Value = serde_json::from_slice(entry.body).unwrap();
@@ -182,14 +192,14 @@ impl Log {
     }
 
     /// The time and the terms of a shard's first entry.
-    fn first(&self, shard: &Shard) -> (u64, Terms) {
+    fn first_entry(&self, shard: &Shard) -> (u64, Terms) {
         let key = keys::entry(shard.number, shard.first_sequence);
         let value = self.rows.get(Table::Entry, &key).unwrap().expect("a shard has entries");
         let entry = EntryRecord::decode(&value).unwrap();
         (entry.at_ms, entry.terms)
     }
 
-    fn put(&mut self, day: u32, shard: Shard) {
+    fn put_shard(&mut self, day: u32, shard: Shard) {
         let state = ObjectState::Shard(shard);
         let record = ObjectRecord { name: None, created_ms: 0, state };
         self.rows.put(Table::Object, keys::object(&Self::object(day)), codec::encode(&record));

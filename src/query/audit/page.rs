@@ -54,7 +54,7 @@ pub fn page(
     page_with_budget(snapshot, scope, filter, limit, cursor, budget, try_reserve)
 }
 
-/// Like [`page`], with a custom budget.
+/// Returns one page of matching entries like [`page`], but ends the page at the limits in `budget`.
 pub(crate) fn page_with_budget(
     snapshot: &dyn Snapshot,
     scope: &Scope,

@@ -13,7 +13,7 @@ use tallykeep_primitives::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 
 use super::chunk::{Chunk, EntryRow};
 use super::index::Intersection;
-use super::span::{SequenceRange, missing_entry};
+use super::span::{SequenceRange, missing_entry_error};
 use crate::bounds::{READ_BYTES_MAX, READ_ROWS_MAX, SEARCH_ROWS};
 use crate::{Filter, Order, Snapshot};
 
@@ -27,7 +27,7 @@ pub struct Match {
     pub(crate) sequence: u64,
     /// The entry's time, in ms since the Unix epoch.
     pub(crate) at_ms: u64,
-    /// The terms under which the entry is indexed.
+    /// The hashes of the entry's field values, under which it is indexed.
     pub(crate) terms: Terms,
     /// The entry's JSON object.
     pub text: Bytes,
@@ -40,9 +40,10 @@ pub(crate) struct Reader {
     last_ms: u64,
     order: Order,
     span: SequenceRange,
-    /// The spans to read after `span`, in reverse order. Empty unless the clock was set back.
+    /// The ranges of sequence numbers to read after `span`, in reverse order. Empty unless the cluster's clock was set
+    /// back while the shard was written.
     later: Vec<SequenceRange>,
-    /// Present if the filter has texts.
+    /// The index search, if the filter restricts an indexed field.
     intersection: Option<Intersection>,
     /// Sequence numbers that the index search has returned but whose entries are not read yet, in the query's order.
     found: VecDeque<u64>,
@@ -78,12 +79,12 @@ impl Reader {
     /// Returns the boundary between the read and the unread entries.
     pub fn boundary(&self) -> u64 {
         match self.found.front() {
-            Some(next) => self.order.before(*next),
+            Some(next) => self.order.boundary_before(*next),
             None => self.span.boundary(self.order),
         }
     }
 
-    /// Continues from a boundary.
+    /// Resumes reading at a position that [`Self::boundary`] has returned.
     pub fn resume(&mut self, boundary: u64) {
         for span in self.later.iter_mut().chain([&mut self.span]) {
             span.resume(self.order, boundary);
@@ -103,17 +104,17 @@ impl Reader {
         }
         let rows = self.rows.min(limit);
         let read = if self.search_index(snapshot, rows, rows_read)? {
-            self.read_found(snapshot, rows_read)?
+            self.read_index_matches(snapshot, rows_read)?
         } else {
             let read = self.read_span(snapshot, self.span.head(self.order, rows), rows_read)?;
             if let Some(last) = read.last() {
-                self.span.resume(self.order, self.order.after(last.sequence));
+                self.span.resume(self.order, self.order.boundary_after(last.sequence));
             }
             read
         };
         let mut accepted = Vec::with_capacity(read.len());
         for found in read {
-            *rows_read += filter.cost(&found.text);
+            *rows_read += filter.matching_cost(&found.text);
             if filter.accepts(&found.text)? {
                 accepted.push(found);
             }
@@ -156,7 +157,7 @@ impl Reader {
         Ok(Some((time_ms, counted.len())))
     }
 
-    /// Advances to the next span if the current one is exhausted. Returns true if entries remain.
+    /// Advances to the next range of sequence numbers if the current one is exhausted. Returns true if entries remain.
     fn has_more(&mut self, filter: &Filter) -> bool {
         while self.span.is_empty() && self.found.is_empty() {
             let Some(next) = self.later.pop() else { return false };
@@ -187,7 +188,7 @@ impl Reader {
         span: SequenceRange,
         rows_read: &mut usize,
     ) -> io::Result<Vec<Match>> {
-        let (from, to) = span.keys(|sequence| keys::entry(self.number, sequence));
+        let (from, to) = span.to_key_range(|sequence| keys::entry(self.number, sequence));
         // Reads forwards even if the newest entries come first, because disks read ahead in that direction.
         let many = span.len() >= READ_ROWS_FIRST as u64;
         let mut chunk = Chunk::new(self.order);
@@ -201,13 +202,13 @@ impl Reader {
             .and_then(|(first, last)| SequenceRange::enclosing(&[first.sequence, last.sequence]));
         let whole = if is_cut { span.head(self.order, matches.len()) } else { span };
         if read.unwrap_or_default() != whole || whole.len() != matches.len() as u64 {
-            return Err(missing_entry(self.number, span));
+            return Err(missing_entry_error(self.number, span));
         }
         Ok(matches)
     }
 
     /// Reads as many of the entries in `found` as fit into a [`Chunk`].
-    fn read_found(
+    fn read_index_matches(
         &mut self,
         snapshot: &dyn Snapshot,
         rows_read: &mut usize,
@@ -221,9 +222,9 @@ impl Reader {
         let mut pending = ascending.iter().copied().peekable();
         let mut wants_more = true;
         if span.len() <= SCAN_GAP_MAX * ascending.len() as u64 {
-            let (from, to) = span.keys(|sequence| keys::entry(self.number, sequence));
+            let (from, to) = span.to_key_range(|sequence| keys::entry(self.number, sequence));
             snapshot.visit_range(Table::Entry, (&from, &to), true, &mut |key, value| {
-                if pending.next_if(|next| keys::sequence(key) == Some(*next)).is_some() {
+                if pending.next_if(|next| keys::parse_sequence(key) == Some(*next)).is_some() {
                     wants_more = chunk.add(key, value);
                 }
                 wants_more
@@ -240,7 +241,7 @@ impl Reader {
             })?;
         }
         if wants_more && let Some(lost) = pending.next() {
-            return Err(missing_entry(self.number, SequenceRange::single(lost)));
+            return Err(missing_entry_error(self.number, SequenceRange::single(lost)));
         }
         let matches = self.decode_rows(snapshot, chunk.into_rows()?, rows_read)?;
         self.found.drain(..matches.len());

@@ -33,7 +33,7 @@ pub struct SelectedEntries {
 impl Selection {
     /// Creates a search over all logs of a namespace, both daily and named.
     pub fn in_namespace(namespace: NamespaceId, filter: Filter) -> Self {
-        Self::in_key_range(keys::objects(namespace), filter)
+        Self::in_key_range(keys::object_range(namespace), filter)
     }
 
     /// Creates a search over one log.

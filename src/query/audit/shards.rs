@@ -35,7 +35,8 @@ impl Shards {
             Order::Asc => (day.unwrap_or(0), u32::MAX),
             Order::Desc => (0, day.unwrap_or(u32::MAX)),
         };
-        let (from, to) = (keys::day(namespace, first), key_after(&keys::day(namespace, last)));
+        let (from, to) =
+            (keys::day_key(namespace, first), key_after(&keys::day_key(namespace, last)));
         Self { from, to, ahead: VecDeque::new() }
     }
 
@@ -51,7 +52,7 @@ impl Shards {
             }
             let Some((day, object)) = self.ahead.pop_front() else { return Ok(None) };
             if let Some(shard) = load_shard(snapshot, &object)?
-                && shard.runs().any(|run| filter.overlaps(&run))
+                && shard.sorted_runs().any(|run| filter.overlaps(&run))
             {
                 return Ok(Some((day, object, shard)));
             }
@@ -63,7 +64,7 @@ impl Shards {
         let range = (&self.from[..], &self.to[..]);
         let rows = scan(snapshot, order, Table::Day, range, READ_ROWS_FIRST)?;
         for (key, id) in rows {
-            let day = keys::split_day(&key, &id);
+            let day = keys::parse_day_row(&key, &id);
             let (day, object) = day.ok_or_else(|| inconsistent("invalid day index key"))?;
             self.ahead.push_back((Some(day), object));
             match order {

@@ -15,7 +15,7 @@ const GUESSES_MAX: usize = 8;
 
 /// The sequence numbers from `low` (inclusive) to `high` (exclusive); `low <= high`.
 ///
-/// A span shrinks at the end where it is read, so the rest is a span again.
+/// Reading removes numbers from one end of the range, so the unread numbers always form a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SequenceRange {
     low: u64,
@@ -23,8 +23,9 @@ pub(crate) struct SequenceRange {
 }
 
 impl SequenceRange {
-    /// Returns the ranges of a shard's entries that lie in `sequences` and in the filter's time range: at most one per
-    /// run, in order. Adds the cost of the searches to `rows_read`.
+    /// Returns the ranges of a shard's entries that lie in `sequences` and in the filter's time range, in order. There
+    /// is at most one range per run (consecutive entries in timestamp order). Adds the cost of the searches to
+    /// `rows_read`.
     pub fn for_filter(
         snapshot: &dyn Snapshot,
         shard: &Shard,
@@ -33,7 +34,7 @@ impl SequenceRange {
         rows_read: &mut usize,
     ) -> io::Result<Vec<Self>> {
         let mut spans = Vec::new();
-        for run in shard.runs().filter(|run| filter.overlaps(run)) {
+        for run in shard.sorted_runs().filter(|run| filter.overlaps(run)) {
             if run.first_sequence > run.next_sequence {
                 return Err(inconsistent(format!("shard {} ends before it starts", shard.number)));
             }
@@ -56,7 +57,7 @@ impl SequenceRange {
         Ok(spans)
     }
 
-    /// Returns the range of all entries in a run.
+    /// Returns the sequence numbers of `run`, a series of consecutive entries in timestamp order.
     pub fn from_run(run: Run) -> Self {
         Self { low: run.first_sequence, high: run.next_sequence }
     }
@@ -98,7 +99,7 @@ impl SequenceRange {
     }
 
     /// Maps the range to a start key (inclusive) and an end key (exclusive).
-    pub fn keys(self, key: impl Fn(u64) -> Vec<u8>) -> (Vec<u8>, Vec<u8>) {
+    pub fn to_key_range(self, key: impl Fn(u64) -> Vec<u8>) -> (Vec<u8>, Vec<u8>) {
         (key(self.low), key(self.high))
     }
 
@@ -110,7 +111,8 @@ impl SequenceRange {
         }
     }
 
-    /// Continues in `order` from a boundary. A boundary outside the span is moved to the nearer end.
+    /// Shrinks the range so that reading in `order` resumes at `boundary`. A boundary outside the range is clamped to
+    /// it.
     pub fn resume(&mut self, order: Order, boundary: u64) {
         let boundary = boundary.clamp(self.low, self.high);
         match order {
@@ -120,22 +122,23 @@ impl SequenceRange {
     }
 
     /// Empties the range, as if it had been read to its end in `order`.
-    pub fn finish(&mut self, order: Order) {
+    pub fn skip_to_end(&mut self, order: Order) {
         match order {
             Order::Asc => self.low = self.high,
             Order::Desc => self.high = self.low,
         }
     }
 
-    /// Keeps the entries that are in the same interval as the first one. Returns the start of that interval, in ms since
-    /// the Unix epoch. The span must not be empty, and be part of one run. `last_ms` only guides the search.
+    /// Shrinks the range to the entries in the same time interval as its first entry. Returns the start of that
+    /// interval, in ms since the Unix epoch. The range must be non-empty and in timestamp order. `last_ms` is an
+    /// estimate of its last timestamp, which only speeds up the search.
     pub fn keep_first_interval(
         &mut self,
         snapshot: &dyn Snapshot,
         (shard, last_ms): (u64, u64),
         interval_ms: NonZeroU64,
     ) -> io::Result<u64> {
-        let first_ms = EntryRecord::decode(&entry_row(snapshot, shard, self.low)?)?.at_ms;
+        let first_ms = EntryRecord::decode(&read_entry_row(snapshot, shard, self.low)?)?.at_ms;
         let start_ms = first_ms - first_ms % interval_ms;
         let end_ms = start_ms.saturating_add(interval_ms.get());
         let run = Run { first_sequence: self.low, next_sequence: self.high, first_ms, last_ms };
@@ -173,7 +176,7 @@ impl SequenceRange {
                 _ => last / 2,
             };
             let number = low + step;
-            let value = entry_row(snapshot, shard, number)?;
+            let value = read_entry_row(snapshot, shard, number)?;
             let entry = EntryRecord::decode(&value)?;
             if predicate(&entry) {
                 (high, high_ms) = (number, entry.at_ms);
@@ -186,14 +189,17 @@ impl SequenceRange {
 }
 
 /// Reads the row of an entry that must exist.
-fn entry_row(snapshot: &dyn Snapshot, shard: u64, sequence: u64) -> io::Result<Vec<u8>> {
+fn read_entry_row(snapshot: &dyn Snapshot, shard: u64, sequence: u64) -> io::Result<Vec<u8>> {
     let row = snapshot.get(Table::Entry, &keys::entry(shard, sequence))?;
-    row.ok_or_else(|| missing_entry(shard, SequenceRange::single(sequence)))
+    row.ok_or_else(|| missing_entry_error(shard, SequenceRange::single(sequence)))
 }
 
 /// Returns the error for a missing entry. Sequence numbers have no gaps, so the store must have lost the entry.
-pub(crate) fn missing_entry(number: u64, SequenceRange { low, high }: SequenceRange) -> io::Error {
-    inconsistent(format!("shard {number} is missing an entry in the range {low}..{high}"))
+pub(crate) fn missing_entry_error(
+    shard: u64,
+    SequenceRange { low, high }: SequenceRange,
+) -> io::Error {
+    inconsistent(format!("shard {shard} is missing an entry in the range {low}..{high}"))
 }
 
 #[cfg(test)]
@@ -229,7 +235,7 @@ mod tests {
                 times.iter().flat_map(|at_ms| [at_ms.saturating_sub(1), *at_ms, at_ms + 1])
             {
                 let passes = |entry: &EntryRecord<'_>| entry.at_ms >= target_ms;
-                let run = shard.runs().next().unwrap();
+                let run = shard.sorted_runs().next().unwrap();
                 let found = SequenceRange::from_run(run).find_first(
                     &log.rows,
                     (shard.number, run),

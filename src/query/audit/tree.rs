@@ -15,7 +15,7 @@ use super::filter::index_terms;
 use super::ledger::Redaction;
 use super::shards::Shards;
 pub use super::shards::load_shard;
-use super::span::{SequenceRange, missing_entry};
+use super::span::{SequenceRange, missing_entry_error};
 use crate::audit::ledger;
 use crate::{Filter, Order, Scope, Snapshot, inconsistent};
 
@@ -27,7 +27,7 @@ pub struct LocatedEntry {
     pub shard: Shard,
     /// The entry's sequence number, which is also its leaf index.
     pub sequence: u64,
-    /// Hashed with the entry's text.
+    /// The random salt that is hashed with the entry's text.
     pub salt: Salt,
     /// The entry's JSON object.
     pub text: Vec<u8>,
@@ -59,7 +59,7 @@ pub fn find(
     let filter = Filter { start_ms, end_ms, order: Order::Asc, ..Filter::default() };
     let mut shards = Shards::new(scope, filter.order, None);
     while let Some((_, object, shard)) = shards.next(snapshot, &filter)? {
-        for run in shard.runs().filter(|run| filter.overlaps(run)) {
+        for run in shard.sorted_runs().filter(|run| filter.overlaps(run)) {
             // Entries are sorted by time, and those with the same time by id.
             let (target, of) = ((at_ms, id.as_bytes()), (shard.number, run));
             let sequence =
@@ -93,7 +93,7 @@ pub fn open<'a>(
 struct ShardHashes<'a> {
     snapshot: &'a dyn Snapshot,
     number: u64,
-    /// The entries before this one have expired, and only their leaves are stored.
+    /// The sequence number of the first unexpired entry. For earlier entries, only the Merkle leaves are stored.
     first_sequence: u64,
 }
 
@@ -109,7 +109,8 @@ impl HashReader for ShardHashes<'_> {
             })?;
         } else {
             let end = first + count as u64;
-            let (from, to) = [first, end].map(|index| keys::tree(self.number, level, index)).into();
+            let (from, to) =
+                [first, end].map(|index| keys::tree_node(self.number, level, index)).into();
             for (_, root) in self.snapshot.scan(Table::Tree, &from, &to, count)? {
                 let root = root.try_into();
                 hashes.push(root.map_err(|_| inconsistent("the root of a subtree is missing"))?);
@@ -152,7 +153,7 @@ pub fn verify(
     let leaves = map_leaves(snapshot, shard, first, count, |leaf| match leaf {
         Leaf::Expired(leaf) => (leaf_hash(leaf), Ok(Terms::default()), Ok(None)),
         Leaf::Entry(entry) => {
-            (leaf_hash(&entry.leaf()), index_terms(entry), redaction::ledger_event(entry))
+            (leaf_hash(&entry.leaf()), index_terms(entry), redaction::find_redaction_event(entry))
         }
     })?;
     let (mut hashes, mut indexed) = (Vec::with_capacity(count), Vec::new());
@@ -247,12 +248,12 @@ fn map_leaves<T>(
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn has_root(
+pub fn has_subtree_root(
     snapshot: &dyn Snapshot,
     shard: &Shard,
     (level, index, root): (u8, u64, Hash),
 ) -> io::Result<bool> {
-    let stored = snapshot.get(Table::Tree, &keys::tree(shard.number, level, index))?;
+    let stored = snapshot.get(Table::Tree, &keys::tree_node(shard.number, level, index))?;
     Ok(stored.is_some_and(|stored| stored == root))
 }
 
@@ -301,7 +302,7 @@ impl ShardHashes<'_> {
     ) -> io::Result<()> {
         let end = first + count as u64;
         let border = self.first_sequence.clamp(first, end);
-        let (from, to) = [first, border].map(|index| keys::tree(self.number, 0, index)).into();
+        let (from, to) = [first, border].map(|index| keys::tree_node(self.number, 0, index)).into();
         let mut visited = 0;
         self.snapshot.visit_range(Table::Tree, (&from, &to), false, &mut |_, leaf| {
             visit(Leaf::Expired(leaf));
@@ -322,7 +323,7 @@ impl ShardHashes<'_> {
         match corruption {
             Some(error) => Err(error),
             None if visited != count => {
-                Err(missing_entry(self.number, SequenceRange::single(first)))
+                Err(missing_entry_error(self.number, SequenceRange::single(first)))
             }
             None => Ok(()),
         }

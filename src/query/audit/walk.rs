@@ -60,7 +60,7 @@ impl Walk {
         })
     }
 
-    /// Counts the next matches: see [`Reader::count`].
+    /// Counts the next matching entries that fall into one time interval, without reading them. See [`Reader::count`].
     pub(crate) fn next_count(
         &mut self,
         snapshot: &dyn Snapshot,
@@ -96,7 +96,7 @@ impl Walk {
 
     /// Returns the position just before an entry of the current shard.
     pub(crate) fn position_before(&self, sequence: u64) -> Option<Position> {
-        Some(Position { boundary: self.filter.order.before(sequence), ..self.position()? })
+        Some(Position { boundary: self.filter.order.boundary_before(sequence), ..self.position()? })
     }
 
     /// Returns the position after the last entry read.

@@ -28,7 +28,8 @@ pub struct Query {
     /// The range that must contain a period's last millisecond, in ms since the Unix epoch. Adjacent ranges therefore
     /// never share a period.
     pub last_ms: RangeInclusive<u64>,
-    /// Only open periods, or only closed ones.
+    /// Selects only periods that are still running (`true`) or only those that have ended (`false`). `None` selects
+    /// both.
     pub is_open: Option<bool>,
     /// Selects only open periods whose total is at least this percentage of their limit.
     pub percent_min: Option<u64>,
@@ -56,9 +57,9 @@ pub struct Period {
 /// Where a page begins.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Cursor {
-    /// At this key of the meters.
+    /// Among the periods that are still running, at this key of the meter table.
     Open(Vec<u8>),
-    /// In the log of this day, before this sequence number.
+    /// Among the statements of ended periods: in the usage log of this day, before this sequence number.
     Closed(u32, u64),
 }
 
@@ -97,23 +98,23 @@ pub fn page(
     }
     // One snapshot, so that a period that ends meanwhile is not missed.
     let (snapshot, mut next) = match (from.filter(|_| query.is_open != Some(false)), query) {
-        (None, _) => (source.without_cells(), None),
+        (None, _) => (source.snapshot_without_cells(), None),
         (Some(_), Query { namespace, type_: Some(type_), identifier: Some(identifier), .. }) => {
-            let key = keys::meters(*namespace, type_hash(type_), identifier);
-            let snapshot = source.with_cells(vec![key.clone()]).0;
+            let key = keys::meters_key(*namespace, type_hash(type_), identifier);
+            let snapshot = source.snapshot_with_cells(vec![key.clone()]).0;
             if let Some(row) = snapshot.get(Table::Cell, &key)? {
-                page.add_open((registers, now_ms), identifier, &row)?;
+                page.add_open_periods((registers, now_ms), identifier, &row)?;
             }
             (snapshot, None)
         }
         (Some(from), _) => {
             let snapshot = source.full_snapshot()?;
-            let next = page.scan_open(&*snapshot, now_ms, from)?;
+            let next = page.scan_open_periods(&*snapshot, now_ms, from)?;
             (snapshot, next)
         }
     };
     if next.is_none() && query.is_open != Some(true) && query.percent_min.is_none() {
-        next = page.scan_closed(&*snapshot, closed)?;
+        next = page.scan_statements(&*snapshot, closed)?;
     }
     Ok((page.periods, next))
 }
@@ -130,7 +131,7 @@ impl Page<'_> {
         self.periods.len() >= self.limit || self.rows_read >= USAGE_ROWS_MAX
     }
 
-    fn scan_open(
+    fn scan_open_periods(
         &mut self,
         snapshot: &dyn Snapshot,
         now_ms: u64,
@@ -139,8 +140,8 @@ impl Page<'_> {
         let Query { namespace, type_, identifier: target, .. } = self.query;
         let hash = type_.as_deref().map(type_hash);
         // No byte of a text in UTF-8 is 0xff.
-        let after_type = |hash| [keys::meters(*namespace, hash, ""), vec![0xff]].concat();
-        let mut from = from.max(keys::meters(*namespace, hash.unwrap_or(0), ""));
+        let after_type = |hash| [keys::meters_key(*namespace, hash, ""), vec![0xff]].concat();
+        let mut from = from.max(keys::meters_key(*namespace, hash.unwrap_or(0), ""));
         let to = after_type(hash.unwrap_or(u64::MAX));
         // For a single identifier, the scan seeks from type to type.
         let rows = if target.is_some() { 1 } else { READ_OBJECTS };
@@ -157,11 +158,11 @@ impl Page<'_> {
                 let (_, hash, identifier) =
                     keys::split_meters(&key).ok_or_else(|| inconsistent("invalid meter key"))?;
                 if target.as_ref().is_none_or(|target| target == identifier) {
-                    self.add_open((snapshot, now_ms), identifier, &row)?;
+                    self.add_open_periods((snapshot, now_ms), identifier, &row)?;
                 }
                 from = match target {
                     Some(target) if identifier < target.as_str() => {
-                        keys::meters(*namespace, hash, target)
+                        keys::meters_key(*namespace, hash, target)
                     }
                     Some(_) => after_type(hash),
                     None => [&key[..], &[0]].concat(),
@@ -171,7 +172,7 @@ impl Page<'_> {
         Ok(None)
     }
 
-    fn add_open(
+    fn add_open_periods(
         &mut self,
         (registers, now_ms): (&dyn View, u64),
         identifier: &str,
@@ -181,7 +182,7 @@ impl Page<'_> {
         let rule = Rule::load(registers, self.query.namespace, &type_, identifier, now_ms)?;
         for meter in open {
             // The plan may have changed since the last request.
-            let quota = rule.as_ref().and_then(|rule| rule.allowance(&meter.limit));
+            let quota = rule.as_ref().and_then(|rule| rule.requests_per_period(&meter.limit));
             let has_reached = |percent| {
                 quota.is_some_and(|quota| meter.total() * 100 >= quota.saturating_mul(percent))
             };
@@ -209,7 +210,7 @@ impl Page<'_> {
         self.query.last_ms.contains(&end_ms.saturating_sub(1))
     }
 
-    fn scan_closed(
+    fn scan_statements(
         &mut self,
         snapshot: &dyn Snapshot,
         (from_day, before): (u32, u64),
@@ -242,7 +243,7 @@ impl Page<'_> {
                     if entry.action.period().namespace == namespace
                         && self.selects_period(entry.action.period().end_time)
                     {
-                        self.add_closed(snapshot, &shard, &found, entry)?;
+                        self.add_statement(snapshot, &shard, &found, entry)?;
                     }
                     if self.rows_read >= USAGE_ROWS_MAX {
                         return Ok(Some(Cursor::Closed(day, found.sequence)));
@@ -257,7 +258,7 @@ impl Page<'_> {
     }
 
     /// Adds a statement, with the late corrections that follow it in its log.
-    fn add_closed(
+    fn add_statement(
         &mut self,
         snapshot: &dyn Snapshot,
         shard: &Shard,

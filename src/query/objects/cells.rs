@@ -12,26 +12,26 @@ use crate::bounds::OBJECT_IDENTIFIERS_MAX;
 /// Cells with their identifiers, sorted by identifier.
 pub(super) type Cells = Vec<(String, Cell)>;
 
-/// Returns the identifiers that `/check` could map to the object with this name. The guide names an object
-/// `type:identifier` or just `identifier`, and both parts may contain colons.
-pub(super) fn identifiers(name: &str) -> impl Iterator<Item = &str> {
+/// Returns the identifiers that `/check` could map to the object with this name. The Durable Objects guide names an
+/// object `type:identifier` or just `identifier`, and both parts may contain colons.
+pub(super) fn candidate_identifiers(name: &str) -> impl Iterator<Item = &str> {
     let behind_colons = name.match_indices(':').map(move |(at, _)| &name[at + 1..]);
     std::iter::once(name).chain(behind_colons).take(OBJECT_IDENTIFIERS_MAX)
 }
 
 /// Returns the keys of the cells that an object with this name may have.
-pub(super) fn keys_by_name(object: &ObjectRef, name: &str) -> Vec<Vec<u8>> {
-    identifiers(name).map(|identifier| keys::cell(object, identifier)).collect()
+pub(super) fn candidate_keys(object: &ObjectRef, name: &str) -> Vec<Vec<u8>> {
+    candidate_identifiers(name).map(|identifier| keys::cell(object, identifier)).collect()
 }
 
-/// Reads the existing cells among [`keys_by_name`].
-pub(super) fn read_by_name(
+/// Reads the cells of all identifiers that can be derived from the object's name. See [`candidate_keys`].
+pub(super) fn read_candidate_cells(
     snapshot: &CellSnapshot,
     object: &ObjectRef,
     name: &str,
 ) -> io::Result<Cells> {
     let mut cells = Cells::new();
-    for identifier in identifiers(name) {
+    for identifier in candidate_identifiers(name) {
         if let Some(cell) = read_cell(snapshot, object, identifier)? {
             cells.push((identifier.to_owned(), cell));
         }
@@ -54,7 +54,7 @@ pub(super) fn read_cell(
 pub(super) fn sizes(cells: &[(String, Cell)]) -> Sizes {
     Sizes {
         keys: cells.len() as u64,
-        bytes: cells.iter().map(|(identifier, cell)| cell.bytes(identifier)).sum(),
+        bytes: cells.iter().map(|(identifier, cell)| cell.quota_bytes(identifier)).sum(),
         alarm_ms: cells
             .iter()
             .map(|(_, cell)| cell.alarm_ms.saturating_add_signed(cell.offset_ms))

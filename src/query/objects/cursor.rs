@@ -61,7 +61,9 @@ impl Cursor {
 }
 
 fn fingerprint(scope: ListScope<'_>) -> [u8; 8] {
-    *Sha256::digest(codec::encode_as(1, &scope)).first_chunk().expect("a digest has 32 bytes")
+    *Sha256::digest(codec::encode_versioned(1, &scope))
+        .first_chunk()
+        .expect("a digest has 32 bytes")
 }
 
 fn bad_cursor(message: &str) -> Error {

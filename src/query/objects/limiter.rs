@@ -30,16 +30,16 @@ pub fn status(
     let read = || -> std::io::Result<_> {
         let name = match &object.name {
             Some(name) => Some(name.clone()),
-            None => record(&*source.without_cells(), object)?.and_then(|found| found.name),
+            None => record(&*source.snapshot_without_cells(), object)?.and_then(|found| found.name),
         };
         let candidates: Vec<&str> = match (identifier, &name) {
             (Some(identifier), _) => vec![identifier],
-            (None, Some(name)) => cells::identifiers(name).collect(),
+            (None, Some(name)) => cells::candidate_identifiers(name).collect(),
             (None, None) => Vec::new(),
         };
         let keys =
             candidates.iter().map(|one| tallykeep_machine::keys::cell(object, one)).collect();
-        let snapshot = source.with_cells(keys);
+        let snapshot = source.snapshot_with_cells(keys);
         let mut found = None;
         for candidate in &candidates {
             if let Some(cell) = cells::read_cell(&snapshot, object, candidate)? {
@@ -51,5 +51,5 @@ pub fn status(
         let identifier = known.or_else(|| identifier.map(str::to_owned));
         Ok(LimiterStatus { identifier, cell, name })
     };
-    read().map_err(Error::unreadable)
+    read().map_err(Error::read_failed)
 }

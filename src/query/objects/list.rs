@@ -49,10 +49,11 @@ pub fn list(
 ) -> Result<ObjectPage> {
     let of = ListScope::Objects(namespace, prefix);
     let last = cursor.map(|cursor| cursor.last_key(of)).transpose()?;
-    let (found, position) = find_objects(&*source.without_cells(), namespace, prefix, limit, last)
-        .map_err(Error::unreadable)?;
+    let (found, position) =
+        find_objects(&*source.snapshot_without_cells(), namespace, prefix, limit, last)
+            .map_err(Error::read_failed)?;
     let cursor = position.map(|last| Cursor::new(of, last));
-    let objects = read_summaries(source, found, retention_ms).map_err(Error::unreadable)?;
+    let objects = read_summaries(source, found, retention_ms).map_err(Error::read_failed)?;
     Ok(ObjectPage { objects, cursor })
 }
 
@@ -70,7 +71,7 @@ fn find_objects(
     limit: usize,
     last: Option<&[u8]>,
 ) -> io::Result<(Vec<ObjectKey>, Option<Vec<u8>>)> {
-    let (first, to) = keys::objects(namespace);
+    let (first, to) = keys::object_range(namespace);
     // Never starts before the namespace's first object, whatever the cursor contains.
     let mut from = last.map(key_after).unwrap_or_default().max(first);
     let (mut found, mut rows_read): (Vec<ObjectKey>, _) = (Vec::new(), 0);
@@ -111,8 +112,8 @@ fn read_summaries(
         .iter()
         .filter_map(|found| Some((keys::split_object(&found.key)?, found.name.as_ref()?)));
     let cell_keys =
-        cell_keys.flat_map(|(object, name)| cells::keys_by_name(&object, name)).collect();
-    let snapshot = source.with_cells(cell_keys);
+        cell_keys.flat_map(|(object, name)| cells::candidate_keys(&object, name)).collect();
+    let snapshot = source.snapshot_with_cells(cell_keys);
     let rows: Vec<_> = found.iter().map(|found| found.key.clone()).collect();
     let mut records = Vec::with_capacity(rows.len());
     snapshot.visit_keys(Table::Object, &rows, &mut |value| {
@@ -129,7 +130,7 @@ fn read_summaries(
         if matches!(record.state, ObjectState::Limiter(_))
             && let Some(name) = &found.name
         {
-            let cells = cells::read_by_name(&snapshot, &object, name)?;
+            let cells = cells::read_candidate_cells(&snapshot, &object, name)?;
             if cells.len() as u64 == sizes.keys {
                 sizes = cells::sizes(&cells);
             }

@@ -1,7 +1,7 @@
 //! Lists objects and shows their contents. This is for operators, not for frequent requests.
 //!
 //! The row of an object has its name, if a client ever used it, and its sizes, but not the cells of a limiter. Cells
-//! have their own table, whose newest rows are only in memory and not sorted (see [`super::SnapshotSource::with_cells`] and
+//! have their own table, whose newest rows are only in memory and not sorted (see [`super::SnapshotSource::snapshot_with_cells`] and
 //! [`super::SnapshotSource::full_snapshot`] for the cost). Nearly all limiters are those of `/check`, with one cell whose identifier is
 //! part of the name. So the few cells that a name may refer to are read by their keys. If the object has other cells,
 //! the whole table has to be read in order. Only a request for this one object does that, to find the time of its
@@ -46,15 +46,15 @@ fn record(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<Obje
     read(snapshot, Table::Object, &keys::object(object))
 }
 
-/// Returns an object's sizes from its record, without reading cells. A shard's alarm is due when its oldest entry
-/// reaches the age `retention_ms`, or later if that entry had already expired when it was imported.
+/// Returns an object's sizes and alarm time from its record, without reading cells. A shard's alarm time is when its
+/// oldest entry reaches the age `retention_ms`. It is later if that entry was already older when it was imported.
 fn sizes(record: &ObjectRecord, retention_ms: u64) -> Sizes {
     match &record.state {
         ObjectState::Limiter(LimiterSize { cells, bytes }) => {
             Sizes { keys: *cells, bytes: *bytes, alarm_ms: None }
         }
         ObjectState::Shard(shard) => Sizes {
-            keys: shard.entries(),
+            keys: shard.entry_count(),
             bytes: shard.quota_bytes(),
             alarm_ms: Some(shard.first_ms.saturating_add(retention_ms)),
         },

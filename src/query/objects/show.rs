@@ -49,7 +49,7 @@ pub fn show(
 ) -> Result<Option<ObjectContents>> {
     let of = ListScope::Storage(object.namespace, object.id);
     let last = cursor.map(|cursor| cursor.last_key(of)).transpose()?;
-    let shown = read_page(source, object, limit, last, retention_ms).map_err(Error::unreadable)?;
+    let shown = read_page(source, object, limit, last, retention_ms).map_err(Error::read_failed)?;
     Ok(shown.map(|(record, Page { sizes, storage, last })| {
         let cursor = last.map(|last| Cursor::new(of, last));
         ObjectContents { name: record.name, sizes, storage, cursor }
@@ -70,9 +70,9 @@ fn read_page(
     last: Option<&[u8]>,
     retention_ms: u64,
 ) -> io::Result<Option<(ObjectRecord, Page)>> {
-    let Some(before) = record(&*source.without_cells(), object)? else { return Ok(None) };
+    let Some(before) = record(&*source.snapshot_without_cells(), object)? else { return Ok(None) };
     let name = before.name.or_else(|| object.name.clone()).unwrap_or_default();
-    let snapshot = source.with_cells(cells::keys_by_name(object, &name));
+    let snapshot = source.snapshot_with_cells(cells::candidate_keys(object, &name));
     let Some(record) = record(&*snapshot, object)? else { return Ok(None) };
     let page = match &record.state {
         ObjectState::Shard(shard) => {
@@ -81,7 +81,7 @@ fn read_page(
             Page { sizes, storage, last }
         }
         ObjectState::Limiter(LimiterSize { cells, .. }) => {
-            let known = cells::read_by_name(&snapshot, object, &name)?;
+            let known = cells::read_candidate_cells(&snapshot, object, &name)?;
             if known.len() as u64 == *cells {
                 cells_page(cells::sizes(&known), known, limit, last)
             } else {
@@ -144,7 +144,7 @@ fn read_entries(
     if let Some(last) = last.and_then(|last| last.first_chunk::<8>()) {
         next = next.max(u64::from_be_bytes(*last).saturating_add(1));
     }
-    let (_, to) = keys::entries(shard.number);
+    let (_, to) = keys::entry_range(shard.number);
     let (mut storage, mut bytes) = (Vec::new(), 0);
     while storage.len() < limit && bytes < OBJECT_BYTES_SHOWN_MAX {
         let (from, mut remaining) = (keys::entry(shard.number, next), limit - storage.len());

@@ -21,7 +21,7 @@ const RETENTION_MS: u64 = 1_000_000;
 struct Store(Log);
 
 impl SnapshotSource for Store {
-    fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
+    fn snapshot_with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
         CellSnapshot(Box::new(StrictSnapshot {
             rows: self.0.rows.clone(),
             keys: keys.into_iter().collect(),
@@ -73,7 +73,7 @@ fn limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
         let cell = Cell { alarm_ms: 90 + count, offset_ms: 0, counters };
         log.rows.put(Table::Cell, keys::cell(object, identifier), codec::encode(&cell));
         usage.cells += 1;
-        usage.bytes += cell.bytes(identifier);
+        usage.bytes += cell.quota_bytes(identifier);
     }
     let state = ObjectState::Limiter(usage);
     let record = ObjectRecord { name: object.name.clone(), created_ms: 1, state };

@@ -34,11 +34,11 @@ pub struct Progress {
     pub term: u64,
     /// The steady time of the last batch, in ms.
     pub steady_ms: u64,
-    /// The mapping from steady time to the date.
+    /// The mapping from steady time to Unix time.
     pub clock: tallykeep_machine::Clock,
     /// The newest command version that the log may contain.
     pub version: u8,
-    /// The state machine's hash over all effects so far.
+    /// The state machine's running hash over all changes that it has applied.
     pub hash: [u8; 32],
 }
 
@@ -70,7 +70,8 @@ pub struct StateMachine {
     history: Arc<History>,
     snapshots: Snapshots,
     progress: watch::Sender<Progress>,
-    /// [`Machine::token_changes`]. Not part of the progress, which changes with every entry.
+    /// Publishes the number of API token changes ([`Machine::token_changes`]). It is separate from the progress
+    /// channel, which would wake its receivers for every entry.
     tokens: watch::Sender<u64>,
     listener: EventListener,
     version_max: u8,
@@ -103,7 +104,7 @@ impl StateMachine {
             listener,
             version_max,
         };
-        let applied = decode_applied(&*state.store)?;
+        let applied = read_last_applied(&*state.store)?;
         state.history.load(&*state.store, applied, state.machine.hash())?;
         state.publish_progress(applied);
         Ok((state, watched))
@@ -114,17 +115,17 @@ impl StateMachine {
         self.tokens.subscribe()
     }
 
-    /// The callback for events.
+    /// Returns the handle for registering a callback for the events of applied batches.
     pub(crate) fn listener(&self) -> EventListener {
         self.listener.clone()
     }
 
-    /// Returns the read-ahead state of this state machine.
+    /// Returns the prefetcher that loads cells for this state machine.
     pub(crate) fn read_ahead(&self) -> Arc<ReadAhead> {
         self.read_ahead.clone()
     }
 
-    /// The history that this state machine extends.
+    /// Returns the record of applied entries and their hashes, which nodes compare to detect divergence.
     pub(crate) fn history(&self) -> Arc<History> {
         self.history.clone()
     }
@@ -168,7 +169,7 @@ impl StateMachine {
             EntryPayload::Normal(batch) => {
                 let timer = metrics().apply_seconds.start_timer();
                 let batch = Batch::decode(&batch.0, self.version_max)?;
-                self.read_ahead.finish(&batch)?;
+                self.read_ahead.finish_prefetch(&batch)?;
                 let (outcomes, mut effects) = self.machine.apply(&*self.store, &batch)?;
                 let events = std::mem::take(&mut effects.events);
                 self.commit(log_id, Some(effects), None)?;
@@ -185,14 +186,15 @@ impl StateMachine {
         Ok(log_id)
     }
 
-    /// Stores an applied entry, with its `effects` if it is a batch.
+    /// Writes the result of applying entry `id` to the state store. `effects` contains the changes, if the entry is a
+    /// batch.
     fn commit(
         &self,
         id: LogId,
         effects: Option<Effects>,
         membership: Option<Vec<u8>>,
     ) -> io::Result<()> {
-        let epoch = self.history.extend(id, effects.is_some(), self.machine.hash());
+        let epoch = self.history.record_entry(id, effects.is_some(), self.machine.hash());
         let mut effects = effects.unwrap_or_default();
         effects.writes.extend(epoch);
         self.store.commit(effects, id.index, LOG_ID.encode(&id), membership)
@@ -205,7 +207,7 @@ fn load_machine(store: &dyn StateStorage, version_max: u8) -> io::Result<Machine
 }
 
 /// Returns the id of the last entry that was applied to `store`.
-pub(crate) fn decode_applied(store: &dyn StateStorage) -> io::Result<Option<LogId>> {
+pub(crate) fn read_last_applied(store: &dyn StateStorage) -> io::Result<Option<LogId>> {
     store.position().applied.map(|bytes| LOG_ID.decode(&bytes)).transpose()
 }
 
@@ -216,7 +218,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let membership = self.store.position().membership;
         let membership = membership.map(|bytes| MEMBERSHIP.decode(&bytes)).transpose()?;
-        Ok((decode_applied(&*self.store)?, membership.unwrap_or_default()))
+        Ok((read_last_applied(&*self.store)?, membership.unwrap_or_default()))
     }
 
     async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
@@ -244,7 +246,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (store, received) = (self.store.clone(), snapshot.clone());
         blocking(move || store.install(received.path())).await?;
         self.machine = load_machine(&*self.store, self.version_max)?;
-        let applied = decode_applied(&*self.store)?;
+        let applied = read_last_applied(&*self.store)?;
         if applied != meta.last_log_id {
             let expected = meta.last_log_id;
             let message =
@@ -264,6 +266,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        snapshot::current(&self.snapshots)
+        snapshot::newest_snapshot(&self.snapshots)
     }
 }

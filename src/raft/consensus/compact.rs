@@ -40,11 +40,11 @@ impl Inner {
             let is_useless = is_deleted.await.unwrap_or(false) || self.is_snapshot_outdated();
             let is_due = is_useless || grown >= self.settings.snapshot_log_bytes;
             // A checkpoint begins with a flush, which needs disk space.
-            if !is_due || self.disk() == Disk::Full {
+            if !is_due || self.disk_status() == Disk::Full {
                 continue;
             }
             let behind = self.lagging_follower().filter(|_| !is_useless);
-            let has_space = grown < LOG_KEPT_BYTES_MAX && self.disk().has_reserve();
+            let has_space = grown < LOG_KEPT_BYTES_MAX && self.disk_status().has_enough_space();
             if has_space && let Some(node) = behind {
                 if !is_kept {
                     tracing::info!(node, "keeping the log for a follower that is catching up");
@@ -67,11 +67,11 @@ impl Inner {
         }
     }
 
-    /// Returns true if entries after the stored snapshot have been purged. If two snapshots are built or received at
-    /// the same time, the older snapshot may be stored last.
+    /// Returns true if the log no longer contains the entries that directly follow the stored snapshot. This can happen
+    /// if two snapshots are built or received at the same time, and the older snapshot is stored last.
     fn is_snapshot_outdated(&self) -> bool {
-        let purged = self.log.purged_to();
-        let stored = snapshot::current(&self.snapshots).ok().flatten();
+        let purged = self.log.last_purged_index();
+        let stored = snapshot::newest_snapshot(&self.snapshots).ok().flatten();
         stored.is_some_and(|stored| stored.meta.last_log_id.map(|id| id.index) < purged)
     }
 
@@ -80,14 +80,14 @@ impl Inner {
     pub(crate) fn lagging_follower(&self) -> Option<u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let (last, mut matching) = (metrics.last_log_index?, metrics.replication?);
-        let reachable = self.peers.reachable();
+        let reachable = self.peers.reachable_statuses();
         matching.retain(|node, _| reachable.contains_key(node));
-        furthest_behind(last, matching)
+        most_lagging_node(last, matching)
     }
 }
 
 /// Returns the node that is furthest behind `last`, if it lags by more than [`KEEP_ENTRIES`] entries.
-fn furthest_behind(last: u64, matching: BTreeMap<u64, Option<LogId>>) -> Option<u64> {
+fn most_lagging_node(last: u64, matching: BTreeMap<u64, Option<LogId>>) -> Option<u64> {
     let has = |(node, id): (u64, Option<LogId>)| (id.map_or(0, |id| id.index), node);
     let (has, node) = matching.into_iter().map(has).min()?;
     (last.saturating_sub(has) > KEEP_ENTRIES).then_some(node)
@@ -102,11 +102,11 @@ mod tests {
         let id = |index| Some(LogId::new_term_index(1, index));
         let last = 10_000;
         let near = last - KEEP_ENTRIES;
-        assert_eq!(furthest_behind(last, BTreeMap::new()), None);
-        assert_eq!(furthest_behind(last, [(2, id(last)), (3, id(near))].into()), None);
-        assert_eq!(furthest_behind(last, [(2, id(near - 1)), (3, id(near))].into()), Some(2));
+        assert_eq!(most_lagging_node(last, BTreeMap::new()), None);
+        assert_eq!(most_lagging_node(last, [(2, id(last)), (3, id(near))].into()), None);
+        assert_eq!(most_lagging_node(last, [(2, id(near - 1)), (3, id(near))].into()), Some(2));
         // Node 3 has no entries, and gets a snapshot.
-        assert_eq!(furthest_behind(last, [(1, id(last)), (2, id(9)), (3, None)].into()), Some(3));
-        assert_eq!(furthest_behind(5, [(2, None)].into()), None);
+        assert_eq!(most_lagging_node(last, [(1, id(last)), (2, id(9)), (3, None)].into()), Some(3));
+        assert_eq!(most_lagging_node(5, [(2, None)].into()), None);
     }
 }

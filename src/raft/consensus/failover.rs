@@ -31,19 +31,20 @@ use crate::node::{Inner, Leadership};
 
 /// Initial interval between a follower's checks of whether the leader's process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum interval between checks of the leader's process. It is reached if the leader runs but always closes the
-/// connection, for example because a certificate has expired.
+/// Maximum interval between checks of whether the leader's process has exited. The interval grows to this value if the
+/// leader is running but keeps closing the connection, for example because a certificate has expired.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// How long a follower waits for the election of a successor before it checks again.
 const SUCCESSOR_WAIT: Duration = Duration::from_millis(100);
-/// Timeout for the other followers to confirm that the leader is gone. Beyond it, the election timeout is just as fast.
+/// Timeout for the other followers to confirm that the leader has exited. Waiting longer would be no faster than the
+/// normal election timeout.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Inner {
     /// Waits until this node is no longer the leader.
     pub(crate) async fn wait_for_step_down(&self) {
         while let was @ Leadership::Local { .. } = self.leadership() {
-            self.leadership_changed_from(was).await;
+            self.wait_for_leader_change(was).await;
         }
     }
 
@@ -74,16 +75,16 @@ impl Inner {
             let was = self.leadership();
             if let Leadership::Remote(leader) = was {
                 tokio::select! {
-                    () = self.replace_when_dead(leader) => {}
-                    () = self.leadership_changed_from(was) => continue,
+                    () = self.campaign_on_leader_exit(leader) => {}
+                    () = self.wait_for_leader_change(was) => continue,
                 }
             }
-            self.leadership_changed_from(was).await;
+            self.wait_for_leader_change(was).await;
         }
     }
 
     /// Monitors `leader`, and returns once it has exited and this node has started an election.
-    async fn replace_when_dead(&self, leader: u64) {
+    async fn campaign_on_leader_exit(&self, leader: u64) {
         // Without a status from its term, a new leader's exit could not be detected before the next regular status
         // round.
         self.peers.refresh(leader).await;
@@ -110,7 +111,7 @@ impl Inner {
     async fn try_campaign(&self, leader: u64) -> bool {
         let (members, id) = (self.members(), self.settings.id);
         let vote = self.raft.server_metrics().borrow_watched().vote;
-        if !self.gate.is_open() || self.check_trusted().is_err() || !members.is_voter(id) {
+        if !self.gate.has_joined() || self.check_data_intact().is_err() || !members.is_voter(id) {
             return false;
         }
         let others = members.nodes.keys().copied();
@@ -127,7 +128,7 @@ impl Inner {
             (status.leader, status.term) == (Some(leader), vote.leader_id.term)
                 && status.role != Role::Joining
         });
-        let fitness = |status: &&Status| (status.last_log, status.is_fit(), Reverse(status.id));
+        let fitness = |status: &&Status| (status.last_log, status.can_lead(), Reverse(status.id));
         let is_fittest = agreeing.iter().max_by_key(fitness).is_some_and(|status| status.id == id);
         if !is_fittest || !members.has_quorum(|node| agreeing.iter().any(|it| it.id == node)) {
             return false;

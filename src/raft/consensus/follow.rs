@@ -47,7 +47,7 @@ impl Inner {
         self.check_not_diverged()?;
         let handle = self.transfers.finish(from, before_install).await?;
         self.check_not_diverged()?;
-        let snapshot = snapshot::with_metadata(handle)?;
+        let snapshot = snapshot::to_raft_snapshot(handle)?;
         let state = self.state.generation();
         let response = self.raft.install_full_snapshot(end.vote, snapshot).await;
         if self.state.generation() == state {
@@ -57,7 +57,8 @@ impl Inner {
         response.map_err(io::Error::other)
     }
 
-    /// Fails if this node has diverged: entries or a snapshot would overwrite a history that only it has.
+    /// Fails if this node's applied entries have diverged from the cluster's. Accepting entries or a snapshot would
+    /// then overwrite data that exists only on this node.
     fn check_not_diverged(&self) -> io::Result<()> {
         match self.corruption.finding() {
             Some(finding @ IntegrityFault::Diverged(_)) => {
@@ -69,15 +70,15 @@ impl Inner {
 
     /// Returns `StorageFull` if the disk is full.
     fn check_disk_not_full(&self) -> io::Result<()> {
-        match self.disk() {
+        match self.disk_status() {
             Disk::Ample | Disk::Filling | Disk::Low => Ok(()),
             Disk::Full => Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full")),
         }
     }
 }
 
-/// Fails if a request assigns a later term to an entry that this node has already applied. Only a faulty peer or the
-/// leader of a different history sends such a request, and openraft would overwrite committed entries.
+/// Fails if a request assigns a later term to an entry that this node has already applied, because openraft would then
+/// overwrite committed entries. Only a faulty peer, or a leader whose log has diverged, sends such a request.
 fn check_no_overwrite(
     request: &AppendEntriesRequest<TypeConfig>,
     applied: &Progress,

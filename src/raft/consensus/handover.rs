@@ -18,7 +18,7 @@ use crate::types::TypeConfig;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Node {
-    /// Makes [`Node::ready`] fail from now on.
+    /// Marks this node as shutting down, so that its readiness check ([`Node::ready`]) fails from now on.
     pub fn start_draining(&self) {
         self.inner.draining.store(true, Ordering::Release);
     }
@@ -47,12 +47,12 @@ impl Node {
 }
 
 impl Inner {
-    /// Implements [`Node::transfer_leadership`].
+    /// Transfers leadership to another node, if this node is the leader. Waits for at most `max_wait`.
     pub(crate) async fn transfer_leadership(&self, max_wait: Duration) {
         let deadline = Instant::now() + max_wait;
         let is_stopping = || self.draining.load(Ordering::Acquire);
         while let Leadership::Local { .. } = self.leadership() {
-            let mut to = choose_successor(self.peers.reachable().values(), is_stopping());
+            let mut to = choose_successor(self.peers.reachable_statuses().values(), is_stopping());
             if to.is_none() {
                 // A follower may have become ready since it was last asked.
                 let asked = timeout_at(deadline, self.peers.fetch_statuses()).await;
@@ -81,7 +81,7 @@ impl Inner {
         tracing::info!(to, "transferring leadership");
         let was = self.leadership();
         self.raft.trigger().transfer_leader(to).await?;
-        Ok(timeout(max_wait, self.leadership_changed_from(was)).await.is_ok())
+        Ok(timeout(max_wait, self.wait_for_leader_change(was)).await.is_ok())
     }
 }
 

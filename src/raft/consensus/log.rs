@@ -24,13 +24,13 @@ use crate::bounds::{APPEND_BYTES_MAX, LOG_RECENT_BYTES_MAX};
 use crate::records::{ENTRY, LOG_ID, VOTE};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// The commit index is synced separately once it has not changed for this long.
+/// The commit index gets an fsync of its own once it has been unchanged for this long.
 const COMMITTED_SAVE_DELAY: Duration = Duration::from_millis(20);
 
 /// The disk is reported as hanging if an fsync takes this long.
 const SYNC_HANGS_AFTER: Duration = Duration::from_secs(2);
 
-/// Reads and decodes a metadata value of the log, as written by [`put_synced`].
+/// Reads and decodes a metadata value of the log, as written by [`write_meta`].
 ///
 /// # Errors
 /// If the value cannot be read or decoded.
@@ -46,7 +46,7 @@ pub(crate) fn read_meta<T: Serialize + DeserializeOwned>(
 ///
 /// # Errors
 /// If the value cannot be written.
-pub(crate) async fn put_synced<T: Serialize + DeserializeOwned>(
+pub(crate) async fn write_meta<T: Serialize + DeserializeOwned>(
     log: &dyn LogStorage,
     meta: Meta,
     format: Format<T>,
@@ -67,7 +67,7 @@ pub struct Log {
     store: Arc<dyn LogStorage>,
     recent: Arc<Mutex<EntryCache>>,
     synced: Arc<SyncTracker>,
-    /// `None` if no state machine applies the entries.
+    /// The prefetcher that is notified of new entries. `None` if no state machine applies the entries.
     read_ahead: Option<Arc<ReadAhead>>,
 }
 
@@ -86,7 +86,7 @@ struct SyncPositions {
     truncations: u64,
     /// The start time of each append that is not synced yet, oldest first.
     unsynced: VecDeque<Instant>,
-    /// The newest commit index, and the last one that was written to the log.
+    /// The id of the newest committed entry.
     committed: Option<LogId>,
     committed_written: Option<LogId>,
 }
@@ -94,18 +94,21 @@ struct SyncPositions {
 impl SyncTracker {
     /// Returns the term of the synced vote, and the index of the last synced entry.
     pub(crate) fn term_and_index(&self) -> (u64, u64) {
-        let marks = self.positions();
+        let marks = self.lock_positions();
         (marks.term, marks.last)
     }
 
     /// Returns true if an append has waited so long for its fsync that requests that need this disk would fail.
-    pub(crate) fn is_hanging(&self) -> bool {
-        self.positions().unsynced.front().is_some_and(|began| began.elapsed() >= SYNC_HANGS_AFTER)
+    pub(crate) fn is_fsync_hanging(&self) -> bool {
+        self.lock_positions()
+            .unsynced
+            .front()
+            .is_some_and(|began| began.elapsed() >= SYNC_HANGS_AFTER)
     }
 
     /// Records the term and last index that were in the log at startup, once they are synced.
-    pub(crate) fn record_initial(&self, term: u64, last: u64) {
-        let mut marks = self.positions();
+    pub(crate) fn set_synced_at_startup(&self, term: u64, last: u64) {
+        let mut marks = self.lock_positions();
         marks.term = marks.term.max(term);
         marks.last = marks.last.max(last);
     }
@@ -114,30 +117,30 @@ impl SyncTracker {
     /// until dropped.
     ///
     /// Raft does not require a stored commit index. But a starting node applies its log up to that index, so that the
-    /// history comparison covers these entries before a leader can replace them.
+    /// check for divergence covers these entries before a leader can replace them.
     pub(crate) async fn persist_committed(&self, log: &dyn LogStorage) {
         loop {
             self.committed.notified().await;
-            let (mut seen, newest) = (None, || self.positions().committed);
+            let (mut seen, newest) = (None, || self.lock_positions().committed);
             while std::mem::replace(&mut seen, newest()) != seen {
                 sleep(COMMITTED_SAVE_DELAY).await;
             }
-            if let Some(committed) = self.take_committed() {
+            if let Some(committed) = self.take_unsaved_commit() {
                 // If the log cannot be written, the node stops by itself.
-                let _ = put_synced(log, Meta::Committed, LOG_ID, &committed).await;
+                let _ = write_meta(log, Meta::Committed, LOG_ID, &committed).await;
             }
         }
     }
 
     /// Returns the commit index and marks it as written. Returns `None` if it was already written.
-    fn take_committed(&self) -> Option<LogId> {
-        let mut marks = self.positions();
+    fn take_unsaved_commit(&self) -> Option<LogId> {
+        let mut marks = self.lock_positions();
         let committed = marks.committed;
         committed
             .filter(|_| std::mem::replace(&mut marks.committed_written, committed) != committed)
     }
 
-    fn positions(&self) -> MutexGuard<'_, SyncPositions> {
+    fn lock_positions(&self) -> MutexGuard<'_, SyncPositions> {
         self.marks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -205,12 +208,12 @@ impl Log {
     }
 
     /// Returns the tracker of what this log has synced to disk.
-    pub(crate) fn synced(&self) -> Arc<SyncTracker> {
+    pub(crate) fn sync_tracker(&self) -> Arc<SyncTracker> {
         self.synced.clone()
     }
 
-    /// Returns the id of the last entry if the log contains `applied` or was purged up to it. Otherwise returns
-    /// `applied`.
+    /// Returns the id of the log's last entry, if the log contains the entry `applied` or was purged up to that entry.
+    /// Otherwise the log does not continue the state machine's entries, and `applied` is returned.
     ///
     /// # Errors
     /// If the log cannot be read.
@@ -226,12 +229,13 @@ impl Log {
         Ok(if logged.first().map(RaftEntry::log_id) == applied { last_log_id } else { applied })
     }
 
-    /// Resets the log to start after `applied`, unless it contains that entry. The state covers the entries up to
-    /// `applied`, and entries that do not follow a committed entry can never be committed.
+    /// Empties the log and restarts it after the entry `applied`, unless the log contains that entry. Nothing is lost:
+    /// earlier entries are already applied, and later entries can never be committed, because they do not follow
+    /// `applied`.
     ///
     /// # Errors
     /// If the log cannot be read or written.
-    pub(crate) async fn continue_from(&mut self, applied: Option<LogId>) -> io::Result<()> {
+    pub(crate) async fn reset_unless_contains(&mut self, applied: Option<LogId>) -> io::Result<()> {
         let LogState { last_purged_log_id, last_log_id } = self.get_log_state().await?;
         if self.last_valid_id(applied).await? != last_log_id
             && let Some(applied) = applied
@@ -343,20 +347,20 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        put_synced(&*self.store, Meta::Vote, VOTE, vote).await?;
-        self.synced.positions().term = vote.leader_id.term;
+        write_meta(&*self.store, Meta::Vote, VOTE, vote).await?;
+        self.synced.lock_positions().term = vote.leader_id.term;
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // An older commit index is valid too: see `SyncTracker::persist_committed`.
-        self.synced.positions().committed = committed;
+        self.synced.lock_positions().committed = committed;
         self.synced.committed.notify_one();
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        let newest = self.synced.positions().committed;
+        let newest = self.synced.lock_positions().committed;
         let stored = || read_meta(&*self.store, Meta::Committed, LOG_ID);
         newest.map_or_else(stored, |newest| Ok(Some(newest)))
     }
@@ -370,10 +374,10 @@ impl RaftLogStorage<TypeConfig> for Log {
         let rows: Vec<(u64, Vec<u8>)> =
             entries.iter().map(|entry| (entry.index(), ENTRY.encode(entry))).collect();
         let sizes: Vec<usize> = rows.iter().map(|(_, bytes)| bytes.len()).collect();
-        let (synced, truncations) = (self.synced.clone(), self.synced.positions().truncations);
+        let (synced, truncations) = (self.synced.clone(), self.synced.lock_positions().truncations);
         let last = entries.last().map_or(0, |last| last.index());
         let done = move |result: io::Result<()>| {
-            let mut marks = synced.positions();
+            let mut marks = synced.lock_positions();
             marks.unsynced.pop_front();
             // Entries that were truncated meanwhile do not count.
             if result.is_ok() && marks.truncations == truncations {
@@ -382,13 +386,13 @@ impl RaftLogStorage<TypeConfig> for Log {
             drop(marks);
             callback.io_completed(result);
         };
-        if let Some(committed) = self.synced.take_committed() {
+        if let Some(committed) = self.synced.take_unsaved_commit() {
             self.store.put_meta(Meta::Committed, &LOG_ID.encode(&committed))?;
         }
-        self.synced.positions().unsynced.push_back(Instant::now());
+        self.synced.lock_positions().unsynced.push_back(Instant::now());
         self.store.append(rows, Box::new(done))?;
         if let Some(read_ahead) = &self.read_ahead {
-            read_ahead.start(&entries);
+            read_ahead.start_prefetch(&entries);
         }
         let mut recent = self.lock_cache();
         for (entry, bytes) in entries.into_iter().zip(sizes) {
@@ -401,7 +405,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.lock_cache().clear();
         let last = last.map(|last| last.index);
         {
-            let mut marks = self.synced.positions();
+            let mut marks = self.synced.lock_positions();
             marks.truncations += 1;
             marks.last = marks.last.min(last.unwrap_or(0));
         }

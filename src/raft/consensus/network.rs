@@ -39,8 +39,8 @@ use crate::membership::peers::Peers;
 use crate::supervisor::Verdict;
 use crate::types::{LogId, NodeAddress, Snapshot, TypeConfig, Vote};
 
-/// A connection is closed if a reply is pending and the peer has been silent for this long. For snapshots it is
-/// [`snapshot::INSTALL_TIMEOUT`].
+/// A connection is closed if a reply is pending and the peer has been silent for this long. Snapshot connections use
+/// [`snapshot::INSTALL_TIMEOUT`] instead.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// openraft's network factory, which creates this node's clients for its peers.
@@ -68,12 +68,18 @@ impl Network {
         Self { peers, verdict, tie_breaker, progress, corruption, snapshot_failures, late_votes }
     }
 
-    /// Checks that peer `id` has the same history as this node. Raft requests are sent only to such peers.
+    /// Checks that the entries that peer `id` has applied do not diverge from this node's. Raft requests are sent only
+    /// to peers that pass this check.
     async fn check_same_history(&self, id: u64, link: &Link) -> io::Result<()> {
-        timeout(REPLY_TIMEOUT, self.peers.history.check_same(id, link)).await?
+        timeout(REPLY_TIMEOUT, self.peers.history.check_not_diverged(id, link)).await?
     }
 
-    fn connect(&self, target: u64, node: &NodeAddress, reply_timeout: Duration) -> PeerClient {
+    fn create_client(
+        &self,
+        target: u64,
+        node: &NodeAddress,
+        reply_timeout: Duration,
+    ) -> PeerClient {
         let link = self.peers.new_link(target, node, reply_timeout);
         PeerClient { link, id: target, is_for_heartbeats: false, network: self.clone() }
     }
@@ -110,15 +116,15 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &NodeAddress) -> PeerClient {
-        self.connect(target, node, REPLY_TIMEOUT)
+        self.create_client(target, node, REPLY_TIMEOUT)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &NodeAddress) -> PeerClient {
-        PeerClient { is_for_heartbeats: true, ..self.connect(target, node, REPLY_TIMEOUT) }
+        PeerClient { is_for_heartbeats: true, ..self.create_client(target, node, REPLY_TIMEOUT) }
     }
 
     async fn new_snapshot_client(&mut self, target: u64, node: &NodeAddress) -> PeerClient {
-        self.connect(target, node, snapshot::INSTALL_TIMEOUT)
+        self.create_client(target, node, snapshot::INSTALL_TIMEOUT)
     }
 }
 
@@ -134,7 +140,7 @@ pub struct PeerClient {
 type RpcError = RPCError<TypeConfig>;
 type AppendReply = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
-fn unreachable_peer(error: io::Error) -> RpcError {
+fn unreachable_error(error: io::Error) -> RpcError {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
@@ -146,9 +152,9 @@ impl PeerClient {
     }
 
     /// Logs a warning if the peer is reachable but replies too slowly for elections to succeed.
-    fn log_late_vote(&self, limit: Duration) {
-        if self.network.peers.reachable().contains_key(&self.id)
-            && let Some(left_out) = self.network.late_votes.allow()
+    fn log_vote_timeout(&self, limit: Duration) {
+        if self.network.peers.reachable_statuses().contains_key(&self.id)
+            && let Some(left_out) = self.network.late_votes.try_acquire()
         {
             tracing::warn!(
                 peer = self.id,
@@ -160,7 +166,7 @@ impl PeerClient {
         }
     }
 
-    async fn rpc<Q: Message, R: Message>(
+    async fn call_peer<Q: Message, R: Message>(
         &self,
         call: Call<Q, R>,
         request: &Q,
@@ -174,10 +180,10 @@ impl PeerClient {
         // Slightly less than the election timeout, after which openraft drops this future.
         let limit = option.hard_ttl() * 19 / 20;
         let reply = timeout(limit, reply).await.unwrap_or_else(|elapsed| {
-            self.log_late_vote(limit);
+            self.log_vote_timeout(limit);
             Err(elapsed.into())
         });
-        reply.map_err(unreachable_peer)
+        reply.map_err(unreachable_error)
     }
 }
 
@@ -203,7 +209,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         let reply_timeout = option.soft_ttl().max(REPLY_TIMEOUT);
         let mut stall = StallDetector::default();
         let input = input.take_while(move |request| std::future::ready(!stall.is_stalled(request)));
-        let replies = coalesce_commit_updates(mark_repeated(input))
+        let replies = coalesce_commit_updates(flag_if_next_is_empty(input))
             // Compared per request instead of before the stream, because openraft backs off only while the stream polls
             // it for a request.
             .then({
@@ -226,14 +232,14 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
                     let reply = timeout(reply_timeout, call)
                         .await
                         .unwrap_or_else(|elapsed| Err(elapsed.into()))
-                        .map_err(unreachable_peer);
+                        .map_err(unreachable_error);
                     (reply.map(|reply| reply.into_stream_result(previous, last)), is_repeated)
                 }
             })
             .buffered(APPENDS_IN_FLIGHT_MAX);
         Box::pin(async move {
             let replies: BoxStream<'s, _> =
-                Box::pin(until_first_failure(without_repeated(replies)));
+                Box::pin(until_first_failure(drop_redundant_acks(replies)));
             Ok(replies)
         })
     }
@@ -242,12 +248,14 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
 /// A request of a replication stream.
 struct StreamRequest {
     request: AppendEntriesRequest<TypeConfig>,
-    /// Whether the next request of the stream is an empty one, which has the same last log id.
+    /// Whether the next request in the stream contains no entries, and therefore ends at the same log id as this
+    /// request.
     is_repeated: Arc<AtomicBool>,
 }
 
-/// Marks each request that is followed by an empty request. See [`without_repeated`].
-fn mark_repeated(
+/// Flags each request that is followed by a request without entries, so that [`drop_redundant_acks`] can drop its
+/// reply.
+fn flag_if_next_is_empty(
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 ) -> impl Stream<Item = StreamRequest> + Unpin {
     let mut last = Arc::new(AtomicBool::new(false));
@@ -266,7 +274,7 @@ fn mark_repeated(
 /// openraft matches replies by log id only, so it would count such a reply for the empty request too. It would then
 /// assume that the follower still accepted this leader when the empty request was created. If this node was partitioned
 /// and deposed in the meantime, it could serve stale reads.
-fn without_repeated<E>(
+fn drop_redundant_acks<E>(
     replies: impl Stream<Item = (Result<StreamAppendResult<TypeConfig>, E>, Arc<AtomicBool>)>,
 ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, E>> {
     replies.filter_map(|(reply, is_repeated)| {
@@ -275,9 +283,9 @@ fn without_repeated<E>(
     })
 }
 
-/// Delays a request that only carries a new commit index, for up to [`COMMIT_UPDATE_DELAY`]. The next request
-/// with entries carries it too. Otherwise each entry would cost two requests per follower under load. Readers do not
-/// wait for it, because their round of heartbeats carries the commit index as well.
+/// Delays a request that only carries a new commit index, for up to [`COMMIT_UPDATE_DELAY`], and drops it if a request
+/// with entries follows. Under load, each entry would otherwise cost two requests per follower. Reads are not delayed,
+/// because the heartbeats that they trigger also carry the commit index.
 fn coalesce_commit_updates(
     input: impl Stream<Item = StreamRequest> + Unpin,
 ) -> impl Stream<Item = StreamRequest> {
@@ -302,7 +310,7 @@ fn coalesce_commit_updates(
 /// the same empty request instead of a snapshot. Ending the stream makes openraft decide again what to send.
 #[derive(Default)]
 struct StallDetector {
-    /// The position of the last request, if it was empty although there are further committed entries.
+    /// The `prev_log_id` of the last request, if that request was empty although further committed entries exist.
     idle_at: Option<Option<LogId>>,
 }
 
@@ -331,7 +339,7 @@ impl NetVote<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.rpc(VOTE, &request, &option).await
+        self.call_peer(VOTE, &request, &option).await
     }
 
     async fn pre_vote(
@@ -340,9 +348,9 @@ impl NetVote<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let tie_breaker = self.network.tie_breaker.granted_count();
-        let reply = self.rpc(PRE_VOTE, &request, &option).await?;
+        let reply = self.call_peer(PRE_VOTE, &request, &option).await?;
         if reply.vote_granted && self.network.tie_breaker.granted_count() != tie_breaker {
-            return Err(unreachable_peer(io::Error::other("yielding to another candidate")));
+            return Err(unreachable_error(io::Error::other("yielding to another candidate")));
         }
         Ok(reply)
     }
@@ -371,7 +379,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
             sent = send => sent,
         };
         reply.map_err(|error| {
-            if let Some(left_out) = self.network.snapshot_failures.allow() {
+            if let Some(left_out) = self.network.snapshot_failures.try_acquire() {
                 tracing::warn!(peer = self.id, %error, left_out, "cannot send a snapshot to a follower");
             }
             StreamingError::Unreachable(Unreachable::new(&error))
@@ -385,7 +393,7 @@ impl NetTransferLeader<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        self.rpc(TRANSFER_LEADER, &request, &option).await
+        self.call_peer(TRANSFER_LEADER, &request, &option).await
     }
 }
 
@@ -419,7 +427,7 @@ mod tests {
     async fn a_commit_update_waits_for_entries_but_not_for_long() {
         let (requests, input) = tokio::sync::mpsc::unbounded_channel();
         let input = stream::unfold(input, async |mut input| Some((input.recv().await?, input)));
-        let mut coalesced = pin!(coalesce_commit_updates(mark_repeated(Box::pin(input))));
+        let mut coalesced = pin!(coalesce_commit_updates(flag_if_next_is_empty(Box::pin(input))));
         let mut next = async || coalesced.next().await.map(|sent| sent.request.to_string());
         let some = |request: AppendEntriesRequest<TypeConfig>| Some(request.to_string());
         requests.send(request(5, &[], 4)).unwrap();
@@ -439,7 +447,7 @@ mod tests {
     async fn a_reply_does_not_count_for_an_empty_request_that_followed() {
         let (requests, input) = tokio::sync::mpsc::unbounded_channel();
         let input = stream::unfold(input, async |mut input| Some((input.recv().await?, input)));
-        let mut sent = mark_repeated(Box::pin(input));
+        let mut sent = flag_if_next_is_empty(Box::pin(input));
         let mut next = async |follows: AppendEntriesRequest<TypeConfig>| {
             requests.send(follows).unwrap();
             sent.next().await.unwrap().is_repeated
@@ -454,7 +462,7 @@ mod tests {
         let replies = replies.map(|(last, is_repeated)| {
             (Ok::<_, ()>(StreamAppendResult::<TypeConfig>::Ok(Some(log_id(last)))), is_repeated)
         });
-        let counted: Vec<_> = without_repeated(stream::iter(replies)).collect().await;
+        let counted: Vec<_> = drop_redundant_acks(stream::iter(replies)).collect().await;
         let counted = counted.into_iter().map(|reply| reply.unwrap().unwrap().unwrap().index);
         assert_eq!(counted.collect::<Vec<_>>(), [5, 6, 7]);
     }

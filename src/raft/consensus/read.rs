@@ -50,10 +50,11 @@ pub struct ReadIndex {
     pub(crate) index: u64,
     /// The steady time on the leader, in ms.
     pub(crate) steady_ms: u64,
-    /// The leader's history position at `index`. Set only in replies to other nodes.
+    /// The leader's state hash at `index`, with which a follower detects divergence. Set only in replies to other
+    /// nodes.
     position: Option<Position>,
-    /// The leader's reading of steady time, so that any ready node knows the time if it becomes the leader. Set only in
-    /// replies to other nodes.
+    /// The leader's steady time. Followers copy it, so that any ready node has the time if it becomes the leader. Set
+    /// only in replies to other nodes.
     time: Option<SteadyTime>,
 }
 
@@ -73,7 +74,7 @@ impl Reads {
     /// ([`deadline::current`]), or immediately if the quorum is known to be lost.
     pub async fn snapshot(&self) -> Result<Box<dyn Snapshot>> {
         self.barrier(deadline::current()).await?;
-        Ok(self.inner.state.without_cells())
+        Ok(self.inner.state.snapshot_without_cells())
     }
 
     /// Returns the cluster's clock, in ms since the Unix epoch, and a source of state snapshots from which objects of
@@ -81,7 +82,7 @@ impl Reads {
     ///
     /// # Errors
     /// As [`Reads::snapshot`].
-    pub async fn object_source(&self) -> Result<(u64, Arc<dyn SnapshotSource>)> {
+    pub async fn time_and_snapshot_source(&self) -> Result<(u64, Arc<dyn SnapshotSource>)> {
         let now_ms = self.barrier(deadline::current()).await?;
         Ok((now_ms, self.inner.state.clone()))
     }
@@ -92,7 +93,7 @@ impl Reads {
     /// # Errors
     /// As [`Reads::snapshot`], but with this `deadline`.
     pub async fn barrier(&self, deadline: Instant) -> Result<u64> {
-        self.inner.check_trusted()?;
+        self.inner.check_data_intact()?;
         self.inner.check_quorum()?;
         let ReadIndex { index, steady_ms, position, .. } = self.read_index(deadline).await?;
         let applied = self.wait_until_applied(index, deadline).await?;
@@ -101,11 +102,11 @@ impl Reads {
         }
         // A new leader's clock may be behind until it has applied its predecessors' entries. The time applied here is
         // never behind anything that was acknowledged.
-        Ok(applied.clock.date_ms(steady_ms.max(applied.steady_ms)))
+        Ok(applied.clock.to_unix_ms(steady_ms.max(applied.steady_ms)))
     }
 
-    /// Returns the read index for another node, with this node's history position at that index. Shares a heartbeat
-    /// round with other readers.
+    /// Returns the read index for a follower, with this node's state hash at that index. Concurrent reads share one
+    /// round of heartbeats.
     pub(crate) async fn read_index_for_peer(&self) -> io::Result<ReadIndex> {
         let was @ Leadership::Local { .. } = self.inner.leadership() else {
             return Err(io::Error::other("this node is not the leader"));
@@ -121,7 +122,7 @@ impl Reads {
         tokio::select! {
             read_index = read => read_index.map_err(io::Error::other),
             // A later round would ask the new leader, which may be asking this node.
-            () = self.inner.leadership_changed_from(was) => {
+            () = self.inner.wait_for_leader_change(was) => {
                 Err(io::Error::other("this node is no longer the leader"))
             }
         }
@@ -143,26 +144,26 @@ impl Reads {
     ///
     /// # Errors
     /// The reason why no recent read has succeeded.
-    pub fn check_recent(&self) -> std::result::Result<(), String> {
+    pub fn check_recent_read(&self) -> std::result::Result<(), String> {
         self.inner.check_last_read()
     }
 
-    /// Runs the readiness probe until dropped: reads periodically, as a client would, and records the result. Shares
-    /// the rounds of other readers.
+    /// Runs the readiness probe until dropped: performs a linearizable read periodically, and records the result. The
+    /// probe shares read index requests with concurrent client reads.
     pub(crate) async fn run_readiness_probe(&self) {
         loop {
             let began = Instant::now();
             let next = began + self.inner.election_timeout();
             // Its result must stay valid until the next probe has ended.
-            let deadline = began + self.inner.read_age_max() - self.inner.election_timeout();
+            let deadline = began + self.inner.readiness_age_max() - self.inner.election_timeout();
             let read = self.barrier(deadline).await;
             let next = if read.is_ok() { next } else { Instant::now() + PROBE_RETRY_INTERVAL };
-            self.inner.last_read().record(began, read.map_err(|error| error.message).err());
+            self.inner.lock_last_read().record(began, read.map_err(|error| error.message).err());
             sleep_until(next).await;
         }
     }
 
-    /// Returns the read index from a round that starts after this call.
+    /// Returns a read index that is obtained from the leader after this call starts.
     async fn read_index(&self, deadline: Instant) -> Result<ReadIndex> {
         let (reply, read_index) = oneshot::channel();
         self.waiting.try_send(reply).map_err(|_| Error::overloaded("too many pending reads"))?;
@@ -191,7 +192,8 @@ impl LastRead {
     }
 }
 
-/// Replies to all waiting readers with the read index from one round, which starts after their calls.
+/// Serves waiting readers in batches. All readers in a batch share one read index request, which is sent after they
+/// started waiting.
 async fn serve_readers(inner: Arc<Inner>, mut readers: mpsc::Receiver<oneshot::Sender<ReadIndex>>) {
     let mut waiting = Vec::new();
     while readers.recv_many(&mut waiting, READS_WAITING_MAX).await > 0 {
@@ -242,7 +244,7 @@ async fn fetch_read_index(inner: &Inner) -> io::Result<ReadIndex> {
                     Ok(read_index)
                 }
                 // The new leader may be this node, or may reply sooner.
-                () = inner.leadership_changed_from(Leadership::Remote(leader)) => {
+                () = inner.wait_for_leader_change(Leadership::Remote(leader)) => {
                     Err(io::Error::other("the leader changed"))
                 }
             }
@@ -257,15 +259,15 @@ impl Inner {
     /// # Errors
     /// The reason why no recent probe has succeeded.
     pub(crate) fn check_last_read(&self) -> std::result::Result<(), String> {
-        let last = self.last_read();
-        if last.began.is_some_and(|began| began.elapsed() <= self.read_age_max()) {
+        let last = self.lock_last_read();
+        if last.began.is_some_and(|began| began.elapsed() <= self.readiness_age_max()) {
             return Ok(());
         }
         let error = last.error.clone();
         Err(error.unwrap_or_else(|| "this node has not heard from a majority recently".to_owned()))
     }
 
-    fn last_read(&self) -> MutexGuard<'_, LastRead> {
+    fn lock_last_read(&self) -> MutexGuard<'_, LastRead> {
         self.last_read.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -273,7 +275,7 @@ impl Inner {
         Duration::from_millis(self.settings.election_max_ms)
     }
 
-    fn read_age_max(&self) -> Duration {
+    fn readiness_age_max(&self) -> Duration {
         self.election_timeout() * READ_AGE_ELECTIONS_MAX
     }
 

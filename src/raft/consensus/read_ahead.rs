@@ -17,16 +17,16 @@ use tallykeep_storage::bounds::READ_KEYS_MAX;
 
 use crate::types::Entry;
 
-/// Cells are read ahead only if the last entry had at least this many cache misses. For fewer, waking a thread takes
-/// longer than reading them.
+/// Cells are prefetched only if the last entry had at least this many cache misses. With fewer misses, waking a thread
+/// takes longer than reading the cells.
 const CELLS_MIN: usize = 8;
 /// The maximum number of threads that read the cells of one entry.
 const THREADS_MAX: usize = 4;
-/// Number of entries for which loading is skipped after an entry without cache misses. Their cells are usually in
-/// memory too.
+/// Number of log entries for which prefetching is skipped after an entry without cache misses. The cells of these
+/// entries are usually cached too.
 const SKIPPED_MAX: usize = 15;
-/// Maximum number of entries in an append that is read ahead. A node that receives more is catching up, and applies
-/// them immediately.
+/// Cells are prefetched only for appends of at most this many entries. A node that receives more entries at once is
+/// catching up, and applies them immediately.
 const ENTRIES_MAX: usize = 4;
 
 /// The read-ahead state, shared by the log, which receives entries, and the state machine, which applies them.
@@ -37,7 +37,7 @@ pub(crate) struct ReadAhead {
     missed: AtomicUsize,
     /// Whether the last entry had enough cache misses for reading ahead to be worthwhile.
     pays: AtomicBool,
-    /// Number of upcoming entries for which loading is skipped.
+    /// Number of upcoming log entries for which prefetching is skipped.
     trusted: AtomicUsize,
     /// Held by each thread that reads ahead.
     reading: RwLock<()>,
@@ -50,7 +50,7 @@ impl ReadAhead {
     }
 
     /// Starts loading the cells that `entries` need. The entries are in the log, but not applied yet.
-    pub(crate) fn start(self: &Arc<Self>, entries: &[Entry]) {
+    pub(crate) fn start_prefetch(self: &Arc<Self>, entries: &[Entry]) {
         if entries.len() > ENTRIES_MAX || !self.pays.load(Ordering::Relaxed) {
             return;
         }
@@ -60,14 +60,14 @@ impl ReadAhead {
             spawn_blocking(move || {
                 // The state machine reports decoding errors.
                 let Ok(batch) = Batch::decode(&batch, all.version_max) else { return };
-                let cells = batch.cells();
+                let cells = batch.cell_keys();
                 let share = cells.len().div_ceil(THREADS_MAX).max(READ_KEYS_MAX);
                 for cells in cells.chunks(share) {
                     let (all, cells) = (all.clone(), cells.to_vec());
                     spawn_blocking(move || {
                         let _reading = all.reading.read().unwrap_or_else(PoisonError::into_inner);
                         // A read error occurs again, and is reported, when the entry is applied.
-                        let _ = all.load(cells);
+                        let _ = all.load_cells(cells);
                     });
                 }
             });
@@ -78,7 +78,7 @@ impl ReadAhead {
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub(crate) fn finish(&self, batch: &Batch) -> io::Result<()> {
+    pub(crate) fn finish_prefetch(&self, batch: &Batch) -> io::Result<()> {
         // Waits for the threads that are reading them.
         drop(self.reading.write().unwrap_or_else(PoisonError::into_inner));
         // Only one thread applies entries.
@@ -87,14 +87,14 @@ impl ReadAhead {
             self.trusted.store(trusted - 1, Ordering::Relaxed);
             return Ok(());
         }
-        self.load(batch.cells())?;
+        self.load_cells(batch.cell_keys())?;
         let missed = self.missed.swap(0, Ordering::Relaxed);
         self.pays.store(missed >= CELLS_MIN, Ordering::Relaxed);
         self.trusted.store(if missed == 0 { SKIPPED_MAX } else { 0 }, Ordering::Relaxed);
         Ok(())
     }
 
-    fn load(&self, cells: Vec<Vec<u8>>) -> io::Result<()> {
+    fn load_cells(&self, cells: Vec<Vec<u8>>) -> io::Result<()> {
         let missed = self.store.load_cells(cells)?;
         self.missed.fetch_add(missed, Ordering::Relaxed);
         Ok(())

@@ -36,7 +36,7 @@ pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// openraft's handle to a snapshot: a directory that exists as long as the handle does.
 pub type Handle = SnapshotDir;
 
-/// Builds snapshots, concurrently with apply.
+/// Builds Raft snapshots, while the state machine continues to apply entries.
 pub struct Builder {
     store: Arc<dyn StateStorage>,
     snapshots: Snapshots,
@@ -66,8 +66,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         });
         let monitor = self.store.corruption_monitor();
         let handle = built.await.map_err(|error| monitor.report_if_corrupt(error))?;
-        let (bytes, copied_bytes) = (handle.manifest().bytes(), handle.copied_bytes()?);
-        let snapshot = with_metadata(handle)?;
+        let (bytes, copied_bytes) = (handle.manifest().total_bytes(), handle.copied_bytes()?);
+        let snapshot = to_raft_snapshot(handle)?;
         let applied = snapshot.meta.last_log_id.map(|id| id.index);
         let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         metrics().snapshot_seconds.observe(began.elapsed().as_secs_f64());
@@ -78,11 +78,11 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 }
 
 /// Returns the newest complete snapshot on disk.
-pub(crate) fn current(snapshots: &Snapshots) -> io::Result<Option<Snapshot>> {
-    snapshots.newest().map(with_metadata).transpose()
+pub(crate) fn newest_snapshot(snapshots: &Snapshots) -> io::Result<Option<Snapshot>> {
+    snapshots.newest().map(to_raft_snapshot).transpose()
 }
 
-pub(crate) fn with_metadata(handle: Handle) -> io::Result<Snapshot> {
+pub(crate) fn to_raft_snapshot(handle: Handle) -> io::Result<Snapshot> {
     let meta = SNAPSHOT.decode(handle.meta())?;
     Ok(Snapshot { meta, snapshot: handle })
 }

@@ -38,7 +38,7 @@ impl IncomingSnapshots {
         let incoming = blocking(move || snapshots.receive(manifest)).await?;
         let transfer =
             IncomingSnapshot { incoming: Arc::new(Mutex::new(incoming)), changed: Instant::now() };
-        self.by_peer().insert(from, transfer);
+        self.lock_transfers().insert(from, transfer);
         Ok(())
     }
 
@@ -49,8 +49,8 @@ impl IncomingSnapshots {
     /// cannot be written.
     pub(crate) async fn write(&self, from: u64, chunk: Chunk) -> io::Result<()> {
         let incoming = {
-            let mut by_peer = self.by_peer();
-            let transfer = by_peer.get_mut(&from).ok_or_else(unknown_transfer)?;
+            let mut by_peer = self.lock_transfers();
+            let transfer = by_peer.get_mut(&from).ok_or_else(no_transfer_error)?;
             transfer.changed = Instant::now();
             transfer.incoming.clone()
         };
@@ -61,20 +61,20 @@ impl IncomingSnapshots {
         .await
     }
 
-    /// Awaits `before`, and then makes the transferred files this node's newest snapshot. The transfer does not expire
-    /// while `before` runs.
+    /// Awaits `before_install`, and then makes the transferred files this node's newest snapshot. The transfer does not
+    /// expire in the meantime.
     ///
     /// # Errors
     /// As [`Self::write`]; `InvalidData` if a file does not match the manifest.
     pub(crate) async fn finish(
         &self,
         from: u64,
-        before: impl Future<Output = io::Result<()>>,
+        before_install: impl Future<Output = io::Result<()>>,
     ) -> io::Result<SnapshotDir> {
-        let transfer = self.by_peer().remove(&from).ok_or_else(unknown_transfer)?;
-        before.await?;
+        let transfer = self.lock_transfers().remove(&from).ok_or_else(no_transfer_error)?;
+        before_install.await?;
         blocking(move || {
-            let incoming = Arc::into_inner(transfer.incoming).ok_or_else(unknown_transfer)?;
+            let incoming = Arc::into_inner(transfer.incoming).ok_or_else(no_transfer_error)?;
             incoming.into_inner().unwrap_or_else(PoisonError::into_inner).finish()
         })
         .await
@@ -86,7 +86,7 @@ impl IncomingSnapshots {
             sleep(IDLE_MAX).await;
             let is_idle =
                 |_: &u64, transfer: &mut IncomingSnapshot| transfer.changed.elapsed() >= IDLE_MAX;
-            let idle: Vec<_> = self.by_peer().extract_if(.., is_idle).collect();
+            let idle: Vec<_> = self.lock_transfers().extract_if(.., is_idle).collect();
             for (from, transfer) in idle {
                 tracing::info!(from, "a snapshot transfer stalled: removing its files");
                 // Removing large files blocks for a while. The call fails only if the node is stopping.
@@ -99,12 +99,12 @@ impl IncomingSnapshots {
         }
     }
 
-    fn by_peer(&self) -> MutexGuard<'_, BTreeMap<u64, IncomingSnapshot>> {
+    fn lock_transfers(&self) -> MutexGuard<'_, BTreeMap<u64, IncomingSnapshot>> {
         self.by_peer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn unknown_transfer() -> io::Error {
+fn no_transfer_error() -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, "unknown snapshot transfer: start it again")
 }
 
@@ -122,7 +122,7 @@ mod tests {
         let file = FileEntry { name: "a".to_owned(), bytes: 2, crc32c: 0 };
         let manifest = Manifest { meta: Vec::new(), files: vec![file] };
         let chunk = |offset| Chunk { file: "a".to_owned(), offset, bytes: vec![0] };
-        let has_files = || !snapshots.has_only_newest().unwrap();
+        let has_files = || !snapshots.has_no_stale_dirs().unwrap();
 
         let writes = async {
             transfers.begin(1, manifest).await.unwrap();

@@ -35,9 +35,9 @@ impl AddressBook {
         Self(Arc::new(Mutex::new(AddressSources { configured, ..AddressSources::default() })))
     }
 
-    /// Sets the addresses from the log. Removes the reports of nodes that are neither in the log nor in the
-    /// configuration.
-    pub(crate) fn set_logged(&self, logged: &BTreeMap<u64, NodeAddress>) {
+    /// Sets the addresses of the members according to the Raft log. Removes the self-reported addresses of nodes that
+    /// are neither in the log nor in the configuration.
+    pub(crate) fn set_from_raft_log(&self, logged: &BTreeMap<u64, NodeAddress>) {
         let mut known = self.lock();
         let AddressSources { reported, configured, forwarded, logged: before, .. } = &mut *known;
         if before != logged {
@@ -49,7 +49,7 @@ impl AddressBook {
     }
 
     /// Records the addresses that node `id` has reported for itself, if they are valid.
-    pub(crate) fn set_reported(&self, id: u64, reported: NodeAddress) {
+    pub(crate) fn set_self_reported(&self, id: u64, reported: NodeAddress) {
         if check_address(&reported.http).and(check_address(&reported.peer)).is_err() {
             return;
         }
@@ -67,7 +67,7 @@ impl AddressBook {
     }
 
     /// Returns the addresses that nodes have reported directly to this node, for forwarding to other nodes.
-    pub(crate) fn reported(&self) -> BTreeMap<u64, NodeAddress> {
+    pub(crate) fn all_self_reported(&self) -> BTreeMap<u64, NodeAddress> {
         self.lock().reported.clone()
     }
 
@@ -80,12 +80,12 @@ impl AddressBook {
     }
 
     /// Returns the addresses that node `id` has reported for itself.
-    pub(crate) fn reported_by(&self, id: u64) -> Option<NodeAddress> {
+    pub(crate) fn self_reported(&self, id: u64) -> Option<NodeAddress> {
         self.lock().reported.get(&id).cloned()
     }
 
     /// Returns a function that lists the peer addresses of node `id`, most likely first. `fallback` comes last.
-    pub(crate) fn candidates(&self, id: u64, fallback: &NodeAddress) -> Addresses {
+    pub(crate) fn dial_addresses(&self, id: u64, fallback: &NodeAddress) -> Addresses {
         let (book, fallback) = (self.clone(), fallback.peer.clone());
         Arc::new(move || {
             let known = book.lock();
@@ -114,16 +114,16 @@ mod tests {
     fn reported_addresses_come_first_then_configured_then_logged_ones() {
         let at = |name: &str| NodeAddress { http: format!("{name}:2"), peer: format!("{name}:1") };
         let book = AddressBook::new(BTreeMap::from([(1, at("configured"))]));
-        let addresses = book.candidates(1, &at("old"));
+        let addresses = book.dial_addresses(1, &at("old"));
         assert_eq!(addresses(), ["configured:1", "old:1"]);
-        book.set_logged(&BTreeMap::from([(1, at("logged"))]));
-        book.set_reported(1, at("said"));
-        book.set_reported(9, at("a stranger"));
+        book.set_from_raft_log(&BTreeMap::from([(1, at("logged"))]));
+        book.set_self_reported(1, at("said"));
+        book.set_self_reported(9, at("a stranger"));
         book.add_forwarded(&BTreeMap::from([(1, at("heard by others"))]));
         let all = ["said:1", "configured:1", "heard by others:1", "logged:1", "old:1"];
         assert_eq!(addresses(), all);
-        assert_eq!(book.reported_by(9), None);
-        book.set_reported(1, at("logged"));
+        assert_eq!(book.self_reported(9), None);
+        book.set_self_reported(1, at("logged"));
         assert_eq!(addresses(), ["logged:1", "configured:1", "heard by others:1", "old:1"]);
     }
 }

@@ -31,7 +31,7 @@ use crate::types::NodeAddress;
 const BEHIND_MAX: u64 = 256;
 /// Delay before a change is retried, for example while a leader is being elected.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The timeout of a step, which writes at most two log entries.
+/// The timeout for one membership change, which writes at most two log entries.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error of a membership change, as nodes send it to each other.
@@ -51,7 +51,7 @@ type StepResult<T = ()> = std::result::Result<T, ChangeError>;
 ///
 /// # Errors
 /// One sentence about the invalid field.
-pub fn check(change: &Change) -> std::result::Result<(), String> {
+pub fn validate(change: &Change) -> std::result::Result<(), String> {
     if let Change::Add { id, http, peer } = change {
         if *id == 0 {
             return Err("id must be at least 1".to_owned());
@@ -62,18 +62,19 @@ pub fn check(change: &Change) -> std::result::Result<(), String> {
     Ok(())
 }
 
-/// Returns the error for a step that no majority has confirmed in time. The leader may have appended it.
+/// Returns the error for a membership change that no majority has confirmed in time. The leader may have appended the
+/// change to its log.
 fn unconfirmed_error() -> Error {
     let message = "a majority of the nodes did not confirm the step in time. It may still take \
         effect once a majority responds";
     Error::new(Code::UnknownOutcome, message)
 }
 
-fn unavailable(message: impl Into<String>) -> ChangeError {
+fn retry_error(message: impl Into<String>) -> ChangeError {
     ChangeError::Unavailable(message.into())
 }
 
-fn conflict(code: Code, message: impl Into<String>) -> ChangeError {
+fn conflict_error(code: Code, message: impl Into<String>) -> ChangeError {
     ChangeError::Conflict { code, message: message.into() }
 }
 
@@ -123,10 +124,10 @@ impl Inner {
     /// Executes one membership change. Fails unless this node is the leader.
     pub(crate) async fn execute_change(&self, change: Change) -> StepResult<MembersResponse> {
         let Leadership::Local { .. } = self.leadership() else {
-            return Err(unavailable("this node is not the leader"));
+            return Err(retry_error("this node is not the leader"));
         };
         let Ok(_changing) = self.changing.try_lock() else {
-            return Err(unavailable("another membership change is in progress"));
+            return Err(retry_error("another membership change is in progress"));
         };
         match change {
             Change::Add { id, http, peer } => {
@@ -141,7 +142,7 @@ impl Inner {
         committed.await.map_err(|_| ChangeError::Unknown)?;
         // Or it may have ended after the first of its two entries.
         if self.members().is_joint() {
-            self.finish_change().await?;
+            self.leave_joint_config().await?;
         }
         let members = self.members();
         if members.nodes.len() == 1 {
@@ -166,25 +167,25 @@ impl Inner {
         let taken = members.nodes.iter().find(|(other, at)| **other == id || shares_address(at));
         if let Some((other, at)) = taken {
             let message = format!("node {other} at {} is already a member", at.peer);
-            return Err(conflict(Code::AlreadyMember, message));
+            return Err(conflict_error(Code::AlreadyMember, message));
         }
         if members.nodes.len() >= NODES_MAX {
             let message = format!("a cluster has at most {} nodes", NODES_MAX);
-            return Err(conflict(Code::TooManyNodes, message));
+            return Err(conflict_error(Code::TooManyNodes, message));
         }
         let status = self.peers.fetch_status_at(id, &node).await.map_err(|error| {
             let message = format!(
                 "node {id} does not respond at {} ({error}): start it first, on an empty data directory",
                 node.peer
             );
-            conflict(Code::NodeNotReached, message)
+            conflict_error(Code::NodeNotReached, message)
         })?;
         if status.role != Role::Joining {
             let message = format!(
                 "node {id} at {} already has data: start it on an empty data directory",
                 node.peer
             );
-            return Err(conflict(Code::NodeNotEmpty, message));
+            return Err(conflict_error(Code::NodeNotEmpty, message));
         }
         let version = self.progress.borrow().version;
         if status.version_max < version {
@@ -192,7 +193,7 @@ impl Inner {
             let message = format!(
                 "node {id} is too old: the cluster uses version {version}, and it supports up to {max}"
             );
-            return Err(conflict(Code::NodeTooOld, message));
+            return Err(conflict_error(Code::NodeTooOld, message));
         }
         tracing::info!(id, http = node.http, peer = node.peer, "adding a node");
         self.commit_change(ChangeMembers::AddNodes(BTreeMap::from([(id, node)]))).await
@@ -210,7 +211,7 @@ impl Inner {
                 Some(behind) => format!("node {id} is {behind} entries behind"),
                 None => format!("node {id} is not ready yet"),
             };
-            return Err(conflict(Code::NotCaughtUp, message));
+            return Err(conflict_error(Code::NotCaughtUp, message));
         }
         if let Some(other) = instead_of {
             self.resign_if_leaving(other).await?;
@@ -239,7 +240,7 @@ impl Inner {
             voters.remove(&id);
             if voters.is_empty() {
                 let message = format!("node {id} is the last voter");
-                return Err(conflict(Code::WouldLoseQuorum, message));
+                return Err(conflict_error(Code::WouldLoseQuorum, message));
             }
         }
         self.require_quorum(&members, force).await?;
@@ -254,27 +255,30 @@ impl Inner {
         }
         self.require_member(id)?;
         if !self.members().is_voter(id) {
-            return Err(conflict(Code::NotAMember, format!("node {id} is not a voter")));
+            return Err(conflict_error(Code::NotAMember, format!("node {id} is not a voter")));
         }
         // Requests a fresh status, so that a node that has just become ready is not rejected.
         match self.peers.fetch_status(id).await {
             None => {
-                return Err(conflict(Code::NodeNotReached, format!("node {id} does not respond")));
+                return Err(conflict_error(
+                    Code::NodeNotReached,
+                    format!("node {id} does not respond"),
+                ));
             }
-            Some(status) if !status.is_fit() => {
+            Some(status) if !status.can_lead() => {
                 // An unfit leader would transfer leadership away again.
                 let message = format!("node {id} cannot lead: its disk is full");
-                return Err(conflict(Code::NodeNotFit, message));
+                return Err(conflict_error(Code::NodeNotFit, message));
             }
             // The transfer cannot be revoked, so there would be no leader until the node has caught up.
             Some(status) if !status.ready => {
-                return Err(conflict(Code::NotCaughtUp, format!("node {id} is not ready")));
+                return Err(conflict_error(Code::NotCaughtUp, format!("node {id} is not ready")));
             }
             Some(_) => {}
         }
         match self.transfer_to(id, STEP_TIMEOUT).await {
             Ok(true) => Ok(()),
-            Ok(false) => Err(unavailable(format!("node {id} did not take over in time"))),
+            Ok(false) => Err(retry_error(format!("node {id} did not take over in time"))),
             Err(error) => Err(ChangeError::Unavailable(error.to_string())),
         }
     }
@@ -286,26 +290,26 @@ impl Inner {
             return Ok(());
         }
         self.transfer_leadership(STEP_TIMEOUT).await;
-        Err(unavailable("leadership must be transferred to another node first"))
+        Err(retry_error("leadership must be transferred to another node first"))
     }
 
     fn require_member(&self, id: u64) -> StepResult {
         if self.members().nodes.contains_key(&id) {
             return Ok(());
         }
-        Err(conflict(Code::NotAMember, format!("node {id} is not a member")))
+        Err(conflict_error(Code::NotAMember, format!("node {id} is not a member")))
     }
 
     /// Fails unless a quorum of `members` is reachable or `force` is set. Requests fresh statuses, so that a peer that
     /// has just failed does not count.
     async fn require_quorum(&self, members: &Members, force: bool) -> StepResult {
         self.peers.refresh_all().await;
-        let reachable = self.peers.reachable();
+        let reachable = self.peers.reachable_statuses();
         if force || members.has_quorum(|id| id == self.settings.id || reachable.contains_key(&id)) {
             return Ok(());
         }
         let message = "a majority of the remaining nodes does not respond";
-        Err(conflict(Code::WouldLoseQuorum, message))
+        Err(conflict_error(Code::WouldLoseQuorum, message))
     }
 
     /// Returns the number of entries by which learner `id` lags behind this leader, or `None` if the learner is not
@@ -321,11 +325,11 @@ impl Inner {
 
     async fn wait_for_membership(&self, condition: impl Fn(Membership) -> bool) {
         let mut server = self.raft.server_metrics();
-        while !condition(self.membership_position()) && server.changed().await.is_ok() {}
+        while !condition(self.membership_status()) && server.changed().await.is_ok() {}
     }
 
     /// Completes a half-finished membership change by leaving the joint configuration.
-    pub(crate) async fn finish_change(&self) -> StepResult {
+    pub(crate) async fn leave_joint_config(&self) -> StepResult {
         tracing::info!("finishing a membership change");
         self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
@@ -341,9 +345,9 @@ impl Inner {
             Ok(Err(RaftError::APIError(error))) => Err(match error {
                 ClientWriteError::LogEntryDiscarded(_) => ChangeError::Unknown,
                 ClientWriteError::ForwardToLeader(_) => {
-                    unavailable("this node is no longer the leader")
+                    retry_error("this node is no longer the leader")
                 }
-                other => unavailable(other.to_string()),
+                other => retry_error(other.to_string()),
             }),
             Ok(Err(RaftError::Fatal(error))) => Err(ChangeError::Unavailable(error.to_string())),
             Err(_) => Err(ChangeError::Unknown),
@@ -351,11 +355,11 @@ impl Inner {
     }
 
     /// Returns the id and new address of a member whose reported address differs from the address in the log.
-    pub(crate) fn find_moved_member(&self, members: &Members) -> Option<(u64, NodeAddress)> {
+    pub(crate) fn find_changed_address(&self, members: &Members) -> Option<(u64, NodeAddress)> {
         members.nodes.iter().find_map(|(id, logged)| {
             let said = match *id == self.settings.id {
                 true => self.settings.members.get(id).cloned(),
-                false => self.addresses.reported_by(*id),
+                false => self.addresses.self_reported(*id),
             };
             Some((*id, said.filter(|said| said != logged)?))
         })
@@ -367,7 +371,7 @@ impl Inner {
         self.commit_change(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await
     }
 
-    /// Executes `step` for the supervisor, unless another membership change is in progress.
+    /// Executes the supervisor's membership change `step`, unless another change is in progress.
     pub(crate) async fn change_if_idle(&self, step: impl Future<Output = StepResult>) {
         if let Ok(_changing) = self.changing.try_lock()
             && let Err(refused) = step.await

@@ -23,7 +23,7 @@ const LAST_MEMBERS: &str = "MEMBERS";
 
 /// Reads the last known members from the data directory. A node that has lost its log contacts them in addition to its
 /// configured peers, which may be outdated. This is only a hint: a missing or corrupt file yields no members.
-pub(crate) fn last_members(dir: &Path) -> BTreeMap<u64, NodeAddress> {
+pub(crate) fn read_members_file(dir: &Path) -> BTreeMap<u64, NodeAddress> {
     serde_json::from_slice(&fs::read(dir.join(LAST_MEMBERS)).unwrap_or_default())
         .unwrap_or_default()
 }
@@ -78,13 +78,14 @@ impl Inner {
         self.members_in_log().unwrap_or_else(|| Members::all_voters(&self.settings.members))
     }
 
-    /// Returns the nodes that this node polls for their status. Without a log, it has only its settings, which may lack
-    /// nodes that were added later, including the leader. So it then also polls the members that other nodes report.
-    pub(crate) fn status_targets(&self) -> Members {
+    /// Returns the nodes that this node polls for their status. If the log contains no membership, these are the
+    /// configured members plus the members that peers report. The configuration alone may lack nodes that were added
+    /// later, including the leader.
+    pub(crate) fn nodes_to_poll(&self) -> Members {
         self.members_in_log().unwrap_or_else(|| {
             let mut members = Members::all_voters(&self.settings.members);
             let is_member = |status: &Status| status.join.state == JoinState::Member;
-            for status in self.peers.reachable().into_values().filter(is_member) {
+            for status in self.peers.reachable_statuses().into_values().filter(is_member) {
                 for (id, node) in status.members {
                     members.nodes.entry(id).or_insert(node);
                 }
@@ -93,7 +94,7 @@ impl Inner {
         })
     }
 
-    /// Writes the file that [`last_members`] reads.
+    /// Saves the list of members in the data directory, for a restart after the log is lost. See [`read_members_file`].
     pub(crate) async fn store_members(&self, nodes: BTreeMap<u64, NodeAddress>) {
         let is_listed =
             |id: &u64| *id != self.settings.id && self.settings.members.contains_key(id);
@@ -110,7 +111,7 @@ impl Inner {
     }
 
     /// Returns the log position of the newest membership, and whether it is committed.
-    pub(crate) fn membership_position(&self) -> api::Membership {
+    pub(crate) fn membership_status(&self) -> api::Membership {
         let server = self.raft.server_metrics();
         let server = server.borrow_watched();
         let newest = server.membership_config.log_id();

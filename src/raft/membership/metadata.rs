@@ -13,7 +13,7 @@ use tallykeep_storage::{LogStorage, Meta, REBUILD, Snapshots, StateStorage};
 
 use super::join::{Founders, JoinRecord, JoinState};
 use crate::Stores;
-use crate::consensus::log::put_synced;
+use crate::consensus::log::write_meta;
 use crate::records::METADATA;
 
 /// Identifies the cluster and node that a data directory belongs to, and stores the node's join state.
@@ -21,7 +21,7 @@ use crate::records::METADATA;
 pub(crate) struct Metadata {
     cluster: String,
     node: u64,
-    /// The node's join state. Its directory id is also stored in the state.
+    /// The node's join state. It includes the data directory's id, which the state store also contains.
     pub join: JoinRecord,
 }
 
@@ -36,7 +36,8 @@ impl Metadata {
     /// `cluster`. Initializes an empty directory.
     ///
     /// # Errors
-    /// `InvalidData`, with advice for the operator, if a part is missing or comes from another directory.
+    /// `InvalidData`, with advice for the operator, if the log, state or snapshots are missing or come from another
+    /// data directory.
     pub(crate) async fn open(
         cluster: &str,
         node: u64,
@@ -50,7 +51,7 @@ impl Metadata {
             None if snapshots.is_initialized()? => {
                 return Err(missing_store_error("log/ and state/ are"));
             }
-            None if is_used(log)? || state.position().index.is_some() => {
+            None if has_entries_or_vote(log)? || state.position().index.is_some() => {
                 let message = format!("log/ does not record which node it belongs to: {REBUILD}");
                 return Err(invalid_data(message));
             }
@@ -91,7 +92,7 @@ impl Metadata {
                 )));
             }
             // Both are new: the log is marked first.
-            None if !is_used(log)? && applied.is_none() => {
+            None if !has_entries_or_vote(log)? && applied.is_none() => {
                 state.set_data_dir_id(self.join.folder)?
             }
             None if applied.is_some() => {
@@ -99,11 +100,11 @@ impl Metadata {
             }
             None => return Err(missing_store_error("state/ is")),
         }
-        if log.purged_to() > applied {
+        if log.last_purged_index() > applied {
             let message = "state/ is older than the first log entry: it has lost writes";
             return Err(Corruption::error(message));
         }
-        snapshots.remove_foreign(self.join.folder)
+        snapshots.remove_unless_owned_by(self.join.folder)
     }
 
     /// Marks the stores as the data directory of node `node` of `cluster`, restored from the backup with the id
@@ -119,7 +120,7 @@ impl Metadata {
     ) -> io::Result<()> {
         let mut new = Self::new(cluster, node);
         new.join.restored = Some(backup);
-        snapshots.remove_foreign(new.join.folder)?;
+        snapshots.remove_unless_owned_by(new.join.folder)?;
         state.set_data_dir_id(new.join.folder)?;
         new.write(log).await
     }
@@ -129,11 +130,11 @@ impl Metadata {
     /// # Errors
     /// If the log cannot be written.
     pub(crate) async fn write(&self, log: &dyn LogStorage) -> io::Result<()> {
-        put_synced(log, Meta::Node, METADATA, self).await
+        write_meta(log, Meta::Node, METADATA, self).await
     }
 }
 
-/// Initializes empty stores for node `node`, as the only founder of the new cluster `cluster`.
+/// Initializes empty stores for node `node`, which bootstraps the new cluster `cluster` on its own.
 ///
 /// # Errors
 /// If the stores belong to another node, or cannot be written.
@@ -161,8 +162,10 @@ pub(crate) fn read(log: &dyn LogStorage) -> io::Result<Option<Metadata>> {
 }
 
 /// Returns true if `log` has ever contained an entry or a vote.
-fn is_used(log: &dyn LogStorage) -> io::Result<bool> {
-    Ok(log.last()?.is_some() || log.purged_to().is_some() || log.get_meta(Meta::Vote)?.is_some())
+fn has_entries_or_vote(log: &dyn LogStorage) -> io::Result<bool> {
+    Ok(log.last()?.is_some()
+        || log.last_purged_index().is_some()
+        || log.get_meta(Meta::Vote)?.is_some())
 }
 
 fn invalid_data(message: impl Into<String>) -> io::Error {

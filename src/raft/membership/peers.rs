@@ -34,12 +34,12 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the first status request to a node, which includes the DNS lookup and connection setup.
 const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// A peer is lost when a request fails this long after the first failure. This is less than [`STATUS_INTERVAL`], so
-/// that the second failure decides.
+/// A peer counts as unreachable if a status request still fails this long after the first failure. The value is less
+/// than [`STATUS_INTERVAL`], so two consecutive failures suffice.
 const LOST_AFTER: Duration = Duration::from_millis(400);
-/// Lower bound of the step by which the round-trip estimate may rise with each status.
+/// Each status reply may raise the round-trip estimate by an eighth, or by this amount if it is larger.
 const ROUND_TRIP_STEP_MIN: Duration = Duration::from_micros(50);
-/// The maximum age of a status whose clocks are used.
+/// A peer's clock readings are ignored if its last status is older than this.
 const CLOCKS_AGE_MAX: Duration = Duration::from_secs(2);
 /// The maximum age of the statuses in `/admin/cluster`.
 const STATUSES_AGE_MAX: Duration = Duration::from_millis(100);
@@ -81,16 +81,16 @@ pub struct Status {
     pub version_max: u8,
     /// The node's join state.
     pub join: JoinReport,
-    /// The start number, term and commit index that are durable on the node's disk.
+    /// The node's start counter, term and commit index, as synced to its disk.
     pub watermark: DurableWatermark,
-    /// The node's record of the peer that requested this status.
+    /// What the node remembers about the disk and processes of the peer that requested this status.
     pub memory: PeerRecord,
 }
 
 impl Status {
     /// Whether this node is fit to lead: its disk has enough space.
-    pub(crate) fn is_fit(&self) -> bool {
-        self.disk.has_reserve()
+    pub(crate) fn can_lead(&self) -> bool {
+        self.disk.has_enough_space()
     }
 
     /// Returns true if the node can store entries and, if it is a voter, vote.
@@ -110,8 +110,8 @@ struct Peer {
     failing_since: Option<Duration>,
     /// Whether status requests have been failing for [`LOST_AFTER`].
     is_lost: bool,
-    /// The minimum duration of recent status requests. It falls immediately and rises slowly, so load barely affects
-    /// it.
+    /// The estimated round-trip time: the minimum duration of recent status requests. The estimate falls immediately
+    /// and rises slowly, so load barely affects it.
     round_trip: Option<Duration>,
 }
 
@@ -122,7 +122,7 @@ pub(crate) struct Peers {
     /// This node's addresses, which are sent with each status request.
     own: NodeAddress,
     addresses: AddressBook,
-    /// The last known watermark of each peer.
+    /// The last known start counter, term and commit index on each peer's disk.
     remembered: PeerWatermarks,
     pub(crate) history: Arc<History>,
     peers: Mutex<BTreeMap<u64, Peer>>,
@@ -184,7 +184,7 @@ impl Peers {
     /// Creates a dedicated link to member `id`, for traffic that must not delay other requests.
     pub(crate) fn new_link(&self, id: u64, node: &NodeAddress, reply_timeout: Duration) -> Link {
         let (dial, identity) = (self.dial.clone(), self.identity.clone());
-        let addresses = self.addresses.candidates(id, node);
+        let addresses = self.addresses.dial_addresses(id, node);
         Link::new(dial, identity, id, addresses, reply_timeout, &self.essential)
     }
 
@@ -195,12 +195,12 @@ impl Peers {
 
     /// Keeps a link to each of `members`, and to no other node.
     pub(crate) fn set_members(&self, members: &Members) {
-        self.addresses.set_logged(&members.nodes);
-        let mut peers = self.peers();
+        self.addresses.set_from_raft_log(&members.nodes);
+        let mut peers = self.lock_peers();
         peers.retain(|id, _| members.nodes.contains_key(id));
         for (id, node) in members.nodes.iter().filter(|(id, _)| **id != self.identity.id()) {
             peers.entry(*id).or_insert_with(|| Peer {
-                link: self.link_to(*id, self.addresses.candidates(*id, node)),
+                link: self.link_to(*id, self.addresses.dial_addresses(*id, node)),
                 status: None,
                 at: Duration::ZERO,
                 failing_since: None,
@@ -213,11 +213,11 @@ impl Peers {
 
     /// Polls all peers for their status every [`STATUS_INTERVAL`], until dropped. `members` returns the current
     /// members.
-    pub(crate) async fn monitor(&self, members: impl Fn() -> Members) {
-        tokio::join!(self.poll(members), self.remembered.persist_changes());
+    pub(crate) async fn monitor_peers(&self, members: impl Fn() -> Members) {
+        tokio::join!(self.poll_statuses(members), self.remembered.persist_changes());
     }
 
-    async fn poll(&self, members: impl Fn() -> Members) {
+    async fn poll_statuses(&self, members: impl Fn() -> Members) {
         let mut ticks = tokio::time::interval(STATUS_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -227,18 +227,20 @@ impl Peers {
         }
     }
 
-    /// Requests the status of every peer, compares its history with this node's, and records the results.
+    /// Requests the status of every peer, checks whether its applied entries have diverged from this node's, and
+    /// records the results.
     pub(crate) async fn refresh_all(&self) -> Vec<Option<Status>> {
         let replies = join_all(self.links().into_keys().map(|peer| self.refresh(peer))).await;
         let said = replies.iter().flatten().map(|status| (status.id, status.watermark)).collect();
         self.remembered.merge(&said);
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let lost = !members.has_quorum(|id| !self.is_lost(id));
+        let lost = !members.has_quorum(|id| !self.is_unreachable(id));
         self.quorum_lost.store(lost, Ordering::Relaxed);
         replies
     }
 
-    /// Requests the status of `peer`, compares its history with this node's, and records the result.
+    /// Requests the status of `peer`, checks whether its applied entries have diverged from this node's, and records
+    /// the result.
     pub(crate) async fn refresh(&self, peer: u64) -> Option<Status> {
         let (link, sent) = (self.link(peer)?, self.clock.monotonic());
         let compared = timeout(STATUS_TIMEOUT, self.history.compare(peer, &link));
@@ -252,15 +254,15 @@ impl Peers {
 
     fn record_round_trip(&self, peer: u64, sent: Duration) {
         let took = self.clock.monotonic().saturating_sub(sent);
-        if let Some(Peer { round_trip, .. }) = self.peers().get_mut(&peer) {
+        if let Some(Peer { round_trip, .. }) = self.lock_peers().get_mut(&peer) {
             let risen = |old: Duration| old + (old / 8).max(ROUND_TRIP_STEP_MIN);
             *round_trip = Some(round_trip.map_or(took, risen).min(took));
         }
     }
 
-    /// See [`crate::Node::round_trip`].
+    /// Returns the estimated round-trip time to the farthest reachable peer.
     pub(crate) fn round_trip(&self) -> Duration {
-        let peers = self.peers();
+        let peers = self.lock_peers();
         let responsive = peers.values().filter(|peer| !peer.is_lost);
         responsive.filter_map(|peer| peer.round_trip).max().unwrap_or_default()
     }
@@ -268,7 +270,7 @@ impl Peers {
     /// Records the result of a status request that was sent at the monotonic time `sent`.
     fn record_status(&self, peer: u64, result: &io::Result<Status>, sent: Duration) {
         let now = self.clock.monotonic();
-        let mut peers = self.peers();
+        let mut peers = self.lock_peers();
         // The peer may have been removed meanwhile.
         let Some(known) = peers.get_mut(&peer) else { return };
         match result {
@@ -311,7 +313,7 @@ impl Peers {
         replies.into_iter().flatten().collect()
     }
 
-    /// Returns the last known watermark of `peer`.
+    /// Returns the last known start counter, term and commit index on the disk of `peer`.
     pub(crate) fn watermark_of(&self, peer: u64) -> Option<DurableWatermark> {
         self.remembered.get(peer)
     }
@@ -327,14 +329,14 @@ impl Peers {
 
     /// Returns the term in the last status of `peer`, regardless of its age.
     pub(crate) fn last_term_of(&self, peer: u64) -> Option<u64> {
-        Some(self.peers().get(&peer)?.status.as_ref()?.term)
+        Some(self.lock_peers().get(&peer)?.status.as_ref()?.term)
     }
 
     /// Whether the peer's machine refuses connections at all of the peer's addresses, because no process listens there.
     pub(crate) async fn refuses_connections(&self, peer: u64) -> bool {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let node = members.nodes.get(&peer).cloned().unwrap_or_default();
-        for address in (self.addresses.candidates(peer, &node))() {
+        for address in (self.addresses.dial_addresses(peer, &node))() {
             let dialled = timeout(STATUS_TIMEOUT, self.dial.dial(peer, &address)).await;
             let refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
             if !dialled.is_ok_and(|dialled| dialled.err().is_some_and(refused)) {
@@ -345,41 +347,42 @@ impl Peers {
     }
 
     pub(crate) fn link(&self, peer: u64) -> Option<Link> {
-        self.peers().get(&peer).map(|peer| peer.link.clone())
+        self.lock_peers().get(&peer).map(|peer| peer.link.clone())
     }
 
     fn links(&self) -> BTreeMap<u64, Link> {
-        self.peers().iter().map(|(id, peer)| (*id, peer.link.clone())).collect()
+        self.lock_peers().iter().map(|(id, peer)| (*id, peer.link.clone())).collect()
     }
 
     /// Returns the last status of each peer whose latest status request succeeded.
-    pub(crate) fn reachable(&self) -> BTreeMap<u64, Status> {
-        self.peers()
+    pub(crate) fn reachable_statuses(&self) -> BTreeMap<u64, Status> {
+        self.lock_peers()
             .iter()
             .filter(|(_, known)| known.failing_since.is_none())
             .filter_map(|(peer, known)| Some((*peer, known.status.clone()?)))
             .collect()
     }
 
-    /// Returns the peers for [`Status::reaches`]. A single failed request does not exclude a peer.
-    pub(crate) fn participating(&self) -> BTreeSet<u64> {
+    /// Returns the ids of the reachable peers that can store entries and vote. A single failed request does not make a
+    /// peer unreachable.
+    pub(crate) fn participating_ids(&self) -> BTreeSet<u64> {
         self.responsive_ids(Status::is_participating)
     }
 
     /// Returns the reachable peers that report that they can reach `node`.
-    pub(crate) fn connected_to(&self, node: u64) -> BTreeSet<u64> {
+    pub(crate) fn peers_that_reach(&self, node: u64) -> BTreeSet<u64> {
         self.responsive_ids(|status| status.reaches.contains(&node))
     }
 
     /// Returns the ids of the responsive peers whose last status satisfies `condition`.
     fn responsive_ids(&self, condition: impl Fn(&Status) -> bool) -> BTreeSet<u64> {
         let matches = |peer: &Peer| !peer.is_lost && peer.status.as_ref().is_some_and(&condition);
-        self.peers().iter().filter(|(_, peer)| matches(peer)).map(|(id, _)| *id).collect()
+        self.lock_peers().iter().filter(|(_, peer)| matches(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Returns true if the last status of `peer` reports that it is stalled.
     pub(crate) fn is_stalled(&self, peer: u64) -> bool {
-        let peers = self.peers();
+        let peers = self.lock_peers();
         peers.get(&peer).and_then(|peer| peer.status.as_ref()).is_some_and(|it| it.is_stalled)
     }
 
@@ -389,14 +392,14 @@ impl Peers {
     }
 
     /// Returns true if node `id` has stopped replying to status requests.
-    pub(crate) fn is_lost(&self, id: u64) -> bool {
-        self.peers().get(&id).is_some_and(|peer| peer.is_lost)
+    pub(crate) fn is_unreachable(&self, id: u64) -> bool {
+        self.lock_peers().get(&id).is_some_and(|peer| peer.is_lost)
     }
 
     /// Whether a leader of `term` or a later term does not list this node as a member. A removed node often does not
     /// receive the entry that removes it.
-    pub(crate) fn is_removed(&self, term: u64) -> bool {
-        self.reachable().values().any(|status| {
+    pub(crate) fn is_self_removed(&self, term: u64) -> bool {
+        self.reachable_statuses().values().any(|status| {
             status.role == Role::Leader
                 && status.term >= term
                 && !status.members.contains_key(&self.identity.id())
@@ -414,7 +417,7 @@ impl Peers {
             let steady = SteadyTime { ms: steady.ms.saturating_add(age_ms), ..*steady };
             Some(PeerClock { id: *id, wall_ms: wall_ms.saturating_add(age_ms), steady })
         };
-        self.peers().iter().filter_map(of).collect()
+        self.lock_peers().iter().filter_map(of).collect()
     }
 
     async fn request_status(&self, link: &Link) -> io::Result<Status> {
@@ -425,7 +428,7 @@ impl Peers {
         Ok(timeout(limit, link.call(STATUS, &self.own)).await??.0)
     }
 
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, Peer>> {
+    fn lock_peers(&self) -> MutexGuard<'_, BTreeMap<u64, Peer>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -525,7 +528,7 @@ pub(crate) mod tests {
             assert_eq!(dialer.0.load(Ordering::Relaxed), 2 * round, "each peer was asked once");
             tokio::time::sleep(2 * STATUSES_AGE_MAX).await;
         }
-        assert!(!peers.quorum_is_lost() && !peers.is_lost(2));
+        assert!(!peers.quorum_is_lost() && !peers.is_unreachable(2));
     }
 
     #[tokio::test]
@@ -536,10 +539,10 @@ pub(crate) mod tests {
         for _ in 0..100 {
             peers.refresh_all().await;
         }
-        assert!(!peers.quorum_is_lost() && !peers.is_lost(2));
+        assert!(!peers.quorum_is_lost() && !peers.is_unreachable(2));
         hands.monotonic_ms.store(LOST_AFTER.as_millis() as u64, Ordering::Relaxed);
         peers.refresh_all().await;
-        assert!(peers.quorum_is_lost() && peers.is_lost(2));
+        assert!(peers.quorum_is_lost() && peers.is_unreachable(2));
     }
 
     #[tokio::test]

@@ -13,24 +13,24 @@ use tallykeep_storage::{FileEntry, TempCheckpoint, VerifyingReader};
 use crate::node::Node;
 use crate::records::LOG_ID;
 
-/// A checkpoint of the state for a backup. Its files are deleted when this value is dropped.
+/// A RocksDB checkpoint of the state store, taken for a backup. Its files are deleted when this value is dropped.
 pub struct Backup {
     contents: BackupManifest,
     checkpoint: TempCheckpoint,
-    /// Sorted by name.
+    /// The files of the backup, sorted by name.
     files: Vec<FileEntry>,
     corruption: CorruptionMonitor,
 }
 
 impl Node {
-    /// Creates a backup that includes every write that was acknowledged before this call. The backup shares files with
-    /// the state, and uses extra disk space only as the state replaces them.
+    /// Creates a backup that includes every write that was acknowledged before this call. The backup shares its files
+    /// with the state store, so it uses extra disk space only once the store has replaced those files.
     ///
     /// # Errors
     /// As [`crate::Reads::barrier`]; `InsufficientStorage` if this node's disk is full.
     pub async fn backup(&self) -> Result<Backup> {
         let inner = self.inner.clone();
-        if inner.disk() == Disk::Full {
+        if inner.disk_status() == Disk::Full {
             return Err(disk_full_error());
         }
         self.reads().barrier(deadline::current()).await?;
@@ -62,9 +62,9 @@ impl Node {
         let made = made.await.map_err(|error| self.corruption_monitor().report_if_corrupt(error));
         let backup = made.map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull => disk_full_error(),
-            _ => Error::unreadable(error),
+            _ => Error::read_failed(error),
         })?;
-        let (applied, bytes) = (backup.contents.applied, backup.contents.state_bytes());
+        let (applied, bytes) = (backup.contents.applied, backup.contents.state_size());
         tracing::info!(applied, bytes, "starting a backup");
         Ok(backup)
     }
@@ -72,7 +72,7 @@ impl Node {
 
 impl Backup {
     /// Returns the description of the backup's contents.
-    pub fn contents(&self) -> &BackupManifest {
+    pub fn manifest(&self) -> &BackupManifest {
         &self.contents
     }
 

@@ -1,7 +1,7 @@
 //! How a node recovers once its data cannot be trusted ([`tallykeep_runtime::corruption`]).
 //!
 //! 1. It immediately stops serving clients, proposing and sending snapshots.
-//! 2. The supervisor transfers leadership, and the node stops Raft ([`Node::wait_until_dispensable`]).
+//! 2. The supervisor transfers leadership, and the node stops Raft ([`Node::wait_until_safe_to_stop`]).
 //! 3. It waits until a leader has confirmed a majority without this node. Then it quarantines its data
 //!    ([`quarantine_when_safe`]).
 //! 4. It rejoins like a node that has lost its disk.
@@ -29,7 +29,7 @@ use tallykeep_storage::Quarantine;
 
 use crate::RaftSettings;
 use crate::calls::{Json, READ_INDEX, STATUS};
-use crate::membership::members::last_members;
+use crate::membership::members::read_members_file;
 use crate::node::{Inner, Node};
 use crate::types::NodeAddress;
 
@@ -50,7 +50,7 @@ impl Node {
     ///
     /// A corrupt node keeps voting and storing entries until the other nodes form a majority without it. Corruption is
     /// often found while a snapshot is sent to a node that cannot vote yet, and that node needs a leader to catch up.
-    pub async fn wait_until_dispensable(&self) {
+    pub async fn wait_until_safe_to_stop(&self) {
         let inner = &self.inner;
         let mut is_logged = false;
         while inner.members().nodes.keys().any(|id| *id != self.id()) {
@@ -70,8 +70,8 @@ impl Node {
 }
 
 impl Inner {
-    /// Fails once this node's data cannot be trusted.
-    pub(crate) fn check_trusted(&self) -> Result<()> {
+    /// Fails if this node's data has been found to be corrupt or diverged.
+    pub(crate) fn check_data_intact(&self) -> Result<()> {
         let Some(finding) = self.corruption.finding() else { return Ok(()) };
         let why = "it waits to be rebuilt until the other nodes are a majority without it";
         Err(Error::unavailable(format!("{}; {why}", finding.describe())))
@@ -83,9 +83,9 @@ impl Inner {
     }
 }
 
-/// Waits until the untrusted data of a stopped node can safely be quarantined, and then quarantines it. Publishes the
-/// reason for waiting to `waiting`. Returns early if an operator removes the corruption marker, or if a failed disk
-/// works again. The node must not be listening for peers.
+/// Quarantines the corrupt or diverged data of a stopped node, as soon as that is safe. Publishes the reason for any
+/// delay to `waiting`. Returns early if an operator removes the corruption marker, or if a failed disk works again. The
+/// node must not be listening for peers.
 pub async fn quarantine_when_safe(
     settings: &RaftSettings,
     dial: Arc<dyn Dial>,
@@ -94,7 +94,7 @@ pub async fn quarantine_when_safe(
     let quarantine = Quarantine::new(&settings.dir);
     let mut others = PeerProbe::new(settings, dial);
     let mut retried = Instant::now();
-    while let Some(finding) = quarantine.finding() {
+    while let Some(finding) = quarantine.marked_fault() {
         if retried.elapsed() >= RETRY_INTERVAL {
             let quarantine = quarantine.clone();
             if blocking(move || quarantine.clear_if_readable()).await.unwrap_or(false) {
@@ -150,7 +150,7 @@ impl PeerProbe {
     fn new(settings: &RaftSettings, dial: Arc<dyn Dial>) -> Self {
         let identity = Identity::new(&settings.cluster, settings.id, None);
         let configured = settings.members.clone();
-        let named = last_members(&settings.dir);
+        let named = read_members_file(&settings.dir);
         Self { identity, dial, configured, named, links: BTreeMap::new() }
     }
 

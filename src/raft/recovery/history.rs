@@ -30,14 +30,17 @@ use crate::types::LogId;
 
 /// Number of recent entries whose hashes are kept: half a minute at full load.
 const HASHES_MAX: usize = 65_536;
-/// Number of epochs that are kept. A node that has missed more than half as many elections cannot be compared. This is
-/// part of the format, because it determines the contents of the state.
+/// Number of epochs (runs of entries from one leader) that are kept. Each election adds up to two epochs, so a node
+/// that has missed more than half this many elections cannot be checked for divergence. The value is part of the
+/// storage format, because the epochs are in the replicated state.
 const EPOCHS_MAX: usize = 1024;
-/// How long the result of a comparison stays valid. Two nodes need longer than this to start a different history.
+/// How long the result of a divergence check stays valid. Two nodes that agreed need longer than this to start applying
+/// different entries.
 const COMPARISON_AGE_MAX: Duration = Duration::from_secs(2);
 
-/// A run of entries from one leader. It begins with the first entry of a term, and again with its first batch: two
-/// histories may have the same term, but the batch's time is in the hash.
+/// A run of consecutive entries from one leader. A new epoch begins with the first entry of a term, and another with
+/// the term's first batch. The second epoch distinguishes two diverged logs that use the same term number, because its
+/// hash covers the batch's timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Epoch {
     term: u64,
@@ -48,7 +51,8 @@ pub(crate) struct Epoch {
     hash: u64,
 }
 
-/// An applied entry, which identifies the whole history up to that entry.
+/// The index of an applied entry, and the state machine's hash after it. The hash identifies all entries up to that
+/// index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     index: u64,
@@ -57,27 +61,27 @@ pub struct Position {
     epoch: Epoch,
 }
 
-/// The reply to a [`COMPARE`] request, which carries the caller's position. Only the node that is further ahead can
-/// detect a difference, so both nodes check.
+/// The reply to a [`COMPARE`] request, with which two nodes check for divergence. Only the node that has applied more
+/// entries can detect divergence, so each node sends its latest index and hash to the other.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct CompareReply {
     position: Option<Position>,
-    /// Whether the caller's position is not in this node's history.
+    /// Whether the replying node has found that the caller's applied entries diverge from its own.
     differs: bool,
 }
 
-/// This node's history, and how its peers' histories compare with it.
+/// The hashes of the entries that this node has applied, and the results of comparing them with each peer's hashes.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     applied: Mutex<LocalHistory>,
-    /// For each peer: when it was last compared, and whether it differed.
+    /// For each peer: when it was last checked for divergence, and whether it had diverged.
     peers: Mutex<BTreeMap<u64, (Instant, bool)>>,
 }
 
 #[derive(Debug, Default)]
 struct LocalHistory {
     epochs: VecDeque<Epoch>,
-    /// The hashes after the entries up to `last`, without gaps.
+    /// The state machine's hash after each recent entry. The entries are consecutive, and end at index `last`.
     hashes: VecDeque<u64>,
     last: u64,
 }
@@ -118,7 +122,7 @@ impl History {
 
     /// Adds the next entry, after which the state machine has `hash`. If the entry starts an epoch, returns a write
     /// that must be committed with the entry's effects.
-    pub(crate) fn extend(&self, id: LogId, is_batch: bool, hash: [u8; 32]) -> Option<Write> {
+    pub(crate) fn record_entry(&self, id: LogId, is_batch: bool, hash: [u8; 32]) -> Option<Write> {
         let (term, index, hash) = (id.leader_id.term, id.index, truncate_hash(hash));
         let mut applied = self.lock_local();
         if applied.hashes.len() == HASHES_MAX {
@@ -138,18 +142,18 @@ impl History {
         Some(Write::Put { table: Table::Register, key, value })
     }
 
-    /// Returns the position of entry `index`, if it is among the recent entries.
+    /// Returns the hash and epoch of entry `index`, if it is among the recently applied entries.
     pub(crate) fn position_at(&self, index: u64) -> Option<Position> {
         self.lock_local().position_at(index)
     }
 
-    fn position(&self) -> Option<Position> {
+    fn last_position(&self) -> Option<Position> {
         let applied = self.lock_local();
         applied.position_at(applied.last)
     }
 
-    /// Returns true if `other` is definitely not in this history. Returns false for a position that this node has not
-    /// reached yet.
+    /// Returns true if this node applied a different entry, or got a different result, at the index of `other`. Returns
+    /// false if this node has not reached that index yet.
     pub(crate) fn contradicts(&self, other: Option<Position>) -> bool {
         let applied = self.lock_local();
         other.filter(|other| other.index <= applied.last).is_some_and(|other| {
@@ -158,45 +162,47 @@ impl History {
         })
     }
 
-    /// Handles a [`COMPARE`] request.
+    /// Checks a peer's latest index and hash for divergence, and replies with the result and this node's latest index
+    /// and hash.
     pub(crate) fn handle_compare(&self, other: Option<Position>) -> CompareReply {
-        CompareReply { position: self.position(), differs: self.contradicts(other) }
+        CompareReply { position: self.last_position(), differs: self.contradicts(other) }
     }
 
-    /// Compares this history with that of `peer`, and records the result.
+    /// Checks whether the entries that `peer` has applied diverge from this node's, and records the result.
     ///
     /// # Errors
     /// If the peer does not reply.
     pub(crate) async fn compare(&self, peer: u64, link: &Link) -> io::Result<()> {
         let asked = Instant::now();
-        let CompareReply { position, differs } = link.call(COMPARE, &self.position()).await?;
+        let CompareReply { position, differs } = link.call(COMPARE, &self.last_position()).await?;
         let differs = differs || self.contradicts(position);
-        let before = self.peers().insert(peer, (asked, differs));
+        let before = self.lock_comparisons().insert(peer, (asked, differs));
         if differs && before.is_none_or(|(_, differed)| !differed) {
-            let (own, other) = (self.position().map(|it| it.index), position.map(|it| it.index));
+            let (own, other) =
+                (self.last_position().map(|it| it.index), position.map(|it| it.index));
             tracing::error!(peer, own, other, "a peer has a different history than this node");
         }
         Ok(())
     }
 
-    /// Returns whether the history of `peer` differs from this node's, or `None` if they were not compared recently.
+    /// Returns whether `peer` has diverged from this node, or `None` if there was no recent check.
     pub(crate) fn differs_from(&self, peer: u64) -> Option<bool> {
-        let (at, differs) = *self.peers().get(&peer)?;
+        let (at, differs) = *self.lock_comparisons().get(&peer)?;
         (at.elapsed() <= COMPARISON_AGE_MAX).then_some(differs)
     }
 
-    /// The peers whose history was recently found to differ from this one.
+    /// Returns the peers whose applied entries were recently found to diverge from this node's.
     pub(crate) fn differing_peers(&self) -> BTreeSet<u64> {
-        let compared: Vec<u64> = self.peers().keys().copied().collect();
+        let compared: Vec<u64> = self.lock_comparisons().keys().copied().collect();
         compared.into_iter().filter(|peer| self.differs_from(*peer) == Some(true)).collect()
     }
 
-    /// Checks that `peer` has the same history as this node. Compares the histories first, unless there is a recent
-    /// result.
+    /// Checks that the entries that `peer` has applied do not diverge from this node's. Contacts the peer only if there
+    /// is no recent result.
     ///
     /// # Errors
     /// If the peer has a different history, or does not reply.
-    pub(crate) async fn check_same(&self, peer: u64, link: &Link) -> io::Result<()> {
+    pub(crate) async fn check_not_diverged(&self, peer: u64, link: &Link) -> io::Result<()> {
         if self.differs_from(peer).is_none() {
             self.compare(peer, link).await?;
         }
@@ -211,7 +217,7 @@ impl History {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, (Instant, bool)>> {
+    fn lock_comparisons(&self) -> MutexGuard<'_, BTreeMap<u64, (Instant, bool)>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -231,7 +237,7 @@ mod tests {
             if *batch != 0 {
                 hash[0] = hash[0].wrapping_mul(31).wrapping_add(*batch);
             }
-            history.extend(LogId::new_term_index(*term, index), *batch != 0, hash);
+            history.record_entry(LogId::new_term_index(*term, index), *batch != 0, hash);
         }
         history
     }
@@ -244,7 +250,7 @@ mod tests {
     }
 
     fn differ(one: &History, other: &History) -> bool {
-        let CompareReply { position, differs } = other.handle_compare(one.position());
+        let CompareReply { position, differs } = other.handle_compare(one.last_position());
         differs || one.contradicts(position)
     }
 

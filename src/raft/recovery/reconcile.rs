@@ -12,12 +12,13 @@ use tallykeep_runtime::background::blocking;
 use crate::consensus::apply::StateMachine;
 use crate::consensus::log::Log;
 
-/// Installs the snapshot if it is ahead of the state, resets the log if it does not continue the state, and takes a new
-/// snapshot if the current snapshot does not cover the purged entries. It is safe to run again after another crash.
+/// Makes the log, the state store and the snapshot consistent after a crash. Installs the snapshot if it is newer than
+/// the state store, and resets the log if it does not continue from the last applied entry. Takes a new snapshot if the
+/// current snapshot does not cover the purged entries. Safe to run again after another crash.
 ///
 /// # Errors
 /// If the log, the state or the snapshot is corrupt, or cannot be read or written.
-pub(crate) async fn reconcile(log: &mut Log, machine: &mut StateMachine) -> io::Result<()> {
+pub(crate) async fn reconcile_stores(log: &mut Log, machine: &mut StateMachine) -> io::Result<()> {
     let snapshot = machine.get_current_snapshot().await?;
     let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
     let (applied, _) = machine.applied_state().await?;
@@ -26,7 +27,7 @@ pub(crate) async fn reconcile(log: &mut Log, machine: &mut StateMachine) -> io::
         blocking(move || files.verify()).await?;
         machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;
     }
-    log.continue_from(applied.max(covered)).await?;
+    log.reset_unless_contains(applied.max(covered)).await?;
     // Otherwise a follower that needs the entries in between would get the old snapshot again and again.
     if log.get_log_state().await?.last_purged_log_id > covered {
         machine.get_snapshot_builder().await.build_snapshot().await?;
@@ -106,7 +107,7 @@ mod tests {
         let (log, state, snapshots) = open(dir);
         let mut log = Log::new(Arc::new(log));
         let (mut machine, _) = StateMachine::open(Arc::new(state), snapshots, VERSION_MAX).unwrap();
-        reconcile(&mut log, &mut machine).await.unwrap();
+        reconcile_stores(&mut log, &mut machine).await.unwrap();
         StorageHelper::new(&mut log, &mut machine).with_id(1).get_initial_state().await.unwrap();
         let logged = log.get_log_state().await.unwrap();
         let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
@@ -140,7 +141,7 @@ mod tests {
         let snapshot = snapshots.newest().unwrap();
         std::fs::remove_file(snapshot.path().join(&snapshot.manifest().files[0].name)).unwrap();
         let (mut machine, _) = StateMachine::open(Arc::new(state), snapshots, VERSION_MAX).unwrap();
-        let error = reconcile(&mut Log::new(Arc::new(log)), &mut machine).await.unwrap_err();
+        let error = reconcile_stores(&mut Log::new(Arc::new(log)), &mut machine).await.unwrap_err();
         assert!(Corruption::from_io(&error).is_some(), "{error}");
         assert_eq!(machine.applied_state().await.unwrap().0, last(&[1]));
     }

@@ -22,7 +22,7 @@ use tallykeep_api_types::cluster::backup::BackupManifest;
 use tallykeep_machine::{Effects, Machine};
 use tallykeep_storage::{LogStore, Snapshots, StateStorage, StateStore};
 
-use crate::consensus::apply::decode_applied;
+use crate::consensus::apply::read_last_applied;
 use crate::consensus::log::Log;
 use crate::consensus::snapshot::Builder;
 use crate::membership::metadata::Metadata;
@@ -49,9 +49,9 @@ pub async fn initialize_restored(
     members: BTreeMap<u64, NodeAddress>,
 ) -> io::Result<()> {
     let (log, state, snapshots) = stores;
-    check_state(state, contents)?;
+    check_matches_manifest(state, contents)?;
     let term = contents.term.checked_add(TERM_GAP);
-    let term = term.ok_or_else(|| invalid("the backup's term is too large"))?;
+    let term = term.ok_or_else(|| invalid_data("the backup's term is too large"))?;
     let start = LogId::new_term_index(term, contents.applied);
     let voters = vec![members.keys().copied().collect()];
     let membership = Membership::new(voters, members).map_err(io::Error::other)?;
@@ -69,16 +69,17 @@ pub async fn initialize_restored(
 }
 
 /// Checks that `state` matches the backup's description.
-fn check_state(state: &StateStore, contents: &BackupManifest) -> io::Result<()> {
-    let applied = decode_applied(state)?.ok_or_else(|| invalid("the backup has no state"))?;
+fn check_matches_manifest(state: &StateStore, contents: &BackupManifest) -> io::Result<()> {
+    let applied =
+        read_last_applied(state)?.ok_or_else(|| invalid_data("the backup has no state"))?;
     let machine = Machine::load(state)?;
     let found = (applied.leader_id.term, applied.index, hex::encode(machine.hash()));
     if found != (contents.term, contents.applied, contents.state_hash.clone()) {
-        return Err(invalid("the state in the backup does not match its description"));
+        return Err(invalid_data("the state in the backup does not match its description"));
     }
     Ok(())
 }
 
-fn invalid(message: &str) -> io::Error {
+fn invalid_data(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

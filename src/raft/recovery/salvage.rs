@@ -27,9 +27,10 @@ const SCAN_ROWS: usize = 1024;
 /// A callback that receives a description of any data that cannot be read.
 pub type LossCallback<'a> = &'a mut dyn FnMut(String);
 
-/// A state from a data directory, with the Raft log replayed on it in memory.
+/// The state machine's data, recovered from a corrupt data directory by replaying its Raft log in memory.
 pub struct Salvage<'a> {
-    /// `None` if the log is replayed from its first entry, on an empty state.
+    /// The stored data on which the log is replayed. `None` if the log is replayed from its first entry, on an empty
+    /// store.
     base: Option<&'a BaseState>,
     /// The rows that the replay has changed. `None` marks a deleted row.
     changes: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
@@ -87,7 +88,7 @@ impl<'a> Salvage<'a> {
     }
 
     /// Returns all audit logs except the ledger, which is specific to each cluster.
-    pub fn logs(&self, on_loss: LossCallback<'_>) -> Vec<SalvagedLog> {
+    pub fn audit_logs(&self, on_loss: LossCallback<'_>) -> Vec<SalvagedLog> {
         let mut logs = Vec::new();
         if let Err(error) = self.collect_shards(&mut logs) {
             on_loss(format!("the list of logs, so some may be missing: {error}"));
@@ -98,7 +99,7 @@ impl<'a> Salvage<'a> {
 
     /// Returns the time, in ms since the Unix epoch, and the JSON of each entry of `log` in `sequences`. Omits redacted
     /// and unreadable entries.
-    pub fn entries(
+    pub fn read_entries(
         &self,
         log: &SalvagedLog,
         sequences: Range<u64>,
@@ -107,7 +108,7 @@ impl<'a> Salvage<'a> {
         let (mut entries, mut missing, mut why) = (Vec::new(), 0, None);
         // Read one by one, so that a corrupt block loses only its own entries.
         for sequence in sequences {
-            match self.entry(log.shard, sequence) {
+            match self.read_entry(log.shard, sequence) {
                 Ok(entry) => entries.extend(entry),
                 Err(error) => {
                     missing += 1;
@@ -152,7 +153,7 @@ impl<'a> Salvage<'a> {
     /// Adds all shards to `logs`. After an error, some may be missing or truncated.
     fn collect_shards(&self, logs: &mut Vec<SalvagedLog>) -> io::Result<()> {
         // Each log has an alarm. Without those, all objects are read, of which most may be limiters.
-        let (from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
+        let (from, to) = keys::alarm_range(Alarm::Shard, 0, u64::MAX - 1);
         let mut objects = BTreeSet::new();
         let by_alarm = self.for_each_row(Table::Alarm, from, &to, |(alarm, _)| {
             objects.extend(keys::split_alarm(&alarm).map(|(_, object)| object.to_vec()));
@@ -179,12 +180,12 @@ impl<'a> Salvage<'a> {
         listed
     }
 
-    /// Reconstructs the shard of an object whose record is unreadable, from the last ledger event that opened a shard
-    /// for it.
+    /// Reconstructs the shard metadata of an object whose record is unreadable. Uses the last ledger event that opened
+    /// a shard for the object.
     fn shard_from_ledger(&self, object: ObjectRef) -> Option<SalvagedLog> {
         let (needle, mut opened) =
             (format!(r#""object":"{}""#, ledger::encode_object(&object)), None);
-        let (from, to) = keys::entries(ledger::NUMBER);
+        let (from, to) = keys::entry_range(ledger::NUMBER);
         // The caller reports an error anyway.
         let _ = self.for_each_row(Table::Entry, from, &to, |(_, row)| {
             let Ok(event) = EntryRecord::decode(&row) else { return };
@@ -197,9 +198,9 @@ impl<'a> Salvage<'a> {
         let number = text.split_once(r#""shard":"#)?.1.split_once(',')?.0.parse().ok()?;
         let title = text.split_once(r#""log":""#)?.1.split_once('"')?.0;
         let name = (title != object.title() && !title.contains('%')).then(|| title.to_owned());
-        let ((from, to), mut sequences) = (keys::entries(number), None::<Range<u64>>);
+        let ((from, to), mut sequences) = (keys::entry_range(number), None::<Range<u64>>);
         let _ = self.for_each_row(Table::Entry, from, &to, |(key, _)| {
-            let sequence = keys::sequence(&key).unwrap_or_default();
+            let sequence = keys::parse_sequence(&key).unwrap_or_default();
             sequences.get_or_insert(sequence..sequence).end = sequence + 1;
         });
         let object = ObjectRef { name, ..object };
@@ -207,12 +208,14 @@ impl<'a> Salvage<'a> {
     }
 
     /// Returns an entry's time and JSON, or `None` if it was redacted.
-    fn entry(&self, shard: u64, sequence: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
+    fn read_entry(&self, shard: u64, sequence: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
         let row = self.get(Table::Entry, &keys::entry(shard, sequence))?;
         let row = row.ok_or_else(|| io::Error::other("its row is missing"))?;
         let entry = EntryRecord::decode(&row)?;
         entry.verify_checksum()?;
-        Ok(redaction::ledger_event(&entry)?.is_none().then(|| (entry.at_ms, entry.body.to_vec())))
+        Ok(redaction::find_redaction_event(&entry)?
+            .is_none()
+            .then(|| (entry.at_ms, entry.body.to_vec())))
     }
 
     fn for_each_row(

@@ -59,14 +59,14 @@ fn file_listers(log: Arc<dyn LogStorage>, state: Arc<dyn StateStorage>) -> [File
     [Arc::new(move || log.table_files()), Arc::new(move || state.table_files())]
 }
 
-async fn scrub_store(list: &FileLister, pauses: u32) -> io::Result<()> {
+async fn scrub_store(list: &FileLister, pause_factor: u32) -> io::Result<()> {
     let listed = || {
         let list = list.clone();
         blocking(move || list())
     };
     let TableFiles { dir, files } = listed().await?;
     for file in files {
-        if let Err(error) = verify_file(dir.clone(), file.clone(), pauses).await {
+        if let Err(error) = verify_file(dir.clone(), file.clone(), pause_factor).await {
             // Otherwise a compaction or a snapshot has replaced the file.
             let now = listed().await?;
             if now.dir == dir && now.files.contains(&file) {
@@ -77,7 +77,11 @@ async fn scrub_store(list: &FileLister, pauses: u32) -> io::Result<()> {
     Ok(())
 }
 
-async fn verify_file(dir: std::path::PathBuf, file: FileEntry, pauses: u32) -> io::Result<()> {
+async fn verify_file(
+    dir: std::path::PathBuf,
+    file: FileEntry,
+    pause_factor: u32,
+) -> io::Result<()> {
     let mut left = file.bytes;
     let mut file =
         blocking(move || VerifyingReader::open(&dir, &file, &CorruptionMonitor::default())).await?;
@@ -91,7 +95,7 @@ async fn verify_file(dir: std::path::PathBuf, file: FileEntry, pauses: u32) -> i
         (file, bytes, took) = blocking(read).await?;
         left -= bytes;
         metrics().scrubbed_bytes.inc_by(bytes);
-        sleep(took * pauses).await;
+        sleep(took * pause_factor).await;
     }
     Ok(())
 }

@@ -17,8 +17,8 @@ use tallykeep_machine::VERSION_MAX;
 use tallykeep_peer::Incarnation;
 use tallykeep_storage::{LogStorage, Snapshots, StateStorage};
 
-use super::reconcile::reconcile;
-use crate::consensus::apply::{StateMachine, decode_applied};
+use super::reconcile::reconcile_stores;
+use crate::consensus::apply::{StateMachine, read_last_applied};
 use crate::consensus::log::Log;
 use crate::consensus::snapshot;
 use crate::membership::join::JoinState;
@@ -26,8 +26,8 @@ use crate::membership::metadata::{self, Metadata};
 use crate::recovery::scrub;
 use crate::types::{Entry, LogId, NodeAddress, Vote};
 
-/// The position of a node's last entry. Of several survivors, the one with the greatest term, and then the greatest
-/// index, has everything that the others have.
+/// The term and index of a node's last log entry. Among several surviving nodes, the node with the greatest term, and
+/// then the greatest index, has the most up-to-date log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastEntry {
     /// The entry's term.
@@ -40,7 +40,7 @@ pub struct LastEntry {
 pub struct Survivor {
     /// The node's Raft log.
     pub log: Arc<dyn LogStorage>,
-    /// The node's state.
+    /// The node's state store.
     pub state: Arc<dyn StateStorage>,
     /// The node's snapshots.
     pub snapshots: Snapshots,
@@ -55,12 +55,12 @@ impl Survivor {
         scrub::verify_all(self.log.clone(), self.state.clone()).await
     }
 
-    /// Returns the position of the node's last entry.
+    /// Returns the term and index of the node's last log entry.
     ///
     /// # Errors
     /// If the data is unreadable or incomplete, or if the node has lost data and not caught up yet.
     pub async fn last_entry(&self) -> io::Result<LastEntry> {
-        let (last, _) = self.load_checked().await?;
+        let (last, _) = self.read_last_id_and_metadata().await?;
         Ok(LastEntry { term: last.leader_id.term, index: last.index })
     }
 
@@ -70,11 +70,11 @@ impl Survivor {
     /// # Errors
     /// As [`Self::last_entry`], or if the stores cannot be written.
     pub async fn force_new_cluster(&self, id: u64, node: NodeAddress) -> io::Result<()> {
-        let (last, mut metadata) = self.load_checked().await?;
+        let (last, mut metadata) = self.read_last_id_and_metadata().await?;
         let mut raft_log = Log::new(self.log.clone());
         let (mut machine, _) =
             StateMachine::open(self.state.clone(), self.snapshots.clone(), VERSION_MAX)?;
-        reconcile(&mut raft_log, &mut machine).await?;
+        reconcile_stores(&mut raft_log, &mut machine).await?;
         let vote = raft_log.read_vote().await?;
         let term = last.leader_id.term.max(vote.map_or(0, |vote| vote.leader_id.term)) + 1;
         // Written first, so that old nodes are rejected even if a later step fails.
@@ -94,7 +94,7 @@ impl Survivor {
         raft_log.blocking_append([alone]).await.map_err(io::Error::other)
     }
 
-    async fn load_checked(&self) -> io::Result<(LogId, Metadata)> {
+    async fn read_last_id_and_metadata(&self) -> io::Result<(LogId, Metadata)> {
         let no_data = || io::Error::other("this node has no data");
         let metadata = metadata::read(&*self.log)?.ok_or_else(no_data)?;
         if metadata.join.state == JoinState::Rejoining {
@@ -102,8 +102,9 @@ impl Survivor {
             return Err(io::Error::other(message));
         }
         metadata.check_stores(&*self.log, &*self.state, &self.snapshots)?;
-        let covered = snapshot::current(&self.snapshots)?.and_then(|it| it.meta.last_log_id);
-        let applied = decode_applied(&*self.state)?.max(covered);
+        let covered =
+            snapshot::newest_snapshot(&self.snapshots)?.and_then(|it| it.meta.last_log_id);
+        let applied = read_last_applied(&*self.state)?.max(covered);
         let last = Log::new(self.log.clone()).last_valid_id(applied).await?;
         Ok((last.ok_or_else(no_data)?, metadata))
     }

@@ -46,11 +46,12 @@ use crate::membership::members::Members;
 use crate::membership::peers::Status;
 use crate::types::NodeAddress;
 
-/// The time between two steps.
+/// Interval between two runs of the supervisor.
 const TICK: Duration = Duration::from_millis(100);
-/// Number of ticks between attempts to transfer leadership. The successor may be behind, or may just have failed.
+/// Number of supervisor steps between attempts to transfer leadership. An attempt can fail because the successor is
+/// behind, or has just crashed.
 const TRANSFER_TICKS: u32 = 3;
-/// Number of ticks between checks of the membership.
+/// Number of supervisor steps between checks of the membership.
 const MEMBERSHIP_TICKS: u64 = 10;
 
 /// The supervisor's input: the state of this node and its peers at one moment.
@@ -82,11 +83,11 @@ struct Observation {
     peers: BTreeMap<u64, Status>,
     /// The peers that have failed to reply repeatedly.
     lost: BTreeSet<u64>,
-    /// Whether the lost peers leave this node without a majority.
+    /// Whether so many peers are unresponsive that this node cannot reach a majority.
     is_cut_off: bool,
     /// The peers that report that they can call this node.
     callers: BTreeSet<u64>,
-    /// The peers whose history differs from this node's.
+    /// The peers whose applied entries have diverged from this node's.
     differing: BTreeSet<u64>,
 }
 
@@ -99,7 +100,8 @@ pub(crate) struct Verdict {
     pub(crate) lacks_space: bool,
     /// Whether this node is the leader, but cannot commit.
     pub(crate) is_stalled: bool,
-    /// The term in which this node must send neither heartbeats nor entries.
+    /// The term in which this leader must send neither heartbeats nor entries, so that the other nodes elect a new
+    /// leader.
     pub(crate) silent_term: Option<u64>,
 }
 
@@ -114,14 +116,14 @@ enum Action {
     UpdateAddress(u64, NodeAddress),
     /// Write the file that lists the members, for a restart without the log.
     StoreMembers(BTreeMap<u64, NodeAddress>),
-    /// Report that this node's history, up to this index, differs from the majority's.
+    /// Report that the entries that this node has applied, up to this index, have diverged from the majority's.
     ReportDivergence(u64),
 }
 
 /// The state that the supervisor keeps between steps.
 #[derive(Debug, Default)]
 struct Supervisor {
-    /// Number of ticks for which a leader may be stalled or unreached before it resigns.
+    /// Number of supervisor steps for which a leader may be stalled, or unreachable for a majority, before it resigns.
     patience: u32,
     /// The members that were last stored, or initially the configured members.
     stored_members: BTreeMap<u64, NodeAddress>,
@@ -135,20 +137,23 @@ struct Supervisor {
 struct Tenure {
     /// The term, or `None` while this node is not the leader.
     term: Option<u64>,
-    /// The last index that was both applied and synced at the previous step.
+    /// The last log index that was both applied and synced at the supervisor's previous step.
     completed: u64,
     stalled: Streak,
-    /// How long this leader has been stalled or unreached while the other nodes could elect a leader.
+    /// Number of consecutive steps in which this leader was stalled or unreachable, while the other nodes could have
+    /// elected a new leader.
     replaceable: Streak,
-    /// How long the other nodes have had for an election. `None` unless this leader is silent.
+    /// Number of steps since this leader stopped sending heartbeats in order to trigger an election. `None` while it
+    /// sends heartbeats.
     silence: Option<Streak>,
-    /// How long this leader has been unfit to lead while a successor was available.
+    /// Number of consecutive steps in which this leader had corrupt data or too little disk space, while a successor
+    /// was available.
     unfit: Streak,
-    /// The joint membership that the previous check found.
+    /// The joint membership (with old and new voters) that the previous membership check found, if any.
     joint: Option<Members>,
 }
 
-/// The number of consecutive ticks at which a condition was true.
+/// The number of consecutive supervisor steps in which a condition was true.
 #[derive(Debug, Default)]
 struct Streak(u32);
 
@@ -160,7 +165,7 @@ impl Streak {
 }
 
 impl Supervisor {
-    /// Advances the supervisor by one tick, and returns its decisions.
+    /// Runs one step of the supervisor on the `observed` state of the cluster, and returns its decisions.
     fn step(&mut self, observed: &Observation) -> (Verdict, Vec<Action>) {
         self.ticks += 1;
         if self.tenure.term != observed.leader_term {
@@ -186,7 +191,7 @@ impl Supervisor {
         }
         let verdict = Verdict {
             may_campaign: observed.has_joined && observed.is_fit_to_lead(),
-            lacks_space: observed.lacks_space(),
+            lacks_space: observed.quorum_lacks_space(),
             is_stalled: self.tenure.stalled.0 >= self.patience,
             silent_term: self.tenure.term.filter(|_| self.tenure.silence.is_some()),
         };
@@ -199,8 +204,9 @@ impl Tenure {
     /// Decides whether this leader resigns, and how.
     fn resign_if_needed(&mut self, observed: &Observation, patience: u32) -> Option<Action> {
         if self.silence.is_none() {
-            let unreached = (!observed.is_reached()).then_some("no majority can connect to it");
-            let why = self.track_progress(observed, patience).or(unreached);
+            let unreached =
+                (!observed.is_reached_by_quorum()).then_some("no majority can connect to it");
+            let why = self.detect_stall(observed, patience).or(unreached);
             if self.replaceable.record(why.is_some() && observed.others_may_elect()) >= patience {
                 tracing::warn!(why, "stepping down, so that another node can lead");
                 (self.silence, self.replaceable) = (Some(Streak(0)), Streak(0));
@@ -211,22 +217,22 @@ impl Tenure {
             let is_overdue = silence.record(!observed.is_cut_off) >= 2 * patience;
             // If this leader was replaced, openraft learns it from the reply to the next heartbeat, even if no node can
             // call this node.
-            if is_overdue || observed.is_replaced() || !observed.others_may_elect() {
+            if is_overdue || observed.has_newer_leader() || !observed.others_may_elect() {
                 self.silence = None;
             }
             return None;
         }
         // A low disk does not justify a transfer to a peer with a low disk, but any peer is better than a leader with
         // untrusted data.
-        let better = observed.peers.values().filter(|peer| peer.is_fit() || !observed.is_trusted);
+        let better = observed.peers.values().filter(|peer| peer.can_lead() || !observed.is_trusted);
         let successor = choose_successor(better, false).filter(|_| !observed.is_fit_to_lead());
         let is_due = self.unfit.record(successor.is_some()) % TRANSFER_TICKS == 1;
         successor.filter(|_| is_due).map(Action::TransferLeadership)
     }
 
-    /// Updates the stall counter, and returns the reason why this leader is blocked. Returns `None` if it has completed
-    /// an entry since the previous step, so that a slow cluster does not count as stalled.
-    fn track_progress(&mut self, observed: &Observation, patience: u32) -> Option<&'static str> {
+    /// Updates the stall counter, and returns the reason why this leader is blocked. Returns `None` if the leader has
+    /// applied and synced an entry since the previous step, so that a slow cluster does not count as stalled.
+    fn detect_stall(&mut self, observed: &Observation, patience: u32) -> Option<&'static str> {
         let completed = observed.applied.min(observed.synced);
         let has_progressed = replace(&mut self.completed, completed) != completed;
         let why = observed.stall_reason().filter(|_| !has_progressed);
@@ -273,8 +279,8 @@ impl Observation {
         }
     }
 
-    /// Whether a majority, including this node, can call this node.
-    fn is_reached(&self) -> bool {
+    /// Whether a majority of the voters, counting this node, can connect to this node.
+    fn is_reached_by_quorum(&self) -> bool {
         self.members.has_quorum(|id| id == self.id || self.callers.contains(&id))
     }
 
@@ -293,31 +299,32 @@ impl Observation {
     }
 
     /// Returns true if a peer is the leader of a later term than this leader's.
-    fn is_replaced(&self) -> bool {
+    fn has_newer_leader(&self) -> bool {
         let mut leaders = self.peers.values().filter(|peer| peer.role == Role::Leader);
         leaders.any(|peer| Some(peer.term) > self.leader_term)
     }
 
-    /// Whether this node's data is trusted, and it has disk space or no peer could lead in its place.
+    /// Whether this node should remain the leader: its data is intact, and either it has enough disk space or no peer
+    /// could replace it.
     fn is_fit_to_lead(&self) -> bool {
         let could_lead = |peer: &Status| {
-            peer.is_fit() && peer.ready && matches!(peer.role, Role::Follower | Role::Leader)
+            peer.can_lead() && peer.ready && matches!(peer.role, Role::Follower | Role::Leader)
         };
-        self.is_trusted && (self.disk.has_reserve() || !self.peers.values().any(could_lead))
+        self.is_trusted && (self.disk.has_enough_space() || !self.peers.values().any(could_lead))
     }
 
-    /// Returns true if low disks and lost nodes together leave no majority that could store more. Returns false if no
-    /// voter's disk is low, because then the cause is not disk space.
-    fn lacks_space(&self) -> bool {
+    /// Returns true if the voters that are reachable and have enough disk space are not a majority. Returns false if no
+    /// voter is low on disk space, because the cause is then not disk space.
+    fn quorum_lacks_space(&self) -> bool {
         let is_low = |id| match self.peers.get(&id) {
-            Some(peer) => !peer.disk.has_reserve(),
-            None => id == self.id && !self.disk.has_reserve(),
+            Some(peer) => !peer.disk.has_enough_space(),
+            None => id == self.id && !self.disk.has_enough_space(),
         };
         self.members.voters.iter().flatten().any(|id| is_low(*id))
             && !self.members.has_quorum(|id| !is_low(id) && !self.lost.contains(&id))
     }
 
-    /// Returns true if a majority's history differs from this node's.
+    /// Returns true if this node's applied entries have diverged from those of a majority.
     fn has_diverged(&self) -> bool {
         let differ = |members: &Members| members.has_quorum(|id| self.differing.contains(&id));
         // Until this node has joined, its list of members may be from before others were added.
@@ -335,7 +342,7 @@ fn assert_invariants(observed: &Observation, verdict: Verdict, actions: &[Action
     assert!(!verdict.is_stalled || is_leader);
     if verdict.silent_term.is_some() {
         assert_eq!(verdict.silent_term, observed.leader_term);
-        assert!(observed.others_may_elect() && !observed.is_replaced());
+        assert!(observed.others_may_elect() && !observed.has_newer_leader());
     }
     for action in actions {
         match action {

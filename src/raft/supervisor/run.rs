@@ -41,7 +41,7 @@ impl Inner {
         let appended = self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
         let applied = self.progress.borrow().applied.unwrap_or(0);
         let is_new = self.gate.state().record.state == JoinState::New;
-        let (id, has_joined, members) = (self.settings.id, self.gate.is_open(), self.members());
+        let (id, has_joined, members) = (self.settings.id, self.gate.has_joined(), self.members());
         Observation {
             id,
             leader_term: match self.leadership() {
@@ -51,18 +51,23 @@ impl Inner {
             is_new,
             has_joined,
             is_removed: has_joined && self.is_removed(),
-            is_trusted: self.check_trusted().is_ok(),
-            disk: self.disk(),
+            is_trusted: self.check_data_intact().is_ok(),
+            disk: self.disk_status(),
             has_lease: self.has_lease(),
             appended,
             synced: self.synced.term_and_index().1,
             applied,
-            is_membership_committed: self.membership_position().committed,
-            moved: self.find_moved_member(&members),
-            peers: self.peers.reachable(),
-            lost: members.nodes.keys().copied().filter(|id| self.peers.is_lost(*id)).collect(),
+            is_membership_committed: self.membership_status().committed,
+            moved: self.find_changed_address(&members),
+            peers: self.peers.reachable_statuses(),
+            lost: members
+                .nodes
+                .keys()
+                .copied()
+                .filter(|id| self.peers.is_unreachable(*id))
+                .collect(),
             is_cut_off: self.peers.quorum_is_lost(),
-            callers: self.peers.connected_to(id),
+            callers: self.peers.peers_that_reach(id),
             differing: self.history.differing_peers(),
             members,
         }
@@ -74,7 +79,7 @@ impl Inner {
                 // If it fails, a later step tries again.
                 let _ = self.transfer_to(to, TRANSFER_TICKS * TICK).await;
             }
-            Action::FinishMembershipChange => self.change_if_idle(self.finish_change()).await,
+            Action::FinishMembershipChange => self.change_if_idle(self.leave_joint_config()).await,
             Action::UpdateAddress(id, node) => {
                 self.change_if_idle(self.set_address(id, node)).await
             }

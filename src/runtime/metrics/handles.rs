@@ -46,10 +46,10 @@ macro_rules! metrics {
 metrics! {
     /// Counters and histograms.
     Metrics {
-        http_requests: IntCounterVec = counters("tallykeep_http_requests_total",
+        http_requests: IntCounterVec = counter_vec("tallykeep_http_requests_total",
             "Completed requests, by binding, class, endpoint and status.",
             &["binding", "class", "endpoint", "status"]);
-        http_seconds: HistogramVec = timers("tallykeep_http_request_seconds",
+        http_seconds: HistogramVec = timer_vec("tallykeep_http_request_seconds",
             "Seconds from the headers of a request to the headers of its response.",
             &["binding", "class", "endpoint"]);
         http_rejected_connections: IntCounter = counter("tallykeep_http_connections_refused_total",
@@ -68,7 +68,7 @@ metrics! {
             "Scheduled backups that this node has created and verified.");
         backup_failures: IntCounter = counter("tallykeep_backup_failures_total",
             "Times that this node could not list, create, verify or remove scheduled backups.");
-        witness_requests: IntCounterVec = counters("tallykeep_witness_requests_total",
+        witness_requests: IntCounterVec = counter_vec("tallykeep_witness_requests_total",
             "Times that this node asked an external witness to cosign the ledger, by outcome: cosigned, silent, refused \
              or conflict.",
             &["witness", "outcome"]);
@@ -80,23 +80,23 @@ metrics! {
             "Clients that follow this node's requests (tallykeep tail).");
         tail_dropped: IntCounter = counter("tallykeep_tail_dropped_total",
             "Requests that clients of tallykeep tail missed because they were too slow.");
-        spans: IntCounterVec = counters("tallykeep_spans_total",
+        spans: IntCounterVec = counter_vec("tallykeep_spans_total",
             "Spans for the OpenTelemetry collector, by outcome: exported, dropped because the queue was full, or \
              failed.",
             &["outcome"]);
-        checks: IntCounterVec = counters("tallykeep_checks_total",
+        checks: IntCounterVec = counter_vec("tallykeep_checks_total",
             "Checks of this node's clients, by outcome: admitted, admitted_by_shadow although the limits deny them, \
              or refused.",
             &["outcome"]);
         queue_seconds: Histogram = timer("tallykeep_proposal_queue_seconds",
             "Seconds that a write waited on this node before it was sent to the leader.");
-        group_requests: Histogram = sizes("tallykeep_group_requests",
+        group_requests: Histogram = size_histogram("tallykeep_group_requests",
             "Requests in a group that this node sent to the leader.");
-        batch_groups: Histogram = sizes("tallykeep_batch_groups",
+        batch_groups: Histogram = size_histogram("tallykeep_batch_groups",
             "Groups in a batch that this node proposed as leader.");
         batch_bytes: IntCounter = counter("tallykeep_batch_bytes_total",
             "Bytes of the batches that this node proposed as leader.");
-        batches: IntCounterVec = counters("tallykeep_batches_total",
+        batches: IntCounterVec = counter_vec("tallykeep_batches_total",
             "Batches that this node proposed as leader, by outcome: applied, refused or unknown.",
             &["outcome"]);
         batch_seconds: Histogram = timer("tallykeep_batch_seconds",
@@ -127,7 +127,7 @@ metrics! {
             "Bytes of table files that were compared with their checksums in the background.");
         snapshot_seconds: Histogram = long_timer("tallykeep_snapshot_build_seconds",
             "Seconds to build a snapshot.");
-        snapshots: IntCounterVec = counters("tallykeep_snapshots_total",
+        snapshots: IntCounterVec = counter_vec("tallykeep_snapshots_total",
             "Snapshots that this node built, or installed from another node.",
             &["what"]);
     }
@@ -201,7 +201,7 @@ fn counter(name: &str, help: &str) -> IntCounter {
     IntCounter::new(name, help).expect("a good name")
 }
 
-fn counters(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
+fn counter_vec(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
     IntCounterVec::new(Opts::new(name, help), labels).expect("good names")
 }
 
@@ -230,11 +230,11 @@ fn long_timer(name: &str, help: &str) -> Histogram {
     histogram(name, help, LONG_SECONDS)
 }
 
-fn sizes(name: &str, help: &str) -> Histogram {
+fn size_histogram(name: &str, help: &str) -> Histogram {
     histogram(name, help, REQUESTS)
 }
 
-fn timers(name: &str, help: &str, labels: &[&str]) -> HistogramVec {
+fn timer_vec(name: &str, help: &str, labels: &[&str]) -> HistogramVec {
     let options = HistogramOpts::new(name, help).buckets(SECONDS.to_vec());
     HistogramVec::new(options, labels).expect("good names, and bounds that ascend")
 }

@@ -17,7 +17,7 @@ pub use prometheus::{Histogram, IntCounter, IntGaugeVec};
 
 use tallykeep_primitives::error::Error;
 
-/// The `Content-Type` of [`text`].
+/// The `Content-Type` of metrics in Prometheus' text format.
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
 
 static REGISTRY: LazyLock<Registry> = LazyLock::new(|| {
@@ -43,7 +43,7 @@ pub fn gauges() -> &'static Gauges {
 }
 
 /// Returns the percentage of its file descriptor limit that this process uses, or 0 if that is unknown.
-pub fn descriptors_percent() -> u64 {
+pub fn open_files_percent() -> u64 {
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
     getrlimit(Resource::Nofile).current.map_or(0, |limit| open * 100 / limit.max(1))
 }
@@ -52,15 +52,15 @@ pub fn descriptors_percent() -> u64 {
 ///
 /// # Errors
 /// If the metrics cannot be encoded, which is a bug in this program.
-pub fn text() -> Result<Vec<u8>, Error> {
-    filtered_text(|_| true)
+pub fn encode_text() -> Result<Vec<u8>, Error> {
+    encode_filtered(|_| true)
 }
 
 /// Encodes the metrics whose names pass `filter`, in Prometheus' text format.
 ///
 /// # Errors
-/// See [`text`].
-pub fn filtered_text(filter: impl Fn(&str) -> bool) -> Result<Vec<u8>, Error> {
+/// If the metrics cannot be encoded, which is a bug in this program.
+pub fn encode_filtered(filter: impl Fn(&str) -> bool) -> Result<Vec<u8>, Error> {
     // Registers all metrics, so that unused ones appear with 0.
     let _ = (metrics(), gauges());
     let mut metrics = REGISTRY.gather();
@@ -102,7 +102,7 @@ mod tests {
             let unit = ["_ms", "_milliseconds", "_us", "_minutes", "_kib", "_mib", "_percent"];
             assert!(!unit.iter().any(|unit| name.contains(unit)), "{name}");
         }
-        let text = String::from_utf8(text().unwrap()).unwrap();
+        let text = String::from_utf8(encode_text().unwrap()).unwrap();
         for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
             let (name, kind) = line.split_once(' ').unwrap();
             assert_eq!(name.ends_with("_total"), kind == "counter", "{line}");

@@ -51,8 +51,8 @@ impl CaDirectory {
     /// Returns the sorted ids of the nodes that have a certificate in this directory.
     pub(super) fn node_ids(&self) -> Result<Vec<u64>, Error> {
         let mut ids = Vec::new();
-        for entry in fs::read_dir(&self.path).map_err(failed(&self.path))? {
-            let name = entry.map_err(failed(&self.path))?.file_name();
+        for entry in fs::read_dir(&self.path).map_err(file_error(&self.path))? {
+            let name = entry.map_err(file_error(&self.path))?.file_name();
             let id = name.to_str().and_then(|name| name.strip_prefix("node")?.strip_suffix(".crt"));
             ids.extend(id.and_then(|id| id.parse::<u64>().ok()));
         }
@@ -71,13 +71,13 @@ impl CaDirectory {
     }
 
     /// Creates the files and prints their paths. Writes nothing if any of them already exists.
-    pub(super) fn create(&self, pairs: &[PairFiles]) -> Result<(), Error> {
+    pub(super) fn create_files(&self, pairs: &[PairFiles]) -> Result<(), Error> {
         let mut files = pairs.iter().flat_map(|pair| [&pair.key, &pair.certificate]);
         if let Some(path) = files.find(|path| path.exists()) {
             return Err(Error::Exists(path.clone()));
         }
         let created = DirBuilder::new().recursive(true).mode(DIR_MODE).create(&self.path);
-        created.map_err(failed(&self.path))?;
+        created.map_err(file_error(&self.path))?;
         for PairFiles { certificate, key, content } in pairs {
             write(key, KEY_MODE, &content.key, true)?;
             write(certificate, CERTIFICATE_MODE, &content.certificate, true)?;
@@ -87,13 +87,13 @@ impl CaDirectory {
     }
 
     /// Replaces each file atomically, and prints the paths.
-    pub(super) fn replace(&self, pairs: &[PairFiles]) -> Result<(), Error> {
+    pub(super) fn replace_files(&self, pairs: &[PairFiles]) -> Result<(), Error> {
         for PairFiles { certificate, key, content } in pairs {
             let new = |path: &Path| path.with_added_extension("new");
             write(&new(key), KEY_MODE, &content.key, false)?;
             write(&new(certificate), CERTIFICATE_MODE, &content.certificate, false)?;
             for path in [key, certificate] {
-                fs::rename(new(path), path).map_err(failed(path))?;
+                fs::rename(new(path), path).map_err(file_error(path))?;
             }
         }
         print_paths(pairs);
@@ -114,9 +114,9 @@ fn write(path: &Path, mode: u32, text: &str, is_new: bool) -> Result<(), Error> 
         file.write_all(text.as_bytes())?;
         file.sync_all()
     });
-    written.map_err(failed(path))
+    written.map_err(file_error(path))
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> Error {
+fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
     |source| Error::File { path: path.to_owned(), source }
 }

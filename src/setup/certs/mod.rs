@@ -1,7 +1,7 @@
 //! `tallykeep certs`: creates a private CA for one cluster, and issues and shows the certificates of its nodes.
 //!
 //! These commands are optional, and never contact a node. Operators with their own CA can instead issue certificates
-//! for the names that [`node_name`] returns.
+//! for the names that [`node_dns_name`] returns.
 
 mod directory;
 mod show;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use tallykeep_primitives::duration::DAY_MS;
 use tallykeep_runtime::clock::{Clock, SystemClock};
 use tallykeep_tls::bounds::CA_DAYS;
-use tallykeep_tls::{self, Authority, check_cluster_name, check_host, node_name};
+use tallykeep_tls::{self, Authority, check_cluster_name, check_host, node_dns_name};
 
 use crate::bounds::CERTIFICATE_DAYS_DEFAULT;
 use directory::CaDirectory;
@@ -154,17 +154,17 @@ fn init(path: &Path, cluster: &str, nodes: &Nodes, now_ms: u64) -> Result<(), Er
     let (authority, pair) = Authority::create(cluster, now_ms).map_err(Error::Generate)?;
     let dir = CaDirectory::new(path);
     let mut files = vec![dir.ca_files(pair)];
-    files.extend(issue_all(&dir, &authority, nodes, now_ms)?);
-    dir.create(&files)
+    files.extend(issue_certificates(&dir, &authority, nodes, now_ms)?);
+    dir.create_files(&files)
 }
 
 fn issue(path: &Path, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
     let dir = CaDirectory::new(path);
-    dir.create(&issue_all(&dir, &dir.load_ca(now_ms)?, nodes, now_ms)?)
+    dir.create_files(&issue_certificates(&dir, &dir.load_ca(now_ms)?, nodes, now_ms)?)
 }
 
 /// Issues a certificate for each node.
-fn issue_all(
+fn issue_certificates(
     dir: &CaDirectory,
     authority: &Authority,
     Nodes { nodes, days }: &Nodes,
@@ -175,12 +175,12 @@ fn issue_all(
         if !ids.insert(*id) {
             return Err(Error::Arguments(format!("node {id} appears twice")));
         }
-        Ok(dir.node_files(*id, issue_one(authority, *id, hosts, *days, now_ms)?))
+        Ok(dir.node_files(*id, issue_for_node(authority, *id, hosts, *days, now_ms)?))
     };
     nodes.iter().map(issue).collect()
 }
 
-fn issue_one(
+fn issue_for_node(
     authority: &Authority,
     id: u64,
     hosts: &[String],
@@ -200,10 +200,10 @@ fn renew(path: &Path, ids: Vec<u64>, days: u32, now_ms: u64) -> Result<(), Error
     }
     let mut files = Vec::new();
     for id in ids {
-        let names = dir.certificate_names(id, &node_name(authority.cluster(), id))?;
-        files.push(dir.node_files(id, issue_one(&authority, id, &names, days, now_ms)?));
+        let names = dir.certificate_names(id, &node_dns_name(authority.cluster(), id))?;
+        files.push(dir.node_files(id, issue_for_node(&authority, id, &names, days, now_ms)?));
     }
-    dir.replace(&files)
+    dir.replace_files(&files)
 }
 
 #[cfg(test)]

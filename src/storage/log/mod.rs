@@ -44,12 +44,12 @@ const CRC_BYTES: usize = 4;
 pub enum Meta {
     /// The Raft vote. It must be durable before the node replies: use [`LogStorage::put_meta_synced`].
     Vote,
-    /// The last known commit index. It may be lost, and needs no sync of its own.
+    /// The last known Raft commit index. Losing it in a crash is harmless, so writing it needs no sync.
     Committed,
     /// The last purged entry. Only [`LogStorage::purge_to`] writes it.
     Purged,
-    /// The node that owns the log, and its progress in joining the cluster. It is stored here so that it is always as
-    /// recent as the vote and the entries.
+    /// The identity of the node that owns the log, and the node's progress in joining the cluster. Storing this in the
+    /// log keeps it as recent as the vote and the entries.
     Node,
     /// The information that this node has recorded about its peers' disks.
     Peers,
@@ -79,7 +79,7 @@ impl Meta {
     }
 }
 
-/// The log of one node. Clones share it. The log closes when the last clone is dropped.
+/// The Raft log of one node. Clones share the same log, which closes when the last clone is dropped.
 #[derive(Clone)]
 pub struct LogStore {
     log: Arc<Log>,
@@ -97,11 +97,11 @@ struct Log {
     db: Arc<DB>,
 }
 
-/// The index range of the stored entries. Its lock is held during every write of entries, and while a reader creates
-/// its iterator. The iterator sees the entries as of that moment, so readers do not mistake a purge or a truncation for
-/// a gap.
+/// The index range of the stored Raft log entries. Writers lock the range during every write, and readers lock it while
+/// they create an iterator. So an iterator always matches the range, and a concurrent purge or truncation does not look
+/// like a gap.
 struct LogBounds {
-    /// The index of the first entry, if there is one. It follows the last purged entry.
+    /// The index of the first stored entry, if there is one. This is the index after the last purged entry.
     first: u64,
     /// The index of the next append. Equal to `first` if there are no entries.
     next: u64,
@@ -117,7 +117,7 @@ impl LogStore {
     /// # Errors
     /// If the log cannot be read. `Corruption`, with the entry's index, if it is corrupt.
     pub fn open(dir: &Path, flushed: Flushed, purge_bytes: u64) -> io::Result<Self> {
-        Self::open_with(dir, flushed, purge_bytes, sync)
+        Self::open_with_sync(dir, flushed, purge_bytes, sync_wal)
     }
 
     /// Sets the monitor to which the log reports any corruption that it detects from now on.
@@ -125,7 +125,7 @@ impl LogStore {
         self.log.monitor.get_or_init(|| monitor.clone());
     }
 
-    fn open_with(
+    fn open_with_sync(
         dir: &Path,
         flushed: Flushed,
         purge_bytes: u64,
@@ -134,9 +134,9 @@ impl LogStore {
         files::create_dirs(dir)?;
         let most = LOG_WRITE_BUFFER_BYTES_MAX / 2;
         let purge_bytes = usize::try_from(purge_bytes).map_or(most, |bytes| bytes.min(most));
-        rocks::check_current(dir)?;
+        rocks::check_current_file(dir)?;
         check_lost_writes(dir)?;
-        let (instance, families) = options(2 * purge_bytes);
+        let (instance, families) = log_db_options(2 * purge_bytes);
         let db = DB::open_cf_with_opts(&instance, dir, families)
             .map_err(|error| rocks::to_io_error("open the log in", dir, &error))?;
         let bounds = LogBounds::read(&db, dir)?;
@@ -154,7 +154,7 @@ impl LogStore {
                 let timer = metrics().sync_seconds.start_timer();
                 sync(db)?;
                 timer.observe_duration();
-                synced.record(sequence)
+                synced.record_synced(sequence)
             }
         })?;
         let log = Log {
@@ -179,43 +179,43 @@ impl LogStorage for LogStore {
         for (index, entry) in entries {
             let (_, next) = range.get_or_insert((index, index));
             if index != *next {
-                return Err(log.index_error(index, *next));
+                return Err(log.wrong_index_error(index, *next));
             }
             *next += 1;
             let key = index.to_be_bytes();
-            let value = seal(&key, entry);
+            let value = add_crc(&key, entry);
             bytes += value.len() as u64;
-            batch.put_cf(log.entries(), key, value);
+            batch.put_cf(log.entries_cf(), key, value);
         }
         metrics().log_bytes.inc_by(bytes);
-        let mut bounds = log.bounds();
+        let mut bounds = log.lock_bounds();
         if let Some((first, next)) = range {
             if bounds.first == bounds.next && !bounds.purged {
                 // An empty log that was never purged may begin at any index.
                 *bounds = LogBounds::new(first..first, false, 0);
             }
             if first != bounds.next {
-                return Err(log.index_error(first, bounds.next));
+                return Err(log.wrong_index_error(first, bounds.next));
             }
             log.write(batch)?;
             bounds.next = next;
             bounds.sizes.append(next, bytes);
         }
-        log.syncer.submit(done)
+        log.syncer.request_sync(done)
     }
 
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<(u64, Vec<u8>)>> {
         let log = &*self.log;
         log.syncer.check_open()?;
         let (indexes, mut rows) = {
-            let bounds = log.bounds();
+            let bounds = log.lock_bounds();
             let indexes = range.start.max(bounds.first)..range.end.min(bounds.next);
             if indexes.is_empty() {
                 return Ok(Vec::new());
             }
             let mut options = ReadOptions::default();
             options.set_iterate_upper_bound(indexes.end.to_be_bytes());
-            (indexes, log.db.raw_iterator_cf_opt(log.entries(), options))
+            (indexes, log.db.raw_iterator_cf_opt(log.entries_cf(), options))
         };
         rows.seek(indexes.start.to_be_bytes());
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -223,7 +223,7 @@ impl LogStorage for LogStore {
             let Some((_, value)) = rows.item().filter(|(key, _)| *key == index.to_be_bytes())
             else {
                 rows.status().map_err(|error| log.db_error("read the log in", &error))?;
-                return Err(log.corruption(format!("entry {index} is missing")));
+                return Err(log.report_corruption(format!("entry {index} is missing")));
             };
             let entry = log.decode_entry(index, value.to_vec())?;
             bytes += entry.len();
@@ -238,7 +238,7 @@ impl LogStorage for LogStore {
 
     fn last(&self) -> io::Result<Option<(u64, Vec<u8>)>> {
         let range = {
-            let bounds = self.log.bounds();
+            let bounds = self.log.lock_bounds();
             bounds.next.max(bounds.first + 1) - 1..bounds.next
         };
         Ok(self.read(range, 0)?.pop())
@@ -247,14 +247,14 @@ impl LogStorage for LogStore {
     fn truncate_from(&self, index: u64) -> io::Result<()> {
         let log = &*self.log;
         log.syncer.check_open()?;
-        let mut bounds = log.bounds();
+        let mut bounds = log.lock_bounds();
         if bounds.purged && index < bounds.first {
-            return Err(log.index_error(index, bounds.first));
+            return Err(log.wrong_index_error(index, bounds.first));
         }
         let index = index.max(bounds.first);
         if index < bounds.next {
             let mut batch = WriteBatch::default();
-            batch.delete_range_cf(log.entries(), index.to_be_bytes(), bounds.next.to_be_bytes());
+            batch.delete_range_cf(log.entries_cf(), index.to_be_bytes(), bounds.next.to_be_bytes());
             log.write(batch)?;
             bounds.next = index;
             bounds.sizes.truncate(index);
@@ -266,16 +266,16 @@ impl LogStorage for LogStore {
         let log = &*self.log;
         log.syncer.check_open()?;
         log.flushed.check_purge(index)?;
-        let mut bounds = log.bounds();
+        let mut bounds = log.lock_bounds();
         let first = index + 1;
         if bounds.purged && first <= bounds.first {
             return Ok(());
         }
         let mut batch = WriteBatch::default();
-        batch.delete_range_cf(log.entries(), 0u64.to_be_bytes(), first.to_be_bytes());
+        batch.delete_range_cf(log.entries_cf(), 0u64.to_be_bytes(), first.to_be_bytes());
         let purged = [&index.to_be_bytes()[..], mark].concat();
         let key = Meta::Purged.key();
-        batch.put_cf(log.meta(), &key, seal(&key, purged));
+        batch.put_cf(log.meta_cf(), &key, add_crc(&key, purged));
         log.write(batch)?;
         bounds.first = first;
         bounds.next = bounds.next.max(first);
@@ -284,8 +284,8 @@ impl LogStorage for LogStore {
         drop(bounds);
         // Deleting files takes effect immediately, so it must wait until the purge itself is on disk. Otherwise a crash
         // could leave a log without its first entries.
-        let (db, jobs) = (self.log.db.clone(), self.log.background.jobs());
-        log.syncer.submit(Box::new(move |synced| {
+        let (db, jobs) = (self.log.db.clone(), self.log.background.job_sender());
+        log.syncer.request_sync(Box::new(move |synced| {
             if synced.is_ok() {
                 jobs.try_submit(move || reclaim_purged(&db, index));
             }
@@ -300,7 +300,7 @@ impl LogStorage for LogStore {
         let log = &*self.log;
         log.syncer.check_open()?;
         let mut batch = WriteBatch::default();
-        batch.put_cf(log.meta(), meta.key(), seal(&meta.key(), bytes.to_vec()));
+        batch.put_cf(log.meta_cf(), meta.key(), add_crc(&meta.key(), bytes.to_vec()));
         log.write(batch)
     }
 
@@ -314,8 +314,8 @@ impl LogStorage for LogStore {
         })
     }
 
-    fn purged_to(&self) -> Option<u64> {
-        let bounds = self.log.bounds();
+    fn last_purged_index(&self) -> Option<u64> {
+        let bounds = self.log.lock_bounds();
         bounds.purged.then(|| bounds.first - 1)
     }
 
@@ -329,11 +329,11 @@ impl LogStorage for LogStore {
     }
 
     fn sync(&self, done: SyncCallback) -> io::Result<()> {
-        self.log.syncer.submit(done)
+        self.log.syncer.request_sync(done)
     }
 
     fn bytes_since(&self, index: u64) -> u64 {
-        self.log.bounds().sizes.bytes_since(index)
+        self.log.lock_bounds().sizes.bytes_from_index(index)
     }
 
     fn close(&self) -> io::Result<()> {
@@ -351,15 +351,15 @@ impl LogStorage for LogStore {
 }
 
 impl Log {
-    fn bounds(&self) -> MutexGuard<'_, LogBounds> {
+    fn lock_bounds(&self) -> MutexGuard<'_, LogBounds> {
         self.bounds.lock().expect("the lock is not poisoned")
     }
 
-    fn entries(&self) -> &ColumnFamily {
+    fn entries_cf(&self) -> &ColumnFamily {
         rocks::family(&self.db, ENTRIES)
     }
 
-    fn meta(&self) -> &ColumnFamily {
+    fn meta_cf(&self) -> &ColumnFamily {
         rocks::family(&self.db, META)
     }
 
@@ -368,21 +368,21 @@ impl Log {
         self.syncer.check_open()?;
         self.db.write(batch).map_err(|error| {
             let error = self.db_error("write to the log in", &error);
-            self.syncer.fail(&error);
+            self.syncer.record_failure(&error);
             error
         })
     }
 
     fn decode_entry(&self, index: u64, value: Vec<u8>) -> io::Result<Vec<u8>> {
-        unseal(&index.to_be_bytes(), value)
-            .ok_or_else(|| self.corruption(format!("checksum mismatch in entry {index}")))
+        strip_crc(&index.to_be_bytes(), value)
+            .ok_or_else(|| self.report_corruption(format!("checksum mismatch in entry {index}")))
     }
 
     fn db_error(&self, action: &str, error: &rocksdb::Error) -> io::Error {
         self.report_if_corrupt(rocks::to_io_error(action, &self.path, error))
     }
 
-    fn corruption(&self, message: String) -> io::Error {
+    fn report_corruption(&self, message: String) -> io::Error {
         self.report_if_corrupt(corruption(&self.path, message))
     }
 
@@ -393,7 +393,7 @@ impl Log {
         }
     }
 
-    fn index_error(&self, index: u64, expected: u64) -> io::Error {
+    fn wrong_index_error(&self, index: u64, expected: u64) -> io::Error {
         let path = self.path.display();
         let message = format!("{path}: expected entry {expected}, got entry {index}");
         io::Error::new(io::ErrorKind::InvalidInput, message)
@@ -418,7 +418,7 @@ impl LogBounds {
             let number =
                 <[u8; 8]>::try_from(key).map_err(|_| corruption(path, "invalid log key"))?;
             let number = u64::from_be_bytes(number);
-            match unseal(key, value.to_vec()) {
+            match strip_crc(key, value.to_vec()) {
                 Some(_) => Ok(Some(number)),
                 None => Err(corruption(path, format!("checksum mismatch in entry {number}"))),
             }
@@ -449,17 +449,17 @@ impl LogBounds {
     }
 }
 
-/// Fails if the log has lost synced writes, without modifying it. Opening it for writing would delete all records after
-/// the first corrupt one, and this log may be their only copy.
+/// Fails if the Raft log in `dir` has lost synced writes. The log is opened read-only, because opening it for writing
+/// would delete all records after the first corrupt one, and those records may exist nowhere else.
 fn check_lost_writes(dir: &Path) -> io::Result<()> {
     match SyncMarker::read(dir)? {
-        Some(_) => rocks::inspect(dir, |db| check_synced(&db, dir)),
+        Some(_) => rocks::inspect(dir, |db| check_synced_writes(&db, dir)),
         None => Ok(()),
     }
 }
 
 /// Checks that `db` contains every write that the log in `dir` had synced.
-pub(super) fn check_synced(db: &DB, dir: &Path) -> io::Result<()> {
+pub(super) fn check_synced_writes(db: &DB, dir: &Path) -> io::Result<()> {
     if [ENTRIES, META].iter().any(|name| db.cf_handle(name).is_none()) {
         return Err(corruption(dir, "the MANIFEST is truncated"));
     }
@@ -487,7 +487,7 @@ pub(super) fn salvage_entries(db: &DB, entries: &mut BTreeMap<u64, Vec<u8>>) -> 
                 break;
             };
             let index = <[u8; 8]>::try_from(&*key).map(u64::from_be_bytes).ok();
-            entries.extend(index.zip(unseal(&key, value.into())));
+            entries.extend(index.zip(strip_crc(&key, value.into())));
         }
         if is_whole {
             break;
@@ -495,7 +495,7 @@ pub(super) fn salvage_entries(db: &DB, entries: &mut BTreeMap<u64, Vec<u8>>) -> 
     }
     let last = db.iterator_cf(family, IteratorMode::End).next().transpose();
     match last.map_err(|error| rocks::to_io_error("read the log in", db.path(), &error))? {
-        Some((key, value)) if unseal(&key, value.to_vec()).is_none() => {
+        Some((key, value)) if strip_crc(&key, value.to_vec()).is_none() => {
             Err(corruption(db.path(), "checksum mismatch in the last entry"))
         }
         _ => Ok(()),
@@ -503,7 +503,7 @@ pub(super) fn salvage_entries(db: &DB, entries: &mut BTreeMap<u64, Vec<u8>>) -> 
 }
 
 /// Makes all earlier writes durable.
-fn sync(db: &DB) -> io::Result<()> {
+fn sync_wal(db: &DB) -> io::Result<()> {
     db.flush_wal(true).map_err(|error| rocks::to_io_error("sync the log in", db.path(), &error))
 }
 
@@ -512,7 +512,7 @@ fn get_meta(db: &DB, path: &Path, meta: Meta) -> io::Result<Option<Vec<u8>>> {
     let value = db.get_cf(rocks::family(db, META), meta.key()).map_err(failed)?;
     let Some(value) = value else { return Ok(None) };
     let mismatch = || corruption(path, format!("checksum mismatch in {meta:?}"));
-    unseal(&meta.key(), value).map(Some).ok_or_else(mismatch)
+    strip_crc(&meta.key(), value).map(Some).ok_or_else(mismatch)
 }
 
 /// Frees the disk space of the purged entries up to `index`. Deletes the files that contain only purged entries. Then
@@ -530,14 +530,14 @@ fn reclaim_purged(db: &DB, index: u64) {
 }
 
 /// Appends a checksum over `key` and `bytes` to `bytes`.
-fn seal(key: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
+fn add_crc(key: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
     let crc = checksum(key, &bytes);
     bytes.extend_from_slice(&crc);
     bytes
 }
 
-/// Verifies and removes the checksum that [`seal`] appended to `value`. Returns `None` on a mismatch.
-pub(super) fn unseal(key: &[u8], mut value: Vec<u8>) -> Option<Vec<u8>> {
+/// Verifies and removes the checksum that [`add_crc`] appended to `value`. Returns `None` on a mismatch.
+pub(super) fn strip_crc(key: &[u8], mut value: Vec<u8>) -> Option<Vec<u8>> {
     let crc = value.split_off(value.len().checked_sub(CRC_BYTES)?);
     (crc == checksum(key, &value)).then_some(value)
 }
@@ -550,8 +550,8 @@ fn checksum(key: &[u8], bytes: &[u8]) -> [u8; CRC_BYTES] {
 }
 
 /// Returns the RocksDB options of the log database and of its column families.
-fn options(write_buffer_bytes: usize) -> (Options, [(&'static str, Options); 2]) {
-    let mut instance = rocks::options();
+fn log_db_options(write_buffer_bytes: usize) -> (Options, [(&'static str, Options); 2]) {
+    let mut instance = rocks::base_options();
     instance.create_if_missing(true);
     // A write goes to a buffer; the sync thread writes the buffer to the file and syncs it.
     instance.set_manual_wal_flush(true);

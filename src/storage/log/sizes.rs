@@ -8,7 +8,7 @@ const SAMPLE_BYTES: u64 = 64 * 1024;
 /// Cumulative size of the log, sampled at some of its indexes.
 #[derive(Debug)]
 pub(crate) struct SizeIndex {
-    /// Never empty, and ascending in both fields.
+    /// The sampled sizes. The list is never empty, and ascends in both log index and cumulative size.
     samples: VecDeque<Sample>,
 }
 
@@ -29,9 +29,9 @@ impl SizeIndex {
         Self { samples: marks }
     }
 
-    /// Adds entries up to `next` (exclusive) of `bytes` in total.
+    /// Records that entries with a total size of `bytes` were appended, up to the log index `next` (exclusive).
     pub(crate) fn append(&mut self, next: u64, bytes: u64) {
-        let last = self.last();
+        let last = self.last_sample();
         // The last sample moves forward until it is `SAMPLE_BYTES` after the previous sample.
         if self.samples.len() > 1
             && last.before - self.samples[self.samples.len() - 2].before < SAMPLE_BYTES
@@ -56,11 +56,11 @@ impl SizeIndex {
     }
 
     /// Returns the estimated size of the entries from `index` on, in bytes.
-    pub(crate) fn bytes_since(&self, index: u64) -> u64 {
-        self.last().before - self.bytes_before(index)
+    pub(crate) fn bytes_from_index(&self, index: u64) -> u64 {
+        self.last_sample().before - self.bytes_before(index)
     }
 
-    fn last(&self) -> Sample {
+    fn last_sample(&self) -> Sample {
         *self.samples.back().expect("there is always a mark")
     }
 
@@ -84,23 +84,23 @@ mod tests {
     #[test]
     fn totals_follow_appends_truncations_and_purges() {
         let mut sizes = SizeIndex::new(1, 1, 0);
-        assert_eq!((sizes.bytes_since(0), sizes.bytes_since(9)), (0, 0));
+        assert_eq!((sizes.bytes_from_index(0), sizes.bytes_from_index(9)), (0, 0));
         for index in 1..=1000 {
             sizes.append(index + 1, 1000);
         }
-        assert_eq!(sizes.bytes_since(0), 1_000_000);
-        assert_eq!(sizes.bytes_since(501), 500_000);
+        assert_eq!(sizes.bytes_from_index(0), 1_000_000);
+        assert_eq!(sizes.bytes_from_index(501), 500_000);
         assert!(sizes.samples.len() < 20, "{} marks", sizes.samples.len());
         sizes.truncate(901);
-        assert_eq!(sizes.bytes_since(0), 900_000);
+        assert_eq!(sizes.bytes_from_index(0), 900_000);
         sizes.purge(101);
-        assert_eq!((sizes.bytes_since(0), sizes.bytes_since(501)), (800_000, 400_000));
+        assert_eq!((sizes.bytes_from_index(0), sizes.bytes_from_index(501)), (800_000, 400_000));
         sizes.append(902, 7);
-        assert_eq!((sizes.bytes_since(0), sizes.bytes_since(902)), (800_007, 0));
-        assert!(sizes.bytes_since(901).abs_diff(7) < SAMPLE_BYTES);
+        assert_eq!((sizes.bytes_from_index(0), sizes.bytes_from_index(902)), (800_007, 0));
+        assert!(sizes.bytes_from_index(901).abs_diff(7) < SAMPLE_BYTES);
         sizes.purge(5000);
-        assert_eq!((sizes.bytes_since(0), sizes.bytes_since(5000)), (0, 0));
+        assert_eq!((sizes.bytes_from_index(0), sizes.bytes_from_index(5000)), (0, 0));
         sizes.append(5001, 3);
-        assert_eq!(sizes.bytes_since(0), 3);
+        assert_eq!(sizes.bytes_from_index(0), 3);
     }
 }

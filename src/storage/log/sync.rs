@@ -28,12 +28,13 @@ struct Shared {
 struct Queue {
     waiting: Vec<SyncCallback>,
     closed: bool,
-    /// The first failure. The contents of the disk are unknown after it, so all later calls fail.
+    /// The first write or sync error. After such an error the contents of the disk are unknown, so all later calls
+    /// fail.
     failure: Option<(io::ErrorKind, String)>,
 }
 
 impl Syncer {
-    /// Starts the thread. `sync` makes all earlier writes durable.
+    /// Starts the sync thread. The function `sync` must make all earlier writes durable.
     pub(crate) fn start(
         mut sync: impl FnMut() -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
@@ -43,7 +44,7 @@ impl Syncer {
             move || {
                 let ended = ExitGuard(&shared);
                 while let Some(waiting) = ended.0.next_batch() {
-                    let result = ended.0.sync(&mut sync);
+                    let result = ended.0.run_sync(&mut sync);
                     for done in waiting {
                         done(clone_result(&result));
                     }
@@ -59,7 +60,7 @@ impl Syncer {
     }
 
     /// Calls `done` after the next sync. If this returns an error, `done` is not called.
-    pub(crate) fn submit(&self, done: SyncCallback) -> io::Result<()> {
+    pub(crate) fn request_sync(&self, done: SyncCallback) -> io::Result<()> {
         let mut queue = self.shared.lock();
         queue.check_open()?;
         queue.waiting.push(done);
@@ -70,8 +71,8 @@ impl Syncer {
     }
 
     /// Records a failed write. All pending submissions and all later calls fail.
-    pub(crate) fn fail(&self, error: &io::Error) {
-        self.shared.lock().fail(error);
+    pub(crate) fn record_failure(&self, error: &io::Error) {
+        self.shared.lock().record_failure(error);
     }
 
     /// Syncs all writes, runs the pending callbacks, and stops the thread.
@@ -118,10 +119,10 @@ impl Shared {
         (!queue.waiting.is_empty()).then(|| std::mem::take(&mut queue.waiting))
     }
 
-    fn sync(&self, sync: &mut impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    fn run_sync(&self, sync: &mut impl FnMut() -> io::Result<()>) -> io::Result<()> {
         self.lock().check_healthy()?;
         // Recorded before any callback is called, so that no caller can write after the failure.
-        sync().inspect_err(|error| self.lock().fail(error))
+        sync().inspect_err(|error| self.lock().record_failure(error))
     }
 }
 
@@ -136,7 +137,7 @@ impl Queue {
         Err(io::Error::new(*kind, format!("an earlier write to the log failed: {message}")))
     }
 
-    fn fail(&mut self, error: &io::Error) {
+    fn record_failure(&mut self, error: &io::Error) {
         self.failure.get_or_insert_with(|| (error.kind(), error.to_string()));
     }
 }
@@ -184,12 +185,12 @@ mod tests {
         let permit = permit;
 
         let (first, first_result) = done();
-        syncer.submit(first).unwrap();
+        syncer.request_sync(first).unwrap();
         begins.recv().unwrap();
         let results: Vec<_> = (0..50)
             .map(|_| {
                 let (done, result) = done();
-                syncer.submit(done).unwrap();
+                syncer.request_sync(done).unwrap();
                 result
             })
             .collect();
@@ -211,9 +212,9 @@ mod tests {
     fn stopping_syncs_pending_writes_and_rejects_later_ones() {
         let syncer = Syncer::start(|| Ok(())).unwrap();
         let (last, result) = done();
-        syncer.submit(last).unwrap();
+        syncer.request_sync(last).unwrap();
         syncer.stop().unwrap();
         result.recv().unwrap().unwrap();
-        assert!(syncer.submit(done().0).unwrap_err().to_string().contains("closed"));
+        assert!(syncer.request_sync(done().0).unwrap_err().to_string().contains("closed"));
     }
 }

@@ -20,7 +20,7 @@ const NAME: &str = "SYNCED";
 const NUMBER_BYTES: usize = size_of::<u64>();
 const MARK_BYTES: usize = NUMBER_BYTES + size_of::<u32>();
 
-/// The open `SYNCED` file of a log.
+/// The open `SYNCED` file of a Raft log, which records the RocksDB sequence number of the last synced write.
 pub(crate) struct SyncMarker {
     path: PathBuf,
     file: File,
@@ -51,7 +51,7 @@ impl SyncMarker {
         let file = options.write(true).create(true).truncate(false).open(&path);
         let file = file.map_err(|error| files::with_context("open", &path, error))?;
         let synced = Self { path, file };
-        synced.record(sequence)?;
+        synced.record_synced(sequence)?;
         Ok(synced)
     }
 
@@ -59,7 +59,7 @@ impl SyncMarker {
     ///
     /// # Errors
     /// If the marker cannot be written.
-    pub(crate) fn record(&self, sequence: u64) -> io::Result<()> {
+    pub(crate) fn record_synced(&self, sequence: u64) -> io::Result<()> {
         let mut mark = [0; MARK_BYTES];
         let number = sequence.to_le_bytes();
         mark[..NUMBER_BYTES].copy_from_slice(&number);
@@ -70,8 +70,8 @@ impl SyncMarker {
 }
 
 /// Returns the sequence number in a marker, or `None` if its checksum does not match.
-fn parse_marker(mark: &[u8]) -> Option<u64> {
-    let (number, crc) = mark.split_first_chunk::<NUMBER_BYTES>()?;
+fn parse_marker(contents: &[u8]) -> Option<u64> {
+    let (number, crc) = contents.split_first_chunk::<NUMBER_BYTES>()?;
     (crc == crc32fast::hash(number).to_le_bytes()).then_some(u64::from_le_bytes(*number))
 }
 
@@ -83,7 +83,7 @@ mod tests {
     fn a_log_that_lost_synced_writes_is_corrupt() {
         let dir = tempfile::TempDir::new().unwrap();
         let synced = SyncMarker::open(dir.path(), 3).unwrap();
-        synced.record(7).unwrap();
+        synced.record_synced(7).unwrap();
         drop(synced);
         let error = SyncMarker::open(dir.path(), 6).err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);

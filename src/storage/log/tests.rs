@@ -5,12 +5,12 @@ use std::sync::mpsc::{Receiver, channel};
 
 use tempfile::TempDir;
 
-use super::super::files::crash_copy;
+use super::super::files::copy_as_if_crashed;
 use super::*;
 
 fn everything_flushed() -> Flushed {
     let flushed = Flushed::default();
-    flushed.advance(u64::MAX - 1);
+    flushed.advance_to(u64::MAX - 1);
     flushed
 }
 
@@ -69,7 +69,7 @@ fn what_is_appended_truncated_and_purged_is_there_after_a_restart() {
     let log = open(&dir);
     assert_eq!(all(&log), expected);
     assert_eq!(log.read(0..5, usize::MAX).unwrap(), entries(3..5));
-    assert_eq!(log.purged_to(), Some(2));
+    assert_eq!(log.last_purged_index(), Some(2));
     assert_eq!(log.get_meta(Meta::Purged).unwrap(), Some(b"two".to_vec()));
 
     // As after the installation of a snapshot that is ahead of the log.
@@ -127,10 +127,10 @@ fn votes_and_marks_survive() {
 fn an_append_is_readable_at_once_and_done_only_when_it_survives_a_kill() {
     let dir = TempDir::new().unwrap();
     let (permit, permits) = channel::<()>();
-    let log = LogStore::open_with(dir.path(), everything_flushed(), 1 << 20, move |db| {
+    let log = LogStore::open_with_sync(dir.path(), everything_flushed(), 1 << 20, move |db| {
         // Fails once the test is over, when the log only closes.
         let _ = permits.recv();
-        sync(db)
+        sync_wal(db)
     })
     .unwrap();
     // Dropped before the log, however the test ends. Otherwise closing the log would wait for a permit.
@@ -138,24 +138,24 @@ fn an_append_is_readable_at_once_and_done_only_when_it_survives_a_kill() {
     let (first, first_synced) = done();
     log.append(entries(1..3), first).unwrap();
     assert_eq!(all(&log), entries(1..3));
-    assert_eq!(all(&open(&crash_copy(dir.path()))), [], "nothing is on disk yet");
+    assert_eq!(all(&open(&copy_as_if_crashed(dir.path()))), [], "nothing is on disk yet");
     assert!(first_synced.try_recv().is_err());
     permit.send(()).unwrap();
     first_synced.recv().unwrap().unwrap();
-    assert_eq!(all(&open(&crash_copy(dir.path()))), entries(1..3));
+    assert_eq!(all(&open(&copy_as_if_crashed(dir.path()))), entries(1..3));
 }
 
 #[test]
 fn after_a_failed_sync_nothing_is_accepted() {
     let dir = TempDir::new().unwrap();
     let failing = Arc::new(AtomicBool::new(false));
-    let log = LogStore::open_with(dir.path(), everything_flushed(), 1 << 20, {
+    let log = LogStore::open_with_sync(dir.path(), everything_flushed(), 1 << 20, {
         let failing = failing.clone();
         move |db| {
             if failing.load(Ordering::SeqCst) {
                 return Err(io::Error::other("the disk is gone"));
             }
-            sync(db)
+            sync_wal(db)
         }
     })
     .unwrap();
@@ -183,13 +183,13 @@ fn corruption_and_gaps_are_detected_and_name_the_entry() {
     append(&log, entries(1..6)).unwrap();
     let raw = &log.log;
     // Entry 2's value in the place of entry 3.
-    let other = raw.db.get_cf(raw.entries(), 2u64.to_be_bytes()).unwrap().unwrap();
-    raw.db.put_cf(raw.entries(), 3u64.to_be_bytes(), other).unwrap();
+    let other = raw.db.get_cf(raw.entries_cf(), 2u64.to_be_bytes()).unwrap().unwrap();
+    raw.db.put_cf(raw.entries_cf(), 3u64.to_be_bytes(), other).unwrap();
     assert_eq!(log.read(1..3, 1000).unwrap(), entries(1..3));
     let error = log.read(1..6, 1000).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     assert!(error.to_string().contains("checksum mismatch in entry 3"), "{error}");
-    raw.db.delete_cf(raw.entries(), 4u64.to_be_bytes()).unwrap();
+    raw.db.delete_cf(raw.entries_cf(), 4u64.to_be_bytes()).unwrap();
     let error = log.read(4..6, 1000).unwrap_err();
     assert!(error.to_string().contains("entry 4 is missing"), "{error}");
 
@@ -215,10 +215,10 @@ fn modify_newest_wal(dir: &TempDir, byte: u8, change: impl FnOnce(&mut Vec<u8>, 
 fn a_torn_end_is_cut_and_what_was_synced_stays() {
     let dir = TempDir::new().unwrap();
     let last = Arc::new(AtomicBool::new(false));
-    let log = LogStore::open_with(dir.path(), everything_flushed(), 1 << 20, {
+    let log = LogStore::open_with_sync(dir.path(), everything_flushed(), 1 << 20, {
         let last = last.clone();
         move |db| {
-            sync(db)?;
+            sync_wal(db)?;
             // The write reached the file, but the power failed before any caller was notified.
             if last.load(Ordering::SeqCst) { Err(io::Error::other("no power")) } else { Ok(()) }
         }
@@ -228,7 +228,7 @@ fn a_torn_end_is_cut_and_what_was_synced_stays() {
     last.store(true, Ordering::SeqCst);
     // No earlier bytes in the file look like this entry.
     append(&log, vec![(4, vec![4; 5000])]).unwrap_err();
-    let torn = crash_copy(dir.path());
+    let torn = copy_as_if_crashed(dir.path());
     modify_newest_wal(&torn, 4, |bytes, amidst| bytes.truncate(amidst));
     assert_eq!(all(&open(&torn)), entries(1..4));
 }
@@ -243,7 +243,7 @@ fn corrupt_synced_records_are_not_mistaken_for_a_torn_write() {
     let changes: [fn(&mut Vec<u8>, usize); 2] =
         [|bytes, amidst| bytes[amidst] ^= 1, |bytes, amidst| bytes.truncate(amidst)];
     for change in changes {
-        let corrupt = crash_copy(dir.path());
+        let corrupt = copy_as_if_crashed(dir.path());
         modify_newest_wal(&corrupt, 4, change);
         let error = LogStore::open(corrupt.path(), everything_flushed(), 1 << 20).err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
@@ -251,7 +251,7 @@ fn corrupt_synced_records_are_not_mistaken_for_a_torn_write() {
         assert!(message.contains("corrupt from entry 4 on"), "{message}");
         assert!(message.contains(&corrupt.path().display().to_string()), "{message}");
     }
-    assert_eq!(open(&crash_copy(dir.path())).last().unwrap(), Some(entry(6)));
+    assert_eq!(open(&copy_as_if_crashed(dir.path())).last().unwrap(), Some(entry(6)));
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn purging_waits_for_the_state() {
     let log = LogStore::open(dir.path(), flushed.clone(), 1 << 20).unwrap();
     append(&log, entries(1..10)).unwrap();
     assert_eq!(log.purge_to(5, b"five").unwrap_err().kind(), io::ErrorKind::InvalidInput);
-    flushed.advance(5);
+    flushed.advance_to(5);
     log.purge_to(5, b"five").unwrap();
     log.purge_to(6, b"six").unwrap_err();
     assert_eq!(all(&log), entries(6..10));
@@ -271,7 +271,8 @@ fn purging_waits_for_the_state() {
 fn purging_frees_disk_space_and_the_size_survives_restarts() {
     let dir = TempDir::new().unwrap();
     // Small memtables, so that the log has been flushed, compacted and recycled many times.
-    let open = || LogStore::open_with(dir.path(), everything_flushed(), 64 << 10, sync).unwrap();
+    let open =
+        || LogStore::open_with_sync(dir.path(), everything_flushed(), 64 << 10, sync_wal).unwrap();
     let log = open();
     let long = |index: u64| (index, [&index.to_be_bytes()[..], &[7; 10_000]].concat());
     for start in (1..=1000).step_by(10) {
@@ -316,9 +317,9 @@ fn files_have_no_unused_preallocated_blocks() {
 fn a_handle_may_be_dropped_last_on_the_sync_thread() {
     let dir = TempDir::new().unwrap();
     let (running, ended) = channel::<()>();
-    let log = LogStore::open_with(dir.path(), everything_flushed(), 1 << 20, move |db| {
+    let log = LogStore::open_with_sync(dir.path(), everything_flushed(), 1 << 20, move |db| {
         let _held = &running;
-        sync(db)
+        sync_wal(db)
     })
     .unwrap();
     let (dropped, other_dropped) = channel();
@@ -386,11 +387,11 @@ fn the_bytes_of_purged_entries_can_be_erased() {
             log.purge_to(100, b"").unwrap();
         }
     }
-    assert!(files::contain(dir.path(), b"a secret"));
+    assert!(files::any_file_contains(dir.path(), b"a secret"));
     log.purge_to(400, b"").unwrap();
     append(&log, vec![(401, b"a later entry".to_vec())]).unwrap();
     log.erase_purged().unwrap();
-    assert!(!files::contain(dir.path(), b"a secret"));
+    assert!(!files::any_file_contains(dir.path(), b"a secret"));
     drop(log);
     assert_eq!(all(&open(&dir)), [(401, b"a later entry".to_vec())]);
 }

@@ -13,8 +13,8 @@ use crate::{files, rocks};
 
 /// Number of write-ahead logs: one is written while the other is flushed.
 pub(crate) const RECYCLED: usize = 2;
-/// Size of one preallocation write, about the size of one entry. File systems cache the bytes of one write as one large
-/// folio, and then walk all of its blocks for each small write into it.
+/// Size of each write that preallocates a write-ahead log: about the size of one Raft log entry. Larger writes would
+/// create large page cache units (folios), which slow down every later small write into them.
 const CHUNK_BYTES: usize = 16 * 1024;
 /// Number of chunks between syncs while a log is preallocated. A single sync of the whole log would delay other nodes
 /// that use the same disk.

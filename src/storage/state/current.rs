@@ -26,21 +26,21 @@ use super::resident::ResidentTable;
 use super::write_back::RowCache;
 use crate::bounds::{RESERVATION_CACHE_BYTES, WRITE_BACK_CELLS};
 
-/// The current state: a RocksDB database, plus the write-back caches in front of it.
+/// The state machine's live data: a RocksDB database, plus the write-back caches in front of it.
 pub(crate) struct CurrentState {
     db: Arc<StateDb>,
-    /// Indexed by [`cache_index`].
+    /// One write-back cache for each table in [`CACHED`], in the same order.
     cached: [RowCache; CACHED.len()],
-    /// Indexed by [`resident_index`].
+    /// One complete in-memory copy for each table in [`RESIDENTS`], in the same order.
     residents: [ResidentTable; RESIDENTS.len()],
     marks: StatePosition,
-    /// Whether RocksDB contains the current position, and no row that marks the state as partial.
+    /// Whether RocksDB is up to date: it stores the last applied log index, and is not marked as missing cached writes.
     is_marked: bool,
-    /// Whether RocksDB has a row that marks the state as partial.
+    /// Whether RocksDB contains the marker row which records that some cached writes have not reached it yet.
     is_partial: bool,
     /// Number of callers that currently require write-through mode.
     write_through: usize,
-    /// Bytes and commits since the last check whether a flush is due.
+    /// Number of bytes written and number of commits since the memtable size was last checked.
     unchecked: (usize, u32),
     /// Whether a write has failed. RocksDB's contents are then unknown, so they must not be flushed.
     is_broken: bool,
@@ -80,8 +80,8 @@ const CHECK_COMMITS: u32 = 32;
 const CHECK_DIVISOR: usize = 16;
 
 impl CurrentState {
-    /// Loads the resident tables from `db`, and creates empty caches. At most `limiter_cache_bytes` of cells are
-    /// cached.
+    /// Loads the tables that are kept entirely in memory from `db`, and creates empty caches for the others. At most
+    /// `limiter_cache_bytes` of cells are cached.
     pub(crate) fn new(db: StateDb, limiter_cache_bytes: usize) -> io::Result<Self> {
         let marks = db.position(ReadOptions::default())?;
         let mut residents = RESIDENTS.map(|_| ResidentTable::default());
@@ -130,18 +130,18 @@ impl CurrentState {
     }
 
     /// Returns the cached row of a cell, or `None` on a cache miss, in which case RocksDB contains the newest version.
-    pub(crate) fn cell(&self, key: &[u8]) -> Option<Option<Vec<u8>>> {
+    pub(crate) fn cached_cell(&self, key: &[u8]) -> Option<Option<Vec<u8>>> {
         self.cached[0].get(key)
     }
 
     /// Whether a cell is cached.
-    pub(crate) fn has_cell(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_cell_cached(&self, key: &[u8]) -> bool {
         self.cached[0].contains(key)
     }
 
     /// Returns the size of the cell cache, in bytes.
-    pub(crate) fn cells_bytes(&self) -> usize {
-        self.cached[0].bytes()
+    pub(crate) fn cell_cache_bytes(&self) -> usize {
+        self.cached[0].size_bytes()
     }
 
     /// Returns the number of times that cells were evicted from the cache.
@@ -149,28 +149,28 @@ impl CurrentState {
         self.cached[0].evictions()
     }
 
-    /// Caches cells that were read from RocksDB, skipping those that are already cached. `evictions` is the value of
-    /// [`Self::cell_evictions`] before the read. Stops and returns false once an eviction has happened since then, even
-    /// in this call, because the evicted cells may have been newer than the remaining `rows`.
-    pub(crate) fn add_cells(
+    /// Caches cells that were read from RocksDB, skipping those that are already cached. `evictions_before` is the
+    /// value of [`Self::cell_evictions`] before the read. If any eviction has happened since the read, stops and
+    /// returns false, because the remaining `rows` may be outdated.
+    pub(crate) fn cache_cells(
         &mut self,
-        evictions: u64,
+        evictions_before: u64,
         rows: impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)>,
     ) -> io::Result<bool> {
-        self.guarded_write(|current| {
-            let mut batch = current.db.batch();
+        self.write_unless_failed(|current| {
+            let mut batch = current.db.new_batch();
             let cells = &mut current.cached[0];
             for (key, row) in rows {
-                if cells.evictions() != evictions {
+                if cells.evictions() != evictions_before {
                     break;
                 }
                 if !cells.contains(&key) {
                     cells.put(key, row, false, &mut batch_sink(Table::Cell, &mut batch));
                 }
             }
-            current.unchecked.0 += batch.bytes();
+            current.unchecked.0 += batch.size_bytes();
             batch.write()?;
-            Ok(cells.evictions() == evictions)
+            Ok(cells.evictions() == evictions_before)
         })
     }
 
@@ -205,12 +205,13 @@ impl CurrentState {
         Ok(Some(rows))
     }
 
-    /// Applies `effects` and advances the state's position to `marks`. After an error, all later writes fail.
-    pub(crate) fn commit(&mut self, effects: Effects, marks: StatePosition) -> io::Result<()> {
-        self.guarded_write(|current| {
-            current.marks = marks;
+    /// Applies `effects`, and records `position` as the last applied Raft log entry. After an error, all later writes
+    /// fail.
+    pub(crate) fn commit(&mut self, effects: Effects, position: StatePosition) -> io::Result<()> {
+        self.write_unless_failed(|current| {
+            current.marks = position;
             let is_dirty = current.write_through == 0;
-            let mut batch = current.db.batch();
+            let mut batch = current.db.new_batch();
             for write in effects.writes {
                 let (table, key, value) = match write {
                     Write::Put { table, key, value } => (table, key, Some(value)),
@@ -241,17 +242,17 @@ impl CurrentState {
             if is_dirty {
                 current.is_marked = false;
                 if !std::mem::replace(&mut current.is_partial, true) {
-                    batch.mark_partial(true);
+                    batch.set_partial_marker(true);
                 }
             } else if current.is_partial {
                 // The dirty rows are still being written back, and the position is written with the last of them.
                 current.is_marked = false;
             } else {
-                write_residents(&mut current.residents, &mut batch);
+                write_back_resident_tables(&mut current.residents, &mut batch);
                 batch.set_position(&current.marks);
                 current.is_marked = true;
             }
-            current.unchecked.0 += batch.bytes();
+            current.unchecked.0 += batch.size_bytes();
             current.unchecked.1 += 1;
             batch.write()
         })
@@ -268,8 +269,8 @@ impl CurrentState {
         self.db.flush_urgency(write_buffer_bytes)
     }
 
-    /// Enters write-through mode, in which every write goes to RocksDB. Call [`Self::write_back`] to write the existing
-    /// dirty rows.
+    /// Enters write-through mode, in which every write goes to RocksDB. Call [`Self::write_back_step`] to write the
+    /// existing dirty rows.
     pub(crate) fn begin_write_through(&mut self) {
         self.write_through += 1;
     }
@@ -280,23 +281,23 @@ impl CurrentState {
     }
 
     /// Writes one batch of dirty rows to RocksDB. Returns false once no dirty rows are left.
-    pub(crate) fn write_back(&mut self) -> io::Result<bool> {
-        self.guarded_write(|current| {
+    pub(crate) fn write_back_step(&mut self) -> io::Result<bool> {
+        self.write_unless_failed(|current| {
             let Self { db, cached, residents, marks, is_marked, is_partial, unchecked, .. } =
                 current;
-            let mut batch = db.batch();
+            let mut batch = db.new_batch();
             let mut more = false;
             for (table, rows) in CACHED.into_iter().zip(cached) {
                 more |= rows.write_back(WRITE_BACK_CELLS, &mut batch_sink(table, &mut batch));
             }
             if !more && !*is_marked {
-                write_residents(residents, &mut batch);
+                write_back_resident_tables(residents, &mut batch);
                 batch.set_position(marks);
                 if *is_partial {
-                    batch.mark_partial(false);
+                    batch.set_partial_marker(false);
                 }
             }
-            unchecked.0 += batch.bytes();
+            unchecked.0 += batch.size_bytes();
             batch.write()?;
             if !more {
                 (*is_marked, *is_partial) = (true, false);
@@ -306,7 +307,7 @@ impl CurrentState {
     }
 
     /// Runs `write`, unless an earlier write has failed.
-    fn guarded_write<T>(
+    fn write_unless_failed<T>(
         &mut self,
         write: impl FnOnce(&mut Self) -> io::Result<T>,
     ) -> io::Result<T> {
@@ -326,7 +327,7 @@ fn batch_sink(table: Table, batch: &mut Batch<'_>) -> impl FnMut(&[u8], Option<&
     move |key, value| batch.set(table, key, value)
 }
 
-fn write_residents(residents: &mut [ResidentTable], batch: &mut Batch<'_>) {
+fn write_back_resident_tables(residents: &mut [ResidentTable], batch: &mut Batch<'_>) {
     for (table, resident) in RESIDENTS.into_iter().zip(residents) {
         resident.write_back(&mut batch_sink(table, batch));
     }

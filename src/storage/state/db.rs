@@ -29,10 +29,11 @@ use crate::traits::{EraseError, KeyRange};
 const RAFT: &str = "raft";
 const APPLIED: &[u8] = b"applied";
 const MEMBERSHIP: &[u8] = b"membership";
-/// The key of a marker row that exists while RocksDB is missing dirty rows.
+/// The key of a marker row that exists while some cached writes have not reached RocksDB yet.
 const PARTIAL: &[u8] = b"partial";
 
-/// The position of a state in the log.
+/// How far the state machine has applied the Raft log: the last applied entry, and the cluster membership at that
+/// entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatePosition {
     /// The index of the last applied entry.
@@ -43,7 +44,8 @@ pub struct StatePosition {
     pub membership: Option<Vec<u8>>,
 }
 
-/// The block cache and the memtable budget. All states of a node share them, even while one state replaces another.
+/// RocksDB's block cache and memtable budget. All state databases of a node share them, even while one replaces
+/// another.
 pub(crate) struct MemoryBudget {
     cache: Cache,
     write_buffers: WriteBufferManager,
@@ -80,7 +82,8 @@ pub(crate) struct Batch<'a> {
     batch: WriteBatch,
 }
 
-/// The directory of a state. If another state has replaced this one, the directory is removed when the state is closed.
+/// The directory of a state database. If another database has replaced this one, the directory is removed when this one
+/// is closed.
 struct StateDir {
     path: PathBuf,
     superseded: AtomicBool,
@@ -184,8 +187,8 @@ impl StateDb {
         memory: &MemoryBudget,
         monitor: CorruptionMonitor,
     ) -> io::Result<Self> {
-        rocks::check_current(path)?;
-        let mut options = rocks::options();
+        rocks::check_current_file(path)?;
+        let mut options = rocks::base_options();
         options.create_if_missing(create);
         // There is only one writer.
         options.set_allow_concurrent_memtable_write(false);
@@ -197,7 +200,7 @@ impl StateDb {
     }
 
     /// Wraps a RocksDB database that was opened read-only.
-    pub(crate) fn read_only(db: DB) -> io::Result<Self> {
+    pub(crate) fn from_read_only(db: DB) -> io::Result<Self> {
         if db.cf_handle(RAFT).is_none() {
             return Err(files::corruption(db.path(), "the Raft metadata is missing"));
         }
@@ -215,11 +218,11 @@ impl StateDb {
         &self.db
     }
 
-    fn table(&self, table: Table) -> &ColumnFamily {
+    fn table_cf(&self, table: Table) -> &ColumnFamily {
         rocks::family(&self.db, table.name())
     }
 
-    fn raft(&self) -> &ColumnFamily {
+    fn raft_cf(&self) -> &ColumnFamily {
         rocks::family(&self.db, RAFT)
     }
 
@@ -230,7 +233,7 @@ impl StateDb {
         key: &[u8],
         options: &ReadOptions,
     ) -> io::Result<Option<Vec<u8>>> {
-        let value = self.db.get_pinned_cf_opt(self.table(table), key, options);
+        let value = self.db.get_pinned_cf_opt(self.table_cf(table), key, options);
         let value = value.map_err(|error| self.db_error("read the state in", &error))?;
         Ok(value.map(|row| row.to_vec()))
     }
@@ -271,7 +274,7 @@ impl StateDb {
             }
             options.set_iterate_upper_bound(to);
         }
-        let mut rows = self.db.raw_iterator_cf_opt(self.table(table), options);
+        let mut rows = self.db.raw_iterator_cf_opt(self.table_cf(table), options);
         match direction {
             Direction::Ascending => rows.seek_to_first(),
             Direction::Descending => rows.seek_to_last(),
@@ -329,7 +332,7 @@ impl StateDb {
         visit: &mut dyn FnMut(Option<&[u8]>) -> bool,
     ) -> io::Result<()> {
         for some in keys.chunks(READ_KEYS_MAX) {
-            let rows = self.db.batched_multi_get_cf_opt(self.table(table), some, true, options);
+            let rows = self.db.batched_multi_get_cf_opt(self.table_cf(table), some, true, options);
             for row in rows {
                 let row = row.map_err(|error| self.db_error("read the state in", &error))?;
                 if !visit(row.as_deref()) {
@@ -340,12 +343,12 @@ impl StateDb {
         Ok(())
     }
 
-    /// The position of the state in the log, as of the snapshot in `options`.
+    /// Returns the last applied Raft log entry and the cluster membership, as of the RocksDB snapshot in `options`.
     pub(crate) fn position(&self, options: ReadOptions) -> io::Result<StatePosition> {
         let mut marks = StatePosition::default();
         let corrupt = |message: &str| files::corruption(&self.dir.path, message);
         // One iterator, so that all rows are as of one moment.
-        let mut rows = self.db.raw_iterator_cf_opt(self.raft(), options);
+        let mut rows = self.db.raw_iterator_cf_opt(self.raft_cf(), options);
         rows.seek_to_first();
         while let Some((key, value)) = rows.item() {
             match key {
@@ -367,8 +370,8 @@ impl StateDb {
 
     /// Updates the gauges of the database and of its tables.
     pub(crate) fn update_metrics(&self) -> io::Result<()> {
-        let tables = Table::ALL.map(|table| self.table(table));
-        observe::update_db_gauges("state", &self.db, &[&tables[..], &[self.raft()]].concat())?;
+        let tables = Table::ALL.map(|table| self.table_cf(table));
+        observe::update_db_gauges("state", &self.db, &[&tables[..], &[self.raft_cf()]].concat())?;
         for (table, family) in Table::ALL.into_iter().zip(tables) {
             observe::update_table_gauges(table.name(), &self.db, family)?;
         }
@@ -376,8 +379,8 @@ impl StateDb {
     }
 
     /// Creates an empty write batch.
-    pub(crate) fn batch(&self) -> Batch<'_> {
-        let families = Table::ALL.map(|table| self.table(table));
+    pub(crate) fn new_batch(&self) -> Batch<'_> {
+        let families = Table::ALL.map(|table| self.table_cf(table));
         Batch { state: self, families, batch: WriteBatch::default() }
     }
 
@@ -387,9 +390,9 @@ impl StateDb {
         let property = properties::CUR_SIZE_ACTIVE_MEM_TABLE;
         let bytes = |family| self.db.property_int_value_cf(family, property).map_err(failed);
         let bound = write_buffer_bytes as u64;
-        let mut all = bytes(self.raft())?.unwrap_or(0);
+        let mut all = bytes(self.raft_cf())?.unwrap_or(0);
         for table in Table::ALL {
-            all += bytes(self.table(table))?.unwrap_or(0);
+            all += bytes(self.table_cf(table))?.unwrap_or(0);
         }
         Ok(if all >= bound {
             FlushUrgency::Overdue
@@ -402,15 +405,16 @@ impl StateDb {
 
     /// Flushes all tables atomically.
     pub(crate) fn flush(&self) -> io::Result<()> {
-        let mut families: Vec<_> = Table::ALL.into_iter().map(|table| self.table(table)).collect();
-        families.push(self.raft());
+        let mut families: Vec<_> =
+            Table::ALL.into_iter().map(|table| self.table_cf(table)).collect();
+        families.push(self.raft_cf());
         let families: Vec<_> = families.iter().collect();
         let flushed = self.db.flush_cfs_opt(&families, &FlushOptions::default());
         flushed.map_err(|error| self.db_error("flush the state in", &error))
     }
 
-    /// Creates a checkpoint in `dir`, which must not exist. Returns its position in the log, which is read from the
-    /// checkpoint itself, because writes continue meanwhile.
+    /// Creates a RocksDB checkpoint in `dir`, which must not exist. Returns the last Raft log entry that the checkpoint
+    /// includes. Writes continue meanwhile, so that entry is read from the checkpoint itself.
     pub(crate) fn checkpoint(&self, dir: &Path) -> io::Result<StatePosition> {
         let failed = |error| self.db_error("create a checkpoint of the state in", &error);
         Checkpoint::new(&self.db).and_then(|of| of.create_checkpoint(dir)).map_err(failed)?;
@@ -424,29 +428,29 @@ impl StateDb {
     pub(crate) fn compact(&self, table: Table, from: &[u8], to: &[u8]) {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        self.db.compact_range_cf_opt(self.table(table), Some(from), Some(to), &options);
+        self.db.compact_range_cf_opt(self.table_cf(table), Some(from), Some(to), &options);
     }
 
     /// Physically removes overwritten and deleted rows in these ranges from the table files. The database must be
     /// flushed first.
     pub(crate) fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
         let ranges =
-            ranges.iter().map(|(table, from, to)| (self.table(*table), &from[..], &to[..]));
+            ranges.iter().map(|(table, from, to)| (self.table_cf(*table), &from[..], &to[..]));
         rocks::erase(&self.db, &ranges.collect::<Vec<_>>())
     }
 
     /// Cancels all compactions. Nothing may be written afterwards.
-    pub(crate) fn stop(&self) {
+    pub(crate) fn cancel_compactions(&self) {
         self.db.cancel_all_background_work(true);
     }
 
-    /// Marks the state as replaced, so that its directory is removed when its last user closes it.
-    pub(crate) fn supersede(&self) {
+    /// Marks this database as replaced by another, so that its directory is removed when its last user closes it.
+    pub(crate) fn mark_superseded(&self) {
         self.dir.superseded.store(true, Ordering::Release);
     }
 
     /// Reports a corrupt row that RocksDB's own checksums did not detect, and returns the error.
-    pub(crate) fn corruption(&self, message: impl std::fmt::Display) -> io::Error {
+    pub(crate) fn report_corruption(&self, message: impl std::fmt::Display) -> io::Error {
         self.monitor.report_if_corrupt(files::corruption(&self.dir.path, message))
     }
 
@@ -471,26 +475,26 @@ impl Batch<'_> {
     }
 
     /// The size of the batch, in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         self.batch.size_in_bytes()
     }
 
-    /// Sets or clears the marker that RocksDB is missing dirty rows.
-    pub(crate) fn mark_partial(&mut self, is_partial: bool) {
+    /// Sets or clears the marker row which records that some cached writes have not reached RocksDB yet.
+    pub(crate) fn set_partial_marker(&mut self, is_partial: bool) {
         match is_partial {
-            true => self.batch.put_cf(self.state.raft(), PARTIAL, []),
-            false => self.batch.delete_cf(self.state.raft(), PARTIAL),
+            true => self.batch.put_cf(self.state.raft_cf(), PARTIAL, []),
+            false => self.batch.delete_cf(self.state.raft_cf(), PARTIAL),
         }
     }
 
-    /// Sets the position of the state in the log.
-    pub(crate) fn set_position(&mut self, marks: &StatePosition) {
-        if let (Some(index), Some(applied)) = (marks.index, &marks.applied) {
+    /// Adds the last applied Raft log entry and the cluster membership to the batch.
+    pub(crate) fn set_position(&mut self, position: &StatePosition) {
+        if let (Some(index), Some(applied)) = (position.index, &position.applied) {
             let applied = [&index.to_be_bytes()[..], applied].concat();
-            self.batch.put_cf(self.state.raft(), APPLIED, applied);
+            self.batch.put_cf(self.state.raft_cf(), APPLIED, applied);
         }
-        if let Some(membership) = &marks.membership {
-            self.batch.put_cf(self.state.raft(), MEMBERSHIP, membership);
+        if let Some(membership) = &position.membership {
+            self.batch.put_cf(self.state.raft_cf(), MEMBERSHIP, membership);
         }
     }
 
@@ -524,7 +528,7 @@ pub(crate) fn load_machine(checkpoint: &Path) -> io::Result<Machine> {
 
 /// Reads from a checkpoint without changing it.
 fn inspect<T>(checkpoint: &Path, read: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
-    rocks::inspect(checkpoint, |db| read(&StateDb::read_only(db)?))
+    rocks::inspect(checkpoint, |db| read(&StateDb::from_read_only(db)?))
 }
 
 impl Drop for StateDir {

@@ -17,18 +17,18 @@ pub struct Flushed {
 
 impl Flushed {
     /// Whether the effects of entry `index`, and of all before it, are on disk.
-    pub fn covers(&self, index: u64) -> bool {
+    pub fn includes_index(&self, index: u64) -> bool {
         index < self.next.load(Ordering::Acquire)
     }
 
     /// Records that the effects of all entries up to and including `index` are on disk. An index below the recorded one
     /// changes nothing.
-    pub fn advance(&self, index: u64) {
+    pub fn advance_to(&self, index: u64) {
         self.next.fetch_max(index.saturating_add(1), Ordering::AcqRel);
     }
 
     /// Returns the index of the first entry whose effects are not on disk.
-    pub(crate) fn next_index(&self) -> u64 {
+    pub(crate) fn first_unflushed(&self) -> u64 {
         self.next.load(Ordering::Acquire)
     }
 
@@ -37,10 +37,10 @@ impl Flushed {
     /// # Errors
     /// `InvalidInput` if the state on disk lacks the effects of one of them: flush the state first.
     pub(crate) fn check_purge(&self, index: u64) -> io::Result<()> {
-        if self.covers(index) {
+        if self.includes_index(index) {
             return Ok(());
         }
-        let next = self.next_index();
+        let next = self.first_unflushed();
         Err(io::Error::new(
             io::ErrorKind::InvalidInput,
             format!(
@@ -58,8 +58,8 @@ mod tests {
     fn the_log_keeps_what_the_state_on_disk_lacks() {
         let flushed = Flushed::default();
         assert!(flushed.check_purge(0).is_err());
-        flushed.clone().advance(7);
-        flushed.advance(3);
+        flushed.clone().advance_to(7);
+        flushed.advance_to(3);
         assert!(flushed.check_purge(0).is_ok());
         assert!(flushed.check_purge(7).is_ok());
         let error = flushed.check_purge(8).unwrap_err();

@@ -38,17 +38,17 @@ use crate::rocks;
 use crate::traits::{EraseError, KeyRange, StateStorage};
 use crate::verify::{self, TableFiles};
 
-/// The file that names the current state.
+/// The name of the file that records which state database directory is in use.
 const CURRENT: &str = "CURRENT_STATE";
 const FIRST: u64 = 1;
-/// Long operations on the state run in steps. After each step they sleep this many times as long as the step took, to
-/// leave time for requests.
+/// Long operations on the state database run in steps. After each step they sleep for this multiple of the step's
+/// duration, to leave time for requests.
 const PAUSE_FACTOR: u32 = 4;
 
-/// The memory limits of the state.
+/// The memory limits of the state machine's database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateOptions {
-    /// The cache for blocks, indexes and filters. Memtables are charged to it.
+    /// Size of RocksDB's cache for blocks, indexes and filters, in bytes. Memtables count against this size too.
     pub block_cache_bytes: usize,
     /// Limit for the memtables of all tables together. During a flush they may use 50% more.
     pub write_buffer_bytes: usize,
@@ -56,8 +56,8 @@ pub struct StateOptions {
     pub limiter_cache_bytes: usize,
 }
 
-/// The state of one node. Clones share it. It is flushed when the last clone is dropped, and closed when the last
-/// snapshot is dropped too.
+/// The state machine's storage on one node, shared by all clones. It is flushed when the last clone is dropped, and
+/// closed once the last read snapshot is dropped too.
 #[derive(Clone)]
 pub struct StateStore {
     state: Arc<State>,
@@ -74,13 +74,13 @@ struct State {
 /// The data that the background threads share with the [`StateStore`] handles.
 struct Shared {
     current: RwLock<CurrentState>,
-    /// The number of the current state. Locked while another state is installed.
+    /// The number in the name of the current state directory. The mutex is held while a snapshot is installed.
     number: Mutex<u64>,
     flushed: Flushed,
     monitor: CorruptionMonitor,
     /// Whether a flush is queued or running.
     is_flushing: AtomicBool,
-    /// Whether the last flush has failed. Locked during a flush.
+    /// Whether the last flush failed. The mutex is held during a flush.
     flush: Mutex<bool>,
     /// Whether the state is closing, so that queued flushes are skipped, and no more cells are loaded.
     is_closing: AtomicBool,
@@ -91,11 +91,11 @@ struct Shared {
     _lock: File,
 }
 
-/// Keeps the state in write-through mode (see `current.rs`) until it is dropped.
+/// A guard that makes every write go directly to RocksDB (write-through mode, see `current.rs`) until it is dropped.
 struct WriteThroughGuard<'a> {
     shared: &'a Shared,
     db: Arc<StateDb>,
-    /// The state's position in the log when its last dirty row was written back.
+    /// The last applied Raft log entry at the time when all cached writes had reached RocksDB.
     marks: StatePosition,
 }
 
@@ -109,7 +109,7 @@ impl StateStore {
         files::create_dirs(dir)?;
         // Locked first: another process may be installing one of the states that are removed below.
         let lock = files::lock_dir(dir)?;
-        let there = files::list_numbers(dir)?;
+        let there = files::list_numeric_names(dir)?;
         let number = match files::read_if_exists(&dir.join(CURRENT))? {
             Some(bytes) => std::str::from_utf8(&bytes)
                 .ok()
@@ -121,7 +121,7 @@ impl StateStore {
                     return Err(files::corruption(dir, message));
                 }
                 // Written before the state is created, so that a state that is not named is always a leftover.
-                set_current(dir, FIRST)?;
+                set_current_state(dir, FIRST)?;
                 FIRST
             }
         };
@@ -144,7 +144,7 @@ impl StateStore {
         let flushed = Flushed::default();
         // Everything that was just read is on disk.
         if let Some(index) = current.position().index {
-            flushed.advance(index);
+            flushed.advance_to(index);
         }
         let shared = Shared {
             current: RwLock::new(current),
@@ -169,7 +169,8 @@ impl StateStore {
         Ok(Self { state: Arc::new(state) })
     }
 
-    /// Returns a handle that tracks how far the state is flushed. The log checks it before a purge.
+    /// Returns a handle to the index of the last Raft log entry whose effects are on disk. The log checks this index
+    /// before a purge.
     pub fn flushed(&self) -> Flushed {
         self.shared().flushed.clone()
     }
@@ -180,7 +181,7 @@ impl StateStore {
 
     /// Writes all dirty rows to RocksDB, and takes a snapshot of the entire state.
     fn snapshot(&self) -> io::Result<StateSnapshot> {
-        let whole = self.shared().write_through()?;
+        let whole = self.shared().enter_write_through()?;
         Ok(StateSnapshot::new(whole.db.clone(), None))
     }
 }
@@ -222,7 +223,7 @@ impl StateStorage for StateStore {
     fn load_cells(&self, mut cells: Vec<Vec<u8>>) -> io::Result<usize> {
         let (db, evictions) = {
             let current = self.shared().read();
-            cells.retain(|key| !current.has_cell(key));
+            cells.retain(|key| !current.is_cell_cached(key));
             if cells.len() < 2 {
                 return Ok(cells.len());
             }
@@ -230,7 +231,7 @@ impl StateStorage for StateStore {
         };
         let rows = db.multi_get(Table::Cell, &cells)?;
         let missed = cells.len();
-        self.shared().add_cells(&db, evictions, cells.into_iter().zip(rows))?;
+        self.shared().cache_cells(&db, evictions, cells.into_iter().zip(rows))?;
         Ok(missed)
     }
 
@@ -265,13 +266,13 @@ impl StateStorage for StateStore {
     }
 
     fn checkpoint(&self, dir: &Path) -> io::Result<StatePosition> {
-        let whole = self.shared().write_through()?;
+        let whole = self.shared().enter_write_through()?;
         let marks = whole.run_flush(|db| db.checkpoint(dir))?;
         if marks.index < whole.marks.index {
             return Err(files::corruption(dir, "the state's MANIFEST is truncated"));
         }
         if let Some(index) = marks.index {
-            self.shared().flushed.advance(index);
+            self.shared().flushed.advance_to(index);
         }
         Ok(marks)
     }
@@ -292,14 +293,14 @@ impl StateStorage for StateStore {
         // If this fails, either state may be the current one on disk. So from here on the directory is kept, and its
         // number is never reused.
         *number += 1;
-        set_current(&shared.dir, *number)?;
+        set_current_state(&shared.dir, *number)?;
         let index = installed.position().index;
         // Dropped after the lock is released: it may be the last handle, and closing takes time.
         let old = shared.write().replace(installed);
-        old.db().supersede();
+        old.db().mark_superseded();
         self.state.schedule_preload();
         if let Some(index) = index {
-            shared.flushed.advance(index);
+            shared.flushed.advance_to(index);
         }
         Ok(())
     }
@@ -309,7 +310,7 @@ impl StateStorage for StateStore {
     }
 
     fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
-        let whole = self.shared().write_through()?;
+        let whole = self.shared().enter_write_through()?;
         whole.run_flush(StateDb::flush)?;
         whole.db.erase(ranges)
     }
@@ -317,7 +318,7 @@ impl StateStorage for StateStore {
     fn update_metrics(&self) -> io::Result<()> {
         let db = {
             let current = self.shared().read();
-            let bytes = i64::try_from(current.cells_bytes()).unwrap_or(i64::MAX);
+            let bytes = i64::try_from(current.cell_cache_bytes()).unwrap_or(i64::MAX);
             gauges().limiter_cache_bytes.set(bytes);
             current.db().clone()
         };
@@ -333,7 +334,7 @@ impl State {
             return;
         }
         let shared = self.shared.clone();
-        let is_accepted = self.flusher.jobs().try_submit(move || {
+        let is_accepted = self.flusher.job_sender().try_submit(move || {
             if !shared.is_closing.load(Ordering::Acquire)
                 && let Err(error) = shared.flush()
             {
@@ -350,7 +351,7 @@ impl State {
     /// Queues a background job that preloads as many cells as fit in the cache.
     fn schedule_preload(&self) {
         let shared = self.shared.clone();
-        self.loader.jobs().try_submit(move || {
+        self.loader.job_sender().try_submit(move || {
             if let Err(error) = shared.load_all_cells() {
                 tracing::warn!(%error, "cannot preload limiter counts: they are read from disk on demand");
             }
@@ -359,7 +360,7 @@ impl State {
 
     fn schedule_compaction(&self, table: Table, from: Vec<u8>, to: Vec<u8>) {
         let shared = self.shared.clone();
-        self.compactor.jobs().try_submit(move || match shared.write_through() {
+        self.compactor.job_sender().try_submit(move || match shared.enter_write_through() {
             // The compaction also flushes the range's rows in memory.
             Ok(whole) => whole.db.compact(table, &from, &to),
             Err(error) => {
@@ -379,7 +380,7 @@ impl Shared {
     }
 
     /// Enters write-through mode and writes back all dirty rows, in small steps. Commits continue between the steps.
-    fn write_through(&self) -> io::Result<WriteThroughGuard<'_>> {
+    fn enter_write_through(&self) -> io::Result<WriteThroughGuard<'_>> {
         self.write().begin_write_through();
         // Dropping it calls `end_write_through`, also after an error.
         let db = self.read().db().clone();
@@ -387,7 +388,7 @@ impl Shared {
         loop {
             let mut current = self.write();
             let began = Instant::now();
-            if !current.write_back()? {
+            if !current.write_back_step()? {
                 whole.db = current.db().clone();
                 whole.marks = current.position().clone();
                 return Ok(whole);
@@ -398,18 +399,18 @@ impl Shared {
         }
     }
 
-    /// Caches cells that were read from `db`, see [`CurrentState::add_cells`]. Returns false if it stopped because they
-    /// may be outdated.
-    fn add_cells(
+    /// Caches cells that were read from `db`, see [`CurrentState::cache_cells`]. Returns false if caching stopped early
+    /// because the cells may be outdated.
+    fn cache_cells(
         &self,
         db: &Arc<StateDb>,
-        evictions: u64,
+        evictions_before: u64,
         rows: impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)>,
     ) -> io::Result<bool> {
         let mut current = self.write();
         // Entries that were applied meanwhile may have changed some of the cells. Their new versions are cached, unless
         // they were evicted again.
-        Ok(Arc::ptr_eq(current.db(), db) && current.add_cells(evictions, rows)?)
+        Ok(Arc::ptr_eq(current.db(), db) && current.cache_cells(evictions_before, rows)?)
     }
 
     /// Reads cells into the cache until all are loaded or the cache is full.
@@ -435,7 +436,7 @@ impl Shared {
                 let began = Instant::now();
                 let some = rows.by_ref().take(WRITE_BACK_CELLS);
                 if self.is_closing.load(Ordering::Acquire)
-                    || !self.add_cells(&db, evictions, some)?
+                    || !self.cache_cells(&db, evictions, some)?
                 {
                     return Ok(());
                 }
@@ -445,10 +446,10 @@ impl Shared {
     }
 
     fn flush(&self) -> io::Result<()> {
-        let whole = self.write_through()?;
+        let whole = self.enter_write_through()?;
         whole.run_flush(StateDb::flush)?;
         if let Some(index) = whole.marks.index {
-            self.flushed.advance(index);
+            self.flushed.advance_to(index);
         }
         Ok(())
     }
@@ -472,13 +473,13 @@ impl Shared {
         files::sync_dir(path)?;
         files::sync_dir(&self.dir)?;
         let next = state.position().index.map_or(0, |index| index + 1);
-        if next < self.flushed.next_index() {
+        if next < self.flushed.first_unflushed() {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!(
                     "{}: the checkpoint ends before entry {next}, but the state is already flushed up to {}",
                     source.display(),
-                    self.flushed.next_index()
+                    self.flushed.first_unflushed()
                 ),
             ));
         }
@@ -487,8 +488,8 @@ impl Shared {
 }
 
 impl WriteThroughGuard<'_> {
-    /// Runs `flush`. If it fails, RocksDB may retry by itself at any time, so the state stays in write-through mode
-    /// until a flush succeeds.
+    /// Runs `flush`. After a failed flush, RocksDB may retry by itself at any time, so writes keep going directly to
+    /// RocksDB (write-through mode) until a flush succeeds.
     fn run_flush<T>(&self, flush: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
         let mut has_failed = self.shared.flush.lock().unwrap_or_else(PoisonError::into_inner);
         let done = flush(&self.db);
@@ -514,10 +515,10 @@ impl Drop for State {
             // A panic may have left an incomplete write, which must not reach the disk.
             return;
         }
-        let flushed = self.shared.write_through().and_then(|whole| {
+        let flushed = self.shared.enter_write_through().and_then(|whole| {
             whole.run_flush(StateDb::flush)?;
             // Otherwise the compactor would have to finish a compaction first.
-            whole.db.stop();
+            whole.db.cancel_compactions();
             Ok(())
         });
         if let Err(error) = flushed {
@@ -548,10 +549,10 @@ impl View for StateStore {
 }
 
 impl SnapshotSource for StateStore {
-    fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
+    fn snapshot_with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
         let current = self.shared().read();
         let held = keys.into_iter().map(|key| {
-            let held = current.cell(&key);
+            let held = current.cached_cell(&key);
             (key, held)
         });
         let held = held.collect();
@@ -568,8 +569,8 @@ fn state_dir(dir: &Path, number: u64) -> PathBuf {
     dir.join(number.to_string())
 }
 
-fn set_current(dir: &Path, number: u64) -> io::Result<()> {
-    files::replace(dir, CURRENT, format!("{number}\n").as_bytes())
+fn set_current_state(dir: &Path, number: u64) -> io::Result<()> {
+    files::replace_file(dir, CURRENT, format!("{number}\n").as_bytes())
 }
 
 #[cfg(test)]

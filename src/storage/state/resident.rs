@@ -16,7 +16,7 @@ pub(crate) struct ResidentTable {
 }
 
 struct Slot {
-    /// `None` if the row was deleted, and RocksDB still has it.
+    /// The row's value, or `None` if the row was deleted but the deletion has not been written to RocksDB yet.
     value: Option<Vec<u8>>,
     /// Whether RocksDB has a row with this key.
     is_stored: bool,

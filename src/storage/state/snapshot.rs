@@ -14,14 +14,14 @@ use super::current::is_write_back;
 use super::db::{Direction, StateDb, StatePosition};
 use crate::bounds::READ_AHEAD_BYTES;
 
-/// A point-in-time view of the state. It does not change while writes continue, or even when another state is
-/// installed. It pins disk space, so it should not live for hours.
+/// A point-in-time view of the state machine's tables. Later writes and installed Raft snapshots do not change the
+/// view. It prevents disk space from being freed, so it should not live for hours.
 pub(crate) struct StateSnapshot {
-    /// Borrows from `state`. It is declared first, because fields are dropped in order.
+    /// The RocksDB snapshot, which borrows from `state`. It is declared first, so that it is dropped first.
     snapshot: RocksSnapshot<'static>,
     state: Arc<StateDb>,
-    /// `None` if no rows were dirty, so that every table can be read. Otherwise only these cells can be read from the
-    /// write-back tables.
+    /// Copies of selected cached cells, if RocksDB was missing cached writes when the snapshot was taken. Of the cached
+    /// tables, only these cells can then be read. `None` if RocksDB was up to date, so that every table can be read.
     cells: Option<HashMap<Vec<u8>, CachedRow>>,
 }
 
@@ -43,30 +43,30 @@ impl StateSnapshot {
     }
 
     fn check_readable(&self, table: Table) -> io::Result<()> {
-        if self.cells.is_some() && is_write_back(table) { Err(unsupported()) } else { Ok(()) }
+        if self.cells.is_some() && is_write_back(table) { Err(unsupported_error()) } else { Ok(()) }
     }
 
-    /// The position of this state in the log.
+    /// Returns the last Raft log entry that this snapshot includes, and the cluster membership at that entry.
     ///
     /// # Errors
-    /// If the store cannot be read, or the state is partial.
+    /// If the database cannot be read, or was missing cached writes when the snapshot was taken.
     pub(crate) fn position(&self) -> io::Result<StatePosition> {
-        self.state.position(self.options())
+        self.state.position(self.read_options())
     }
 
-    /// See [`crate::StateStorage::content_hash`].
+    /// Returns the SHA-256 of all rows of all tables, see [`crate::StateStorage::content_hash`].
     ///
     /// The hash covers the name of each table, its rows, and a zero byte. A row is a byte 1, its key and its value. The
     /// length of each name, key and value precedes it (8 bytes, big-endian).
     ///
     /// # Errors
-    /// If the store cannot be read, or the state is partial; `Interrupted` if `keep_going` returned false.
+    /// If the database cannot be read, or was missing cached writes. `Interrupted` if `keep_going` returned false.
     pub(crate) fn content_hash(&self, keep_going: &dyn Fn() -> bool) -> io::Result<[u8; 32]> {
         let mut hash = Sha256::new();
         let (mut rows, mut continues) = (0, true);
         for table in Table::ALL {
             hash_field(&mut hash, table.name().as_bytes());
-            let mut options = self.options();
+            let mut options = self.read_options();
             // All rows are read once. They must not evict frequently read blocks from the cache.
             options.fill_cache(false);
             self.check_readable(table)?;
@@ -92,7 +92,7 @@ impl StateSnapshot {
         Ok(hash.finalize().into())
     }
 
-    fn options(&self) -> ReadOptions {
+    fn read_options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);
         options
@@ -100,7 +100,7 @@ impl StateSnapshot {
 
     /// Returns read options for this snapshot. `read_ahead` speeds up scans of many adjacent rows.
     fn scan_options(&self, read_ahead: bool) -> ReadOptions {
-        let mut options = self.options();
+        let mut options = self.read_options();
         if read_ahead {
             options.set_readahead_size(READ_AHEAD_BYTES);
         }
@@ -112,13 +112,13 @@ impl View for StateSnapshot {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         match &self.cells {
             Some(cells) if table == Table::Cell => {
-                if let Some(row) = cells.get(key).ok_or_else(unsupported)? {
+                if let Some(row) = cells.get(key).ok_or_else(unsupported_error)? {
                     return Ok(row.clone());
                 }
             }
             _ => self.check_readable(table)?,
         }
-        self.state.get(table, key, &self.options())
+        self.state.get(table, key, &self.read_options())
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
@@ -128,7 +128,7 @@ impl View for StateSnapshot {
     }
 
     fn report_corruption(&self, error: io::Error) -> io::Error {
-        self.state.corruption(error)
+        self.state.report_corruption(error)
     }
 }
 
@@ -141,7 +141,7 @@ impl Snapshot for StateSnapshot {
         limit: usize,
     ) -> io::Result<Vec<Row>> {
         self.check_readable(table)?;
-        self.state.scan(table, (from, Some(to)), limit, Direction::Descending, self.options())
+        self.state.scan(table, (from, Some(to)), limit, Direction::Descending, self.read_options())
     }
 
     fn visit_range(
@@ -166,11 +166,11 @@ impl Snapshot for StateSnapshot {
         show: &mut dyn FnMut(Option<&[u8]>) -> bool,
     ) -> io::Result<()> {
         self.check_readable(table)?;
-        self.state.for_each_value(table, keys, &self.options(), show)
+        self.state.for_each_value(table, keys, &self.read_options(), show)
     }
 }
 
-fn unsupported() -> io::Error {
+fn unsupported_error() -> io::Error {
     let message = "a partial snapshot cannot read other rows of this table";
     io::Error::new(io::ErrorKind::Unsupported, message)
 }

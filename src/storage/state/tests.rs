@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use tallykeep_primitives::corruption::Corruption;
 
-use super::super::checkpoint::{verify, write_manifest};
+use super::super::checkpoint::{create_manifest, verify};
 use super::super::snapshots::Snapshots;
 use super::*;
 use crate::bounds::WRITE_BACK_CELLS;
@@ -69,7 +69,7 @@ fn copy_after_crash(state: &StateStore, dir: &Path) -> TempDir {
     }
     let idle = rocksdb::WaitForCompactOptions::default();
     state.shared().read().db().db().wait_for_compact(&idle).unwrap();
-    files::crash_copy(dir)
+    files::copy_as_if_crashed(dir)
 }
 
 /// The table is in no earlier snapshot, so no checksum was computed for a copy while it was intact.
@@ -104,7 +104,7 @@ fn a_table_corrupted_before_its_snapshot_is_neither_sent_nor_accepted() {
     assert!(state.corruption_monitor().finding().unwrap().detail().contains("checksum mismatch"));
 
     // Rejected even if the manifest contains the checksum of the corrupt bytes, as a backup's manifest would.
-    for crc32c in [table.crc32c, files::checksum(&dir.join(&table.name)).unwrap().1] {
+    for crc32c in [table.crc32c, files::size_and_crc(&dir.join(&table.name)).unwrap().1] {
         let snapshots = Snapshots::open(here.path()).unwrap();
         let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
         for file in &sent.manifest().files {
@@ -157,9 +157,9 @@ fn a_kill_leaves_the_state_of_the_last_flush_and_a_close_flushes() {
     );
     (1..=5).for_each(|index| commit(&state, index));
     state.commit(effects([]), 5, b"entry 5".to_vec(), Some(b"three nodes".to_vec())).unwrap();
-    assert!(!state.flushed().covers(1));
+    assert!(!state.flushed().includes_index(1));
     state.flush().unwrap();
-    assert!(state.flushed().covers(5) && !state.flushed().covers(6));
+    assert!(state.flushed().includes_index(5) && !state.flushed().includes_index(6));
     (6..=9).for_each(|index| commit(&state, index));
     assert_eq!(assert_consistent(&state, &state.position()), Some(9));
 
@@ -167,7 +167,7 @@ fn a_kill_leaves_the_state_of_the_last_flush_and_a_close_flushes() {
     let after = open(copy.path());
     assert_eq!(assert_consistent(&after, &after.position()), Some(5));
     assert_eq!(after.position().membership, Some(b"three nodes".to_vec()));
-    assert!(after.flushed().covers(5) && !after.flushed().covers(6));
+    assert!(after.flushed().includes_index(5) && !after.flushed().includes_index(6));
 
     drop(state);
     let state = open(dir.path());
@@ -384,7 +384,7 @@ fn deleted_shards_free_their_disk_space() {
     state.commit(effects([most]), 2, b"".to_vec(), None).unwrap();
     // The background thread runs its jobs in order.
     let (done, waiting) = std::sync::mpsc::channel();
-    state.state.compactor.jobs().try_submit(move || done.send(()).expect("the test listens"));
+    state.state.compactor.job_sender().try_submit(move || done.send(()).expect("the test listens"));
     waiting.recv().unwrap();
     let after = on_disk();
     assert!(after < before / 10, "{after} of {before} bytes are left");
@@ -431,7 +431,7 @@ fn a_checkpoint_installed_elsewhere_is_the_same_state() {
         })
         .unwrap();
     assert_eq!((marks.index, &marks), (Some(20), &source.position()));
-    assert!(source.flushed().covers(20));
+    assert!(source.flushed().includes_index(20));
     verify(built.path(), built.manifest()).unwrap();
     let hash = content_hash(&source);
 
@@ -441,12 +441,12 @@ fn a_checkpoint_installed_elsewhere_is_the_same_state() {
     target.install(built.path()).unwrap();
     assert_eq!(assert_consistent(&target, &target.position()), Some(20));
     assert_eq!(content_hash(&target), hash);
-    assert!(target.flushed().covers(20));
+    assert!(target.flushed().includes_index(20));
     // An open snapshot still reads the old state, which is removed with its last reader.
     assert_eq!(assert_consistent(&before, &before.position().unwrap()), Some(3));
-    assert_eq!(files::list_numbers(here.path()).unwrap().len(), 2);
+    assert_eq!(files::list_numeric_names(here.path()).unwrap().len(), 2);
     drop(before);
-    assert_eq!(Vec::from_iter(files::list_numbers(here.path()).unwrap()), [2]);
+    assert_eq!(Vec::from_iter(files::list_numeric_names(here.path()).unwrap()), [2]);
 
     // Later commits change the state, but not the checkpoint.
     (21..=30).for_each(|index| commit(&target, index));
@@ -457,7 +457,7 @@ fn a_checkpoint_installed_elsewhere_is_the_same_state() {
     drop(target);
     let target = open(here.path());
     assert_eq!(assert_consistent(&target, &target.position()), Some(30));
-    assert_eq!(Vec::from_iter(files::list_numbers(here.path()).unwrap()), [2]);
+    assert_eq!(Vec::from_iter(files::list_numeric_names(here.path()).unwrap()), [2]);
 }
 
 #[test]
@@ -467,7 +467,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
     (1..=20).for_each(|index| commit(&source, index));
     let checkpoint = there.path().join("checkpoint");
     source.checkpoint(&checkpoint).unwrap();
-    write_manifest(&checkpoint, Vec::new()).unwrap();
+    create_manifest(&checkpoint, Vec::new()).unwrap();
     let target = open(here.path());
     (1..=3).for_each(|index| commit(&target, index));
     target.flush().unwrap();
@@ -478,7 +478,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
     let copy = copy_after_crash(&target, here.path());
     let after = open(copy.path());
     assert_eq!(assert_consistent(&after, &after.position()), Some(3));
-    assert_eq!(Vec::from_iter(files::list_numbers(copy.path()).unwrap()), [1]);
+    assert_eq!(Vec::from_iter(files::list_numeric_names(copy.path()).unwrap()), [1]);
     drop((after, prepared));
 
     // After that: the old state still exists too.
@@ -487,7 +487,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
     let copy = copy_after_crash(&target, here.path());
     let after = open(copy.path());
     assert_eq!(assert_consistent(&after, &after.position()), Some(20));
-    assert_eq!(Vec::from_iter(files::list_numbers(copy.path()).unwrap()), [2]);
+    assert_eq!(Vec::from_iter(files::list_numeric_names(copy.path()).unwrap()), [2]);
     drop((reading, after));
 
     fs::remove_file(copy.path().join(CURRENT)).unwrap();
@@ -520,7 +520,7 @@ fn a_checkpoint_includes_dirty_rows_as_of_its_entry() {
         for number in 0..5 {
             let into = dir.path().join(format!("checkpoint {number}"));
             let marks = state.checkpoint(&into).unwrap();
-            write_manifest(&into, Vec::new()).unwrap();
+            create_manifest(&into, Vec::new()).unwrap();
             let other = open(&dir.path().join(format!("other {number}")));
             other.install(&into).unwrap();
             let last = marks.index.unwrap();
@@ -541,8 +541,8 @@ fn a_checkpoint_includes_dirty_rows_as_of_its_entry() {
     commit(index);
     let after = open(copy_after_crash(&state, &dir.path().join("state")).path());
     assert!(after.position().index < Some(index));
-    assert!(state.without_cells().get(Table::Cell, b"00001").is_err());
-    assert!(state.with_cells(vec![b"0".to_vec()]).get(Table::Cell, b"00001").is_err());
+    assert!(state.snapshot_without_cells().get(Table::Cell, b"00001").is_err());
+    assert!(state.snapshot_with_cells(vec![b"0".to_vec()]).get(Table::Cell, b"00001").is_err());
 }
 
 /// A snapshot has the cells, cached or in RocksDB, and the other tables as of one moment, while entries are committed.
@@ -563,8 +563,9 @@ fn a_snapshot_with_cells_is_of_one_moment() {
     state.commit(effects([put(Table::Cell, "cold", "c")]), 1, Vec::new(), None).unwrap();
     state.flush().unwrap();
     commit(2);
-    let take =
-        || state.with_cells(["hot", "cold", "none"].map(|key| key.as_bytes().to_vec()).into());
+    let take = || {
+        state.snapshot_with_cells(["hot", "cold", "none"].map(|key| key.as_bytes().to_vec()).into())
+    };
     let look = |snapshot: &dyn Snapshot| {
         let newest = snapshot.get(Table::Object, b"newest").unwrap();
         let index: u64 = String::from_utf8(newest.unwrap()).unwrap().parse().unwrap();
@@ -626,7 +627,7 @@ fn overwritten_and_deleted_rows_can_be_erased() {
     };
     write(1, "a secret");
     write(2, "another text");
-    assert!(files::contain(dir.path(), b"a secret"));
+    assert!(files::any_file_contains(dir.path(), b"a secret"));
     let range = [(Table::Entry, b"a".to_vec(), b"a\0".to_vec())];
     // A reader of the state before would miss the row.
     let reader = state.full_snapshot().unwrap();
@@ -634,7 +635,7 @@ fn overwritten_and_deleted_rows_can_be_erased() {
     assert!(matches!(state.erase(&range), Err(EraseError::Busy(_))));
     drop(reader);
     state.erase(&range).unwrap();
-    assert!(!files::contain(dir.path(), b"a secret"));
+    assert!(!files::any_file_contains(dir.path(), b"a secret"));
     assert_eq!(state.get(Table::Entry, b"a").unwrap().unwrap(), b"a third text");
 }
 
@@ -656,7 +657,7 @@ fn cells_that_are_loaded_together_are_those_that_are_stored() {
     let state = open(dir.path());
     state.commit(effects([put(Table::Cell, "old07", "changed")]), 2, Vec::new(), None).unwrap();
     state.load_cells([cells("new"), cells("old")].concat()).unwrap();
-    let known = |key: &[u8]| state.shared().read().cell(key).expect("it is in memory");
+    let known = |key: &[u8]| state.shared().read().cached_cell(key).expect("it is in memory");
     for key in cells("old") {
         let expected = if key == b"old07" { b"changed".to_vec() } else { key.clone() };
         assert_eq!(known(&key), Some(expected));
@@ -685,9 +686,10 @@ fn opening_preloads_cells_until_the_cache_is_full() {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let current = state.shared().read();
-            let found = (0..20_000).filter(|number| current.has_cell(&key(*number))).count() as u64;
+            let found =
+                (0..20_000).filter(|number| current.is_cell_cached(&key(*number))).count() as u64;
             if found >= enough {
-                assert_eq!(current.cell(&key(7)), Some(Some(key(7))));
+                assert_eq!(current.cached_cell(&key(7)), Some(Some(key(7))));
                 return (found, current.cell_evictions());
             }
             drop(current);
@@ -714,7 +716,7 @@ fn overfilling_the_cache_never_restores_an_older_version() {
     // The rows as they were read before the commit. The first ones fill the cache, so that the new version is evicted.
     let rows = (1..20_000).map(|number| (key(number), None));
     let rows = rows.chain([(key(0), Some(b"old".to_vec()))]);
-    assert!(!state.shared().add_cells(&db, forgotten, rows).unwrap());
+    assert!(!state.shared().cache_cells(&db, forgotten, rows).unwrap());
     assert_eq!(state.get(Table::Cell, &key(0)).unwrap(), Some(b"new".to_vec()));
 }
 

@@ -35,7 +35,7 @@ pub(crate) struct RowCache {
     waiting: usize,
     /// The partition from which cells are written back next.
     next: usize,
-    /// Number of times that a generation was evicted.
+    /// Number of times that a partition has evicted the older half of its cells.
     evictions: u64,
 }
 
@@ -43,7 +43,8 @@ pub(crate) struct RowCache {
 #[derive(Clone, Copy)]
 struct PartitionLimits {
     generation_bytes: usize,
-    /// If the young generation has more dirty cells than this, each write also writes some of them back.
+    /// If a partition's recently written cells include more dirty cells than this, each write also writes some of them
+    /// to RocksDB.
     dirty_max: usize,
 }
 
@@ -55,7 +56,7 @@ struct Partition {
 
 #[derive(Default)]
 struct Generation {
-    /// In insertion order.
+    /// The cached cells by key, in insertion order.
     cells: IndexMap<Vec<u8>, Cell, RandomState>,
     bytes: usize,
     /// The positions of the dirty cells in `cells`. A listed cell may have become clean since.
@@ -64,7 +65,7 @@ struct Generation {
 
 struct Cell {
     row: Row,
-    /// Whether RocksDB lacks this version.
+    /// Whether this version of the row has not been written to RocksDB yet.
     is_dirty: bool,
 }
 
@@ -93,11 +94,11 @@ impl RowCache {
     }
 
     /// The size of all cached cells, in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         self.parts.iter().map(|part| part.young.bytes + part.old.bytes).sum()
     }
 
-    /// Returns the number of times that a generation of cells was evicted.
+    /// Returns the number of times that a partition has evicted the older half of its cells.
     pub(crate) fn evictions(&self) -> u64 {
         self.evictions
     }
@@ -159,7 +160,8 @@ impl RowCache {
         }
     }
 
-    /// Calls `change` on a partition, and keeps `waiting` up to date.
+    /// Calls `change` on the partition with index `part`, and updates the total number of cells that are queued for
+    /// write-back.
     fn update_partition<T>(
         &mut self,
         part: usize,
@@ -179,12 +181,12 @@ impl Partition {
         self.young.dirty.len() + self.old.dirty.len()
     }
 
-    /// Evicts the old generation if the young one is full, and writes back a few dirty cells if needed. Returns true if
-    /// it evicted.
+    /// If the generation of recently written cells is full, evicts the older generation and returns true. Also writes a
+    /// few dirty cells to `sink` if there is a backlog.
     fn evict_if_full(&mut self, bounds: PartitionLimits, sink: &mut impl Sink) -> bool {
         let is_full = self.young.bytes >= bounds.generation_bytes;
         if is_full {
-            self.write_back_old(usize::MAX, sink);
+            self.write_back_old_cells(usize::MAX, sink);
             std::mem::swap(&mut self.old, &mut self.young);
             // Keeps the table's allocation for reuse.
             self.young.cells.clear();
@@ -192,7 +194,7 @@ impl Partition {
         }
         // Write-back is delayed until now, because a frequently written cell is usually overwritten before its turn.
         if self.young.bytes > bounds.generation_bytes / 2 {
-            self.write_back_old(WRITE_BACKS_PER_PUT, sink);
+            self.write_back_old_cells(WRITE_BACKS_PER_PUT, sink);
         }
         if self.young.dirty.len() > bounds.dirty_max {
             self.young.write_back(WRITE_BACKS_PER_PUT, |_| false, sink);
@@ -202,11 +204,11 @@ impl Partition {
 
     fn write_back(&mut self, limit: usize, sink: &mut impl Sink) {
         let left = limit.saturating_sub(self.old.dirty.len());
-        self.write_back_old(limit, sink);
+        self.write_back_old_cells(limit, sink);
         self.young.write_back(left, |_| false, sink);
     }
 
-    fn write_back_old(&mut self, limit: usize, sink: &mut impl Sink) {
+    fn write_back_old_cells(&mut self, limit: usize, sink: &mut impl Sink) {
         let Self { young, old } = self;
         old.write_back(limit, |key| young.cells.contains_key(key), sink);
     }

@@ -39,6 +39,6 @@ pub fn archive(input: &[u8]) -> Verdict {
     };
     write(&contents, open, &mut again).expect("it was read");
     assert_eq!(again, input);
-    assert_eq!(contents.tar_bytes(), input.len() as u64);
+    assert_eq!(contents.tar_size(), input.len() as u64);
     Verdict::Accepted
 }

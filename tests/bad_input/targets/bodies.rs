@@ -58,12 +58,12 @@ fn assert_limit(limit: &Limit) {
 
 /// The body of `/log`. The body, and the entry made from it, are also read as entries of `/admin/import`.
 pub fn log(body: &[u8]) -> Verdict {
-    if let Ok(past) = with_memory_limit(body, TEXT, || fuzzing::imported(body)) {
+    if let Ok(past) = with_memory_limit(body, TEXT, || fuzzing::parse_import(body)) {
         assert_json(&past.body);
         assert!(past.at_ms <= TIME_MS_MAX);
-        assert_eq!(fuzzing::imported(&past.body).as_ref(), Ok(&past));
+        assert_eq!(fuzzing::parse_import(&past.body).as_ref(), Ok(&past));
     }
-    let entry = match with_memory_limit(body, TEXT, || fuzzing::entry(body)) {
+    let entry = match with_memory_limit(body, TEXT, || fuzzing::parse_log_body(body)) {
         Ok(entry) => entry,
         Err(error) => {
             // Only an invalid type or action is rejected, so an attacker cannot keep an entry out of the log.
@@ -83,7 +83,7 @@ pub fn log(body: &[u8]) -> Verdict {
     let body = [br#"{"id":"a-1","timestamp":7,"#, &members[..], b"}"].concat();
     assert_json(&body);
     let past = ParsedImport { at_ms: 7, terms: *terms, body: body.clone().into() };
-    assert_eq!(fuzzing::imported(&body), Ok(past));
+    assert_eq!(fuzzing::parse_import(&body), Ok(past));
 
     // serde_json rejects a number that a double cannot hold; the log accepts every number.
     if let Ok(value) = serde_json::from_slice::<Value>(&body) {
@@ -101,21 +101,21 @@ pub fn log(body: &[u8]) -> Verdict {
 /// The body of `/query`. The query also runs, over all pages.
 pub fn query(body: &[u8]) -> Verdict {
     // `/count` and `/feed` have the same filters, so they share the corpus.
-    match with_memory_limit(body, TEXT, || fuzzing::count(body)) {
+    match with_memory_limit(body, TEXT, || fuzzing::parse_count(body)) {
         Ok((filter, grouping, cursor)) => {
             super::assert_within_bounds(&filter);
             cursors::assert_count(&filter, &grouping, &cursor.unwrap_or_default());
         }
         Err(error) => _ = assert_client_error(&error, body),
     }
-    match with_memory_limit(body, TEXT, || fuzzing::feed(body)) {
+    match with_memory_limit(body, TEXT, || fuzzing::parse_feed(body)) {
         Ok((filter, limit)) => {
             super::assert_within_bounds(&filter);
             assert!(filter.order == Order::Asc && (1..=QUERY_LIMIT_MAX).contains(&limit));
         }
         Err(error) => _ = assert_client_error(&error, body),
     }
-    let read = with_memory_limit(body, TEXT, || fuzzing::query(body));
+    let read = with_memory_limit(body, TEXT, || fuzzing::parse_query_body(body));
     let Ok(QueryBody { filter, limit, cursor }) = &read else {
         return assert_client_error(&read.expect_err("it is no body"), body);
     };
@@ -139,7 +139,7 @@ pub fn query(body: &[u8]) -> Verdict {
     if let Some(details) = details_json(filter) {
         written.insert_str(1, &format!(r#""details":{details},"#));
     }
-    assert_eq!(fuzzing::query(written.as_bytes()), read);
+    assert_eq!(fuzzing::parse_query_body(written.as_bytes()), read);
     cursors::assert_pages(filter, *limit, cursor.as_deref());
     Verdict::Accepted
 }

@@ -190,7 +190,7 @@ fn forge_cursor(scope: &Scope, filter: &Filter, position: &[u8]) -> String {
         page(&LOG.store, scope, filter, 1, None, &mut |_| true).expect("the log can be read");
     let genuine = hex::decode(genuine.cursor.expect("there is more")).expect("digits");
     let (value, _) = genuine.split_last_chunk::<4>().expect("a checksum");
-    let (query, _): Parts = codec::decode_as(1, value).expect("a cursor's parts");
+    let (query, _): Parts = codec::decode_versioned(1, value).expect("a cursor's parts");
 
     let mut position = position.iter().copied().chain(std::iter::repeat(0));
     let mut number = |bytes: usize| {
@@ -199,7 +199,7 @@ fn forge_cursor(scope: &Scope, filter: &Filter, position: &[u8]) -> String {
     let (has_day, day) = (number(1) & 1 == 1, number(4));
     let day = has_day.then(|| u32::try_from(day).expect("four bytes"));
     let parts: Parts = (query, (day, number(8), number(8)));
-    with_checksum(&codec::encode_as(1, &parts))
+    with_checksum(&codec::encode_versioned(1, &parts))
 }
 
 /// The text of a cursor with this value.

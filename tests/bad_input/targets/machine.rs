@@ -6,7 +6,7 @@ use serde_bytes::ByteArray;
 use tallykeep_machine::Clock;
 use tallykeep_machine::cluster::{quota, token};
 use tallykeep_machine::limits::policy;
-use tallykeep_machine::{Batch, GroupOutcome, Machine, Table, View, keys, next_alarm};
+use tallykeep_machine::{Batch, GroupOutcome, Machine, Table, View, keys, next_tick_ms};
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
 
@@ -15,7 +15,7 @@ use super::{Verdict, is_invalid_data};
 
 /// A list of batches, in the encoding of the log.
 pub fn batches(input: &[u8]) -> Verdict {
-    match with_memory_limit(input, VALUE, || codec::decode_as::<Vec<Batch>>(1, input)) {
+    match with_memory_limit(input, VALUE, || codec::decode_versioned::<Vec<Batch>>(1, input)) {
         Ok(batches) => {
             assert_deterministic(&batches);
             Verdict::Accepted
@@ -80,7 +80,7 @@ impl Replica {
 
     fn apply(&mut self, batch: &Batch) -> Vec<GroupOutcome> {
         let before = self.machine.steady_ms();
-        next_alarm(&self.store, u64::MAX).expect("the alarms can be read");
+        next_tick_ms(&self.store, u64::MAX).expect("the alarms can be read");
         let applied = self.machine.apply(&self.store, batch);
         let (outcomes, effects) = applied.expect("no batch is a fault of the store");
         self.store.apply(&effects);
@@ -100,7 +100,7 @@ impl Replica {
     fn registers(&self) -> Option<Registers> {
         let value = self.store.get(Table::Register, keys::MACHINE).expect("it is in memory")?;
         let (registers, _): (Registers, ByteArray<32>) =
-            codec::decode_as(1, &value).expect("the registers");
+            codec::decode_versioned(1, &value).expect("the registers");
         Some(registers)
     }
 }

@@ -13,7 +13,7 @@ use super::{Verdict, is_invalid_data};
 pub fn manifest(input: &[u8]) -> Verdict {
     let read = with_memory_limit(input, VALUE, || {
         let manifest = codec::decode::<Manifest>(input)?;
-        manifest.check().map(|()| manifest)
+        manifest.validate().map(|()| manifest)
     });
     let manifest = match read {
         Ok(manifest) => manifest,
@@ -29,7 +29,7 @@ pub fn manifest(input: &[u8]) -> Verdict {
         let parts: Vec<_> = path.components().collect();
         assert!(matches!(parts[..], [Component::Normal(_)]), "{path:?}");
         assert_eq!(manifest.file(&file.name), Some(file), "each is found, once");
-        assert!(file.bytes <= manifest.bytes());
+        assert!(file.bytes <= manifest.total_bytes());
     }
     let again: Manifest = codec::decode(&codec::encode(&manifest)).expect("it was written here");
     assert_eq!(again, manifest);

@@ -17,14 +17,15 @@ static BINDINGS: LazyLock<Bindings> = LazyLock::new(|| Bindings::default_for("sc
 pub fn object(path: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(path) else { return Verdict::Rejected };
     // Build the route table, which happens only once, outside the allocation measurement.
-    let _ = fuzzing::object("/", &BINDINGS, Class::RateLimiter);
-    let found =
-        with_memory_limit(path, TEXT, || fuzzing::object(text, &BINDINGS, Class::RateLimiter));
+    let _ = fuzzing::resolve_object("/", &BINDINGS, Class::RateLimiter);
+    let found = with_memory_limit(path, TEXT, || {
+        fuzzing::resolve_object(text, &BINDINGS, Class::RateLimiter)
+    });
     let object = match found {
         Ok(object) => object,
         Err(error) => return assert_client_error(&error, path),
     };
-    let binding = BINDINGS.limiter().expect("the default has one");
+    let binding = BINDINGS.default_limiter().expect("the default has one");
     assert_eq!(object.namespace, binding.namespace.id());
     if let Some(name) = &object.name {
         assert!(name.len() <= OBJECT_NAME_BYTES_MAX);
@@ -36,22 +37,23 @@ pub fn object(path: &[u8]) -> Verdict {
     }
     // Its id leads to the same object.
     let by_id =
-        object_at(&format!("/do/RATE_LIMITER/id/{}/check", binding.namespace.hex(object.id)));
+        object_at(&format!("/do/RATE_LIMITER/id/{}/check", binding.namespace.format_id(object.id)));
     assert_eq!(by_id.map(|by_id| (by_id.id, by_id.name)), Some((object.id, None)));
     Verdict::Accepted
 }
 
 fn object_at(path: &str) -> Option<tallykeep_machine::ObjectRef> {
-    fuzzing::object(path, &BINDINGS, Class::RateLimiter).ok()
+    fuzzing::resolve_object(path, &BINDINGS, Class::RateLimiter).ok()
 }
 
 /// The query string of `/export`.
 pub fn parameters(text: &[u8]) -> Verdict {
     let Ok(string) = std::str::from_utf8(text) else { return Verdict::Rejected };
-    let (format, filter) = match with_memory_limit(text, TEXT, || fuzzing::parameters(string)) {
-        Ok(read) => read,
-        Err(error) => return assert_client_error(&error, text),
-    };
+    let (format, filter) =
+        match with_memory_limit(text, TEXT, || fuzzing::parse_export_query(string)) {
+            Ok(read) => read,
+            Err(error) => return assert_client_error(&error, text),
+        };
     super::assert_within_bounds(&filter);
 
     let mut again = match format.as_str() {
@@ -82,7 +84,7 @@ pub fn parameters(text: &[u8]) -> Verdict {
         Order::Asc => "&order=asc",
         Order::Desc => "&order=desc",
     };
-    assert_eq!(fuzzing::parameters(&again), Ok((format, filter)));
+    assert_eq!(fuzzing::parse_export_query(&again), Ok((format, filter)));
     Verdict::Accepted
 }
 

@@ -55,7 +55,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(format: Format<T>, value: &[u8]) 
 }
 
 fn round_trip_raft(kind: Stored, value: &[u8]) -> Verdict {
-    assert_stable_encoding(value, |bytes| fuzzing::stored(kind, bytes), is_invalid_data)
+    assert_stable_encoding(value, |bytes| fuzzing::reencode_stored(kind, bytes), is_invalid_data)
 }
 
 /// A log entry's row has its own encoding, and its body may be any bytes.

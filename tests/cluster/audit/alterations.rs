@@ -106,7 +106,7 @@ const ALTERATIONS: &[Alteration] = &[
             let (number, mut writes) = (log.shard().number, Vec::new());
             for (sequence, (key, value)) in (0..HIDDEN).zip(&log.entries) {
                 let entry = EntryRecord::decode(value).unwrap();
-                writes.push(put(Table::Tree, keys::tree(number, 0, sequence), entry.leaf()));
+                writes.push(put(Table::Tree, keys::tree_node(number, 0, sequence), entry.leaf()));
                 writes.push(delete(Table::Entry, key));
                 let index = keys::index_keys(number, sequence, entry.terms);
                 writes.extend(index.map(|key| delete(Table::Index, &key)));
@@ -130,7 +130,7 @@ const ALTERATIONS: &[Alteration] = &[
         name: "2026-01-15",
         alter: |log| {
             let day = log.shard().day.expect("a day");
-            vec![delete(Table::Day, &keys::day(log.object.namespace, day))]
+            vec![delete(Table::Day, &keys::day_key(log.object.namespace, day))]
         },
         by: By::Itself("so queries miss it"),
     },
@@ -138,7 +138,7 @@ const ALTERATIONS: &[Alteration] = &[
         name: "2026-01-16",
         alter: |log| {
             let day = log.shard_mut().day.take().expect("a day");
-            vec![log.record(), delete(Table::Day, &keys::day(log.object.namespace, day))]
+            vec![log.record(), delete(Table::Day, &keys::day_key(log.object.namespace, day))]
         },
         by: By::Itself("so queries miss it"),
     },
@@ -163,7 +163,7 @@ const ALTERATIONS: &[Alteration] = &[
     },
     Alteration {
         name: "a-hash-of-the-tree",
-        alter: |log| vec![put(Table::Tree, keys::tree(log.shard().number, 1, 0), vec![7; 32])],
+        alter: |log| vec![put(Table::Tree, keys::tree_node(log.shard().number, 1, 0), vec![7; 32])],
         by: SIGNED,
     },
     Alteration {
@@ -213,7 +213,7 @@ const ALTERATIONS: &[Alteration] = &[
     Alteration {
         name: "the-whole-log",
         alter: |log| {
-            let (from, to) = keys::entries(log.shard().number);
+            let (from, to) = keys::entry_range(log.shard().number);
             let mut removed = log.remove();
             removed.push(Write::DeleteRange { table: Table::Entry, from, to });
             removed
@@ -249,7 +249,7 @@ impl Log {
         let record = state.get(Table::Object, &keys::object(&object)).unwrap().expect("the log");
         let record: ObjectRecord = codec::decode(&record).unwrap();
         let mut log = Self { object, record, entries: Vec::new(), is_signed: false };
-        let (from, to) = keys::entries(log.shard().number);
+        let (from, to) = keys::entry_range(log.shard().number);
         log.entries =
             state.full_snapshot().unwrap().scan(Table::Entry, &from, &to, usize::MAX).unwrap();
         log
@@ -307,7 +307,7 @@ impl Log {
         for (index, (_, value)) in (0..).zip(&self.entries) {
             let entry = EntryRecord::decode(value).unwrap();
             tree.push(index, leaf_hash(&entry.leaf()), |level, index, root| {
-                writes.push(put(Table::Tree, keys::tree(number, level, index), root.to_vec()));
+                writes.push(put(Table::Tree, keys::tree_node(number, level, index), root.to_vec()));
             });
             let rows = keys::index_keys(number, index, entry.terms);
             writes.extend(rows.map(|key| put(Table::Index, key, Vec::new())));
@@ -358,7 +358,7 @@ fn alter_disk(data: &Path, incarnation: &str, alterations: &[&Alteration]) {
             let meta = signed_meta(incarnation, name, shard);
             assert!(log_store.get_meta(meta).unwrap().is_some(), "the node has signed the log");
             let signed = (shard.next_sequence, shard.tree.root().to_vec());
-            log_store.put_meta(meta, &codec::encode_as(1, &signed)).unwrap();
+            log_store.put_meta(meta, &codec::encode_versioned(1, &signed)).unwrap();
         }
     }
     let marks = state.position();
@@ -496,7 +496,7 @@ async fn a_record_in_a_newer_format_does_not_quarantine_the_data() {
     {
         let (state, log_store) = open_stores(&cluster.data(1));
         let meta = signed_meta(&incarnation, name, Log::read(&state, name).shard());
-        log_store.put_meta(meta, &codec::encode_as(u8::MAX, &())).unwrap();
+        log_store.put_meta(meta, &codec::encode_versioned(u8::MAX, &())).unwrap();
         log_store.close().unwrap();
     }
     cluster.restart(1);

@@ -52,7 +52,8 @@ impl TestWitness {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, name) =
             (listener.local_addr().unwrap(), format!("outside.example/w{number}"));
-        let key = SecretKey::new(&[number; 32]).verifier(name.clone(), KeyKind::Cosigner).to_text();
+        let key =
+            SecretKey::new(&[number; 32]).verifier_key(name.clone(), KeyKind::Cosigner).to_text();
         let settings =
             format!("[[ledger.witnesses]]\nurl = \"http://{address}/w\"\nkey = \"{key}\"\n");
         let memory = Arc::<Mutex<Memory>>::default();

@@ -23,7 +23,7 @@ use tallykeep_peer::{Call, CallError, Connection, Dial, Identity, Link, Tcp};
 use tallykeep_raft::NodeAddress;
 use tallykeep_raft::calls::{APPEND, READ_INDEX, SNAPSHOT_BEGIN, STATUS, VOTE};
 use tallykeep_runtime::task_monitor::TaskMonitor;
-use tallykeep_tls::{Certificate, node_name};
+use tallykeep_tls::{Certificate, node_dns_name};
 
 use crate::support::wait_until;
 use crate::support::{
@@ -261,7 +261,7 @@ async fn only_nodes_are_accepted_as_peers() {
     let address = cluster.peer_address(2).to_owned();
     let (certs, strangers) = (cluster.dir().join("certs"), cluster.dir().join("strangers"));
     make_certificates(&strangers, 3);
-    let own = [node_name(CLUSTER, 1)];
+    let own = [node_dns_name(CLUSTER, 1)];
     let as_it_is = |_: &mut CertificateParams| {};
 
     // The requests are correct: a node gets a response.
@@ -283,10 +283,13 @@ async fn only_nodes_are_accepted_as_peers() {
         ("who shows no certificate", Stranger::with(None)),
         ("a node of another CA", Stranger::with(Some(issue(&strangers, &own, as_it_is)))),
         ("a client of this CA", Stranger::with(Some(client_only))),
-        ("another node", Stranger::with(Some(issue(&certs, &[node_name(CLUSTER, 3)], as_it_is)))),
+        (
+            "another node",
+            Stranger::with(Some(issue(&certs, &[node_dns_name(CLUSTER, 3)], as_it_is))),
+        ),
         (
             "a node of another cluster of this CA",
-            Stranger::with(Some(issue(&certs, &[node_name("other", 1)], as_it_is))),
+            Stranger::with(Some(issue(&certs, &[node_dns_name("other", 1)], as_it_is))),
         ),
         ("an expired node", Stranger::with(Some(expired))),
         ("a node that is not valid yet", Stranger::with(Some(early))),
@@ -383,5 +386,5 @@ async fn a_node_is_not_open_to_other_machines_unless_configured() {
     );
     let (code, _, stderr) = run(&["serve", "--config", path]).output().await;
     assert_eq!(code, Some(1), "{stderr}");
-    assert!(stderr.contains(&node_name(CLUSTER, 1)), "{stderr}");
+    assert!(stderr.contains(&node_dns_name(CLUSTER, 1)), "{stderr}");
 }

@@ -513,7 +513,7 @@ async fn actions_and_rejections_are_recorded_without_secrets() {
         send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "reserved_object");
     }
     let namespace = tallykeep_machine::Namespace::new(&format!("{CLUSTER}-AuditLogger"));
-    let hex = namespace.hex(namespace.object("tallykeep.system").id);
+    let hex = namespace.format_id(namespace.object("tallykeep.system").id);
     let path = format!("/do/AUDIT_LOGGER/id/{hex}/log");
     send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "reserved_object");
 

@@ -136,7 +136,7 @@ async fn propose_new_command(version_max: u8) -> Result<Outcome> {
     let log = Arc::new(LogStore::open(&dir.path().join("log"), state.flushed(), 1 << 20).unwrap());
     let (clock, snapshots) = (Arc::new(SystemClock::new()), Snapshots::open(dir.path()).unwrap());
     let node = Node::start(settings, clock, Arc::new(Tcp), log, state, snapshots).await.unwrap();
-    let proposals = tallykeep_propose::start(&node, NodeFile::default());
+    let proposals = tallykeep_propose::start_pipeline(&node, NodeFile::default());
     let propose = async {
         wait_until("a command of version 1 is applied", async || {
             proposals.proposer.propose(Command::Tick).await.map_err(|error| error.to_string())
@@ -146,7 +146,7 @@ async fn propose_new_command(version_max: u8) -> Result<Outcome> {
     };
     let result = tokio::select! {
         result = propose => result,
-        _ = async { tokio::join!(node.join(), node.run_background()) } => panic!("the node has stopped"),
+        _ = async { tokio::join!(node.join_cluster(), node.run_background()) } => panic!("the node has stopped"),
     };
     drop(proposals);
     node.shutdown().await.unwrap();

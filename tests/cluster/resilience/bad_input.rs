@@ -216,7 +216,7 @@ async fn nothing_that_strangers_send_to_the_peers_port_ends_a_node() {
 
     // Strangers that send a bad greeting or none.
     let hello =
-        |cluster: &str, to| frame(&codec::encode(&Identity::new(cluster, 2, None).hello(to)));
+        |cluster: &str, to| frame(&codec::encode(&Identity::new(cluster, 2, None).build_hello(to)));
     let known = [hello(CLUSTER, 1), hello("another", 1), hello(CLUSTER, 9)];
     let known: Vec<&[u8]> = known.iter().map(|frame| &frame[..]).collect();
     let mut random = StdRng::seed_from_u64(2);
@@ -243,7 +243,7 @@ async fn whatever_a_peer_asks_for_it_gets_a_reply() {
     for (id, address) in (1..).zip(&addresses) {
         let mut stream = TcpStream::connect(address).await.expect("the node listens");
         // A member's greeting, so that the node reads the rest of the connection.
-        let greeting = Identity::new(CLUSTER, id % 3 + 1, None).hello(id);
+        let greeting = Identity::new(CLUSTER, id % 3 + 1, None).build_hello(id);
         stream.write_all(&frame(&codec::encode(&greeting))).await.expect("a greeting");
         let welcome = timeout(PATIENCE, read_frame(&mut stream)).await.expect("a welcome");
         let welcome: Result<Option<Start>, HelloRejection> =

@@ -224,7 +224,7 @@ impl Api {
 
 fn client(trust: &Trust, address: Option<IpAddr>) -> Client {
     let builder = Client::builder()
-        .tls_backend_preconfigured(trust.for_reqwest())
+        .tls_backend_preconfigured(trust.reqwest_config())
         .local_address(address)
         .timeout(TIMEOUT)
         .no_proxy()

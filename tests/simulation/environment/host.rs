@@ -202,9 +202,9 @@ impl Host {
         let (clock, log, state) = (self.clock.clone(), Arc::new(log), Arc::new(state));
         let node = Node::start(self.settings(), clock, dialer, log, state, snapshots).await?;
         let Proposals { proposer, leader, tasks: mut essential } =
-            propose::start(&node, settings::node_file(world, self.id));
+            propose::start_pipeline(&node, settings::node_file(world, self.id));
         let mut router = Router::default();
-        propose::calls::route(&mut router, &leader);
+        propose::calls::add_routes(&mut router, &leader);
         let cosign = if world.plan.has_evidence {
             let route = Route { world: world.clone(), lifecycle: lifecycle.clone() };
             let cosign = start_evidence(&node, &proposer, route, &mut essential).await?;
@@ -214,8 +214,8 @@ impl Host {
             None
         };
         let signer = cosign.clone();
-        tallykeep_raft::calls::route(&mut router, &node, move || match &signer {
-            Some(cosign) => cosign.pin_logs(),
+        tallykeep_raft::calls::add_routes(&mut router, &node, move || match &signer {
+            Some(cosign) => cosign.pin_log_trees(),
             None => Box::pin(async { Ok(()) }),
         });
         world.planted.replace_handlers(&mut router, leader);
@@ -234,7 +234,7 @@ impl Host {
 
     /// The dialer of a new process, which knows the addresses that the last one had resolved.
     fn dialer(&self, lifecycle: Arc<Lifecycle>) -> Arc<ResolvingDial> {
-        let resolved = lock(&self.names).resolved().borrow().clone();
+        let resolved = lock(&self.names).watch_addresses().borrow().clone();
         let names = DnsCache::new(self.network.clone(), resolved);
         *lock(&self.names) = names.clone();
         Arc::new(ResolvingDial {
@@ -417,7 +417,7 @@ async fn watch_for_divergence(world: Arc<World>, node: Node) {
 async fn watch_for_exit(world: Arc<World>, node: Node, lifecycle: Arc<Lifecycle>) {
     tokio::select! {
         biased;
-        ended = node.join() => match ended {
+        ended = node.join_cluster() => match ended {
             Ok(JoinExit { why, .. }) if world.faults().contains_key("cloned machine") => {
                 world.record_fault("superseded", format_args!("node {}: {why}", node.id()));
                 lifecycle.supersede();

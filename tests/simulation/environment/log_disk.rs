@@ -90,17 +90,17 @@ impl LogStorage for ProcessLog {
     }
 
     fn truncate_from(&self, index: u64) -> io::Result<()> {
-        if self.purged_to().is_some_and(|purged| index <= purged) {
+        if self.last_purged_index().is_some_and(|purged| index <= purged) {
             return Err(invalid_index(index));
         }
         self.write(LogWrite::Truncate(index))
     }
 
     fn purge_to(&self, index: u64, mark: &[u8]) -> io::Result<()> {
-        if !self.flushed.covers(index) {
+        if !self.flushed.includes_index(index) {
             return Err(invalid_index(index));
         }
-        if self.purged_to().is_some_and(|purged| index <= purged) {
+        if self.last_purged_index().is_some_and(|purged| index <= purged) {
             return Ok(());
         }
         self.write(LogWrite::Purge(index, mark.to_vec()))?;
@@ -127,7 +127,7 @@ impl LogStorage for ProcessLog {
         })
     }
 
-    fn purged_to(&self) -> Option<u64> {
+    fn last_purged_index(&self) -> Option<u64> {
         self.log().read.purged.as_ref().map(|(index, _)| *index)
     }
 

@@ -46,7 +46,7 @@ impl ProcessState {
     pub fn open(disk: Disk, lifecycle: Arc<Lifecycle>) -> Self {
         let flushed = Flushed::default();
         if let Some(index) = lock(&disk.state).durable.marks.index {
-            flushed.advance(index);
+            flushed.advance_to(index);
         }
         Self { disk, lifecycle, flushed, damage: CorruptionMonitor::default() }
     }
@@ -80,7 +80,7 @@ impl View for ProcessState {
 }
 
 impl SnapshotSource for ProcessState {
-    fn with_cells(&self, _: Vec<Vec<u8>>) -> CellSnapshot {
+    fn snapshot_with_cells(&self, _: Vec<Vec<u8>>) -> CellSnapshot {
         CellSnapshot(Box::new(self.rows()))
     }
 
@@ -139,7 +139,7 @@ impl StateStorage for ProcessState {
     fn content_hash(&self, _: &dyn Fn() -> bool) -> io::Result<(StatePosition, [u8; 32])> {
         self.lifecycle.check()?;
         let StateImage { rows, marks, .. } = self.image();
-        Ok((marks, Sha256::digest(codec::encode_as(1, &rows)).into()))
+        Ok((marks, Sha256::digest(codec::encode_versioned(1, &rows)).into()))
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -148,7 +148,7 @@ impl StateStorage for ProcessState {
         let commits = state.written.len();
         state.persist(commits);
         if let Some(index) = state.durable.marks.index {
-            self.flushed.advance(index);
+            self.flushed.advance_to(index);
         }
         Ok(())
     }
@@ -159,18 +159,18 @@ impl StateStorage for ProcessState {
         let StatePosition { index, applied, membership } = marks.clone();
         fs::create_dir_all(into)?;
         let checkpoint = Checkpoint { rows, remains, index, applied, membership };
-        fs::write(into.join(FILE), codec::encode_as(1, &checkpoint))?;
+        fs::write(into.join(FILE), codec::encode_versioned(1, &checkpoint))?;
         Ok(marks)
     }
 
     fn load_machine(&self, checkpoint: &Path) -> io::Result<Machine> {
-        let checkpoint: Checkpoint = codec::decode_as(1, &fs::read(checkpoint.join(FILE))?)?;
+        let checkpoint: Checkpoint = codec::decode_versioned(1, &fs::read(checkpoint.join(FILE))?)?;
         Machine::load(&checkpoint.rows)
     }
 
     fn install(&self, verified: &Path) -> io::Result<()> {
         self.lifecycle.check()?;
-        let checkpoint: Checkpoint = codec::decode_as(1, &fs::read(verified.join(FILE))?)?;
+        let checkpoint: Checkpoint = codec::decode_versioned(1, &fs::read(verified.join(FILE))?)?;
         let Checkpoint { rows, remains, index, applied, membership } = checkpoint;
         if index.is_none_or(|index| lock(&self.disk.state).durable.marks.index > Some(index)) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "an old checkpoint"));
@@ -181,7 +181,7 @@ impl StateStorage for ProcessState {
         state.written.clear();
         state.durable = image.clone();
         state.read = image;
-        index.into_iter().for_each(|index| self.flushed.advance(index));
+        index.into_iter().for_each(|index| self.flushed.advance_to(index));
         Ok(())
     }
 

@@ -28,7 +28,7 @@ fn key() -> SecretKey {
 
 /// Creates a client that reaches the witness through `route`.
 pub fn connect(route: Route) -> Witness {
-    Witness::new(key().verifier(NAME.to_owned(), KeyKind::Cosigner), Client(route))
+    Witness::new(key().verifier_key(NAME.to_owned(), KeyKind::Cosigner), Client(route))
 }
 
 struct Client(Route);
@@ -66,6 +66,6 @@ fn respond(world: &World, request: &AddCheckpoint) -> (u16, String) {
 /// Whether the witness has cosigned this checkpoint.
 pub fn has_cosigned(signed: &SignedCheckpoint) -> bool {
     let (key, text) =
-        (key().verifier(NAME.to_owned(), KeyKind::Cosigner), signed.checkpoint.text());
+        (key().verifier_key(NAME.to_owned(), KeyKind::Cosigner), signed.checkpoint.text());
     signed.signatures.iter().any(|signature| key.verify(&text, signature))
 }

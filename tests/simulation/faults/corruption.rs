@@ -137,14 +137,14 @@ impl Operator {
             },
         };
         self.world.record_fault("corruption found", format_args!("by node {}: {kind:?}", host.id));
-        if let Err(error) = quarantine.mark(&finding) {
+        if let Err(error) = quarantine.mark_untrusted(&finding) {
             self.world.violate("the simulation has a disk", error.to_string());
         }
         if !matches!(kind, CorruptionKind::Unopenable) {
             tokio::select! {
                 biased;
                 _ = node.wait_until_stopped() => {}
-                () = node.wait_until_dispensable() => {}
+                () = node.wait_until_safe_to_stop() => {}
             }
         }
         host.kill_and_hold(false);
@@ -244,8 +244,8 @@ fn two_corrupt_nodes_stop_serving_and_keep_their_data_and_their_votes() {
         });
         tokio::select! {
             biased;
-            () = nodes[0].wait_until_dispensable() => panic!("the others are no majority"),
-            () = nodes[1].wait_until_dispensable() => panic!("the others are no majority"),
+            () = nodes[0].wait_until_safe_to_stop() => panic!("the others are no majority"),
+            () = nodes[1].wait_until_safe_to_stop() => panic!("the others are no majority"),
             () = async {
                 sleep(Duration::from_secs(10)).await;
                 assert!(is_leader(intact) && write(intact).await);

@@ -71,33 +71,33 @@ impl Planted {
         let real = &Arc::new(router.clone());
         if self.forgets_sessions {
             let state = (leader, Arc::new(AtomicU64::new(0)));
-            router.add(FORWARD, &state, async |(leader, opened), from, group| {
+            router.register(FORWARD, &state, async |(leader, opened), from, group| {
                 // A new, invented node each time: a second session of the same node would end the first.
                 let node = from * 1_000_000 + opened.fetch_add(1, Ordering::Relaxed);
                 Ok(submit_in_new_session(&leader, node, group).await)
             });
         }
         if self.remembers_nothing {
-            router.add(STATUS, real, async |real, from, address| {
+            router.register(STATUS, real, async |real, from, address| {
                 let Json(mut status) = call_router(&real, from, STATUS, &address).await?;
                 (status.memory.watermark, status.memory.displaced) = Default::default();
                 Ok(Json(status))
             });
         }
         if self.never_steps_down {
-            router.add(STATUS, real, async |real, from, address| {
+            router.register(STATUS, real, async |real, from, address| {
                 let Json(mut status) = call_router(&real, from, STATUS, &address).await?;
                 status.reaches.clear();
                 Ok(Json(status))
             });
         }
         if self.trusts_one_guess {
-            router.add(LEADER_GONE, real, async |real, from, ()| {
+            router.register(LEADER_GONE, real, async |real, from, ()| {
                 call_router(&real, from, STATUS, &NodeAddress::default()).await
             });
         }
         if self.signs_alone {
-            router.add(HEAD, real, async |real, from, request| {
+            router.register(HEAD, real, async |real, from, request| {
                 let text = call_router(&real, from, HEAD, &request).await?;
                 let mut signed = SignedCheckpoint::parse(&text).expect("a checkpoint");
                 signed.signatures.truncate(2);
@@ -105,7 +105,7 @@ impl Planted {
             });
         }
         if self.never_cosigns {
-            router.add(COSIGN, &(), |(), _, _| std::future::pending());
+            router.register(COSIGN, &(), |(), _, _| std::future::pending());
         }
     }
 }

@@ -32,7 +32,7 @@ pub async fn watch(world: Arc<World>, node: Node) {
             let (id, before, now) = (node.id(), before.steady_ms, now.steady_ms);
             world.violate("the clock never goes back", format!("node {id}: {before}, then {now}"));
         }
-        let ahead_ms = now.clock.confirmed_ms(now.steady_ms).saturating_sub(world.true_ms());
+        let ahead_ms = now.clock.to_confirmed_ms(now.steady_ms).saturating_sub(world.true_ms());
         if ahead_ms > AHEAD_MS_MAX {
             let details = format!("node {}: deletion is {ahead_ms} ms ahead", node.id());
             world.violate("deletion follows no jump", details);

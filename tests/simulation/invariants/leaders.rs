@@ -39,6 +39,6 @@ pub async fn watch(world: Arc<World>, node: Node) {
                 world.violate("no two leaders in a term", details);
             }
         }
-        node.leadership_changed_from(leadership).await;
+        node.wait_for_leader_change(leadership).await;
     }
 }

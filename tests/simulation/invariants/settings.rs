@@ -33,11 +33,11 @@ impl InitialSettings {
                 continue;
             }
             let record: SettingsRecord = codec::decode(value).map_err(|error| error.to_string())?;
-            if record.expiry_ms() == u64::MAX {
+            if record.effective_retention_ms() == u64::MAX {
                 continue;
             }
             let first = self.0.get_or_insert_with(|| record.settings.clone());
-            if record.expiry_ms() != plan.retention_ms.unwrap_or(RETENTION_MS)
+            if record.effective_retention_ms() != plan.retention_ms.unwrap_or(RETENTION_MS)
                 || record.settings != *first
             {
                 return Err(format!("entry {} puts {record:?} into force", commit.index));

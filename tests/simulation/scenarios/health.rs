@@ -137,7 +137,7 @@ fn polling_the_status_does_not_affect_the_cluster() {
             let node = node.clone();
             pages.spawn(async move {
                 loop {
-                    node.report().await;
+                    node.cluster_report().await;
                     sleep(POLL_INTERVAL / 4).await;
                 }
             });
@@ -253,7 +253,7 @@ pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duratio
     let leader = cluster.leader();
     // Dashboards request the cluster's status. The next entry makes those statuses stale.
     for host in &*cluster.hosts {
-        host.process().expect("the node runs").node.report().await;
+        host.process().expect("the node runs").node.cluster_report().await;
     }
     let proposer = leader.process().expect("the node runs").proposer.clone();
     proposer.check(None, workload::count_check(0)).await.expect("the cluster is healthy");
@@ -306,7 +306,7 @@ fn a_repeated_change_of_the_members_is_confirmed_only_when_it_is_complete() {
         let promote = || {
             leader.node.change_membership(Change::Promote { id, instead_of: None, force: false })
         };
-        let index = async || leader.node.report().await.membership.index;
+        let index = async || leader.node.cluster_report().await.membership.index;
         // The first attempt is cancelled between its two log entries.
         tokio::select! {
             biased;

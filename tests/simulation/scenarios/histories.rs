@@ -77,8 +77,8 @@ async fn detect_and_rebuild(
         () = probing => unreachable!("it runs forever"),
     };
     assert!(matches!(finding, IntegrityFault::Diverged(_)), "{finding}");
-    node.wait_until_dispensable().await;
-    let mut kept = entry_numbers(&*node.state().without_cells());
+    node.wait_until_safe_to_stop().await;
+    let mut kept = entry_numbers(&*node.state().snapshot_without_cells());
     // After a crash, the node may not know that its last entry was committed. `tallykeep salvage` reads that entry from
     // the log.
     let last = lock(&host.disk.log).read.entries.values().next_back().cloned().unwrap_or_default();
@@ -86,7 +86,7 @@ async fn detect_and_rebuild(
     kept.extend(
         (0..LOST).filter(|number| last.contains(&format!("{:?}", workload::action(*number)))),
     );
-    Quarantine::new(host.dir()).mark(&finding).expect("an accessible directory");
+    Quarantine::new(host.dir()).mark_untrusted(&finding).expect("an accessible directory");
     host.kill_and_hold(false);
     timeout(liveness::RECOVERY_TIMEOUT, host.quarantine()).await.expect("the others have a leader");
     host.release().await;

@@ -152,7 +152,7 @@ fn assert_leader_is_replaced(fault: fn(&Network, &Host, &Host)) {
         cluster.assert_serves(&[leader], both).await;
         assert!(write(one).await && write(other).await);
         assert_eq!((ready(one), ready(other)), (Ok(()), Ok(())));
-        let view = one.process().expect("the node runs").node.report().await;
+        let view = one.process().expect("the node runs").node.cluster_report().await;
         assert_ne!(view.leader, Some(leader.id));
         cluster.heal().await;
     });

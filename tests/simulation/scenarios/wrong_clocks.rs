@@ -122,7 +122,7 @@ impl Cluster {
         sleep(2 * SECOND).await;
         let snapshot = self.any_process().node.reads().snapshot().await.expect("it can be read");
         let shard = tree::load_shard(&*snapshot, &Namespace::new(NAMESPACE).object("log"));
-        shard.expect("it can be read").map_or(0, |shard| shard.entries())
+        shard.expect("it can be read").map_or(0, |shard| shard.entry_count())
     }
 }
 

@@ -36,7 +36,7 @@ impl HttpWitness {
         };
         url.path_segments_mut().map_err(|()| wrong())?.pop_if_empty().push("add-checkpoint");
         let client = Client::builder()
-            .tls_backend_preconfigured(trust.for_reqwest())
+            .tls_backend_preconfigured(trust.reqwest_config())
             // A witness must not be able to redirect this node to addresses in the node's own network.
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()

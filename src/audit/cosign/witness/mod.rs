@@ -59,8 +59,8 @@ pub struct Witness {
 /// The in-memory status of a witness.
 #[derive(Default)]
 struct Status {
-    /// Whether the last request succeeded. Initially false, so that a node contacts each witness once at startup: its
-    /// disk may have been rolled back, and the state would then not show that anything is missing.
+    /// Whether the last request to the witness succeeded. Initially false, so that a node contacts each witness once at
+    /// startup. Only the witness can reveal that the node's disk was rolled back to an older ledger.
     is_confirmed: bool,
     /// Why the last request has failed, if it has.
     failure: Option<Failure>,
@@ -84,8 +84,9 @@ impl Witness {
         self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Updates and returns how long a cosignature has been due, if one is. `last` is the witness's stored note, `size`
-    /// is the ledger's size, and `now_ms` is the cluster's time.
+    /// Updates and returns how long this witness's next cosignature has been overdue, or `None` if none is needed.
+    /// `last` is the checkpoint that it cosigned last, `size` is the ledger's size, and `now_ms` is the time on the
+    /// cluster's clock.
     fn update_lag(&self, last: Option<&WitnessedNote>, size: u64, now_ms: u64) -> Option<Duration> {
         let fresh = last.filter(|last| last.at_ms.abs_diff(now_ms) < RENEWAL_MS);
         let covers = |size| fresh.is_some_and(|last| last.size >= size);
@@ -99,7 +100,7 @@ impl Witness {
     /// Records the result of a request in the status, the metrics and the log.
     fn record_result(&self, failure: Option<&Failure>) {
         let (witness, mut status) = (&self.key.name, self.status());
-        let outcome = failure.map_or("cosigned", Failure::outcome);
+        let outcome = failure.map_or("cosigned", Failure::metric_label);
         metrics().witness_requests.with_label_values(&[witness, outcome]).inc();
         status.is_confirmed = failure.is_none();
         status.failure = failure.cloned();
@@ -125,7 +126,7 @@ impl Witness {
     }
 }
 
-/// Keeps the ledger witnessed. Never returns.
+/// Periodically submits the ledger's checkpoint to the witnesses for cosigning. Never returns.
 pub(super) async fn run(cosign: Cosign) {
     let started = Instant::now();
     loop {
@@ -136,15 +137,15 @@ pub(super) async fn run(cosign: Cosign) {
     }
 }
 
-/// If any witness is due, submits one checkpoint to all witnesses that lack it. All get the same checkpoint, because a
-/// trust policy counts cosignatures per checkpoint.
+/// If any witness needs to cosign, submits one ledger checkpoint to all witnesses that have not cosigned it. All get
+/// the same checkpoint, because a trust policy counts cosignatures per checkpoint.
 async fn run_round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     let (node, proposer) = (cosign.node(), &cosign.inner.proposer);
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(()) };
     // Read the notes before the ledger, so that no note is ahead of the ledger.
-    let notes = witnesses::notes(node.state(), incarnation)?;
+    let notes = witnesses::load_checkpoints(node.state(), incarnation)?;
     let ledger_size = || {
-        shards::read(node, &ledger::object(), ledger::NUMBER)
+        shards::read(node, &ledger::object_ref(), ledger::NUMBER)
             .map(|(_, ledger)| ledger.next_sequence)
     };
     let size = ledger_size()?;
@@ -170,10 +171,11 @@ async fn run_round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     }
     // An auditor assumes that the ledger is complete up to a cosignature's timestamp. Without this step, much older
     // heads could be missing after an outage.
-    cosign.record_pending().await.map_err(io::Error::other)?;
-    let signed = cosign.checkpoint(&ledger::object(), ledger::NUMBER, ledger_size()?).await;
+    cosign.record_pending_heads().await.map_err(io::Error::other)?;
+    let signed = cosign.checkpoint(&ledger::object_ref(), ledger::NUMBER, ledger_size()?).await;
     let signed = signed.map_err(io::Error::other)?;
-    let responses = asked.iter().map(|(witness, old)| submit(node, witness, *old, &signed));
+    let responses =
+        asked.iter().map(|(witness, old)| submit_checkpoint(node, witness, *old, &signed));
     let mut notes = BTreeMap::new();
     for ((witness, _), response) in asked.iter().zip(join_all(responses).await) {
         match response {
@@ -202,13 +204,13 @@ async fn run_round(cosign: &Cosign, started: Instant) -> io::Result<()> {
 /// # Errors
 /// Failures that are not the witness's: this node cannot read the ledger, or another node has submitted a newer
 /// checkpoint.
-async fn submit(
+async fn submit_checkpoint(
     node: &Node,
     witness: &Witness,
     mut old: u64,
     signed: &SignedCheckpoint,
 ) -> io::Result<std::result::Result<Signature, Failure>> {
-    let (object, size) = (ledger::object(), signed.checkpoint.size);
+    let (object, size) = (ledger::object_ref(), signed.checkpoint.size);
     // The second attempt uses the size that the witness returned.
     for _ in 0..2 {
         // The checkpoint is the leader's, which may be ahead of this node.
@@ -295,14 +297,14 @@ impl Cosign {
         &self,
         size: u64,
     ) -> Result<(SignedCheckpoint, Vec<SignedCheckpoint>)> {
-        let signed = self.checkpoint(&ledger::object(), ledger::NUMBER, size).await?;
+        let signed = self.checkpoint(&ledger::object_ref(), ledger::NUMBER, size).await?;
         let mut progress = self.node().progress();
         let is_awaited = |witness: &Witness, notes: &BTreeMap<String, WitnessedNote>| {
             witness.status().backoff.is_none()
                 && notes.get(&witness.key.name).is_none_or(|last| last.size < size)
         };
         let cosigned = async {
-            while let Ok(notes) = self.notes()
+            while let Ok(notes) = self.load_witnessed_notes()
                 && self.inner.witnesses.iter().any(|witness| is_awaited(witness, &notes))
                 && progress.changed().await.is_ok()
             {}
@@ -317,7 +319,7 @@ impl Cosign {
     /// cosignatures.
     fn witnessed_checkpoints(&self) -> Result<Vec<SignedCheckpoint>> {
         let mut all = Vec::<SignedCheckpoint>::new();
-        for WitnessedNote { note, .. } in self.notes()?.values() {
+        for WitnessedNote { note, .. } in self.load_witnessed_notes()?.values() {
             let note = SignedCheckpoint::parse(note);
             let note = note.ok_or_else(|| Error::internal("a witness's note is malformed"))?;
             match all.iter_mut().find(|known| known.checkpoint == note.checkpoint) {
@@ -329,10 +331,10 @@ impl Cosign {
         Ok(all)
     }
 
-    fn notes(&self) -> Result<BTreeMap<String, WitnessedNote>> {
+    fn load_witnessed_notes(&self) -> Result<BTreeMap<String, WitnessedNote>> {
         let node = self.node();
         let Some(incarnation) = node.identity().incarnation() else { return Ok(BTreeMap::new()) };
-        witnesses::notes(node.state(), incarnation.into()).map_err(Error::unreadable)
+        witnesses::load_checkpoints(node.state(), incarnation.into()).map_err(Error::read_failed)
     }
 }
 

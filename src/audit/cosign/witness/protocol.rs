@@ -47,7 +47,7 @@ pub enum Failure {
 
 impl Failure {
     /// Returns the value of the metric label `outcome`.
-    pub(super) fn outcome(&self) -> &'static str {
+    pub(super) fn metric_label(&self) -> &'static str {
         match self {
             Self::Unavailable(_) => "silent",
             Self::Rejected(_) => "refused",
@@ -61,7 +61,7 @@ impl Failure {
 pub(super) enum WitnessResponse {
     /// The witness's verified cosignature.
     Cosigned(Signature),
-    /// The size that the witness has cosigned last, which is not the request's `old`.
+    /// The witness last cosigned a tree of this size, which differs from the old size given in the request.
     HasSize(u64),
 }
 
@@ -109,9 +109,10 @@ mod tests {
         let checkpoint = Checkpoint { origin: "c/1".to_owned(), size: 7, root: [1; 32] };
         let signed = SignedCheckpoint { checkpoint, signatures: Vec::new() };
         let (text, secret) = (signed.checkpoint.text(), SecretKey::new(&[1; 32]));
-        let key = secret.verifier("w".to_owned(), KeyKind::Cosigner);
+        let key = secret.verifier_key("w".to_owned(), KeyKind::Cosigner);
         let read = |status, body: &str| {
-            parse_response(&key, (5, &signed), (status, body)).map_err(|failure| failure.outcome())
+            parse_response(&key, (5, &signed), (status, body))
+                .map_err(|failure| failure.metric_label())
         };
         let lines = |signatures: &[&Signature]| {
             let signatures = signatures.iter().map(|&signature| signature.clone()).collect();

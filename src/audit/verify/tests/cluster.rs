@@ -73,13 +73,13 @@ impl Cluster {
 
     pub fn policy(&self, needs_witness: bool) -> String {
         let nodes =
-            (1..=3).map(|id| self.key(id).verifier(format!("c/node{id}"), KeyKind::Cosigner));
-        let policy = TrustPolicy::majority(
-            self.key(0).verifier(self.origin(0), KeyKind::Log),
+            (1..=3).map(|id| self.key(id).verifier_key(format!("c/node{id}"), KeyKind::Cosigner));
+        let policy = TrustPolicy::requiring_majority(
+            self.key(0).verifier_key(self.origin(0), KeyKind::Log),
             nodes.collect(),
         );
         let witness =
-            SecretKey::new(&[0; 32]).verifier(WITNESS.to_owned(), KeyKind::Cosigner).to_text();
+            SecretKey::new(&[0; 32]).verifier_key(WITNESS.to_owned(), KeyKind::Cosigner).to_text();
         let demand = format!("witness w {witness}\ngroup both all majority w\nquorum both");
         policy
             .to_text()

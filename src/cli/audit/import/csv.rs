@@ -5,7 +5,7 @@ use std::io::{self, BufRead};
 use csv::{ReaderBuilder, StringRecord, Terminator};
 use serde_json::value::RawValue;
 
-use tallykeep_primitives::altered::{Source, latin1};
+use tallykeep_primitives::altered::{Source, decode_latin1};
 use tallykeep_primitives::spreadsheet;
 
 use super::rows::{CsvEscape, Entry, Row, RowCallback, invalid_data, parse_timestamp_ms};
@@ -14,14 +14,14 @@ use super::rows::{CsvEscape, Entry, Row, RowCallback, invalid_data, parse_timest
 const COLUMNS: [&str; 8] =
     ["id", "timestamp", "type", "action", "userId", "ip", "details", "other"];
 
-/// Calls `each` for every row. A row's number is the line on which it starts.
+/// Calls `on_row` for every row of a CSV export. A row's number is the line on which the row starts.
 ///
 /// # Errors
 /// If the header does not match [`COLUMNS`], or the text is not CSV.
-pub(super) fn read(
+pub(super) fn read_rows(
     mut input: impl BufRead,
     escape: CsvEscape,
-    each: RowCallback<'_>,
+    on_row: RowCallback<'_>,
 ) -> io::Result<()> {
     // Spreadsheets write semicolons where a comma is the decimal separator.
     let delimiter = if input.fill_buf()?.starts_with(b"id;") { b';' } else { b',' };
@@ -45,8 +45,8 @@ pub(super) fn read(
         let number = record.position().map_or(0, csv::Position::line);
         // Text that is not UTF-8 is Latin-1, as spreadsheets write it.
         let cells = StringRecord::from_byte_record(record.clone())
-            .unwrap_or_else(|_| record.iter().map(latin1).collect());
-        each(Row { number, entry: parse_entry(&cells, columns, escape) })?;
+            .unwrap_or_else(|_| record.iter().map(decode_latin1).collect());
+        on_row(Row { number, entry: parse_entry(&cells, columns, escape) })?;
     }
     Ok(())
 }

@@ -10,12 +10,12 @@ use serde_json::value::RawValue;
 
 use super::rows::{Entry, Row, RowCallback, invalid_data};
 
-/// Calls `each` for every entry. Entries are numbered from 1.
+/// Calls the callback `each` for every entry of a JSON export. Entries are numbered from 1.
 ///
 /// # Errors
 /// If the export is incomplete: it is not valid JSON, has no `entries` field, or the number of entries differs from
 /// `count`.
-pub(super) fn read(input: impl Read, each: RowCallback<'_>) -> io::Result<()> {
+pub(super) fn read_rows(input: impl Read, each: RowCallback<'_>) -> io::Result<()> {
     let mut failed = None;
     let mut deserializer = serde_json::Deserializer::from_reader(input);
     let export = ExportVisitor { each, failed: &mut failed };
@@ -27,7 +27,8 @@ pub(super) fn read(input: impl Read, each: RowCallback<'_>) -> io::Result<()> {
     }
 }
 
-/// A visitor for the outer object of an export. `failed` receives the error of `each`, which serde cannot propagate.
+/// A serde visitor for the outer object of a JSON export. `failed` stores any I/O error of the row callback, because
+/// serde cannot propagate that error.
 struct ExportVisitor<'a, 'b> {
     each: RowCallback<'a>,
     failed: &'b mut Option<io::Error>,

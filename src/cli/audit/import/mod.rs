@@ -55,10 +55,10 @@ pub struct Args {
     pub skip_expired: bool,
     /// Also import entries that are older than the retention.
     ///
-    /// Days with such entries are kept for one more retention from now on.
+    /// Days with such entries are kept for one full retention period from now.
     #[arg(long)]
     pub keep_expired: bool,
-    /// Print what the import would print, and import nothing.
+    /// Show the result that the import would have, without importing anything.
     #[arg(long)]
     pub dry_run: bool,
     /// Print the summary as JSON.
@@ -84,8 +84,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 /// Imports the files and returns the summary. Progress and errors of individual rows go to stderr.
 ///
 /// # Errors
-/// If a file cannot be read or is incomplete, in which case nothing was loaded. If no node responds in time, in which
-/// case the entries up to some timestamp were loaded.
+/// If a file cannot be read or is incomplete; nothing has been imported then. If no node responds in time; only the
+/// oldest entries may have been imported then.
 pub async fn import(args: Args) -> Result<Summary, Error> {
     let start = Instant::now();
     let client = args.endpoints.client(IMPORT_TIMEOUT)?;
@@ -139,22 +139,22 @@ async fn send_all(sender: &mut Sender<'_>, mut batches: Batches) -> Result<(), E
     Ok(())
 }
 
-/// Reads a file on a separate thread. Returns a channel of its rows in file order, and a task that yields the file's
-/// format and the sorter with the entries added.
+/// Reads an export file on a separate thread, and adds its entries to `sorter`. Returns a channel of the rows in file
+/// order, and a task that yields the file's format and the sorter.
 fn spawn_reader(
     input: impl Read + Send + 'static,
-    file: usize,
+    file_index: usize,
     mut sorter: Sorter,
     args: &Args,
 ) -> (Batches, JoinHandle<io::Result<(Format, Sorter)>>) {
     let (format, escape) = (args.format, args.csv_escape);
     let (mut batcher, batches) = Batcher::new();
     let reading = spawn_blocking(move || {
-        let format = rows::read(input, format, escape, &mut |row| {
+        let format = rows::read_rows(input, format, escape, &mut |row| {
             if let Ok(entry) = &row.entry {
-                sorter.push(SortEntry::new(file, row.number, entry.clone()))?;
+                sorter.push(SortEntry::new(file_index, row.number, entry.clone()))?;
             }
-            batcher.push(file, row)
+            batcher.push(file_index, row)
         })?;
         batcher.flush()?;
         Ok((format, sorter))
@@ -188,13 +188,13 @@ impl Batcher {
         (Self { rows: Vec::new(), bytes: 0, sender: to }, batches)
     }
 
-    fn push(&mut self, file: usize, row: Row) -> io::Result<()> {
+    fn push(&mut self, file_index: usize, row: Row) -> io::Result<()> {
         let bytes = row.entry.as_ref().map_or(0, |entry| entry.text.len() + 1);
         if self.rows.len() == BATCH_ITEMS_MAX || self.bytes + bytes > IMPORT_BATCH_BYTES {
             self.flush()?;
         }
         self.bytes += bytes;
-        self.rows.push((file, row));
+        self.rows.push((file_index, row));
         Ok(())
     }
 

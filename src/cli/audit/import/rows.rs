@@ -11,7 +11,8 @@ use tallykeep_primitives::altered::Source;
 use super::{csv, json};
 use crate::bounds::IMPORT_ROW_BYTES_MAX;
 
-/// Maximum number of bytes that are read for one row. A row may be escaped twice, and the parsers read ahead.
+/// Maximum number of bytes that are read for one row of an export. It exceeds the maximum size of an entry, because the
+/// row's text may be escaped twice and the parsers read ahead.
 const ROW_BUDGET_BYTES: usize = 4 * IMPORT_ROW_BYTES_MAX;
 
 /// The file format of an export.
@@ -62,13 +63,13 @@ impl Entry {
         }
         let source = Source::new(text);
         let wrong = |error| format!("expected an entry with an id and a timestamp: {error}");
-        let values = source.values(["id", "timestamp"]).map_err(wrong)?;
+        let values = source.field_values(["id", "timestamp"]).map_err(wrong)?;
         let [id, timestamp] = values.map(|value| value.unwrap_or("null"));
         let id = serde_json::from_str(id).map_err(wrong)?;
         if let Ok(time) = serde_json::from_str::<String>(timestamp) {
             // Other logging systems write RFC 3339 timestamps, as the CSV export does. The nodes expect a number.
             let at_ms = parse_timestamp_ms(&time)?;
-            let span = source.range(timestamp);
+            let span = source.range_of(timestamp);
             let (before, after) = (&text[..span.start], &text[span.end..]);
             let text = [before, at_ms.to_string().as_bytes(), after].concat();
             return Ok(Self { at_ms, id, text });
@@ -93,12 +94,13 @@ pub(super) fn parse_timestamp_ms(text: &str) -> Result<u64, String> {
 /// The callback for each row.
 pub(super) type RowCallback<'a> = &'a mut dyn FnMut(Row) -> io::Result<()>;
 
-/// Calls `each` for every row. Returns the format, which is detected if `format` is `None`.
+/// Calls the callback `each` for every row of an export. Returns the export's format, which is detected if `format` is
+/// `None`.
 ///
 /// # Errors
 /// If the file cannot be read, is incomplete, or has a row that is too long; or the error of
 /// `each`.
-pub(super) fn read(
+pub(super) fn read_rows(
     input: impl Read,
     format: Option<Format>,
     escape: CsvEscape,
@@ -118,8 +120,8 @@ pub(super) fn read(
         each(row)
     };
     match format {
-        Format::Json => json::read(input, each)?,
-        Format::Csv => csv::read(input, escape, each)?,
+        Format::Json => json::read_rows(input, each)?,
+        Format::Csv => csv::read_rows(input, escape, each)?,
         Format::Ndjson => read_ndjson(input, each)?,
     }
     Ok(format)
@@ -136,7 +138,7 @@ fn detect_format(beginning: &[u8]) -> Format {
     }
 }
 
-/// Reads one entry per line. Blank lines are counted, but are not rows.
+/// Reads one entry per line. Blank lines are skipped, but count towards the line numbers.
 fn read_ndjson(mut input: impl BufRead, each: RowCallback<'_>) -> io::Result<()> {
     let mut line = Vec::new();
     for number in 1.. {
@@ -152,7 +154,7 @@ fn read_ndjson(mut input: impl BufRead, each: RowCallback<'_>) -> io::Result<()>
     Ok(())
 }
 
-/// A reader that returns an error if a row does not end.
+/// A reader that returns an error if a single row exceeds its byte budget.
 struct BoundedReader<'a, R> {
     input: R,
     /// Number of bytes that may be read before the next row must be complete.
@@ -188,7 +190,7 @@ pub(super) mod tests {
             rows.push(row);
             Ok(())
         };
-        let format = read(text.as_bytes(), None, CsvEscape::ApostropheV1, &mut each);
+        let format = read_rows(text.as_bytes(), None, CsvEscape::ApostropheV1, &mut each);
         format.map(|format| (format, rows)).map_err(|error| error.to_string())
     }
 

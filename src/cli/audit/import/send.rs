@@ -23,7 +23,8 @@ pub(super) struct ImportCounts {
     pub(super) bad: u64,
     /// Number of entries that were added to the log.
     pub(super) imported: u64,
-    /// Number of entries that were already in the log. This run may have added them, if a response was lost.
+    /// Number of entries that were already in the log. This includes entries that this import sent twice because a
+    /// response was lost.
     pub(super) present: u64,
     /// Number of entries that were skipped because they are past the retention period.
     pub(super) expired: u64,
@@ -53,13 +54,13 @@ struct EntryResult {
     detail: String,
 }
 
-/// The cursor in the response to an import request.
+/// The part of an import response that contains the cursor for the next request of a dry run.
 #[derive(Deserialize)]
 struct Continuation {
     cursor: Option<String>,
 }
 
-/// The two passes over the rows.
+/// The two passes that an import makes over the rows: validation, then loading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pass {
     /// Finds the invalid rows, in the order of the files. Changes nothing.
@@ -122,7 +123,7 @@ impl<'a> Sender<'a> {
                 .repeatable();
             let response = self.client.call(&request).await.map_err(|error| {
                 let advice = if is_dry_run { "" } else { ", so run it again to continue" };
-                Error::from_request(
+                Error::from_client_error(
                     &error,
                     &format!("no node accepted the entries in time{advice}"),
                 )
@@ -171,8 +172,8 @@ impl<'a> Sender<'a> {
         }
     }
 
-    fn print_error(&self, count: u64, (file, number): (usize, u64), reason: &str) {
-        if count <= PRINTED_ERRORS_MAX {
+    fn print_error(&self, error_count: u64, (file, number): (usize, u64), reason: &str) {
+        if error_count <= PRINTED_ERRORS_MAX {
             let file = match &self.args.files[..] {
                 [_] => String::new(),
                 files => format!("{}: ", files[file].display()),

@@ -29,8 +29,8 @@ impl SortEntry {
         size_of::<Self>() + self.id.len() + self.text.len()
     }
 
-    /// Writes `file ‖ number ‖ ms ‖ length of id ‖ length of text ‖ id ‖ text`. The numbers have 8 bytes,
-    /// in little-endian order.
+    /// Serializes the entry for a temporary file. The file index, row number, timestamp, id length and text length come
+    /// first, each as a little-endian `u64`, followed by the id and the text.
     fn write(&self, writer: &mut impl Write) -> io::Result<()> {
         let Self { at_ms, id, file, number, text } = self;
         for number in [*file as u64, *number, *at_ms, id.len() as u64, text.len() as u64] {
@@ -86,11 +86,11 @@ impl Sorter {
         }
         self.bytes = 0;
         self.memory.sort_unstable();
-        let run = write_run(self.memory.drain(..).map(Ok))?;
+        let run = write_sorted_run(self.memory.drain(..).map(Ok))?;
         self.runs.push(run);
         if self.runs.len() >= IMPORT_RUNS_MAX {
             let runs = std::mem::take(&mut self.runs);
-            self.runs.push(write_run(SortedEntries::new(Vec::new(), runs)?)?);
+            self.runs.push(write_sorted_run(SortedEntries::new(Vec::new(), runs)?)?);
         }
         Ok(())
     }
@@ -106,7 +106,7 @@ impl Sorter {
 }
 
 /// Writes entries to an unnamed temporary file, which is deleted when it is closed.
-fn write_run(entries: impl Iterator<Item = io::Result<SortEntry>>) -> io::Result<File> {
+fn write_sorted_run(entries: impl Iterator<Item = io::Result<SortEntry>>) -> io::Result<File> {
     let mut run = BufWriter::new(tempfile::tempfile()?);
     for entry in entries {
         entry?.write(&mut run)?;
@@ -118,7 +118,7 @@ fn write_run(entries: impl Iterator<Item = io::Result<SortEntry>>) -> io::Result
 
 /// An iterator that merges sorted runs, and yields entries in ascending order.
 pub(super) struct SortedEntries {
-    /// The next entry of each source.
+    /// A min-heap of the next entry of each sorted run, with the run's index.
     next: BinaryHeap<Reverse<(SortEntry, usize)>>,
     sources: Vec<Source>,
 }

@@ -21,13 +21,14 @@ pub struct Summary {
     pub read: u64,
     /// Number of entries that were added to the log.
     pub imported: u64,
-    /// Number of entries that were already in the log. This run may have added them, if a response was lost.
+    /// Number of entries that were already in the log. This includes entries that this import sent twice because a
+    /// response was lost.
     pub already_there: u64,
     /// Number of invalid rows.
     pub bad: u64,
     /// Number of entries that were skipped because they are past the retention period.
     pub expired: u64,
-    /// Number of entries that the log of their day rejected.
+    /// Number of entries that were rejected by the shard for their day.
     pub refused: u64,
     /// Number of entries that exceeded a storage quota. Later entries were not sent.
     pub full: u64,
@@ -36,7 +37,7 @@ pub struct Summary {
     /// Whether every row is in the log, or was skipped because of `--skip-bad` or `--skip-expired`.
     /// In a dry run: whether it would be.
     pub is_whole: bool,
-    /// Advice for the operator if `is_whole` is false.
+    /// Advice for the operator on rows that were not imported. Empty if the import is complete.
     pub advice: Vec<&'static str>,
 }
 

@@ -13,7 +13,7 @@ use tallykeep_primitives::error::Code;
 use super::Args;
 use super::lines::{Batches, Line};
 use crate::bounds::PRINTED_ERRORS_MAX;
-use crate::terminal::{open_input, plain, progress_bar, to_json};
+use crate::terminal::{open_input, progress_bar, sanitize, to_json};
 use crate::{Error, exit, terminal};
 
 /// The result of one line: the id of its entry, or an error.
@@ -38,7 +38,7 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
     let bar = input_progress_bar(bytes);
     let mut batches = Batches::spawn(bar.wrap_read(input), args.idempotency_key.is_some());
     let (mut logged, mut rejected, mut last) = (0, 0, 0);
-    while let Some(lines) = batches.next().await.map_err(unread)? {
+    while let Some(lines) = batches.next_batch().await.map_err(unread)? {
         let sent = send_batch(&client, args, &lines).await;
         let outcomes = sent.map_err(|error| batch_error(&error, args, last, &lines))?;
         last = lines.last().map_or(last, |line| line.number);
@@ -101,22 +101,22 @@ async fn send_batch(
     Ok(outcomes.collect())
 }
 
-/// Builds the error for a failed batch, with advice on how to resume. `last_done` is the last line number of the
+/// Builds the error for a failed batch, with advice on how to resume. `last_sent_line` is the last line number of the
 /// previous batch.
 fn batch_error(
     error: &tallykeep_client::Error,
     args: &Args,
-    last_done: u64,
+    last_sent_line: u64,
     lines: &[Line],
 ) -> Error {
     let numbers = |line: Option<&Line>| line.map_or(0, |line| line.number);
     let (from, to) = (numbers(lines.first()), numbers(lines.last()));
     let advice = match args.idempotency_key {
         Some(_) => "run the same command again to continue: nothing is logged twice".to_owned(),
-        None => format!("lines up to {last_done} are done, and none after {to} was sent"),
+        None => format!("lines up to {last_sent_line} are done, and none after {to} was sent"),
     };
     let text = |why: String| format!("lines {from} to {to}: {why}\n{advice}");
-    match Error::from_request(error, "no node responded in time") {
+    match Error::from_client_error(error, "no node responded in time") {
         Error::Cluster(why) => Error::Cluster(text(why)),
         Error::Rejected(why) => Error::Rejected(text(why)),
         other => other,
@@ -126,7 +126,7 @@ fn batch_error(
 fn print_line_error(bar: &ProgressBar, rejected: u64, outcome: &Outcome) {
     if rejected <= PRINTED_ERRORS_MAX {
         let why = outcome.detail.as_deref().unwrap_or_default();
-        bar.suspend(|| eprintln!("line {}: {}", outcome.line, plain(why)));
+        bar.suspend(|| eprintln!("line {}: {}", outcome.line, sanitize(why)));
     }
 }
 

@@ -14,7 +14,7 @@ use crate::bounds::{
     IMPORT_BATCH_BYTES, IMPORT_ROW_BYTES_MAX, LOG_BATCH_LINGER, LOG_LINE_BYTES_MAX,
 };
 
-/// A line that is not blank.
+/// A non-blank line of the input of `tallykeep log --batch`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Line {
     /// The line number, starting at 1.
@@ -50,16 +50,16 @@ impl Batches {
         Self { lines, overflow: None, linger: (!deterministic).then_some(LOG_BATCH_LINGER) }
     }
 
-    /// Returns the next batch: as many lines as fit into one request, or as arrive within `linger`. Returns `None` at
-    /// the end of the input.
-    pub(super) async fn next(&mut self) -> io::Result<Option<Vec<Line>>> {
+    /// Returns the next batch of lines. A batch ends when it fills a request, or when the wait for more lines
+    /// (`linger`) times out. Returns `None` at the end of the input.
+    pub(super) async fn next_batch(&mut self) -> io::Result<Option<Vec<Line>>> {
         let first = match self.overflow.take() {
             None => self.lines.recv().await.transpose()?,
             overflow => overflow,
         };
         let Some(first) = first else { return Ok(None) };
         let until = self.linger.map(|linger| Instant::now() + linger);
-        let mut bytes = request_bytes(&first);
+        let mut bytes = size_in_request(&first);
         let mut batch = vec![first];
         while batch.len() < BATCH_ITEMS_MAX {
             let next = self.lines.recv();
@@ -68,7 +68,7 @@ impl Batches {
                 None => next.await,
             };
             let Some(line) = next.transpose()? else { break };
-            bytes += request_bytes(&line);
+            bytes += size_in_request(&line);
             if bytes > IMPORT_BATCH_BYTES {
                 self.overflow = Some(line);
                 break;
@@ -80,7 +80,7 @@ impl Batches {
 }
 
 /// Returns the number of bytes that a line occupies in a request.
-fn request_bytes(line: &Line) -> usize {
+fn size_in_request(line: &Line) -> usize {
     line.json.as_ref().map_or(0, |json| json.len() + 1)
 }
 
@@ -134,7 +134,7 @@ mod tests {
     async fn batches(text: impl Into<Vec<u8>>) -> Vec<Vec<Line>> {
         let mut batches = Batches::spawn(io::Cursor::new(text.into()), true);
         let mut all = Vec::new();
-        while let Some(batch) = batches.next().await.unwrap() {
+        while let Some(batch) = batches.next_batch().await.unwrap() {
             all.push(batch);
         }
         all
@@ -189,10 +189,10 @@ mod tests {
         let mut batches = Batches::spawn(reader, false);
         for number in 1..=2 {
             io::Write::write_all(&mut writer, b"{}\n").unwrap();
-            let batch = batches.next().await.unwrap().unwrap();
+            let batch = batches.next_batch().await.unwrap().unwrap();
             assert_eq!(batch, [Line { number, json: Ok(b"{}".to_vec()) }]);
         }
         drop(writer);
-        assert_eq!(batches.next().await.unwrap(), None);
+        assert_eq!(batches.next_batch().await.unwrap(), None);
     }
 }

@@ -24,16 +24,17 @@ pub(super) struct Context {
     pub(super) now_ms: u64,
     /// Whether the requests included an API token.
     pub(super) has_token: bool,
-    /// Whether the user only waits until nodes are ready, which needs no token.
+    /// Whether the command runs with `--wait-ready`, which checks only readiness and needs no token.
     pub(super) is_waiting: bool,
 }
 
-/// Builds the status report, including all findings, from the probes of the nodes.
+/// Builds the status report, including all health findings, from the nodes' responses to the status requests.
 pub(super) fn diagnose(probes: &[Probe], context: Context) -> Report {
     let listed = probe::newest_view(probes).map_or(&[][..], |(_, view)| &view.nodes);
     let members: Vec<_> =
         listed.iter().map(|node| MemberState::from_probes(&node.member, probes)).collect();
-    let is_stranger = |probe: &&Probe| !members.iter().any(|known| probe.belongs_to(known.member));
+    let is_stranger =
+        |probe: &&Probe| !members.iter().any(|known| probe.is_for_member(known.member));
     let strangers: Vec<_> = probes.iter().filter(is_stranger).collect();
 
     let mut findings = Findings::default();
@@ -45,7 +46,7 @@ pub(super) fn diagnose(probes: &[Probe], context: Context) -> Report {
     for probe in &strangers {
         check_non_member(&mut findings, probe, is_complete, context);
     }
-    merge_reported(&mut findings, &members);
+    add_member_findings(&mut findings, &members);
     check_local_clock(&mut findings, probes, context.now_ms);
     // A member that has not responded may be the one that schedules backups.
     if is_complete && members.iter().filter_map(MemberState::cluster).all(|it| it.backups.is_none())
@@ -66,7 +67,7 @@ pub(super) fn diagnose(probes: &[Probe], context: Context) -> Report {
 /// The available information about one cluster member.
 struct MemberState<'a> {
     member: &'a Member,
-    /// The member's probe, or `None` if the member was not queried.
+    /// The member's responses to the status requests, or `None` if the member was not queried.
     probe: Option<&'a Probe>,
     /// The member's status, as reported by itself or else by a peer. `None` if the member is unreachable.
     status: Option<&'a Node>,
@@ -74,9 +75,9 @@ struct MemberState<'a> {
 
 impl<'a> MemberState<'a> {
     fn from_probes(member: &'a Member, probes: &'a [Probe]) -> Self {
-        let own = probes.iter().filter(|probe| probe.belongs_to(member));
+        let own = probes.iter().filter(|probe| probe.is_for_member(member));
         let probe = own.min_by_key(|probe| probe.cluster.is_err());
-        let views = probe.into_iter().chain(probes).filter_map(Probe::view);
+        let views = probe.into_iter().chain(probes).filter_map(Probe::cluster_view);
         let mut statuses = views.filter_map(|view| find_node(view, member.id));
         Self { member, probe, status: statuses.find(|node| node.role != Role::Unreachable) }
     }
@@ -95,7 +96,8 @@ impl<'a> MemberState<'a> {
 
     /// Returns true if the member can be part of a majority that stores clients' writes.
     fn is_healthy(&self) -> bool {
-        let has_reserve = self.status.and_then(|status| status.disk).is_some_and(Disk::has_reserve);
+        let has_reserve =
+            self.status.and_then(|status| status.disk).is_some_and(Disk::has_enough_space);
         let disk_hangs = self.status.is_some_and(|status| status.disk_hangs == Some(true));
         self.is_ready() && has_reserve && !disk_hangs
     }
@@ -132,10 +134,10 @@ fn find_node(view: &View, id: u64) -> Option<&Node> {
 fn non_member_row(probe: &Probe) -> Row {
     Row {
         endpoint: probe.endpoint.clone(),
-        id: probe.view().map(|view| view.id),
+        id: probe.cluster_view().map(|view| view.id),
         role: matches!(probe.cluster, Err(Failure::NoResponse(_))).then_some(Role::Unreachable),
-        term: probe.view().map(|view| view.term),
-        applied: probe.view().map(|view| view.state_hash.applied),
+        term: probe.cluster_view().map(|view| view.term),
+        applied: probe.cluster_view().map(|view| view.state_hash.applied),
         disk: None,
         ready: match probe.ready {
             Ok(()) => Some(true),
@@ -176,8 +178,8 @@ impl Findings {
         }
     }
 
-    /// Adds a finding of a kind that nodes also report, with that kind's standard severity and advice.
-    fn add_kind(&mut self, kind: FindingKind, subject: Subject<'_>, message: String) {
+    /// Adds a health finding of a predefined `kind`, with the severity and advice that nodes use for that kind.
+    fn add_predefined(&mut self, kind: FindingKind, subject: Subject<'_>, message: String) {
         self.add_reported(subject, &kind.to_finding(None, message));
     }
 
@@ -188,7 +190,7 @@ impl Findings {
 }
 
 /// Adds the findings that the members have reported.
-fn merge_reported(findings: &mut Findings, members: &[MemberState<'_>]) {
+fn add_member_findings(findings: &mut Findings, members: &[MemberState<'_>]) {
     let views: Vec<_> = members.iter().filter_map(MemberState::cluster).collect();
     // `check_availability` reports these kinds more precisely: it uses /readyz, and distinguishes a down node from a
     // broken link.
@@ -262,9 +264,9 @@ fn check_availability(
         add_probe_failure(findings, severity, node, failure, context);
     }
     match state.probe.map(|probe| &probe.ready) {
-        Some(Err(Failure::Unavailable(why))) => add_not_ready(findings, node, why),
+        Some(Err(Failure::Unavailable(why))) => report_not_ready(findings, node, why),
         _ if state.status.is_some() && !state.is_ready() => {
-            add_not_ready(findings, node, "its /readyz gives the reason");
+            report_not_ready(findings, node, "its /readyz gives the reason");
         }
         _ => {}
     }
@@ -275,14 +277,14 @@ fn check_availability(
             let way = if is_one_way { ", though the other direction works" } else { "" };
             let message = format!("cannot reach node {id} at {peer}{way}");
             let caller = Subject::Node(caller.member.id);
-            findings.add_kind(FindingKind::PeerUnreachable, caller, message);
+            findings.add_predefined(FindingKind::PeerUnreachable, caller, message);
         }
     }
 }
 
-/// Adds findings for an endpoint that belongs to no known member. `is_complete` is true if all members have responded
-/// at other endpoints.
-fn check_non_member(findings: &mut Findings, probe: &Probe, is_complete: bool, context: Context) {
+/// Adds health findings for an endpoint that belongs to no known member. `all_responded` is true if all members have
+/// responded at other endpoints.
+fn check_non_member(findings: &mut Findings, probe: &Probe, all_responded: bool, context: Context) {
     let endpoint = Subject::Endpoint(&probe.endpoint);
     match &probe.cluster {
         Ok(_) => {
@@ -290,7 +292,7 @@ fn check_non_member(findings: &mut Findings, probe: &Probe, is_complete: bool, c
                 (docs/operations/members.md)";
             findings.add(Warning, "membership", endpoint, message);
         }
-        Err(Failure::NoResponse(why)) if is_complete => {
+        Err(Failure::NoResponse(why)) if all_responded => {
             let message = format!(
                 "no response ({why}), but all members respond elsewhere: correct --endpoint or \
                  TALLYKEEP_ENDPOINT"
@@ -300,14 +302,14 @@ fn check_non_member(findings: &mut Findings, probe: &Probe, is_complete: bool, c
         Err(failure) => {
             add_probe_failure(findings, Problem, endpoint, failure, context);
             if let Err(Failure::Unavailable(why)) = &probe.ready {
-                add_not_ready(findings, endpoint, why);
+                report_not_ready(findings, endpoint, why);
             }
         }
     }
 }
 
-fn add_not_ready(findings: &mut Findings, subject: Subject<'_>, reason: &str) {
-    findings.add_kind(FindingKind::NotReady, subject, format!("not ready ({reason})"));
+fn report_not_ready(findings: &mut Findings, subject: Subject<'_>, reason: &str) {
+    findings.add_predefined(FindingKind::NotReady, subject, format!("not ready ({reason})"));
 }
 
 /// Adds a finding that explains why a node's view of the cluster could not be fetched.
@@ -319,7 +321,7 @@ fn add_probe_failure(
     context: Context,
 ) {
     let message: &str = match failure {
-        Failure::Unavailable(why) => return add_not_ready(findings, subject, why),
+        Failure::Unavailable(why) => return report_not_ready(findings, subject, why),
         Failure::NoResponse(why) if matches!(subject, Subject::Node(_)) => &format!(
             "other nodes reach it, but this command does not ({why}): check the firewall, or give another \
              address with --endpoint"
@@ -386,7 +388,8 @@ fn check_local_clock(findings: &mut Findings, probes: &[Probe], now_ms: u64) {
     }
 }
 
-/// Adds a finding if the members run different releases. Nodes do not exchange this information themselves.
+/// Adds a health finding if the members run different releases. The nodes cannot report this, because they do not
+/// exchange release numbers.
 fn check_versions(findings: &mut Findings, members: &[MemberState<'_>]) {
     let mut ids = BTreeMap::<&str, Vec<u64>>::new();
     for cluster in members.iter().filter_map(MemberState::cluster) {
@@ -396,6 +399,6 @@ fn check_versions(findings: &mut Findings, members: &[MemberState<'_>]) {
         ids.iter().map(|(it, ids)| format!("{it} on {}", format_nodes(ids))).collect();
     if each.len() > 1 {
         let message = format!("the nodes run different versions ({})", each.join("; "));
-        findings.add_kind(FindingKind::UpgradeUnfinished, Subject::Cluster, message);
+        findings.add_predefined(FindingKind::UpgradeUnfinished, Subject::Cluster, message);
     }
 }

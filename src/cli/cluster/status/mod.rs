@@ -17,7 +17,7 @@ use tallykeep_api_types::{FindingKind, Severity};
 use tallykeep_client::Client;
 
 use crate::bounds::{CLIENT_RETRY_INTERVAL, STATUS_TIMEOUT};
-use crate::terminal::{plain, print_summary};
+use crate::terminal::{print_summary, sanitize};
 use crate::{Endpoints, Error, exit, time};
 use diagnose::{Context, diagnose};
 use probe::{Failure, Probe};
@@ -51,7 +51,7 @@ pub async fn run(mut args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(STATUS_TIMEOUT)?;
     let deadline = Instant::now() + Duration::from_secs(args.wait_ready.unwrap_or(0));
     let mut probes = loop {
-        let probes = probe::query_all(&client).await;
+        let probes = probe::probe_all_nodes(&client).await;
         if probes.iter().all(Probe::is_ready) || Instant::now() >= deadline {
             break probes;
         }
@@ -68,8 +68,9 @@ pub async fn run(mut args: Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::from(exit_code(&probes, &report, is_waiting)))
 }
 
-/// Returns the exit code. It is 0 if the report contains no problem or, with `is_waiting`, if all nodes are ready.
-/// Otherwise it is 3 if no node responds, 4 if no node accepts the request, and 1 in all other cases.
+/// Returns the exit code of `tallykeep status`. It is 0 if the report contains no problem or, with `--wait-ready`
+/// (`is_waiting`), if all nodes are ready. Otherwise it is 3 if no node responds, 4 if no node accepts the request, and
+/// 1 in all other cases.
 fn exit_code(probes: &[Probe], report: &Report, is_waiting: bool) -> u8 {
     let is_good = match is_waiting {
         true => probes.iter().all(Probe::is_ready),
@@ -89,11 +90,12 @@ fn exit_code(probes: &[Probe], report: &Report, is_waiting: bool) -> u8 {
 
 /// Prints each node's warnings about settings to standard error.
 pub(crate) async fn print_settings_warnings(client: &Client) {
-    for cluster in probe::query_all(client).await.into_iter().filter_map(|probe| probe.cluster.ok())
+    for cluster in
+        probe::probe_all_nodes(client).await.into_iter().filter_map(|probe| probe.cluster.ok())
     {
         for finding in &cluster.findings {
             if finding.kind == FindingKind::SettingsDiffer.code() {
-                eprintln!("warning: node {}: {}", cluster.view.id, plain(&finding.message));
+                eprintln!("warning: node {}: {}", cluster.view.id, sanitize(&finding.message));
             }
         }
     }

@@ -59,14 +59,15 @@ impl Probe {
         self.cluster.as_ref().err()
     }
 
-    pub(super) fn view(&self) -> Option<&View> {
+    pub(super) fn cluster_view(&self) -> Option<&View> {
         self.cluster.as_ref().ok().map(|cluster| &cluster.view)
     }
 
-    /// Returns true if `member` responded at this endpoint or, without a response, was expected there.
-    pub(super) fn belongs_to(&self, member: &Member) -> bool {
+    /// Returns true if this probe is of `member`: either that member responded, or no node responded and the endpoint
+    /// is the member's address.
+    pub(super) fn is_for_member(&self, member: &Member) -> bool {
         let address = self.endpoint.split_once("://").map(|(_, address)| address);
-        match self.view().map(|view| view.id).or(self.discovered) {
+        match self.cluster_view().map(|view| view.id).or(self.discovered) {
             Some(id) => id == member.id,
             None => address == Some(&member.http),
         }
@@ -106,11 +107,11 @@ impl Failure {
 }
 
 /// Probes all endpoints of `client` concurrently.
-pub(super) async fn query_all(client: &Client) -> Vec<Probe> {
-    join_all(client.nodes().map(|(endpoint, node)| query_node(endpoint, node))).await
+pub(super) async fn probe_all_nodes(client: &Client) -> Vec<Probe> {
+    join_all(client.nodes().map(|(endpoint, node)| probe_node(endpoint, node))).await
 }
 
-async fn query_node(endpoint: &str, node: Client) -> Probe {
+async fn probe_node(endpoint: &str, node: Client) -> Probe {
     async fn get<T: DeserializeOwned>(node: &Client, path: &[&str]) -> Result<T, Failure> {
         let response = node.call(&Request::get(path)).await;
         response.and_then(|response| response.json()).map_err(|error| Failure::from_error(&error))
@@ -124,9 +125,10 @@ async fn query_node(endpoint: &str, node: Client) -> Probe {
     Probe { endpoint, discovered: None, ready, cluster, clock }
 }
 
-/// Returns the probe with the newest member list, and its view. Prefers the leader's probe in a tie.
+/// Returns the probe with the newest member list, and the cluster status in that probe. Prefers the leader's probe in a
+/// tie.
 pub(super) fn newest_view(probes: &[Probe]) -> Option<(&Probe, &View)> {
-    let views = probes.iter().filter_map(|probe| Some((probe, probe.view()?)));
+    let views = probes.iter().filter_map(|probe| Some((probe, probe.cluster_view()?)));
     views.max_by_key(|(_, view)| {
         let leads = view.nodes.iter().any(|it| it.member.id == view.id && it.role == Role::Leader);
         (view.membership.term, view.membership.index, view.term, leads)
@@ -150,9 +152,9 @@ pub(super) async fn query_other_members(
         let failure = match Url::parse(&endpoint) {
             Ok(url) if exposes_token && !is_loopback(&url) => Failure::Withheld,
             Ok(url) => {
-                let client = endpoints.for_member(url).client(STATUS_TIMEOUT)?;
-                let probe = query_node(&endpoint, client).await;
-                match probe.view().filter(|view| view.id != member.id) {
+                let client = endpoints.with_url(url).client(STATUS_TIMEOUT)?;
+                let probe = probe_node(&endpoint, client).await;
+                match probe.cluster_view().filter(|view| view.id != member.id) {
                     Some(other) => Failure::NoResponse(format!("node {} responds there", other.id)),
                     None => return Ok(Probe { discovered: Some(member.id), ..probe }),
                 }
@@ -163,7 +165,7 @@ pub(super) async fn query_other_members(
         Ok(Probe { endpoint, discovered: Some(member.id), ready, cluster, clock: None })
     };
     let members = view.nodes.iter().map(|node| &node.member);
-    let others = members.filter(|member| !probes.iter().any(|probe| probe.belongs_to(member)));
+    let others = members.filter(|member| !probes.iter().any(|probe| probe.is_for_member(member)));
     join_all(others.map(ask)).await.into_iter().collect()
 }
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use tallykeep_api_types::{Disk, Role, Severity};
 
-use crate::terminal::{format_table, plain};
+use crate::terminal::{format_table, sanitize};
 
 /// The state of a cluster.
 #[derive(Debug, Serialize)]
@@ -40,7 +40,8 @@ pub(super) struct Finding {
     pub(super) severity: Severity,
     /// A machine-readable code, defined by the nodes or by this command. docs/operations/inspect.md lists all codes.
     pub(super) kind: String,
-    /// The affected nodes. Empty if the finding concerns the whole cluster, or `endpoints`.
+    /// The ids of the affected nodes. Empty if the finding concerns the whole cluster, or only endpoints whose nodes
+    /// are unknown.
     pub(super) nodes: Vec<u64>,
     /// The affected endpoints, if their nodes are unknown.
     pub(super) endpoints: Vec<String>,
@@ -51,7 +52,7 @@ pub(super) struct Finding {
 impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fn cell(value: Option<impl ToString>) -> String {
-            value.map_or("-".to_owned(), |value| plain(&value.to_string()).into_owned())
+            value.map_or("-".to_owned(), |value| sanitize(&value.to_string()).into_owned())
         }
         let heading = ["ENDPOINT", "NODE", "ROLE", "TERM", "APPLIED", "DISK", "READY"];
         let mut cells = vec![heading.map(String::from)];
@@ -68,7 +69,7 @@ impl Display for Report {
         }));
         writeln!(f, "{}", format_table(&cells))?;
         for finding in &self.findings {
-            writeln!(f, "{}", plain(&finding.to_string()))?;
+            writeln!(f, "{}", sanitize(&finding.to_string()))?;
         }
         writeln!(f, "{}", self.summary)
     }

@@ -12,7 +12,7 @@ use crate::base::error;
 /// The client-supplied part of an audit entry, in its stored form: JSON on one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// The index terms of `type`, `action`, `userId`, `ip` and `tenant`.
+    /// The values by which the entry is indexed: `type`, `action`, `userId`, `ip` and `tenant`.
     pub terms: Terms,
     /// The fields of the entry's JSON object after `id` and `timestamp`, without braces:
     /// `"type":…,"action":…[,"userId":…][,"ip":…],"details":{…}[,"tenant":…][,"clientTime":…][,"clientId":…]`, then the
@@ -22,7 +22,7 @@ pub struct LogEntry {
 
 impl LogEntry {
     /// Converts this entry into the command that appends it to `shard`.
-    pub(crate) fn for_shard(self, shard: ShardRef) -> NewEntry {
+    pub(crate) fn into_command(self, shard: ShardRef) -> NewEntry {
         NewEntry { shard, terms: self.terms, fields: self.members }
     }
 }
@@ -32,23 +32,23 @@ impl LogEntry {
 pub(crate) enum TenantRule<'a> {
     /// Any tenant, or none. An invalid `tenant` is stored like any other field.
     Any,
-    /// The tenant that the URL's mapping specifies. An invalid tenant is rejected.
+    /// The tenant is taken from the `tenant` rule in the request's query string. An invalid tenant is rejected.
     Mapped,
     /// Only this tenant. It is also the default for an entry without a tenant.
     Only(&'a str),
 }
 
 impl TenantRule<'_> {
-    /// Validates the entry's tenant, and returns the entry's index terms.
+    /// Validates the entry's tenant, and returns the values by which the entry is indexed.
     ///
     /// # Errors
     /// `invalid_field`, `tenant_not_allowed`.
-    pub(super) fn terms(self, entry: &Entry<'_>) -> Result<Terms> {
+    pub(super) fn index_terms(self, entry: &Entry<'_>) -> Result<Terms> {
         let tenant = match (self, &entry.tenant) {
             (Self::Any, Err(_)) => None,
             (_, Err(why)) => return Err(Error::invalid_field(format!("tenant: {why}"))),
             (Self::Only(own), Ok(tenant)) if tenant.as_deref() != Some(own) => {
-                return Err(error::other_tenant(own));
+                return Err(error::wrong_tenant_error(own));
             }
             (_, Ok(tenant)) => tenant.as_deref(),
         };
@@ -62,16 +62,16 @@ impl TenantRule<'_> {
 /// # Errors
 /// `malformed_json` if the body is not a JSON object; `invalid_field` if `type` or `action` is not a string, or is
 /// empty. Values that an attacker may control never cause an error: see [`tallykeep_primitives::altered`].
-pub fn entry(body: &[u8]) -> Result<LogEntry> {
+pub fn parse_log_body(body: &[u8]) -> Result<LogEntry> {
     parse_entry(body, TenantRule::Any)
 }
 
-/// Parses an entry like [`entry`], and validates its tenant against `tenants`.
+/// Parses an entry like [`parse_log_body`], and validates its tenant against `tenants`.
 pub(super) fn parse_entry(body: &[u8], tenants: TenantRule<'_>) -> Result<LogEntry> {
     let source = Source::new(body);
     let own = if let TenantRule::Only(own) = tenants { Some(own) } else { None };
     let entry = Entry::parse(&source, own).map_err(invalid_entry)?;
-    Ok(LogEntry { terms: tenants.terms(&entry)?, members: entry.members.into() })
+    Ok(LogEntry { terms: tenants.index_terms(&entry)?, members: entry.members.into() })
 }
 
 /// Converts the reason why an entry is invalid into an API error.
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     fn members(body: &[u8]) -> String {
-        String::from_utf8(entry(body).unwrap().members.to_vec()).unwrap()
+        String::from_utf8(parse_log_body(body).unwrap().members.to_vec()).unwrap()
     }
 
     /// Returns the stored form of an entry's fields other than `type`, `action` and `details`.
@@ -111,7 +111,7 @@ mod tests {
             members(body.as_bytes()),
             r#""type":"wix","action":"a\/b","userId":"","ip":"::1","details":{"n":9007199254740993,"t":"\n \u0007","f":1.0},"clientTime":17.50,"clientId":{"a":1},"z":[1,{"é":2}],"\u0061":null,"err":{"stack":"TypeError\n  at"}"#
         );
-        let terms = entry(body.as_bytes()).unwrap().terms;
+        let terms = parse_log_body(body.as_bytes()).unwrap().terms;
         assert_eq!(terms[..4], ["wix", "a/b", "", "::1"].map(|text| Some(term_hash(text))));
     }
 
@@ -131,7 +131,7 @@ mod tests {
             r#"{"type":"t","action":"a","userId":null,"ip":null,"details":null}"#,
         ] {
             assert_eq!(members(body.as_bytes()), expected);
-            let terms = entry(body.as_bytes()).unwrap().terms;
+            let terms = parse_log_body(body.as_bytes()).unwrap().terms;
             assert_eq!(terms, [Some(term_hash("t")), Some(term_hash("a")), None, None, None]);
         }
     }
@@ -157,11 +157,14 @@ mod tests {
             ),
         ];
         for (body, code, part) in cases {
-            let error = entry(body.as_bytes()).unwrap_err();
+            let error = parse_log_body(body.as_bytes()).unwrap_err();
             assert_eq!(error.code.as_str(), code, "{body}: {error}");
             assert!(error.message.contains(part), "{body}: {error}");
         }
-        assert_eq!(entry(b"{\"type\":\xff\"t\"}").unwrap_err().code.as_str(), "malformed_json");
+        assert_eq!(
+            parse_log_body(b"{\"type\":\xff\"t\"}").unwrap_err().code.as_str(),
+            "malformed_json"
+        );
     }
 
     /// Each rule of docs/reference/api.md once.
@@ -236,7 +239,7 @@ mod tests {
         for name in ["type", "action", "userId", "ip"] {
             let mut sent = serde_json::json!({"type": "t", "action": "a"});
             sent[name] = long.clone().into();
-            let entry = entry(sent.to_string().as_bytes()).unwrap();
+            let entry = parse_log_body(sent.to_string().as_bytes()).unwrap();
             let members: serde_json::Value =
                 serde_json::from_slice(&[b"{", &entry.members[..], b"}"].concat()).unwrap();
             let kept = format!("{short}...sha256:{sha256}");
@@ -367,7 +370,7 @@ mod tests {
                 &br#"{"type":"t","action":"a","userId":"#[..], &user_id, br#","ip":"#, &ip,
                 br#","details":"#, &details, br#","more":"#, &more, b"}",
             ].concat();
-            let LogEntry { terms, members } = entry(&sent).unwrap();
+            let LogEntry { terms, members } = parse_log_body(&sent).unwrap();
             prop_assert!(members.len() <= 9 * sent.len() / 4 + ALTERED_BYTES_MAX + 64);
             let object = [b"{", &members[..], b"}"].concat();
             let texts: Texts = serde_json::from_slice(&object).unwrap();
@@ -383,20 +386,20 @@ mod tests {
                 let stored = serde_json::to_vec(&kept).unwrap();
                 let value = if matches!(value[0], b'"' | b'-' | b'0'..=b'9') { value } else { &stored };
                 let query = [b"{\"", name.as_bytes(), b"\":", value, b"}"].concat();
-                let filter = super::super::query(&query).unwrap().filter;
+                let filter = super::super::parse_query_body(&query).unwrap().filter;
                 let searched = filter.texts.into_values().flatten().next();
                 prop_assert_eq!(searched, Some(kept));
             }
 
             let exported = [&br#"{"id":"a","timestamp":1,"#[..], &members, b"}"].concat();
-            prop_assert_eq!(&super::super::imported(&exported).unwrap().body[..], &exported);
+            prop_assert_eq!(&super::super::parse_import(&exported).unwrap().body[..], &exported);
         }
 
         /// If `altered` lists nothing, only white space was changed.
         #[test]
         fn what_is_changed_is_listed([spaced, tight] in json()) {
             let sent = [&br#"{"type":"t","action":"a","more":"#[..], &spaced, b"}"].concat();
-            let kept = entry(&sent).unwrap().members;
+            let kept = parse_log_body(&sent).unwrap().members;
             let head = &br#""type":"t","action":"a","details":{},"more":"#[..];
             let is_same = kept[..] == [head, &tight].concat();
             let is_listed = kept.ends_with(b"}]") && !kept.ends_with(&tight);

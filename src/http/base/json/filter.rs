@@ -12,12 +12,13 @@ use tallykeep_primitives::bounds::{FILTER_PATHS_MAX, FILTER_VALUES_MAX, NAME_BYT
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::{DetailsPath, Filter, Scalar};
 
-/// Converts and validates the filters that were parsed from `source`. Strings are altered like those of a logged entry,
-/// so that they match the stored form.
+/// Converts and validates the filters that were parsed from `source`. Strings are escaped and truncated like those of a
+/// logged entry, so that they match the stored form.
 ///
 /// # Errors
-/// Any error of [`details`] or [`Filter::validate`]; `invalid_field` for a value of the wrong type, or an empty array.
-pub(crate) fn filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Filter> {
+/// Any error of [`parse_details_filter`] or [`Filter::validate`]; `invalid_field` for a value of the wrong type, or an
+/// empty array.
+pub(crate) fn build_filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Filter> {
     let mut filter = Filter {
         start_ms: raw.start_time.map(TimeMs::get),
         end_ms: raw.end_time.map(TimeMs::get),
@@ -39,29 +40,29 @@ pub(crate) fn filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Filter> 
         filter.texts.insert(field, texts);
     }
     if let Some(json) = raw.details {
-        filter.details = details(source.original_bytes(json.get()))?;
+        filter.details = parse_details_filter(source.original_bytes(json.get()))?;
     }
     filter.validate()?;
     Ok(filter)
 }
 
-/// Returns the string that an entry stores in `field` if it was logged with the value `json`. Returns `None` if filters
-/// do not accept the value.
+/// Converts the filter value `json` into the string that an entry would store in `field`. Returns `None` if the value
+/// is not valid in a filter.
 fn stored_text(source: &Source<'_>, field: Field, json: &str) -> Option<String> {
     match (field, json.as_bytes().first()?) {
-        (Field::Tenant, _) => altered::tenant(source.original_bytes(json)).ok()?,
+        (Field::Tenant, _) => altered::parse_tenant(source.original_bytes(json)).ok()?,
         (_, b'"') | (Field::UserId | Field::Ip, b'-' | b'0'..=b'9') => {
-            Some(Name::from_json(source, source.range(json)).text.into_owned())
+            Some(Name::from_json(source, source.range_of(json)).text.into_owned())
         }
         _ => None,
     }
 }
 
-/// Parses the filter `details`.
+/// Parses the `details` field of a query's filter, which maps paths in an entry's `details` to the accepted values.
 ///
 /// # Errors
 /// `invalid_field` unless it is an object of paths and their values; `duplicate_key`; `lone_surrogate` in a path.
-pub(crate) fn details(json: &[u8]) -> Result<BTreeMap<DetailsPath, BTreeSet<Scalar>>> {
+pub(crate) fn parse_details_filter(json: &[u8]) -> Result<BTreeMap<DetailsPath, BTreeSet<Scalar>>> {
     let invalid = || {
         let expected = format!("an object with 1 to {FILTER_PATHS_MAX} paths, in UTF-8");
         Error::invalid_field(format!("details: expected {expected}"))

@@ -14,7 +14,7 @@ use super::entry::{TenantRule, invalid_entry};
 pub struct ParsedImport {
     /// The entry's `timestamp`, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// The index terms of `type`, `action`, `userId`, `ip` and `tenant`.
+    /// The values by which the entry is indexed: `type`, `action`, `userId`, `ip` and `tenant`.
     pub terms: Terms,
     /// The entry's JSON: `{"id":…,"timestamp":…,`, the other fields in their original order and, if anything was ever
     /// altered, `"altered":[…]`.
@@ -24,9 +24,9 @@ pub struct ParsedImport {
 /// Parses an entry that includes its `id` and `timestamp`. An entry that tallykeep exported is left unchanged.
 ///
 /// # Errors
-/// Any error of [`super::entry()`]; also `invalid_field` if `id` does not consist of 1 to [`ENTRY_ID_BYTES_MAX`]
+/// Any error of [`super::parse_log_body`]; also `invalid_field` if `id` does not consist of 1 to [`ENTRY_ID_BYTES_MAX`]
 /// letters, digits, `-` and `_`, or `timestamp` is not a JSON integer from 0 to [`TIME_MS_MAX`].
-pub fn imported(body: &[u8]) -> Result<ParsedImport> {
+pub fn parse_import(body: &[u8]) -> Result<ParsedImport> {
     let source = Source::new(body);
     let (entry, [id, time]) = Entry::parse_imported(&source).map_err(invalid_entry)?;
     let id = id.and_then(self::parse_id).ok_or_else(|| {
@@ -41,7 +41,7 @@ pub fn imported(body: &[u8]) -> Result<ParsedImport> {
     })?;
     let head = format!(r#"{{"id":"{id}","timestamp":{at_ms},"#);
     let body = [head.as_bytes(), &entry.members, b"}"].concat();
-    Ok(ParsedImport { at_ms, terms: TenantRule::Any.terms(&entry)?, body: body.into() })
+    Ok(ParsedImport { at_ms, terms: TenantRule::Any.index_terms(&entry)?, body: body.into() })
 }
 
 fn parse_id(value: &str) -> Option<String> {
@@ -71,12 +71,12 @@ mod tests {
             format!(r#"{{"id":"{DIGITS}","timestamp":0,"type":"t","userId":null,"action":"a"}}"#),
             r#"{"id":"abc123","timestamp":253402300799999,"z":[1.0,{"é":2E+1}],"ip":"::1","type":"t","action":"a","userId":"u","details":{"t":"\u0007","n":9007199254740993},"clientTime":1,"clientId":{}}"#.into(),
         ] {
-            let entry = imported(text.as_bytes()).unwrap();
+            let entry = parse_import(text.as_bytes()).unwrap();
             assert_eq!(entry.body, text);
         }
         let spaced =
             r#" { "ty\u0070e" : "t", "timestamp" : 5 , "action":"a", "\u0069d":"\u0061" } "#;
-        let entry = imported(spaced.as_bytes()).unwrap();
+        let entry = parse_import(spaced.as_bytes()).unwrap();
         assert_eq!(entry.body, r#"{"id":"a","timestamp":5,"ty\u0070e":"t","action":"a"}"#);
         assert_eq!(entry.at_ms, 5);
         assert_eq!(entry.terms, [Some(term_hash("t")), Some(term_hash("a")), None, None, None]);
@@ -88,7 +88,7 @@ mod tests {
         let head = format!(r#"{{"id":"{UUID}","timestamp":1,"type":"t","action":"a""#);
         let listed = r#""altered":[{"path":"/userId","how":"escaped"}]}"#;
         let logged = format!(r#"{head},"userId":"a\\u000a","details":{{}},{listed}"#);
-        assert_eq!(imported(logged.as_bytes()).unwrap().body, logged);
+        assert_eq!(parse_import(logged.as_bytes()).unwrap().body, logged);
         for (sent, kept) in [
             (r#","userId":"a\n"}"#, format!(r#","userId":"a\\u000a",{listed}"#)),
             (r#","altered":["x"]}"#, r#","clientAltered":["x"]}"#.to_owned()),
@@ -99,7 +99,7 @@ mod tests {
                     .to_owned(),
             ),
         ] {
-            let entry = imported(format!("{head}{sent}").as_bytes()).unwrap();
+            let entry = parse_import(format!("{head}{sent}").as_bytes()).unwrap();
             assert_eq!(entry.body, format!("{head}{kept}"));
         }
     }
@@ -130,7 +130,7 @@ mod tests {
             ),
             (r#"{"id":"a","timestamp":1,"type":null}"#.into(), "invalid_field", "type must be"),
         ] {
-            let error = imported(body.as_bytes()).unwrap_err();
+            let error = parse_import(body.as_bytes()).unwrap_err();
             assert_eq!(error.code.as_str(), code, "{body}: {error}");
             assert!(error.message.contains(part), "{body}: {error}");
         }

@@ -16,12 +16,12 @@ use super::entry::{LogEntry, TenantRule, parse_entry};
 use crate::base::parameters::{check_name, parse_params};
 use crate::bounds::POINTER_STEPS_MAX;
 
-/// The fields that a mapping can add to an event.
+/// The entry fields that rules in the query string can add to an event from a log shipper.
 const MAPPED_FIELDS: [&str; 4] = ["type", "action", "userId", "ip"];
-/// The value of `type` and `action` if the mapping's pointer finds nothing in the event.
+/// The value of `type` or `action` if the JSON Pointer given for that field matches nothing in the event.
 const UNKNOWN: &str = "\"unknown\"";
 
-/// Rules from the query string that map an event to an audit entry.
+/// Rules from the query string that convert an event (arbitrary JSON from a log shipper) into an audit entry.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Mapping {
     /// The rule for each of [`MAPPED_FIELDS`]: a literal string or, if it starts with `/`, a JSON Pointer into the
@@ -39,7 +39,7 @@ impl Mapping {
     /// # Errors
     /// `invalid_parameter`, `invalid_encoding`; `invalid_field` if a value is not a valid name.
     pub(crate) fn parse(query: &str) -> Result<Self> {
-        match Self::parse_batch(query)? {
+        match Self::parse_for_batch(query)? {
             Self { entries: Some(_), .. } => {
                 let why = "entries is a parameter of /log/batch";
                 Err(Error::new(Code::InvalidParameter, why))
@@ -52,7 +52,7 @@ impl Mapping {
     ///
     /// # Errors
     /// See [`Self::parse`].
-    pub(crate) fn parse_batch(query: &str) -> Result<Self> {
+    pub(crate) fn parse_for_batch(query: &str) -> Result<Self> {
         let [type_, action, user_id, ip, tenant, entries] =
             parse_params(query, ["type", "action", "userId", "ip", "tenant", "entries"])?;
         let members = [type_, action, user_id, ip];
@@ -86,8 +86,8 @@ impl Mapping {
         array.ok_or_else(why)
     }
 
-    /// Parses an event as an entry. The event's own fields are not replaced, except `tenant`: the tenant decides who
-    /// may read the entry, so the event must not choose it.
+    /// Converts an event from a log shipper into an audit entry. The rules only add missing fields, except that they
+    /// overwrite `tenant`: it decides who may read the entry, so the event must not choose it.
     ///
     /// # Errors
     /// See [`parse_entry`].
@@ -124,7 +124,7 @@ impl Mapping {
             return event.into();
         }
         let source = Source::new(event);
-        let Ok(own) = source.values(MAPPED_FIELDS) else { return event.into() };
+        let Ok(own) = source.field_values(MAPPED_FIELDS) else { return event.into() };
         let mut object = event.trim_ascii_end().strip_suffix(b"}").unwrap_or_default().to_vec();
         let mut is_empty = object.trim_ascii() == b"{";
         let rules = MAPPED_FIELDS.into_iter().zip(&self.members).zip(own);
@@ -152,7 +152,8 @@ impl Mapping {
     }
 }
 
-/// Evaluates a rule to JSON: either its literal string, or the value in the event that it points to.
+/// Returns the JSON value that a mapping rule produces: the value in `event` if the rule is a JSON Pointer, and
+/// otherwise the rule itself as a string.
 fn evaluate_rule(rule: &str, event: &[u8]) -> Option<Vec<u8>> {
     match rule.starts_with('/') {
         true => value_at(event, rule).map(<[u8]>::to_vec),
@@ -169,7 +170,7 @@ fn value_at<'a>(mut value: &'a [u8], pointer: &str) -> Option<&'a [u8]> {
             let items: Vec<&RawValue> = serde_json::from_str(source.text()).ok()?;
             source.original_bytes(items.get(step.parse::<usize>().ok()?)?.get())
         } else {
-            let [found] = source.values([&*step]).ok()?;
+            let [found] = source.field_values([&*step]).ok()?;
             source.original_bytes(found?)
         };
     }
@@ -181,7 +182,7 @@ mod tests {
     use super::*;
 
     fn mapped(query: &str, event: &str) -> String {
-        let entry = Mapping::parse_batch(query)
+        let entry = Mapping::parse_for_batch(query)
             .unwrap()
             .map_event(event.as_bytes(), TenantRule::Any)
             .unwrap();
@@ -208,7 +209,7 @@ mod tests {
             mapped("type=t&action=/a~1b/c", r#"{"a/b":{"c":{"d":7}}}"#),
             r#""type":"t","action":"{\"d\":7}","details":{},"a/b":{"c":{"d":7}}"#
         );
-        let latin1 = Mapping::parse_batch("type=t&action=/a")
+        let latin1 = Mapping::parse_for_batch("type=t&action=/a")
             .unwrap()
             .map_event(b"{\"a\":\"\xfc\"}", TenantRule::Any)
             .unwrap();
@@ -284,14 +285,14 @@ mod tests {
             "ip=%0a",
             "entries=/1/2/3/4/5/6/7/8/9",
         ] {
-            assert!(Mapping::parse_batch(query).is_err(), "{query}");
+            assert!(Mapping::parse_for_batch(query).is_err(), "{query}");
         }
         assert!(
-            Mapping::parse_batch("type=a").unwrap().map_event(b"{}", TenantRule::Any).is_err(),
+            Mapping::parse_for_batch("type=a").unwrap().map_event(b"{}", TenantRule::Any).is_err(),
             "there is no action"
         );
         assert!(
-            Mapping::parse_batch("type=a&action=b")
+            Mapping::parse_for_batch("type=a&action=b")
                 .unwrap()
                 .map_event(b"7", TenantRule::Any)
                 .is_err()

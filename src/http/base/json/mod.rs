@@ -12,12 +12,12 @@ mod mapping;
 mod query;
 
 pub(crate) use entry::TenantRule;
-pub use entry::{LogEntry, entry};
-pub(crate) use filter::{details, filter};
-pub use imported::{ParsedImport, imported};
+pub use entry::{LogEntry, parse_log_body};
+pub(crate) use filter::{build_filter, parse_details_filter};
+pub use imported::{ParsedImport, parse_import};
 pub(crate) use mapping::Mapping;
-pub(crate) use query::{CountBody, FeedBody, count, feed};
-pub use query::{QueryBody, query};
+pub(crate) use query::{CountBody, FeedBody, parse_count_body, parse_feed_body};
+pub use query::{QueryBody, parse_query_body};
 
 use serde_json::value::RawValue;
 
@@ -33,7 +33,7 @@ use crate::bounds::EVENTS_MAX;
 ///
 /// # Errors
 /// Any error of `read`.
-pub(crate) fn items<'a>(
+pub(crate) fn split_items<'a>(
     body: &'a [u8],
     read: impl for<'b> FnOnce(&'b [u8]) -> Result<Vec<&'b RawValue>>,
 ) -> Result<Vec<&'a [u8]>> {
@@ -54,9 +54,9 @@ pub(crate) struct Entries<'a> {
 ///
 /// # Errors
 /// `malformed_json`; `invalid_field` if there is no entry, or there are too many; `unknown_member`.
-pub(crate) fn entries(body: &[u8]) -> Result<Entries<'_>> {
+pub(crate) fn split_entries(body: &[u8]) -> Result<Entries<'_>> {
     let mut is_batch = false;
-    let items = items(body, |text| match text.trim_ascii_start() {
+    let items = split_items(body, |text| match text.trim_ascii_start() {
         [b'[', ..] => Ok(api::parse_value::<Items<'_, api::LogEntry, EVENTS_MAX>>(text)?.0),
         [b'{', rest @ ..] if !rest.trim_ascii_start().starts_with(b"\"entries\"") => {
             parse_ndjson(text)
@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn an_item_that_is_not_utf_8_spoils_no_other() {
-        let checks = |body| items(body, |text| Ok(parse_strict::<CheckBatch<'_>>(text)?.checks.0));
+        let checks =
+            |body| split_items(body, |text| Ok(parse_strict::<CheckBatch<'_>>(text)?.checks.0));
         let body = b"{\"checks\":[\"\xc3\xa9\xff\",7]}";
         assert_eq!(checks(body).unwrap(), [&b"\"\xc3\xa9\xff\""[..], b"7"]);
         assert!(checks(b"{\"checks\":[\xff]}").is_err());

@@ -22,25 +22,25 @@ pub struct QueryBody {
     pub cursor: Option<String>,
 }
 
-/// Parses the body of `/query`. Filters are altered like the strings of a logged entry, so that they match the stored
-/// form.
+/// Parses the body of `/query`. Strings in filters are escaped and truncated like those of a logged entry, so that they
+/// match the stored form.
 ///
 /// # Errors
 /// Any error of [`parse_strict`], because a misspelt filter would otherwise return everything; `invalid_field` for an
 /// invalid filter; and `invalid_range` if the time range ends before it starts.
-pub fn query(body: &[u8]) -> Result<QueryBody> {
+pub fn parse_query_body(body: &[u8]) -> Result<QueryBody> {
     let source = Source::new(body);
     let query: api::Query<'_> = parse_strict(source.text().as_bytes())?;
     let order = match query.order {
         None | Some(api::Order::Desc) => Order::Desc,
         Some(api::Order::Asc) => Order::Asc,
     };
-    let filter = Filter { order, ..super::filter(&source, query.filter())? };
+    let filter = Filter { order, ..super::build_filter(&source, query.filter())? };
     let limit = query.limit.map_or(QUERY_LIMIT_DEFAULT, |limit| limit.get() as usize);
     Ok(QueryBody { filter, limit, cursor: query.cursor })
 }
 
-/// The parsed body of a count.
+/// The parsed body of a `/count` request.
 pub(crate) struct CountBody {
     /// The validated filter.
     pub filter: Filter,
@@ -52,8 +52,8 @@ pub(crate) struct CountBody {
 /// Parses the body of `/count`.
 ///
 /// # Errors
-/// See [`query`].
-pub(crate) fn count(body: &[u8]) -> Result<CountBody> {
+/// See [`parse_query_body`].
+pub(crate) fn parse_count_body(body: &[u8]) -> Result<CountBody> {
     let source = Source::new(body);
     let count: api::Count<'_> = parse_strict(source.text().as_bytes())?;
     let grouping = Grouping {
@@ -61,7 +61,7 @@ pub(crate) fn count(body: &[u8]) -> Result<CountBody> {
         by: count.by.as_deref().map(GroupBy::parse).transpose()?,
     };
     Ok(CountBody {
-        filter: super::filter(&source, count.filter())?,
+        filter: super::build_filter(&source, count.filter())?,
         grouping,
         cursor: count.cursor,
     })
@@ -82,12 +82,12 @@ pub(crate) struct FeedBody {
 /// Parses the body of `/feed`.
 ///
 /// # Errors
-/// Any error of [`query`], or `bad_cursor`.
-pub(crate) fn feed(body: &[u8]) -> Result<FeedBody> {
+/// Any error of [`parse_query_body`], or `bad_cursor`.
+pub(crate) fn parse_feed_body(body: &[u8]) -> Result<FeedBody> {
     let source = Source::new(body);
     let feed: api::Feed<'_> = parse_strict(source.text().as_bytes())?;
     Ok(FeedBody {
-        filter: Filter { order: Order::Asc, ..super::filter(&source, feed.filter())? },
+        filter: Filter { order: Order::Asc, ..super::build_filter(&source, feed.filter())? },
         limit: feed.limit.map_or(QUERY_LIMIT_DEFAULT, |limit| limit.get() as usize),
         start: match (&feed.cursor, feed.start) {
             (Some(text), _) => Start::At(Cursor::parse(text)?),
@@ -107,10 +107,10 @@ mod tests {
 
     #[test]
     fn reads_what_is_there_and_the_defaults() {
-        let nothing = query(b"{}").unwrap();
+        let nothing = parse_query_body(b"{}").unwrap();
         assert_eq!(nothing, QueryBody { filter: Filter::default(), limit: 100, cursor: None });
         let nulls = br#"{"limit":null,"cursor":null,"order":null}"#;
-        assert_eq!(query(nulls).unwrap(), nothing);
+        assert_eq!(parse_query_body(nulls).unwrap(), nothing);
         let body = br#"{"startTime":0,"endTime":253402300799999,"type":"wix","action":"a",
             "userId":"","ip":"::1","limit":10000,"cursor":"c","order":"asc"}"#;
         let filter = Filter {
@@ -122,8 +122,8 @@ mod tests {
         let filter = filter.with(Field::Type, "wix").with(Field::Action, "a");
         let filter = filter.with(Field::UserId, "").with(Field::Ip, "::1");
         let cursor = Some("c".to_owned());
-        assert_eq!(query(body).unwrap(), QueryBody { filter, limit: 10_000, cursor });
-        assert_eq!(query(br#"{"limit":0}"#).unwrap().limit, 0);
+        assert_eq!(parse_query_body(body).unwrap(), QueryBody { filter, limit: 10_000, cursor });
+        assert_eq!(parse_query_body(br#"{"limit":0}"#).unwrap().limit, 0);
     }
 
     /// A filter finds an entry by the text that was sent, and by the text that is stored.
@@ -140,9 +140,9 @@ mod tests {
         ];
         for (body, kept) in cases {
             let expected = Filter::default().with(Field::UserId, kept);
-            assert_eq!(query(body).unwrap().filter, expected);
+            assert_eq!(parse_query_body(body).unwrap().filter, expected);
             let again = serde_json::json!({"userId": kept}).to_string();
-            assert_eq!(query(again.as_bytes()).unwrap().filter, expected);
+            assert_eq!(parse_query_body(again.as_bytes()).unwrap().filter, expected);
         }
     }
 
@@ -173,7 +173,7 @@ mod tests {
             (r#"{"ip":"1","ip":"1"}"#, "duplicate_key", "duplicate field `ip`"),
         ];
         for (body, code, part) in cases {
-            let error = query(body.as_bytes()).unwrap_err();
+            let error = parse_query_body(body.as_bytes()).unwrap_err();
             assert_eq!(error.code.as_str(), code, "{body}");
             assert!(error.message.contains(part), "{body}: {error}");
         }

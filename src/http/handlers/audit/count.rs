@@ -21,10 +21,10 @@ use crate::base::response::raw_json_response;
 use crate::bounds::RESPONSE_BYTES_FREE;
 use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
-use crate::middleware::auth::{filter_details, with_details};
+use crate::middleware::auth::{describe_filter, with_audit_details};
 
-/// `POST /count`: counts the entries of the path's shard, or of all shards in the time range.
-pub(crate) async fn count(
+/// `POST /count`: counts the entries of the shard named in the URL path, or of all shards in the time range.
+pub(crate) async fn handle_count(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
@@ -32,10 +32,10 @@ pub(crate) async fn count(
     body: Payload,
 ) -> HttpResult {
     let [] = parse_query(&uri, [])?;
-    let mut body = body.parse(json::count)?;
+    let mut body = body.parse(json::parse_count_body)?;
     let scope = scope.query_scope(&mut body.filter)?;
-    let what = filter_details(&body.filter);
-    Ok(with_details(count_entries(&api, client_budget, scope, body).await, what))
+    let what = describe_filter(&body.filter);
+    Ok(with_audit_details(count_entries(&api, client_budget, scope, body).await, what))
 }
 
 async fn count_entries(
@@ -52,7 +52,7 @@ async fn count_entries(
         to_json(counts, archived_until(node.state(), &scope, &filter)?)
     };
     let json =
-        api.query(client, move |snapshot| count(snapshot).map_err(Error::unreadable)).await?;
+        api.run_query(client, move |snapshot| count(snapshot).map_err(Error::read_failed)).await?;
     if json.len() > RESPONSE_BYTES_FREE {
         memory.grow(json.len() - RESPONSE_BYTES_FREE)?;
     }

@@ -20,7 +20,7 @@ use tallykeep_query::page;
 use tallykeep_query::{Cursor, Page, Scope, archived_until};
 
 use crate::base::body::Payload;
-use crate::base::budget::Claim;
+use crate::base::budget::Permit;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
@@ -30,13 +30,13 @@ use crate::bounds::{EXPORT_CHUNK_BYTES, RESPONSE_BYTES_FREE};
 use crate::context::api::{Api, ApiState};
 use crate::context::idempotency::{KeyHeader, mark_replayed};
 use crate::context::scope::ObjectScope;
-use crate::middleware::auth::{filter_details, with_details};
+use crate::middleware::auth::{describe_filter, with_audit_details};
 
-/// `POST /log`: appends an entry to the shard in the path or, at the root, to the daily shard for the timestamp that
-/// the leader assigns.
+/// `POST /log`: appends an entry to the shard named in the URL path. If the path names no shard, uses the daily shard
+/// for the timestamp that the leader assigns.
 ///
-/// At the root, an `Idempotency-Key` is not scoped to the daily shard, so a retry after midnight is still recognized.
-pub(crate) async fn log(
+/// In that case, an `Idempotency-Key` is not scoped to the daily shard, so a retry after midnight is still recognized.
+pub(crate) async fn append_entry(
     State(api): ApiState,
     scope: ObjectScope,
     header: KeyHeader,
@@ -47,10 +47,10 @@ pub(crate) async fn log(
     api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
     let key = header.to_key(|| scope.key_scope(), &body);
     let mapping = json::Mapping::parse(uri.query().unwrap_or_default())?;
-    let tenants = scope.tenants();
+    let tenants = scope.tenant_rule();
     let read = |body: &[u8]| mapping.map_event(body, tenants);
     let entry = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
-    let operation = Operation::Log(entry.for_shard(scope.shard()));
+    let operation = Operation::Log(entry.into_command(scope.shard()));
     let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;
     match outcome {
         Outcome::Logged { id } => Ok(mark_replayed(json_response(&log_response(id)), replayed)),
@@ -58,8 +58,8 @@ pub(crate) async fn log(
     }
 }
 
-/// `POST /query`: reads the path's shard, or all shards in the time range.
-pub(crate) async fn query(
+/// `POST /query`: returns matching entries from the shard named in the URL path, or from all shards in the time range.
+pub(crate) async fn query_entries(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
@@ -67,11 +67,11 @@ pub(crate) async fn query(
     body: Payload,
 ) -> HttpResult {
     let [] = parse_query(&uri, [])?;
-    let mut query = body.parse(json::query)?;
+    let mut query = body.parse(json::parse_query_body)?;
     let scope = scope.query_scope(&mut query.filter)?;
-    let what = filter_details(&query.filter);
+    let what = describe_filter(&query.filter);
     let page = read_page(&api, client_budget, scope, query).await;
-    Ok(with_details(page, what))
+    Ok(with_audit_details(page, what))
 }
 
 /// Builds the response for a stored entry with this id.
@@ -91,21 +91,21 @@ async fn read_page(
     let read = move |snapshot: &dyn Snapshot| {
         let mut reserve = |bytes| budget.try_reserve(bytes);
         let page = page(snapshot, &scope, &filter, limit, cursor.as_ref(), &mut reserve);
-        let page = page.map_err(Error::unreadable)?;
+        let page = page.map_err(Error::read_failed)?;
         let archived_ms =
-            archived_until(node.state(), &scope, &filter).map_err(Error::unreadable)?;
+            archived_until(node.state(), &scope, &filter).map_err(Error::read_failed)?;
         match budget.error.filter(|_| page.entries.is_empty()) {
             Some(rejection) => Err(rejection),
             None => Ok((page, archived_ms)),
         }
     };
-    let (page, archived_ms) = api.query(client, read).await?;
+    let (page, archived_ms) = api.run_query(client, read).await?;
     Ok(page_response(page, archived_ms))
 }
 
 /// The memory budget of a page of results. When the budget cannot grow, the page ends early and returns a cursor.
 pub(super) struct PageBudget {
-    memory: Arc<Claim>,
+    memory: Arc<Permit>,
     /// Number of bytes reserved for the page so far.
     bytes: usize,
     /// The error from the last attempt to reserve more memory, if it failed.
@@ -113,7 +113,7 @@ pub(super) struct PageBudget {
 }
 
 impl PageBudget {
-    pub(super) fn new(memory: Arc<Claim>) -> Self {
+    pub(super) fn new(memory: Arc<Permit>) -> Self {
         Self { memory, bytes: RESPONSE_BYTES_FREE, error: None }
     }
 

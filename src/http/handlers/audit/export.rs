@@ -22,7 +22,7 @@ use tallykeep_query::{Csv, Filter, Order, Scope, Walk};
 use tallykeep_runtime::background;
 
 use super::proof::{self, TargetLog};
-use crate::base::budget::Claim;
+use crate::base::budget::Permit;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::parameters::{ExportParameters, Format, parse_export, parse_query};
@@ -39,8 +39,8 @@ const ARCHIVED_UNTIL: HeaderName = HeaderName::from_static("x-archived-until");
 /// The result of reading the next entries of an export: `None` after the last entry.
 type Chunk = io::Result<Option<Vec<Bytes>>>;
 
-/// `GET /export`: exports the path's shard, or all shards in the time range.
-pub(crate) async fn export(
+/// `GET /export`: exports the shard named in the URL path, or all shards in the time range.
+pub(crate) async fn export_entries(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
@@ -53,7 +53,7 @@ pub(crate) async fn export(
 }
 
 /// `GET /ledger`: exports the whole ledger, oldest entry first.
-pub(crate) async fn ledger(
+pub(crate) async fn export_ledger(
     State(api): ApiState,
     client_budget: ClientBudget,
     _: DetectsTruncation,
@@ -62,12 +62,12 @@ pub(crate) async fn ledger(
     let [] = parse_query(&uri, [])?;
     let filter = Filter { order: Order::Asc, ..Filter::default() };
     let parameters = ExportParameters { format: Format::Ndjson, filter };
-    start_export(&api, &client_budget, Scope::Object(ledger::object()), parameters).await
+    start_export(&api, &client_budget, Scope::Object(ledger::object_ref()), parameters).await
 }
 
-/// Returns a layer that compresses exports for clients that accept gzip. Uses the fastest level, because checks need
-/// the same CPU cores.
-pub(crate) fn gzip() -> CompressionLayer {
+/// Returns a layer that compresses exports for clients that accept gzip. Uses the fastest level, to leave CPU time for
+/// rate limit checks.
+pub(crate) fn gzip_layer() -> CompressionLayer {
     CompressionLayer::new().quality(CompressionLevel::Fastest)
 }
 
@@ -78,11 +78,11 @@ async fn start_export(
     scope: Scope,
     parameters: ExportParameters,
 ) -> HttpResult {
-    let claim = api.work.exports.claim(client_budget.client, 1)?;
+    let claim = api.work.exports.try_acquire(client_budget.client, 1)?;
     let snapshot = api.cluster.reads().snapshot().await?;
     let ExportParameters { format, filter } = parameters;
     let archived_ms = tallykeep_query::archived_until(api.cluster.state(), &scope, &filter);
-    let archived_ms = archived_ms.map_err(Error::unreadable)?;
+    let archived_ms = archived_ms.map_err(Error::read_failed)?;
     let mut walk = Walk::new(&scope, filter);
     // The reader thread may exit after the writer thread, and must not outlive the claim.
     let reading = claim.clone();
@@ -117,26 +117,26 @@ fn prefetch<T: Send + 'static>(
 }
 
 /// `…/tlog/bundle`: exports a whole log, with everything that is needed to verify it offline.
-pub(crate) async fn bundle(
+pub(crate) async fn export_bundle(
     State(api): ApiState,
     TargetLog(object): TargetLog,
     client_budget: ClientBudget,
     _: DetectsTruncation,
 ) -> HttpResult {
-    let claim = api.work.exports.claim(client_budget.client, 1)?;
-    let bundle = api.cosign.bundle(&object, 0).await?;
+    let claim = api.work.exports.try_acquire(client_budget.client, 1)?;
+    let bundle = api.cosign.open_bundle(&object, 0).await?;
     let mut bundle = bundle.ok_or_else(proof::shard_not_found)?;
     Ok(stream_response(claim, Format::Ndjson, move || bundle.next_lines()))
 }
 
 /// Builds a response that streams the chunks of lines or entries that `next` returns.
 fn stream_response(
-    claim: Arc<Claim>,
+    export_permit: Arc<Permit>,
     format: Format,
     next: impl FnMut() -> Chunk + Send + 'static,
 ) -> Response {
     let body = stream::spawn_body(move |pieces| {
-        let _claim = claim;
+        let _claim = export_permit;
         write_export(format, next, pieces);
     });
     export_response(format, body)
@@ -161,9 +161,10 @@ fn export_response(format: Format, body: Body) -> Response {
     response
 }
 
-/// Writes the chunks that `next` returns, until there are no more or the client has disconnected. Blocks.
-fn write_export(format: Format, next: impl FnMut() -> Chunk, pieces: ChunkSender) {
-    let Err(error) = try_write(format, next, pieces) else { return };
+/// Writes the chunks that `next` returns, until there are no more or the client has disconnected. Blocks the calling
+/// thread.
+fn write_export(format: Format, next: impl FnMut() -> Chunk, sender: ChunkSender) {
+    let Err(error) = try_write_export(format, next, sender) else { return };
     match ClientError::from_io(&error) {
         // A client may disconnect early. That is not an error.
         Some(ClientError::Disconnected) => tracing::debug!("the client of an export disconnected"),
@@ -172,10 +173,10 @@ fn write_export(format: Format, next: impl FnMut() -> Chunk, pieces: ChunkSender
     }
 }
 
-fn try_write(
+fn try_write_export(
     format: Format,
-    mut next: impl FnMut() -> Chunk,
-    mut pieces: ChunkSender,
+    mut next_chunk: impl FnMut() -> Chunk,
+    mut sender: ChunkSender,
 ) -> io::Result<()> {
     let mut out = match format {
         Format::Json => br#"{"entries":["#.to_vec(),
@@ -186,9 +187,9 @@ fn try_write(
         }
     };
     let mut count = 0;
-    while let Some(entries) = next()? {
+    while let Some(entries) = next_chunk()? {
         // A scan that matches nothing sends nothing, and would not notice that the client has disconnected.
-        pieces.check_connected()?;
+        sender.check_connected()?;
         // Each entry is followed by a comma or a line break.
         out.reserve(entries.iter().map(|entry| entry.len() + 1).sum());
         match format {
@@ -206,20 +207,20 @@ fn try_write(
                     out.push(b'\n');
                 }
             }
-            Format::Csv { escape, .. } => out.extend(Csv::new(escape).rows(&entries)?),
+            Format::Csv { escape, .. } => out.extend(Csv::new(escape).format_rows(&entries)?),
         }
         count += entries.len();
         if out.len() >= EXPORT_CHUNK_BYTES {
-            pieces.send(std::mem::take(&mut out))?;
+            sender.send(std::mem::take(&mut out))?;
         }
     }
     if format == Format::Json {
         out.extend_from_slice(format!(r#"],"count":{count}}}"#).as_bytes());
     }
     if !out.is_empty() {
-        pieces.send(out)?;
+        sender.send(out)?;
     }
-    pieces.finish()
+    sender.finish()
 }
 
 #[cfg(test)]
@@ -323,7 +324,7 @@ mod tests {
             export_response(Format::Ndjson, body)
         });
         let request = Request::get("/").header(ACCEPT_ENCODING, "gzip").body(Body::empty());
-        let router = Router::new().route("/", export.layer(gzip()));
+        let router = Router::new().route("/", export.layer(gzip_layer()));
         router.oneshot(request.unwrap()).await.unwrap()
     }
 

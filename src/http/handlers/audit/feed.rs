@@ -26,14 +26,14 @@ use crate::base::parameters::parse_query;
 use crate::bounds::FEED_PAUSE;
 use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
-use crate::middleware::auth::{VisibleLogs, filter_details, with_details};
+use crate::middleware::auth::{VisibleLogs, describe_filter, with_audit_details};
 use crate::middleware::traffic::LongPollTime;
 
-/// The action with which the admin audit log records a request for a feed.
+/// The `action` of the admin audit log entries that record feed requests.
 const FEED_ACTION: &str = "feed.post";
 
 /// `POST /feed`: returns the next page of the feed, optionally waiting for new entries.
-pub(crate) async fn feed(
+pub(crate) async fn read_feed(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
@@ -42,26 +42,27 @@ pub(crate) async fn feed(
     body: Payload,
 ) -> HttpResult {
     let [] = parse_query(&uri, [])?;
-    let mut body = body.parse(json::feed)?;
+    let mut body = body.parse(json::parse_feed_body)?;
     let namespace = scope.namespace.clone();
     scope.query_scope(&mut body.filter)?;
-    let what = filter_details(&body.filter);
+    let what = describe_filter(&body.filter);
     let began = Instant::now();
     let mut read_at = began;
     let page = long_poll(&api, &namespace, &client_budget, &headers, body, &mut read_at).await;
-    let mut response = with_details(page, what);
+    let mut response = with_audit_details(page, what);
     response.extensions_mut().insert(LongPollTime(read_at - began));
     Ok(response)
 }
 
-/// Reads the feed until there are entries to send, or the wait times out. Sets `read_at` to the end of the latest wait.
+/// Reads the feed until there are entries to send, or the wait times out. Sets `wait_ended_at` each time a wait for new
+/// entries ends.
 async fn long_poll(
     api: &Api,
     namespace: &Namespace,
     client_budget: &ClientBudget,
     headers: &HeaderMap,
     mut body: FeedBody,
-    read_at: &mut Instant,
+    wait_ended_at: &mut Instant,
 ) -> Result<Response> {
     let until = Instant::now() + body.wait;
     loop {
@@ -70,14 +71,14 @@ async fn long_poll(
         let page = deadline::scope(read_page(api, namespace, client_budget, logs, &body));
         let Page { items, cursor, more } = page.await?;
         if items.is_empty() && !more && Instant::now() < until {
-            let _waiting = api.work.feeds.claim(client_budget.client, 1)?;
+            let _waiting = api.work.feeds.try_acquire(client_budget.client, 1)?;
             let has_grown = select! {
                 biased;
-                () = api.tail.ended() => false,
+                () = api.tail.wait_for_shutdown() => false,
                 () = sleep_until(until) => false,
                 grown = wait_for_entries(api, &cursor) => grown.map(|()| true)?,
             };
-            *read_at = Instant::now();
+            *wait_ended_at = Instant::now();
             if has_grown {
                 body.start = Start::At(cursor);
                 continue;
@@ -94,7 +95,7 @@ async fn wait_for_entries(api: &Api, cursor: &Cursor) -> Result<()> {
     loop {
         sleep(FEED_PAUSE).await;
         progress.borrow_and_update();
-        if cursor.is_behind(api.cluster.state()).map_err(Error::unreadable)? {
+        if cursor.has_unread_entries(api.cluster.state()).map_err(Error::read_failed)? {
             return Ok(());
         }
         progress.changed().await.map_err(|_| Error::unavailable("this node is stopping"))?;
@@ -124,13 +125,13 @@ async fn read_page(
         let incarnation = node.identity().incarnation().map_or(0, u128::from).to_be_bytes();
         let feed = Feed { namespace: sink.namespace.id(), incarnation };
         let cursor = feed::page(snapshot, feed, start, &filter, &mut sink)?;
-        let more = cursor.is_behind(snapshot).map_err(Error::unreadable)?;
+        let more = cursor.has_unread_entries(snapshot).map_err(Error::read_failed)?;
         match sink.budget.error.filter(|_| sink.items.is_empty()) {
             Some(rejection) => Err(rejection),
             None => Ok(Page { items: sink.items, cursor, more }),
         }
     };
-    api.query(*client, read).await
+    api.run_query(*client, read).await
 }
 
 /// Collects the items of a feed page, up to the limits on count, size and memory.
@@ -149,12 +150,12 @@ impl Sink for PageBuilder {
         self.logs.contains(log)
     }
 
-    fn take(&mut self, log: &ObjectRef, text: Bytes) -> bool {
+    fn try_push(&mut self, log: &ObjectRef, text: Bytes) -> bool {
         // With `auth.record_reads`, each page would otherwise cause the next one, for ever.
-        if self.logs.is_admin_log(log) && records_a_feed_request(&text) {
+        if self.logs.is_admin_log(log) && is_feed_request_entry(&text) {
             return true;
         }
-        let name = log.name.clone().unwrap_or_else(|| self.namespace.hex(log.id));
+        let name = log.name.clone().unwrap_or_else(|| self.namespace.format_id(log.id));
         let name = serde_json::to_vec(&name).expect("a string serializes to JSON");
         let item = [&br#"{"log":"#[..], &name, br#","entry":"#, &text, b"}"].concat();
         let bytes = self.bytes + item.len();
@@ -171,7 +172,7 @@ impl Sink for PageBuilder {
 }
 
 /// Returns true if an entry of the admin audit log records a feed request.
-fn records_a_feed_request(text: &[u8]) -> bool {
+fn is_feed_request_entry(text: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Recorded<'a> {
         action: &'a str,

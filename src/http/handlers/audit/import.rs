@@ -28,7 +28,7 @@ use crate::bindings::Class;
 use crate::context::api::{Api, ApiState};
 
 /// `POST /admin/import[?keepExpired=true][&dryRun=true]`: imports a batch of entries.
-pub(crate) async fn import(
+pub(crate) async fn import_entries(
     State(api): ApiState,
     client_budget: ClientBudget,
     uri: Uri,
@@ -40,13 +40,13 @@ pub(crate) async fn import(
     let dry_run = parse_flag("dryRun", dry_run.as_deref())?;
     let mut cursor = None;
     let items = body.parse(|body| {
-        let items = json::items(body, |text| {
+        let items = json::split_items(body, |text| {
             let batch: ImportBatch<'_> = parse_strict(text)?;
             cursor = batch.cursor;
             Ok(batch.entries.0)
         })?;
         let items =
-            items.into_iter().map(|item| Ok(assign_shard(namespace, json::imported(item)?)));
+            items.into_iter().map(|item| Ok(assign_shard(namespace, json::parse_import(item)?)));
         Ok(items.collect::<Vec<Result<ImportedEntry>>>())
     })?;
     let mut entries = Vec::with_capacity(items.len());
@@ -58,10 +58,11 @@ pub(crate) async fn import(
         0 => (Vec::new(), progress),
         _ if dry_run => {
             let (node, namespace) = (api.cluster.clone(), namespace.clone());
-            api.inspect(&client_budget, move |source, now_ms| {
-                let view = DryRunView { snapshot: &*source.without_cells(), state: node.state() };
-                dry_run::import(&view, now_ms, &namespace, &import, progress)
-                    .map_err(Error::unreadable)
+            api.run_inspection(&client_budget, move |source, now_ms| {
+                let view =
+                    DryRunView { snapshot: &*source.snapshot_without_cells(), state: node.state() };
+                dry_run::simulate_import(&view, now_ms, &namespace, &import, progress)
+                    .map_err(Error::read_failed)
             })
             .await?
         }
@@ -97,7 +98,8 @@ async fn propose_import(api: &Api, import: Import) -> Result<Vec<ImportStatus>> 
     }
 }
 
-/// A view that reads from a cheap snapshot, and from the latest state for the small tables that the snapshot omits.
+/// The state that a dry run reads. Most tables come from a partial snapshot, which is cheap to create. The small tables
+/// that the snapshot omits come from the live state.
 struct DryRunView<'a> {
     snapshot: &'a dyn View,
     state: &'a dyn View,
@@ -122,8 +124,8 @@ impl View for DryRunView<'_> {
     }
 }
 
-fn to_import_result(placed: ImportStatus) -> ImportResult {
-    match placed {
+fn to_import_result(import_status: ImportStatus) -> ImportResult {
+    match import_status {
         ImportStatus::Added => ImportResult::Imported { status: 200, imported: true },
         ImportStatus::Present => ImportResult::Imported { status: 200, imported: false },
         ImportStatus::Rejected(rejection) => {

@@ -18,7 +18,7 @@ use crate::base::parameters::check_name;
 use crate::base::percent::percent_decode;
 use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
-use crate::middleware::auth::with_details;
+use crate::middleware::auth::with_audit_details;
 
 /// `GET /admin/holds`: lists the active legal holds.
 pub(crate) async fn list(State(api): ApiState) -> HttpResult {
@@ -32,7 +32,7 @@ pub(crate) async fn list(State(api): ApiState) -> HttpResult {
 
 /// `PUT /admin/holds/{name}`: creates or replaces a legal hold.
 pub(crate) async fn put(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
-    let new: NewLegalHold = body.read_exactly()?;
+    let new: NewLegalHold = body.parse_strict()?;
     let what = json!(&new);
     let start_ms = new.start_time.map_or(0, TimeMs::get);
     let end_ms = new.end_time.map_or(TIME_MS_MAX, TimeMs::get);
@@ -42,7 +42,7 @@ pub(crate) async fn put(State(api): ApiState, uri: Uri, body: Payload) -> HttpRe
     }
     let hold = LegalHold { start_ms, end_ms, reason: new.reason.into() };
     let set = set_hold(&api, &uri, Some(hold)).await;
-    Ok(with_details(set.map(|_| json_response(&SuccessResponse { success: true })), what))
+    Ok(with_audit_details(set.map(|_| json_response(&SuccessResponse { success: true })), what))
 }
 
 /// `DELETE /admin/holds/{name}`: ends a legal hold.

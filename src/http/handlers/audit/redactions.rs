@@ -32,14 +32,14 @@ use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
-use crate::base::parameters::{invalid, parse_query};
+use crate::base::parameters::{invalid_parameter, parse_query};
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::context::api::{Api, ApiState};
-use crate::middleware::auth::{filter_details, with_details};
+use crate::middleware::auth::{describe_filter, with_audit_details};
 
-/// `POST /admin/redactions/{object}`: redacts one entry. Repeating the request erases the text again if it may have
-/// reappeared.
+/// `POST /admin/redactions/{object}`: redacts one entry. If the entry is already redacted, the request starts another
+/// erasure, in case the text has reappeared in a node's files.
 pub(crate) async fn redact(
     State(api): ApiState,
     TargetLog(object): TargetLog,
@@ -49,7 +49,7 @@ pub(crate) async fn redact(
 ) -> HttpResult {
     api.guard.record.check_writable(None, Some(&object))?;
     let [] = parse_query(&uri, [])?;
-    let new: NewRedaction = body.read_exactly()?;
+    let new: NewRedaction = body.parse_strict()?;
     let what = json!(&new);
     let redaction = async {
         let at_ms = new.timestamp.map(TimeMs::get);
@@ -60,13 +60,13 @@ pub(crate) async fn redact(
             RedactStatus::Now { ledger } | RedactStatus::Earlier { ledger } => ledger,
             RedactStatus::Rejected(rejection) => return Err(error::from_rejection(rejection)),
         };
-        let erasure = start_erasure(&api).await.map_err(incomplete_error)?;
-        let is_erasing = api.cluster.read(tallykeep_query::is_archive_erasing).await;
-        let pending_archive = is_erasing.map_err(incomplete_error)?;
+        let erasure = start_erasure(&api).await.map_err(partial_redaction_error)?;
+        let is_erasing = api.cluster.read(tallykeep_query::has_pending_archive_erasure).await;
+        let pending_archive = is_erasing.map_err(partial_redaction_error)?;
         let pending_nodes = api.cosign.nodes_pending_erasure(erasure).await.into_iter().collect();
         Ok(json_response(&api::Redaction { ledger, erasure, pending_nodes, pending_archive }))
     };
-    Ok(with_details(redaction.await, what))
+    Ok(with_audit_details(redaction.await, what))
 }
 
 /// `POST /admin/redactions`: redacts all entries that match a filter, or counts them.
@@ -79,10 +79,10 @@ pub(crate) async fn redact_matching(
     let [] = parse_query(&uri, [])?;
     let source = Source::new(body.bytes());
     let new: FilteredRedaction<'_> = api::parse_strict(source.text().as_bytes())?;
-    let filter = json::filter(&source, new.filter())?;
+    let filter = json::build_filter(&source, new.filter())?;
     validate_filter(&filter)?;
     let binding = api.bindings.resolve(Class::AuditLogger, new.binding.as_deref())?;
-    let mut what = filter_details(&filter);
+    let mut what = describe_filter(&filter);
     what["reason"] = json!(new.reason);
     what["dryRun"] = json!(new.dry_run);
     what["binding"] = json!(binding.name);
@@ -107,10 +107,10 @@ pub(crate) async fn redact_matching(
     Ok(tally.into_response(done, new.dry_run, what))
 }
 
-/// `POST /admin/redactions/repeat`: redacts the entries that are listed in an earlier ledger.
-pub(crate) async fn repeat(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
+/// `POST /admin/redactions/repeat`: repeats redactions that were undone by restoring a backup.
+pub(crate) async fn repeat_redactions(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
     let [] = parse_query(&uri, [])?;
-    let RepeatedRedactions { entries, reason } = body.read_exactly()?;
+    let RepeatedRedactions { entries, reason } = body.parse_strict()?;
     if entries.len() > BATCH_ITEMS_MAX {
         let why = format!("entries: expected at most {} items", BATCH_ITEMS_MAX);
         return Err(Problem(Error::invalid_field(why)));
@@ -130,7 +130,7 @@ pub(crate) async fn repeat(State(api): ApiState, uri: Uri, body: Payload) -> Htt
     let mut tally = Summary::default();
     let redaction = async {
         for (object, entries) in &logs {
-            redact_all(&api, object, entries, &mut tally).await?;
+            redact_entries(&api, object, entries, &mut tally).await?;
         }
         start_erasure(&api).await.map(Some)
     };
@@ -143,10 +143,10 @@ pub(crate) async fn erasure_status(State(api): ApiState, uri: Uri) -> HttpResult
     let [erasure] = parse_query(&uri, ["erasure"])?;
     let erasure = match erasure {
         Some(text) => (text.parse::<i64>().ok().and_then(|number| number.try_into().ok()))
-            .ok_or_else(|| invalid("erasure must be a whole number"))?,
+            .ok_or_else(|| invalid_parameter("erasure must be a whole number"))?,
         None => api.cluster.read(redaction::newest_erasure).await?,
     };
-    let pending_archive = api.cluster.read(tallykeep_query::is_archive_erasing).await?;
+    let pending_archive = api.cluster.read(tallykeep_query::has_pending_archive_erasure).await?;
     let pending_nodes = api.cosign.nodes_pending_erasure(erasure).await.into_iter().collect();
     Ok(json_response(&Erasure { erasure, pending_nodes, pending_archive }))
 }
@@ -172,7 +172,8 @@ fn validate_filter(filter: &Filter) -> Result<()> {
     Ok(())
 }
 
-/// Redacts or counts all entries of a selection. Returns the number of the erasure, unless it is a dry run.
+/// Redacts all selected entries, and returns the sequence number of the erasure that it starts. A dry run only counts
+/// the entries, and returns `None`.
 async fn redact_selected(
     api: &Api,
     client_budget: &ClientBudget,
@@ -182,9 +183,9 @@ async fn redact_selected(
 ) -> Result<Option<u64>> {
     let holds = api.cluster.read(legal_hold::list).await?;
     while !selection.is_done() {
-        let step = api.inspect(client_budget, move |source, _| {
-            let selected = selection.step(&*source.without_cells());
-            Ok((selected.map_err(Error::unreadable)?, selection))
+        let step = api.run_inspection(client_budget, move |source, _| {
+            let selected = selection.step(&*source.snapshot_without_cells());
+            Ok((selected.map_err(Error::read_failed)?, selection))
         });
         let selected;
         // Each step gets a full request timeout.
@@ -195,18 +196,18 @@ async fn redact_selected(
         }
         if is_dry_run {
             for (_, at_ms) in entries {
-                tally.add_entry(&object, legal_hold::is_held(&holds, at_ms, at_ms));
+                tally.add_entry(&object, legal_hold::overlaps_hold(&holds, at_ms, at_ms));
             }
         } else {
             let entries: Vec<_> = entries.into_iter().map(|(entry, _)| entry).collect();
-            redact_all(api, &object, &entries, tally).await?;
+            redact_entries(api, &object, &entries, tally).await?;
         }
     }
     if is_dry_run { Ok(None) } else { start_erasure(api).await.map(Some) }
 }
 
 /// Redacts entries of one log, using as many commands as necessary.
-async fn redact_all(
+async fn redact_entries(
     api: &Api,
     object: &ObjectRef,
     mut entries: &[RedactedEntry],
@@ -250,14 +251,15 @@ async fn start_erasure(api: &Api) -> Result<u64> {
     }
 }
 
-/// Converts an error that occurred after some entries were redacted, because most error codes imply that nothing
-/// changed.
-fn incomplete_error(error: Error) -> Error {
+/// Converts an error to `UnknownOutcome` after some entries were already redacted. Most other error codes would imply
+/// that nothing changed.
+fn partial_redaction_error(error: Error) -> Error {
     let message = format!("the redaction is incomplete, so send it again: {}", error.message);
     Error::new(Code::UnknownOutcome, message)
 }
 
-/// Counts the redacted and held entries of a request. Entries must arrive grouped by log.
+/// Counts the entries that a request has redacted, or skipped because of a legal hold. Entries must be added grouped by
+/// log.
 #[derive(Default)]
 struct Summary {
     total: Redactions,
@@ -266,7 +268,7 @@ struct Summary {
 }
 
 impl Summary {
-    fn add_entry(&mut self, object: &ObjectRef, is_held: bool) {
+    fn add_entry(&mut self, object: &ObjectRef, is_under_legal_hold: bool) {
         let total = &mut self.total;
         if self.log.as_ref().is_none_or(|log| log.id != object.id) {
             self.log = Some(object.clone());
@@ -275,7 +277,7 @@ impl Summary {
                 total.logs.push(RedactedLog { log: object.title(), redacted: 0, held: 0 });
             }
         }
-        let (redacted, held) = (u64::from(!is_held), u64::from(is_held));
+        let (redacted, held) = (u64::from(!is_under_legal_hold), u64::from(is_under_legal_hold));
         (total.redacted, total.held) = (total.redacted + redacted, total.held + held);
         let is_listed = total.logs.len() as u64 == total.log_count;
         if let Some(log) = total.logs.last_mut().filter(|_| is_listed) {
@@ -296,9 +298,9 @@ impl Summary {
         details["held"] = json!(total.held);
         let response = match result {
             Ok(erasure) => Ok(json_response(&Redactions { erasure, ..total })),
-            Err(error) if !is_dry_run && total.redacted > 0 => Err(incomplete_error(error)),
+            Err(error) if !is_dry_run && total.redacted > 0 => Err(partial_redaction_error(error)),
             Err(error) => Err(error),
         };
-        with_details(response, details)
+        with_audit_details(response, details)
     }
 }

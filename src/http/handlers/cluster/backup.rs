@@ -16,14 +16,15 @@ use crate::base::error::HttpResult;
 use crate::base::stream::{self, ChunkSender, ClientError};
 use crate::context::api::ApiState;
 
-/// Creates a backup and starts streaming it. Its disk space is freed when it has been sent, or the client disconnects.
-pub(crate) async fn backup(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
-    let claim = api.work.backups.claim(client_budget.client, 1)?;
+/// Creates a backup and starts streaming it. The backup's temporary files are deleted when the transfer ends or the
+/// client disconnects.
+pub(crate) async fn get_backup(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
+    let claim = api.work.backups.try_acquire(client_budget.client, 1)?;
     let cluster = api.cluster.clone();
     let backup = claim.run(|_| async move { cluster.backup().await }).await?;
-    let contents = backup.contents();
+    let contents = backup.manifest();
     let name = format!("attachment; filename=\"tallykeep-{}.tar\"", contents.applied);
-    let (bytes, name) = (contents.tar_bytes(), HeaderValue::try_from(name));
+    let (bytes, name) = (contents.tar_size(), HeaderValue::try_from(name));
     let body = stream::spawn_body(move |pieces| {
         let _claim = claim;
         send_backup(&backup, pieces);
@@ -37,11 +38,11 @@ pub(crate) async fn backup(State(api): ApiState, client_budget: ClientBudget) ->
 }
 
 /// Streams the backup until it is complete or the client disconnects. Blocks the calling thread.
-fn send_backup(backup: &Backup, pieces: ChunkSender) {
-    let mut written = ChunkWriter { pieces, piece: Vec::new() };
-    match backup::write(backup.contents(), |file| backup.open(file), &mut written) {
+fn send_backup(backup: &Backup, sender: ChunkSender) {
+    let mut written = ChunkWriter { pieces: sender, piece: Vec::new() };
+    match backup::write(backup.manifest(), |file| backup.open(file), &mut written) {
         Ok(()) => {
-            tracing::info!(applied = backup.contents().applied, "a backup was sent");
+            tracing::info!(applied = backup.manifest().applied, "a backup was sent");
             // A client that has received all announced bytes may disconnect before this.
             let _ = written.pieces.finish();
         }

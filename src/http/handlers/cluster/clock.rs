@@ -15,7 +15,7 @@ use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
-use crate::middleware::auth::with_details;
+use crate::middleware::auth::with_audit_details;
 
 /// `GET /admin/clock`: reports the cluster's clock and the wall clocks. Works without a leader.
 pub(crate) async fn show(State(api): ApiState) -> Response {
@@ -35,14 +35,14 @@ pub(crate) async fn set(State(api): ApiState) -> HttpResult {
         return Ok(json_response(&before));
     }
     let what = json!({"fromTime": before.time, "toTime": to_ms});
-    Ok(with_details(change_clock(&api, Operation::SetClock { to_ms }).await, what))
+    Ok(with_audit_details(change_clock(&api, Operation::SetClock { to_ms }).await, what))
 }
 
 /// `POST /admin/clock/confirm`: confirms a forward jump of the cluster's clock, so that deletion resumes.
 pub(crate) async fn confirm(State(api): ApiState, body: Payload) -> HttpResult {
-    let asked: ConfirmClock = body.read_exactly()?;
+    let asked: ConfirmClock = body.parse_strict()?;
     let confirm = Operation::ConfirmClock { at_ms: asked.time.get() };
-    Ok(with_details(change_clock(&api, confirm).await, json!(asked)))
+    Ok(with_audit_details(change_clock(&api, confirm).await, json!(asked)))
 }
 
 /// Executes a clock operation, and responds with the resulting clock report.

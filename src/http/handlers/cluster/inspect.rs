@@ -17,7 +17,7 @@ use tallykeep_query::objects::{self, Cursor, ObjectContents, ObjectPage, ObjectS
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{HttpResult, Problem};
-use crate::base::parameters::{invalid, parse_limit, parse_query};
+use crate::base::parameters::{invalid_parameter, parse_limit, parse_query};
 use crate::base::response::json_response;
 use crate::bindings::Binding;
 use crate::bounds::OBJECTS_LIMIT_DEFAULT;
@@ -25,7 +25,7 @@ use crate::context::api::{Api, ApiState};
 use crate::routing::target::Target;
 
 /// `GET /admin/bindings`: lists the bindings, with their storage use and quotas.
-pub(crate) async fn bindings(State(api): ApiState, uri: Uri) -> HttpResult {
+pub(crate) async fn list_bindings(State(api): ApiState, uri: Uri) -> HttpResult {
     let [] = parse_query(&uri, [])?;
     let read = |view: &dyn StateView| Ok((quota::load_sizes(view)?, Settings::load(view)?.quotas));
     let (usage, quotas) = api.cluster.read(read).await?;
@@ -46,31 +46,31 @@ pub(crate) async fn bindings(State(api): ApiState, uri: Uri) -> HttpResult {
 }
 
 /// `GET /admin/objects`: lists the objects of a binding, ordered by id.
-pub(crate) async fn list(
+pub(crate) async fn list_objects(
     State(api): ApiState,
     client_budget: ClientBudget,
     uri: Uri,
 ) -> HttpResult {
     let names = ["binding", "prefix", "limit", "cursor"];
     let [binding, prefix, most, cursor] = parse_query(&uri, names)?;
-    let binding = binding.ok_or_else(|| invalid("binding is required"))?;
+    let binding = binding.ok_or_else(|| invalid_parameter("binding is required"))?;
     let binding = api.bindings.find(&binding)?;
     let prefix = prefix.unwrap_or_default();
     if prefix.len() > OBJECT_NAME_BYTES_MAX {
         let most = OBJECT_NAME_BYTES_MAX;
-        return Err(Problem(invalid(format!("prefix may have at most {most} bytes"))));
+        return Err(Problem(invalid_parameter(format!("prefix may have at most {most} bytes"))));
     }
     let most = parse_limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;
     let cursor = cursor.as_deref().map(Cursor::parse).transpose()?;
     let namespace = binding.namespace.id();
     let (retention_ms, quota) = retention_and_quota(&api, namespace).await?;
     let ObjectPage { objects, cursor } = api
-        .inspect(&client_budget, move |source, _| {
+        .run_inspection(&client_budget, move |source, _| {
             objects::list(source, namespace, &prefix, most, cursor.as_ref(), retention_ms)
         })
         .await?;
     let views = objects.into_iter().map(|ObjectSummary { id, name, sizes }| {
-        object_summary(binding, binding.namespace.hex(id), name, sizes, quota)
+        object_summary(binding, binding.namespace.format_id(id), name, sizes, quota)
     });
     let cursor = cursor.map(|cursor| cursor.to_text());
     Ok(json_response(&Objects { objects: views.collect(), cursor }))
@@ -83,11 +83,13 @@ async fn retention_and_quota(
 ) -> Result<(u64, Option<Quota>), Error> {
     let quota =
         |view: &dyn View| Settings::load(view).map(|all| all.quotas.get(&namespace).copied());
-    api.cluster.read(|view| Ok((usage_log::log_retention_ms(view, namespace)?, quota(view)?))).await
+    api.cluster
+        .read(|view| Ok((usage_log::namespace_retention_ms(view, namespace)?, quota(view)?)))
+        .await
 }
 
 /// `GET /admin/objects/{binding}/…`: returns one object, with a page of its storage.
-pub(crate) async fn show(
+pub(crate) async fn show_object(
     State(api): ApiState,
     client_budget: ClientBudget,
     target: Target,
@@ -97,11 +99,11 @@ pub(crate) async fn show(
     let [most, cursor] = parse_query(&uri, ["limit", "cursor"])?;
     let most = parse_limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;
     let cursor = cursor.as_deref().map(Cursor::parse).transpose()?;
-    let id = binding.namespace.hex(object.id);
+    let id = binding.namespace.format_id(object.id);
     let asked = object.name.clone();
     let (retention_ms, quota) = retention_and_quota(&api, object.namespace).await?;
     let shown = api
-        .inspect(&client_budget, move |source, _| {
+        .run_inspection(&client_budget, move |source, _| {
             objects::show(source, &object, most, cursor.as_ref(), retention_ms)
         })
         .await?;

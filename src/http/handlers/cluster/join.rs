@@ -14,7 +14,7 @@ use tallykeep_api_types::{
     Admission, Candidate, Change, JoinToken, JoinTokenResponse, MembersResponse,
 };
 use tallykeep_api_types::{Member, NewJoinToken, NodeAssignment};
-use tallykeep_machine::audit::signers::signers;
+use tallykeep_machine::audit::signers::load_signers;
 use tallykeep_machine::cluster::token::{JoinScope, TokenClaim, TokenPurpose};
 use tallykeep_machine::{Operation, Outcome, Token};
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -26,7 +26,7 @@ use crate::base::body::Payload;
 use crate::base::error;
 use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
-use crate::middleware::auth::{SharedFiles, with_details};
+use crate::middleware::auth::{SharedFiles, with_audit_details};
 
 /// `POST /admin/join-tokens`: creates a join token. Requires the operator's token.
 pub(crate) async fn create_token(
@@ -36,7 +36,7 @@ pub(crate) async fn create_token(
 ) -> Response {
     let mut what = json!({});
     let created = async {
-        let NewJoinToken { replaces, ttl_ms } = body.read_exactly()?;
+        let NewJoinToken { replaces, ttl_ms } = body.parse_strict()?;
         let (_, ca_sha256) = shared_files(&api)?;
         // A joining machine receives the CA's key, which grants more than the scope `admin`.
         if !api.guard.is_operator(&headers) {
@@ -69,35 +69,36 @@ pub(crate) async fn create_token(
         let address = address.unwrap_or_default();
         Ok(tokens::secret_response(&JoinTokenResponse { address, token, expires_time }))
     };
-    with_details(created.await, what)
+    with_audit_details(created.await, what)
 }
 
-/// `POST /admin/join`: claims the join token, and returns the new node's id, settings and files. The membership does
-/// not change.
+/// `POST /admin/join`: binds the join token to the requesting machine, and returns the new node's id, settings and
+/// files. The membership does not change.
 pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payload) -> Response {
     let mut what = json!({});
     let admitted = async {
-        let candidate: Candidate = body.read_exactly()?;
+        let candidate: Candidate = body.parse_strict()?;
         what = json!({"http": candidate.http, "peer": candidate.peer});
         let (shared, _) = shared_files(&api)?;
         let files = shared.read().await.map_err(|why| Error::new(Code::CannotJoin, why))?;
         let JoinGrant { id, replaces, mut members } =
-            claim_token(&api, &headers, &candidate).await?;
+            redeem_token(&api, &headers, &candidate).await?;
         what["id"] = id.into();
         members.retain(|member| member.id != id && Some(member.id) != replaces);
         let settings = shared.settings.clone();
         let place = NodeAssignment { id, incarnation: format!("{:032x}", incarnation(&api)) };
         Ok(tokens::secret_response(&Admission { place, members, settings, files }))
     };
-    with_details(admitted.await, what)
+    with_audit_details(admitted.await, what)
 }
 
-/// `POST /admin/join/promote`: adds the machine's node, gives it a vote, and removes the node that it replaces.
+/// `POST /admin/join/promote`: adds the joining node to the cluster, makes it a voter, and removes the node that it
+/// replaces, if any.
 pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payload) -> Response {
     let mut what = json!({});
     let promoted = async {
-        let candidate: Candidate = body.read_exactly()?;
-        let JoinGrant { id, replaces, members } = claim_token(&api, &headers, &candidate).await?;
+        let candidate: Candidate = body.parse_strict()?;
+        let JoinGrant { id, replaces, members } = redeem_token(&api, &headers, &candidate).await?;
         what = json!({"id": id, "replaces": replaces});
         let remove = replaces.map(|id| Change::Remove { id, force: false });
         // No address may occur twice.
@@ -117,25 +118,25 @@ pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payl
         }
         Ok(json_response(&changed))
     };
-    with_details(promoted.await, what)
+    with_audit_details(promoted.await, what)
 }
 
-/// The result of claiming a join token: the new node's id, the node that it replaces, and the current members.
+/// The result of redeeming a join token: the new node's id, the node that it replaces, and the current members.
 struct JoinGrant {
     id: u64,
     replaces: Option<u64>,
     members: Vec<Member>,
 }
 
-/// Binds the request's join token to the candidate, if the cluster can admit the candidate.
-async fn claim_token(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<JoinGrant> {
+/// Validates that the joining machine can be admitted, and binds the request's join token to that machine.
+async fn redeem_token(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<JoinGrant> {
     let (token, JoinScope { incarnation: made_in, replaces, holder }) = api
         .guard
         .join_token(headers)
         .ok_or_else(|| Error::new(Code::ScopeMissing, "only a join token lets a machine join"))?;
     validate_candidate(candidate).map_err(|why| Error::new(Code::InvalidChange, why))?;
     let sha256 = secret::sha256(&candidate.secret);
-    let is_of_another = holder.is_some_and(|holder| !secret::is_equal(&holder.sha256, &sha256));
+    let is_of_another = holder.is_some_and(|holder| !secret::hashes_equal(&holder.sha256, &sha256));
     if is_of_another || made_in != incarnation(api) {
         return Err(Code::TokenUsed.into());
     }
@@ -167,13 +168,13 @@ async fn claim_token(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> R
         return Err(Error::new(Code::TooManyNodes, message));
     }
     // Nodes that were added by hand and removed again have left their keys.
-    let enrolled = api.cluster.read(signers).await?.nodes.into_keys();
+    let enrolled = api.cluster.read(load_signers).await?.nodes.into_keys();
     let known_max = enrolled.chain(members.iter().map(|member| member.id)).max().unwrap_or(0);
     let claim = TokenClaim { token, sha256, node: asked, known_max };
     match api.proposer.execute(None, Operation::ClaimToken(claim)).await?.outcome {
         Outcome::TokenClaimed { node } if Some(node) != replaces => {
             // So that a repeated request finds the holder.
-            api.guard.refresh().await?;
+            api.guard.refresh_tokens().await?;
             Ok(JoinGrant { id: node, replaces, members })
         }
         Outcome::TokenClaimed { .. } => Err(Error::new(
@@ -203,9 +204,10 @@ fn validate_candidate(
     tallykeep_raft::check_change(&Change::Add { id, http, peer })
 }
 
-/// Returns the files that this node shares with new nodes, and the CA fingerprint with which they authenticate it.
+/// Returns the files that this node sends to joining nodes, and the CA fingerprint with which joining nodes
+/// authenticate this node.
 fn shared_files(api: &Api) -> Result<(&SharedFiles, [u8; 32])> {
-    let clients = api.monitored.certificates.iter().find(|one| one.listener() == "clients");
+    let clients = api.monitored.certificates.iter().find(|one| one.listener_name() == "clients");
     let pin = clients.and_then(|clients| clients.expiry().issued).map(|issued| issued.ca_sha256);
     api.guard.shared.as_ref().zip(pin).ok_or_else(|| {
         let message = "machines can join only through a node with [auth] and [tls.ca], and without [tls.clients]: \
@@ -217,7 +219,7 @@ fn shared_files(api: &Api) -> Result<(&SharedFiles, [u8; 32])> {
 /// Returns the cluster's members, reflecting all acknowledged changes.
 async fn current_members(api: &Api) -> Result<Vec<Member>> {
     api.cluster.read(|_| Ok(())).await?;
-    Ok(api.cluster.report().await.nodes.into_iter().map(|node| node.member).collect())
+    Ok(api.cluster.cluster_report().await.nodes.into_iter().map(|node| node.member).collect())
 }
 
 fn incarnation(api: &Api) -> u128 {

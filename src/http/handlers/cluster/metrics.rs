@@ -23,7 +23,7 @@ use crate::context::api::{Api, ApiState};
 static SCRAPE_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Updates the gauges, and returns all metrics.
-pub(crate) async fn metrics(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
+pub(crate) async fn serve_metrics(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
     let turn = api.work.metrics.acquire(client_budget.client).await?;
     let text = turn.run(|_| async move { collect_metrics(&api).await }).await?;
     let mut response = Response::new(Body::from(text));
@@ -33,7 +33,7 @@ pub(crate) async fn metrics(State(api): ApiState, client_budget: ClientBudget) -
 
 async fn collect_metrics(api: &Arc<Api>) -> Result<Vec<u8>> {
     // This also sets the gauges of the stores and of overdue alarms.
-    let mut findings = health::report(api).await.findings;
+    let mut findings = health::cluster_status(api).await.findings;
     // Each node exports its own findings, so that an alert names the right instance.
     findings.retain(|finding| finding.node.is_none_or(|id| id == api.cluster.id()));
     let _guard = SCRAPE_LOCK.lock().await;
@@ -42,21 +42,21 @@ async fn collect_metrics(api: &Arc<Api>) -> Result<Vec<u8>> {
     gauges.build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
     api.proposer.update_gauges();
     api.cluster.update_gauges().await?;
-    observe_objects(api)?;
+    update_object_gauges(api)?;
     for certificate in &api.monitored.certificates {
         let expiry = certificate.expiry();
         // The node renews the certificates that it issues, so only the expiry of their CA needs an operator.
         let ends_s = expiry.issued.and(expiry.ca_ms).unwrap_or(expiry.certificate_ms) / 1000;
-        let listener = certificate.listener();
+        let listener = certificate.listener_name();
         let ends_s = i64::try_from(ends_s).unwrap_or(i64::MAX);
         gauges.certificate_expiry.with_label_values(&[listener]).set(ends_s);
     }
-    metrics::text()
+    metrics::encode_text()
 }
 
 /// Updates the gauges for object counts and sizes from this node's local state.
-fn observe_objects(api: &Api) -> Result<()> {
-    let usage = quota::load_sizes(api.cluster.state()).map_err(Error::unreadable)?;
+fn update_object_gauges(api: &Api) -> Result<()> {
+    let usage = quota::load_sizes(api.cluster.state()).map_err(Error::read_failed)?;
     for binding in api.bindings.iter() {
         let used = usage.get(&binding.namespace.id()).copied().unwrap_or_default();
         let gauge_value = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);

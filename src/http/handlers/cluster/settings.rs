@@ -25,7 +25,7 @@ use crate::base::parameters::parse_query;
 use crate::base::response::{iso_time, json_response};
 use crate::context::api::{Api, ApiState};
 use crate::handlers::revision::{expected_revision, with_revision};
-use crate::middleware::auth::with_details;
+use crate::middleware::auth::with_audit_details;
 
 /// `GET /admin/settings`: returns the cluster's settings.
 pub(crate) async fn show(State(api): ApiState, uri: Uri) -> HttpResult {
@@ -35,7 +35,7 @@ pub(crate) async fn show(State(api): ApiState, uri: Uri) -> HttpResult {
 }
 
 /// `POST /admin/settings`: changes the cluster's settings, and returns the new settings.
-pub(crate) async fn change(
+pub(crate) async fn change_settings(
     State(api): ApiState,
     client_budget: ClientBudget,
     uri: Uri,
@@ -43,36 +43,39 @@ pub(crate) async fn change(
     body: Payload,
 ) -> HttpResult {
     let [] = parse_query(&uri, [])?;
-    let change: SettingsChange = body.read_exactly()?;
+    let change: SettingsChange = body.parse_strict()?;
     let expected = expected_revision(&headers)?;
     if let Some(Some(url)) = &change.archive_url {
         let invalid = |why| Error::invalid_field(format!("archiveUrl: {why}"));
         Archive::open(url).map_err(invalid)?.check_dir().map_err(invalid)?;
     }
-    Ok(with_details(apply_change(&api, &client_budget, &change, expected).await, json!(&change)))
+    Ok(with_audit_details(
+        apply_change(&api, &client_budget, &change, expected).await,
+        json!(&change),
+    ))
 }
 
 async fn apply_change(
     api: &Api,
     client_budget: &ClientBudget,
     change: &SettingsChange,
-    expected: Option<u64>,
+    if_match_revision: Option<u64>,
 ) -> Result<Response> {
     let (before, usage_before_ms) = read_settings(api).await?;
-    if expected.is_some_and(|expected| expected != before.revision) {
+    if if_match_revision.is_some_and(|if_match_revision| if_match_revision != before.revision) {
         return Err(Code::RevisionChanged.into());
     }
     let after = merge_change(api, before.settings.clone(), change)?;
     let usage_ms = change.usage_retention_ms.map_or(usage_before_ms, Integer::get);
-    if before.settings.lock_forbids(&after)
+    if before.settings.lock_forbids_change(&after)
         || (before.settings.retention_locked && usage_ms < usage_before_ms)
     {
         return Err(Code::RetentionLocked.into());
     }
-    let is_confirmed = change.confirm && expected.is_some();
+    let is_confirmed = change.confirm && if_match_revision.is_some();
     if !is_confirmed
         && let Some(what) =
-            irreversible_effects(api, client_budget, &before, &after, [usage_before_ms, usage_ms])
+            describe_irreversible(api, client_budget, &before, &after, [usage_before_ms, usage_ms])
                 .await?
     {
         let how = format!("send it with \"confirm\":true and If-Match: \"{}\".", before.revision);
@@ -80,7 +83,7 @@ async fn apply_change(
         return Err(Error::new(Code::ConfirmationRequired, message));
     }
     let new_usage_ms = (usage_ms != usage_before_ms).then_some(usage_ms);
-    match api.proposer.configure(after.clone(), new_usage_ms, before.revision).await? {
+    match api.proposer.replace_settings(after.clone(), new_usage_ms, before.revision).await? {
         Outcome::Configured { revision } => Ok(settings_response(api, &after, usage_ms, revision)),
         Outcome::Rejected(Rejection::RevisionChanged) => {
             let message = "the settings were changed in the meantime; nothing was changed";
@@ -90,8 +93,8 @@ async fn apply_change(
     }
 }
 
-/// Reads the current settings, and the retention of the usage logs in ms. First seeds the settings from this node's
-/// configuration, so that each of its bindings has a quota.
+/// Reads the current settings, and the retention of the usage logs in ms. First initializes missing settings from this
+/// node's configuration, so that every configured binding has a quota.
 async fn read_settings(api: &Api) -> Result<(SettingsRecord, u64)> {
     api.proposer.seed_settings().await?;
     api.cluster.read(|view| Ok((SettingsRecord::load(view)?, usage_log::retention_ms(view)?))).await
@@ -124,7 +127,7 @@ fn merge_change(api: &Api, mut settings: Settings, change: &SettingsChange) -> R
 }
 
 /// Describes the irreversible effects of a change for the operator. Returns `None` if there are none.
-async fn irreversible_effects(
+async fn describe_irreversible(
     api: &Api,
     client_budget: &ClientBudget,
     before: &SettingsRecord,
@@ -133,7 +136,7 @@ async fn irreversible_effects(
 ) -> Result<Option<String>> {
     let retention = format_ms(after.retention_ms);
     let mut effects = Vec::new();
-    if after.retention_ms < before.expiry_ms() {
+    if after.retention_ms < before.effective_retention_ms() {
         effects.push(format!("Audit entries will be deleted when they are {retention} old."));
     }
     if before.settings.archive.is_some() && after.archive.is_none() {
@@ -144,10 +147,10 @@ async fn irreversible_effects(
         let count = move |source: &dyn tallykeep_query::SnapshotSource, now_ms| {
             let count =
                 || tallykeep_query::preview_expiry(&*source.full_snapshot()?, &settings, now_ms);
-            count().map_err(Error::unreadable)
+            count().map_err(Error::read_failed)
         };
         let ExpiryPreview { until_ms, entries, logs, unarchived, held } =
-            api.inspect(client_budget, count).await?;
+            api.run_inspection(client_budget, count).await?;
         let until = iso_time(until_ms)?;
         effects.push(format!(
             "This deletes {entries} entries in {logs} logs now, up to {until}; {unarchived} of them are in no archive."

@@ -14,7 +14,7 @@ use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
 use crate::base::response::json_response;
 use crate::context::api::ApiState;
-use crate::middleware::auth::with_details;
+use crate::middleware::auth::with_audit_details;
 
 /// `GET /healthz`: reports that the process is alive.
 pub(crate) async fn healthz() -> Response {
@@ -29,21 +29,21 @@ pub(crate) async fn readyz(State(api): ApiState) -> HttpResult {
 }
 
 /// `GET /admin/cluster`: returns the cluster's status as seen by this node, and the node's local status.
-pub(crate) async fn cluster(State(api): ApiState) -> Response {
-    json_response(&health::report(&api).await)
+pub(crate) async fn show_cluster(State(api): ApiState) -> Response {
+    json_response(&health::cluster_status(&api).await)
 }
 
 /// `POST /admin/members`: executes one step of a membership change, see [`Change`]. Returns the resulting members.
 pub(crate) async fn change_members(State(api): ApiState, body: Payload) -> HttpResult {
-    let change: Change = body.read_exactly()?;
+    let change: Change = body.parse_strict()?;
     tallykeep_raft::check_change(&change).map_err(|why| Error::new(Code::InvalidChange, why))?;
     let what = json!(change);
     let changed = api.cluster.change_membership(change).await;
-    Ok(with_details(changed.map(|changed| json_response(&changed)), what))
+    Ok(with_audit_details(changed.map(|changed| json_response(&changed)), what))
 }
 
-/// `GET /admin/hash`: SHA-256 of this node's whole state, and the log index up to which it was applied. This is a full
-/// scan: for comparing replicas, not for health probes.
+/// `GET /admin/hash`: returns the SHA-256 of this node's whole state, and the index of the last applied log entry. This
+/// scans all data, so use it to compare replicas, not as a health probe.
 pub(crate) async fn state_hash(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
     let turn = api.work.hashes.acquire(client_budget.client).await?;
     let cluster = api.cluster.clone();

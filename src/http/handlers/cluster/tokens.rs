@@ -27,7 +27,7 @@ use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::context::api::{Api, ApiState};
-use crate::middleware::auth::with_details;
+use crate::middleware::auth::with_audit_details;
 
 /// `GET /admin/tokens`: lists all tokens, including expired ones.
 pub(crate) async fn list(State(api): ApiState) -> HttpResult {
@@ -43,7 +43,7 @@ pub(crate) async fn create(State(api): ApiState, body: Payload) -> Response {
     let mut what = Value::Null;
     let created = async {
         let now_ms = api.cluster.now_ms();
-        let (token, id) = (build_token(&api, body.read_exactly()?, now_ms)?, new_id()?);
+        let (token, id) = (build_token(&api, body.parse_strict()?, now_ms)?, new_id()?);
         let mut view = to_api_token(id, token.clone(), now_ms);
         what = json!(view);
         let (created_ms, secret) = store(&api, id, token).await?;
@@ -51,11 +51,11 @@ pub(crate) async fn create(State(api): ApiState, body: Payload) -> Response {
         what = json!(view);
         Ok(secret_response(&TokenResponse { view, token: Some(secret.text().to_owned()) }))
     };
-    with_details(created.await, what)
+    with_audit_details(created.await, what)
 }
 
 pub(super) fn new_id() -> Result<TokenId> {
-    secret::new_id().map(TokenId).map_err(|error| rng_error(&error))
+    secret::new_token_id().map(TokenId).map_err(|error| rng_error(&error))
 }
 
 /// Stores a token with a new secret. Returns when it was stored, in ms since the Unix epoch, and the secret.
@@ -66,7 +66,7 @@ pub(super) async fn store(api: &Api, id: TokenId, token: Token) -> Result<(u64, 
         Outcome::TokenCreated { created_ms } => {
             // Lets the client use the token on this node at once. If this fails, the secret is returned all the same,
             // because it cannot be shown again.
-            let _ = api.guard.refresh().await;
+            let _ = api.guard.refresh_tokens().await;
             Ok((created_ms, secret))
         }
         other => Err(error::from_outcome(&other)),
@@ -90,7 +90,7 @@ pub(crate) async fn revoke(State(api): ApiState, uri: Uri) -> HttpResult {
     match api.proposer.execute(None, Operation::RevokeToken(TokenId(bytes))).await?.outcome {
         Outcome::TokenRevoked { existed } => {
             // The token is revoked, but this node may still accept it.
-            api.guard.refresh().await.map_err(|_| Error::unknown_outcome())?;
+            api.guard.refresh_tokens().await.map_err(|_| Error::unknown_outcome())?;
             Ok(json_response(&DeleteResponse { success: true, existed }))
         }
         other => Err(Problem(error::from_outcome(&other))),
@@ -116,7 +116,7 @@ fn build_token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> 
     if let Some(unknown) = bindings.iter().find(|name| api.bindings.get(name).is_none()) {
         return Err(invalid_token(format!("there is no binding {unknown:?}")));
     }
-    check_aliases(api, &bindings)?;
+    require_all_aliases(api, &bindings)?;
     check_scopes(api, scopes, &bindings, &name_prefixes)?;
     let is_prefix = |text: &String| (1..=OBJECT_NAME_BYTES_MAX).contains(&text.len());
     if !name_prefixes.iter().all(is_prefix) {
@@ -143,8 +143,9 @@ fn build_token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> 
     })
 }
 
-/// Rejects a list of bindings that omits an alias, because the token could still access the alias's objects.
-fn check_aliases(api: &Api, bindings: &[String]) -> Result<()> {
+/// Rejects a token's list of bindings if it omits an alias (another binding for the same namespace), because the token
+/// could still access the alias's objects.
+fn require_all_aliases(api: &Api, bindings: &[String]) -> Result<()> {
     for binding in bindings.iter().filter_map(|name| api.bindings.get(name)) {
         if let Some(alias) = api.bindings.aliases(binding).find(|it| !bindings.contains(&it.name)) {
             return Err(invalid_token(format!(
@@ -157,7 +158,7 @@ fn check_aliases(api: &Api, bindings: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Rejects scopes that are useless with these bindings and prefixes.
+/// Rejects scopes that would grant nothing to a token that is restricted to these bindings and name prefixes.
 fn check_scopes(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[String]) -> Result<()> {
     let of_cluster = [Scopes::ADMIN, Scopes::METRICS, Scopes::BACKUP];
     if let Some(scope) = of_cluster.into_iter().find(|scope| scopes.intersects(*scope))

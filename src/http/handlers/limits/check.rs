@@ -32,7 +32,7 @@ use crate::middleware::tail;
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
 /// `X-RateLimit-Remaining`: the number of requests that the limit still allows.
 const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
-/// `X-RateLimit-Reset`: when all requests are available again, as JavaScript's `toISOString` writes it.
+/// `X-RateLimit-Reset`: when the limit's full capacity is available again, in the format of JavaScript's `toISOString`.
 const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
 /// `X-RateLimit-Existed`: whether a reset found a count. It is a header because the body must match the Durable Objects
 /// guide.
@@ -47,8 +47,8 @@ pub(crate) async fn check(
     body: Payload,
 ) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
-    let check = build_check(&scope, body.read()?)?;
-    let subject = api.tail.subject(&check.object, &check.identifier);
+    let check = build_check(&scope, body.parse_lenient()?)?;
+    let subject = api.tail.capture_subject(&check.object, &check.identifier);
     let type_ = policy_type(&check);
     let result = api.proposer.check(key, check).await;
     Ok(tail::attach_subjects(subject, check_response(&api, result, type_).into_response()))
@@ -62,9 +62,9 @@ pub(crate) async fn charge(
     body: Payload,
 ) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
-    let charge = build_check(&scope, body.read_exactly()?)?;
-    let charge = Check { cost: charge.cost.named_only(), ..charge };
-    let subject = api.tail.subject(&charge.object, &charge.identifier);
+    let charge = build_check(&scope, body.parse_strict()?)?;
+    let charge = Check { cost: charge.cost.zero_unnamed_limits(), ..charge };
+    let subject = api.tail.capture_subject(&charge.object, &charge.identifier);
     let type_ = policy_type(&charge);
     let result = api.proposer.execute(key, Operation::Charge(charge)).await;
     Ok(tail::attach_subjects(subject, check_response(&api, result, type_).into_response()))
@@ -78,16 +78,16 @@ pub(crate) async fn refund(
     body: Payload,
 ) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
-    let api::Refund { identifier, r#type, amount } = body.read_exactly()?;
+    let api::Refund { identifier, r#type, amount } = body.parse_strict()?;
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     // The response to a refund reveals the policy's limit names.
-    r#type.as_ref().map_or(Ok(()), |type_| scope.check_policy(type_, &identifier))?;
-    let subject = api.tail.subject(&object, &identifier);
+    r#type.as_ref().map_or(Ok(()), |type_| scope.authorize_policy(type_, &identifier))?;
+    let subject = api.tail.capture_subject(&object, &identifier);
     let refund = Refund {
         scope: RefundScope::All(r#type.map(Into::into)),
         object,
         identifier: identifier.into(),
-        amount: amount.named_only(),
+        amount: amount.zero_unnamed_limits(),
     };
     let result = api.proposer.execute(key, Operation::Refund(refund)).await;
     Ok(tail::attach_subjects(subject, refund_response(result).into_response()))
@@ -101,9 +101,9 @@ pub(crate) async fn reset(
     body: Payload,
 ) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
-    let api::Reset { identifier, r#type } = body.read()?;
+    let api::Reset { identifier, r#type } = body.parse_lenient()?;
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
-    let subject = api.tail.subject(&object, &identifier);
+    let subject = api.tail.capture_subject(&object, &identifier);
     let reset = Reset { object, identifier: identifier.into() };
     let result = api.proposer.execute(key, Operation::Reset(reset)).await;
     let response = reset_response(result, scope.object.is_none());
@@ -145,7 +145,7 @@ pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check
         }
         (Some(limits), _) => CheckLimits::Own(limits),
         (None, Some(type_)) => {
-            scope.check_policy(&type_, &identifier)?;
+            scope.authorize_policy(&type_, &identifier)?;
             CheckLimits::Policy(type_.into())
         }
         (None, None) => return Err(Code::ConfigRequired.into()),
@@ -167,20 +167,21 @@ pub(crate) fn policy_type(check: &Check) -> Option<String> {
 ///
 /// The limits are read from this node's state, which may be slightly stale. Clients enforce them during an outage, so a
 /// policy that appears to be missing is looked up again after a read barrier.
-pub(crate) async fn applied_limits(
+pub(crate) async fn read_policy_limits(
     api: &Api,
     checks: Vec<&Check>,
 ) -> Result<Vec<api::AppliedLimits>> {
-    let (applied, is_complete) = local_policies(api, &checks)?;
+    let (applied, is_complete) = local_policy_limits(api, &checks)?;
     if is_complete {
         return Ok(applied);
     }
     api.cluster.reads().barrier(deadline::current()).await?;
-    Ok(local_policies(api, &checks)?.0)
+    Ok(local_policy_limits(api, &checks)?.0)
 }
 
-/// Looks up the policies for `checks` in local state. The flag is false if a policy is missing.
-fn local_policies(api: &Api, checks: &[&Check]) -> Result<(Vec<api::AppliedLimits>, bool)> {
+/// Looks up the policy limits for `checks` in this node's state. The returned boolean is true if all policies were
+/// found.
+fn local_policy_limits(api: &Api, checks: &[&Check]) -> Result<(Vec<api::AppliedLimits>, bool)> {
     let (state, now_ms) = (api.cluster.state(), api.cluster.now_ms());
     let (mut applied, mut has_exceptions) = (BTreeMap::new(), BTreeMap::new());
     let mut is_complete = true;
@@ -191,7 +192,7 @@ fn local_policies(api: &Api, checks: &[&Check]) -> Result<(Vec<api::AppliedLimit
         }
         let found =
             policy::find_with_exceptions(state, object.namespace, type_, identifier, now_ms);
-        let Some((policy, exceptions)) = found.map_err(Error::unreadable)? else {
+        let Some((policy, exceptions)) = found.map_err(Error::read_failed)? else {
             is_complete = false;
             continue;
         };
@@ -226,8 +227,9 @@ pub(crate) fn no_policy_error(type_: &str) -> Error {
     Error::new(Code::NoPolicy, message)
 }
 
-/// Builds the response to a reset. An object's own route responds exactly as in the Durable Objects guide.
-/// `X-RateLimit-Existed` is added only `at_root`, where an omitted `type` can select the wrong limiter.
+/// Builds the response to a reset. If the URL names an object, the response is exactly as in the Durable Objects guide.
+/// For plain `/reset` (`at_root`), it adds `X-RateLimit-Existed`, because a request that omits `type` can select the
+/// wrong limiter.
 fn reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
@@ -243,11 +245,11 @@ fn reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResult 
 
 fn decision_response(standard_headers: Option<StandardHeaders>, decision: &Decision) -> HttpResult {
     let shown = to_api_decision(decision);
-    with_headers(standard_headers, json_response(&shown), decision, &shown)
+    with_limit_headers(standard_headers, json_response(&shown), decision, &shown)
 }
 
 /// Adds the status and the rate limit headers of a decision to its response.
-pub(super) fn with_headers(
+pub(super) fn with_limit_headers(
     standard: Option<StandardHeaders>,
     mut response: Response,
     decision: &Decision,
@@ -256,7 +258,7 @@ pub(super) fn with_headers(
     let headers = response.headers_mut();
     let limit = decision.limit_decision.limit;
     if let Some(standard) = standard {
-        standard.add(headers, limit, body, decision.now_ms);
+        standard.insert_into(headers, limit, body, decision.now_ms);
     }
     headers.insert(LIMIT, limit.into());
     headers.insert(REMAINING, body.limit_decision.remaining.into());

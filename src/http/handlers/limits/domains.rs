@@ -22,21 +22,21 @@ use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
 use crate::context::trees::match_order;
 use crate::handlers::limits::policies;
-use crate::middleware::auth::with_details;
+use crate::middleware::auth::with_audit_details;
 
 /// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes.
-pub(crate) async fn import(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
-    let domains: Domains = body.read_exactly()?;
+pub(crate) async fn import_policies(State(api): ApiState, uri: Uri, body: Payload) -> HttpResult {
+    let domains: Domains = body.parse_strict()?;
     let mut what = json!({"domains": domains.domains, "dryRun": domains.dry_run});
     let changes = replace_policies(&api, &uri, domains).await;
     if let Ok(changes) = &changes {
         what["changes"] = json!(changes);
     }
-    Ok(with_details(changes.map(|changes| json_response(&PolicyChanges { changes })), what))
+    Ok(with_audit_details(changes.map(|changes| json_response(&PolicyChanges { changes })), what))
 }
 
 async fn replace_policies(api: &Api, uri: &Uri, domains: Domains) -> Result<Vec<PolicyChange>> {
-    policies::reject_flags(uri)?;
+    policies::reject_put_parameters(uri)?;
     let dry_run = domains.dry_run;
     let set = build_command(policies::resolve_binding(api, uri)?.namespace.id(), domains)?;
     let mut stored = api.cluster.read(|view: &dyn View| policy::list(view)).await?;
@@ -74,15 +74,15 @@ fn build_command(namespace: NamespaceId, domains: Domains) -> Result<SetDomains>
             return invalid(format!("policies: the type {type_:?} appears twice"));
         }
         // Only patterns need an order. The others keep their revisions when a policy is put before them.
-        patterns += u32::from(has_pattern(&type_));
-        let position = if has_pattern(&type_) { patterns } else { u32::MAX };
+        patterns += u32::from(has_wildcard(&type_));
+        let position = if has_wildcard(&type_) { patterns } else { u32::MAX };
         let policy = NewPolicy { limits, is_shadow: shadow };
         set.policies.push(DomainPolicy { type_, policy, position });
     }
     Ok(set)
 }
 
-fn has_pattern(type_: &str) -> bool {
+fn has_wildcard(type_: &str) -> bool {
     type_.contains('*')
 }
 
@@ -94,7 +94,7 @@ fn diff_policies(mut stored: Vec<StoredPolicy>, new: &[DomainPolicy]) -> Vec<Pol
     stored.sort_by_key(|old| match_order(&old.record));
     let staying = stored.iter().map(|old| &old.type_);
     let staying =
-        staying.filter(|type_| has_pattern(type_) && new.iter().any(|new| new.type_ == **type_));
+        staying.filter(|type_| has_wildcard(type_) && new.iter().any(|new| new.type_ == **type_));
     let mut staying = staying.cloned().collect::<Vec<_>>().into_iter();
     let mut stored: BTreeMap<_, _> =
         stored.into_iter().map(|old| (old.type_, old.record)).collect();
@@ -110,7 +110,7 @@ fn diff_policies(mut stored: Vec<StoredPolicy>, new: &[DomainPolicy]) -> Vec<Pol
             before: old.as_ref().map(|old| text(&old.limits, old.is_shadow)),
             after: Some(text(&policy.limits, policy.is_shadow)),
             from_zero: from_zero.map(Limit::to_string).collect(),
-            moved: old.is_some() && has_pattern(type_) && staying.next().as_ref() != Some(type_),
+            moved: old.is_some() && has_wildcard(type_) && staying.next().as_ref() != Some(type_),
             exceptions: old.map_or(0, |old| old.exceptions),
         };
         if change.before != change.after || change.moved || change.exceptions > 0 {

@@ -38,7 +38,7 @@ pub(crate) async fn show(
     }
     let asked = object.clone();
     let (now_ms, status) = api
-        .inspect(&client_budget, move |source, now_ms| {
+        .run_inspection(&client_budget, move |source, now_ms| {
             Ok((now_ms, status(source, &asked, identifier.as_deref())?))
         })
         .await?;
@@ -48,7 +48,7 @@ pub(crate) async fn show(
         Some(type_) => {
             let (state, identifier) = (api.cluster.state(), identifier.as_deref().unwrap_or(""));
             Rule::load(state, binding.namespace.id(), type_, identifier, now_ms)
-                .map_err(Error::unreadable)?
+                .map_err(Error::read_failed)?
         }
         None => None,
     };
@@ -61,7 +61,7 @@ pub(crate) async fn show(
     Ok(json_response(&Limiter {
         binding: binding.name.clone(),
         name,
-        id: binding.namespace.hex(object.id),
+        id: binding.namespace.format_id(object.id),
         identifier,
         r#type: type_,
         limits,
@@ -70,7 +70,7 @@ pub(crate) async fn show(
 }
 
 /// `GET /admin/limiters/top`: lists the limiters with the most denials on this node. The counts are approximate.
-pub(crate) async fn top(State(api): ApiState, uri: Uri) -> HttpResult {
+pub(crate) async fn list_most_denied(State(api): ApiState, uri: Uri) -> HttpResult {
     let [binding, most] = parse_query(&uri, ["binding", "limit"])?;
     let binding = binding.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
     let binding = binding.transpose()?;
@@ -83,7 +83,7 @@ pub(crate) async fn top(State(api): ApiState, uri: Uri) -> HttpResult {
         Some(TopLimiter {
             binding: binding.name.clone(),
             name: one.object.name.clone(),
-            id: binding.namespace.hex(one.object.id),
+            id: binding.namespace.format_id(one.object.id),
             identifier: one.identifier.clone(),
             refused: one.denied,
             refused_min: one.denied_min,
@@ -111,7 +111,7 @@ fn limit_counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<Li
         remaining: None,
     };
     let policy = rule.map_or_else(Vec::new, |rule| rule.peek(counters, now_ms));
-    let origin = rule.map_or(Origin::Config, |rule| rule.origin(CountMode::Checked));
+    let origin = rule.map_or(Origin::Config, |rule| rule.limit_origin(CountMode::Checked));
     let of_policy = policy.iter().map(|(limit, limit_decision)| {
         let shown = shown(limit, counters.get(limit, origin, now_ms));
         let count = if limit_decision.remaining > 0 {

@@ -30,7 +30,7 @@ use crate::context::api::{Api, ApiState};
 use crate::handlers::limits::envoy;
 use crate::handlers::limits::restarts;
 use crate::handlers::revision::{expected_revision, with_revision};
-use crate::middleware::auth::with_details;
+use crate::middleware::auth::with_audit_details;
 
 /// The query parameters of the policy routes. All but `binding` are only for `PUT`.
 const PARAMETERS: [&str; 3] = ["binding", "dryRun", "confirm"];
@@ -58,29 +58,29 @@ pub(crate) async fn show(State(api): ApiState, uri: Uri) -> HttpResult {
     Ok(with_revision(stored.record.revision, json_response(&to_api_policy(&api, stored))))
 }
 
-/// `PUT /admin/policies/{type}`: stores a policy, such as `{"limits":[{"requests":100,"windowMs":60000}]}`. Once this
-/// has responded, every node applies the policy to checks that specify no limits.
+/// `PUT /admin/policies/{type}`: stores a policy, such as `{"limits":[{"requests":100,"windowMs":60000}]}`. Once the
+/// response is sent, every node applies the policy to checks that specify no limits.
 pub(crate) async fn put(
     State(api): ApiState,
     uri: Uri,
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
-    let policy: NewPolicy = body.read_exactly()?;
+    let policy: NewPolicy = body.parse_strict()?;
     let mut what = json!(&policy);
     let policy = tallykeep_machine::NewPolicy { limits: policy.limits, is_shadow: policy.shadow };
     let limits = policy.limits.clone();
     let set = set_policy(&api, &uri, &headers, Some(policy), &mut what);
     let response = store_limits(&api, &uri, &headers, &limits, set).await;
-    Ok(with_details(response, what))
+    Ok(with_audit_details(response, what))
 }
 
 /// `DELETE /admin/policies/{type}`: deletes the policy of a type.
 pub(crate) async fn delete(State(api): ApiState, uri: Uri, headers: HeaderMap) -> HttpResult {
-    reject_flags(&uri)?;
+    reject_put_parameters(&uri)?;
     let mut what = json!({});
     let existed = set_policy(&api, &uri, &headers, None, &mut what).await?;
-    Ok(with_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
+    Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
 }
 
 /// Validates a change to `limits`, and then awaits `write`, which stores them. Skips the write in a dry run, or if the
@@ -117,13 +117,14 @@ async fn store_limits(
     if identifier.is_empty() {
         descriptor::check_type(&type_)
             .map_err(|why| Error::invalid_field(format!("type: {why}")))?;
-    } else if let Some(mismatch) = envoy::find_mismatch(api, namespace, &type_, &identifier).await?
+    } else if let Some(mismatch) =
+        envoy::find_identifier_mismatch(api, namespace, &type_, &identifier).await?
         && mismatch.is_certain
     {
         return Err(Error::invalid_field(mismatch.reason));
     }
     let stored = match before {
-        Some(before) => restarts::check_change(&before, limits, is_confirmed || is_dry_run)?,
+        Some(before) => restarts::check_limits_change(&before, limits, is_confirmed || is_dry_run)?,
         None => restarts::first_policy_response(&type_, limits),
     };
     if !is_dry_run {
@@ -167,14 +168,14 @@ pub(crate) async fn list_exceptions(State(api): ApiState, uri: Uri) -> HttpResul
     let page = api.cluster.read(read).await?.ok_or_else(|| policy_not_found(&type_, binding))?;
     let exceptions = page.exceptions.into_iter().map(|(identifier, record)| {
         let revision = record.revision;
-        ExceptedIdentifier { identifier, revision, exception: record_to_api(record) }
+        ExceptedIdentifier { identifier, revision, exception: to_api_record(record) }
     });
     Ok(json_response(&Exceptions { exceptions: exceptions.collect(), cursor: page.next }))
 }
 
 /// `GET /admin/policies/{type}/identifiers/{identifier}`: returns the effective rule for the identifier, and its
 /// source.
-pub(crate) async fn explain(State(api): ApiState, uri: Uri) -> HttpResult {
+pub(crate) async fn explain_limits(State(api): ApiState, uri: Uri) -> HttpResult {
     let (binding, type_, identifier) = parse_target(&api, &uri)?;
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| {
@@ -182,7 +183,7 @@ pub(crate) async fn explain(State(api): ApiState, uri: Uri) -> HttpResult {
     };
     let found = api.cluster.read(read).await?.map(|(record, all)| (record, all.layers));
     let revision = found.as_ref().map_or(0, |(_, layers)| policy::top_revision(layers));
-    let beneath = found.as_ref().and_then(|(_, layers)| layers.get(1).cloned()).map(record_to_api);
+    let beneath = found.as_ref().and_then(|(_, layers)| layers.get(1).cloned()).map(to_api_record);
     let found = found.map(|(record, layers)| (record, layers.into_iter().next()));
     let (source, shadow, rule) = match found {
         None => (RuleSource::None, false, Exception::default()),
@@ -191,7 +192,7 @@ pub(crate) async fn explain(State(api): ApiState, uri: Uri) -> HttpResult {
             let rule = Exception { unlimited: limits.is_none(), limits, ..Exception::default() };
             (RuleSource::Policy, record.is_shadow, rule)
         }
-        Some((record, Some(top))) => (RuleSource::Exception, record.is_shadow, record_to_api(top)),
+        Some((record, Some(top))) => (RuleSource::Exception, record.is_shadow, to_api_record(top)),
     };
     let describe = |rule: &Exception| match rule {
         Exception { limits: Some(limits), .. } => limits.to_string(),
@@ -215,10 +216,11 @@ pub(crate) async fn explain(State(api): ApiState, uri: Uri) -> HttpResult {
             until.unwrap_or_default()
         ),
     };
-    let explanation = match envoy::find_mismatch(&api, namespace, &type_, &identifier).await? {
-        Some(mismatch) => format!("{explanation}; but {}", mismatch.reason),
-        None => explanation,
-    };
+    let explanation =
+        match envoy::find_identifier_mismatch(&api, namespace, &type_, &identifier).await? {
+            Some(mismatch) => format!("{explanation}; but {}", mismatch.reason),
+            None => explanation,
+        };
     let (binding, r#type) = (binding.name.clone(), type_);
     let rule = Rule { binding, r#type, identifier, source, explanation, shadow, revision, rule };
     Ok(json_response(&rule))
@@ -232,7 +234,7 @@ pub(crate) async fn put_exception(
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
-    let new: Exception = body.read_exactly()?;
+    let new: Exception = body.parse_strict()?;
     let mut what = json!(&new);
     let until_ms = new.until.map(TimeMs::get);
     let invalid = |why| Problem(Error::invalid_field(why));
@@ -249,20 +251,20 @@ pub(crate) async fn put_exception(
     let limits = exception.limits().to_vec();
     let set = set_exception(&api, &uri, &headers, Some(exception), until_ms, &mut what);
     let response = store_limits(&api, &uri, &headers, &limits, set).await;
-    Ok(with_details(response, what))
+    Ok(with_audit_details(response, what))
 }
 
-/// `DELETE /admin/policies/{type}/identifiers/{identifier}`: deletes the active exception. An exception that it had
-/// overridden applies again.
+/// `DELETE /admin/policies/{type}/identifiers/{identifier}`: deletes the active exception. If that exception was
+/// overriding another one, the other one applies again.
 pub(crate) async fn delete_exception(
     State(api): ApiState,
     uri: Uri,
     headers: HeaderMap,
 ) -> HttpResult {
-    reject_flags(&uri)?;
+    reject_put_parameters(&uri)?;
     let mut what = json!({});
     let existed = set_exception(&api, &uri, &headers, None, None, &mut what).await?;
-    Ok(with_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
+    Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
 }
 
 /// Stores or removes an exception. Returns true if one existed before. Adds its name and previous value to `details`,
@@ -322,8 +324,9 @@ pub(crate) fn resolve_binding<'a>(api: &'a Api, uri: &Uri) -> Result<&'a Binding
     api.bindings.resolve(Class::RateLimiter, binding_parameter(uri)?.as_deref())
 }
 
-/// Rejects the query parameters that only `PUT` supports, so that no other change silently ignores `dryRun`.
-pub(crate) fn reject_flags(uri: &Uri) -> Result<()> {
+/// Rejects the query parameters that only `PUT` supports, so that a request such as `DELETE` cannot silently ignore
+/// `dryRun`.
+pub(crate) fn reject_put_parameters(uri: &Uri) -> Result<()> {
     parse_query(uri, ["binding"]).map(drop)
 }
 
@@ -346,7 +349,7 @@ fn to_api_policy(api: &Api, StoredPolicy { namespace, type_, record }: StoredPol
     }
 }
 
-fn record_to_api(ExceptionRecord { exception, until_ms, .. }: ExceptionRecord) -> Exception {
+fn to_api_record(ExceptionRecord { exception, until_ms, .. }: ExceptionRecord) -> Exception {
     to_api_exception(exception, until_ms)
 }
 

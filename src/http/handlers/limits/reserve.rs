@@ -42,7 +42,7 @@ pub(crate) async fn reserve(
 ) -> HttpResult {
     let mut key = header.to_key(|| scope.key_scope(), &body);
     let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } =
-        body.read_exactly()?;
+        body.parse_strict()?;
     let invalid = |why: &str| Problem(Error::invalid_field(why));
     let has_more = r#type.is_some() || config.is_some() || cost.is_some();
     let (checks, is_single) = match (identifier, checks) {
@@ -60,7 +60,7 @@ pub(crate) async fn reserve(
         }
     };
     let reserve = Reserve {
-        client: client_budget.client.bytes(),
+        client: client_budget.client.to_bytes(),
         ttl_ms: ttl_ms.map_or(RESERVATION_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.get()),
         on_expiry: on_expiry.unwrap_or_default(),
     };
@@ -69,7 +69,7 @@ pub(crate) async fn reserve(
         let kept_ms = reserve.ttl_ms + RESERVATION_KEPT_MS;
         key.ttl_ms = Some(key.ttl_ms.map_or(kept_ms, |ttl_ms| ttl_ms.min(kept_ms)));
     }
-    let subjects = api.tail.subjects(checks.iter().map(Some));
+    let subjects = api.tail.capture_subjects(checks.iter().map(Some));
     let response = check_atomically(&api, key, checks, Some(reserve), is_single).await;
     Ok(tail::attach_subjects(subjects, response.into_response()))
 }
@@ -95,7 +95,7 @@ fn with_check_index(index: usize, error: Error) -> Error {
     Error { message: format!("checks[{index}]: {}", error.message), ..error }
 }
 
-/// Counts all checks or none, and responds in the format of a single check.
+/// Counts all checks or none, and builds a response with the same status, headers and top-level fields as `/check`.
 pub(crate) async fn check_atomically(
     api: &Api,
     key: Option<IdempotencyKey>,
@@ -104,7 +104,7 @@ pub(crate) async fn check_atomically(
     is_single: bool,
 ) -> HttpResult {
     let types: Vec<_> = checks.iter().map(check::policy_type).collect();
-    let policies = check::applied_limits(api, checks.iter().collect()).await?;
+    let policies = check::read_policy_limits(api, checks.iter().collect()).await?;
     let operation = Operation::CheckAll(CheckAll { checks, reserve });
     let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;
     let (decisions, reservation) = match outcome {
@@ -132,13 +132,14 @@ pub(crate) async fn check_atomically(
         }),
     };
     let response = json_response(&shown);
-    let response = check::with_headers(api.standard_headers, response, deciding, &shown.decision)?;
+    let response =
+        check::with_limit_headers(api.standard_headers, response, deciding, &shown.decision)?;
     Ok(mark_replayed(response, replayed))
 }
 
 /// `GET /reservations/{reservation}`: returns the state of a reservation.
 pub(crate) async fn show(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
-    let (id, namespace) = (authorized_id(&api, &scope, &uri).await?, scope.namespace.id());
+    let (id, namespace) = (authorize_reservation(&api, &scope, &uri).await?, scope.namespace.id());
     let object = scope.object.map(|object| object.id);
     let read = |view: &dyn View| {
         let clock = api.cluster.progress().borrow().clock;
@@ -159,7 +160,7 @@ pub(crate) async fn commit(
     let cost = match body.bytes() {
         [] => None,
         // Ignoring a misspelled `cost` would irreversibly charge the reserved cost.
-        _ => body.read_exactly::<api::Commit>()?.cost,
+        _ => body.parse_strict::<api::Commit>()?.cost,
     };
     settle(&api, scope, &uri, Settlement::Commit { cost }).await
 }
@@ -170,18 +171,18 @@ pub(crate) async fn release(State(api): ApiState, scope: ObjectScope, uri: Uri) 
 }
 
 /// `POST /reservations/{reservation}/extend`: sets a new expiry time.
-pub(crate) async fn extend(
+pub(crate) async fn extend_reservation(
     State(api): ApiState,
     scope: ObjectScope,
     uri: Uri,
     body: Payload,
 ) -> HttpResult {
-    let api::Extend { ttl_ms } = body.read_exactly()?;
+    let api::Extend { ttl_ms } = body.parse_strict()?;
     settle(&api, scope, &uri, Settlement::Extend { ttl_ms: ttl_ms.get() }).await
 }
 
 async fn settle(api: &Api, scope: ObjectScope, uri: &Uri, settlement: Settlement) -> HttpResult {
-    let (id, namespace) = (authorized_id(api, &scope, uri).await?, scope.namespace.id());
+    let (id, namespace) = (authorize_reservation(api, &scope, uri).await?, scope.namespace.id());
     let object = scope.object.map(|object| object.id);
     let settle = Settle { namespace, object, id, settlement };
     match api.proposer.execute(None, Operation::Settle(settle)).await?.outcome {
@@ -190,17 +191,17 @@ async fn settle(api: &Api, scope: ObjectScope, uri: &Uri, settlement: Settlement
     }
 }
 
-/// Returns the reservation id in the path, if the request's token created the reservation or may access all its
-/// limiters. The limiters are known only until the reservation is settled. For any other token, the reservation does
-/// not exist.
-async fn authorized_id(api: &Api, scope: &ObjectScope, uri: &Uri) -> Result<[u8; 16]> {
+/// Returns the reservation id in the URL path, if the request's token may access the reservation. The token that
+/// created the reservation always may. Until the reservation is settled, so may a token with access to all its
+/// limiters. Other tokens get the error for an unknown reservation.
+async fn authorize_reservation(api: &Api, scope: &ObjectScope, uri: &Uri) -> Result<[u8; 16]> {
     let id = parse_id(uri)?;
-    let (None, Some(own)) = (&scope.object, scope.restrictions.client_with_prefixes()) else {
+    let (None, Some(own)) = (&scope.object, scope.restrictions.prefix_limited_client()) else {
         return Ok(id);
     };
     let find = |view: &dyn View| reservation::find(view, scope.namespace.id(), None, &id);
     // Client and limiters never change, so a record on this node is as good as the leader's.
-    let record = match find(api.cluster.state()).map_err(Error::unreadable)? {
+    let record = match find(api.cluster.state()).map_err(Error::read_failed)? {
         None => api.cluster.read(find).await?,
         found => found,
     };
@@ -208,7 +209,7 @@ async fn authorized_id(api: &Api, scope: &ObjectScope, uri: &Uri) -> Result<[u8;
     let is_allowed =
         |part: &ReservedCounts| scope.restrictions.check_name(part.object.name.as_deref()).is_ok();
     let allows_all = open.is_some_and(|open| open.parts.iter().all(is_allowed));
-    if own.bytes() == client || allows_all { Ok(id) } else { Err(unknown_reservation()) }
+    if own.to_bytes() == client || allows_all { Ok(id) } else { Err(unknown_reservation()) }
 }
 
 /// Parses the reservation id in the path. A malformed id is reported as an unknown reservation.

@@ -6,17 +6,18 @@ use tallykeep_primitives::duration::DAY_MS;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::{Algorithm, Limit};
 
-/// Windows up to this length, in ms, need no confirmation, because their counts soon restart anyway.
+/// Replacing a limit whose window is at most this long, in ms, needs no confirmation, because its count soon resets
+/// anyway.
 const SHORT_WINDOW_MS: u64 = 60_000;
 
-/// Checks a change from the limits `before` to `after`, and lists the limits that start from zero.
+/// Validates a change from the limits `before` to `after`, and lists the new limits whose counts start from zero.
 ///
 /// A limit with a very different window is clearly new, and is only listed. But if a limit replaces a similar one, the
 /// operator probably meant to keep its count, and omitted a name.
 ///
 /// # Errors
 /// [`Code::ConfirmationRequired`] if a limit replaces a similar one, unless `is_confirmed` is set.
-pub(crate) fn check_change(
+pub(crate) fn check_limits_change(
     before: &[Limit],
     after: &[Limit],
     is_confirmed: bool,
@@ -25,7 +26,7 @@ pub(crate) fn check_change(
     let new = after.iter().filter(|limit| !before.is_empty() && !is_in(before, limit));
     for new in new.clone().filter(|_| !is_confirmed) {
         let mut gone = before.iter().filter(|old| !is_in(after, old));
-        if let Some(old) = gone.find(|old| are_similar(old, new)) {
+        if let Some(old) = gone.find(|old| have_similar_windows(old, new)) {
             let message = format!(
                 "{new} would start from zero, because its name, window or algorithm differs from {old}. \
                  Nothing was changed. If this is intended, confirm it: --confirm, or ?confirm=true"
@@ -36,20 +37,22 @@ pub(crate) fn check_change(
     Ok(StoreResponse { success: true, from_zero: new.map(Limit::to_string).collect() })
 }
 
-/// Lists the limits that start from zero when a type gets its first policy. Limits inherit the counts of earlier checks
-/// with a `config`, except for token buckets. A type that requires a value takes over descriptors from another type,
-/// but not their counts.
+/// Builds the response for a type's first policy, which lists the limits whose counts start from zero. Token buckets
+/// always do. Other limits inherit the counts of earlier checks with a `config`, unless the type matches a specific
+/// Envoy descriptor value: such descriptors were previously counted under another type.
 pub(crate) fn first_policy_response(type_: &str, limits: &[Limit]) -> StoreResponse {
-    let is_new =
-        |limit: &&Limit| limit.algorithm == Algorithm::TokenBucket || descriptor::has_value(type_);
+    let is_new = |limit: &&Limit| {
+        limit.algorithm == Algorithm::TokenBucket || descriptor::constrains_values(type_)
+    };
     StoreResponse {
         success: true,
         from_zero: limits.iter().filter(is_new).map(Limit::to_string).collect(),
     }
 }
 
-/// Returns true if both windows are long, and neither is more than twice as long as the other.
-fn are_similar(one: &Limit, other: &Limit) -> bool {
+/// Returns true if both windows are longer than [`SHORT_WINDOW_MS`], and neither is more than twice as long as the
+/// other.
+fn have_similar_windows(one: &Limit, other: &Limit) -> bool {
     let length_ms =
         |limit: &Limit| limit.period.map_or(limit.window_ms, |period| period.days_max() * DAY_MS);
     let (one_ms, other_ms) = (length_ms(one), length_ms(other));
@@ -88,7 +91,8 @@ mod tests {
             ("1/day", "1/day,timezone=Asia/Tokyo", "1/day,timezone=Asia/Tokyo", true),
             ("1/1h", "1/1h,token-bucket", "1/1h,token-bucket", true),
         ] {
-            let judged = |is_confirmed| check_change(&limits(before), &limits(after), is_confirmed);
+            let judged =
+                |is_confirmed| check_limits_change(&limits(before), &limits(after), is_confirmed);
             assert_eq!(judged(true).unwrap().from_zero.join(" "), from_zero);
             assert_eq!(judged(false).is_err(), needs_confirmation, "{before} to {after}");
         }

@@ -18,14 +18,16 @@ use tallykeep_runtime::deadline;
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::HttpResult;
-use crate::base::parameters::{check_name, invalid, parse_limit, parse_query, parse_time_ms};
+use crate::base::parameters::{
+    check_name, invalid_parameter, parse_limit, parse_query, parse_time_ms,
+};
 use crate::base::response::{iso_time, json_response};
 use crate::base::stream::DetectsTruncation;
 use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
 
 /// `GET /usage`: returns a page of usage periods as JSON, or all periods as CSV.
-pub(crate) async fn usage(
+pub(crate) async fn list_usage(
     State(api): ApiState,
     scope: ObjectScope,
     client_budget: ClientBudget,
@@ -49,13 +51,18 @@ pub(crate) async fn usage(
         Some("open") => Some(true),
         Some("closed") if percent.is_none() => Some(false),
         Some(_) => {
-            return Err(invalid("status must be open or closed, and open with minPercent").into());
+            return Err(invalid_parameter(
+                "status must be open or closed, and open with minPercent",
+            )
+            .into());
         }
     };
     let percent_min = percent.map(|text| {
         let percent = text.parse().ok().filter(|percent| *percent <= u64::from(ALERT_PERCENT_MAX));
         percent.ok_or_else(|| {
-            invalid(format!("minPercent must be an integer from 0 to {ALERT_PERCENT_MAX}"))
+            invalid_parameter(format!(
+                "minPercent must be an integer from 0 to {ALERT_PERCENT_MAX}"
+            ))
         })
     });
     let start_ms = start.map_or(Ok(0), |text| parse_time_ms("startTime", &text))?;
@@ -83,7 +90,9 @@ pub(crate) async fn usage(
             Ok(([(CONTENT_TYPE, "text/csv; charset=utf-8")], pages.into_csv().await?)
                 .into_response())
         }
-        Some(_) => Err(invalid("format must be json, or csv without limit and cursor").into()),
+        Some(_) => {
+            Err(invalid_parameter("format must be json, or csv without limit and cursor").into())
+        }
     }
 }
 
@@ -102,10 +111,10 @@ impl UsageReader {
         let (query, node) = (self.query.clone(), self.api.cluster.clone());
         let read = move |source: &dyn tallykeep_query::SnapshotSource, now_ms| {
             let page = usage::page((source, node.state(), now_ms), &query, limit, cursor);
-            let (periods, cursor) = page.map_err(Error::unreadable)?;
+            let (periods, cursor) = page.map_err(Error::read_failed)?;
             Ok((periods.into_iter().map(to_api_period).collect(), cursor))
         };
-        self.api.inspect(&self.client_budget, read).await
+        self.api.run_inspection(&self.client_budget, read).await
     }
 
     /// Streams all periods as CSV, reading each page after the client has consumed the previous one. An error after the

@@ -29,7 +29,8 @@ use crate::routing::route::Route;
 /// The placeholder for a value that is not recorded.
 const HIDDEN: &str = "hidden";
 
-/// The parameters whose values are recorded. None of them is compared with the text of an entry.
+/// The query parameters whose values are recorded in the admin audit log. Filters on the text of entries are not among
+/// them, because their values may be sensitive.
 const RECORDED_PARAMETERS: [&str; 14] = [
     "binding",
     "confirm",
@@ -49,7 +50,7 @@ const RECORDED_PARAMETERS: [&str; 14] = [
 
 /// Describes a filter for the admin audit log: its time range, and the names of its other conditions without their
 /// values.
-pub(crate) fn filter_details(filter: &Filter) -> Value {
+pub(crate) fn describe_filter(filter: &Filter) -> Value {
     let times = [("startTime", filter.start_ms), ("endTime", filter.end_ms)];
     let times = times.into_iter().filter_map(|(name, ms)| Some((name, json!(ms?))));
     let details = (!filter.details.is_empty()).then_some("details");
@@ -80,7 +81,7 @@ fn redacted_target(uri: &Uri) -> String {
 struct AuditDetails(pub(crate) Value);
 
 /// Converts a handler's result into a response, and attaches `details` for the request's entry in the admin audit log.
-pub(crate) fn with_details(response: Result<Response>, details: Value) -> Response {
+pub(crate) fn with_audit_details(response: Result<Response>, details: Value) -> Response {
     let mut response = response.map_err(Problem).into_response();
     response.extensions_mut().insert(AuditDetails(details));
     response
@@ -89,7 +90,7 @@ pub(crate) fn with_details(response: Result<Response>, details: Value) -> Respon
 /// A request that is recorded in the admin audit log.
 pub(crate) struct AuditedRequest {
     record: Arc<AdminLog>,
-    /// The fields that both entries share.
+    /// The fields that are common to the request's two audit entries, written before and after it is handled.
     entry: Value,
     /// The response's status. `None` until the handler has responded.
     status: Option<u16>,
@@ -106,7 +107,7 @@ impl AuditedRequest {
         source: IpAddr,
         bearer: Option<&Bearer>,
     ) -> Self {
-        let (type_, subject) = match route.admin_subject() {
+        let (type_, subject) = match route.admin_resource() {
             Some(subject) => ("admin", subject),
             None => ("read", route.path.rsplit('/').next().unwrap_or_default()),
         };
@@ -123,7 +124,8 @@ impl AuditedRequest {
         Self { record, entry, status: None, what: None, is_begun: false }
     }
 
-    /// Writes the first entry, awaits `response`, and keeps its status and details for the second entry.
+    /// Records the start of the request in the admin audit log, and awaits `response`. Keeps the response's status and
+    /// details for the entry that records the end.
     pub(crate) async fn run(
         mut self: Box<Self>,
         response: impl Future<Output = Response>,
@@ -131,7 +133,7 @@ impl AuditedRequest {
         let mut entry = self.entry.clone();
         entry["details"]["phase"] = json!("begun");
         if let Err(error) = self.record.write(&entry).await {
-            return Problem(not_recorded(error)).into_response();
+            return Problem(audit_write_error(error)).into_response();
         }
         self.is_begun = true;
         let mut response = response.await;
@@ -141,8 +143,8 @@ impl AuditedRequest {
     }
 }
 
-/// Returns the error for a request that could not be recorded.
-fn not_recorded(error: Error) -> Error {
+/// Returns the error for a request that could not be recorded in the admin audit log.
+fn audit_write_error(error: Error) -> Error {
     match error.code {
         // These errors already mean that nothing was changed.
         Code::NoLeader | Code::NotYetSupported | Code::Overloaded => error,
@@ -156,7 +158,7 @@ fn not_recorded(error: Error) -> Error {
     }
 }
 
-/// Writes the second entry, even if the client disconnected before the response.
+/// Records the end of the request in the admin audit log, even if the client disconnected before the response.
 impl Drop for AuditedRequest {
     fn drop(&mut self) {
         if !self.is_begun {

@@ -21,7 +21,7 @@ use crate::bounds::TOKEN_EXPIRY_INTERVAL;
 
 /// Aborts a streamed response when the token of `bearer` is revoked or expires. Other responses are always sent in
 /// full.
-pub(super) fn limit_to_token(response: Response, bearer: Arc<Bearer>, node: &Node) -> Response {
+pub(super) fn abort_on_token_end(response: Response, bearer: Arc<Bearer>, node: &Node) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
     }
@@ -45,20 +45,20 @@ async fn wait_until_invalid(bearer: &Bearer, now_ms: impl Fn() -> u64) {
         }
     };
     select! {
-        () = bearer.revoked() => {}
+        () = bearer.wait_until_revoked() => {}
         () = expired => {}
     }
 }
 
-/// Wraps `body`, so that it ends in an error when `over` completes.
-fn abort_when(body: Body, over: impl Future<Output = ()> + Send + 'static) -> Body {
-    let state = Some((body.into_data_stream(), Box::pin(over)));
+/// Wraps `body`, so that it ends in an error when `signal` completes.
+fn abort_when(body: Body, signal: impl Future<Output = ()> + Send + 'static) -> Body {
+    let state = Some((body.into_data_stream(), Box::pin(signal)));
     let pieces = stream::unfold(state, |state| async {
-        let (mut pieces, mut over) = state?;
+        let (mut pieces, mut signal) = state?;
         select! {
             biased;
-            () = &mut over => Some((Err(axum::Error::new("the token is no longer valid")), None)),
-            piece = pieces.next() => piece.map(|piece| (piece, Some((pieces, over)))),
+            () = &mut signal => Some((Err(axum::Error::new("the token is no longer valid")), None)),
+            piece = pieces.next() => piece.map(|piece| (piece, Some((pieces, signal)))),
         }
     });
     Body::from_stream(pieces.fuse())

@@ -42,7 +42,7 @@ use crate::bindings::{ADMIN_LOG, Bindings, Class};
 use crate::routing::route::{Access, Route};
 use crate::routing::target::Target;
 
-pub(crate) use action::{filter_details, with_details};
+pub(crate) use action::{describe_filter, with_audit_details};
 pub use same_origin::HostNames;
 pub use shared::SharedFiles;
 
@@ -75,8 +75,8 @@ impl Restrictions {
         is_restricted.then(|| Self(Some(bearer.clone())))
     }
 
-    /// Returns the client that owns the token, or `None` if the token allows all object names.
-    pub(crate) fn client_with_prefixes(&self) -> Option<Client> {
+    /// Returns the client that owns the token, if the token is restricted to object names with certain prefixes.
+    pub(crate) fn prefix_limited_client(&self) -> Option<Client> {
         let bearer = self.0.as_ref()?;
         (!bearer.token.name_prefixes.is_empty()).then_some(bearer.client)
     }
@@ -103,7 +103,8 @@ pub(crate) struct VisibleLogs {
 }
 
 impl VisibleLogs {
-    /// Whether the token could read this log by its name or, if it is bound to a tenant, with a query at the root.
+    /// Returns true if the request's token may read `log`. A token that is bound to a tenant may read the daily shards,
+    /// which `/query` searches.
     pub(crate) fn contains(&self, log: &ObjectRef) -> bool {
         let Some(Bearer { token, .. }) = self.bearer.as_deref() else { return true };
         if token.tenant().is_some() {
@@ -199,7 +200,7 @@ impl Guard {
     pub(crate) fn visible_logs(&self, headers: &HeaderMap) -> Result<VisibleLogs> {
         let bearer = match self.find_token(headers) {
             Some(TokenMatch::Operator(bearer) | TokenMatch::Stored(bearer)) => Some(bearer),
-            None if self.needs_tokens() => return Err(unauthenticated()),
+            None if self.needs_tokens() => return Err(unauthenticated_error()),
             None => None,
         };
         Ok(VisibleLogs { bearer, record: self.record.clone() })
@@ -220,12 +221,13 @@ impl Guard {
     /// [`Code::NoLeader`] if the node has just started, or its bindings differ.
     pub(crate) fn check_ready(&self) -> Result<()> {
         if self.needs_tokens() && !self.is_current.load(Ordering::Acquire) {
-            return Err(not_current());
+            return Err(stale_tokens_error());
         }
         self.proposer.check_bindings()
     }
 
-    /// Keeps the tokens in memory in sync with the state, and records rejected logins. Runs until dropped.
+    /// Keeps the tokens in memory in sync with the replicated state, and records rejected tokens in the admin audit
+    /// log. Runs until dropped.
     pub async fn run(&self) {
         let Some(table) = &self.table else { return std::future::pending().await };
         tokio::join!(self.sync_tokens(table), self.rejected_logins.run(&self.record));
@@ -259,12 +261,12 @@ impl Guard {
         }
     }
 
-    /// Updates the tokens in memory from the cluster's current state. Needed after this node has changed a token: the
-    /// leader has applied the change by then, but this node may not have.
+    /// Waits until this node has caught up with the leader, and reloads the tokens. Call it after changing a token,
+    /// because this node may apply the change later than the leader.
     ///
     /// # Errors
     /// See [`tallykeep_raft::Reads::barrier`]. [`Self::run`] then updates the tokens later.
-    pub(crate) async fn refresh(&self) -> Result<()> {
+    pub(crate) async fn refresh_tokens(&self) -> Result<()> {
         let Some(table) = &self.table else { return Ok(()) };
         self.node.reads().barrier(deadline::current()).await?;
         self.reload_tokens(table);
@@ -292,7 +294,7 @@ impl Guard {
     ) -> Result<Admitted> {
         let (uri, headers) = (request.uri(), request.headers());
         // Unknown paths need a token too. Otherwise clients without one could find out which routes exist.
-        let access = target.path_route().map_or(Access::AnyToken, |route| route.access);
+        let access = target.any_route_for_path().map_or(Access::AnyToken, |route| route.access);
         let bearer = match &self.table {
             _ if access == Access::Open => None,
             None => self.hosts.check(uri, headers).map(|()| None)?,
@@ -311,8 +313,8 @@ impl Guard {
     }
 
     /// Aborts a streamed response when the token of `bearer` is revoked or expires.
-    pub(crate) fn limit_to_token(&self, response: Response, bearer: Arc<Bearer>) -> Response {
-        lifetime::limit_to_token(response, bearer, &self.node)
+    pub(crate) fn abort_on_token_end(&self, response: Response, bearer: Arc<Bearer>) -> Response {
+        lifetime::abort_on_token_end(response, bearer, &self.node)
     }
 
     fn check_token<B>(
@@ -325,22 +327,22 @@ impl Guard {
         let found = table.find(request.headers(), || self.node.now_ms());
         let has_started = || self.is_current.load(Ordering::Acquire);
         let is_of_node = target.route().is_some_and(|route| route.is_node_local);
-        let is_current = || has_started() && self.node.reads().check_recent().is_ok();
+        let is_current = || has_started() && self.node.reads().check_recent_read().is_ok();
         let bearer = match found {
             Ok(TokenMatch::Operator(bearer)) => bearer,
             Ok(TokenMatch::Stored(bearer)) if is_current() || has_started() && is_of_node => bearer,
             Err(why) if why == table::AuthFailure::Missing || is_current() => {
                 self.rejected_logins.count_unauthenticated(source, why);
-                return Err(unauthenticated());
+                return Err(unauthenticated_error());
             }
-            Ok(TokenMatch::Stored(_)) | Err(_) => return Err(not_current()),
+            Ok(TokenMatch::Stored(_)) | Err(_) => return Err(stale_tokens_error()),
         };
         // Rejected requests count towards the rate limit too, because checking them costs work.
         if let Err(most) = bearer.check_rate() {
             metrics().http_token_limited.inc();
-            return Err(rate_limited(&bearer, most));
+            return Err(rate_limit_error(&bearer, most));
         }
-        if let Some(route) = target.path_route()
+        if let Some(route) = target.any_route_for_path()
             && let Err(error) = self.check_access(&bearer.token, route, target)
         {
             self.rejected_logins.count_forbidden(source, &bearer);
@@ -352,7 +354,7 @@ impl Guard {
     /// Checks that a token has the scope for a route, and allows the route, the binding and the object of the request.
     fn check_access(&self, token: &Token, route: &Route, target: &Target) -> Result<()> {
         // A tenant may not name a log: it could discover which logs exist, and exhaust the quota of objects.
-        if token.tenant().is_some() && (!route.allows_tenants || target.names_object()) {
+        if token.tenant().is_some() && (!route.allows_tenants || target.has_object()) {
             let message = format!(
                 "the token {:?} is bound to a tenant, and cannot use this route",
                 token.name
@@ -420,18 +422,18 @@ fn check_name(token: &Token, name: Option<&str>) -> Result<()> {
     Err(Error::new(Code::NameNotAllowed, message))
 }
 
-fn not_current() -> Error {
+fn stale_tokens_error() -> Error {
     let message = "this node is behind the cluster, and cannot determine which tokens are valid";
     Error::unavailable(message)
 }
 
 /// Returns the 401 error. It is identical for every cause, so that it reveals nothing about existing tokens.
-fn unauthenticated() -> Error {
+fn unauthenticated_error() -> Error {
     let message = "a valid token is needed: Authorization: Bearer tk_…";
     Error::new(Code::Unauthenticated, message)
 }
 
-fn rate_limited(bearer: &Bearer, max: u32) -> Error {
+fn rate_limit_error(bearer: &Bearer, max: u32) -> Error {
     let name = &bearer.token.name;
     let message = format!("the token {name:?} is limited to {max} requests a second on each node");
     Error::new(Code::TokenRateLimited, message)
@@ -455,7 +457,8 @@ mod tests {
 
     async fn guard(dir: &std::path::Path, operators: Option<&[[u8; 32]]>) -> Guard {
         let node = isolated_node(dir).await;
-        let proposals = tallykeep_propose::start(&node, tallykeep_propose::NodeFile::default());
+        let proposals =
+            tallykeep_propose::start_pipeline(&node, tallykeep_propose::NodeFile::default());
         let (bindings, hosts) = (Bindings::default_for("script"), HostNames::default());
         let auth = operators.map(|operators| Auth { operators, record_reads: true, shared: None });
         Guard::new(node, proposals.proposer, bindings, auth, hosts)
@@ -547,8 +550,8 @@ mod tests {
     async fn no_route_takes_a_restricted_token_to_the_admin_audit_log() {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), Some(&[])).await;
-        let namespace = &guard.bindings.audit().unwrap().namespace;
-        let id = namespace.hex(namespace.object(ADMIN_LOG).id);
+        let namespace = &guard.bindings.default_audit().unwrap().namespace;
+        let id = namespace.format_id(namespace.object(ADMIN_LOG).id);
         let restricted =
             [token(Scopes::ALL, &["AUDIT_LOGGER"], &[]), token(Scopes::ALL, &[], &["tally"])];
         for route in routes().filter(|route| route.class != Some(Class::RateLimiter)) {

@@ -14,11 +14,12 @@ const SECOND_NS: u64 = 1_000_000_000;
 #[derive(Debug)]
 pub(super) struct TokenLimiter {
     began: Instant,
-    /// Time between two requests at the rate, in ns.
+    /// Interval between two requests at the configured rate, in ns.
     interval_ns: u64,
-    /// How far ahead of the rate the token may be, in ns: one second, except for rounding.
+    /// The allowed burst, as the time that its requests would take at the configured rate, in ns. It is one second,
+    /// except for rounding.
     burst_ns: u64,
-    /// When all accepted requests are paid off, in ns since `began`.
+    /// The time at which the limiter is back at full capacity, in ns since `began`.
     paid_ns: AtomicU64,
 }
 

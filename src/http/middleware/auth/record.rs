@@ -23,7 +23,7 @@ pub(crate) struct AdminLog {
 impl AdminLog {
     pub(super) fn new(proposer: Proposer, bindings: &Bindings) -> Self {
         let shard = bindings
-            .audit()
+            .default_audit()
             .map(|binding| (binding.namespace.object(ADMIN_LOG), *binding.namespace.key()));
         Self { proposer, shard }
     }
@@ -35,9 +35,10 @@ impl AdminLog {
     pub(super) async fn write(&self, entry: &Value) -> Result<()> {
         tracing::info!(target: "tallykeep::record", "{entry}");
         let Some((object, key)) = &self.shard else { return Ok(()) };
-        let entry = json::entry(&serde_json::to_vec(entry).expect("a value serializes to JSON"))?;
+        let entry =
+            json::parse_log_body(&serde_json::to_vec(entry).expect("a value serializes to JSON"))?;
         let shard = ShardRef::Object { object: object.clone(), key: *key };
-        match self.proposer.append_admin_entry(entry.for_shard(shard)).await? {
+        match self.proposer.append_admin_entry(entry.into_command(shard)).await? {
             Outcome::Logged { .. } => Ok(()),
             other => Err(error::from_outcome(&other)),
         }

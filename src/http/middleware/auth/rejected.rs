@@ -23,7 +23,7 @@ struct Counts {
     missing: u64,
     invalid: u64,
     expired: u64,
-    /// Requests whose token is valid, but does not allow them.
+    /// Number of requests whose token is valid, but lacks the required permission.
     forbidden: u64,
     /// The id and the name of the token of the last forbidden request.
     bearer: Option<(String, String)>,
@@ -82,7 +82,7 @@ impl PendingCounts {
     }
 }
 
-/// Aggregates a node's rejected logins for the admin audit log.
+/// Aggregates the requests that a node rejected because of their token, for the admin audit log.
 #[derive(Default)]
 pub(super) struct RejectedLogins {
     pending: Mutex<PendingCounts>,
@@ -101,7 +101,7 @@ impl RejectedLogins {
         self.add_counts(Some(source), counts);
     }
 
-    /// Counts a request that its token does not allow.
+    /// Counts a request whose token is valid, but lacks the required permission.
     pub(super) fn count_forbidden(&self, source: IpAddr, bearer: &Bearer) {
         let bearer = Some((bearer.id.clone(), bearer.token.name.clone()));
         self.add_counts(Some(source), Counts { forbidden: 1, bearer, ..Counts::default() });

@@ -43,17 +43,18 @@ impl HostNames {
             uri.authority().map(Authority::as_str).into_iter().chain(header)
         };
         if let Some(foreign) = hosts().find(|host| !self.is_allowed_host(split_port(host).0)) {
-            return Err(host_not_allowed(foreign));
+            return Err(host_error(foreign));
         }
         let origin = headers.get(ORIGIN).map(header_str);
         let is_own_page = |site: &HeaderValue| matches!(site.as_bytes(), b"same-origin" | b"none");
         let is_foreign = headers.get_all(SEC_FETCH_SITE).iter().any(|site| !is_own_page(site))
             || origin.is_some_and(|origin| !self.is_same_origin(origin, hosts().next()));
-        if is_foreign { Err(cross_origin(origin)) } else { Ok(()) }
+        if is_foreign { Err(cross_origin_error(origin)) } else { Ok(()) }
     }
 
-    /// Whether `host` is a name of this node, or one that DNS rebinding cannot use. An address is not resolved at all,
-    /// a name without a dot is not in the public DNS, and browsers resolve `localhost` by themselves.
+    /// Returns true if `host` is a name of this node, or cannot be used in a DNS rebinding attack. The latter holds for
+    /// IP addresses, names without a dot (which are not in the public DNS), and `localhost` (which browsers resolve
+    /// themselves).
     fn is_allowed_host(&self, host: &str) -> bool {
         let host = host.strip_suffix('.').unwrap_or(host);
         let is_address = || match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
@@ -107,7 +108,7 @@ fn truncate(text: &str) -> String {
     text.chars().take(QUOTED_CHARS_MAX).collect()
 }
 
-fn host_not_allowed(host: &str) -> Error {
+fn host_error(host: &str) -> Error {
     let message = format!(
         "unknown host {:?}: add the name to allowed_hosts in the node's configuration, or use API tokens ([auth])",
         truncate(host)
@@ -115,7 +116,7 @@ fn host_not_allowed(host: &str) -> Error {
     Error::new(Code::HostNotAllowed, message)
 }
 
-fn cross_origin(origin: Option<&str>) -> Error {
+fn cross_origin_error(origin: Option<&str>) -> Error {
     let message = format!(
         "requests from web pages of other sites ({}) are rejected while the node needs no API tokens. Configure \
          [auth], or, if the page is this node's behind a proxy, add the proxy's name to allowed_hosts",

@@ -22,7 +22,7 @@ pub(crate) struct Bearer {
     /// The token's id, or [`secret::OPERATOR`].
     pub(super) id: String,
     pub(super) token: Token,
-    /// The client whose share of each resource the requests use.
+    /// The client to which this token's use of shared resources is charged.
     pub(crate) client: Client,
     pace: Option<TokenLimiter>,
     revoked: CancellationToken,
@@ -36,11 +36,11 @@ impl Bearer {
     }
 
     /// Completes when the token is revoked.
-    pub(super) async fn revoked(&self) {
+    pub(super) async fn wait_until_revoked(&self) {
         self.revoked.cancelled().await;
     }
 
-    /// Marks the token as revoked, which completes [`Self::revoked`].
+    /// Marks the token as revoked, which completes [`Self::wait_until_revoked`].
     pub(super) fn revoke(&self) {
         self.revoked.cancel();
     }
@@ -77,11 +77,11 @@ pub(super) enum TokenMatch {
     Stored(Arc<Bearer>),
 }
 
-/// All valid tokens: those in the configuration, and those in this node's copy of the state.
+/// All valid tokens: those in the configuration, and those in this node's copy of the replicated state.
 pub(super) struct TokenTable {
     operators: Vec<Arc<Bearer>>,
     stored: RwLock<HashMap<TokenId, Arc<Bearer>>>,
-    /// Held while the state is read, so that older tokens never replace newer ones.
+    /// Held while the tokens are reloaded, so that an older list never replaces a newer one.
     replacing: Mutex<()>,
 }
 
@@ -141,11 +141,11 @@ impl TokenTable {
         let text = parse_bearer(headers)?;
         // Hashed before any lookup, so that every token takes the same time.
         let sha256 = secret::sha256(text);
-        let id = secret::parse_id(text).ok_or(AuthFailure::Invalid)?;
+        let id = secret::parse_token_id(text).ok_or(AuthFailure::Invalid)?;
         if id == secret::OPERATOR {
             let mut found = None;
             for operator in &self.operators {
-                if secret::is_equal(&operator.token.sha256, &sha256) {
+                if secret::hashes_equal(&operator.token.sha256, &sha256) {
                     found = Some(operator);
                 }
             }
@@ -155,7 +155,7 @@ impl TokenTable {
         let stored = self.stored.read().unwrap_or_else(PoisonError::into_inner);
         let bearer = stored.get(&TokenId(bytes)).cloned().ok_or(AuthFailure::Invalid)?;
         drop(stored);
-        if !secret::is_equal(&bearer.token.sha256, &sha256) {
+        if !secret::hashes_equal(&bearer.token.sha256, &sha256) {
             return Err(AuthFailure::Invalid);
         }
         if bearer.token.expires_ms.is_some() && bearer.token.is_expired(now_ms()) {
@@ -253,9 +253,9 @@ mod tests {
             panic!("it is stored")
         };
         replace(vec![stored([1; 8], &secret, Some(100))]);
-        assert!(found.revoked().now_or_never().is_none(), "another one went");
+        assert!(found.wait_until_revoked().now_or_never().is_none(), "another one went");
         replace(Vec::new());
-        assert!(found.revoked().now_or_never().is_some());
+        assert!(found.wait_until_revoked().now_or_never().is_some());
         assert_eq!(find(secret.text(), 0), Err(AuthFailure::Invalid));
         assert_eq!(find(operator.text(), 0).unwrap(), "operator");
     }

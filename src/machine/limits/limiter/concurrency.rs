@@ -20,20 +20,20 @@ const RETRY_MS: u64 = 1_000;
 /// The stored state of a concurrency limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Concurrency {
-    /// The number of the first reservation counted here. After a reset, it distinguishes old reservations from new ones
-    /// that expire at the same time.
+    /// The number of the first reservation counted in this state. After a reset, it distinguishes old reservations from
+    /// new ones that expire at the same time.
     pub first: u64,
-    /// The number of requests, by the time at which they stop counting, in ms since the Unix epoch.
+    /// The number of running requests, by the time at which their reservations expire, in ms since the Unix epoch.
     pub until_ms: BTreeMap<u64, u64>,
 }
 
 impl Concurrency {
-    /// Returns when the last request stops counting, in ms since the Unix epoch.
+    /// Returns when the last reservation expires, in ms since the Unix epoch.
     pub fn ends_ms(&self) -> u64 {
         self.until_ms.last_key_value().map_or(0, |(until_ms, _)| *until_ms)
     }
 
-    /// Returns the number of requests that count at `now_ms`.
+    /// Returns the number of requests that count against the limit at `now_ms`.
     pub fn count_at(&self, now_ms: u64) -> u64 {
         let counting = self.until_ms.iter().filter(|(until_ms, _)| now_ms < **until_ms);
         counting.fold(0, |sum, (_, requests)| sum.saturating_add(*requests))
@@ -58,8 +58,8 @@ impl Concurrency {
     }
 
     /// Moves the expiry of `amount` requests of a reservation to `new_ms`, which may be earlier or later.
-    pub(super) fn extend(&mut self, mark: ReservationRef, amount: u64, new_ms: u64) {
-        let moved = self.release(mark, amount);
+    pub(super) fn move_expiry(&mut self, reservation: ReservationRef, amount: u64, new_ms: u64) {
+        let moved = self.release(reservation, amount);
         if moved > 0 {
             let requests = self.until_ms.entry(new_ms).or_default();
             *requests = requests.saturating_add(moved);
@@ -73,7 +73,8 @@ pub(super) fn acquire(
     limit: &Limit,
     Request { cost, count, now_ms, .. }: Request,
 ) -> (LimitDecision, Option<Concurrency>) {
-    let new = Concurrency { first: count.reservation().unwrap_or(0), ..Concurrency::default() };
+    let new =
+        Concurrency { first: count.reservation_number().unwrap_or(0), ..Concurrency::default() };
     let mut state = state.unwrap_or(new);
     // A charge counts nothing here, because its request has already finished.
     let allowed = count == CountMode::Charged

@@ -36,12 +36,13 @@ impl Counter {
         }
     }
 
-    /// Shifts the counter back if it started in the future, see [`super::Cell::correct_times`].
+    /// After the clock was set back, shifts the counter's times back if it started in what is now the future. See
+    /// [`super::Cell::correct_times`].
     pub(super) fn correct_times(&mut self, correction: ClockCorrection) {
         match self {
             Self::FixedWindow(window) => {
                 window.ends_ms =
-                    window.ends_ms.saturating_sub(correction.shift_ms(window.start_ms));
+                    window.ends_ms.saturating_sub(correction.shift_for_ms(window.start_ms));
                 correction.apply(&mut window.start_ms);
             }
             Self::SlidingWindow(window) => correction.apply(&mut window.start_ms),
@@ -56,7 +57,7 @@ impl Counter {
         }
     }
 
-    /// Returns the number of requests that count at `now_ms`, rounded up.
+    /// Returns the number of requests that count against the limit at `now_ms`, rounded up.
     pub fn count_at(&self, now_ms: u64) -> u64 {
         match self {
             Self::FixedWindow(window) if now_ms < window.ends_ms => window.count,
@@ -68,7 +69,7 @@ impl Counter {
     }
 
     /// Returns true if the counter still tracks this open reservation.
-    pub(super) fn tracks(&self, ReservationRef { number, .. }: ReservationRef) -> bool {
+    pub(super) fn tracks_reservation(&self, ReservationRef { number, .. }: ReservationRef) -> bool {
         match self {
             Self::FixedWindow(window) => window.pending.contains(number),
             Self::SlidingWindow(window) => {
@@ -90,25 +91,29 @@ impl Counter {
         }
     }
 
-    /// Settles a reservation of `reserved` requests, and refunds `surplus` of them as far as they still count. Returns
-    /// the number refunded.
+    /// Settles a reservation of `reserved` requests, of which `surplus` were not needed. Refunds the surplus, except
+    /// for any part that has already left the counter, for example through a refill. Returns the number refunded.
     pub(super) fn settle(
         &mut self,
-        mark: ReservationRef,
+        reservation: ReservationRef,
         reserved: u64,
         surplus: u64,
         now_ms: u64,
     ) -> u64 {
         match self {
-            Self::FixedWindow(window) => window.settle(mark.number, reserved, surplus),
-            Self::SlidingWindow(window) => window.settle(mark.number, reserved, surplus, now_ms),
-            Self::TokenBucket(bucket) => bucket.settle(mark.number, reserved, surplus, now_ms),
-            Self::Concurrency(state) => state.release(mark, surplus),
+            Self::FixedWindow(window) => window.settle(reservation.number, reserved, surplus),
+            Self::SlidingWindow(window) => {
+                window.settle(reservation.number, reserved, surplus, now_ms)
+            }
+            Self::TokenBucket(bucket) => {
+                bucket.settle(reservation.number, reserved, surplus, now_ms)
+            }
+            Self::Concurrency(state) => state.release(reservation, surplus),
         }
     }
 }
 
-/// Decides whether the limit admits a request; a charge is always admitted. `counter` must belong to the limit and be
+/// Decides whether the limit allows a request; a charge is always allowed. `counter` must belong to the limit and be
 /// unexpired. Returns the decision and the counter to store, or `None` if the stored counter does not change.
 pub(super) fn acquire(
     counter: Option<&Counter>,

@@ -19,7 +19,7 @@ use super::{CountMode, LimitClaim, Request, ReservationRef};
 use crate::format::COUNTS_MAX;
 use crate::outcome::{Decision, LimitDecision, Rejection};
 
-/// The counters of one identifier. No two belong to the same limit.
+/// The counters of one identifier, at most one for each limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters(pub Vec<LimitCounter>);
 
@@ -29,8 +29,8 @@ pub struct LimitCounter {
     /// The limit of the last request that was counted here.
     #[serde(with = "tallykeep_primitives::limit::stored")]
     pub limit: Limit,
-    /// The source of the limit. It is [`Origin::Guide`] only if all requests so far had that origin, in which case the
-    /// next request may change the window.
+    /// Where the limit was defined. This is [`Origin::Guide`] only if every request so far specified a single unnamed
+    /// fixed window, as in the Durable Objects guide. The next such request may then change the window's length.
     pub origin: Origin,
     /// The counter's state.
     pub counter: Counter,
@@ -43,10 +43,11 @@ pub enum Origin {
     Guide,
     /// Any other `config` in a request.
     Config,
-    /// A policy or one of its exceptions, with the hash of its type. Several types can share an object that the client
-    /// names.
+    /// A policy or one of its exceptions. The value is the hash of the policy's type, because several types can share
+    /// an object that the client names.
     Policy(u64),
-    /// A meter's period. Used only in a [`LimitClaim`] that refers to a meter instead of a counter.
+    /// A meter's period. Used only where a reservation records what it has counted in a meter instead of a counter; see
+    /// [`LimitClaim`].
     Meter(TimeSpan),
 }
 
@@ -67,10 +68,10 @@ impl LimitCounter {
 impl Counters {
     /// Returns the counter of a limit, unless it has expired at `now_ms`.
     pub fn get(&self, limit: &Limit, origin: Origin, now_ms: u64) -> Option<&LimitCounter> {
-        self.position(limit, origin, now_ms).map(|at| &self.0[at])
+        self.find_index(limit, origin, now_ms).map(|at| &self.0[at])
     }
 
-    fn position(&self, limit: &Limit, origin: Origin, now_ms: u64) -> Option<usize> {
+    fn find_index(&self, limit: &Limit, origin: Origin, now_ms: u64) -> Option<usize> {
         let find = |predicate: &dyn Fn(&LimitCounter) -> bool| {
             self.0.iter().position(|one| predicate(one) && now_ms < one.counter.ends_ms())
         };
@@ -87,7 +88,7 @@ impl Counters {
         (cost, count): (u64, CountMode),
         now_ms: u64,
     ) -> (LimitDecision, Option<Counter>) {
-        let counter = self.get(limit, rule.origin(count), now_ms).map(|tally| &tally.counter);
+        let counter = self.get(limit, rule.limit_origin(count), now_ms).map(|tally| &tally.counter);
         counter::acquire(counter, limit, Request { cost, count, now_ms, rule: Some(rule) })
     }
 
@@ -101,7 +102,7 @@ impl Counters {
         count: CountMode,
         now_ms: u64,
     ) -> Result<(Decision, bool), Rejection> {
-        let origin = rule.origin(count);
+        let origin = rule.limit_origin(count);
         let decide = |limit: &Limit, cost| self.evaluate(rule, limit, (cost, count), now_ms);
         if let [limit] = limits {
             // Fast path without allocations: most checks have a single limit.
@@ -139,7 +140,7 @@ impl Counters {
         now_ms: u64,
     ) -> Result<(), Rejection> {
         self.remove_expired(now_ms);
-        let at = self.position(limit, origin, now_ms);
+        let at = self.find_index(limit, origin, now_ms);
         // Once a policy or a reservation has counted here, the count keeps its window.
         let before = at.map(|at| self.0[at].origin).filter(|_| origin == Origin::Guide);
         let origin = before.unwrap_or(origin);
@@ -152,7 +153,7 @@ impl Counters {
         Ok(())
     }
 
-    /// Builds the claim of a reservation that has just been counted in a limit.
+    /// Builds the record of what a new reservation has just counted in one limit.
     pub(super) fn new_claim(
         &self,
         (limit, origin): (&Limit, Origin),
@@ -164,7 +165,9 @@ impl Counters {
             let until_ms = match &tally.counter {
                 Counter::Concurrency(_) => mark.until_ms,
                 // The bucket's other usage may be refunded, so only the reservation's own refill time is certain.
-                Counter::TokenBucket(bucket) => now_ms.saturating_add(bucket.refill_ms(reserved)),
+                Counter::TokenBucket(bucket) => {
+                    now_ms.saturating_add(bucket.time_to_refill_ms(reserved))
+                }
                 window => window.ends_ms(),
             };
             ReservationRef { until_ms, ..mark }
@@ -172,14 +175,20 @@ impl Counters {
         LimitClaim { limit: limit.clone(), origin, reserved, requests: reserved, mark }
     }
 
-    /// Returns the counter in which a claim was counted, or the counter that has replaced it.
-    pub(super) fn for_claim(&mut self, claim: &LimitClaim, now_ms: u64) -> Option<&mut Counter> {
-        let at = self.position(&claim.limit, claim.origin, now_ms)?;
+    /// Returns the counter in which a reservation's requests (`claim`) were counted, or the counter that has replaced
+    /// it.
+    pub(super) fn find_for_claim(
+        &mut self,
+        claim: &LimitClaim,
+        now_ms: u64,
+    ) -> Option<&mut Counter> {
+        let at = self.find_index(&claim.limit, claim.origin, now_ms)?;
         Some(&mut self.0[at].counter)
     }
 
-    /// Adds `cost` to a claim's counter, even beyond its limit. The claim's limit may be outdated, so a window keeps
-    /// its length, and a bucket uses the rate of the current `rule`, or otherwise its stored rate.
+    /// Adds `cost` to the counter in which a reservation (`claim`) was counted, even beyond its limit. The limit may
+    /// have changed since the reservation was created. A window then keeps its length. A token bucket uses the rate of
+    /// the current `rule`, or its stored rate if there is no rule.
     pub(super) fn charge(
         &mut self,
         claim: &LimitClaim,
@@ -190,7 +199,7 @@ impl Counters {
         let current =
             rule.and_then(|rule| rule.limits().find(|one| one.shares_count(&claim.limit)));
         let request = Request { cost, count: CountMode::Charged, now_ms, rule };
-        let Some(at) = self.position(&claim.limit, claim.origin, now_ms) else {
+        let Some(at) = self.find_index(&claim.limit, claim.origin, now_ms) else {
             let limit = current.unwrap_or(&claim.limit);
             let (_, new) = counter::acquire(None, limit, request);
             return new.map_or(Ok(()), |new| self.set(limit, claim.origin, new, now_ms));

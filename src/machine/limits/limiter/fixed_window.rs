@@ -16,12 +16,12 @@ use crate::outcome::LimitDecision;
 /// The stored state of a window.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
-    /// The number of admitted requests, minus refunds.
+    /// The number of allowed requests, minus refunds.
     pub count: u64,
     /// When the window started, in ms since the Unix epoch.
     pub start_ms: u64,
-    /// The latest reset time reported to a client, in ms since the Unix epoch. From then on, the window counts as
-    /// absent, whether or not a tick has removed it.
+    /// The latest reset time reported to a client, in ms since the Unix epoch. From then on, the window is treated as
+    /// expired, even if no tick has removed it yet.
     pub ends_ms: u64,
     /// The window's open reservations.
     pub pending: OpenReservations,
@@ -55,9 +55,9 @@ impl Window {
 
     /// Settles a reservation, see [`super::Counter::settle`]. A window that was used only by released reservations
     /// expires, as if it had never been opened.
-    pub(super) fn settle(&mut self, number: u64, reserved: u64, surplus: u64) -> u64 {
-        let is_tracked = self.pending.contains(number);
-        let refunded = self.pending.settle_count(&mut self.count, number, reserved, surplus);
+    pub(super) fn settle(&mut self, reservation: u64, reserved: u64, surplus: u64) -> u64 {
+        let is_tracked = self.pending.contains(reservation);
+        let refunded = self.pending.settle_count(&mut self.count, reservation, reserved, surplus);
         if is_tracked && self.count == 0 && self.pending.is_empty() {
             self.ends_ms = 0;
         }
@@ -93,7 +93,7 @@ pub(super) fn acquire(
     let allowed = count == CountMode::Charged || fits;
     let is_counted = allowed && cost > 0;
     if is_counted {
-        window.add(cost, count.reservation());
+        window.add(cost, count.reservation_number());
     }
     let remaining = limit.requests.saturating_sub(window.count);
     let retry_ms = if allowed { now_ms } else { reset_ms };

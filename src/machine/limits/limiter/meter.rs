@@ -22,7 +22,7 @@ use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::Limit;
 use tallykeep_tlog::usage::{Action, Period, Reason, UsageEntry};
 
-use super::{CountMode, Counters, LimitClaim, Origin, Rule, calendar, is_dropped};
+use super::{CountMode, Counters, LimitClaim, Origin, Rule, calendar, has_lost_reservation};
 use crate::cluster::quota::Quotas;
 use crate::command::{Check, CheckLimits, Refund, RefundScope, Reset};
 use crate::format::COUNTS_MAX;
@@ -64,7 +64,8 @@ pub struct Meter {
     pub limit: Limit,
     /// The period.
     pub span: TimeSpan,
-    /// The [`Rule::allowance`] at the time of the last request.
+    /// Number of requests that the limit allowed per period when the last request was metered; `None` if no such limit
+    /// applied.
     pub quota: Option<u64>,
     /// The cost of the granted requests.
     pub granted: u64,
@@ -72,7 +73,7 @@ pub struct Meter {
     pub refunded: u64,
     /// The part of `granted` that resets removed from the count.
     pub reset: u64,
-    /// The threshold of the last alert. Alerts with a threshold up to this value are not logged again.
+    /// The usage at which the last alert was due. Alerts with a threshold up to this value are not logged again.
     pub alerted: u64,
     /// Whether the period may already have a statement, because the clock was set back.
     pub may_repeat: bool,
@@ -84,7 +85,7 @@ impl Meter {
         self.granted.saturating_sub(self.refunded).saturating_sub(self.reset)
     }
 
-    fn is_for(&self, limit: &Limit, span: TimeSpan) -> bool {
+    fn matches(&self, limit: &Limit, span: TimeSpan) -> bool {
         self.span == span && self.limit.name == limit.name
     }
 }
@@ -94,12 +95,13 @@ impl Meter {
 pub struct MetersRecord {
     /// The retention of the usage logs, in ms; `None` until one is recorded in the ledger.
     pub retention_ms: Option<u64>,
-    /// Lower bound for the keys of meter alarms; `None` if there has never been a meter. A time would be too coarse: at
-    /// the end of a month, each tick would step over all alarms that earlier ticks have deleted.
+    /// Lower bound for the keys of the rows that schedule statements; `None` if there has never been a meter. This is a
+    /// key rather than a time because many meters end at the same time: at the end of a month, each tick would step
+    /// over all rows that earlier ticks have deleted.
     pub from: Option<Vec<u8>>,
     /// The latest end of any period with a statement, in ms since the Unix epoch.
     pub closed_until_ms: u64,
-    /// The number of meter rows by namespace. The namespace's object quota also bounds them, because a meter can
+    /// Number of meter rows by namespace. The namespace's quota of objects also limits this number, because a meter can
     /// outlive its limiter.
     pub rows: BTreeMap<NamespaceId, u64>,
 }
@@ -117,17 +119,22 @@ impl MetersRecord {
         tx.rows.write(Table::Register, keys::METERS.to_vec(), self);
     }
 
-    /// Returns the keys of the first `limit` meter alarms up to the date `until_ms`.
+    /// Returns the keys of the first `limit` alarms (rows that schedule statements) that are due by the Unix time
+    /// `until_ms`.
     fn due_alarms(&self, view: &dyn View, until_ms: u64, limit: usize) -> io::Result<Vec<Vec<u8>>> {
-        let (_, to) = keys::alarms_between(Alarm::Meter, 0, until_ms);
+        let (_, to) = keys::alarm_range(Alarm::Meter, 0, until_ms);
         let Some(from) = self.from.as_ref().filter(|from| **from < to) else {
             return Ok(Vec::new());
         };
         Ok(view.scan(Table::Alarm, from, &to, limit)?.into_iter().map(|(alarm, _)| alarm).collect())
     }
 
-    /// Returns the earliest end of any meter's period, or `None` if none ends by the date `until_ms`.
-    pub(crate) fn first_end_ms(&self, view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
+    /// Returns the earliest end of any meter's period, or `None` if none ends by the Unix time `until_ms`.
+    pub(crate) fn earliest_end_ms(
+        &self,
+        view: &dyn View,
+        until_ms: u64,
+    ) -> io::Result<Option<u64>> {
         let alarms = self.due_alarms(view, until_ms, 1)?;
         Ok(alarms.first().and_then(|alarm| Some(keys::split_alarm(alarm)?.0)))
     }
@@ -138,7 +145,7 @@ struct LoadedMeters<'a> {
     namespace: NamespaceId,
     identifier: &'a str,
     key: Vec<u8>,
-    /// The time in the alarm of the stored row, if there is one.
+    /// The time for which the stored meters' next statement is scheduled; `None` if no meters are stored.
     alarm_ms: Option<u64>,
     meters: Meters,
     /// The meters whose statements are due. They are no longer in `meters`.
@@ -154,15 +161,15 @@ impl<'a> LoadedMeters<'a> {
         type_hash: u64,
         identifier: &'a str,
     ) -> io::Result<Self> {
-        let key = keys::meters(namespace, type_hash, identifier);
+        let key = keys::meters_key(namespace, type_hash, identifier);
         let mut meters: Meters = read(&tx.rows, Table::Cell, &key)?.unwrap_or_default();
-        let (alarm_ms, confirmed_ms) = (first_end_ms(&meters), tx.confirmed_ms());
+        let (alarm_ms, confirmed_ms) = (earliest_end_ms(&meters), tx.confirmed_ms());
         let ended = meters.open.extract_if(.., |meter| meter.span.end_ms <= confirmed_ms).collect();
         Ok(Self { namespace, identifier, key, alarm_ms, meters, ended, actions: Vec::new() })
     }
 
-    /// Closes the meters that have ended by the unconfirmed date, if `needed` more meters would not fit. This keeps
-    /// checks working while the clock awaits confirmation.
+    /// If `needed` more meters would not fit, closes the meters that have ended by `now_ms`, even if the clock jumped
+    /// there without an operator's confirmation. This keeps checks working until the jump is confirmed.
     fn ensure_capacity(&mut self, needed: usize, now_ms: u64) {
         if self.meters.open.len() + needed > COUNTS_MAX {
             self.ended.extend(self.meters.open.extract_if(.., |meter| meter.span.end_ms <= now_ms));
@@ -182,7 +189,7 @@ impl<'a> LoadedMeters<'a> {
         let (start_ms, end_ms) = calendar::period(limit, now_ms).unwrap_or(window);
         let span = TimeSpan { start_ms, end_ms };
         // Two time zones can have the same period.
-        self.meters.open.iter().position(|meter| meter.is_for(limit, span)).ok_or(span)
+        self.meters.open.iter().position(|meter| meter.matches(limit, span)).ok_or(span)
     }
 
     /// Returns the index of the current meter for `limit`, and opens one if needed. Returns `None` if there is no
@@ -222,7 +229,7 @@ impl<'a> LoadedMeters<'a> {
         let meter = &mut self.meters.open[index];
         meter.granted = meter.granted.saturating_add(cost).min(REQUESTS_MAX);
         let Some(rule) = rule else { return };
-        meter.quota = rule.allowance(&meter.limit);
+        meter.quota = rule.requests_per_period(&meter.limit);
         let alerting = rule
             .limits()
             .find(|one| one.name == meter.limit.name && !one.alert_percents.is_empty());
@@ -238,8 +245,9 @@ impl<'a> LoadedMeters<'a> {
         }
     }
 
-    /// Subtracts the cost that was metered for an expired reservation. A correction that already subtracted this cost
-    /// is reversed: fully if `was_corrected`, otherwise as far as the total would become negative.
+    /// Subtracts the cost that was metered for an expired reservation. A reset or refund may already have subtracted
+    /// the same cost, and is then reversed. If `was_corrected` is true, the whole cost is reversed. Otherwise only
+    /// enough is reversed to keep the total from becoming negative.
     fn subtract(&mut self, index: usize, cost: u64, was_corrected: bool) {
         let meter = &mut self.meters.open[index];
         let mut twice = if was_corrected { cost } else { cost.saturating_sub(meter.total()) };
@@ -315,7 +323,7 @@ impl<'a> LoadedMeters<'a> {
         for action in actions {
             usage_log::log(tx, &entry(action))?;
         }
-        let end_ms = first_end_ms(&meters);
+        let end_ms = earliest_end_ms(&meters);
         if end_ms.is_some() != alarm_ms.is_some() {
             let mut all = MetersRecord::load(&tx.rows)?;
             let rows = all.rows.entry(namespace).or_default();
@@ -344,7 +352,7 @@ impl<'a> LoadedMeters<'a> {
     }
 }
 
-fn first_end_ms(meters: &Meters) -> Option<u64> {
+fn earliest_end_ms(meters: &Meters) -> Option<u64> {
     meters.open.iter().map(|meter| meter.span.end_ms).min()
 }
 
@@ -365,10 +373,10 @@ pub(super) fn exceeds_quota(
     let (Some(max), Rule::Policy(.., Origin::Policy(hash))) = (max, rule) else { return Ok(false) };
     Ok(!rule.metered_limits().is_empty()
         && MetersRecord::load(view)?.rows.get(&namespace) >= Some(&max)
-        && view.get(Table::Cell, &keys::meters(namespace, *hash, &check.identifier))?.is_none())
+        && view.get(Table::Cell, &keys::meters_key(namespace, *hash, &check.identifier))?.is_none())
 }
 
-/// The prepared meter update for an admitted request.
+/// The prepared meter update for an allowed request.
 pub(super) struct Grant<'a> {
     loaded: LoadedMeters<'a>,
     rule: &'a Rule<'a>,
@@ -406,8 +414,8 @@ impl<'a> Grant<'a> {
         Ok(grant.ok_or(Rejection::LimitsFull))
     }
 
-    /// Records the request's usage. For a reservation, only opens the meters, and returns the claims that [`settle`]
-    /// needs.
+    /// Records the request's usage. For a reservation, only opens the meters, and returns a record of the amount
+    /// reserved in each, which [`settle`] needs.
     pub(super) fn apply(
         mut self,
         tx: &mut Transaction,
@@ -417,7 +425,7 @@ impl<'a> Grant<'a> {
         for at in self.positions {
             let Meter { limit, span, .. } = &self.loaded.meters.open[at];
             let mut cost = self.cost.for_limit(limit);
-            if count.reservation().is_some() {
+            if count.reservation_number().is_some() {
                 let (limit, origin, reserved) =
                     (limit.clone(), Origin::Meter(*span), std::mem::take(&mut cost));
                 claims.push(LimitClaim { limit, origin, reserved, requests: 0, mark: None });
@@ -430,38 +438,44 @@ impl<'a> Grant<'a> {
 }
 
 /// Records the usage of an expired reservation that is charged on expiry.
-pub(crate) fn charge_expired(tx: &mut Transaction, part: &mut ReservedCounts) -> io::Result<()> {
+pub(crate) fn charge_expired(
+    tx: &mut Transaction,
+    reserved: &mut ReservedCounts,
+) -> io::Result<()> {
     // The reservation was not yet metered when these counters dropped it, so that did not correct any meter.
-    let lost = dropped_limits(tx, part, |_| true)?;
-    for claim in part.claims.iter_mut().filter(|claim| lost.contains(&claim.limit)) {
+    let lost = find_dropped_limits(tx, reserved, |_| true)?;
+    for claim in reserved.claims.iter_mut().filter(|claim| lost.contains(&claim.limit)) {
         claim.mark = None;
     }
-    settle(tx, part, &[], |claim| claim.reserved)
+    settle(tx, reserved, &[], |claim| claim.reserved)
 }
 
-/// Returns the limits in which a reset or a refund has subtracted the whole reservation from the meter since
-/// [`charge_expired`].
-pub(super) fn corrected_limits(tx: &Transaction, part: &ReservedCounts) -> io::Result<Vec<Limit>> {
-    dropped_limits(tx, part, |meter| meter.requests > 0)
-}
-
-/// Returns the limits whose counters have dropped the reservation early, among those whose meter claim matches
-/// `filter`.
-fn dropped_limits(
+/// Returns the limits whose meters no longer include an expired reservation, because a reset or a refund has subtracted
+/// it after [`charge_expired`] metered it.
+pub(super) fn find_corrected_limits(
     tx: &Transaction,
-    part: &ReservedCounts,
+    reserved: &ReservedCounts,
+) -> io::Result<Vec<Limit>> {
+    find_dropped_limits(tx, reserved, |meter| meter.requests > 0)
+}
+
+/// Returns the metered limits whose counters have lost a reservation before its time, through a reset or a refund.
+/// `filter` selects the meters to consider.
+fn find_dropped_limits(
+    tx: &Transaction,
+    counts: &ReservedCounts,
     filter: impl Fn(&LimitClaim) -> bool,
 ) -> io::Result<Vec<Limit>> {
     let mut lost = Vec::new();
-    for claim in part.claims.iter().filter(|claim| claim.mark.is_some()) {
+    for claim in counts.claims.iter().filter(|claim| claim.mark.is_some()) {
         let is_its_meter = |one: &LimitClaim| {
             matches!(one.origin, Origin::Meter(_))
                 && one.limit.shares_count(&claim.limit)
                 && filter(one)
         };
-        if part.claims.iter().any(is_its_meter) {
-            let alone = ReservedCounts { claims: vec![claim.clone()], ..part.clone() };
-            if is_dropped(&tx.rows, tx.clock(), &alone, tx.now_ms())? {
+        if counts.claims.iter().any(is_its_meter) {
+            let alone = ReservedCounts { claims: vec![claim.clone()], ..counts.clone() };
+            if has_lost_reservation(&tx.rows, tx.clock(), &alone, tx.now_ms())? {
                 lost.push(claim.limit.clone());
             }
         }
@@ -469,15 +483,16 @@ fn dropped_limits(
     Ok(lost)
 }
 
-/// Records the actual cost of a reservation. If the reservation expired earlier, the cost may be less than what was
-/// metered then. `corrected` is the result of [`corrected_limits`] from before the counters were settled.
+/// Records the actual cost of a reservation in its meters. If the reservation has expired, the cost may be less than
+/// what was metered at its expiry. `corrected` is the result of [`find_corrected_limits`], computed before the counters
+/// were settled.
 pub(super) fn settle(
     tx: &mut Transaction,
-    part: &mut ReservedCounts,
+    counts: &mut ReservedCounts,
     corrected: &[Limit],
     cost: impl Fn(&LimitClaim) -> u64,
 ) -> io::Result<()> {
-    let ReservedCounts { object, identifier, policy: Some(type_), claims } = part else {
+    let ReservedCounts { object, identifier, policy: Some(type_), claims } = counts else {
         return Ok(());
     };
     for claim in claims {
@@ -491,7 +506,7 @@ pub(super) fn settle(
         let mut loaded = LoadedMeters::read(tx, object.namespace, type_hash(type_), identifier)?;
         loaded.meters.type_.clone_from(type_);
         let rule = || Rule::load(&tx.rows, object.namespace, type_, identifier, tx.now_ms());
-        match loaded.meters.open.iter().position(|meter| meter.is_for(&claim.limit, span)) {
+        match loaded.meters.open.iter().position(|meter| meter.matches(&claim.limit, span)) {
             Some(at) if amount > 0 => loaded.add(at, amount.unsigned_abs(), rule()?.as_ref()),
             Some(at) => {
                 // A period that no longer applies to the customer is not corrected.
@@ -510,8 +525,8 @@ pub(super) fn settle(
     Ok(())
 }
 
-/// Returns the hashes of the types whose meters a reset or refund of an identifier affects: the type in the limiter's
-/// name, and the types whose policies have counters there.
+/// Returns the hashes of the policy types whose meters are affected by a reset or refund of an identifier. These are
+/// the type in the limiter's name, and the types for which the identifier has counters.
 fn affected_types(
     tx: &Transaction,
     object: &ObjectRef,
@@ -580,7 +595,7 @@ pub(super) fn refund(
 }
 
 /// Writes the statements of at most `max` identifiers. Returns whether more may be due.
-pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<bool> {
+pub(crate) fn write_due_statements(tx: &mut Transaction, max: usize) -> io::Result<bool> {
     let all = MetersRecord::load(&tx.rows)?;
     let due = all.due_alarms(&tx.rows, tx.confirmed_ms(), max)?;
     let Some(last) = due.last() else { return Ok(false) };

@@ -57,10 +57,10 @@ pub use token_bucket::TokenBucket;
 /// How a request is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CountMode {
-    /// The request is counted if its limits admit it.
+    /// The request is counted if its limits allow it.
     Checked,
-    /// Like [`CountMode::Checked`], for a gateway: a concurrency limit is allowed, must have free capacity, and counts
-    /// nothing.
+    /// Like [`CountMode::Checked`], but for a gateway's request. A concurrency limit, which other checks may not use,
+    /// must have free capacity and counts nothing.
     Hit,
     /// The request is counted even if it is over its limits.
     Charged,
@@ -70,7 +70,7 @@ pub enum CountMode {
 
 impl CountMode {
     /// Returns the reservation's number, if the request is a reservation.
-    fn reservation(self) -> Option<u64> {
+    fn reservation_number(self) -> Option<u64> {
         match self {
             Self::Reserved(mark) => Some(mark.number),
             Self::Checked | Self::Hit | Self::Charged => None,
@@ -83,8 +83,8 @@ impl CountMode {
 pub struct ReservationRef {
     /// The reservation's number. Later reservations have greater numbers.
     pub number: u64,
-    /// When the reservation expires, in ms since the Unix epoch. In a claim on a window or a bucket, this is instead
-    /// the time until which part of the reservation still counts, barring resets and refunds.
+    /// When the reservation expires, in ms since the Unix epoch. For a window or a token bucket, this is instead when
+    /// the last reserved request leaves the counter, unless a reset or refund removes it earlier.
     pub until_ms: u64,
 }
 
@@ -94,7 +94,7 @@ struct Request<'a> {
     cost: u64,
     count: CountMode,
     now_ms: u64,
-    /// The rule that the limit belongs to, if known.
+    /// The policy and exceptions, or the request's own limits, that the limit belongs to, if known.
     rule: Option<&'a Rule<'a>>,
 }
 
@@ -117,7 +117,8 @@ pub struct LimitClaim {
 /// The stored state of one identifier in a limiter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cell {
-    /// The time in the cell's alarm row, in ms of steady time; never later than the end of the last counter.
+    /// When a tick next inspects the cell for expired counters, in ms of steady time. Never later than the end of the
+    /// last counter.
     pub alarm_ms: u64,
     /// [`Clock::offset_ms`] when the counters were written.
     pub offset_ms: i64,
@@ -126,10 +127,11 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// Shifts back the counters that started in the future, if the clock was set back since the cell was written, so
-    /// that they keep their duration. Because this happens on read, setting the clock rewrites no rows.
+    /// If the clock was set back since the cell was written, shifts back the counters that started in what is now the
+    /// future, so that they keep their duration. This happens when a cell is read, so setting the clock rewrites no
+    /// rows.
     pub fn correct_times(&mut self, clock: &Clock) {
-        let Some(correction) = clock.correction(self.offset_ms) else { return };
+        let Some(correction) = clock.correction_since(self.offset_ms) else { return };
         self.counters.0.iter_mut().for_each(|tally| tally.counter.correct_times(correction));
         self.offset_ms = clock.offset_ms;
     }
@@ -140,7 +142,7 @@ impl Cell {
     }
 
     /// Returns the cell's size in bytes, as counted by its object's quota: see [`crate::cluster::quota`].
-    pub fn bytes(&self, identifier: &str) -> u64 {
+    pub fn quota_bytes(&self, identifier: &str) -> u64 {
         let names = self.counters.0.iter().map(|tally| tally.limit.name.as_ref().map(String::len));
         let (unnamed, named) = names.fold((0, 0), |(unnamed, named), name| match name {
             Some(bytes) => (unnamed, named + KEY_BYTES + bytes as u64),
@@ -151,13 +153,14 @@ impl Cell {
     }
 }
 
-/// The decision on a request and, for a reservation, its claims; or the reason why the request was rejected.
+/// The decision on a request and, for a reservation, what it has counted in each limit; or the reason why the request
+/// was rejected.
 type CheckResult = Result<(Decision, Vec<LimitClaim>), Rejection>;
 
-/// Decides a request, and counts it if all its limits admit it. A charge is always counted.
+/// Decides a request, and counts it if all its limits allow it. A charge is always counted.
 ///
-/// A check with cost 0 (a peek) changes nothing. But its actual cost may be charged later, so it is rejected if there
-/// is no storage to count one request.
+/// A check with cost 0 (a peek) changes nothing. The client may charge the actual cost later, so a peek is rejected if
+/// the storage quota leaves no space to count one request.
 pub(crate) fn check(
     tx: &mut Transaction,
     check: &Check,
@@ -173,8 +176,8 @@ pub(crate) fn peek(tx: &mut Transaction, check: &Check) -> io::Result<Result<Dec
     Ok(decide(tx, &next, CountMode::Checked, Access::Read)?.map(|(decision, _)| decision))
 }
 
-/// Returns the decision for the next request, with the side effect of a denied `check`: a fixed window in the guide's
-/// form may be extended.
+/// Returns the decision that the next request would get, and applies the side effect of a denied `check`: a single
+/// unnamed fixed window, as in the Durable Objects guide, may be extended.
 pub(crate) fn peek_after_denial(
     tx: &mut Transaction,
     check: &Check,
@@ -191,7 +194,7 @@ enum Access {
     /// Reads the cell, and rejects the check if a request could not be stored.
     Probe,
     Write,
-    /// Writes the cell, and meters the request if it is admitted.
+    /// Writes the cell, and meters the request if it is allowed.
     Grant,
 }
 
@@ -229,7 +232,7 @@ fn decide(
         {
             Some(Rejection::ObjectsFull)
         }
-        Access::Probe => match loaded.growth(&rule, now_ms) {
+        Access::Probe => match loaded.predict_growth_bytes(&rule, now_ms) {
             Ok(Some(bytes)) => check_quota(tx, &check.object, bytes)?.err(),
             other => other.err(),
         },
@@ -241,7 +244,7 @@ fn decide(
 }
 
 /// Records usage for an Envoy request that was over the limit, but allowed by shadow mode.
-pub(crate) fn meter_shadowed(tx: &mut Transaction, check: &Check) -> io::Result<()> {
+pub(crate) fn meter_shadow_request(tx: &mut Transaction, check: &Check) -> io::Result<()> {
     if let Some(rule) = Rule::for_check(&tx.rows, check, tx.now_ms())?
         && let Ok(Some(grant)) = meter::Grant::prepare(tx, check, &rule)?
     {
@@ -250,18 +253,18 @@ pub(crate) fn meter_shadowed(tx: &mut Transaction, check: &Check) -> io::Result<
     Ok(())
 }
 
-/// Settles a reservation's claims for one identifier. `cost` returns the actual cost for each claim. A surplus is
-/// refunded as far as it still counts, and a shortfall is charged to the same limit. Returns the rejection if that
-/// fails.
-pub(crate) fn settle_claims(
+/// Settles what a reservation has counted for one identifier. `cost` returns the actual cost for each limit. If more
+/// was reserved, the surplus is refunded, unless it has already left the counter. If less was reserved, the difference
+/// is charged. Returns the rejection if that fails.
+pub(crate) fn settle_reserved(
     tx: &mut Transaction,
-    part: &mut ReservedCounts,
+    reserved: &mut ReservedCounts,
     cost: impl Fn(&LimitClaim) -> u64,
 ) -> io::Result<Option<Rejection>> {
-    let corrected = meter::corrected_limits(tx, part)?;
-    let rejection = settle_counters(tx, part, &cost)?;
+    let corrected = meter::find_corrected_limits(tx, reserved)?;
+    let rejection = settle_counters(tx, reserved, &cost)?;
     if rejection.is_none() {
-        meter::settle(tx, part, &corrected, cost)?;
+        meter::settle(tx, reserved, &corrected, cost)?;
     }
     Ok(rejection)
 }
@@ -286,7 +289,7 @@ fn settle_counters(
     let before = counters.clone();
     for claim in claims {
         let cost = cost(claim);
-        if let (Some(mark), Some(counter)) = (claim.mark, counters.for_claim(claim, now_ms)) {
+        if let (Some(mark), Some(counter)) = (claim.mark, counters.find_for_claim(claim, now_ms)) {
             let surplus = claim.requests.saturating_sub(cost);
             claim.requests -= counter.settle(mark, claim.requests, surplus, now_ms);
             if let (Counter::TokenBucket(bucket), Origin::Config, 1..) =
@@ -313,7 +316,7 @@ fn settle_counters(
 
 /// Returns true if an identifier's counters have dropped a reservation early, because of a reset or a refund that
 /// emptied them.
-pub(crate) fn is_dropped(
+pub(crate) fn has_lost_reservation(
     view: &dyn View,
     clock: &Clock,
     ReservedCounts { object, identifier, claims, .. }: &ReservedCounts,
@@ -322,17 +325,17 @@ pub(crate) fn is_dropped(
     if !claims.iter().filter_map(|claim| claim.mark).any(|mark| now_ms < mark.until_ms) {
         return Ok(false);
     }
-    let mut cell = LoadedCell::read_raw(view, object, identifier)?.cell;
+    let mut cell = LoadedCell::read_uncorrected(view, object, identifier)?.cell;
     cell.correct_times(clock);
     let has = |claim: &LimitClaim| {
         let tally = cell.counters.get(&claim.limit, claim.origin, now_ms);
-        claim.mark.zip(tally).is_some_and(|(mark, tally)| tally.counter.tracks(mark))
+        claim.mark.zip(tally).is_some_and(|(mark, tally)| tally.counter.tracks_reservation(mark))
     };
     Ok(!claims.iter().any(has))
 }
 
-/// Moves the expiry of a reservation's claims on concurrency limits to `until_ms`.
-pub(crate) fn extend_claims(
+/// Moves a reservation's expiry to `until_ms` in each concurrency limit in which it is counted.
+pub(crate) fn extend_reserved(
     tx: &mut Transaction,
     object: &ObjectRef,
     identifier: &str,
@@ -345,10 +348,10 @@ pub(crate) fn extend_claims(
     let mut loaded = LoadedCell::read(tx, object, identifier)?;
     for claim in claims {
         if let Some(Counter::Concurrency(state)) =
-            loaded.cell.counters.for_claim(claim, tx.now_ms())
+            loaded.cell.counters.find_for_claim(claim, tx.now_ms())
             && let Some(mark) = &mut claim.mark
         {
-            state.extend(*mark, claim.requests, until_ms);
+            state.move_expiry(*mark, claim.requests, until_ms);
             mark.until_ms = until_ms;
         }
     }
@@ -360,33 +363,37 @@ struct LoadedCell<'a> {
     object: &'a ObjectRef,
     identifier: &'a str,
     key: Vec<u8>,
-    /// The time in the stored cell's alarm row and the cell's size, if it is stored.
+    /// If the cell is stored: the time for which its expiry is scheduled, and its size in bytes.
     stored: Option<(u64, u64)>,
     cell: Cell,
 }
 
 impl<'a> LoadedCell<'a> {
     fn read(tx: &Transaction, object: &'a ObjectRef, identifier: &'a str) -> io::Result<Self> {
-        let mut loaded = Self::read_raw(&tx.rows, object, identifier)?;
+        let mut loaded = Self::read_uncorrected(&tx.rows, object, identifier)?;
         loaded.cell.correct_times(tx.clock());
         Ok(loaded)
     }
 
     /// Reads a cell without adjusting for clock changes. The caller must call [`Cell::correct_times`].
-    fn read_raw(view: &dyn View, object: &'a ObjectRef, identifier: &'a str) -> io::Result<Self> {
+    fn read_uncorrected(
+        view: &dyn View,
+        object: &'a ObjectRef,
+        identifier: &'a str,
+    ) -> io::Result<Self> {
         let key = keys::cell(object, identifier);
         let cell: Option<Cell> = read(view, Table::Cell, &key)?;
-        let stored = cell.as_ref().map(|cell| (cell.alarm_ms, cell.bytes(identifier)));
+        let stored = cell.as_ref().map(|cell| (cell.alarm_ms, cell.quota_bytes(identifier)));
         Ok(Self { object, identifier, key, stored, cell: cell.unwrap_or_default() })
     }
 
     /// Returns the number of bytes by which one more request would grow the cell, if any, or the reason why the request
     /// could not be counted.
-    fn growth(mut self, rule: &Rule, now_ms: u64) -> Result<Option<u64>, Rejection> {
+    fn predict_growth_bytes(mut self, rule: &Rule, now_ms: u64) -> Result<Option<u64>, Rejection> {
         let RuleDecision { decision, is_changed, .. } =
             rule.decide(&mut self.cell.counters, &Cost::new(1), CountMode::Hit, now_ms)?;
         let before = self.stored.map_or(0, |(_, bytes)| bytes);
-        let growth = self.cell.bytes(self.identifier).saturating_sub(before);
+        let growth = self.cell.quota_bytes(self.identifier).saturating_sub(before);
         Ok((decision.limit_decision.allowed && is_changed && growth > 0).then_some(growth))
     }
 
@@ -400,7 +407,7 @@ impl<'a> LoadedCell<'a> {
             }
             return Ok(None);
         }
-        let bytes = cell.bytes(identifier);
+        let bytes = cell.quota_bytes(identifier);
         match bytes_before {
             Some(before) if bytes <= before => shrink_object(tx, &key, before, Some(bytes))?,
             _ => {
@@ -414,7 +421,8 @@ impl<'a> LoadedCell<'a> {
     }
 }
 
-/// Stores a cell with counters. `alarm_ms` is the time in its alarm row, if it has one.
+/// Stores a cell that has counters, and schedules its expiry. `alarm_ms` is the time for which its expiry was scheduled
+/// so far, if any.
 fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<u64>) {
     cell.offset_ms = tx.clock().offset_ms;
     // Ticks do not scan for alarms in the past.
@@ -453,8 +461,8 @@ fn remove_cell(tx: &mut Transaction, key: Vec<u8>, alarm_ms: u64, bytes: u64) ->
 
 /// Subtracts requests from an identifier's counters. The counts stop at 0.
 ///
-/// Only a rule can distinguish a misspelt limit name from one whose counter has expired. Without a rule, both are
-/// reported as unmatched, and not rejected.
+/// Only the policy or the request's own limits can show whether a limit name is misspelt or its counter has merely
+/// expired. Without them, the name is reported as unmatched, and the refund is not rejected.
 pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcome> {
     let now_ms = tx.now_ms();
     let Refund { scope, object, identifier, amount } = refund;
@@ -494,10 +502,11 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
     Ok(Outcome::Refunded { requests: metered.into_values().fold(requests, u64::max), unmatched })
 }
 
-/// Handles at most `max` due cell alarms. Returns the number of expired cells, and whether more alarms may be due.
-pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> {
+/// Removes expired counters from at most `max` cells that are due. Returns the number of cells that were removed, and
+/// whether more may be due.
+pub(crate) fn expire_cells(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> {
     let now_ms = tx.steady_ms();
-    let (from, to) = keys::alarms_between(Alarm::Window, tx.registers.windows_from_ms, now_ms);
+    let (from, to) = keys::alarm_range(Alarm::Window, tx.registers.windows_from_ms, now_ms);
     let due = tx.rows.scan(Table::Alarm, &from, &to, max)?;
     // New alarms are always set for a later time.
     tx.registers.windows_from_ms = now_ms.saturating_add(1);
@@ -508,7 +517,7 @@ pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
         let before = before.ok_or_else(|| corrupt("an alarm refers to a missing cell"))?;
         tx.rows.delete(Table::Alarm, alarm.clone());
         let (_, _, identifier) = split_cell(key).ok_or_else(|| corrupt("invalid cell key"))?;
-        let bytes = before.bytes(identifier);
+        let bytes = before.quota_bytes(identifier);
         let mut cell = before;
         cell.correct_times(tx.clock());
         // Time that was skipped since the cell was written does not count: the clock may be set back.
@@ -516,7 +525,7 @@ pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
         match cell.ends_ms() {
             Some(ends_ms) => {
                 // The cell was used again since. Its next alarm is at the end of its last counter.
-                shrink_object(tx, key, bytes, Some(cell.bytes(identifier)))?;
+                shrink_object(tx, key, bytes, Some(cell.quota_bytes(identifier)))?;
                 tx.rows.put(Table::Alarm, keys::alarm(Alarm::Window, ends_ms, key), Vec::new());
                 cell.alarm_ms = ends_ms;
                 tx.rows.write(Table::Cell, key.to_vec(), &cell);
@@ -564,7 +573,7 @@ fn grow_object(
         Ok(known) => known,
         Err(rejection) => return Ok(Some(rejection)),
     };
-    let before = known.as_ref().map(|record| record.state.bytes());
+    let before = known.as_ref().map(|record| record.state.quota_bytes());
     let mut record = known.unwrap_or_else(|| ObjectRecord {
         name: None,
         created_ms: tx.now_ms(),
@@ -578,19 +587,20 @@ fn grow_object(
     let after = usage.bytes;
     record.name = record.name.or_else(|| object.name.clone());
     tx.usage.resize(object.namespace, before, Some(after));
-    tx.usage.warn_if_near(&tx.settings.quotas, object, before, after);
+    tx.usage.warn_near_quota(&tx.settings.quotas, object, before, after);
     tx.rows.write(Table::Object, keys::object(object), &record);
     Ok(None)
 }
 
-/// Updates the object's row for a cell that shrinks to `after` bytes or is removed. The last cell removes the row too.
+/// Updates the object's row for a cell that shrinks to `new_bytes` or is removed. Removing the last cell removes the
+/// object's row too.
 fn shrink_object(
     tx: &mut Transaction,
     cell_key: &[u8],
-    before: u64,
-    after: Option<u64>,
+    old_bytes: u64,
+    new_bytes: Option<u64>,
 ) -> io::Result<()> {
-    if after == Some(before) {
+    if new_bytes == Some(old_bytes) {
         return Ok(());
     }
     let (object, namespace, _) = split_cell(cell_key).ok_or_else(|| corrupt("invalid cell key"))?;
@@ -600,8 +610,8 @@ fn shrink_object(
         return Err(corrupt("a cell belongs to an audit shard"));
     };
     let object_before = usage.bytes;
-    usage.cells -= u64::from(after.is_none());
-    usage.bytes = usage.bytes.saturating_sub(before).saturating_add(after.unwrap_or(0));
+    usage.cells -= u64::from(new_bytes.is_none());
+    usage.bytes = usage.bytes.saturating_sub(old_bytes).saturating_add(new_bytes.unwrap_or(0));
     let object_after = (usage.cells > 0).then_some(usage.bytes);
     match object_after {
         Some(_) => tx.rows.write(Table::Object, object.to_vec(), &record),

@@ -12,7 +12,8 @@ use tallykeep_primitives::limit::{Algorithm, Limit};
 /// Maximum number of past rates stored for a policy, or for an identifier's exceptions.
 const PAST_MAX: usize = 16;
 
-/// The source of a refill rate. If two rates overlap in time, the one with the greater source applies.
+/// Where a token bucket's refill rate was defined. If two rates overlap in time, the one whose source compares greater
+/// applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RateSource {
     /// The slowest of several past rates that were merged. No faster rate applies during its time range.
@@ -78,7 +79,12 @@ impl Rates {
 
     /// Adds the token bucket limits among `limits`, which no longer apply. If the history gets too long, old rates are
     /// merged, so a bucket may be refilled too little, but never too much.
-    pub(crate) fn retire(&mut self, limits: &[Limit], during_ms: &Range<u64>, source: RateSource) {
+    pub(crate) fn add_past(
+        &mut self,
+        limits: &[Limit],
+        during_ms: &Range<u64>,
+        source: RateSource,
+    ) {
         self.add(limits, during_ms, source);
         self.0.sort_by_key(|rate| rate.during_ms.end);
         while self.0.len() > PAST_MAX {

@@ -9,8 +9,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of stored low-water marks. Beyond it, the two closest are merged, and refunds may be too small until
-/// the last reservation is settled. They are never too large.
+/// Maximum number of low-water marks (past minimums of the count, which cap refunds) that are stored. Beyond this
+/// number, the two closest marks are merged. Refunds may then be too small until the last reservation is settled, but
+/// never too large.
 const LOWS_MAX: usize = 128;
 
 /// The open reservations of a window or a bucket.
@@ -19,7 +20,8 @@ pub struct OpenReservations(Option<Box<ReservedLevels>>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ReservedLevels {
-    /// The number of the first reservation. Earlier ones were counted in another window, or before a reset.
+    /// The number of the first reservation counted here. Earlier reservations were counted in another window, or before
+    /// a reset.
     first: u64,
     /// One more than the number of the last reservation.
     next: u64,
@@ -27,7 +29,7 @@ struct ReservedLevels {
     reserved: u128,
     /// The count after its last increase or settlement.
     level: u128,
-    /// Upper bound for what `level` would be without the open reservations.
+    /// Upper bound for what the count would be without the open reservations.
     settled: u128,
     /// Low-water marks `(number, level)`: the count dropped to `level` after all reservations before `number` were
     /// created. Only levels below `reserved` are stored, because no others can cap a refund.
@@ -40,10 +42,10 @@ impl OpenReservations {
         self.0.is_none()
     }
 
-    /// Returns true if the open reservation with this number is counted here, provided that it is not in a later
-    /// window.
-    pub(super) fn contains(&self, number: u64) -> bool {
-        self.0.as_ref().is_some_and(|open| open.first <= number)
+    /// Returns true if the open reservation with this number is counted in this window or bucket. The caller must first
+    /// rule out that the reservation belongs to a later window.
+    pub(super) fn contains(&self, reservation: u64) -> bool {
+        self.0.as_ref().is_some_and(|open| open.first <= reservation)
     }
 
     /// Records that the count increases from `level` by `amount`: for the reservation with the given number, or
@@ -61,8 +63,8 @@ impl OpenReservations {
             self.0 = Some(Box::new(open));
         }
         let Some(open) = &mut self.0 else { return };
-        open.lower_to(level);
-        open.record_low(reservation.unwrap_or(open.next));
+        open.lower_count_to(level);
+        open.record_low_water_mark(reservation.unwrap_or(open.next));
         open.level = level.saturating_add(amount);
         match reservation {
             Some(number) => {
@@ -83,7 +85,7 @@ impl OpenReservations {
         surplus: u128,
     ) -> u128 {
         let Some(open) = self.0.as_mut().filter(|open| open.first <= number) else { return level };
-        open.lower_to(level);
+        open.lower_count_to(level);
         let earlier = open.lows.partition_point(|(next, _)| *next <= number);
         let since = &mut open.lows[earlier..];
         let refund = since.iter().map(|(_, low)| *low).fold(surplus.min(level), u128::min);
@@ -110,17 +112,18 @@ impl OpenReservations {
 }
 
 impl ReservedLevels {
-    fn lower_to(&mut self, level: u128) {
+    fn lower_count_to(&mut self, level: u128) {
         self.settled = self.settled.saturating_sub(self.level.saturating_sub(level));
         self.level = level;
     }
 
-    /// Records the current level as a low-water mark for the reservations before `next`.
-    fn record_low(&mut self, next: u64) {
+    /// Records the current count as a low-water mark, which caps the refunds of the reservations with numbers below
+    /// `next_number`.
+    fn record_low_water_mark(&mut self, next_number: u64) {
         let Self { lows, level, reserved, .. } = self;
         lows.retain(|(_, low)| low < level);
-        if level < reserved && lows.last().is_none_or(|(last, _)| *last < next) {
-            lows.push((next, *level));
+        if level < reserved && lows.last().is_none_or(|(last, _)| *last < next_number) {
+            lows.push((next_number, *level));
         }
         if lows.len() > LOWS_MAX {
             let closest =

@@ -18,13 +18,15 @@ use crate::table::View;
 /// The limits that govern a check: its own, or a policy with the identifier's exceptions.
 #[derive(Debug)]
 pub enum Rule<'a> {
-    /// The check's `config`.
+    /// The limits that the check itself specifies in its `config` field.
     Own(&'a Limits),
-    /// The policy of the check's type, the identifier's exceptions, and the origin that represents the type.
+    /// The policy of the check's type, the identifier's exceptions, and the [`Origin`] that marks this policy's
+    /// counters.
     Policy(Box<PolicyRecord>, Exceptions, Origin),
 }
 
-/// An exception or policy that applies until `until_ms` (ms since the Unix epoch), unless a higher layer overrides it.
+/// An exception or policy that applies until `until_ms` (ms since the Unix epoch), unless an exception with higher
+/// precedence overrides it.
 #[derive(Clone, Copy)]
 struct Layer<'a> {
     effect: Effect<'a>,
@@ -48,7 +50,7 @@ impl<'a> Effect<'a> {
 pub(super) struct RuleDecision {
     pub(super) decision: Decision,
     pub(super) is_changed: bool,
-    /// The claims, if the request is a reservation.
+    /// What the request has counted in each limit, if it is a reservation.
     pub(super) claims: Vec<LimitClaim>,
 }
 
@@ -82,7 +84,8 @@ impl<'a> Rule<'a> {
         Ok(found.map(|(record, all)| Self::Policy(Box::new(record), all, Origin::policy(type_))))
     }
 
-    /// Returns the layers from the top down. The last layer is never a block, and never expires.
+    /// Returns the identifier's exceptions and then the base limits, in order of precedence. The last item never blocks
+    /// the identifier, and never expires.
     fn layers(&self) -> impl Iterator<Item = Layer<'_>> {
         let (exceptions, limits) = match self {
             Self::Own(limits) => (&[][..], *limits),
@@ -100,7 +103,7 @@ impl<'a> Rule<'a> {
         exceptions.chain([Layer { effect: Effect::from_limits(limits), until_ms: u64::MAX }])
     }
 
-    /// Returns the limits of all layers.
+    /// Returns the limits of the policy and of all exceptions, or the check's own limits.
     pub(super) fn limits(&self) -> impl Iterator<Item = &Limit> {
         self.layers().flat_map(|layer| match layer.effect {
             Effect::Limits(limits) => &limits[..],
@@ -108,28 +111,33 @@ impl<'a> Rule<'a> {
         })
     }
 
-    /// Returns true if any layer has a limit with this name. An exception may omit limits of the layers beneath it.
+    /// Returns true if the base limits or any exception include a limit with this name. An exception may omit limits
+    /// that it overrides.
     pub(super) fn has_limit(&self, name: &str) -> bool {
         self.limits().any(|limit| limit.name.as_deref() == Some(name))
     }
 
-    /// Returns the origin of a request's limits. A reservation never has [`Origin::Guide`], because releasing it could
-    /// not restore a window that it had replaced.
-    pub fn origin(&self, count: CountMode) -> Origin {
-        let is_plain = |limits: &[Limit]| matches!(limits, [limit] if limit.is_plain());
+    /// Returns where a request's limits were defined. For a reservation this is never [`Origin::Guide`]: such a request
+    /// may replace the current window, and releasing the reservation could not restore that window.
+    pub fn limit_origin(&self, count: CountMode) -> Origin {
+        let is_plain =
+            |limits: &[Limit]| matches!(limits, [limit] if limit.is_basic_fixed_window());
         match self {
-            Self::Own(limits) if is_plain(limits) && count.reservation().is_none() => Origin::Guide,
+            Self::Own(limits) if is_plain(limits) && count.reservation_number().is_none() => {
+                Origin::Guide
+            }
             Self::Own(_) => Origin::Config,
             Self::Policy(.., origin) => *origin,
         }
     }
 
-    /// Returns the current and past rates of the rule's limits, or `None` for a `config`, which has no history.
+    /// Returns the current and past refill rates of the rule's token buckets, or `None` if the check specifies its own
+    /// limits, which have no history.
     pub(super) fn rates(&self) -> Option<impl Iterator<Item = Rate<&Limit>> + Clone> {
         let Self::Policy(policy, Exceptions { layers, past }, _) = self else { return None };
         let own = (&policy.limits[..], policy.updated_ms..u64::MAX, RateSource::Policy);
         let layers = layers.iter().map(|layer| {
-            (layer.exception.limits(), layer.updated_ms..layer.ends_ms(), layer.source())
+            (layer.exception.limits(), layer.updated_ms..layer.ends_ms(), layer.rate_source())
         });
         let present = layers.chain([own]).flat_map(|(limits, during_ms, source)| {
             limits.iter().map(move |limit| Rate { limit, during_ms: during_ms.clone(), source })
@@ -137,9 +145,10 @@ impl<'a> Rule<'a> {
         Some(policy.past.iter().chain(past.iter()).chain(present))
     }
 
-    /// Returns the limits that apply, ignoring blocks, each with its decision for the next request at `now_ms`.
+    /// Returns the limits that apply to the identifier when it is not blocked, each with its decision for the next
+    /// request at `now_ms`.
     pub fn peek(&self, counters: &Counters, now_ms: u64) -> Vec<(&Limit, LimitDecision)> {
-        let Effect::Limits(limits) = self.top_unblocked().effect else { return Vec::new() };
+        let Effect::Limits(limits) = self.top_unblocked_layer().effect else { return Vec::new() };
         let decide = |limit| counters.evaluate(self, limit, (0, CountMode::Checked), now_ms).0;
         limits.iter().map(|limit| (limit, decide(limit))).collect()
     }
@@ -152,8 +161,9 @@ impl<'a> Rule<'a> {
         }
     }
 
-    /// Returns the limits that define the metering periods: one for each name that a layer marks as metered. The
-    /// topmost limit of that name with a period is used, so a customer's plan can have its own anchor day.
+    /// Returns the limits that define the metering periods: one for each limit name that the policy or an exception
+    /// marks as metered. Among the limits of that name that have a period, the one with the highest precedence is used.
+    /// A customer's exception can therefore start its period on a different day.
     pub(super) fn metered_limits(&self) -> Vec<&Limit> {
         let mut found = Vec::<&Limit>::new();
         for Limit { name, .. } in self.limits().filter(|limit| limit.metered) {
@@ -167,16 +177,16 @@ impl<'a> Rule<'a> {
         found
     }
 
-    /// Returns the number of requests admitted per period of `limit`, or `None` if no such limit applies.
-    pub fn allowance(&self, limit: &Limit) -> Option<u64> {
-        let Effect::Limits(limits) = self.top_unblocked().effect else { return None };
+    /// Returns the number of requests allowed per period of `limit`, or `None` if no such limit applies.
+    pub fn requests_per_period(&self, limit: &Limit) -> Option<u64> {
+        let Effect::Limits(limits) = self.top_unblocked_layer().effect else { return None };
         limits.iter().find(|one| one.shares_count(limit)).map(|one| one.requests)
     }
 
     /// Returns true if a charge under this rule would be counted in `counter`.
     pub(super) fn charges_counter(&self, counter: &LimitCounter) -> bool {
-        let Effect::Limits(limits) = self.top_unblocked().effect else { return false };
-        limits.iter().any(|limit| counter.belongs_to(limit, self.origin(CountMode::Charged)))
+        let Effect::Limits(limits) = self.top_unblocked_layer().effect else { return false };
+        limits.iter().any(|limit| counter.belongs_to(limit, self.limit_origin(CountMode::Charged)))
     }
 
     /// Returns true if the identifier is currently blocked.
@@ -188,7 +198,7 @@ impl<'a> Rule<'a> {
         self.layers().next().expect("there is a last layer")
     }
 
-    fn top_unblocked(&self) -> Layer<'_> {
+    fn top_unblocked_layer(&self) -> Layer<'_> {
         let mut layers = self.layers();
         layers
             .find(|one| !matches!(one.effect, Effect::Blocked))
@@ -199,7 +209,7 @@ impl<'a> Rule<'a> {
         matches!(self, Self::Policy(record, ..) if record.is_shadow)
     }
 
-    /// Decides a request at `now_ms`, and counts it in `counters` if it is admitted.
+    /// Decides a request at `now_ms`, and counts it in `counters` if it is allowed.
     pub(super) fn decide(
         &self,
         counters: &mut Counters,
@@ -208,7 +218,8 @@ impl<'a> Rule<'a> {
         now_ms: u64,
     ) -> Result<RuleDecision, Rejection> {
         // A charge records usage that has already happened, so it ignores blocks.
-        let top = if count == CountMode::Charged { self.top_unblocked() } else { self.top_layer() };
+        let top =
+            if count == CountMode::Charged { self.top_unblocked_layer() } else { self.top_layer() };
         let fixed = |allowed, limit, at_ms| {
             let limit_decision = LimitDecision {
                 allowed,
@@ -227,7 +238,7 @@ impl<'a> Rule<'a> {
                 self.validate(limits, cost, count)?;
                 let taken = counters.acquire(self, limits, cost, count, now_ms)?;
                 if let (CountMode::Reserved(mark), true) = (count, taken.0.limit_decision.allowed) {
-                    let origin = self.origin(count);
+                    let origin = self.limit_origin(count);
                     let claim = |limit| {
                         counters.new_claim((limit, origin), cost.for_limit(limit), mark, now_ms)
                     };
@@ -240,16 +251,17 @@ impl<'a> Rule<'a> {
         if !limit_decision.allowed && self.is_shadow() {
             (limit_decision.allowed, limit_decision.retry_ms, *would_deny) = (true, now_ms, true);
         } else if !limit_decision.allowed
-            && retry_at_ms(limit_decision.retry_ms, now_ms) >= top.until_ms
+            && round_retry_ms(limit_decision.retry_ms, now_ms) >= top.until_ms
         {
-            limit_decision.retry_ms = self.retry_ms(counters, (cost, count), top.until_ms, now_ms);
+            limit_decision.retry_ms =
+                self.earliest_retry_ms(counters, (cost, count), top.until_ms, now_ms);
         }
         Ok(RuleDecision { decision, is_changed, claims })
     }
 
-    /// Returns the earliest time from `from_ms` on at which a request that was denied at `now_ms` is admitted, if no
+    /// Returns the earliest time from `from_ms` on at which a request that was denied at `now_ms` is allowed, if no
     /// other requests arrive.
-    fn retry_ms(
+    fn earliest_retry_ms(
         &self,
         counters: &Counters,
         (cost, count): (&Cost, CountMode),
@@ -262,7 +274,7 @@ impl<'a> Rule<'a> {
                 Effect::Unlimited => from_ms,
                 Effect::Blocked => until_ms,
                 // Waiting does not help a cost that can never fit. The retry gets an error instead.
-                Effect::Limits(limits) if !can_admit(limits, cost) => from_ms,
+                Effect::Limits(limits) if !can_ever_allow(limits, cost) => from_ms,
                 Effect::Limits(limits) => {
                     let rule = |limit| {
                         counters.evaluate(self, limit, (cost.for_limit(limit), count), from_ms)
@@ -270,7 +282,7 @@ impl<'a> Rule<'a> {
                     limits.iter().map(|limit| rule(limit).0.retry_ms).fold(from_ms, u64::max)
                 }
             };
-            if retry_at_ms(retry_ms, now_ms) < until_ms {
+            if round_retry_ms(retry_ms, now_ms) < until_ms {
                 return retry_ms;
             }
             from_ms = until_ms;
@@ -293,7 +305,7 @@ impl<'a> Rule<'a> {
             // The other limits count it.
             CountMode::Charged if limits.iter().all(needs_end) => Err(Rejection::OnlyReserved),
             CountMode::Charged => Ok(()),
-            _ if can_admit(limits, cost) => Ok(()),
+            _ if can_ever_allow(limits, cost) => Ok(()),
             _ => Err(Rejection::CostExceedsLimit),
         }
     }
@@ -301,11 +313,11 @@ impl<'a> Rule<'a> {
 
 /// Returns the time at which a client retries: `now_ms` plus `Retry-After`, which is the wait until `retry_ms` rounded
 /// up to seconds.
-pub(super) fn retry_at_ms(retry_ms: u64, now_ms: u64) -> u64 {
+pub(super) fn round_retry_ms(retry_ms: u64, now_ms: u64) -> u64 {
     let seconds = retry_ms.saturating_sub(now_ms).div_ceil(1000).max(1);
     now_ms.saturating_add(seconds.saturating_mul(1000))
 }
 
-fn can_admit(limits: &[Limit], cost: &Cost) -> bool {
+fn can_ever_allow(limits: &[Limit], cost: &Cost) -> bool {
     limits.iter().all(|limit| limit.can_admit(cost.for_limit(limit)))
 }

@@ -20,9 +20,9 @@ pub struct SlidingWindow {
     pub start_ms: u64,
     /// The length of both windows, in ms.
     pub window_ms: u64,
-    /// The number of admitted requests in the previous window.
+    /// The number of allowed requests in the previous window.
     pub previous: u64,
-    /// The number of admitted requests in the current window.
+    /// The number of allowed requests in the current window.
     pub count: u64,
     /// The open reservations of the previous window.
     pub previous_pending: OpenReservations,
@@ -31,7 +31,7 @@ pub struct SlidingWindow {
 }
 
 impl SlidingWindow {
-    /// Returns when the last request stops counting, in ms since the Unix epoch.
+    /// Returns when the last counted request leaves the sliding window, in ms since the Unix epoch.
     pub fn ends_ms(&self) -> u64 {
         let windows = match (self.previous, self.count) {
             (0, 0) => 0,
@@ -41,15 +41,16 @@ impl SlidingWindow {
         self.start_ms.saturating_add(self.window_ms.saturating_mul(windows))
     }
 
-    /// Returns the number of requests that count at `now_ms`, rounded up.
+    /// Returns the number of requests that count against the limit at `now_ms`, rounded up.
     pub fn count_at(&self, now_ms: u64) -> u64 {
         let Some(at) = self.clone().advance_to(now_ms) else { return 0 };
-        let weight = u128::from(at.previous) * u128::from(at.overlap_ms(now_ms));
+        let weight = u128::from(at.previous) * u128::from(at.previous_overlap_ms(now_ms));
         let previous = weight.div_ceil(at.window_ms.into());
         at.count.saturating_add(u64::try_from(previous).expect("at most `previous`"))
     }
 
-    /// Advances the state so that `now_ms` is in the current window. Returns `None` if no request counts any more.
+    /// Advances the state so that `now_ms` is in the current window. Returns `None` if all counted requests have left
+    /// the sliding window by then.
     fn advance_to(self, now_ms: u64) -> Option<Self> {
         let next_ms = self.start_ms.saturating_add(self.window_ms);
         if now_ms >= self.ends_ms() {
@@ -69,7 +70,7 @@ impl SlidingWindow {
     }
 
     /// Returns by how much the last `window_ms` before `now_ms` overlap the previous window, in ms.
-    fn overlap_ms(&self, now_ms: u64) -> u64 {
+    fn previous_overlap_ms(&self, now_ms: u64) -> u64 {
         // A read may see a state that is newer than its time.
         self.start_ms.saturating_add(self.window_ms).saturating_sub(now_ms).min(self.window_ms)
     }
@@ -88,14 +89,23 @@ impl SlidingWindow {
     }
 
     /// Settles a reservation in the window that counted it. See [`super::Counter::settle`].
-    pub(super) fn settle(&mut self, number: u64, reserved: u64, surplus: u64, now_ms: u64) -> u64 {
+    pub(super) fn settle(
+        &mut self,
+        reservation: u64,
+        reserved: u64,
+        surplus: u64,
+        now_ms: u64,
+    ) -> u64 {
         let Some(at) = self.clone().advance_to(now_ms) else { return 0 };
         *self = at;
-        match self.pending.contains(number) {
-            true => self.pending.settle_count(&mut self.count, number, reserved, surplus),
-            false => {
-                self.previous_pending.settle_count(&mut self.previous, number, reserved, surplus)
-            }
+        match self.pending.contains(reservation) {
+            true => self.pending.settle_count(&mut self.count, reservation, reserved, surplus),
+            false => self.previous_pending.settle_count(
+                &mut self.previous,
+                reservation,
+                reserved,
+                surplus,
+            ),
         }
     }
 }
@@ -117,14 +127,15 @@ pub(super) fn acquire(
     // In units of 1/window_ms request.
     let units = |requests: u64| u128::from(requests) * u128::from(window_ms);
     let free = units(requests)
-        .saturating_sub(u128::from(state.previous) * u128::from(state.overlap_ms(now_ms)));
+        .saturating_sub(u128::from(state.previous) * u128::from(state.previous_overlap_ms(now_ms)));
     let free = free.saturating_sub(units(state.count));
     let allowed = count == CountMode::Charged || units(cost.max(1)) <= free;
-    let retry_ms = if allowed { now_ms } else { retry_ms(&state, requests, cost.max(1), now_ms) };
+    let retry_ms =
+        if allowed { now_ms } else { earliest_retry_ms(&state, requests, cost.max(1), now_ms) };
     let is_counted = allowed && cost > 0;
     let counted = if is_counted { cost } else { 0 };
     if is_counted {
-        state.pending.add(state.count.into(), cost.into(), count.reservation());
+        state.pending.add(state.count.into(), cost.into(), count.reservation_number());
         state.count = state.count.saturating_add(cost);
     }
     let remaining = u64::try_from(free / u128::from(window_ms)).expect("at most `requests`");
@@ -134,8 +145,8 @@ pub(super) fn acquire(
     (limit_decision, is_counted.then_some(state))
 }
 
-/// Returns when `cost` requests that are denied at `now_ms` will be admitted, if no other requests arrive.
-fn retry_ms(state: &SlidingWindow, requests: u64, cost: u64, now_ms: u64) -> u64 {
+/// Returns when `cost` requests that are denied at `now_ms` will be allowed, if no other requests arrive.
+fn earliest_retry_ms(state: &SlidingWindow, requests: u64, cost: u64, now_ms: u64) -> u64 {
     let window_ms = state.window_ms;
     // The first time at which the previous window, which ends at `start_ms`, weighs at most `free` requests.
     let after = |start_ms: u64, previous: u64, free: u64| {

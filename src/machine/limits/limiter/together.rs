@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use super::rule::retry_at_ms;
+use super::rule::round_retry_ms;
 use super::{CountMode, Counter, Counters, LoadedCell, Rule};
 use crate::Transaction;
 use crate::command::Check;
@@ -15,9 +15,9 @@ use crate::object::ObjectId;
 use crate::outcome::Decision;
 use crate::table::View;
 
-/// Maximum number of simulations at exact retry times. Two are enough, plus one or two for each exception that expires
-/// in the meantime, but one bucket under two rates may need any number. As many simulations again follow, each doubling
-/// the wait.
+/// Maximum number of simulations used to find the exact retry time of an atomic check. Two are usually enough, plus one
+/// or two for each exception that expires during the wait. But a token bucket that is checked at two different rates
+/// may need any number. After this many, the same number of simulations follows, and each doubles the wait.
 const EXACT_TRIALS_MAX: usize = 24;
 
 /// Counters by limiter and identifier.
@@ -30,7 +30,8 @@ struct Wait {
     is_blocked: bool,
 }
 
-/// Returns the index of a check that cannot fit after the earlier checks at `at_ms`, even with empty counters.
+/// Returns the index of a check that would be denied at `at_ms` even with empty counters, because the earlier checks in
+/// `checks` use up its limit.
 pub(crate) fn find_unsatisfiable(
     view: &dyn View,
     checks: &[Check],
@@ -44,7 +45,7 @@ pub(crate) fn find_unsatisfiable(
     Ok(waits.iter().find(|wait| !wait.is_blocked).map(|wait| wait.position))
 }
 
-/// Extends the longest wait among the denied `decisions` to the time at which all `checks` are admitted, if no other
+/// Extends the longest wait among the denied `decisions` to the time at which all `checks` are allowed, if no other
 /// requests arrive.
 pub(crate) fn extend_retry_time(
     tx: &Transaction,
@@ -68,7 +69,7 @@ pub(crate) fn extend_retry_time(
         return Ok(());
     };
     for trials in 0..2 * EXACT_TRIALS_MAX {
-        let at_ms = retry_at_ms(longest.retry_ms, tx.now_ms());
+        let at_ms = round_retry_ms(longest.retry_ms, tx.now_ms());
         let waits = simulate(&tx.rows, checks, cells.clone(), count, at_ms)?;
         let next_ms = waits.iter().map(|wait| wait.retry_ms).fold(at_ms, u64::max);
         // Waiting does not help checks that can never fit. The retry gets an error instead.
@@ -85,8 +86,8 @@ fn cell_key(check: &Check) -> (ObjectId, &str) {
     (check.object.id, &check.identifier)
 }
 
-/// Simulates the checks at `at_ms`, and returns those that must wait, or none if any is rejected. Checks with a limit
-/// of 0 are omitted, because waiting does not help them.
+/// Simulates the checks at `at_ms`, and returns those that would be denied, with their retry times. Returns an empty
+/// list if any check is rejected. Checks with a limit of 0 are omitted, because waiting does not help them.
 fn simulate<'a>(
     view: &dyn View,
     checks: &'a [Check],

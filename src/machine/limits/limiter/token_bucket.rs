@@ -26,18 +26,19 @@ pub struct TokenBucket {
     pub at_ms: u64,
     /// The limit's window, in ms.
     pub window_ms: u64,
-    /// The refill per window under the last counted request's limit, at least 1.
+    /// Number of requests refilled per window, at least 1. Taken from the limit of the last counted request.
     pub requests: u64,
-    /// Whether the bucket is kept until a rate of 1 would have refilled it, in case its rate is lowered. True once a
-    /// policy, or a limit with a `burst`, has used the bucket.
+    /// Whether the bucket stays stored after it has refilled, in case its rate is lowered later. It then stays until a
+    /// rate of 1 request per window would have refilled it. True once a policy, or a limit with a `burst`, has used the
+    /// bucket.
     pub is_kept: bool,
     /// The bucket's open reservations.
     pub pending: OpenReservations,
 }
 
 impl TokenBucket {
-    /// Returns when the bucket counts as full, in ms since the Unix epoch. That is after one window at the earliest, so
-    /// that a briefly applied high rate does not refill what a lower rate has counted.
+    /// Returns when the bucket is considered full again, in ms since the Unix epoch. This takes at least one window.
+    /// Otherwise a briefly applied high rate would erase requests that were counted under a lower rate.
     pub fn ends_ms(&self) -> u64 {
         if self.used == 0 {
             return 0;
@@ -54,7 +55,7 @@ impl TokenBucket {
     }
 
     /// Returns how long it takes to refill `requests` at the stored rate, in ms.
-    pub(super) fn refill_ms(&self, requests: u64) -> u64 {
+    pub(super) fn time_to_refill_ms(&self, requests: u64) -> u64 {
         ms_to_refill(self.to_units(requests), self.requests)
     }
 
@@ -63,10 +64,20 @@ impl TokenBucket {
     }
 
     /// Settles a reservation, and returns the number of refunded requests. See [`super::Counter::settle`].
-    pub(super) fn settle(&mut self, number: u64, reserved: u64, surplus: u64, now_ms: u64) -> u64 {
+    pub(super) fn settle(
+        &mut self,
+        reservation: u64,
+        reserved: u64,
+        surplus: u64,
+        now_ms: u64,
+    ) -> u64 {
         let before = self.count_at(now_ms);
-        self.used =
-            self.pending.settle(self.used, number, self.to_units(reserved), self.to_units(surplus));
+        self.used = self.pending.settle(
+            self.used,
+            reservation,
+            self.to_units(reserved),
+            self.to_units(surplus),
+        );
         (before - self.count_at(now_ms)).min(surplus)
     }
 
@@ -102,7 +113,7 @@ pub(super) fn acquire(
     let is_policy = rates.is_some();
     // A `config` applies its rate retroactively. A release could not undo that, so a reservation cannot raise the rate
     // before its commit. Neither can a late charge without a rule, whose limit may be outdated.
-    let is_tentative = !is_policy && (count.reservation().is_some() || rule.is_none());
+    let is_tentative = !is_policy && (count.reservation_number().is_some() || rule.is_none());
     if is_tentative && bucket.used > refill_units(bucket.at_ms, now_ms, bucket.requests) {
         requests = requests.min(bucket.requests);
     }
@@ -137,7 +148,7 @@ pub(super) fn acquire(
     let limit_decision =
         LimitDecision { allowed, limit: limit.capacity(), remaining, reset_ms, retry_ms };
     if is_counted {
-        bucket.pending.add(before, after - before, count.reservation());
+        bucket.pending.add(before, after - before, count.reservation_number());
     }
     (limit_decision, is_counted.then_some(bucket))
 }

@@ -22,7 +22,8 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// Creates the gate of the node `identity`, from the `metadata` and the watermark `found` in its log at startup.
+    /// Creates the gate that blocks votes and entries until this node has joined. `found` describes the data that was
+    /// on the node's disk at startup.
     pub(crate) fn new(
         metadata: Metadata,
         found: DurableWatermark,
@@ -33,13 +34,13 @@ impl Gate {
         Self { join: watch::Sender::new(join), stored: Mutex::new(metadata), log, identity }
     }
 
-    /// Borrows the current join state. Steps block while it is borrowed.
+    /// Borrows the current state of the join protocol. State transitions block until the borrow is released.
     pub(crate) fn state(&self) -> watch::Ref<'_, Join> {
         self.join.borrow()
     }
 
     /// Whether this node has joined: it votes, follows, and may stand for election.
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn has_joined(&self) -> bool {
         self.state().may_vote()
     }
 
@@ -47,7 +48,7 @@ impl Gate {
     ///
     /// # Errors
     /// A message that describes what the node is waiting for.
-    pub(crate) fn check_open(&self) -> Result<(), &'static str> {
+    pub(crate) fn check_joined(&self) -> Result<(), &'static str> {
         let join = self.state();
         match join.phase {
             Phase::Member => Ok(()),
@@ -62,7 +63,7 @@ impl Gate {
     }
 
     pub(crate) fn check_may_vote(&self) -> io::Result<()> {
-        self.check_open().map_err(io::Error::other)
+        self.check_joined().map_err(io::Error::other)
     }
 
     /// Checks that this node may accept entries or a snapshot from the leader of `term`.
@@ -73,7 +74,8 @@ impl Gate {
         }
     }
 
-    /// Applies `event` to the join state machine. Storing the new record also syncs the rest of the log.
+    /// Applies `event` to the join state machine. If the persistent join state changes, it is written to the log store,
+    /// which also syncs the log's entries.
     ///
     /// # Errors
     /// If the log cannot be written. Nothing has changed then.
@@ -86,7 +88,7 @@ impl Gate {
             metadata.write(&*self.log).await?;
             *stored = metadata;
         }
-        self.identity.set(next.record.incarnation, next.start);
+        self.identity.announce(next.record.incarnation, next.start);
         self.join.send_replace(next);
         Ok(note)
     }

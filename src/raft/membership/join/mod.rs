@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `mod.rs` | [`Join::step`], without I/O, time or randomness |
 //! | `gate.rs` | the current [`Join`]: each step is stored before it becomes visible |
-//! | `run.rs` | executes [`Join::action`], and turns the result into an [`Event`] |
+//! | `run.rs` | executes [`Join::next_action`], and turns the result into an [`Event`] |
 //! | `watermark.rs` | each node's record of what is on its peers' disks |
 //! | `model.rs` | three nodes, in every order of steps and faults, for a model checker |
 
@@ -30,11 +30,11 @@ use super::members::Members;
 
 pub(crate) use gate::Gate;
 pub use run::JoinExit;
-pub(crate) use run::run;
+pub(crate) use run::join_cluster;
 pub(crate) use watermark::PeerWatermarks;
 pub use watermark::{DurableWatermark, PeerRecord};
 
-/// Number of rounds that a node waits for an unresponsive peer, if a majority replies.
+/// Number of polling rounds for which a joining node waits for an unresponsive peer, provided that a majority replies.
 const ROUNDS_MAX: u8 = 3;
 
 /// The persistent state of a node in the join protocol.
@@ -45,7 +45,7 @@ pub enum JoinState {
     New,
     /// The node has lost votes or entries, and has not caught up yet.
     Rejoining,
-    /// The node is a full member, unless a peer's record shows that its disk is outdated.
+    /// The node is a full member, unless a peer reports that the node once had newer data than its disk now contains.
     Member,
 }
 
@@ -62,12 +62,13 @@ pub(crate) struct JoinRecord {
     pub state: JoinState,
     /// `None` before the node belongs to a cluster.
     pub incarnation: Option<Incarnation>,
-    /// The cluster's founders. Empty unless this data directory is one of them.
+    /// The nodes that bootstrapped the cluster. Empty unless this data directory took part in the bootstrap.
     pub founders: Founders,
-    /// The number of the last start in which the node could vote, see [`DurableWatermark::starts`].
+    /// The node's start counter, as of the last run in which it could vote. The counter increases each time that the
+    /// node starts and joins. See [`DurableWatermark::starts`].
     pub starts: u64,
-    /// The greatest start number that the node may have announced. The node may have stopped before it could vote, so
-    /// this implies nothing about its votes and entries.
+    /// The greatest value of the node's start counter that it may have announced to peers. The node may have stopped
+    /// before it could vote, so this value implies nothing about its votes and entries.
     pub claimed: u64,
     /// Whether an operator has made this node the only member of its cluster. Its configuration may still list other
     /// nodes.
@@ -94,7 +95,8 @@ pub struct JoinReport {
     pub restored: Option<String>,
     /// The node's persistent join state.
     pub state: JoinState,
-    /// The founders of the node's cluster. Empty unless its data directory is one of them.
+    /// The nodes that bootstrapped the cluster. Empty unless the reporting node's data directory took part in the
+    /// bootstrap.
     pub founders: Founders,
 }
 
@@ -102,11 +104,12 @@ pub struct JoinReport {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Join {
     id: u64,
-    /// The watermark of the data on disk when the process started.
+    /// A summary of the data that was on disk when the process started: the start counter, term and commit index.
     found: DurableWatermark,
-    /// The persistent part of the state. It must be on disk before any other field is acted on.
+    /// The persistent part of the join state. It must be written to disk before the node acts on any other field.
     pub record: JoinRecord,
-    /// The start number that this process announces. Peers then reject processes of this node with a smaller number.
+    /// The value of the node's start counter that this process announces. Peers then reject any process with the same
+    /// node id and a smaller value.
     pub start: Option<u64>,
     pub phase: Phase,
 }
@@ -116,17 +119,17 @@ pub(crate) struct Join {
 pub(crate) enum Phase {
     /// The node has never voted, and is determining whether the cluster is new too.
     Founding {
-        /// The directory ids of all nodes, if all were new in the last round.
+        /// The data directory id of every node, if all nodes reported in the last poll that they are new.
         seen: Option<Founders>,
     },
     /// The node has data, and is checking with its peers whether that data is outdated.
     Returning { rounds: u8 },
-    /// The node has lost data, and is waiting for a leader's grant.
+    /// The node has lost data, and is waiting for a leader's permission to rejoin.
     Rejoining {
-        /// Whether a leader replied in the last round.
+        /// Whether a leader replied when the peers were last polled.
         is_led: bool,
     },
-    /// The node follows the leader that issued the grant, or a later leader, but does not vote.
+    /// The node replicates from the leader that permitted it to rejoin, or from a later leader, but does not vote.
     CatchingUp(Grant),
     /// The node votes and follows.
     Member,
@@ -137,9 +140,9 @@ pub(crate) enum Phase {
 /// The reason why a process must exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ExitReason {
-    /// A later process runs as this node.
+    /// A newer process is running with this node's id.
     Superseded,
-    /// A later process has run as this node, and has exited. This node catches up at its next start.
+    /// A newer process has run with this node's id, and has exited. This node catches up at its next start.
     Outdated,
     /// This node was restored from a backup, and the cluster of `peer` did not start from that backup.
     OtherCluster { peer: u64 },
@@ -150,17 +153,17 @@ pub(crate) enum ExitReason {
 pub struct Grant {
     /// The leader's term.
     pub term: u64,
-    /// The last index of the leader's log. The commit index would not suffice, because the leader may still count
-    /// acknowledgements from the lost disk.
+    /// The last index of the leader's log, which the node must reach before it votes. The commit index would not
+    /// suffice, because the leader may still count acknowledgements that the node sent before it lost its data.
     pub index: u64,
     /// The incarnation of the leader's cluster.
     pub incarnation: Option<Incarnation>,
 }
 
 impl Grant {
-    /// Returns true if a node that has applied entry `index` of `term` has every entry that it may have acknowledged
-    /// and that was or will be committed.
-    pub(crate) fn is_met(&self, term: u64, index: u64) -> bool {
+    /// Returns true if a rejoining node has caught up after applying entry `index` of `term`. The node then stores
+    /// every entry that it may have acknowledged before its data loss, and that was or will be committed.
+    pub(crate) fn is_caught_up(&self, term: u64, index: u64) -> bool {
         (term, index) >= (self.term, self.index)
     }
 }
@@ -169,12 +172,12 @@ impl Grant {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct PeerReply {
     pub report: JoinReport,
-    /// The peer's record of this node.
+    /// What the peer remembers about this node's disk and processes.
     pub memory: PeerRecord,
     /// Whether the peer has the same list of members as this node.
     pub has_same_members: bool,
-    /// Whether the peer's history differs from this node's. If so, its record describes other data, and it does not
-    /// count towards a majority with this node.
+    /// Whether the peer's applied entries have diverged from this node's. If so, the peer's record of this node is
+    /// ignored, and the peer does not count towards a majority.
     pub differs: bool,
     pub is_leader: bool,
     pub is_ready: bool,
@@ -202,13 +205,13 @@ pub(crate) enum Event<'a> {
     Granted(Option<Grant>),
     /// The result of [`Action::CatchUp`].
     CaughtUp,
-    /// A peer has rejected this process, because it has seen a later start of this node.
+    /// A peer has rejected this process, because it has seen a newer process with the same node id.
     Rejected {
-        /// The number of the later start.
+        /// The value of the node's start counter that the newer process announced.
         start: u64,
         /// Whether the later process is still running.
         is_running: bool,
-        /// Whether a majority works with this process nonetheless.
+        /// Whether this process can still complete a read with a majority, despite the rejection.
         has_majority: bool,
     },
     /// An operator has removed all other nodes.
@@ -220,9 +223,10 @@ pub(crate) enum Event<'a> {
 pub(crate) enum Action {
     /// Request the status of all peers.
     QueryPeers,
-    /// Request a grant from the leader.
+    /// Request the leader's permission to rejoin.
     RequestGrant,
-    /// Wait until the grant [is met](Grant::is_met).
+    /// Wait until this node has [caught up](Grant::is_caught_up) with the log of the leader that permitted it to
+    /// rejoin.
     CatchUp(Grant),
     /// Take part in Raft.
     Serve,
@@ -244,8 +248,8 @@ pub(crate) enum Notice {
     WaitsForLeader,
 }
 
-/// The reason why a cluster cannot be bootstrapped with a peer. If several apply, the first variant is reported,
-/// because waiting does not resolve it.
+/// The reason why a cluster cannot be bootstrapped with a peer. If several reasons apply, the first variant is
+/// reported, because that problem does not go away by waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Mismatch {
     OtherBackup,
@@ -256,7 +260,8 @@ pub(crate) enum Mismatch {
 }
 
 impl Join {
-    /// Creates the initial state for a process of node `id`. `found` is the watermark of its data on disk.
+    /// Creates the initial join state for a process of node `id`. `found` summarizes the data on the node's disk at
+    /// startup.
     pub(crate) fn new(id: u64, record: JoinRecord, found: DurableWatermark) -> Self {
         let phase = match record.state {
             JoinState::New => Phase::Founding { seen: None },
@@ -285,7 +290,7 @@ impl Join {
         JoinReport { folder, restored, state, founders }
     }
 
-    pub(crate) fn action(&self) -> Action {
+    pub(crate) fn next_action(&self) -> Action {
         match self.phase {
             Phase::Rejoining { is_led: true } => Action::RequestGrant,
             Phase::Founding { .. } | Phase::Returning { .. } | Phase::Rejoining { .. } => {
@@ -306,7 +311,9 @@ impl Join {
             (Phase::Founding { seen }, Event::Replied(round)) => {
                 next.bootstrap(seen.as_ref(), round)
             }
-            (Phase::Returning { rounds }, Event::Replied(round)) => next.resume(*rounds, round),
+            (Phase::Returning { rounds }, Event::Replied(round)) => {
+                next.resume_if_up_to_date(*rounds, round)
+            }
             (Phase::Rejoining { .. }, Event::Replied(round)) => next.find_leader(round),
             (Phase::Rejoining { .. }, Event::Granted(None)) => {
                 next.phase = Phase::Rejoining { is_led: false };
@@ -341,8 +348,8 @@ impl Join {
         (next, note)
     }
 
-    /// Handles a round on a node that has never voted: bootstraps a cluster with all other nodes, or discovers an
-    /// existing cluster.
+    /// Handles the peers' status replies on a node that has never voted. Either bootstraps a cluster with all other
+    /// nodes, or discovers an existing cluster.
     fn bootstrap(&mut self, previous: Option<&Founders>, round: Round) -> Option<Notice> {
         self.phase = Phase::Founding { seen: None };
         let own = self.report();
@@ -393,8 +400,9 @@ impl Join {
         Some(Notice::Founded)
     }
 
-    /// Handles a round on a node with data: the node resumes voting, or learns that its data is outdated.
-    fn resume(&mut self, rounds: u8, round: Round) -> Option<Notice> {
+    /// Handles the peers' status replies on a node that has data. The node either resumes voting, or learns that its
+    /// data is outdated.
+    fn resume_if_up_to_date(&mut self, rounds: u8, round: Round) -> Option<Notice> {
         let same = || round.replies.iter().filter(|(_, reply)| !reply.differs);
         if let Some((peer, _)) = same().find(|(_, reply)| reply.memory.is_ahead_of(&self.found)) {
             self.mark_data_lost();
@@ -423,13 +431,14 @@ impl Join {
         }
         match self.start {
             // Peers now disconnect any earlier process, and the next round shows whether there was one.
-            None => self.claim_start_number(round.start_max()),
+            None => self.bump_start_count(round.max_start_count()),
             Some(_) => self.become_voter(),
         }
         None
     }
 
-    /// Handles a round on a node that has lost data: looks for a leader that can issue a grant.
+    /// Handles the peers' status replies on a node that has lost data. Looks for a leader that can permit the node to
+    /// rejoin.
     fn find_leader(&mut self, round: Round) -> Option<Notice> {
         let same = || round.replies.values().filter(|reply| !reply.differs);
         let is_led = same().any(|reply| reply.is_leader);
@@ -437,13 +446,14 @@ impl Join {
         // elect a new leader.
         let is_led_by_earlier = same().any(|reply| reply.follows_this_node && reply.is_ready);
         if self.start.is_none() && (is_led || is_led_by_earlier) {
-            self.claim_start_number(round.start_max());
+            self.bump_start_count(round.max_start_count());
         }
         self.phase = Phase::Rejoining { is_led };
         (!is_led).then_some(Notice::WaitsForLeader)
     }
 
-    /// Handles a rejection by a peer that has seen the later start number `start` for this node.
+    /// Handles a rejection by a peer that has seen a newer process with this node's id. `start` is the start counter
+    /// that the newer process announced.
     fn on_superseded(
         &mut self,
         start: u64,
@@ -453,7 +463,7 @@ impl Join {
         let was_member = self.may_vote();
         if was_member && has_majority && !is_running {
             // The cluster has continued with this process, so the peer is outdated.
-            self.claim_start_number(start);
+            self.bump_start_count(start);
             self.become_voter();
             return None;
         }
@@ -467,7 +477,7 @@ impl Join {
             });
             return None;
         }
-        self.claim_start_number(start);
+        self.bump_start_count(start);
         Some(Notice::OldData { peer: None })
     }
 
@@ -476,8 +486,9 @@ impl Join {
         self.phase = Phase::Rejoining { is_led: false };
     }
 
-    /// Claims a start number above `known_max` and above every number that this data directory has used.
-    fn claim_start_number(&mut self, known_max: u64) {
+    /// Sets the start counter that this process announces to its peers. The new value exceeds `known_max`, and every
+    /// value that this data directory has used.
+    fn bump_start_count(&mut self, known_max: u64) {
         self.record.claimed = self.record.claimed.max(known_max).saturating_add(1);
         self.start = Some(self.record.claimed);
     }
@@ -490,8 +501,8 @@ impl Join {
 }
 
 impl Round<'_> {
-    /// Returns the greatest start number of this node that any peer has seen.
-    fn start_max(&self) -> u64 {
+    /// Returns the greatest value of this node's start counter that any peer has seen.
+    fn max_start_count(&self) -> u64 {
         self.replies.values().map(|reply| reply.memory.start).max().unwrap_or(0)
     }
 }

@@ -298,7 +298,7 @@ impl Scenario {
                 world.nodes[node].asked = Some(world.reply(node, peers(node)[0])?);
             }
             Step::Ask { node, replying } => {
-                only_if(nodes[node].join.action() == Action::QueryPeers)?;
+                only_if(nodes[node].join.next_action() == Action::QueryPeers)?;
                 let earlier = nodes[node].asked.take();
                 let asked = peers(node).into_iter().zip(replying).filter(|(_, replies)| *replies);
                 let replies = asked.filter_map(|(id, _)| Some((id as u64, world.reply(node, id)?)));
@@ -307,15 +307,15 @@ impl Scenario {
                 world.nodes[node].on_replies(&replies);
             }
             Step::AskLeader { node, leader } => {
-                only_if(nodes[node].join.action() == Action::RequestGrant)?;
+                only_if(nodes[node].join.next_action() == Action::RequestGrant)?;
                 let grant = leader.and_then(|leader| self.grant(nodes, leader));
                 nodes[node].step(Event::Granted(grant));
             }
             Step::CatchUp(node) => {
                 let node = &mut nodes[node];
-                let Action::CatchUp(grant) = node.join.action() else { return None };
+                let Action::CatchUp(grant) = node.join.next_action() else { return None };
                 let term = node.disk.log[..node.committed].last()?;
-                only_if(grant.is_met((*term).into(), node.committed as u64))?;
+                only_if(grant.is_caught_up((*term).into(), node.committed as u64))?;
                 node.step(Event::CaughtUp);
             }
             Step::Campaign(id) => {

@@ -1,4 +1,4 @@
-//! Executes [`Join::action`](super::Join::action), and turns each result into an [`Event`]. Makes no decisions.
+//! Executes [`Join::next_action`](super::Join::action), and turns each result into an [`Event`]. Makes no decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,22 +13,23 @@ use tallykeep_api_types::Role;
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
 use super::{Action, Event, ExitReason, Grant, JoinState, Mismatch, Notice, PeerReply, Round};
-use crate::membership::members::{Members, last_members};
+use crate::membership::members::{Members, read_members_file};
 use crate::types::NodeAddress;
 use crate::{Inner, Leadership, Progress, Reads};
 
-/// The time between two rounds.
+/// Interval at which a joining node polls its peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Waiting for a majority or a leader is normal, and is logged only after this long.
 const LOG_WAIT_AFTER: Duration = Duration::from_secs(5);
 
-/// The reason why this process must exit. Its data is marked as outdated, so at its next start the node catches up
-/// before it votes.
+/// The reason why this process must exit. The node's data is marked as outdated, so that the node catches up at its
+/// next start before it votes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinExit {
     /// The message from the peer that rejected this process.
     pub why: String,
-    /// Whether a later process of the same node is still running. A restart would then make that process exit.
+    /// Whether a newer process with the same node id is still running. Restarting this process would then force the
+    /// newer process to exit.
     pub is_superseded: bool,
 }
 
@@ -37,13 +38,14 @@ pub struct JoinExit {
 /// # Errors
 /// If the log cannot be written, if Raft has stopped, or if this node was restored from a backup and another node's
 /// cluster did not start from that backup.
-pub(crate) async fn run(inner: &Inner, reads: &Reads) -> io::Result<JoinExit> {
+pub(crate) async fn join_cluster(inner: &Inner, reads: &Reads) -> io::Result<JoinExit> {
     let has_lost_data = inner.gate.state().record.state == JoinState::Rejoining;
-    let named = if has_lost_data { last_members(&inner.settings.dir) } else { BTreeMap::new() };
+    let named =
+        if has_lost_data { read_members_file(&inner.settings.dir) } else { BTreeMap::new() };
     let mut runner = Runner { inner, named, logged: BTreeSet::new(), began: Instant::now() };
     let mut why = String::new();
     loop {
-        let action = inner.gate.state().action();
+        let action = inner.gate.state().next_action();
         let note = match action {
             Action::Exit(ExitReason::OtherCluster { peer }) => {
                 return Err(other_cluster_error(peer));
@@ -62,7 +64,7 @@ pub(crate) async fn run(inner: &Inner, reads: &Reads) -> io::Result<JoinExit> {
                     let (start, is_running) = (later.start, later.is_running);
                     inner.gate.step(Event::Rejected { start, is_running, has_majority }).await?
                 }
-                result = runner.perform(action) => runner.step(result?).await?,
+                result = runner.perform(action) => runner.handle_result(result?).await?,
             },
         };
         runner.log_notice(note);
@@ -78,7 +80,7 @@ struct Runner<'a> {
     began: Instant,
 }
 
-/// The result of an action.
+/// The result of executing one action of the join state machine.
 enum ActionResult {
     Queried { members: Members, listed: Members, replies: BTreeMap<u64, PeerReply> },
     Granted(Option<Grant>),
@@ -91,13 +93,14 @@ impl Runner<'_> {
         match action {
             Action::QueryPeers => Ok(self.query_peers().await),
             Action::RequestGrant => {
-                // In the meantime, `Peers::monitor` may have removed the nodes that are not in this node's log.
-                inner.peers.set_members(&self.members().0);
+                // In the meantime, `Peers::monitor_peers` may have removed the nodes that are not in this node's log.
+                inner.peers.set_members(&self.nodes_to_query().0);
                 let grant = inner.peers.request_rejoin(inner.settings.version_max).await;
                 Ok(ActionResult::Granted(grant))
             }
             Action::CatchUp(grant) => {
-                let is_met = |at: &Progress| at.applied.is_some_and(|it| grant.is_met(at.term, it));
+                let is_met =
+                    |at: &Progress| at.applied.is_some_and(|it| grant.is_caught_up(at.term, it));
                 inner.progress.clone().wait_for(is_met).await.map_err(io::Error::other)?;
                 Ok(ActionResult::CaughtUp)
             }
@@ -105,7 +108,7 @@ impl Runner<'_> {
         }
     }
 
-    async fn step(&self, performed: ActionResult) -> io::Result<Option<Notice>> {
+    async fn handle_result(&self, performed: ActionResult) -> io::Result<Option<Notice>> {
         let Inner { gate, raft, .. } = self.inner;
         let note = match &performed {
             ActionResult::Queried { members, listed, replies } => {
@@ -114,24 +117,26 @@ impl Runner<'_> {
             ActionResult::Granted(grant) => gate.step(Event::Granted(*grant)).await?,
             ActionResult::CaughtUp => gate.step(Event::CaughtUp).await?,
         };
-        let action = gate.state().action();
+        let action = gate.state().next_action();
         if action == Action::Serve {
-            self.initialize().await?;
+            self.init_membership().await?;
             raft.runtime_config().elect(true);
-        } else if action == Action::QueryPeers && !self.needs_no_peers() {
+        } else if action == Action::QueryPeers && !self.can_join_alone() {
             sleep(POLL_INTERVAL).await;
         }
         Ok(note)
     }
 
-    /// Returns true if the next round can make progress without any peer.
-    fn needs_no_peers(&self) -> bool {
+    /// Returns true if this node can join without a reply from any peer, because it is the only member and has not lost
+    /// data.
+    fn can_join_alone(&self) -> bool {
         let has_lost_data = self.inner.gate.state().record.state == JoinState::Rejoining;
-        !has_lost_data && self.members().0.nodes.len() == 1
+        !has_lost_data && self.nodes_to_query().0.nodes.len() == 1
     }
 
-    /// Writes the initial membership, unless the log already has one. All founders write the same membership.
-    async fn initialize(&self) -> io::Result<()> {
+    /// Writes the initial membership to the log, unless the log already contains a membership. All nodes that bootstrap
+    /// a cluster write the same membership.
+    async fn init_membership(&self) -> io::Result<()> {
         let Inner { raft, settings, log, state, .. } = self.inner;
         if log.last()?.is_some() || state.position().index.is_some() {
             return Ok(());
@@ -143,9 +148,10 @@ impl Runner<'_> {
         }
     }
 
-    /// Returns the nodes to query, and the subset that the configuration lists or other nodes have reported. The log
-    /// may date from when this node was the only member, and all of the log's members may have been replaced since.
-    fn members(&self) -> (Members, Members) {
+    /// Returns all nodes to query, and the subset of them that the configuration lists or that peers have reported. The
+    /// log's membership alone is not enough: it may be from a time when this node was the only member, or all of its
+    /// members may have been replaced.
+    fn nodes_to_query(&self) -> (Members, Members) {
         let mut listed = self.named.clone();
         listed.extend(self.inner.settings.members.clone());
         let mut members = self.inner.members();
@@ -158,7 +164,7 @@ impl Runner<'_> {
     async fn query_peers(&mut self) -> ActionResult {
         let Inner { peers, settings, history, .. } = self.inner;
         self.query_unknown_callers().await;
-        let (members, _) = self.members();
+        let (members, _) = self.nodes_to_query();
         peers.set_members(&members);
         let mut replies = BTreeMap::new();
         for status in peers.refresh_all().await.into_iter().flatten() {
@@ -176,13 +182,13 @@ impl Runner<'_> {
             };
             replies.insert(status.id, reply);
         }
-        // `Peers::monitor` may have added nodes in the meantime.
+        // `Peers::monitor_peers` may have added nodes in the meantime.
         replies.retain(|peer, _| members.nodes.contains_key(peer));
-        ActionResult::Queried { members, listed: self.members().1, replies }
+        ActionResult::Queried { members, listed: self.nodes_to_query().1, replies }
     }
 
-    /// Learns the members from unknown nodes that have called this node, because all nodes that it knows may have been
-    /// replaced.
+    /// Requests the list of members from unknown nodes that have contacted this node. This is needed if all peers that
+    /// this node knows have been replaced.
     async fn query_unknown_callers(&mut self) {
         let Inner { addresses, gate, peers, settings, .. } = self.inner;
         let record = gate.state().record.clone();

@@ -61,7 +61,7 @@ fn a_restored_node_follows_only_a_cluster_that_began_with_its_backup() {
     assert_eq!(late.record.state, JoinState::Rejoining);
     for backup in [None, Some("b")] {
         let (join, _) = after(&own, 1, &[begun.clone(), peer(3, JoinState::Member, backup)]);
-        assert_eq!(join.action(), Action::Exit(ExitReason::OtherCluster { peer: 3 }));
+        assert_eq!(join.next_action(), Action::Exit(ExitReason::OtherCluster { peer: 3 }));
         assert_eq!(join.record, own.record);
     }
 }
@@ -111,12 +111,12 @@ fn only_a_second_running_process_needs_a_person() {
         join.step(Event::Rejected { start: 8, is_running, has_majority }).0
     };
     let superseded = rejected(&member(), true, true);
-    assert_eq!(superseded.action(), Action::Exit(ExitReason::Superseded));
+    assert_eq!(superseded.next_action(), Action::Exit(ExitReason::Superseded));
     assert_eq!(superseded.record.state, JoinState::Rejoining);
     assert_eq!(superseded.step(Event::CaughtUp).0, superseded, "it does not come back");
 
     let outdated = rejected(&member(), false, false);
-    assert_eq!(outdated.action(), Action::Exit(ExitReason::Outdated));
+    assert_eq!(outdated.next_action(), Action::Exit(ExitReason::Outdated));
     assert_eq!(outdated.record.state, JoinState::Rejoining);
 
     let current = rejected(&member(), false, true);
@@ -127,5 +127,5 @@ fn only_a_second_running_process_needs_a_person() {
         after(&node(JoinState::Member, None), 3, &[peer(2, JoinState::Member, None)]);
     let old = rejected(&claimed, false, false);
     assert_eq!((old.record.state, old.start), (JoinState::Rejoining, Some(9)));
-    assert_eq!(old.action(), Action::QueryPeers);
+    assert_eq!(old.next_action(), Action::QueryPeers);
 }

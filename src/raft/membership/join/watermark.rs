@@ -17,13 +17,14 @@ use tokio::sync::watch;
 use tallykeep_peer::{Identity, Start};
 use tallykeep_storage::{LogStorage, Meta};
 
-use crate::consensus::log::{put_synced, read_meta};
+use crate::consensus::log::{read_meta, write_meta};
 use crate::records::PEERS;
 
 /// A summary of what is durable on a node's disk. It never decreases for the same node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DurableWatermark {
-    /// The number of the node's last start in which it could vote.
+    /// The node's start counter, as of the last run in which it could vote. The counter increases each time that the
+    /// node starts and joins.
     pub starts: u64,
     /// The term of the node's vote.
     pub term: u64,
@@ -52,36 +53,39 @@ impl DurableWatermark {
 /// A node's record of one peer, which it returns when that peer requests its status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PeerRecord {
-    /// The highest watermark that the peer has had on its disk.
+    /// The highest start counter, term and commit index that the peer is known to have stored on its disk.
     pub watermark: DurableWatermark,
-    /// The greatest start number that the peer has announced.
+    /// The greatest value of its start counter that the peer has announced. The counter increases each time that the
+    /// peer starts and joins.
     pub start: u64,
-    /// The start number of the peer's last process that was still running when a later process replaced it.
+    /// The start counter of the peer's last process that was still running when a newer process with the same node id
+    /// replaced it.
     pub displaced: Option<u64>,
     /// Whether an earlier process of the peer was disconnected a moment ago, and may still run.
     pub may_run_twice: bool,
 }
 
 impl PeerRecord {
-    /// Returns true if a disk with the watermark `on_disk` is outdated. A displaced process kept running after its disk
-    /// was copied, so the copy is outdated even if no report shows it.
+    /// Returns true if the peer's disk, which `on_disk` summarizes, is outdated. A copy of a disk also counts as
+    /// outdated if the original process kept running after the copy was made, even if that process reported no newer
+    /// data.
     pub(super) fn is_ahead_of(&self, on_disk: &DurableWatermark) -> bool {
         self.watermark.is_ahead_of(on_disk) || self.displaced >= Some(on_disk.starts)
     }
 }
 
-/// The watermarks that this node has recorded for its peers.
+/// This node's record of what each peer has stored durably: its start counter, term and commit index.
 pub(crate) struct PeerWatermarks {
     log: Arc<dyn LogStorage>,
-    /// The watermarks that peers have reported.
+    /// The latest watermark (a summary of the data on its disk) that each peer has reported.
     reported: watch::Sender<BTreeMap<u64, DurableWatermark>>,
-    /// The reported watermarks that this node has synced to disk. Only these are used.
+    /// The peers' watermarks that this node has synced to its own disk. Lookups return only these watermarks.
     stored: Mutex<BTreeMap<u64, DurableWatermark>>,
 }
 
 impl PeerWatermarks {
-    /// Reads the stored watermarks from `log`. Records the peers' start numbers in `identity`, which then rejects
-    /// outdated processes.
+    /// Reads the peers' stored watermarks from `log`. Passes each peer's start counter to `identity`, which then
+    /// rejects connections from older processes of that peer.
     ///
     /// # Errors
     /// If the watermarks cannot be read.
@@ -89,7 +93,7 @@ impl PeerWatermarks {
         let nodes = read_meta(&*log, Meta::Peers, PEERS)?;
         let nodes: BTreeMap<u64, DurableWatermark> = nodes.unwrap_or_default();
         for (node, watermark) in &nodes {
-            identity.record_start(*node, Start::earliest(watermark.starts));
+            identity.record_peer_start(*node, Start::min_for_count(watermark.starts));
         }
         Ok(Self { log, reported: watch::Sender::new(nodes.clone()), stored: Mutex::new(nodes) })
     }
@@ -117,7 +121,7 @@ impl PeerWatermarks {
             if *self.lock_stored() == next {
                 continue;
             }
-            match put_synced(&*self.log, Meta::Peers, PEERS, &next).await {
+            match write_meta(&*self.log, Meta::Peers, PEERS, &next).await {
                 Ok(()) => *self.lock_stored() = next,
                 // The log cannot be written, so the node stops by itself.
                 Err(error) => tracing::warn!(%error, "cannot store the peers' watermarks"),

@@ -20,11 +20,11 @@ use crate::context::api::Api;
 use rules::{DiskObservations, Observations};
 
 /// Returns the cluster's status as seen by this node, including the health findings.
-pub(crate) async fn report(api: &Arc<Api>) -> Cluster {
+pub(crate) async fn cluster_status(api: &Arc<Api>) -> Cluster {
     let (node, monitored) = (&api.cluster, &api.monitored);
-    let (view, stored) = tokio::join!(node.report(), observe_disk(api));
+    let (view, stored) = tokio::join!(node.cluster_report(), observe_disk(api));
     let expiries: Vec<_> =
-        monitored.certificates.iter().map(|one| (one.listener(), one.expiry())).collect();
+        monitored.certificates.iter().map(|one| (one.listener_name(), one.expiry())).collect();
     let certificates = expiries.iter().map(|(listener, expiry)| Certificate {
         r#for: (*listener).to_owned(),
         serial: expiry.serial.clone(),
@@ -36,7 +36,7 @@ pub(crate) async fn report(api: &Arc<Api>) -> Cluster {
         view,
         release: env!("CARGO_PKG_VERSION").to_owned(),
         certificates: certificates.collect(),
-        backups: monitored.backups.as_ref().map(|backups| backups.report()),
+        backups: monitored.backups.as_ref().map(|backups| backups.status_report()),
         findings: Vec::new(),
     };
     let near_quota = api.proposer.namespaces_near_quota();
@@ -49,19 +49,19 @@ pub(crate) async fn report(api: &Arc<Api>) -> Cluster {
         is_untrusted: node.corruption_monitor().finding().is_some(),
         clock: node.clock_report(),
         expiries,
-        queue_percent: api.proposer.queue_percent(),
+        queue_percent: api.proposer.queue_fill_percent(),
         quotas: quotas.collect(),
-        audit_differences: api.cosign.unresolved_differences(),
+        audit_differences: api.cosign.unresolved_alterations(),
         witnesses: api.cosign.witness_reports(),
         archive_error: monitored.archive_error.borrow().clone(),
-        backup_age_ms: monitored.backups.as_ref().map_or(0, |it| it.age_ms(node.now_ms())),
+        backup_age_ms: monitored.backups.as_ref().map_or(0, |it| it.newest_age_ms(node.now_ms())),
         disk: stored.map_err(|error| error.to_string()),
     };
     Cluster { findings: rules::evaluate(&cluster, &observed), ..cluster }
 }
 
-/// Collects the observations that may block on the disk. If the disk hangs, this times out, and only one thread is
-/// stuck.
+/// Collects the health data that requires disk access. If the disk hangs, the call times out, and at most one thread
+/// stays blocked.
 async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
     let api = api.clone();
     let read = async move {
@@ -75,7 +75,7 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
                 are_writes_stopped: api.cluster.update_store_gauges()?,
                 has_signing_keys: api.cosign.has_all_keys(),
                 is_erasure_pending: api.cosign.is_erasure_pending()?,
-                descriptors_percent: metrics::descriptors_percent(),
+                descriptors_percent: metrics::open_files_percent(),
             })
         })
         .await
@@ -83,7 +83,8 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
     timeout(HEALTH_READ_TIMEOUT, read).await?
 }
 
-/// Sets the gauge of every kind of finding, to 1 or 0, so that no series vanishes.
+/// Sets the gauge of every kind of finding to 1 if present, and otherwise to 0, so that every time series is always
+/// exported.
 pub(crate) fn set_gauges(is_present: impl Fn(FindingKind) -> bool) {
     for &kind in FindingKind::ALL {
         // The alerts inherit this label, so it has the values that Alertmanager's routes expect.

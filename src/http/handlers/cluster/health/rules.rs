@@ -9,13 +9,15 @@ use tallykeep_cosign::WitnessFailure::{self, Conflict, Rejected, Unavailable};
 use tallykeep_primitives::duration::format_ms;
 use tallykeep_tls::{Expiry, Urgency};
 
-/// Maximum number of entries by which a node's log may lag behind the leader's, or its state behind its log.
+/// A node is reported as lagging if its log is this many entries behind the leader's, or if it has this many unapplied
+/// entries.
 const LAG_ENTRIES_MAX: u64 = 10_000;
-/// Maximum delay before expired data is removed.
+/// A health finding is reported if the removal of expired data is delayed by more than this.
 const EXPIRY_DELAY_MS_MAX: u64 = 60_000;
-/// Maximum time that the ledger may wait for a witness: twice the longest interval between two requests to it.
+/// A health finding is reported if a witness takes longer than this to cosign the ledger. It is twice the longest
+/// interval between two requests to a witness.
 const WITNESS_LAG_MAX: Duration = Duration::from_secs(60);
-/// Maximum fill level of the proposal queue.
+/// A health finding is reported if the proposal queue is fuller than this percentage.
 const QUEUE_PERCENT_MAX: usize = 50;
 /// Maximum share of the file descriptor limit that the process may use.
 const DESCRIPTORS_PERCENT_MAX: u64 = 80;
@@ -42,7 +44,7 @@ pub(super) struct Observations {
     pub(super) disk: Result<DiskObservations, String>,
 }
 
-/// The observations that may block on the disk.
+/// The health data that requires disk access, so that collecting it may block.
 #[derive(Default)]
 pub(super) struct DiskObservations {
     pub(super) settings_warnings: Vec<String>,
@@ -155,21 +157,21 @@ impl Findings {
         }
     }
 
-    fn check_disk(&mut self, id: u64, stored: &DiskObservations) {
+    fn check_disk(&mut self, id: u64, observed: &DiskObservations) {
         let DiskObservations { quarantined_copies: copies, descriptors_percent: percent, .. } =
-            *stored;
-        stored.settings_warnings.iter().for_each(|warning| self.add(SettingsDiffer, id, warning));
-        if stored.expiry_delay_ms > EXPIRY_DELAY_MS_MAX {
-            let delay = format_ms(stored.expiry_delay_ms);
+            *observed;
+        observed.settings_warnings.iter().for_each(|warning| self.add(SettingsDiffer, id, warning));
+        if observed.expiry_delay_ms > EXPIRY_DELAY_MS_MAX {
+            let delay = format_ms(observed.expiry_delay_ms);
             self.add(AlarmsLate, id, format!("expired data is removed {delay} late"));
         }
         if copies > 0 {
             self.add(DataSetAside, id, format!("quarantined copies of its data: {copies}"));
         }
-        if stored.are_writes_stopped {
+        if observed.are_writes_stopped {
             self.add(WritesStopped, id, "RocksDB has stopped writes");
         }
-        if stored.is_erasure_pending {
+        if observed.is_erasure_pending {
             self.add(ErasurePending, id, "redacted entries are not erased from the disk yet");
         }
         if percent > DESCRIPTORS_PERCENT_MAX {

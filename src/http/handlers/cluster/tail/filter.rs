@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use tallykeep_api_types::TailedRequest;
 use tallykeep_primitives::error::Result;
 
-use crate::base::parameters::{invalid, parse_params};
+use crate::base::parameters::{invalid_parameter, parse_params};
 
 /// The conditions that a request must match to be sent to a tail client.
 pub(super) struct Filter {
@@ -15,7 +15,7 @@ pub(super) struct Filter {
     statuses: Vec<RangeInclusive<u16>>,
     /// The fraction of the matching events that is sent, evenly spread.
     sample_rate: f64,
-    /// Grows by `sample_rate` with each matching event. At 1, an event is sent.
+    /// An accumulator that grows by `sample_rate` with each matching event. Each time it reaches 1, an event is sent.
     sample_credit: f64,
 }
 
@@ -30,11 +30,11 @@ impl Filter {
         };
         let part = match part {
             None => 1.0,
-            Some(text) => text
-                .parse::<f64>()
-                .ok()
-                .filter(|part| *part > 0.0 && *part <= 1.0)
-                .ok_or_else(|| invalid("sample must be a number above 0, and at most 1"))?,
+            Some(text) => {
+                text.parse::<f64>().ok().filter(|part| *part > 0.0 && *part <= 1.0).ok_or_else(
+                    || invalid_parameter("sample must be a number above 0, and at most 1"),
+                )?
+            }
         };
         Ok(Self { binding, name, endpoint, statuses, sample_rate: part, sample_credit: 0.0 })
     }
@@ -57,10 +57,10 @@ impl Filter {
             })
             && (self.statuses.is_empty()
                 || self.statuses.iter().any(|status| status.contains(&event.status)))
-            && self.next_is_sampled()
+            && self.should_sample_next()
     }
 
-    fn next_is_sampled(&mut self) -> bool {
+    fn should_sample_next(&mut self) -> bool {
         self.sample_credit += self.sample_rate;
         let is_due = self.sample_credit >= 1.0;
         if is_due {
@@ -80,7 +80,9 @@ fn parse_status(text: &str) -> Result<RangeInclusive<u16>> {
         [b'1'..=b'5', b'0'..=b'9', b'0'..=b'9'] => text.parse().ok().map(|code| code..=code),
         _ => None,
     };
-    status.ok_or_else(|| invalid("status must be a list of codes or classes, such as 429 or 4xx"))
+    status.ok_or_else(|| {
+        invalid_parameter("status must be a list of codes or classes, such as 429 or 4xx")
+    })
 }
 
 /// Returns true if `text` matches `pattern`, in which `*` matches any sequence of characters.

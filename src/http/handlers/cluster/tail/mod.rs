@@ -29,11 +29,11 @@ use crate::bounds::{STREAM_QUEUE_MAX, TAIL_CHUNK_BYTES, TAIL_HEARTBEAT_INTERVAL,
 use crate::context::api::ApiState;
 use crate::middleware::tail::Watcher;
 
-/// A comment in the stream, which clients ignore.
+/// A server-sent events comment that keeps the connection alive. Clients ignore it.
 const HEARTBEAT: &[u8] = b":\n\n";
 
 /// `GET /admin/tail`: streams the requests that match the filter in the query string.
-pub(crate) async fn tail(
+pub(crate) async fn tail_requests(
     State(api): ApiState,
     client_budget: ClientBudget,
     uri: Uri,
@@ -87,7 +87,7 @@ async fn stream_events(mut watcher: Watcher, mut filter: Filter, sender: mpsc::S
         match next {
             Err(_) => continue,
             Ok(Ok(event)) => write_event(&mut text, &mut filter, &event),
-            Ok(Err(RecvError::Lagged(count))) => write_dropped(&mut text, count),
+            Ok(Err(RecvError::Lagged(count))) => write_dropped_count(&mut text, count),
             Ok(Err(RecvError::Closed)) => return,
         }
         // Adds the events that have arrived meanwhile.
@@ -97,7 +97,7 @@ async fn stream_events(mut watcher: Watcher, mut filter: Filter, sender: mpsc::S
             }
             match watcher.events.try_recv() {
                 Ok(event) => write_event(&mut text, &mut filter, &event),
-                Err(TryRecvError::Lagged(count)) => write_dropped(&mut text, count),
+                Err(TryRecvError::Lagged(count)) => write_dropped_count(&mut text, count),
                 Err(TryRecvError::Empty | TryRecvError::Closed) => break,
             }
         }
@@ -112,7 +112,7 @@ fn write_event(text: &mut Vec<u8>, filter: &mut Filter, event: &TailedRequest) {
     }
 }
 
-fn write_dropped(text: &mut Vec<u8>, count: u64) {
+fn write_dropped_count(text: &mut Vec<u8>, count: u64) {
     metrics().tail_dropped.inc_by(count);
     text.extend_from_slice(format!("event: dropped\ndata: {{\"count\":{count}}}\n\n").as_bytes());
 }

@@ -27,7 +27,7 @@ pub(super) trait GrpcResponse: Message + Sized + 'static {
     fn is_over_limit(&self) -> bool;
 
     /// Returns a response that denies the request, or `None` if this call cannot deny requests.
-    fn over_limit() -> Option<Self>;
+    fn over_limit_response() -> Option<Self>;
 }
 
 impl GrpcResponse for RateLimitResponse {
@@ -35,7 +35,7 @@ impl GrpcResponse for RateLimitResponse {
         self.overall_code() == messages::Code::OverLimit
     }
 
-    fn over_limit() -> Option<Self> {
+    fn over_limit_response() -> Option<Self> {
         Some(Self { overall_code: messages::Code::OverLimit.into(), ..Self::default() })
     }
 }
@@ -45,7 +45,7 @@ impl GrpcResponse for ReserveResponse {
         self.code() == messages::Code::OverLimit
     }
 
-    fn over_limit() -> Option<Self> {
+    fn over_limit_response() -> Option<Self> {
         Some(Self { code: messages::Code::OverLimit.into(), ..Self::default() })
     }
 }
@@ -55,7 +55,7 @@ impl GrpcResponse for CommitResponse {
         false
     }
 
-    fn over_limit() -> Option<Self> {
+    fn over_limit_response() -> Option<Self> {
         None
     }
 }
@@ -106,10 +106,10 @@ where
             let _ = logged.set(match &response {
                 Ok(response) if response.is_over_limit() => (StatusCode::TOO_MANY_REQUESTS, None),
                 Ok(_) => (StatusCode::OK, None),
-                Err(error) => (error::status(error.code), Some(Cause::from_error(error))),
+                Err(error) => (error::http_status(error.code), Some(Cause::from_error(error))),
             });
             let response = response.or_else(|error| match error.code {
-                Code::BodyTooLarge => A::over_limit().ok_or(error),
+                Code::BodyTooLarge => A::over_limit_response().ok_or(error),
                 _ => Err(error),
             });
             response.map(tonic::Response::new).map_err(to_grpc_status)

@@ -39,12 +39,13 @@ pub(super) struct Entry {
     pub value: Vec<u8>,
 }
 
-/// `RateLimitResponse.RateLimit`, and `RateLimitDescriptor.RateLimitOverride`, which has no name.
+/// A limit in Envoy's protocol. Represents both `RateLimitResponse.RateLimit` and
+/// `RateLimitDescriptor.RateLimitOverride`, which lacks the `name` field.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Limit {
     #[prost(uint32, tag = "1")]
     pub requests_per_unit: u32,
-    /// The number of a [`tallykeep_primitives::descriptor::Unit`], or 0.
+    /// The protobuf enum value of a [`tallykeep_primitives::descriptor::Unit`], or 0 if the unit is unknown.
     #[prost(int32, tag = "2")]
     pub unit: i32,
     #[prost(string, tag = "3")]

@@ -43,8 +43,8 @@ use crate::context::scope::ObjectScope;
 const ATTEMPTS: usize = 3;
 
 /// `envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit`. A request is counted in all its limits or in none. A
-/// request with an explicit cost is always counted: gateways use this call to report the cost of a response, and ignore
-/// the result.
+/// request with an explicit cost is counted even if it exceeds its limits, because gateways send such requests to
+/// report the cost of a response that they have already served.
 pub(crate) async fn should_rate_limit(
     State(api): ApiState,
     scope: ObjectScope,
@@ -71,7 +71,7 @@ pub(crate) async fn check(State(api): ApiState, scope: ObjectScope, call: Call) 
 }
 
 /// Kuadrant's `Report`: counts a request even if it exceeds the limits, and never denies it.
-pub(crate) async fn report(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
+pub(crate) async fn report_cost(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request| async move {
         let mut response = count_request(api, scope, &request, true).await?;
@@ -93,7 +93,7 @@ pub(crate) async fn reserve(
     grpc::serve_unary(call, |request: ReserveRequest| async move {
         let ReserveRequest { domain, descriptors, amount, ttl } = request;
         let reserve = Some(Reserve {
-            client: client_budget.client.bytes(),
+            client: client_budget.client.to_bytes(),
             ttl_ms: ttl
                 .map(Duration::to_ms)
                 .filter(|ttl_ms| *ttl_ms > 0)
@@ -123,7 +123,7 @@ pub(crate) async fn reserve(
 }
 
 /// Kuadrant's `Commit`: sets the actual amount of a reservation. If the reservation is unknown, the amount is counted
-/// as in [`report`].
+/// as in [`report_cost`].
 pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request: CommitRequest| async move {
@@ -152,15 +152,17 @@ pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call)
 /// Explains why no Envoy descriptor can produce an identifier under a given policy.
 pub(crate) struct IdentifierMismatch {
     pub(crate) reason: String,
-    /// Whether the policy is certainly meant for descriptors. An application's own type may also contain a `/`.
+    /// Whether the policy is certainly for Envoy descriptors. If false, it may be an ordinary policy whose type happens
+    /// to contain a `/`.
     pub(crate) is_certain: bool,
 }
 
-/// Returns a mismatch if an exception for this identifier could not apply to any Envoy request.
+/// Checks whether an Envoy descriptor can produce `identifier` under the policy of `type_`. If not, returns the reason,
+/// because an exception for that identifier would never apply.
 ///
 /// # Errors
 /// If the newest state cannot be read.
-pub(crate) async fn find_mismatch(
+pub(crate) async fn find_identifier_mismatch(
     api: &Api,
     namespace: NamespaceId,
     type_: &str,
@@ -203,26 +205,26 @@ async fn count_request(
     is_charged: bool,
 ) -> Result<RateLimitResponse> {
     if request.descriptors.iter().any(|one| one.is_negative_hits) {
-        let refunds = find_rules(api, scope, request, HITS_MAX, true).await?.refunds();
+        let refunds = find_rules(api, scope, request, HITS_MAX, true).await?.to_refunds();
         if !refunds.is_empty() {
             api.proposer.execute_all(None, refunds).await?;
         }
     }
-    let decide = |checks| decide(api, GatewayChecks { checks, is_charged });
+    let decide = |checks| execute_checks(api, GatewayChecks { checks, is_charged });
     let decided = decide_with_retry(api, scope, request, HITS_MAX, decide).await;
     if let (Err(error), true) = (&decided, is_charged) {
-        report_uncounted(None, error);
+        log_uncounted_cost(None, error);
     }
     let (rules, decisions) = decided?;
     Ok(rules.to_response(&decisions))
 }
 
-/// Records a cost that could not be counted, in the log and a metric. The gateway would ignore an error, because it has
-/// already sent its response.
-fn report_uncounted(limiter: Option<&str>, error: &Error) {
+/// Logs a cost that could not be counted, and increments a metric. Returning an error would not help, because the
+/// gateway has already responded to its client.
+fn log_uncounted_cost(limiter: Option<&str>, error: &Error) {
     static LINES: LogThrottle = LogThrottle::new(10, std::time::Duration::from_secs(60));
     metrics::metrics().envoy_uncounted.inc();
-    if let Some(left_out) = LINES.allow() {
+    if let Some(left_out) = LINES.try_acquire() {
         let why = error.message.as_str();
         tracing::warn!(
             limiter,
@@ -234,7 +236,7 @@ fn report_uncounted(limiter: Option<&str>, error: &Error) {
 }
 
 /// Returns a decision for each check, or `None` if one of their policies was removed and nothing was counted.
-async fn decide(api: &Api, mut hits: GatewayChecks) -> Result<Option<Vec<Decision>>> {
+async fn execute_checks(api: &Api, mut hits: GatewayChecks) -> Result<Option<Vec<Decision>>> {
     // A charge of nothing must not open a meter.
     hits.is_charged &= hits.checks.iter().any(|check| !check.cost.is_zero());
     let charged = hits.checks.iter().filter(|_| hits.is_charged);
@@ -243,7 +245,7 @@ async fn decide(api: &Api, mut hits: GatewayChecks) -> Result<Option<Vec<Decisio
         Outcome::Hit { decisions, uncounted, .. } => {
             if let Some((position, rejection)) = uncounted {
                 let error = error::from_rejection(rejection);
-                report_uncounted(names[position as usize].as_deref(), &error);
+                log_uncounted_cost(names[position as usize].as_deref(), &error);
             }
             Ok(Some(decisions))
         }
@@ -263,7 +265,7 @@ async fn decide_with_retry<T, F: Future<Output = Result<Option<T>>>>(
 ) -> Result<(Rules, T)> {
     for attempt in 0..ATTEMPTS {
         let rules = find_rules(api, scope, request, rules_max, attempt > 0).await?;
-        if let Some(decided) = decide(rules.checks()).await? {
+        if let Some(decided) = decide(rules.to_checks()).await? {
             return Ok((rules, decided));
         }
     }
@@ -276,7 +278,7 @@ async fn find_rules(
     scope: &ObjectScope,
     request: &RateLimitRequest,
     rules_max: usize,
-    needs_newest: bool,
+    needs_latest_state: bool,
 ) -> Result<Rules> {
     if request.domain.is_empty() {
         return Err(Error::invalid_field("expected a domain"));
@@ -285,8 +287,8 @@ async fn find_rules(
     let find = |view: &dyn View| Rules::find(view, &api.trees, scope, request, rules_max, now_ms);
     // This node's state may be stale. The leader applies the latest version of a policy, but never sees a descriptor
     // for which this node found no limit.
-    let rules = match find(api.cluster.state()).map_err(Error::unreadable)? {
-        Some(rules) if rules.cover_all_descriptors() && !needs_newest => Some(rules),
+    let rules = match find(api.cluster.state()).map_err(Error::read_failed)? {
+        Some(rules) if rules.cover_all_descriptors() && !needs_latest_state => Some(rules),
         _ => api.cluster.read(find).await?,
     };
     rules.ok_or_else(|| {

@@ -23,7 +23,7 @@ pub(super) struct Rules {
     by_descriptor: Vec<Vec<Rule>>,
 }
 
-/// One policy for a descriptor, or the descriptor's own limit.
+/// A rate limit that applies to an Envoy descriptor: either a matching policy, or the descriptor's limit override.
 struct Rule {
     check: Check,
     /// The number of requests that the descriptor refunds.
@@ -33,13 +33,13 @@ struct Rule {
 }
 
 impl Rules {
-    /// Finds the rules for the descriptors of a request. Returns `None` if there are more than `max` rules.
+    /// Finds the rules for the descriptors of a request. Returns `None` if there are more than `rules_max` rules.
     pub(super) fn find(
         view: &dyn View,
         trees: &TreeCache,
         scope: &ObjectScope,
         request: &RateLimitRequest,
-        max: usize,
+        rules_max: usize,
         now_ms: u64,
     ) -> io::Result<Option<Self>> {
         let RateLimitRequest { domain, descriptors, hits_addend } = request;
@@ -65,7 +65,7 @@ impl Rules {
                     .fold(DescriptorType::from_domain(domain), DescriptorType::with_key);
                 let type_ = descriptor::name_or_hash(type_.to_string().as_bytes());
                 let source = CheckLimits::Own(limits.clone());
-                rules.push(rule(&type_, descriptor::identifier(&values), source, limits));
+                rules.push(rule(&type_, descriptor::to_identifier(&values), source, limits));
             } else {
                 for found in tree.find(domain, &entries) {
                     if let Some(limits) = effective_limits(view, namespace, &found, now_ms)? {
@@ -75,7 +75,7 @@ impl Rules {
                 }
             }
             count += rules.len();
-            if count > max {
+            if count > rules_max {
                 return Ok(None);
             }
             all.push(rules);
@@ -88,11 +88,11 @@ impl Rules {
         self.by_descriptor.iter().all(|rules| !rules.is_empty())
     }
 
-    pub(super) fn checks(&self) -> Vec<Check> {
+    pub(super) fn to_checks(&self) -> Vec<Check> {
         self.by_descriptor.iter().flatten().map(|rule| rule.check.clone()).collect()
     }
 
-    pub(super) fn refunds(&self) -> Vec<Operation> {
+    pub(super) fn to_refunds(&self) -> Vec<Operation> {
         let giving = self.by_descriptor.iter().flatten().filter(|rule| rule.refund > 0);
         let refunds = giving.map(|Rule { check, refund, .. }| Refund {
             scope: RefundScope::Charged(check.limits.clone()),
@@ -103,7 +103,7 @@ impl Rules {
         refunds.map(Operation::Refund).collect()
     }
 
-    /// Builds the response from the decisions on [`Self::checks`].
+    /// Builds the response from the decisions on [`Self::to_checks`].
     pub(super) fn to_response(&self, decisions: &[Decision]) -> RateLimitResponse {
         let is_allowed = decisions.iter().all(|decision| decision.limit_decision.allowed);
         let waits =
@@ -129,7 +129,7 @@ impl Rules {
 /// Returns the descriptor's limit override, if any. An override with an unknown unit is ignored.
 fn limit_override(descriptor: &Descriptor) -> Option<Limits> {
     let Limit { requests_per_unit, unit, .. } = descriptor.limit.as_ref()?;
-    let mut limit = Unit::from_number(*unit)?.limit((*requests_per_unit).into());
+    let mut limit = Unit::from_number(*unit)?.to_limit((*requests_per_unit).into());
     // An unnamed limit would use the window of the Durable Objects guide, which a request with a shorter unit resets.
     limit.name = Some("override".to_owned());
     Some(limit.into())
@@ -155,8 +155,8 @@ fn response_code(is_allowed: bool) -> i32 {
     if is_allowed { Code::Ok.into() } else { Code::OverLimit.into() }
 }
 
-/// Builds the status of one descriptor. If the request is denied, `wait_ms` is the time until all of it would be
-/// allowed.
+/// Builds the status of one descriptor. If the request is denied, `wait_ms` is the time until all its descriptors would
+/// be allowed.
 fn descriptor_status(
     limits: &Limits,
     decision: &Decision,
