@@ -260,7 +260,7 @@ async fn an_entry_without_a_place_is_rejected(cluster: &TestCluster, dir: &TempD
         assert_eq!(code, Some(1), "{summary} {complaints}");
         assert_counts(&summary, &[("imported", 1), ("alreadyThere", 2), ("refused", 3)]);
         for told in
-            ["row 3: a different entry", "row 4: the entry's day", "row 6: the entry's timestamp"]
+            ["row 3: a different entry", "row 4: the entry's day", "row 6: the imported entry"]
         {
             assert!(complaints.contains(told), "{complaints}");
         }

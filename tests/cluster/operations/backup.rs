@@ -205,8 +205,9 @@ async fn restore_rejects_incomplete_backups_and_used_nodes_and_changes_nothing()
     // An existing file is overwritten only with `--force`, and no other file is left behind.
     let url = old.api().url(1).to_owned();
     let mut arguments = vec!["backup", bad.to_str().expect("a path"), "--endpoint", &url];
+    fs::write(&bad, "kept").expect("a file");
     run(&arguments).fails(1, "--force").await;
-    assert_eq!(fs::read(&bad).expect("the file"), b"");
+    assert_eq!(fs::read(&bad).expect("the file"), b"kept");
     arguments.push("--force");
     let told = run(&arguments).succeeds().await;
     assert!(told.contains("at entry "), "{told}");

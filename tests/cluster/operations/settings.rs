@@ -150,7 +150,7 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
     .await;
 
     let (code, _, said) = cluster.command("settings set --lock-retention").await;
-    assert!(code == Some(4) && said.contains("shorter than 30days again"), "{said}");
+    assert!(code == Some(4) && said.contains("never again be shorter than 30days"), "{said}");
     assert_eq!(cluster.command("settings set --lock-retention --yes").await.0, Some(0));
     let revision = api.get(1, PATH).await.json()["revision"].clone();
     for mut refused in [json!({"retentionMs": DAY_MS}), json!({"retentionLocked": false})] {

@@ -292,7 +292,7 @@ async fn init_restores_a_backup_without_its_join_tokens() {
     has_the_entry(&new).await;
     // It has got past the CA.
     Host::new()
-        .is_refused(&commands[0].replace(&old.http(), &new.http()), "before a restore")
+        .is_refused(&commands[0].replace(&old.http(), &new.http()), "predates a restore")
         .await;
 }
 

@@ -41,7 +41,7 @@ const LANES: usize = 3;
 /// Points of a run with a single node.
 const POINTS: usize = 18;
 /// Points of a run with a node that joins.
-const POINTS_JOINING: usize = 3;
+const POINTS_JOINING: usize = 6;
 /// Points of a run with a node that is restored.
 const POINTS_RESTORING: usize = 6;
 
