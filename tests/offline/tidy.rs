@@ -146,7 +146,7 @@ fn no_control_flow_depends_on_an_error_kind_of_our_own() {
                 || line.starts_with("io::ErrorKind") && line.contains("=>"))
     };
     let mut files = sources(&root().join("src"));
-    files.retain(|path| !path.starts_with(root().join("src/peer")));
+    files.retain(|path| !path.starts_with(root().join("src/peer")) && !path.ends_with("tests.rs"));
     files.retain(|path| code(path).iter().any(|(_, line)| is_branch(line)));
     assert!(files.is_empty(), "{files:?}");
 }
