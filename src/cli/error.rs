@@ -1,6 +1,6 @@
 //! The error type of the commands, and its mapping to exit codes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use tallykeep_client::ErrorKind;
@@ -101,4 +101,10 @@ impl From<tallykeep_client::Error> for Error {
 pub(super) fn format_error(error: &tallykeep_client::Error) -> String {
     let code = error.code().map_or(String::new(), |code| format!(" [{}]", sanitize(code)));
     format!("{}{code}", sanitize(&error.to_string()))
+}
+
+/// Returns a function that converts an I/O error on `path` to a command error.
+pub fn write_error(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+    let path = path.to_owned();
+    move |source| Error::Write { path, source }
 }

@@ -6,13 +6,11 @@ use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use tallykeep_cli::{ClusterLogs, Endpoints, Error, exit};
+use tallykeep_cli::{ClusterLogs, Endpoints, Error, exit, write_error};
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, entry_id, parse_day, utc_day};
 use tallykeep_raft::Salvage;
 use tallykeep_storage::{Quarantine, SalvageReader};
-
-use crate::setup::write_error;
 
 /// Number of entries that are compared with the cluster in one batch.
 const BATCH_ENTRIES: u64 = 4096;

@@ -14,7 +14,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use tallykeep_cli::{Error, LocalNode};
+use tallykeep_cli::{Error, LocalNode, write_error};
 use tallykeep_tls::check_host;
 
 use crate::config::{Node, Overrides, Settings};
@@ -92,12 +92,6 @@ pub fn local_node() -> Option<LocalNode> {
     let token_file = settings.auth?.operator_token_file?;
     let ca = settings.tls.clients.is_none().then_some(settings.tls.ca?.certificate);
     Some(LocalNode { url, ca, token_file })
-}
-
-/// Returns a function that converts an I/O error on `path` to a command error.
-pub(crate) fn write_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
-    let path = path.to_owned();
-    move |source| Error::Write { path, source }
 }
 
 fn setting_error(error: impl std::fmt::Display) -> Error {

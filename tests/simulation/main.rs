@@ -63,8 +63,12 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 /// Runs seeds until one detects the planted bug. Without the bug, the same seed must pass.
-fn assert_detected(planted: &str) {
-    let found = (0..PLANTED_SEEDS).map(|seed| many::run_in_child(seed, planted));
+///
+/// `first_seed` is the seed that detected it last time. Any change of the product can alter the runs, which only makes
+/// the search longer: the test prints the seed to put here.
+fn assert_detected(planted: &str, first_seed: u64) {
+    let found =
+        (first_seed..first_seed + PLANTED_SEEDS).map(|seed| many::run_in_child(seed, planted));
     let Some(found) = found.into_iter().find(|result| !result.passed) else {
         panic!("{planted} was not found by {PLANTED_SEEDS} seeds");
     };
@@ -76,20 +80,20 @@ fn assert_detected(planted: &str) {
 
 #[test]
 fn an_acknowledgement_before_the_disk_has_it_is_found() {
-    assert_detected(Planted::NAMES[0]);
+    assert_detected(Planted::NAMES[0], 0);
 }
 
 #[test]
 fn a_retry_that_counts_twice_is_found() {
-    assert_detected(Planted::NAMES[1]);
+    assert_detected(Planted::NAMES[1], 0);
 }
 
 #[test]
 fn a_read_from_a_deposed_leader_is_found() {
-    assert_detected(Planted::NAMES[2]);
+    assert_detected(Planted::NAMES[2], 0);
 }
 
 #[test]
 fn a_disk_rollback_that_no_peer_notices_is_found() {
-    assert_detected(Planted::NAMES[3]);
+    assert_detected(Planted::NAMES[3], 0);
 }
