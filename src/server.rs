@@ -264,7 +264,7 @@ async fn run_node(
                 untrusted::report_fault(settings, &finding);
             }
             () = &mut standing_down, if is_announced => {
-                break node.corruption_monitor().finding().map(ServeError::Untrusted);
+                break node.corruption_monitor().fault().map(ServeError::Untrusted);
             }
             reason = node.wait_until_stopped() => break Some(ServeError::Stopped(reason)),
             ended = &mut joined => {
@@ -295,7 +295,7 @@ async fn run_node(
     joined.abort();
     background.shutdown().await;
     let flushed = node.shutdown().await;
-    let finding = node.corruption_monitor().finding();
+    let finding = node.corruption_monitor().fault();
     if let Some(finding) = finding.as_ref().filter(|_| !is_announced) {
         untrusted::report_fault(settings, finding);
     }
@@ -447,7 +447,7 @@ async fn start_raft_node(
     let (raft, monitor) = (raft_settings(settings), state.corruption_monitor().clone());
     let node = Node::start(raft, clock, dial, Arc::new(log), Arc::new(state), snapshots).await;
     // Pass the finding separately, because openraft converts errors to text.
-    node.map_err(|error| startup_error(settings, error, monitor.finding()))
+    node.map_err(|error| startup_error(settings, error, monitor.fault()))
 }
 
 fn raft_settings(settings: &Settings) -> RaftSettings {

@@ -240,11 +240,11 @@ groups:
           summary: "{{ $labels.instance }} does not serve, and cannot rebuild its data."
           runbook_url: docs/operations/alerts.md#tallykeepdatauntrusted
 
-      - alert: TallykeepDataSetAside
-        expr: tallykeep_health_finding{job="tallykeep", finding="data_set_aside"} == 1
+      - alert: TallykeepDataQuarantined
+        expr: tallykeep_health_finding{job="tallykeep", finding="data_quarantined"} == 1
         annotations:
           summary: "{{ $labels.instance }} has quarantined a copy of its data."
-          runbook_url: docs/operations/alerts.md#tallykeepdatasetaside
+          runbook_url: docs/operations/alerts.md#tallykeepdataquarantined
 
       - alert: TallykeepAuditDiffers
         expr: tallykeep_health_finding{job="tallykeep", finding="audit_differs"} == 1
@@ -273,11 +273,11 @@ groups:
           summary: "A witness does not cosign the ledger."
           runbook_url: docs/operations/alerts.md#tallykeepwitnesssilent
 
-      - alert: TallykeepWitnessRefuses
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="witness_refuses"}) == 1
+      - alert: TallykeepWitnessRejects
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="witness_rejects"}) == 1
         annotations:
           summary: "A witness declines to cosign the ledger."
-          runbook_url: docs/operations/alerts.md#tallykeepwitnessrefuses
+          runbook_url: docs/operations/alerts.md#tallykeepwitnessrejects
 
       - alert: TallykeepWitnessConflict
         expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="witness_conflict"}) == 1

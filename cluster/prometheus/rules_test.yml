@@ -175,12 +175,12 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="disk_fails", severity="critical"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="writes_stopped", severity="critical"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="data_untrusted", severity="critical"}', values: '0x24 1x24' }
-      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="data_set_aside", severity="warning"}', values: '0x24 1x24' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="data_quarantined", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="audit_differs", severity="critical"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="signing_keys_missing", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="erasure_pending", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="witness_silent", severity="warning"}', values: '0x24 1x24' }
-      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="witness_refuses", severity="warning"}', values: '0x24 1x24' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="witness_rejects", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="witness_conflict", severity="critical"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="archive_fails", severity="critical"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="backup_fails", severity="warning"}', values: '0x24 1x24' }
@@ -208,12 +208,12 @@ tests:
       - { alertname: TallykeepDiskFails, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepWritesStopped, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepDataUntrusted, eval_time: 2h, exp_alerts: [] }
-      - { alertname: TallykeepDataSetAside, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepDataQuarantined, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepAuditDiffers, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepSigningKeysMissing, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepErasurePending, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepWitnessSilent, eval_time: 2h, exp_alerts: [] }
-      - { alertname: TallykeepWitnessRefuses, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepWitnessRejects, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepWitnessConflict, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepArchiveFails, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepBackupFails, eval_time: 2h, exp_alerts: [] }
@@ -335,13 +335,13 @@ tests:
             exp_annotations:
               summary: 'a:7001 does not serve, and cannot rebuild its data.'
               runbook_url: docs/operations/alerts.md#tallykeepdatauntrusted
-      - alertname: TallykeepDataSetAside
+      - alertname: TallykeepDataQuarantined
         eval_time: 4h
         exp_alerts:
-          - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001', finding: 'data_set_aside' }
+          - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001', finding: 'data_quarantined' }
             exp_annotations:
               summary: 'a:7001 has quarantined a copy of its data.'
-              runbook_url: docs/operations/alerts.md#tallykeepdatasetaside
+              runbook_url: docs/operations/alerts.md#tallykeepdataquarantined
       - alertname: TallykeepAuditDiffers
         eval_time: 4h
         exp_alerts:
@@ -370,13 +370,13 @@ tests:
             exp_annotations:
               summary: 'A witness does not cosign the ledger.'
               runbook_url: docs/operations/alerts.md#tallykeepwitnesssilent
-      - alertname: TallykeepWitnessRefuses
+      - alertname: TallykeepWitnessRejects
         eval_time: 4h
         exp_alerts:
           - exp_labels: { severity: 'warning', job: 'tallykeep' }
             exp_annotations:
               summary: 'A witness declines to cosign the ledger.'
-              runbook_url: docs/operations/alerts.md#tallykeepwitnessrefuses
+              runbook_url: docs/operations/alerts.md#tallykeepwitnessrejects
       - alertname: TallykeepWitnessConflict
         eval_time: 4h
         exp_alerts:

@@ -473,12 +473,10 @@ fn apply_system_command(
 fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> io::Result<Outcome> {
     let steady_ms = tx.steady_ms();
     let doublings = tx.registers.tick_doublings.min(TICK_DOUBLINGS_MAX);
-    let (windows, more) = limiter::expire_cells(tx, TICK_WINDOWS_MAX << doublings)?;
-    let (reservations, more_reservations) =
-        reservation::tick(tx, TICK_RESERVATIONS_MAX << doublings)?;
-    let more_meters = limiter::meter::write_due_statements(tx, TICK_METERS_MAX << doublings)?;
-    let more = more || more_reservations || more_meters;
-    let mut stats = TickStats { windows, reservations, more, ..TickStats::default() };
+    let mut stats = TickStats::default();
+    limiter::expire_cells(tx, TICK_WINDOWS_MAX << doublings, &mut stats)?;
+    reservation::expire_due(tx, TICK_RESERVATIONS_MAX << doublings, &mut stats)?;
+    stats.more |= limiter::meter::write_due_statements(tx, TICK_METERS_MAX << doublings)?;
     audit::remove_expired(tx, TICK_ENTRIES_MAX << doublings, &mut stats)?;
     stats.more |= keys.remove_expired(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
     stats.more |= sweep::remove_orphaned_exceptions(tx)?;

@@ -19,10 +19,10 @@ pub struct CorruptionMonitor {
 
 impl CorruptionMonitor {
     /// Reports corrupt or diverged data. From then on, the node serves no clients and sends no snapshots.
-    pub fn report(&self, finding: IntegrityFault) {
+    pub fn report(&self, fault: IntegrityFault) {
         self.first.send_if_modified(|first| {
             let is_first = first.is_none();
-            first.get_or_insert(finding);
+            first.get_or_insert(fault);
             is_first
         });
     }
@@ -36,7 +36,7 @@ impl CorruptionMonitor {
     }
 
     /// Returns the first corruption or divergence that was reported, if any.
-    pub fn finding(&self) -> Option<IntegrityFault> {
+    pub fn fault(&self) -> Option<IntegrityFault> {
         self.first.borrow().clone()
     }
 
@@ -44,7 +44,7 @@ impl CorruptionMonitor {
     pub async fn wait_for_finding(&self) -> IntegrityFault {
         let mut first = self.first.subscribe();
         let found = first.wait_for(Option::is_some).await.map(|found| found.clone());
-        found.ok().flatten().expect("the sender is alive, and the finding is set")
+        found.ok().flatten().expect("the sender is alive, and the fault is set")
     }
 }
 
@@ -67,9 +67,9 @@ mod tests {
             format.decode(&encode_versioned(2, &7u64)).unwrap_err(),
         ] {
             assert_eq!(monitor.report_if_corrupt(unrelated).kind(), io::ErrorKind::InvalidData);
-            assert_eq!(monitor.finding(), None);
+            assert_eq!(monitor.fault(), None);
         }
         monitor.report_if_corrupt(format.decode_stored(truncated).unwrap_err());
-        assert!(matches!(monitor.finding(), Some(IntegrityFault::Corrupt(_))));
+        assert!(matches!(monitor.fault(), Some(IntegrityFault::Corrupt(_))));
     }
 }

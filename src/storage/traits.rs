@@ -153,7 +153,7 @@ pub trait StateStorage: View + SnapshotSource {
     ///
     /// # Errors
     /// If the state cannot be read.
-    fn load_cells(&self, _: Vec<Vec<u8>>) -> io::Result<usize> {
+    fn prefetch_cells(&self, _keys: Vec<Vec<u8>>) -> io::Result<usize> {
         Ok(0)
     }
 

@@ -26,7 +26,7 @@ use tallykeep_machine::{
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::Scope;
 use tallykeep_query::audit::tree::{self, LocatedEntry};
-use tallykeep_tlog::{Entry, Extra, Proof, SignedCheckpoint, TrustPolicy};
+use tallykeep_tlog::{Entry, Proof, ReceiptPayload, SignedCheckpoint, TrustPolicy};
 
 use crate::clients::{classify_error, internal_error};
 use crate::environment::host::{Host, Process};
@@ -308,7 +308,8 @@ impl Auditor<'_> {
         let before = self.trust_policy().await?;
         let receipt = self.cosign.prove(found).await?.to_text();
         let receipt = Proof::parse(&receipt).ok_or_else(|| Error::internal("a bad receipt"))?;
-        let extra = Extra::parse(&receipt.extra).ok_or_else(|| Error::internal("a bad receipt"))?;
+        let extra = ReceiptPayload::parse(&receipt.extra)
+            .ok_or_else(|| Error::internal("a bad receipt"))?;
         let leaf = extra.entry.leaf().map_err(Error::internal)?;
         if leaf.id != secret.id.to_string() || !receipt.proves_inclusion(leaf.to_text().as_bytes())
         {
@@ -387,7 +388,8 @@ impl Auditor<'_> {
     fn verify_events(&self, events: impl IntoIterator<Item = u64>, receipts: &[Proof]) {
         for event in events {
             let proves = |receipt: &Proof| {
-                let leaf = Extra::parse(&receipt.extra).and_then(|extra| extra.entry.leaf().ok());
+                let leaf =
+                    ReceiptPayload::parse(&receipt.extra).and_then(|extra| extra.entry.leaf().ok());
                 receipt.index == event
                     && leaf.is_some_and(|leaf| receipt.proves_inclusion(leaf.to_text().as_bytes()))
             };

@@ -293,7 +293,7 @@ a_damaged_node_rebuilds_itself() {
     printf damage | dd of="$table" bs=1 seek=10 conv=notrunc status=none
   done
   systemctl start tallykeep
-  eventually finds 'ALERTS{alertname="TallykeepDataSetAside", alertstate="firing", instance="one.example:7001"}'
+  eventually finds 'ALERTS{alertname="TallykeepDataQuarantined", alertstate="firing", instance="one.example:7001"}'
   eventually is_ready
   [ "$(unit NRestarts)" = 0 ]
 }

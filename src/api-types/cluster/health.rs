@@ -70,12 +70,12 @@ finding_kinds! {
     DiskFails = "disk_fails", Problem, "check the disk, or replace the node";
     WritesStopped = "writes_stopped", Problem, "check the disk";
     DataUntrusted = "data_untrusted", Problem, "do not empty the data directory";
-    DataSetAside = "data_set_aside", Warning, "check the disk, then salvage and remove each copy";
+    DataQuarantined = "data_quarantined", Warning, "check the disk, then salvage and remove each copy";
     AuditDiffers = "audit_differs", Problem, "this node's log names the audit log and the node";
     SigningKeysMissing = "signing_keys_missing", Warning, "start all voters";
     ErasurePending = "erasure_pending", Warning, "read the node's log if this lasts";
     WitnessSilent = "witness_silent", Warning, "check that it runs, and that the nodes reach it";
-    WitnessRefuses = "witness_refuses", Warning, "check its key, and that it knows the ledger";
+    WitnessRejects = "witness_rejects", Warning, "check its key, and that it knows the ledger";
     WitnessConflict = "witness_conflict", Problem, "keep all data directories";
     ArchiveFails = "archive_fails", Problem, "check the directory or bucket, and its permissions";
     BackupFails = "backup_fails", Warning, "check the directory or bucket, and its permissions";

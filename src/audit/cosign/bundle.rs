@@ -48,7 +48,7 @@ impl SignedLedger {
 
 impl Cosign {
     /// Opens a log as a bundle that starts at index `from`. Returns `None` if the log does not exist or has fewer
-    /// entries.
+    /// than `from` entries.
     ///
     /// # Errors
     /// A 503 if there is no leader, or if too few nodes have signed in time.

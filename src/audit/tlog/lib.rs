@@ -53,7 +53,7 @@ pub use ledger::{LedgerState, OpenLog, Retention};
 pub use note::{KeyKind, SecretKey, Signature, VerifierKey};
 pub use origin::{Origin, USAGE_TITLE, escape_name};
 pub use proof::Proof;
-pub use receipt::Extra;
+pub use receipt::ReceiptPayload;
 pub use tiles::{TILE_HEIGHT, TILE_WIDTH, Tile};
 pub use tree::{
     Frontier, Hash, HashReader, MemoryTree, Tree, leaf_hash, verify_consistency, verify_inclusion,

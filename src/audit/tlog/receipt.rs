@@ -11,7 +11,7 @@ use super::proof::Proof;
 
 /// The contents of [`Proof::extra`] in a receipt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Extra {
+pub struct ReceiptPayload {
     /// The entry whose inclusion is proven.
     pub entry: Entry,
     /// If the entry is redacted, the receipt of the ledger event that records the redaction.
@@ -20,7 +20,7 @@ pub struct Extra {
 
 const IMPORTED: &str = "imported ";
 
-impl Extra {
+impl ReceiptPayload {
     /// Serializes this value for [`Proof::extra`].
     pub fn to_bytes(&self) -> Vec<u8> {
         let Entry { salt, text, imported_ms } = &self.entry;
@@ -56,8 +56,8 @@ impl Proof {
     ///
     /// # Errors
     /// If the entry is malformed, or the checkpoint's tree does not include it.
-    pub fn verify_entry(&self) -> Result<(Extra, Leaf), &'static str> {
-        let extra = Extra::parse(&self.extra).ok_or("the receipt has no entry")?;
+    pub fn verify_entry(&self) -> Result<(ReceiptPayload, Leaf), &'static str> {
+        let extra = ReceiptPayload::parse(&self.extra).ok_or("the receipt has no entry")?;
         let leaf = extra.entry.leaf()?;
         match self.proves_inclusion(leaf.to_text().as_bytes()) {
             true => Ok((extra, leaf)),
@@ -70,7 +70,7 @@ impl Proof {
     /// # Errors
     /// As [`Self::verify_entry`], or if the entry is not an event of a ledger.
     pub fn verify_event(&self) -> Result<Event, &'static str> {
-        let (Extra { entry, redaction }, _) = self.verify_entry()?;
+        let (ReceiptPayload { entry, redaction }, _) = self.verify_entry()?;
         let is_ledger =
             Origin::parse(&self.signed.checkpoint.origin).is_some_and(|log| log.is_ledger());
         let event = Event::parse(&entry.text).filter(|_| is_ledger && redaction.is_none());

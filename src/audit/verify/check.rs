@@ -6,7 +6,8 @@ use std::path::Path;
 
 use tallykeep_tlog::bundle::Header;
 use tallykeep_tlog::{
-    Checkpoint, Cosignature, Event, Extra, Hash, Leaf, Origin, Proof, SignedCheckpoint, TrustPolicy,
+    Checkpoint, Cosignature, Event, Hash, Leaf, Origin, Proof, ReceiptPayload, SignedCheckpoint,
+    TrustPolicy,
 };
 
 use super::input::{Input, Kind};
@@ -38,7 +39,7 @@ pub(super) struct VerifiedFiles<'a> {
 
 pub(super) struct Receipt<'a> {
     pub proof: &'a Proof,
-    pub extra: Extra,
+    pub extra: ReceiptPayload,
     pub trust: Trust,
     /// When the ledger recorded the entry, if the receipt is trusted through the ledger.
     pub recorded: Option<EventTime>,

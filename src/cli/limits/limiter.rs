@@ -123,8 +123,8 @@ impl Limiter {
 /// # Errors
 /// If the cluster rejects the check, or no node responds in time.
 pub async fn check(args: Check) -> Result<ExitCode, Error> {
-    let (response, as_json) = send_check(args, "check", Body::default()).await?;
-    print_decision(&response, &response.decision()?, as_json, None)
+    let response = send_check(&args, "check", Body::default()).await?;
+    print_decision(&response, &response.decision()?, args.limiter.json, None)
 }
 
 /// Counts a request even if it exceeds its limits, and prints the remaining capacity.
@@ -132,8 +132,8 @@ pub async fn check(args: Check) -> Result<ExitCode, Error> {
 /// # Errors
 /// See [`check`].
 pub async fn charge(args: Check) -> Result<ExitCode, Error> {
-    let (response, as_json) = send_check(args, "charge", Body::default()).await?;
-    print_decision(&response, &response.decision()?, as_json, None)
+    let response = send_check(&args, "charge", Body::default()).await?;
+    print_decision(&response, &response.decision()?, args.limiter.json, None)
 }
 
 /// Reserves requests, and prints the decision and the reservation. The exit codes are those of [`check`].
@@ -144,21 +144,17 @@ pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let Reserve { check, ttl, charge_on_expiry } = args;
     let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
     let body = Body { ttl_ms: ttl, on_expiry, ..Body::default() };
-    let (response, as_json) = send_check(check, "reserve", body).await?;
+    let response = send_check(&check, "reserve", body).await?;
     let reserved = response.reserved()?;
-    print_decision(&response, &reserved.decision, as_json, reserved.reservation)
+    print_decision(&response, &reserved.decision, check.limiter.json, reserved.reservation)
 }
 
-/// Sends a check to an endpoint. Returns the response, and whether to print it as JSON.
-async fn send_check(
-    args: Check,
-    endpoint: &str,
-    body: Body<'_>,
-) -> Result<(Response, bool), Error> {
-    let Check { limiter, limits, cost } = args;
+/// Adds the limits and the cost of a check to `body`, and posts it to `endpoint`.
+async fn send_check(args: &Check, endpoint: &str, body: Body<'_>) -> Result<Response, Error> {
+    let Check { limiter, limits, cost } = args.clone();
     let config = (!limits.is_empty()).then(|| Limits::new(limits));
     let config = config.transpose().map_err(Error::Rejected)?;
-    Ok((limiter.post(endpoint, Body { config, cost, ..body }).await?, limiter.json))
+    limiter.post(endpoint, Body { config, cost, ..body }).await
 }
 
 fn print_decision(

@@ -52,8 +52,10 @@ struct PathObject {
 pub(crate) struct Router(matchit::Router<PathRoutes>);
 
 impl Router {
+    /// Builds the router from the route table.
+    ///
     /// # Panics
-    /// If the paths of the routes contradict each other.
+    /// If two routes have conflicting paths.
     pub(crate) fn new(routes: impl Iterator<Item = &'static Route>) -> Self {
         let mut paths: Vec<(String, Option<AddressedBy>, Vec<&'static Route>)> = Vec::new();
         for route in routes {

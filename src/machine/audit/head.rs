@@ -113,7 +113,7 @@ pub(crate) fn record_head(
 
 /// Records the head of the shard with the object key `key`, unless the ledger is up to date. Returns the shard's number
 /// and current head, or `None` if there is no such shard.
-pub(crate) fn record_if_changed(
+pub(crate) fn record_head_if_changed(
     tx: &mut Transaction,
     key: &[u8],
     event: fn(Head) -> Event,
@@ -134,7 +134,7 @@ pub(crate) fn record_if_changed(
 
 /// Records the head of one log now.
 pub(crate) fn record_log_head(tx: &mut Transaction, object: &ObjectRef) -> io::Result<Outcome> {
-    Ok(match record_if_changed(tx, &keys::object(object), Event::Head)? {
+    Ok(match record_head_if_changed(tx, &keys::object(object), Event::Head)? {
         Some((shard, head)) => Outcome::Recorded { shard, head },
         None => Outcome::Rejected(Rejection::UnknownEntry),
     })
@@ -154,7 +154,7 @@ fn record_heads_until(tx: &mut Transaction, until_ms: u64, limit: usize) -> io::
     let (from, to) = keys::alarm_range(Alarm::Head, 0, until_ms);
     for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, limit)? {
         let (_, key) = keys::split_alarm(&alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
-        record_if_changed(tx, key, Event::Head)?
+        record_head_if_changed(tx, key, Event::Head)?
             .ok_or_else(|| corrupt("an alarm refers to a missing shard"))?;
     }
     Ok(())

@@ -94,7 +94,7 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
     });
     let placed = placed.collect::<io::Result<_>>()?;
     for key in grown {
-        head::record_if_changed(tx, &key, Event::Imported)?;
+        head::record_head_if_changed(tx, &key, Event::Imported)?;
     }
     Ok(placed)
 }

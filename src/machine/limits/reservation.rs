@@ -38,7 +38,9 @@ use crate::format::{
 use crate::keys::{self, Alarm};
 use crate::limits::limiter;
 use crate::object::{NamespaceId, ObjectId, ObjectRef};
-use crate::outcome::{Decision, NewReservation, Outcome, Rejection, Reservation, ReservationState};
+use crate::outcome::{
+    Decision, NewReservation, Outcome, Rejection, Reservation, ReservationState, TickStats,
+};
 use crate::records::OPEN_RESERVATIONS;
 use crate::table::{Overlay, Table, View, corrupt, read};
 
@@ -580,21 +582,25 @@ impl Reservations {
     }
 }
 
-/// Expires due reservations and removes old ones, handling at most about `max` identifiers. Returns the number of
-/// expired reservations, and whether more may be due.
-pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> {
+/// Expires due reservations and removes old ones, handling at most about `max` identifiers. Records the result in
+/// `stats`.
+pub(crate) fn expire_due(
+    tx: &mut Transaction,
+    max: usize,
+    stats: &mut TickStats,
+) -> io::Result<()> {
     let (now_ms, mut all) = (tx.steady_ms(), tx.reservations.totals);
     if all.reservations == 0 {
-        return Ok((0, false));
+        return Ok(());
     }
-    let (mut left, mut expired) = (max, 0);
+    let mut left = max;
     let to = keys::min_id_at(now_ms.saturating_add(1));
     all.from_id = visit_in_id_order(tx, &mut left, (all.from_id, to), |tx, id, record| {
         if record.alarm_ms.is_some() || record.state != ReservationState::Active {
             return Ok(1);
         }
         let identifiers = record.identifier_count();
-        expired += u64::from(expire_if_due(tx, id, record)?);
+        stats.reservations += u64::from(expire_if_due(tx, id, record)?);
         Ok(identifiers)
     })?;
     let to = keys::min_id_at(now_ms.saturating_add(1).saturating_sub(REMOVED_AFTER_MS));
@@ -622,7 +628,7 @@ pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
         let id = parse_id(id)?;
         if record.state == ReservationState::Active {
             left = left.saturating_sub(record.identifier_count());
-            expired += u64::from(expire_if_due(tx, &id, record)?);
+            stats.reservations += u64::from(expire_if_due(tx, &id, record)?);
         } else {
             left -= 1;
             remove(tx, &id, &record);
@@ -635,7 +641,8 @@ pub(crate) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
     let totals = &mut tx.reservations;
     (totals.totals.from_id, totals.totals.removed_id) = (all.from_id, all.removed_id);
     (totals.totals.from_ms, totals.has_changed) = (all.from_ms, true);
-    Ok((expired, left == 0))
+    stats.more |= left == 0;
+    Ok(())
 }
 
 /// Maximum number of reservation rows that a tick reads at once, because rows can be large.

@@ -48,7 +48,7 @@ impl<'a> Name<'a> {
             changes.push((Alteration::Quoted, None));
             compact(&value).into()
         } else if value.contains('\\') {
-            let (text, is_escaped) = escape_units(&utf16_units(&value), false);
+            let Escaped { text, is_escaped } = escape_utf16(&utf16_units(&value), false);
             if is_escaped {
                 changes.push((Alteration::Escaped, None));
             }
@@ -79,7 +79,7 @@ impl<'a> Name<'a> {
     fn sanitize(mut self) -> Self {
         if self.text.chars().any(char::is_control) {
             let units: Vec<u16> = self.text.encode_utf16().collect();
-            self.text = escape_units(&units, false).0.into();
+            self.text = escape_utf16(&units, false).text.into();
             self.changes.push((Alteration::Escaped, None));
         }
         if self.text.len() > NAME_BYTES_MAX {
@@ -127,10 +127,16 @@ pub(super) fn utf16_units(lexeme: &str) -> Vec<u16> {
     units
 }
 
+/// The result of [`escape_utf16`].
+pub(super) struct Escaped {
+    pub(super) text: String,
+    /// Whether any character had to be escaped.
+    pub(super) is_escaped: bool,
+}
+
 /// Converts UTF-16 code units to a string, escaping unpaired surrogates and, unless `keeps_controls` is set, control
-/// characters. The flag is true if anything was escaped. In that case each `\` is doubled too, so that the original can
-/// be restored.
-pub(super) fn escape_units(units: &[u16], keeps_controls: bool) -> (String, bool) {
+/// characters. If anything is escaped, each `\` is doubled too, so that the original can be restored.
+pub(super) fn escape_utf16(units: &[u16], keeps_controls: bool) -> Escaped {
     let is_kept = |character: char| keeps_controls || !character.is_control();
     let characters = || char::decode_utf16(units.iter().copied());
     let is_whole = characters().all(|character| character.is_ok_and(is_kept));
@@ -151,5 +157,5 @@ pub(super) fn escape_units(units: &[u16], keeps_controls: bool) -> (String, bool
         };
         write!(text, "\\u{unit:04x}").expect("writing to a String cannot fail");
     }
-    (text, !is_whole)
+    Escaped { text, is_escaped: !is_whole }
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use super::name::{escape_units, utf16_units};
+use super::name::{escape_utf16, utf16_units};
 use super::{Alteration, Changes, Key, Pointer, Source, to_json_string, truncate};
 use crate::bounds::CUT_BYTES;
 
@@ -66,7 +66,7 @@ pub(super) fn truncate_fields(
 /// Returns the content of a JSON string, or the JSON text of any other value.
 fn value_text(value: &str) -> Cow<'_, str> {
     match value.starts_with('"') {
-        true => escape_units(&utf16_units(value), true).0.into(),
+        true => escape_utf16(&utf16_units(value), true).text.into(),
         false => Cow::Borrowed(value),
     }
 }

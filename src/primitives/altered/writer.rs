@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::name::{escape_units, strip_quotes, utf16_units};
+use super::name::{Escaped, escape_utf16, strip_quotes, utf16_units};
 use super::{Alteration, Changes, Pointer, Source, Step, to_json_string};
 use crate::bounds::JSON_DEPTH_MAX;
 
@@ -42,7 +42,7 @@ impl<'a> Key<'a> {
     pub fn read(source: &'a Source<'_>, range: Range<usize>) -> Self {
         let (lexeme, is_latin1) = source.decode(range);
         let (text, is_escaped) = if lexeme.contains('\\') {
-            let (text, is_escaped) = escape_units(&utf16_units(&lexeme), true);
+            let Escaped { text, is_escaped } = escape_utf16(&utf16_units(&lexeme), true);
             (text.into(), is_escaped)
         } else {
             (strip_quotes(lexeme.clone()), false)
@@ -184,7 +184,7 @@ impl<'a> Writer<'a> {
         // This also finds complete surrogate pairs.
         let has_surrogates = lexeme.contains("\\ud") || lexeme.contains("\\uD");
         if is_latin1 || has_surrogates {
-            let (text, is_escaped) = escape_units(&utf16_units(&lexeme), true);
+            let Escaped { text, is_escaped } = escape_utf16(&utf16_units(&lexeme), true);
             if is_latin1 || is_escaped {
                 self.out.extend_from_slice(to_json_string(&text).as_bytes());
                 for (is_changed, how) in

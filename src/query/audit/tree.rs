@@ -7,8 +7,8 @@ use tallykeep_machine::audit::redaction;
 use tallykeep_machine::{ObjectRef, Shard, Table, Terms, entry_id, keys};
 use tallykeep_tlog::bundle::Line;
 use tallykeep_tlog::{
-    Extra, Hash, HashReader, Proof, Salt, SignedCheckpoint, TILE_HEIGHT, TILE_WIDTH, Tile, Tree,
-    leaf_hash,
+    Hash, HashReader, Proof, ReceiptPayload, Salt, SignedCheckpoint, TILE_HEIGHT, TILE_WIDTH, Tile,
+    Tree, leaf_hash,
 };
 
 use super::filter::index_terms;
@@ -221,7 +221,7 @@ pub fn receipt(
         Some(None) => return Ok(None),
         redaction => redaction.flatten(),
     };
-    let extra = Extra { entry, redaction }.to_bytes();
+    let extra = ReceiptPayload { entry, redaction }.to_bytes();
     Ok(Some(Proof { extra, index, hashes: tree.inclusion_proof(index)?, signed }))
 }
 

@@ -60,7 +60,7 @@ impl Inner {
     /// Fails if this node's applied entries have diverged from the cluster's. Accepting entries or a snapshot would
     /// then overwrite data that exists only on this node.
     fn check_not_diverged(&self) -> io::Result<()> {
-        match self.corruption.finding() {
+        match self.corruption.fault() {
             Some(finding @ IntegrityFault::Diverged(_)) => {
                 Err(io::Error::other(finding.describe()))
             }

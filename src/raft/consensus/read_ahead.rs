@@ -67,7 +67,7 @@ impl ReadAhead {
                     spawn_blocking(move || {
                         let _reading = all.reading.read().unwrap_or_else(PoisonError::into_inner);
                         // A read error occurs again, and is reported, when the entry is applied.
-                        let _ = all.load_cells(cells);
+                        let _ = all.prefetch_cells(cells);
                     });
                 }
             });
@@ -87,15 +87,15 @@ impl ReadAhead {
             self.trusted.store(trusted - 1, Ordering::Relaxed);
             return Ok(());
         }
-        self.load_cells(batch.cell_keys())?;
+        self.prefetch_cells(batch.cell_keys())?;
         let missed = self.missed.swap(0, Ordering::Relaxed);
         self.pays.store(missed >= CELLS_MIN, Ordering::Relaxed);
         self.trusted.store(if missed == 0 { SKIPPED_MAX } else { 0 }, Ordering::Relaxed);
         Ok(())
     }
 
-    fn load_cells(&self, cells: Vec<Vec<u8>>) -> io::Result<()> {
-        let missed = self.store.load_cells(cells)?;
+    fn prefetch_cells(&self, cells: Vec<Vec<u8>>) -> io::Result<()> {
+        let missed = self.store.prefetch_cells(cells)?;
         self.missed.fetch_add(missed, Ordering::Relaxed);
         Ok(())
     }

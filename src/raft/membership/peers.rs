@@ -44,7 +44,7 @@ const CLOCKS_AGE_MAX: Duration = Duration::from_secs(2);
 /// The maximum age of the statuses in `/admin/cluster`.
 const STATUSES_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// A node's status, as reported by that node. A new field needs a default, for compatibility with earlier builds.
+/// A node's status, as reported by that node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The node's id.

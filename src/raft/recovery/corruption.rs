@@ -56,8 +56,7 @@ impl Node {
         while inner.members().nodes.keys().any(|id| *id != self.id()) {
             let _ = timeout(HANDOVER_TIMEOUT, inner.wait_for_step_down()).await;
             // A diverged node no longer follows any leader (`consensus/follow.rs`).
-            let is_diverged =
-                matches!(inner.corruption.finding(), Some(IntegrityFault::Diverged(_)));
+            let is_diverged = matches!(inner.corruption.fault(), Some(IntegrityFault::Diverged(_)));
             if is_diverged || inner.others_have_quorum().await {
                 return;
             }
@@ -72,7 +71,7 @@ impl Node {
 impl Inner {
     /// Fails if this node's data has been found to be corrupt or diverged.
     pub(crate) fn check_data_intact(&self) -> Result<()> {
-        let Some(finding) = self.corruption.finding() else { return Ok(()) };
+        let Some(finding) = self.corruption.fault() else { return Ok(()) };
         let why = "it waits to be rebuilt until the other nodes are a majority without it";
         Err(Error::unavailable(format!("{}; {why}", finding.describe())))
     }

@@ -220,7 +220,7 @@ impl StateStorage for StateStore {
         Ok(())
     }
 
-    fn load_cells(&self, mut cells: Vec<Vec<u8>>) -> io::Result<usize> {
+    fn prefetch_cells(&self, mut cells: Vec<Vec<u8>>) -> io::Result<usize> {
         let (db, evictions) = {
             let current = self.shared().read();
             cells.retain(|key| !current.is_cell_cached(key));

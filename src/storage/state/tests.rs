@@ -99,9 +99,9 @@ fn a_table_corrupted_before_its_snapshot_is_neither_sent_nor_accepted() {
     let snapshots = Snapshots::open(there.path()).unwrap();
     let sent = snapshots.build(|path| state.checkpoint(path).map(|_| Vec::new())).unwrap();
     assert_eq!(sent.manifest().file(&table.name), Some(table));
-    assert_eq!(state.corruption_monitor().finding(), None);
+    assert_eq!(state.corruption_monitor().fault(), None);
     read(sent.path()).unwrap_err();
-    assert!(state.corruption_monitor().finding().unwrap().detail().contains("checksum mismatch"));
+    assert!(state.corruption_monitor().fault().unwrap().detail().contains("checksum mismatch"));
 
     // Rejected even if the manifest contains the checksum of the corrupt bytes, as a backup's manifest would.
     for crc32c in [table.crc32c, files::size_and_crc(&dir.join(&table.name)).unwrap().1] {
@@ -656,7 +656,7 @@ fn cells_that_are_loaded_together_are_those_that_are_stored() {
     // Now only the disk has them. One is changed before the others are loaded.
     let state = open(dir.path());
     state.commit(effects([put(Table::Cell, "old07", "changed")]), 2, Vec::new(), None).unwrap();
-    state.load_cells([cells("new"), cells("old")].concat()).unwrap();
+    state.prefetch_cells([cells("new"), cells("old")].concat()).unwrap();
     let known = |key: &[u8]| state.shared().read().cached_cell(key).expect("it is in memory");
     for key in cells("old") {
         let expected = if key == b"old07" { b"changed".to_vec() } else { key.clone() };
@@ -736,7 +736,7 @@ fn loading_cells_never_brings_back_an_older_version() {
                 let mut first = start;
                 while !is_over.load(Ordering::Relaxed) {
                     first = (first + 7_919) % CELLS;
-                    state.load_cells((first..first + 64).map(key).collect()).unwrap();
+                    state.prefetch_cells((first..first + 64).map(key).collect()).unwrap();
                 }
             });
         }

@@ -7,8 +7,8 @@ use std::{fs, io};
 use serde_json::json;
 
 use tallykeep_tlog::{
-    Checkpoint, Extra, Frontier, Hash, HashReader, Proof, SALT_BYTES, SignedCheckpoint, TILE_WIDTH,
-    Tile, Tree, TrustPolicy, leaf_hash, to_base64, verify_consistency,
+    Checkpoint, Frontier, Hash, HashReader, Proof, ReceiptPayload, SALT_BYTES, SignedCheckpoint,
+    TILE_WIDTH, Tile, Tree, TrustPolicy, leaf_hash, to_base64, verify_consistency,
 };
 
 use crate::support::{Api, Setup, TestCluster, now_ms, run, wait_until};
@@ -26,7 +26,7 @@ async fn prove(api: &Api, node: u64, log: &str, id: &str) -> Proof {
 fn check(policy: &TrustPolicy, proof: &Proof) -> serde_json::Value {
     let cosigned = policy.check(&proof.signed).expect("signatures of a majority");
     assert!(cosigned.len() >= 2);
-    let entry = Extra::parse(&proof.extra).expect("an entry").entry;
+    let entry = ReceiptPayload::parse(&proof.extra).expect("an entry").entry;
     assert!(proof.proves_inclusion(entry.leaf().unwrap().to_text().as_bytes()));
     serde_json::from_slice(&entry.text).unwrap()
 }

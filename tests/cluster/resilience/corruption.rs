@@ -10,7 +10,7 @@ use crate::resilience::directories::copy;
 use crate::support::{Setup, TestCluster, run, wait_until};
 
 const ENTRIES: usize = 500;
-const QUARANTINED: &str = r#"finding="data_set_aside",severity="warning"} 1"#;
+const QUARANTINED: &str = r#"finding="data_quarantined",severity="warning"} 1"#;
 
 async fn start(setup: Setup) -> TestCluster {
     let mut cluster = TestCluster::start_as(setup).await;

@@ -425,7 +425,7 @@ async fn watch_for_exit(world: Arc<World>, node: Node, lifecycle: Arc<Lifecycle>
             other => world.violate("a node stays in its cluster", format!("node {}: {other:?}", node.id())),
         },
         why = node.wait_until_stopped() => {
-            if node.corruption_monitor().finding().is_none() {
+            if node.corruption_monitor().fault().is_none() {
                 world.violate("a node goes on", format!("node {}: {why}", node.id()));
             }
         }

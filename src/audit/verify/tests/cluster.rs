@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use tallykeep_tlog::bundle::{Header, Line};
 use tallykeep_tlog::{
-    Checkpoint, Entry, Event, Extra, Head, KeyKind, MemoryTree, NO_SALT, Proof, RedactedEntry,
-    SecretKey, SignedCheckpoint, Tree, TrustPolicy,
+    Checkpoint, Entry, Event, Head, KeyKind, MemoryTree, NO_SALT, Proof, ReceiptPayload,
+    RedactedEntry, SecretKey, SignedCheckpoint, Tree, TrustPolicy,
 };
 
 pub const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -207,7 +207,7 @@ impl Cluster {
         let redaction = entry.redaction_event().map(|event| self.receipt(0, event));
         let hashes = Tree::new(&tree, tree.size()).inclusion_proof(index).unwrap();
         Proof {
-            extra: Extra { entry, redaction }.to_bytes(),
+            extra: ReceiptPayload { entry, redaction }.to_bytes(),
             index,
             hashes,
             signed: self.signed(shard, tree.size()),

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use tallykeep_tlog::bundle::{Header, Line};
-use tallykeep_tlog::{Event, Extra, Proof, TrustPolicy};
+use tallykeep_tlog::{Event, Proof, ReceiptPayload, TrustPolicy};
 
 use super::cluster::{Cluster, DAY_MS};
 use super::{Period, assert_proven, verdict};
@@ -109,7 +109,7 @@ fn by_json(line: &str) -> Vec<String> {
 
 /// The bytes of a receipt without signatures. A verifier must ignore those of keys that it does not know.
 fn unsigned(mut proof: Proof) -> Vec<u8> {
-    let mut extra = Extra::parse(&proof.extra).unwrap();
+    let mut extra = ReceiptPayload::parse(&proof.extra).unwrap();
     assert_eq!(extra.to_bytes(), proof.extra);
     proof.signed.signatures.clear();
     proof.extra =

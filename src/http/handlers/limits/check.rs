@@ -171,17 +171,23 @@ pub(crate) async fn read_policy_limits(
     api: &Api,
     checks: Vec<&Check>,
 ) -> Result<Vec<api::AppliedLimits>> {
-    let (applied, is_complete) = local_policy_limits(api, &checks)?;
+    let PolicyLimits { applied, is_complete } = local_policy_limits(api, &checks)?;
     if is_complete {
         return Ok(applied);
     }
     api.cluster.reads().barrier(deadline::current()).await?;
-    Ok(local_policy_limits(api, &checks)?.0)
+    Ok(local_policy_limits(api, &checks)?.applied)
 }
 
-/// Looks up the policy limits for `checks` in this node's state. The returned boolean is true if all policies were
-/// found.
-fn local_policy_limits(api: &Api, checks: &[&Check]) -> Result<(Vec<api::AppliedLimits>, bool)> {
+/// The limits of the policies that some checks use.
+struct PolicyLimits {
+    applied: Vec<api::AppliedLimits>,
+    /// Whether all policies were found.
+    is_complete: bool,
+}
+
+/// Looks up the policy limits for `checks` in this node's state.
+fn local_policy_limits(api: &Api, checks: &[&Check]) -> Result<PolicyLimits> {
     let (state, now_ms) = (api.cluster.state(), api.cluster.now_ms());
     let (mut applied, mut has_exceptions) = (BTreeMap::new(), BTreeMap::new());
     let mut is_complete = true;
@@ -215,7 +221,7 @@ fn local_policy_limits(api: &Api, checks: &[&Check]) -> Result<(Vec<api::Applied
             applied.entry((type_, Some(identifier))).or_insert_with(|| layers.collect());
         }
     }
-    Ok((applied.into_values().flatten().collect(), is_complete))
+    Ok(PolicyLimits { applied: applied.into_values().flatten().collect(), is_complete })
 }
 
 /// Returns the error for a check that specifies no limits, and whose type has no policy.

@@ -39,7 +39,7 @@ use crate::cluster::quota::KEY_BYTES;
 use crate::command::{Check, CheckLimits, Refund, RefundScope, Reset};
 use crate::keys::{self, Alarm, split_cell};
 use crate::object::{LimiterSize, ObjectRecord, ObjectRef, ObjectState};
-use crate::outcome::{Decision, Outcome, Rejection};
+use crate::outcome::{Decision, Outcome, Rejection, TickStats};
 use crate::table::{Table, View, corrupt, read};
 
 pub use concurrency::Concurrency;
@@ -502,15 +502,17 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
     Ok(Outcome::Refunded { requests: metered.into_values().fold(requests, u64::max), unmatched })
 }
 
-/// Removes expired counters from at most `max` cells that are due. Returns the number of cells that were removed, and
-/// whether more may be due.
-pub(crate) fn expire_cells(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> {
+/// Removes expired counters from at most `max` cells that are due, and records the result in `stats`.
+pub(crate) fn expire_cells(
+    tx: &mut Transaction,
+    max: usize,
+    stats: &mut TickStats,
+) -> io::Result<()> {
     let now_ms = tx.steady_ms();
     let (from, to) = keys::alarm_range(Alarm::Window, tx.registers.windows_from_ms, now_ms);
     let due = tx.rows.scan(Table::Alarm, &from, &to, max)?;
     // New alarms are always set for a later time.
     tx.registers.windows_from_ms = now_ms.saturating_add(1);
-    let mut ended = 0;
     for (alarm, _) in &due {
         let (_, key) = keys::split_alarm(alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
         let before: Option<Cell> = read(&tx.rows, Table::Cell, key)?;
@@ -533,7 +535,7 @@ pub(crate) fn expire_cells(tx: &mut Transaction, max: usize) -> io::Result<(u64,
             None => {
                 shrink_object(tx, key, bytes, None)?;
                 tx.rows.delete(Table::Cell, key.to_vec());
-                ended += 1;
+                stats.windows += 1;
             }
         }
     }
@@ -542,7 +544,8 @@ pub(crate) fn expire_cells(tx: &mut Transaction, max: usize) -> io::Result<(u64,
         let (last_ms, _) = keys::split_alarm(last).ok_or_else(|| corrupt("invalid alarm key"))?;
         tx.registers.windows_from_ms = last_ms;
     }
-    Ok((ended, more))
+    stats.more |= more;
+    Ok(())
 }
 
 /// Checks that a limiter may grow by `bytes`. Returns its record (`None` if it is new), or the rejection.

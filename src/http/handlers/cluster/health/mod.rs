@@ -46,7 +46,7 @@ pub(crate) async fn cluster_status(api: &Arc<Api>) -> Cluster {
     let observed = Observations {
         not_ready: node.ready().err(),
         reaches_majority: node.check_quorum().is_ok(),
-        is_untrusted: node.corruption_monitor().finding().is_some(),
+        is_untrusted: node.corruption_monitor().fault().is_some(),
         clock: node.clock_report(),
         expiries,
         queue_percent: api.proposer.queue_fill_percent(),

@@ -166,7 +166,7 @@ impl Findings {
             self.add(AlarmsLate, id, format!("expired data is removed {delay} late"));
         }
         if copies > 0 {
-            self.add(DataSetAside, id, format!("quarantined copies of its data: {copies}"));
+            self.add(DataQuarantined, id, format!("quarantined copies of its data: {copies}"));
         }
         if observed.are_writes_stopped {
             self.add(WritesStopped, id, "RocksDB has stopped writes");
@@ -215,7 +215,7 @@ impl Findings {
         for (name, lag, failure) in &observed.witnesses {
             let (kind, what, why) = match failure {
                 Some(Conflict(why)) => (WitnessConflict, "contradicts the ledger", &**why),
-                Some(Rejected(why)) => (WitnessRefuses, "declines to cosign", &**why),
+                Some(Rejected(why)) => (WitnessRejects, "declines to cosign", &**why),
                 // It is enough that one node reaches a witness: the cosignature ends the lag on all that are ready.
                 _ if *lag <= WITNESS_LAG_MAX || observed.not_ready.is_some() => continue,
                 Some(Unavailable(why)) => (WitnessSilent, "does not cosign", &**why),

@@ -106,14 +106,14 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.stored().expiry_delay_ms += 1, AlarmsLate, Some(1), "late"),
     (|it| it.stored().descriptors_percent += 1, DescriptorsRunOut, Some(1), "81 %"),
     (|it| it.stored().are_writes_stopped = true, WritesStopped, Some(1), "RocksDB"),
-    (|it| it.stored().quarantined_copies = 2, DataSetAside, Some(1), "2"),
+    (|it| it.stored().quarantined_copies = 2, DataQuarantined, Some(1), "2"),
     (|it| it.stored().has_signing_keys = false, SigningKeysMissing, None, "key"),
     (|it| it.stored().is_erasure_pending = true, ErasurePending, Some(1), "redacted"),
     (|it| it.stored().settings_warnings = vec!["x".into()], SettingsDiffer, Some(1), "x"),
     (|it| it.backups().error = Some("why".into()), BackupFails, Some(1), "(why)"),
     (|it| it.own.backup_age_ms += 1, BackupOld, Some(1), "in b is overdue"),
     (|it| it.own.witnesses[0].1 *= 2, WitnessSilent, None, "witness w"),
-    (|it| it.fail_witness(WitnessFailure::Rejected), WitnessRefuses, None, "(why)"),
+    (|it| it.fail_witness(WitnessFailure::Rejected), WitnessRejects, None, "(why)"),
     (|it| it.fail_witness(WitnessFailure::Conflict), WitnessConflict, None, "(why)"),
 ];
 
