@@ -50,7 +50,6 @@ impl Operation {
             Self::Hit(hits) => (1, Reject, Checks(&hits.checks)),
             Self::Reset(reset) => (1, Reject, Cell(&reset.object, &reset.identifier)),
             Self::Refund(refund) => (1, Reject, Cell(&refund.object, &refund.identifier)),
-            Self::Settle(_) => (1, Reject, Other),
             Self::Log(_) => (1, Reject, Entries(1)),
             Self::Import(import) => (1, Reject, Entries(import.entries.len())),
             // No check is admitted on a low disk, so changes of limits can wait too.
@@ -61,6 +60,8 @@ impl Operation {
             Self::Enroll(_) | Self::Witnessed(_) => (1, Reject, Other),
             // Entries still expire on a low disk, so a new hold cannot wait. Ending a hold frees space.
             Self::SetLegalHold(_) => (1, Allow, Other),
+            // Reservations still expire, so the cost of finished work would be missing from the bill.
+            Self::Settle(_) => (1, Allow, Other),
             // A leaked token must be replaced at once, and a host with a larger disk needs a join token.
             Self::CreateToken(_) | Self::RevokeToken(_) | Self::ClaimToken(_) => (1, Allow, Other),
             // The disk may be low because expiry waits for the clock.

@@ -179,6 +179,9 @@ async fn an_operator_can_act_while_the_disk_is_low() {
     api.put(1, "/admin/holds/case", &json!({"reason": "a subpoena"})).await;
     let end = api.request(Method::DELETE, 1, "/admin/holds/case");
     assert_eq!(Response::fetch(end).await.unwrap().json()["existed"], true);
+    // A commit reaches the state machine, which does not know this reservation.
+    let commit = format!("/reservations/{}/commit", uuid::Uuid::now_v7());
+    api.post(1, &commit, "{}").await.problem(404, "unknown_reservation");
     cluster.command_ok("tokens create reader --scope=read").await;
     cluster.command_ok("tokens revoke reader").await;
     cluster.command_ok("settings set --retention 1d --yes").await;
