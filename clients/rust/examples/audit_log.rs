@@ -5,7 +5,7 @@ use tallykeep_client::{Client, Filter, Format, NewEntry, Query};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let client = Client::new(std::env::var("TALLYKEEP_ENDPOINTS")?.split(','))?;
+    let client = Client::from_env()?;
     for status in [200, 404, 500] {
         let entry = NewEntry::new("api", "request")
             .user_id("user-123")

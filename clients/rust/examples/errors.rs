@@ -5,7 +5,7 @@ const LIMIT: Limit = Limit::new(100, 60_000);
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Where nobody listens.
-    let client = Client::new(std::env::var("TALLYKEEP_ENDPOINTS")?.split(','))?;
+    let client = Client::from_env()?;
     let call = client.with_idempotency_key("order-17")?;
     let error = call.charge("1.2.3.4", "api", LIMIT, 20).await.unwrap_err();
     println!("{:?}, outage: {}", error.kind(), error.is_outage());

@@ -3,7 +3,7 @@ use tallykeep_client::{Client, Limit};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Where nobody listens.
-    let client = Client::new(std::env::var("TALLYKEEP_ENDPOINTS")?.split(','))?;
+    let client = Client::from_env()?;
     for _ in 0..3 {
         let decision = client.check("5.6.7.8", "login", Limit::new(2, 60_000)).await?;
         println!("allowed: {}, counted: {}", decision.allowed, decision.counted);

@@ -4,7 +4,7 @@ use tallykeep_client::{Client, Limit};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let client = Client::new(std::env::var("TALLYKEEP_ENDPOINTS")?.split(','))?;
+    let client = Client::from_env()?;
     let tokens = || Limit { name: Some("tokens".to_owned()), ..Limit::new(100_000, 60_000) };
     let minute = Duration::from_secs(60);
     let reserved = client.reserve("user-7", "model", tokens(), 4_000, minute).await?;

@@ -2,7 +2,7 @@ use tallykeep_client::{Algorithm, Client, Limit};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let client = Client::new(std::env::var("TALLYKEEP_ENDPOINTS")?.split(','))?;
+    let client = Client::from_env()?;
     let requests = Limit::new(60, 60_000);
     let tokens = Limit {
         name: Some("tokens".to_owned()),

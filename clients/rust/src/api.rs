@@ -80,6 +80,8 @@ pub(crate) fn ttl_ms(ttl: Duration) -> Result<u64> {
 pub(crate) enum Kind {
     Checks,
     Entries,
+    /// Entries that no caller waits for, and that are resent during an outage.
+    BackgroundEntries,
 }
 
 /// Builds requests for the client's bindings. A binding of `None` selects the cluster's default.
@@ -102,7 +104,7 @@ impl Api {
         let body = |start: &str| [start.as_bytes(), &items.join(&b','), b"]}"].concat();
         match kind {
             Kind::Checks => self.decision_request(&["check", "batch"], body(r#"{"checks":["#)),
-            Kind::Entries => {
+            Kind::Entries | Kind::BackgroundEntries => {
                 self.log_request(Request::post(["log", "batch"], body(r#"{"entries":["#)))
             }
         }

@@ -1,6 +1,6 @@
 //! The settings of a client.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use reqwest::{ClientBuilder, Url, redirect};
@@ -8,11 +8,11 @@ use reqwest::{ClientBuilder, Url, redirect};
 use crate::api::Api;
 use crate::calls::Calls;
 use crate::client::Client;
+use crate::connection_string::ConnectionString;
 use crate::error::{Error, Result};
 use crate::failover::Nodes;
 use crate::fallback::{Fallback, FallbackLimiter};
 use crate::limiter::{Limit, check_limits};
-use crate::transport::Transport;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const HEDGE_DELAY: Duration = Duration::from_secs(2);
@@ -24,11 +24,10 @@ const KEY_MARGIN: Duration = Duration::from_secs(60);
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
 /// Builds a [`Client`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use]
 pub struct Builder {
-    endpoints: Vec<String>,
-    token: Option<String>,
+    connection: ConnectionString,
     timeout: Duration,
     hedge_delay: Duration,
     wait_for_ready: bool,
@@ -36,15 +35,13 @@ pub struct Builder {
     fallback: Fallback,
     fallback_limits: Vec<Limit>,
     api: Api,
-    #[cfg(feature = "rustls")]
-    ca_pem: Option<Vec<u8>>,
 }
 
 impl Builder {
-    pub(crate) fn new(endpoints: Vec<String>) -> Self {
+    /// Starts with the endpoints, the token and the CA of a connection string: `Builder::new(url.parse()?)`.
+    pub fn new(connection: ConnectionString) -> Self {
         Self {
-            endpoints,
-            token: None,
+            connection,
             timeout: TIMEOUT,
             hedge_delay: HEDGE_DELAY,
             wait_for_ready: false,
@@ -52,14 +49,12 @@ impl Builder {
             fallback: Fallback::default(),
             fallback_limits: Vec::new(),
             api: Api::default(),
-            #[cfg(feature = "rustls")]
-            ca_pem: None,
         }
     }
 
     /// The API token, sent as `Authorization: Bearer`.
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        self.token = Some(token.into());
+        self.connection.token = Some(token.into());
         self
     }
 
@@ -119,7 +114,7 @@ impl Builder {
     /// `tallykeep certs`. By default, the client trusts those of the operating system.
     #[cfg(feature = "rustls")]
     pub fn ca_certificate(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.ca_pem = Some(pem.into());
+        self.connection.ca_pem = Some(String::from_utf8_lossy(&pem.into()).into_owned());
         self
     }
 
@@ -128,22 +123,18 @@ impl Builder {
     /// # Errors
     /// [`crate::ErrorKind::Argument`] names the wrong setting and what it must be.
     pub fn build(self) -> Result<Client> {
-        if self.endpoints.is_empty() {
+        if self.connection.endpoints.is_empty() {
             return Err(Error::argument("there must be at least one endpoint"));
         }
-        let mut endpoints = Vec::with_capacity(self.endpoints.len());
-        for text in &self.endpoints {
+        let mut endpoints = Vec::new();
+        for text in &self.connection.endpoints {
             let endpoint = parse_endpoint(text)?;
             if endpoints.contains(&endpoint) {
                 return Err(Error::argument("duplicate endpoint"));
             }
             endpoints.push(endpoint);
         }
-        let is_token =
-            |token: &String| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-        if !self.token.as_ref().is_none_or(is_token) {
-            return Err(Error::argument("token must be a string of visible ASCII characters"));
-        }
+        let token = self.connection.token.as_deref().map(validate_token).transpose()?;
         check_limits(&self.fallback_limits)?;
         for (name, value) in [("timeout", self.timeout), ("hedge_delay", self.hedge_delay)] {
             if !(TIMEOUT_MIN..=TIMEOUT_MAX).contains(&value) {
@@ -152,19 +143,20 @@ impl Builder {
         }
         let has_tls = endpoints.iter().any(|endpoint| endpoint.starts_with("https:"));
         let configure = self.tls(has_tls)?;
-        let key_ttl = self.timeout + self.key_margin;
-        let new_transport = move || {
-            let http = configure(default_http()).build().map_err(|error| {
+        let new_http = move || {
+            let http = configure(default_http()).build();
+            http.map_err(|error| {
                 Error::argument("cannot create the HTTP client").with_source(error)
-            })?;
-            Ok(Transport::new(http, self.token.clone(), key_ttl))
+            })
         };
         Ok(Client::from_calls(Calls {
             api: self.api,
             nodes: Nodes::new(endpoints, self.hedge_delay, self.wait_for_ready),
             local: FallbackLimiter::new(self.fallback, self.fallback_limits),
             timeout: self.timeout,
-            new_transport: Box::new(new_transport),
+            key_margin: self.key_margin,
+            token: Mutex::new(token),
+            new_http: Box::new(new_http),
             outage: Mutex::default(),
             sessions: Mutex::default(),
             process_id: std::process::id(),
@@ -175,7 +167,7 @@ impl Builder {
     fn tls(&self, has_tls: bool) -> Result<impl Fn(ClientBuilder) -> ClientBuilder + use<>> {
         // Without this, reqwest needs the program's default crypto provider, and panics if there is none.
         let config = match has_tls {
-            true => crate::tls::config(self.ca_pem.as_deref())?,
+            true => crate::tls::config(self.connection.ca_pem.as_deref().map(str::as_bytes))?,
             false => crate::tls::untrusting_config(),
         };
         Ok(move |http: ClientBuilder| http.tls_backend_preconfigured(config.clone()))
@@ -202,7 +194,14 @@ fn default_http() -> ClientBuilder {
         .user_agent(concat!("tallykeep-rust/", env!("CARGO_PKG_VERSION")))
 }
 
-fn parse_endpoint(text: &str) -> Result<String> {
+pub(crate) fn validate_token(token: &str) -> Result<Arc<str>> {
+    match !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        true => Ok(token.into()),
+        false => Err(Error::argument("token must be a string of visible ASCII characters")),
+    }
+}
+
+pub(crate) fn parse_endpoint(text: &str) -> Result<String> {
     let url = Url::parse(text)
         .ok()
         .filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host())

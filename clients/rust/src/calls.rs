@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::runtime::{self, Handle};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::api::{Api, Check, Kind};
 use crate::batch::{self, Batch, Outcome, Queue};
@@ -21,6 +21,9 @@ use crate::transport::Transport;
 
 /// Maximum number of unbatched requests in flight. Each needs its own connection.
 const SINGLES_MAX: usize = 64;
+/// How long a batch of [`Kind::BackgroundEntries`] is resent.
+const RESEND_TIME: Duration = Duration::from_secs(300);
+const RESEND_PAUSE: Duration = Duration::from_secs(1);
 
 /// The state that all clones of a client share.
 pub(crate) struct Calls {
@@ -28,7 +31,10 @@ pub(crate) struct Calls {
     pub(crate) nodes: Nodes,
     pub(crate) local: FallbackLimiter,
     pub(crate) timeout: Duration,
-    pub(crate) new_transport: Box<dyn Fn() -> Result<Transport> + Send + Sync>,
+    /// How long the cluster remembers an idempotency key after its last possible attempt.
+    pub(crate) key_margin: Duration,
+    pub(crate) token: Mutex<Option<Arc<str>>>,
+    pub(crate) new_http: Box<dyn Fn() -> Result<reqwest::Client> + Send + Sync>,
     pub(crate) outage: Mutex<Outage>,
     pub(crate) sessions: Mutex<Vec<Arc<Session>>>,
     /// The id of the process that created the client.
@@ -41,10 +47,10 @@ pub(crate) struct Session {
     runtime: runtime::Id,
     /// A task that ends only with the runtime.
     sentinel: AbortHandle,
-    transport: Transport,
+    http: reqwest::Client,
     singles: Semaphore,
     /// One queue for each [`Kind`].
-    queues: [Mutex<Queue>; 2],
+    queues: [Mutex<Queue>; 3],
 }
 
 impl Drop for Session {
@@ -71,13 +77,18 @@ impl Calls {
         }
         let session = Arc::new(Session {
             runtime,
-            transport: (self.new_transport)()?,
+            http: (self.new_http)()?,
             sentinel: tokio::spawn(std::future::pending::<()>()).abort_handle(),
             singles: Semaphore::new(SINGLES_MAX),
             queues: Default::default(),
         });
         sessions.push(Arc::clone(&session));
         Ok(session)
+    }
+
+    /// Returns a transport with the current token, for a call that is retried for up to `duration`.
+    fn transport(&self, session: &Session, duration: Duration) -> Transport {
+        Transport::new(session.http.clone(), lock(&self.token).clone(), duration + self.key_margin)
     }
 
     /// Sends a request without batching: with failover across all nodes, or exactly once to `node` if given.
@@ -89,10 +100,8 @@ impl Calls {
         let (session, deadline) = (self.session()?, Instant::now() + self.timeout);
         let permit = timeout_at(deadline, session.singles.acquire()).await;
         let _permit = permit.map_err(|_| Error::unsent())?;
-        match node {
-            None => self.send(&session, request, deadline).await,
-            Some(node) => self.nodes.send_to(node, &session.transport, request, deadline).await,
-        }
+        let Some(node) = node else { return self.send(&session, request, deadline).await };
+        self.nodes.send_to(node, &self.transport(&session, self.timeout), request, deadline).await
     }
 
     /// Sends an item as part of a batch. A separate task sends the batch, so that no caller depends on another.
@@ -102,7 +111,8 @@ impl Calls {
         item: Vec<u8>,
     ) -> Result<Outcome> {
         let (session, (sender, receiver)) = (self.session()?, oneshot::channel());
-        let deadline = Instant::now() + self.timeout;
+        let is_resent = matches!(kind, Kind::BackgroundEntries);
+        let deadline = Instant::now() + if is_resent { RESEND_TIME } else { self.timeout };
         if lock(&session.queues[kind as usize]).push((item, sender), deadline)? {
             tokio::spawn(Arc::clone(self).send_batches(session, kind));
         }
@@ -124,7 +134,11 @@ impl Calls {
         if items.is_empty() {
             return;
         }
-        let response = self.send(session, &self.api.batch(kind, &items), batch.deadline).await;
+        let request = self.api.batch(kind, &items);
+        let response = match kind {
+            Kind::Checks | Kind::Entries => self.send(session, &request, batch.deadline).await,
+            Kind::BackgroundEntries => self.resend(session, &request, batch.deadline).await,
+        };
         let outcomes = match response.and_then(|response| batch::split(&response, items.len())) {
             Ok(outcomes) => outcomes.into_iter().map(Ok).collect::<Vec<_>>(),
             Err(error) => {
@@ -139,13 +153,28 @@ impl Calls {
         }
     }
 
+    /// Sends a request until it gets a response, or until `end`. Each round has the usual timeout, so that a connection
+    /// that hangs is replaced.
+    async fn resend(&self, session: &Session, request: &Request, end: Instant) -> Result<Response> {
+        let transport = self.transport(session, RESEND_TIME);
+        loop {
+            let deadline = end.min(Instant::now() + self.timeout);
+            match self.nodes.send(&transport, request, deadline).await {
+                Err(error) if error.is_retryable() && Instant::now() + RESEND_PAUSE < end => {}
+                result => return result,
+            }
+            sleep(RESEND_PAUSE).await;
+        }
+    }
+
     async fn send(
         &self,
         session: &Session,
         request: &Request,
         deadline: Instant,
     ) -> Result<Response> {
-        let response = self.nodes.send(&session.transport, request, deadline).await;
+        let transport = self.transport(session, self.timeout);
+        let response = self.nodes.send(&transport, request, deadline).await;
         // A request that timed out in the client's queue is no evidence of an outage.
         let is_unsent = response.as_ref().is_err_and(|error| error.nodes().is_empty());
         if request.asks_for_decision && !is_unsent {

@@ -6,11 +6,14 @@ use std::time::Duration;
 
 use serde::de::IgnoredAny;
 use serde_json::json;
+use tokio::task::JoinHandle;
 
 use crate::api::{self, Check, Kind};
+use crate::background::PendingEntry;
 use crate::batch::{self, Outcome};
-use crate::builder::Builder;
+use crate::builder::{Builder, validate_token};
 use crate::calls::Calls;
+use crate::connection_string::ConnectionString;
 use crate::counts::Counts;
 use crate::entry::{NewEntry, Page};
 use crate::error::{Error, Result};
@@ -18,6 +21,7 @@ use crate::export::{Export, Format};
 use crate::fallback::{Fallback, LOCAL_PREFIX};
 use crate::filter::{Filter, Query};
 use crate::limiter::{Cost, Decision, Limit, Reserved};
+use crate::lock;
 use crate::request::{Request, json};
 use crate::response::Response;
 use crate::stream::Stream;
@@ -68,7 +72,34 @@ impl Client {
     where
         I: IntoIterator<Item: Into<String>>,
     {
-        Builder::new(endpoints.into_iter().map(Into::into).collect())
+        let endpoints = endpoints.into_iter().map(Into::into).collect();
+        Builder::new(ConnectionString { endpoints, ..ConnectionString::default() })
+    }
+
+    /// Creates a client with default settings from a [`ConnectionString`]. [`Builder::new`] can change the settings.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::Argument`] if the string is invalid.
+    pub fn from_url(url: &str) -> Result<Self> {
+        Builder::new(url.parse()?).build()
+    }
+
+    /// Calls [`Client::from_url`] with the environment variable `TALLYKEEP_URL`.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::Argument`] if the variable is missing or invalid.
+    pub fn from_env() -> Result<Self> {
+        let url = std::env::var("TALLYKEEP_URL");
+        Self::from_url(&url.map_err(|_| Error::argument("TALLYKEEP_URL is not set"))?)
+    }
+
+    /// Replaces the API token of this client and its clones. A request that was already sent keeps the old token.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::Argument`] unless the token consists of visible ASCII characters.
+    pub fn set_token(&self, token: &str) -> Result<()> {
+        *lock(&self.calls.token) = Some(validate_token(token)?);
+        Ok(())
     }
 
     /// Returns a clone that sends each write unbatched, with this idempotency key: `check`, `charge`, `refund`,
@@ -87,7 +118,7 @@ impl Client {
         Ok(Self { key: Some(key.to_owned()), ..self.clone() })
     }
 
-    /// Returns, for each endpoint, its URL and a clone that sends requests only to that node, without retries. Use it
+    /// Returns, for each configured endpoint, its URL and a clone that sends requests only to that node, without retries. Use it
     /// to check the state of each node.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, Self)> {
         let of_node = |(index, endpoint)| (endpoint, Self { node: Some(index), ..self.clone() });
@@ -335,6 +366,15 @@ impl Client {
     /// Any [`crate::ErrorKind`].
     pub async fn log(&self, entry: &NewEntry) -> Result<String> {
         api::parse_id(&self.send_item(Kind::Entries, entry.to_json()).await?.0)
+    }
+
+    /// Logs an entry without waiting. During an outage, the entry is resent for up to five minutes, and is stored once.
+    ///
+    /// The task returns the entry's id; you may drop its handle. It returns `None` if the entry was rejected, the time
+    /// has run out, or about 100 MiB of entries are waiting. In those cases, and if the runtime shuts down first, the
+    /// entry's JSON goes to the `log` crate, with the target `tallykeep::audit`.
+    pub fn log_in_background(&self, entry: &NewEntry) -> JoinHandle<Option<String>> {
+        tokio::spawn(PendingEntry(Some(entry.to_json())).send(Arc::clone(&self.calls)))
     }
 
     /// Returns a page of the entries that match a filter.

@@ -3,13 +3,14 @@
 //! All attempts have the same body and the same `Idempotency-Key`. So the cluster executes the request once, and it is
 //! safe to try another node while one is merely slow.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
+use crate::builder::parse_endpoint;
 use crate::error::{Error, ErrorKind, Result};
 use crate::lock;
 use crate::request::{Hedge, Request};
@@ -23,10 +24,12 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long a node is tried last after it has failed, or after a later attempt at another node finished first.
 const AVOID_TIME: Duration = Duration::from_secs(5);
+/// Maximum number of members that are read from a response.
+const MEMBERS_MAX: usize = 16;
 
 /// The nodes of a cluster, and the order in which the client tries them.
 pub(crate) struct Nodes {
-    /// The nodes' URLs, without a trailing slash.
+    /// The configured URLs, without a trailing slash.
     pub(crate) endpoints: Vec<String>,
     /// How long [`Hedge::Late`] waits for a node.
     late_hedge_delay: Duration,
@@ -38,12 +41,33 @@ pub(crate) struct Nodes {
 struct Ranking {
     /// The leader, or the next node to try for it.
     first: usize,
-    avoided_until: Vec<Instant>,
+    /// The configured nodes, followed by the other members.
+    nodes: Vec<Arc<Node>>,
+    /// The most recent value of [`Response::members`].
+    members: String,
+}
+
+struct Node {
+    endpoint: String,
+    /// The node is tried last until this time. `None` unless it has failed since its last response.
+    avoided_until: Mutex<Option<Instant>>,
+}
+
+impl Node {
+    fn new(endpoint: String) -> Arc<Self> {
+        Arc::new(Self { endpoint, avoided_until: Mutex::default() })
+    }
+
+    fn avoid(&self) {
+        *lock(&self.avoided_until) = Some(Instant::now() + AVOID_TIME);
+    }
 }
 
 /// The state of one request's attempts at one node.
 struct Candidate {
-    node: usize,
+    node: Arc<Node>,
+    /// The node's index in [`Ranking::nodes`] when the request started.
+    position: usize,
     state: State,
     pause: Duration,
     error: Option<Error>,
@@ -63,7 +87,8 @@ impl Nodes {
         late_hedge_delay: Duration,
         wait_for_ready: bool,
     ) -> Self {
-        let ranking = Ranking { first: 0, avoided_until: vec![Instant::now(); endpoints.len()] };
+        let nodes = endpoints.iter().cloned().map(Node::new).collect();
+        let ranking = Ranking { first: 0, nodes, members: String::new() };
         Self { endpoints, late_hedge_delay, wait_for_ready, ranking: Mutex::new(ranking) }
     }
 
@@ -83,8 +108,9 @@ impl Nodes {
             let now = Instant::now();
             if let Some((_, index)) = next.filter(|(at, _)| *at <= now) {
                 candidates[index].state = State::SentAt(now);
-                let endpoint = &self.endpoints[candidates[index].node];
-                attempts.push(async move { (index, transport.send(endpoint, request).await) });
+                let node = Arc::clone(&candidates[index].node);
+                attempts
+                    .push(async move { (index, transport.send(&node.endpoint, request).await) });
                 hedge_at = match request.hedge {
                     Hedge::Soon => now + HEDGE_DELAY,
                     Hedge::Late => now + self.late_hedge_delay,
@@ -101,6 +127,7 @@ impl Nodes {
                 _ => match timeout_at(next.map_or(deadline, |(at, _)| at), attempts.next()).await {
                     Ok(Some((index, Ok(response)))) => {
                         self.update_ranking(first, &candidates, index, response.is_from_leader);
+                        self.learn_members(&candidates[index].node, &response);
                         return Ok(response);
                     }
                     Ok(Some((index, Err(failure)))) => (index, failure),
@@ -109,9 +136,12 @@ impl Nodes {
             };
             hedge_at = Instant::now();
             is_unknown |= error.may_be_carried_out();
-            self.avoid(candidates[index].node);
+            candidates[index].node.avoid();
             candidates[index].fail(error.clone(), retry);
-            last_error = Some(error);
+            // An unusable address that the cluster has announced is not an error in the caller's configuration.
+            if retry != Retry::Elsewhere || candidates[index].position < self.endpoints.len() {
+                last_error = Some(error);
+            }
             let waits = self.wait_for_ready || request.wait_for_ready;
             if retry == Retry::Nowhere
                 || (is_unknown && request.hedge == Hedge::Never)
@@ -134,22 +164,24 @@ impl Nodes {
         let began = Instant::now();
         match timeout_at(deadline, transport.send(&self.endpoints[node], request)).await {
             Ok(response) => response.map_err(|failure| failure.error),
-            Err(_) => Err(self.timeout_error(node, began)),
+            Err(_) => Err(timeout_error(&self.endpoints[node], began)),
         }
     }
 
     /// Returns [`Ranking::first`], and the nodes in the order in which they are tried.
     fn candidates(&self) -> (usize, Vec<Candidate>) {
-        let (ranking, now, count) = (lock(&self.ranking), Instant::now(), self.endpoints.len());
-        let candidate = |offset| Candidate {
-            node: (ranking.first + offset) % count,
+        let (ranking, now) = (lock(&self.ranking), Instant::now());
+        let candidate = |(position, node)| Candidate {
+            node: Arc::clone(node),
+            position,
             state: State::ReadyAt(now),
             pause: PAUSE_MIN,
             error: None,
             is_unreachable: false,
         };
-        let mut candidates: Vec<_> = (0..count).map(candidate).collect();
-        candidates.sort_by_key(|one| now < ranking.avoided_until[one.node]);
+        let mut candidates: Vec<_> = ranking.nodes.iter().enumerate().map(candidate).collect();
+        candidates.rotate_left(ranking.first % ranking.nodes.len());
+        candidates.sort_by_cached_key(|one| Some(now) < *lock(&one.node.avoided_until));
         (ranking.first, candidates)
     }
 
@@ -165,21 +197,37 @@ impl Nodes {
         let winner = &candidates[winner];
         for other in candidates {
             if other.sent_at().is_some_and(|at| Some(at) < winner.sent_at()) {
-                self.avoid(other.node);
+                other.node.avoid();
             }
         }
         let mut ranking = lock(&self.ranking);
-        ranking.avoided_until[winner.node] = Instant::now();
+        *lock(&winner.node.avoided_until) = None;
+        // If `first` has changed, another request has moved on meanwhile, and may have found the leader.
         if is_leader {
-            ranking.first = winner.node;
+            ranking.first = winner.position;
         } else if ranking.first == first {
-            // Otherwise another request has moved on meanwhile, and may have found the leader.
-            ranking.first = (winner.node + 1) % self.endpoints.len();
+            // The other members may be unreachable from here, so they are searched only if an endpoint has failed.
+            let configured = &ranking.nodes[..self.endpoints.len()];
+            let has_failed = configured.iter().any(|node| lock(&node.avoided_until).is_some());
+            let count = if has_failed { ranking.nodes.len() } else { configured.len() };
+            ranking.first = (winner.position + 1) % count;
         }
     }
 
-    fn avoid(&self, node: usize) {
-        lock(&self.ranking).avoided_until[node] = Instant::now() + AVOID_TIME;
+    /// Replaces the nodes that are not configured with the members that a response from `source` lists.
+    fn learn_members(&self, source: &Node, response: &Response) {
+        let mut ranking = lock(&self.ranking);
+        let changed = response.members.as_ref().filter(|members| **members != ranking.members);
+        let Some(members) = changed else { return };
+        ranking.members.clone_from(members);
+        ranking.nodes.truncate(self.endpoints.len());
+        for url in members.split(',').take(MEMBERS_MAX).flat_map(parse_endpoint) {
+            // A client never leaves TLS, even if a proxy terminates it.
+            let has_same_scheme = url.split(':').next() == source.endpoint.split(':').next();
+            if has_same_scheme && !self.endpoints.contains(&url) {
+                ranking.nodes.push(Node::new(url));
+            }
+        }
     }
 
     /// Builds the final error of a failed request, including the last error of each node.
@@ -195,7 +243,7 @@ impl Nodes {
                 is_unknown = true;
                 let error = candidate
                     .error
-                    .get_or_insert_with(|| self.timeout_error(candidate.node, asked_at));
+                    .get_or_insert_with(|| timeout_error(&candidate.node.endpoint, asked_at));
                 // A node that was cut off by the deadline may be tallykeep, whatever the others are.
                 last.take_if(|last| !last.is_outage());
                 last.get_or_insert_with(|| error.clone());
@@ -205,12 +253,12 @@ impl Nodes {
         let error = last.unwrap_or_else(Error::unsent);
         error.with_unknown_outcome(is_unknown).with_attempts(errors, request.key.clone())
     }
+}
 
-    fn timeout_error(&self, node: usize, sent_at: Instant) -> Error {
-        let (endpoint, waited_ms) = (&self.endpoints[node], sent_at.elapsed().as_millis());
-        let message = format!("tallykeep at {endpoint} sent no response within {waited_ms} ms");
-        Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(true)
-    }
+fn timeout_error(endpoint: &str, sent_at: Instant) -> Error {
+    let waited_ms = sent_at.elapsed().as_millis();
+    let message = format!("tallykeep at {endpoint} sent no response within {waited_ms} ms");
+    Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(true)
 }
 
 impl Candidate {

@@ -7,10 +7,12 @@
 #![warn(missing_docs)]
 
 mod api;
+mod background;
 mod batch;
 mod builder;
 mod calls;
 mod client;
+mod connection_string;
 mod counts;
 mod entry;
 mod error;
@@ -35,6 +37,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use builder::Builder;
 pub use client::Client;
+pub use connection_string::ConnectionString;
 pub use entry::{Entry, NewEntry, Page};
 pub use error::{Error, ErrorKind, Result};
 pub use export::{Export, Format};

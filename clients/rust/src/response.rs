@@ -17,12 +17,14 @@ pub struct Response {
     /// The unread body, if the caller streams it. `body` is empty then.
     pub(crate) stream: Option<reqwest::Response>,
     pub(crate) is_from_leader: bool,
+    /// The header `Tallykeep-Members`: the URLs of all nodes, separated by commas.
+    pub(crate) members: Option<String>,
     pub(crate) existed: Option<bool>,
 }
 
 impl Response {
     pub(crate) fn new(status: u16, body: Bytes) -> Self {
-        Self { status, body, stream: None, is_from_leader: false, existed: None }
+        Self { status, body, stream: None, is_from_leader: false, members: None, existed: None }
     }
 
     /// Returns whether the limiter had a count, for a response to `POST /reset`. Returns `None` for other requests.

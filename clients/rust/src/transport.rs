@@ -1,6 +1,7 @@
 //! Sends one request to one node, and classifies its response.
 
 use std::error::Error as _;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
@@ -39,18 +40,17 @@ pub(crate) enum Retry {
     Nowhere,
 }
 
-/// Sends requests to any node.
-#[derive(Debug)]
+/// Sends the attempts of one call. They all have the same token, because an idempotency key belongs to its token.
 pub(crate) struct Transport {
     http: reqwest::Client,
-    token: Option<String>,
+    token: Option<Arc<str>>,
     /// How long the cluster remembers the keys that this client generates.
     key_ttl_s: u64,
 }
 
 impl Transport {
     /// Creates a transport that asks the cluster to remember generated idempotency keys for `key_ttl`.
-    pub(crate) fn new(http: reqwest::Client, token: Option<String>, key_ttl: Duration) -> Self {
+    pub(crate) fn new(http: reqwest::Client, token: Option<Arc<str>>, key_ttl: Duration) -> Self {
         Self { http, token, key_ttl_s: key_ttl.as_millis().div_ceil(1000) as u64 }
     }
 
@@ -63,7 +63,9 @@ impl Transport {
         let lost = |error| network_failure(endpoint, error);
         let mut raw = self.send_request(endpoint, request).await.map_err(lost)?;
         let is_true = |name| raw.headers().get(name).map(|value| value == "true");
+        let members = raw.headers().get("tallykeep-members").and_then(|value| value.to_str().ok());
         let mut response = Response {
+            members: members.map(str::to_owned),
             is_from_leader: is_true("tallykeep-leader") == Some(true),
             existed: is_true("x-ratelimit-existed"),
             ..Response::new(raw.status().as_u16(), Bytes::new())
@@ -117,7 +119,7 @@ impl Transport {
         if let Some(token) = &self.token {
             sent = sent.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        sent.send().await
+        sent.header("tallykeep-discover", "true").send().await
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tallykeep_client::{
-    Client, Cost, ErrorKind, Fallback, Filter, Format, Limit, NewEntry, Order, Query, Request,
+    Builder, Client, Cost, ErrorKind, Fallback, Filter, Format, Limit, NewEntry, Order, Query,
     Result,
 };
 
@@ -22,7 +22,7 @@ const MANY: Limit = Limit::new(1_000_000, 3_600_000);
 
 /// A client for which a slow machine is no outage.
 fn patient(cluster: &Cluster) -> Client {
-    let builder = Client::builder(cluster.endpoints()).timeout(Duration::from_secs(60));
+    let builder = cluster.builder().timeout(Duration::from_secs(60));
     builder.fallback(Fallback::Fail).build().unwrap()
 }
 
@@ -72,7 +72,7 @@ async fn limits(cluster: &Cluster, client: &Client) {
     // Without a limit, the policy of the type applies.
     let error = client.check("i", "policy", None).await.unwrap_err();
     assert_eq!((error.kind(), error.code()), (ErrorKind::Request, Some("no_policy")));
-    cluster.admin("PUT", "policies/policy", json!({"limits": ONE})).await;
+    cluster.admin("policies/policy", json!({"limits": ONE})).await;
     assert!(client.check("i", "policy", None).await.unwrap().allowed);
     assert!(!client.check("i", "policy", None).await.unwrap().allowed);
 
@@ -261,7 +261,9 @@ async fn assert_rejections(cluster: &Cluster, client: &Client) {
     let backwards = Filter { start_time_ms: Some(2), end_time_ms: Some(1), ..Filter::default() };
     let error = client.export(Format::Json, &backwards).await.unwrap_err();
     assert_eq!(refused(error).0, 400);
-    let with_path = Client::new([cluster.endpoints().remove(0) + "/api"]).unwrap();
+    let mut with_path = cluster.connection();
+    with_path.endpoints[0] += "/api";
+    let with_path = Builder::new(with_path).build().unwrap();
     let error = with_path.check("i", "login", FIVE).await.unwrap_err();
     assert!(!error.is_outage());
     assert_eq!(refused(error), (404, "not_found".to_owned()));
@@ -269,14 +271,12 @@ async fn assert_rejections(cluster: &Cluster, client: &Client) {
 
 #[tokio::test]
 async fn a_token_for_some_names_makes_every_call_and_other_names_fail_alone() {
-    let (cluster, operator) = Cluster::start_with_auth().await;
-    let builder = Client::builder(cluster.endpoints()).timeout(Duration::from_secs(60));
-    let operator = builder.clone().token(operator).build().unwrap();
-    let new = json!({"name": "a", "scopes": ["check"], "namePrefixes": ["a:"]});
-    let new = operator.call(&Request::post(["admin", "tokens"], new.to_string()).once()).await;
-    let new: Value = new.unwrap().json().unwrap();
-    let builder = builder.token(new["token"].as_str().unwrap()).limiter_binding("RATE_LIMITER");
-    let client = builder.build().unwrap();
+    let cluster = Cluster::start(1).await;
+    let builder = cluster.builder().timeout(Duration::from_secs(60));
+    let client = builder.limiter_binding("RATE_LIMITER").build().unwrap();
+    client
+        .set_token(&cluster.call("run tokens create a --scope=check --name-prefix=a:").await)
+        .unwrap();
 
     let checks = [("bob\u{fffd}", "a"), ("bob", "b"), ("..", "a")];
     let results = join_all(checks.map(|(identifier, type_)| client.check(identifier, type_, FIVE)));
@@ -337,8 +337,8 @@ impl Load {
 }
 
 /// Runs six tasks of checks and two of entries while `fault` hits the cluster.
-async fn load_while(fault: impl AsyncFnOnce(&mut Cluster)) {
-    let mut cluster = Cluster::start(3).await;
+async fn load_while(fault: impl AsyncFnOnce(&Cluster)) {
+    let cluster = Cluster::start(3).await;
     let client = patient(&cluster);
     let load = Arc::new(Load::default());
     let tasks: Vec<_> = (0..8)
@@ -358,7 +358,7 @@ async fn load_while(fault: impl AsyncFnOnce(&mut Cluster)) {
         .await;
     };
     reaches(200, 20).await;
-    fault(&mut cluster).await;
+    fault(&cluster).await;
     let (checks, entries) = load.counts();
     reaches(checks + 500, entries + 50).await;
     load.is_over.store(true, Ordering::Relaxed);
@@ -397,8 +397,7 @@ async fn no_call_fails_while_the_leader_freezes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn large_entries_at_once_are_all_logged() {
     let cluster = Cluster::start(1).await;
-    let client =
-        Client::builder(cluster.endpoints()).timeout(Duration::from_secs(60)).build().unwrap();
+    let client = cluster.builder().timeout(Duration::from_secs(60)).build().unwrap();
     let details = Arc::new(json!({"body": "x".repeat(200_000)}));
     let calls: Vec<_> = (0..100)
         .map(|_| {
@@ -417,17 +416,25 @@ async fn large_entries_at_once_are_all_logged() {
 
 #[tokio::test]
 async fn without_a_majority_the_fallback_decides_and_with_one_the_cluster_again() {
-    let mut cluster = Cluster::start(3).await;
-    let client =
-        Client::builder(cluster.endpoints()).timeout(Duration::from_millis(1_500)).build().unwrap();
+    let cluster = Cluster::start(3).await;
+    let client = cluster.builder().timeout(Duration::from_millis(1_500)).build().unwrap();
     cluster.signal(1, "KILL").await;
     cluster.signal(2, "KILL").await;
     for allowed in [true, false] {
         let decision = client.check("a", None, ONE).await.unwrap();
         assert_eq!((decision.allowed, decision.counted), (allowed, false));
     }
-    cluster.start_node(1);
-    cluster.wait_ready(1).await;
+    cluster.call("start 1").await;
     let is_counted = async || client.check("b", None, FIVE).await.unwrap().counted;
     wait_for("checks are decided again", is_counted).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_call_fails_while_all_machines_are_replaced() {
+    load_while(async |cluster| {
+        for id in 1..=3 {
+            cluster.call(&format!("replace {id}")).await;
+        }
+    })
+    .await;
 }

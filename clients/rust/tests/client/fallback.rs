@@ -147,21 +147,21 @@ async fn reservations_and_resets_correct_the_count_and_other_calls_fail() {
 
 #[tokio::test]
 async fn policies_and_exceptions_apply_as_the_cluster_has_last_listed_them() {
-    let mut cluster = Cluster::start(1).await;
+    let cluster = Cluster::start(1).await;
     let limits = |requests| json!({"limits": {"requests": requests, "windowMs": 3_600_000}});
-    cluster.admin("PUT", "policies/login", limits(3)).await;
-    cluster.admin("PUT", "policies/model", limits(4)).await;
+    cluster.admin("policies/login", limits(3)).await;
+    cluster.admin("policies/model", limits(4)).await;
     for identifier in ["vip", "former"] {
-        cluster.admin("PUT", &format!("policies/login/identifiers/{identifier}"), limits(7)).await;
+        cluster.admin(&format!("policies/login/identifiers/{identifier}"), limits(7)).await;
     }
     let block = json!({"blocked": true, "until": 4_000_000_000_000_u64});
-    cluster.admin("PUT", "policies/login/identifiers/mallory", block).await;
-    let builder = Client::builder(cluster.endpoints()).timeout(LONG);
+    cluster.admin("policies/login/identifiers/mallory", block).await;
+    let builder = cluster.builder().timeout(LONG);
     let client = builder.clone().build().unwrap();
     for identifier in ["vip", "former", "mallory"] {
         assert!(client.check(identifier, "login", None).await.unwrap().counted);
     }
-    cluster.admin("DELETE", "policies/login/identifiers/former", Value::Null).await;
+    cluster.admin("policies/login/identifiers/former", Value::Null).await;
     client.check("former", "login", None).await.unwrap();
     client.reserve("a", "model", None, 1, LONG).await.unwrap();
 
@@ -203,11 +203,11 @@ async fn an_exception_that_has_ended_does_not_apply() {
 
 #[tokio::test]
 async fn a_cost_with_a_name_that_no_limit_has_is_rejected() {
-    let mut cluster = Cluster::start(1).await;
+    let cluster = Cluster::start(1).await;
     let limits = |name| json!({"limits": {"name": name, "requests": 100, "windowMs": 3_600_000}});
-    cluster.admin("PUT", "policies/model", limits("tokens")).await;
-    cluster.admin("PUT", "policies/model/identifiers/vip?confirm=true", limits("extra")).await;
-    let build = |one| Client::builder(cluster.endpoints()).timeout(LONG).fallback(one).build();
+    cluster.admin("policies/model", limits("tokens")).await;
+    cluster.admin("policies/model/identifiers/vip", limits("extra")).await;
+    let build = |one| cluster.builder().timeout(LONG).fallback(one).build();
     let [local, allow, fail] =
         [Fallback::Local, Fallback::Allow, Fallback::Fail].map(|one| build(one).unwrap());
     let named = |name: &str| Cost::from([(name, 1)]);

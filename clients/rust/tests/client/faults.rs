@@ -625,3 +625,39 @@ async fn each_node_can_be_asked_for_itself_and_once() {
     assert_eq!(ready, expected);
     assert_eq!(nodes.each_ref().map(|node| node.requests().len()), [1, 1]);
 }
+
+#[tokio::test]
+async fn members_are_tried_only_after_an_endpoint_has_failed() {
+    let member = node(|_, _| page("")).await;
+    let header = format!("tallykeep-members: invalid,{}\r\n", member.endpoint);
+    let proxy = node(move |before, _| if before < 5 { page(&header) } else { Reply::Drop }).await;
+    let client = client(&[&proxy.endpoint], LONG);
+    for expected in [0, 0, 0, 0, 0, 1] {
+        client.query(&Query::default()).await.unwrap();
+        assert_eq!(member.requests().len(), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_background_entry_is_resent_with_the_same_key_and_token() {
+    let logged = r#"{"results":[{"status":200,"success":true,"id":"one"}]}"#;
+    let node = node(|before, _| match before {
+        0 => Reply::Hang,
+        1 => problem(503, "no_leader", "retry-after: 60\r\n"),
+        2 => Reply::Whole(200, String::new(), logged.to_owned()),
+        _ => problem(403, "scope_missing", ""),
+    })
+    .await;
+    let client = client(&[&node.endpoint], Duration::from_secs(2));
+    let entry = NewEntry::new("payment", "captured");
+    let id = client.log_in_background(&entry);
+    wait_for("the entry is sent", async || !node.requests().is_empty()).await;
+    client.set_token("new").unwrap();
+    assert_eq!(id.await.unwrap().as_deref(), Some("one"));
+    assert_eq!(keys(&node).len(), 1);
+    assert!(node.requests()[0].key().unwrap().ends_with(";ttl=360"));
+
+    assert_eq!(client.log_in_background(&entry).await.unwrap(), None, "a rejection is final");
+    let tokens = node.requests().into_iter().map(|sent| sent.headers["authorization"].clone());
+    assert!(tokens.eq(["Bearer secret", "Bearer secret", "Bearer secret", "Bearer new"]));
+}

@@ -57,12 +57,12 @@ fn samples_are_examples_and_there_is_no_code_that_is_none() {
 async fn samples_do_what_the_readme_says() {
     let cluster = Cluster::start(1).await;
     for ((_, output), example) in samples().into_iter().zip(EXAMPLES) {
-        let endpoints = match example {
-            "fallback" | "errors" => dead_endpoint().await,
-            _ => cluster.endpoints().join(","),
+        let url = match example {
+            "fallback" | "errors" => dead_endpoint().await.replace("http:", "tallykeep:"),
+            _ => cluster.url.clone(),
         };
         let ran = Command::new(program(example))
-            .env("TALLYKEEP_ENDPOINTS", endpoints)
+            .env("TALLYKEEP_URL", url)
             .stdin(Stdio::null())
             .output()
             .unwrap();

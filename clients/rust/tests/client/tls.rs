@@ -10,15 +10,19 @@ const LIMIT: Limit = Limit::new(5, 3_600_000);
 
 #[tokio::test]
 async fn a_node_with_tls_is_asked_if_its_ca_is_trusted_and_is_no_outage_if_not() {
-    let (cluster, ca) = Cluster::start_with_tls().await;
-    let client = Client::builder(cluster.endpoints()).ca_certificate(ca).build().unwrap();
+    let cluster = Cluster::start(1).await;
+    let client = Client::from_url(&cluster.url).unwrap();
     assert_eq!(client.check("a", None, LIMIT).await.unwrap().remaining, 4);
 
-    let distrustful = Client::new(cluster.endpoints()).unwrap();
+    client.set_token("wrong").unwrap();
+    let error = client.check("a", None, LIMIT).await.unwrap_err();
+    assert_eq!((error.status(), error.is_outage()), (Some(401), false), "{error}");
+
+    let distrustful = Client::new(cluster.connection().endpoints).unwrap();
     let error = distrustful.check("a", None, LIMIT).await.unwrap_err();
     assert_eq!((error.kind(), error.is_outage()), (ErrorKind::Protocol, false), "{error}");
 
-    let in_the_clear = cluster.endpoints()[0].replace("https:", "http:");
+    let in_the_clear = cluster.connection().endpoints[0].replace("https:", "http:");
     let error = Client::new([in_the_clear]).unwrap().check("a", None, LIMIT).await.unwrap_err();
     assert_eq!((error.code(), error.is_outage()), (Some("not_tls"), false), "{error}");
 }

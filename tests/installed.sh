@@ -1,0 +1,116 @@
+#!/usr/bin/env bash
+#
+# The fixture of all application tests: a cluster as `tallykeep init` and `join` install it, with TLS and tokens.
+#
+#   tests/installed.sh DIR create COUNT [OPTION...]   installs COUNT machines; the options go to `init`
+#   tests/installed.sh DIR replace ID                 joins a new machine in place of ID, and prints the new id
+#   tests/installed.sh DIR run ARGUMENT...            runs `tallykeep` as the operator
+#   tests/installed.sh DIR leader                     prints the leader's id
+#   tests/installed.sh DIR signal ID NAME             sends a signal; after KILL or TERM, waits for the node to exit
+#   tests/installed.sh DIR start ID...                starts stopped nodes, and waits until they are ready
+#   tests/installed.sh DIR destroy                    kills all nodes, and removes DIR
+#
+# A machine is the directory DIR/ID and a loopback address of its own, so no root is needed. `create` also writes DIR/ca.crt,
+# DIR/operator.token and DIR/ID/endpoint. Variables such as TALLYKEEP__RETENTION reach the nodes as settings.
+
+set -euo pipefail
+
+program=${TALLYKEEP_BIN:-$(dirname "$0")/../target/debug/tallykeep}
+dir=$(realpath "$1")
+unset TALLYKEEP_URL TALLYKEEP_ENDPOINT TALLYKEEP_TOKEN
+export TALLYKEEP_CA=$dir/ca.crt TALLYKEEP_TOKEN_FILE=$dir/operator.token
+
+wait_until() {
+  local deadline_s=$((SECONDS + 60))
+  until "$@"; do
+    ((SECONDS < deadline_s)) || { echo "timed out: $*" >&2 && exit 1; }
+    sleep 0.05
+  done
+}
+
+# Runs `init …` or `join …` on the new machine $1.
+install_machine() {
+  local id=$1 network port
+  read -r network port <"$dir/network"
+  mkdir "$dir/$id"
+  echo "https://$network.$id:$port" >"$dir/$id/endpoint"
+  "$program" "${@:2}" --address "$network.$id" --http-port "$port" --peer-port $((port + 1)) \
+    --config "$dir/$id/etc/node.toml" --data "$dir/$id/lib/data" 2>"$dir/$id/errors" ||
+    { tail -n 30 "$dir/$id/errors" "$dir/$id/lib/tallykeep.log" >&2 && exit 1; }
+}
+
+create() {
+  local id=1 address token
+  # The port is below the range of ephemeral ports, and the addresses are practically unique.
+  echo "127.$((RANDOM % 254 + 1)).$((RANDOM % 256)) $((RANDOM % 5000 + 10000))" >"$dir/network"
+  # The nodes are daemons, which would outlive a test that crashes. Job control detaches this from the test's signals.
+  set -m
+  (while kill -0 "$PPID" && [ -d "$dir" ]; do sleep 1; done && destroy) </dev/null &>/dev/null &
+  set +m
+  install_machine 1 init --nodes "$@" >"$dir/printed"
+  cp "$dir"/1/etc/{ca.crt,operator.token} "$dir"
+  while read -r _ _ address token; do
+    install_machine $((++id)) join "$address" "$token" >/dev/null
+  done < <(grep '^ *tallykeep join ' "$dir/printed")
+  run status --wait-ready 60 >/dev/null
+}
+
+replace() {
+  local machines=("$dir"/*/endpoint) address token
+  local id=$((${#machines[@]} + 1))
+  read -r _ _ address token < <(run members join-token --replace "$1")
+  install_machine "$id" join "$address" "$token" >/dev/null
+  signal "$1" KILL
+  echo "$id"
+}
+
+# Prints the ids of the machines whose nodes are running.
+list_running() {
+  local machine
+  for machine in "$dir"/*/; do [ ! -e "$machine/lib/tallykeep.pid" ] || basename "$machine"; done
+}
+
+list_endpoints() { for id; do cat "$dir/$id/endpoint"; done | paste -sd,; }
+
+# shellcheck disable=SC2046 # One argument for each id.
+run() { TALLYKEEP_ENDPOINT=$(list_endpoints $(list_running)) "$program" "$@"; }
+
+print_leader() {
+  local id
+  for id in $(list_running); do
+    curl -sfi --max-time 1 --noproxy '*' --cacert "$TALLYKEEP_CA" "$(list_endpoints "$id")/readyz" |
+      grep -i '^tallykeep-leader' >/dev/null && echo "$id" && return
+  done
+  return 1
+}
+
+leader() { wait_until print_leader; }
+
+# In a container, an orphan may remain a zombie.
+has_exited() { ! grep -qs '^State:\s*[^[:space:]ZX]' /proc/"$1"/task/*/status; }
+
+signal() {
+  local file=$dir/$1/lib/tallykeep.pid pid
+  [ -e "$file" ] || return 0
+  pid=$(<"$file")
+  has_exited "$pid" || kill -s "$2" "$pid"
+  if [[ $2 =~ KILL|TERM ]]; then wait_until has_exited "$pid" && rm "$file"; fi
+}
+
+start() {
+  local id
+  for id; do
+    "$program" serve --config "$dir/$id/etc/node.toml" </dev/null &>>"$dir/$id/lib/tallykeep.log" &
+    echo $! >"$dir/$id/lib/tallykeep.pid"
+  done
+  "$program" status --wait-ready 60 --endpoint "$(list_endpoints "$@")" >/dev/null
+}
+
+destroy() {
+  local id
+  [ -e "$dir/network" ] || return 0
+  for id in $(list_running); do signal "$id" KILL; done
+  rm -rf "$dir"
+}
+
+"${@:2}"
