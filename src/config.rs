@@ -123,7 +123,8 @@ pub struct Settings {
     /// Additional host names, without ports, by which clients reach this node, such as the name of a proxy or a
     /// service. Without `[auth]`, requests to unknown host names are rejected
     /// ([why](../operations/security.md#web-pages)). The names in `nodes`, IP addresses, `localhost` and names without
-    /// a dot are always allowed. With `[tls.ca]`, these names are included in the node's certificate.
+    /// a dot are always allowed. With `[tls.ca]`, these names are included in the node's certificate. Connection
+    /// strings contain them too, with this node's port. `tallykeep init --dns-name` sets this list.
     #[serde(default)]
     pub allowed_hosts: Vec<String>,
     /// With `draft-12`, responses to checks include the headers `RateLimit` and `RateLimit-Policy`, as that revision of
@@ -208,7 +209,8 @@ pub struct Node {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IdempotencySettings {
-    /// How long a response is stored, unless the key specifies its own `ttl`.
+    /// How long a response is stored, unless the key specifies a shorter `ttl`. Below six minutes, an audit entry that a
+    /// client resends after an outage may be stored twice.
     #[schemars(extend("default" = Millis(KEY_RETENTION_MS_DEFAULT)))]
     #[schemars(range(min = KEY_RETENTION_MS_MIN, max = KEY_RETENTION_MS_MAX))]
     pub retention: Option<Millis>,

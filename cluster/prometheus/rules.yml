@@ -313,6 +313,13 @@ groups:
           summary: "The file of {{ $labels.instance }} differs from the settings of the cluster, or expiry waits for a file."
           runbook_url: docs/operations/alerts.md#tallykeepsettingsdiffer
 
+      - alert: TallykeepTokenExpires
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="token_expires"}) == 1
+        for: 5m
+        annotations:
+          summary: "An API token expires within 14 days."
+          runbook_url: docs/operations/alerts.md#tallykeeptokenexpires
+
       - alert: TallykeepQuotaNear
         expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="quota_near"}) == 1
         for: 5m

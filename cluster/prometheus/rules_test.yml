@@ -186,6 +186,7 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="backup_fails", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="backup_old", severity="critical"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="settings_differ", severity="warning"}', values: '0x24 1x24' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="token_expires", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="quota_near", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="quota_reached", severity="critical"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="certificate_expires", severity="warning"}', values: '0x24 1x24' }
@@ -219,6 +220,7 @@ tests:
       - { alertname: TallykeepBackupFails, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepBackupOld, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepSettingsDiffer, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepTokenExpires, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepQuotaNear, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepQuotaReached, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepCertificateExpires, eval_time: 2h, exp_alerts: [] }
@@ -412,6 +414,13 @@ tests:
             exp_annotations:
               summary: 'The file of a:7001 differs from the settings of the cluster, or expiry waits for a file.'
               runbook_url: docs/operations/alerts.md#tallykeepsettingsdiffer
+      - alertname: TallykeepTokenExpires
+        eval_time: 4h
+        exp_alerts:
+          - exp_labels: { severity: 'warning', job: 'tallykeep' }
+            exp_annotations:
+              summary: 'An API token expires within 14 days.'
+              runbook_url: docs/operations/alerts.md#tallykeeptokenexpires
       - alertname: TallykeepQuotaNear
         eval_time: 4h
         exp_alerts:

@@ -11,6 +11,7 @@ use std::time::Instant;
 use futures_util::future::join_all;
 use tokio::net::lookup_host;
 use tokio::time::sleep;
+use url::Url;
 
 use tallykeep_cli::bounds::CLIENT_RETRY_INTERVAL;
 use tallykeep_cli::{Endpoints, Error, progress_bar};
@@ -71,7 +72,7 @@ pub(super) async fn run(args: &Args) -> Result<Summary, Error> {
         .map_err(|error| Error::Cluster(format!("cannot start a thread: {error}")))?;
     let load = Load { pace, generator, recorder: RefCell::new(Recorder::new(progress)) };
     join_all(connections.into_iter().map(|(node, open)| load.send_requests(node, open))).await;
-    Ok(load.recorder.into_inner().finish(args, &load.pace))
+    Ok(load.recorder.into_inner().finish(args, nodes.len(), &load.pace))
 }
 
 impl Load<'_> {
@@ -113,12 +114,17 @@ impl Load<'_> {
 
 /// Resolves the host name of each endpoint.
 async fn resolve_nodes(endpoints: &Endpoints) -> Result<Vec<Node>, Error> {
-    let trust = load_trusted_cas(endpoints)?;
-    let authorization =
-        endpoints.token()?.map(|token| format!("authorization: Bearer {token}\r\n"));
+    let connection = endpoints.resolve()?;
+    let trust = match &connection.ca_pem {
+        _ if !connection.has_tls() => Trust::empty(),
+        Some(pem) => Trust::from_pem(pem).map_err(Error::Setting)?,
+        None => Trust::system().map_err(Error::Setting)?,
+    };
+    let authorization = connection.token.map(|token| format!("authorization: Bearer {token}\r\n"));
     let authorization = authorization.unwrap_or_default();
-    let mut nodes = Vec::with_capacity(endpoints.urls.len());
-    for url in &endpoints.urls {
+    let mut nodes = Vec::with_capacity(connection.endpoints.len());
+    for url in &connection.endpoints {
+        let url = Url::parse(url).map_err(|error| Error::Setting(format!("{url}: {error}")))?;
         let name = url.host_str().unwrap_or_default();
         let tls = (url.scheme() == "https").then(|| (trust.clone(), name.to_owned()));
         let host = format!("{name}:{}", url.port_or_known_default().unwrap_or(80));
@@ -128,14 +134,4 @@ async fn resolve_nodes(endpoints: &Endpoints) -> Result<Vec<Node>, Error> {
         nodes.push(Node { host, headers, address, tls });
     }
     Ok(nodes)
-}
-
-/// Reads the CA file, or the system's CAs, but only if an endpoint uses TLS.
-fn load_trusted_cas(endpoints: &Endpoints) -> Result<Trust, Error> {
-    let trust = match endpoints.ca_file() {
-        _ if !endpoints.has_tls() => Ok(Trust::empty()),
-        Some(path) => Trust::from_file(path).map_err(|error| error.to_string()),
-        None => Trust::system(),
-    };
-    trust.map_err(Error::Setting)
 }

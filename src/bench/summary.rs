@@ -110,7 +110,7 @@ impl Recorder {
     }
 
     /// Computes the summary, after all requests have completed.
-    pub(super) fn finish(self, args: &Args, pace: &Pacer) -> Summary {
+    pub(super) fn finish(self, args: &Args, nodes: usize, pace: &Pacer) -> Summary {
         self.progress.finish_and_clear();
         let start = pace.warm_up_end();
         let elapsed = self.last_completed.unwrap_or(start).saturating_duration_since(start);
@@ -133,7 +133,7 @@ impl Recorder {
             operations.insert(operation, summary);
         }
         Summary {
-            nodes: args.endpoints.urls.len(),
+            nodes,
             connections: args.connections,
             elapsed_ms: seconds * 1000.0,
             requests: operations.values().map(|operation| operation.requests).sum(),

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use reqwest::Url;
 
-use tallykeep_client::{Client, Fallback};
-use tallykeep_primitives::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
+use tallykeep_client::{Builder, Client, ConnectionString, Fallback};
 
 use super::Error;
 use crate::bounds::{CLIENT_TIMEOUT, COMMAND_KEY_MARGIN, COMMAND_TIMEOUT_MAX};
@@ -30,7 +29,7 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
-    /// Makes this node the default for all [`Endpoints`] that are parsed afterwards. Only the first call has an effect.
+    /// Makes this node the default for all [`Endpoints`]. Only the first call has an effect.
     pub fn set_as_default(self) {
         LOCAL.get_or_init(|| self);
     }
@@ -39,25 +38,30 @@ impl LocalNode {
 /// The URLs of the nodes, and the credentials for them.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Endpoints {
+    /// A connection string from `tallykeep tokens create --connection-string`, instead of endpoints, CA and token.
+    ///
+    /// Other users of this machine can see arguments: use the environment variable instead.
+    #[arg(long, global = true, value_name = "URL", env = "TALLYKEEP_URL", hide_env_values = true)]
+    url: Option<String>,
     /// URL of a node; separate several with commas, or repeat the option.
     ///
     /// After `tallykeep init` or `join`, the default is this machine's node, with its CA and the operator's token.
+    /// Otherwise it is the local cluster on 127.0.0.1, at the ports 7001 to 7003.
     #[arg(
         long = "endpoint",
         global = true,
         value_name = "URL",
         env = "TALLYKEEP_ENDPOINT",
         value_delimiter = ',',
-        value_parser = parse_endpoint,
-        default_values = LOCAL.get().map_or(DEVELOPMENT.to_vec(), |local| vec![&local.url])
+        value_parser = parse_endpoint
     )]
-    pub urls: Vec<Url>,
+    urls: Vec<Url>,
     /// PEM file with the CA to trust for https://, instead of the system's CAs.
     #[arg(long, global = true, value_name = "FILE", env = "TALLYKEEP_CA")]
-    pub ca: Option<PathBuf>,
+    ca: Option<PathBuf>,
     /// File with the API token in its first line.
     #[arg(long, global = true, value_name = "FILE", env = "TALLYKEEP_TOKEN_FILE")]
-    pub token_file: Option<PathBuf>,
+    token_file: Option<PathBuf>,
     /// The API token, if there is no `--token-file`.
     ///
     /// Other users of this machine can see arguments: use the environment variable or a file instead.
@@ -68,7 +72,7 @@ pub struct Endpoints {
         env = "TALLYKEEP_TOKEN",
         hide_env_values = true
     )]
-    pub token: Option<String>,
+    token: Option<String>,
 }
 
 impl Endpoints {
@@ -76,85 +80,72 @@ impl Endpoints {
     /// unreachable, a check fails instead of being decided by the client.
     ///
     /// # Errors
-    /// If the token or the CA cannot be used.
+    /// If the endpoints, the token or the CA cannot be used.
     pub fn client(&self, timeout: Duration) -> Result<Client, Error> {
-        let nodes = u32::try_from(self.urls.len()).unwrap_or(u32::MAX);
-        // A paused node accepts a request but never responds, so the next node is tried after a share of the timeout.
-        let share = (timeout / nodes).clamp(Duration::from_millis(1), CLIENT_TIMEOUT);
-        let mut client = Client::builder(self.urls.iter().map(Url::as_str))
-            .timeout(timeout)
-            .hedge_delay(share)
-            .wait_for_ready(true)
-            .key_margin(COMMAND_KEY_MARGIN)
-            .fallback(Fallback::Fail);
-        if let Some(token) = self.token()? {
-            client = client.token(token);
-        }
-        if let Some(path) = self.ca_file().filter(|_| self.has_tls()) {
-            let unreadable = |source| Error::File { path: path.to_owned(), source };
-            client = client.ca_certificate(std::fs::read(path).map_err(unreadable)?);
-        }
-        Ok(client.build()?)
+        build_client(self.resolve()?, timeout)
     }
 
-    /// Returns the API token from the token file or the argument, if there is one.
+    /// Returns the endpoints, the token and the CA that the arguments select. Reads their files, which may be pipes.
     ///
     /// # Errors
-    /// If its file cannot be read, or it is not a valid token.
-    pub fn token(&self) -> Result<Option<String>, Error> {
-        let token = match self.token_file() {
-            Some(path) => {
-                let read = std::fs::read_to_string(path);
-                let text = read.map_err(|source| Error::File { path: path.clone(), source })?;
-                Some(text.lines().next().unwrap_or_default().trim().to_owned())
+    /// If the arguments conflict, a file cannot be read, or the connection string is malformed.
+    pub fn resolve(&self) -> Result<ConnectionString, Error> {
+        let Self { url, urls, ca, token_file, token } = self;
+        // An empty variable counts as none.
+        let [url, secret] = [url, token].map(|text| text.clone().filter(|text| !text.is_empty()));
+        if let Some(url) = url {
+            if !urls.is_empty() || ca.is_some() || token_file.is_some() || secret.is_some() {
+                let message = "--url (TALLYKEEP_URL) cannot be combined with --endpoint, --ca, --token or \
+                    --token-file, or with their environment variables";
+                return Err(Error::Setting(message.to_owned()));
             }
-            // An empty variable counts as none.
-            None => self.token.clone().filter(|token| !token.is_empty()),
+            return Ok(url.parse()?);
+        }
+        // The token of this machine's node must not be sent to any other endpoint.
+        let is_only_endpoint = |url| parse_endpoint(url).is_ok_and(|url| *urls == [url]);
+        let local = LOCAL.get().filter(|local| urls.is_empty() || is_only_endpoint(&local.url));
+        let endpoints = match local {
+            Some(local) => vec![local.url.clone()],
+            None if urls.is_empty() => DEVELOPMENT.map(String::from).to_vec(),
+            None => urls.iter().map(Url::to_string).collect(),
         };
-        let is_token =
-            |token: &String| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-        // The message does not contain the text, because it may still be a secret.
-        let wrong = || Error::Setting("the token must consist of visible ASCII characters".into());
-        if token.as_ref().is_none_or(is_token) { Ok(token) } else { Err(wrong()) }
+        let mut connection = ConnectionString { endpoints, token: secret, ca_pem: None };
+        let own_token = local.filter(|_| token.is_none()).map(|local| &local.token_file);
+        if let Some(path) = token_file.as_ref().or(own_token) {
+            let text = read_file(path)?;
+            connection.token = Some(text.lines().next().unwrap_or_default().trim().to_owned());
+        }
+        let ca = ca.as_deref().or_else(|| local?.ca.as_deref());
+        connection.ca_pem = ca.filter(|_| connection.has_tls()).map(read_file).transpose()?;
+        Ok(connection)
     }
+}
 
-    /// Returns the path of the CA certificate to trust, if one is configured.
-    pub fn ca_file(&self) -> Option<&Path> {
-        self.ca.as_ref().or_else(|| self.local_node()?.ca.as_ref()).map(PathBuf::as_path)
-    }
+/// Builds the client that [`Endpoints::client`] describes.
+pub(super) fn build_client(
+    connection: ConnectionString,
+    timeout: Duration,
+) -> Result<Client, Error> {
+    let nodes = u32::try_from(connection.endpoints.len()).unwrap_or(u32::MAX);
+    // A paused node accepts a request but never responds, so the next node is tried after a share of the timeout.
+    let share = (timeout / nodes).clamp(Duration::from_millis(1), CLIENT_TIMEOUT);
+    let client = Builder::new(connection)
+        .timeout(timeout)
+        .hedge_delay(share)
+        .wait_for_ready(true)
+        .key_margin(COMMAND_KEY_MARGIN)
+        .fallback(Fallback::Fail);
+    Ok(client.build()?)
+}
 
-    fn token_file(&self) -> Option<&PathBuf> {
-        let own = self.local_node().filter(|_| self.token.is_none()).map(|local| &local.token_file);
-        self.token_file.as_ref().or(own)
-    }
-
-    /// Returns the endpoints for another member of the same cluster, with the same CA and token.
-    pub(super) fn with_url(&self, url: Url) -> Self {
-        let (ca, token_file) = (self.ca_file().map(Path::to_owned), self.token_file().cloned());
-        Self { urls: vec![url], ca, token_file, token: self.token.clone() }
-    }
-
-    /// Returns this machine's node if it is the only endpoint. The node's token must not be sent to any other endpoint.
-    fn local_node(&self) -> Option<&'static LocalNode> {
-        LOCAL.get().filter(|local| parse_endpoint(&local.url).is_ok_and(|url| self.urls == [url]))
-    }
-
-    /// Returns true if any endpoint uses TLS.
-    pub fn has_tls(&self) -> bool {
-        self.urls.iter().any(|url| url.scheme() == "https")
-    }
+fn read_file(path: &Path) -> Result<String, Error> {
+    std::fs::read_to_string(path).map_err(|source| Error::File { path: path.to_owned(), source })
 }
 
 /// Parses an endpoint: `http://host:port` or `https://host:port`, with at most a slash after it.
 fn parse_endpoint(text: &str) -> Result<Url, String> {
-    let url = Url::parse(text)
-        .map_err(|error| format!("{error}; expected a URL such as http://127.0.0.1:7001"))?;
-    if !["http", "https"].contains(&url.scheme()) || !url.has_host() {
-        return Err(
-            "an endpoint must be a URL such as http://127.0.0.1:7001 or https://127.0.0.1:7001"
-                .into(),
-        );
-    }
+    let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let url = url.ok_or("an endpoint must be a URL such as http://127.0.0.1:7001")?;
     if url.path() != "/" || url.query().is_some() || url.fragment().is_some() {
         return Err("an endpoint must have a host and a port, and no path".into());
     }
@@ -200,30 +191,9 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses an idempotency key.
-pub(super) fn parse_idempotency_key(text: &str) -> Result<String, String> {
-    let is_printable = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
-    if is_printable && (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&text.len()) {
-        Ok(text.to_owned())
-    } else {
-        Err(format!("a key must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable ASCII characters"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn keys_are_bounded() {
-        let long = "k".repeat(255);
-        for (text, good) in
-            [("a b", true), (long.as_str(), true), ("", false), ("é", false), ("a\n", false)]
-        {
-            assert_eq!(parse_idempotency_key(text).is_ok(), good, "{text}");
-        }
-        assert!(parse_idempotency_key(&format!("{long}k")).is_err());
-    }
 
     #[test]
     fn a_timeout_is_bounded() {

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{BindingKeys, Namespace, ObjectRef};
-use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::error::{Code, Error, Result};
 
 /// The class of a namespace's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +63,21 @@ impl Binding {
         let unique_key = format!("{script_name}-{}", class.name());
         let namespace = Namespace::new(&unique_key);
         Self { name, class, unique_key, namespace }
+    }
+
+    /// Checks that this binding's objects belong to the script `expected`. The usage logs belong to every script.
+    ///
+    /// # Errors
+    /// `script_not_allowed`.
+    pub(crate) fn check_script(&self, expected: &str) -> Result<()> {
+        let script = self.unique_key.rsplit_once('-').map(|(script, _class)| script);
+        let Some(script) = script.filter(|script| *script != expected) else { return Ok(()) };
+        let message = format!(
+            "this cluster binds {} to the script {script:?}, but the client's scriptName is {expected:?}: \
+             is it the cluster of another environment?",
+            self.name
+        );
+        Err(Error::new(Code::ScriptNotAllowed, message))
     }
 }
 

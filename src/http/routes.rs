@@ -107,7 +107,7 @@ fn build_route_table() -> Vec<Entry> {
         get("/usage", READ, usage::list_usage).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("usage", "Show the metered usage of identifiers, by period", operations::describe_usage),
         post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", CHECK, envoy::should_rate_limit)
-            .object_class(RateLimiter).without_openapi_doc(),
+            .object_class(RateLimiter).accept_idempotency_key().without_openapi_doc(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit", CHECK, envoy::check)
             .object_class(RateLimiter).without_openapi_doc(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/Report", CHECK, envoy::report_cost)

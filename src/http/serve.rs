@@ -24,6 +24,7 @@ use crate::bindings::Bindings;
 use crate::bounds::CLIENTS_BYTES_MIN;
 use crate::connection::{self, ConnectionLimits};
 use crate::context::api::{Api, Budgets, Monitored, WorkBudgets};
+use crate::context::endpoints::MEMBERS;
 use crate::context::standard_headers::StandardHeaders;
 use crate::context::trees::TreeCache;
 use crate::handlers::cluster::{health, status};
@@ -129,7 +130,14 @@ pub(crate) fn dispatcher(api: Arc<Api>) -> Dispatcher {
         let response: ResponseFuture = if let Some(route) = target.route() {
             target.strip_binding_param(request.uri_mut());
             request.extensions_mut().insert(target);
-            routes::dispatch(route, request, api)
+            let members = route.object_class().and_then(|_| api.members_header(request.headers()));
+            let response = routes::dispatch(route, request, api);
+            match members {
+                None => response,
+                Some(urls) => {
+                    Box::pin(async { ([(MEMBERS, urls)], response.await).into_response() })
+                }
+            }
         } else {
             // The error is built when the future is polled, because only then is the request's id available.
             Box::pin(async move {

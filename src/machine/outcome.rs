@@ -146,7 +146,7 @@ impl Outcome {
     pub fn must_be_stored(&self) -> bool {
         match self {
             Self::Checked(decision) => decision.limit_decision.allowed,
-            Self::CheckedAll { decisions, .. } => {
+            Self::CheckedAll { decisions, .. } | Self::Hit { decisions, .. } => {
                 decisions.iter().all(|decision| decision.limit_decision.allowed)
             }
             Self::Rejected(_) | Self::CheckRejected { .. } | Self::Imported(_) => false,

@@ -17,6 +17,11 @@ impl Node {
         self.inner.raft.metrics().borrow_watched().current_term
     }
 
+    /// Returns the `host:port` at which clients reach each member, by node id, according to this node's log.
+    pub fn client_addresses(&self) -> impl Iterator<Item = (u64, String)> + use<> {
+        self.inner.members().nodes.into_iter().map(|(id, node)| (id, node.http))
+    }
+
     /// Returns the newest command version that all nodes support, or `None` if any node's version is unknown.
     pub fn common_version_max(&self) -> Option<u8> {
         let inner = &self.inner;

@@ -19,7 +19,7 @@ use tallykeep_storage::LogStorage;
 use tallykeep_tls::{Authority, check_cluster_name};
 
 use super::machine::{Machine, check_ports_free};
-use super::{Options, service, setting_error, write_error};
+use super::{Options, parse_host, service, setting_error, write_error};
 use crate::config::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, Settings, wrangler_file_name};
 use crate::recovery::restore;
 use crate::server::open_stores;
@@ -36,6 +36,12 @@ pub struct Init {
     #[arg(long, value_name = "NAME")]
     #[arg(value_parser = |text: &str| check_cluster_name(text).map(|()| text.to_owned()))]
     cluster: Option<String>,
+    /// A DNS name by which applications reach the cluster; repeat the option for several names.
+    ///
+    /// Every node's certificate and every connection string contain these names, so applications need no change when
+    /// you point a name to a new machine.
+    #[arg(long = "dns-name", value_name = "NAME", value_parser = parse_host)]
+    dns_names: Vec<String>,
     /// The planned number of nodes. The command prints a join token for each additional node.
     #[arg(long, value_name = "COUNT", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=NODES_MAX as u64))]
@@ -51,6 +57,9 @@ pub struct Init {
     /// Serve the bindings in this wrangler.toml or wrangler.jsonc, which is copied.
     #[arg(long, value_name = "FILE")]
     wrangler: Option<PathBuf>,
+    /// Serve the bindings of this environment of the wrangler file, such as `production`.
+    #[arg(long = "env", value_name = "NAME", requires = "wrangler")]
+    environment: Option<String>,
     #[command(flatten)]
     options: Options,
 }
@@ -98,7 +107,6 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
             cluster.create_join_command(&NewJoinToken { replaces: None, ttl_ms: None }).await?;
         commands += &format!("  {command}\n\n");
     }
-    let ca = machine.file_path(CA_CERTIFICATE);
     machine.finish()?;
     let (name, address) = (&settings.cluster, &settings.own_node().http);
     println!("This machine is node 1 of the cluster {name}, at https://{address}.\n");
@@ -107,7 +115,7 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
             "Within an hour, run one of these commands on each other machine, as root:\n\n{commands}"
         );
     }
-    println!("An application needs {}, and a token from `tallykeep tokens create`.", ca.display());
+    println!("Then connect each application with `tallykeep tokens create --connection-string`.");
     if args.restore.is_some() {
         println!("{}", restore::RESTORE_NOTICE);
     }
@@ -130,8 +138,10 @@ async fn prepare_node(machine: &mut Machine, args: &Init) -> Result<Settings, Er
     let hash = write_secrets(machine, &cluster)?;
     let default_url = || Url::from_file_path(machine.home_dir().join("backups")).map(String::from);
     let backups = args.backups.clone().or_else(|| default_url().ok()).unwrap_or_default();
+    let dns_names = args.dns_names.clone();
     let mut shared: Table = toml! {
         cluster = cluster
+        allowed_hosts = dns_names
         bootstrap = false
         [tls.ca]
         certificate = CA_CERTIFICATE
@@ -148,6 +158,7 @@ async fn prepare_node(machine: &mut Machine, args: &Init) -> Result<Settings, Er
         machine.write_file(&wrangler_file_name(path), &text)?;
         shared.insert("wrangler".to_owned(), wrangler_file_name(path).into());
     }
+    shared.extend(args.environment.clone().map(|name| ("environment".to_owned(), name.into())));
     let (text, settings) = machine.build_config(node.id, &[node], &shared.to_string())?;
     match backup {
         _ if machine.read_resume_note()?.is_some() => {}

@@ -18,6 +18,9 @@ use crate::bounds::CA_DAYS;
 /// The prefix of a CA's common name. A random number follows the prefix, so that the name is unique. A client that
 /// trusts another CA then reports an unknown issuer instead of a bad signature.
 const NAME: &str = "tallykeep CA ";
+/// A name in the certificate of every node, for proxies such as nginx, which verify all servers of a group against one
+/// name. It is never resolved.
+const SHARED_DNS_NAME: &str = "tallykeep.internal";
 /// How far a new CA's validity is backdated, for machines whose clocks are behind.
 const BACKDATED_MS: u64 = 60 * 60 * 1000;
 
@@ -120,8 +123,10 @@ impl Authority {
         let name = node_dns_name(cluster, id);
         let not_after_ms = not_after_ms.min(self.not_after_ms);
         let mut params = certificate_params(&name, cluster, self.not_before_ms, not_after_ms);
-        let names = [&name].into_iter().chain(hosts.iter().filter(|host| **host != name));
-        let names = CertificateParams::new(names.cloned().collect::<Vec<_>>());
+        let is_extra = |host: &&String| **host != name && *host != SHARED_DNS_NAME;
+        let names = [&name].into_iter().chain(hosts.iter().filter(is_extra));
+        let names = names.cloned().chain([SHARED_DNS_NAME.to_owned()]);
+        let names = CertificateParams::new(names.collect::<Vec<_>>());
         params.subject_alt_names = names.map_err(creation_error)?.subject_alt_names;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =

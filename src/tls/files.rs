@@ -130,7 +130,7 @@ impl Files {
 }
 
 /// Reads a file of at most [`PEM_BYTES_MAX`] bytes.
-fn read(path: &Path) -> Result<Vec<u8>, Error> {
+pub(super) fn read(path: &Path) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(PEM_BYTES_MAX + 1).read_to_end(&mut bytes))
@@ -147,11 +147,6 @@ pub(super) fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
     parse_certificates(path, &read(path)?)
 }
 
-/// Reads the CA certificates in a PEM file. Fails if there are none.
-pub(super) fn load_authorities(path: &Path) -> Result<Ca, Error> {
-    parse_authorities(path, &read(path)?)
-}
-
 pub(super) fn parse_certificates(
     path: &Path,
     pem: &[u8],
@@ -164,7 +159,7 @@ pub(super) fn parse_certificates(
     }
 }
 
-fn parse_authorities(path: &Path, pem: &[u8]) -> Result<Ca, Error> {
+pub(super) fn parse_authorities(path: &Path, pem: &[u8]) -> Result<Ca, Error> {
     let certificates = parse_certificates(path, pem)?;
     let mut roots = RootCertStore::empty();
     for certificate in &certificates {

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client};
 
 use super::configs::{client_config, system_roots};
-use super::files::{Error, load_authorities};
+use super::files::{Error, parse_authorities, read};
 
 /// A connection to a host whose certificate was verified.
 pub type TrustedStream<S> = client::TlsStream<S>;
@@ -27,8 +27,17 @@ impl Trust {
     /// # Errors
     /// If the file cannot be read.
     pub fn from_file(path: &Path) -> Result<Self, Error> {
-        let roots = load_authorities(path)?.roots;
+        let roots = parse_authorities(path, &read(path)?)?.roots;
         Self::from_roots(roots).map_err(|why| Error::new(path, why))
+    }
+
+    /// Trusts only the CAs in a PEM text.
+    ///
+    /// # Errors
+    /// If the text contains no valid certificate.
+    pub fn from_pem(pem: &str) -> Result<Self, String> {
+        let parsed = parse_authorities(Path::new("the CA"), pem.as_bytes());
+        Self::from_roots(parsed.map_err(|error| error.to_string())?.roots)
     }
 
     /// Trusts the operating system's CAs.

@@ -85,6 +85,7 @@ finding_kinds! {
     QuotaReached = "quota_reached", Problem, "raise the quota";
     CertificateExpires = "certificate_expires", Warning, "replace it";
     CertificateExpiresSoon = "certificate_expires_soon", Problem, "replace it";
+    TokenExpires = "token_expires", Warning, "give its application a new token, then revoke this one";
 }
 
 impl FindingKind {

@@ -89,6 +89,8 @@ pub struct TokenResponse {
     /// The secret, which clients send. It is shown only once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// The URLs at which clients reach the cluster: first its DNS names, then its members.
+    pub endpoints: Vec<String>,
 }
 
 /// All API tokens, ordered by id, including expired ones.

@@ -7,12 +7,13 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::{Instant, sleep};
 
 use tallykeep_api_types::{Admission, Candidate, JoinTokenResponse, MembersResponse, NewJoinToken};
-use tallykeep_client::{Client, Fallback, Request};
+use tallykeep_client::{Client, ConnectionString, Request};
 use tallykeep_primitives::error::Code;
 
 use super::members::format_members;
 use crate::Error;
 use crate::bounds::COMMAND_TIMEOUT;
+use crate::nodes::build_client;
 use crate::terminal::to_json;
 
 /// Interval at which a joining node requests promotion to voter. The admin audit log records each request.
@@ -27,13 +28,9 @@ impl SetupClient {
     /// # Errors
     /// If an address, the CA or the token is malformed.
     pub fn new(addresses: &[&str], ca: &str, token: &str) -> Result<Self, Error> {
-        let client = Client::builder(addresses.iter().map(|address| format!("https://{address}")))
-            .timeout(COMMAND_TIMEOUT)
-            .wait_for_ready(true)
-            .fallback(Fallback::Fail)
-            .ca_certificate(ca)
-            .token(token);
-        Ok(Self(client.build()?))
+        let endpoints = addresses.iter().map(|address| format!("https://{address}")).collect();
+        let (token, ca_pem) = (Some(token.to_owned()), Some(ca.to_owned()));
+        build_client(ConnectionString { endpoints, token, ca_pem }, COMMAND_TIMEOUT).map(Self)
     }
 
     /// Returns true if a node responds to `GET /{probe}` with success before the timeout.

@@ -12,13 +12,14 @@ use tallykeep_api_types::cluster::secret::{OPERATOR, Secret};
 use tallykeep_api_types::{
     DeleteResponse, NewToken, RequestsPerSecond, Token, TokenResponse, Tokens, TtlMs,
 };
-use tallykeep_client::{Client, Request};
+use tallykeep_client::{Client, ConnectionString, Request};
 use tallykeep_primitives::bounded::Name;
 use tallykeep_primitives::scopes::Scopes;
 
 use crate::bounds::COMMAND_TIMEOUT;
+use crate::nodes::build_client;
 use crate::terminal::{format_table, print_value, sanitize, to_json};
-use crate::{Endpoints, Error, time};
+use crate::{Endpoints, Error, time, write_error};
 
 const PATH: [&str; 2] = ["admin", "tokens"];
 /// File mode of a secret, which only the owner can read.
@@ -90,6 +91,12 @@ struct Create {
     /// Maximum number of requests per second on each node; by default no limit.
     #[arg(long, value_name = "N")]
     requests_per_second: Option<RequestsPerSecond>,
+    /// Output a connection string instead of the bare secret: the one setting that an application needs.
+    ///
+    /// It contains the cluster's names and addresses, the CA that this command trusts, and the token. The clients and
+    /// this program read it from TALLYKEEP_URL.
+    #[arg(long)]
+    connection_string: bool,
     /// Write the secret to a new file, instead of printing it.
     ///
     /// Only the owner of the file can read it.
@@ -106,9 +113,10 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     if let Command::Operator { file } = &command {
         return create_operator_token(file).map(|()| ExitCode::SUCCESS);
     }
-    let client = endpoints.client(COMMAND_TIMEOUT)?;
+    let connection = endpoints.resolve()?;
+    let client = build_client(connection.clone(), COMMAND_TIMEOUT)?;
     match command {
-        Command::Create(args) => create(&client, args, as_json).await?,
+        Command::Create(args) => create(&client, connection.ca_pem, args, as_json).await?,
         Command::List => {
             let all: Tokens = client.call(&Request::get(PATH)).await?.json()?;
             print_value(&all, as_json, &format_tokens(&all.tokens));
@@ -121,7 +129,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 
 /// Creates a token, and prints its secret or writes it to a file. The file is created first, because a secret that
 /// cannot be stored would be lost.
-async fn create(client: &Client, args: Create, as_json: bool) -> Result<(), Error> {
+async fn create(
+    client: &Client,
+    ca_pem: Option<String>,
+    args: Create,
+    as_json: bool,
+) -> Result<(), Error> {
     let scopes = args.scopes.iter().filter_map(|name| Scopes::from_name(name));
     let new = NewToken {
         name: args.name,
@@ -140,6 +153,10 @@ async fn create(client: &Client, args: Create, as_json: bool) -> Result<(), Erro
         std::fs::remove_file(path).ok();
     }
     let mut created = created?;
+    if args.connection_string {
+        let (endpoints, token) = (created.endpoints.clone(), created.token);
+        created.token = Some(ConnectionString { endpoints, token, ca_pem }.to_string());
+    }
     if let Some((path, file)) = &mut file {
         let secret = created.token.take().unwrap_or_default();
         write_secret(path, file, &secret)?;
@@ -188,8 +205,7 @@ async fn request_token(client: &Client, new: &NewToken) -> Result<TokenResponse,
 
 /// Generates an operator's token, writes it to `path`, and prints the configuration lines with its hash.
 fn create_operator_token(path: &Path) -> Result<(), Error> {
-    let failed = |source| Error::Write { path: path.to_owned(), source };
-    let secret = Secret::generate(OPERATOR).map_err(failed)?;
+    let secret = Secret::generate(OPERATOR).map_err(write_error(path))?;
     let mut file = create_secret_file(path)?;
     write_secret(path, &mut file, secret.text())?;
     println!(
@@ -203,12 +219,12 @@ fn create_operator_token(path: &Path) -> Result<(), Error> {
 
 fn create_secret_file(path: &Path) -> Result<std::fs::File, Error> {
     let opened = OpenOptions::new().write(true).create_new(true).mode(SECRET_MODE).open(path);
-    opened.map_err(|source| Error::Write { path: path.to_owned(), source })
+    opened.map_err(write_error(path))
 }
 
 fn write_secret(path: &Path, file: &mut std::fs::File, secret: &str) -> Result<(), Error> {
     let written = file.write_all(format!("{secret}\n").as_bytes()).and_then(|()| file.sync_all());
-    written.map_err(|source| Error::Write { path: path.to_owned(), source })
+    written.map_err(write_error(path))
 }
 
 fn format_tokens(tokens: &[Token]) -> String {

@@ -11,7 +11,7 @@ use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::duration;
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 
-use crate::nodes::{Nodes, parse_idempotency_key};
+use crate::nodes::Nodes;
 use crate::target::Target;
 use crate::terminal::to_json;
 use crate::{Error, exit, terminal, time};
@@ -76,7 +76,7 @@ struct Limiter {
     /// Idempotency key, to change the count only once if you repeat the command.
     ///
     /// By default, each run uses a new key, which covers its own retries. A denied check is not stored under the key.
-    #[arg(long, value_name = "KEY", value_parser = parse_idempotency_key)]
+    #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
     /// Print the node's response as JSON.
     #[arg(long)]

@@ -193,7 +193,9 @@ impl KeyStore {
                 continue;
             }
             let outcome = operation.apply(tx)?;
-            if outcome.must_be_stored() {
+            // A gateway's charge is counted even if it is denied.
+            let is_charged = matches!(operation, Operation::Hit(hits) if hits.is_charged);
+            if outcome.must_be_stored() || is_charged && matches!(outcome, Outcome::Hit { .. }) {
                 record.outcomes.insert(position, outcome.clone());
             }
             results.push(OperationResult { outcome, replayed: false });

@@ -76,6 +76,7 @@ codes! {
     OperatorNeeded = 403, "operator_needed", "only the operator's token may do this";
     ReservedObject = 403, "reserved_object", "only nodes may write the admin audit log, and only cluster-wide tokens may read it";
     ScopeMissing = 403, "scope_missing", "the token lacks the scope that the route requires";
+    ScriptNotAllowed = 403, "script_not_allowed", "`Tallykeep-Script` names another script than that of the binding";
     TenantNotAllowed = 403, "tenant_not_allowed", "the token is bound to a tenant, and does not allow this route or another tenant";
     NotFound = 404, "not_found", "the route or the binding does not exist, or the binding is of another class";
     UnknownEntry = 404, "unknown_entry", "the entry does not exist, or has expired";

@@ -247,7 +247,10 @@ mod tests {
         assert!(ca.is_ca && ca.names.is_empty());
         assert_eq!(ca.organization.as_deref(), Some("local"));
         let node = load("node2.crt");
-        assert_eq!(node.names, ["node-2.local.tallykeep.internal", "two.example"]);
+        assert_eq!(
+            node.names,
+            ["node-2.local.tallykeep.internal", "two.example", "tallykeep.internal"]
+        );
         assert_eq!(node.issuer, ca.subject);
         assert!(!node.is_ca);
         assert_eq!(node.not_after_ms, now_ms + 30 * DAY_MS);
@@ -264,7 +267,10 @@ mod tests {
         renew(&certs, vec![1], 60, now_ms).unwrap();
         assert_ne!(fs::read(certs.join("node1.key")).unwrap(), before);
         let renewed = load("node1.crt");
-        assert_eq!(renewed.names, ["node-1.local.tallykeep.internal", "127.0.0.1"]);
+        assert_eq!(
+            renewed.names,
+            ["node-1.local.tallykeep.internal", "127.0.0.1", "tallykeep.internal"]
+        );
         assert_eq!(renewed.not_after_ms, now_ms + 60 * DAY_MS);
         assert_eq!(load("node2.crt"), node);
         assert_eq!(mode(&certs.join("node1.key")), 0o600);

@@ -6,13 +6,14 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
+use reqwest::Method;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use tallykeep_tls::Trust;
 
-use crate::support::{Api, Ports, Process, is_free, run, wait_until};
+use crate::support::{Api, Ports, Process, Response, check_body, is_free, run, wait_until};
 
 /// A machine. Dropping it kills its node.
 struct Host {
@@ -322,4 +323,57 @@ async fn a_node_gets_a_certificate_for_its_new_address_and_renews_it() {
         if expiry_ms().await? > first_ms + 5000 { Ok(()) } else { Err("not yet".to_owned()) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_string_has_the_names_the_members_the_ca_and_the_token() {
+    let (first, second) = (Host::new(), Host::new());
+    first.start("init --dns-name tally.invalid").succeeds().await;
+    second.start(&first.join_command("").await).succeeds().await;
+    second.api().wait_status(1, "/readyz", 200).await;
+    let trust = Trust::from_file(&first.path("etc/ca.crt")).unwrap();
+    for (name, is_valid) in [("tally.invalid", true), ("tallykeep.internal", true), ("a.b", false)]
+    {
+        let stream = tokio::net::TcpStream::connect(second.http()).await.unwrap();
+        assert_eq!(trust.connect(name, stream).await.is_ok(), is_valid, "{name}");
+    }
+
+    assert!(!first.api().has_finding(1, "token_expires").await, "join tokens are exempt");
+    let create = "tokens create shop --scope check --expires-in 1h --connection-string";
+    let url = first.operate(create).succeeds().await;
+    let (url, port) = (url.trim(), first.ports.numbers()[0]);
+    let hosts = format!("@tally.invalid:{port},{},{}?ca=", first.http(), second.http());
+    assert!(url.starts_with("tallykeep+https://tk_") && url.contains(&hosts), "{url}");
+    run(&["check", "alice", "--limit", "5/1m", "--url", url]).succeeds().await;
+    fails(run(&["query", "--url", url]), "does not have the scope").await;
+    fails(first.operate(&format!("status --url {url}")), "cannot be combined").await;
+    assert!(first.api().has_finding(1, "token_expires").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_rejects_other_environments_and_lists_its_members_on_request() {
+    let host = Host::new();
+    let wrangler = r#"
+        name = "shop"
+        migrations = [{ tag = "v1", new_classes = ["RateLimiter"] }]
+        env.prod.durable_objects.bindings = [{ name = "L", class_name = "RateLimiter", script_name = "shop-prod" }]
+    "#;
+    let file = host.path("wrangler.toml");
+    fs::write(&file, wrangler).unwrap();
+    host.start(&format!("init --wrangler {} --env prod", file.display())).succeeds().await;
+    let check = async |api: Api, path, name, value| {
+        let request = api.request(Method::POST, 1, path).header::<&str, &str>(name, value);
+        Response::fetch(request.body(check_body("a", 5, 600_000))).await.unwrap()
+    };
+    for path in ["/check", "/do/L/name/a/check"] {
+        let rejected = check(host.api(), path, "tallykeep-script", "shop-staging").await;
+        assert!(rejected.problem(403, "script_not_allowed").contains("shop-prod"));
+    }
+    let allowed = check(host.api(), "/check", "tallykeep-script", "shop%2Dprod").await;
+    allowed.assert_allowed(5, 4);
+
+    let asked = check(host.api(), "/check", "tallykeep-discover", "true").await;
+    assert_eq!(asked.header("tallykeep-members"), format!("https://{}", host.http()));
+    let stranger = check(host.api().with_token(None), "/check", "tallykeep-discover", "true").await;
+    assert!([allowed, stranger].iter().all(|it| !it.headers.contains_key("tallykeep-members")));
 }

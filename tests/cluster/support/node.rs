@@ -155,6 +155,7 @@ fn tallykeep() -> Command {
         .env_remove("TALLYKEEP_LOG")
         .env_remove("TALLYKEEP_TOKEN")
         .env_remove("TALLYKEEP_TOKEN_FILE")
+        .env_remove("TALLYKEEP_URL")
         // Without colour codes, logs can be searched.
         .env("NO_COLOR", "1")
         .stdin(Stdio::null());

@@ -32,7 +32,7 @@ struct Outcome {
 
 /// Logs the lines of `file` in order. The exit code is 0 if every line is logged. Progress and errors go to stderr.
 pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
-    let client = args.nodes.client()?;
+    let client = args.nodes.client_with_key(args.idempotency_key.as_ref())?;
     let unread = |source: io::Error| Error::File { path: file.to_owned(), source };
     let (input, bytes) = open_input(file).map_err(unread)?;
     let bar = input_progress_bar(bytes);

@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use tallykeep_client::Request;
 use tallykeep_primitives::altered::Source;
 
-use crate::nodes::{Nodes, parse_idempotency_key};
+use crate::nodes::Nodes;
 use crate::target::Target;
 use crate::{Error, terminal};
 
@@ -65,7 +65,7 @@ pub struct Args {
     ///
     /// With `--batch`, it covers all lines, if the file is the same. By default, each run uses new keys, which cover
     /// its own retries.
-    #[arg(long, value_name = "KEY", value_parser = parse_idempotency_key)]
+    #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
     /// Print the node's response as JSON; with `--batch`, one object for each line.
     #[arg(long)]

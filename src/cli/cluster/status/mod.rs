@@ -17,6 +17,7 @@ use tallykeep_api_types::{FindingKind, Severity};
 use tallykeep_client::Client;
 
 use crate::bounds::{CLIENT_RETRY_INTERVAL, STATUS_TIMEOUT};
+use crate::nodes::build_client;
 use crate::terminal::{print_summary, sanitize};
 use crate::{Endpoints, Error, exit, time};
 use diagnose::{Context, diagnose};
@@ -44,11 +45,9 @@ pub struct Args {
 /// # Errors
 /// If the token or the CA cannot be read, or the output cannot be written. An unresponsive node is a finding, not an
 /// error.
-pub async fn run(mut args: Args) -> Result<ExitCode, Error> {
-    // The file may be a pipe, which can be read only once.
-    args.endpoints.token = args.endpoints.token()?;
-    args.endpoints.token_file = None;
-    let client = args.endpoints.client(STATUS_TIMEOUT)?;
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let connection = args.endpoints.resolve()?;
+    let client = build_client(connection.clone(), STATUS_TIMEOUT)?;
     let deadline = Instant::now() + Duration::from_secs(args.wait_ready.unwrap_or(0));
     let mut probes = loop {
         let probes = probe::probe_all_nodes(&client).await;
@@ -60,9 +59,9 @@ pub async fn run(mut args: Args) -> Result<ExitCode, Error> {
     let is_waiting = args.wait_ready.is_some();
     // The health check of one node must not wait for the others.
     if !is_waiting {
-        probes.extend(probe::query_other_members(&args.endpoints, &probes).await?);
+        probes.extend(probe::query_other_members(&connection, &probes).await?);
     }
-    let has_token = args.endpoints.token()?.is_some();
+    let has_token = connection.token.is_some();
     let report = diagnose(&probes, Context { now_ms: time::now_ms(), has_token, is_waiting });
     print_summary(&report, args.json)?;
     Ok(ExitCode::from(exit_code(&probes, &report, is_waiting)))

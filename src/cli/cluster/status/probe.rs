@@ -7,13 +7,14 @@ use reqwest::Url;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use tallykeep_api_types::{Clock, Cluster, Member, Role, View};
-use tallykeep_client::{Client, ErrorKind, Request};
+use tallykeep_client::{Client, ConnectionString, ErrorKind, Request};
 use tallykeep_primitives::error::Code;
 use tallykeep_tls::TlsRejection;
 
+use crate::Error;
 use crate::bounds::STATUS_TIMEOUT;
 use crate::cluster::clock;
-use crate::{Endpoints, Error};
+use crate::nodes::build_client;
 
 /// The responses of one endpoint to the status requests.
 #[derive(Debug)]
@@ -138,21 +139,22 @@ pub(super) fn newest_view(probes: &[Probe]) -> Option<(&Probe, &View)> {
 /// Probes the members that are listed in `probes` but were not probed yet, at their client addresses.
 ///
 /// # Errors
-/// See [`Endpoints::client`].
+/// See [`crate::Endpoints::client`].
 pub(super) async fn query_other_members(
-    endpoints: &Endpoints,
+    connection: &ConnectionString,
     probes: &[Probe],
 ) -> Result<Vec<Probe>, Error> {
     let Some((source, view)) = newest_view(probes) else { return Ok(Vec::new()) };
     let scheme = if source.endpoint.starts_with("https:") { "https" } else { "http" };
     // The endpoint may be the near end of a tunnel, which the members' addresses would bypass.
-    let exposes_token = scheme == "http" && endpoints.token()?.is_some();
+    let exposes_token = scheme == "http" && connection.token.is_some();
     let ask = async |member: &Member| {
         let endpoint = format!("{scheme}://{}", member.http);
         let failure = match Url::parse(&endpoint) {
             Ok(url) if exposes_token && !is_loopback(&url) => Failure::Withheld,
             Ok(url) => {
-                let client = endpoints.with_url(url).client(STATUS_TIMEOUT)?;
+                let only = ConnectionString { endpoints: vec![url.into()], ..connection.clone() };
+                let client = build_client(only, STATUS_TIMEOUT)?;
                 let probe = probe_node(&endpoint, client).await;
                 match probe.cluster_view().filter(|view| view.id != member.id) {
                     Some(other) => Failure::NoResponse(format!("node {} responds there", other.id)),

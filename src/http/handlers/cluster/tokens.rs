@@ -49,7 +49,8 @@ pub(crate) async fn create(State(api): ApiState, body: Payload) -> Response {
         let (created_ms, secret) = store(&api, id, token).await?;
         view.created_time = created_ms;
         what = json!(view);
-        Ok(secret_response(&TokenResponse { view, token: Some(secret.text().to_owned()) }))
+        let token = Some(secret.text().to_owned());
+        Ok(secret_response(&TokenResponse { view, token, endpoints: api.cluster_urls() }))
     };
     with_audit_details(created.await, what)
 }

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use axum::http::{HeaderMap, Request};
+use axum::http::{HeaderMap, HeaderName, Request};
 use axum::response::Response;
 use tokio::time::sleep;
 
@@ -37,6 +37,7 @@ use tallykeep_runtime::deadline;
 use tallykeep_runtime::metrics::metrics;
 
 use crate::base::budget::Client;
+use crate::base::percent::percent_decode;
 use crate::base::request_id::RequestId;
 use crate::bindings::{ADMIN_LOG, Bindings, Class};
 use crate::routing::route::{Access, Route};
@@ -53,6 +54,9 @@ use table::{Bearer, TokenMatch, TokenTable};
 
 /// How long a node that has just started waits before it tries again to catch up with the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A request header with the percent-encoded name of the script whose objects the client expects.
+const SCRIPT: HeaderName = HeaderName::from_static("tallykeep-script");
 
 /// The result of authorizing a request.
 #[derive(Default)]
@@ -141,7 +145,7 @@ pub struct Guard {
     table: Option<TokenTable>,
     record_reads: bool,
     /// The host names that requests may use if clients need no tokens.
-    hosts: HostNames,
+    pub(crate) hosts: HostNames,
     /// Whether this node has applied everything that was acknowledged before it started.
     is_current: AtomicBool,
     rejected_logins: RejectedLogins,
@@ -302,6 +306,12 @@ impl Guard {
         };
         if access != Access::Open && !target.route().is_some_and(|route| route.is_node_local) {
             self.proposer.check_bindings()?;
+        }
+        if let Some(script) = headers.get(SCRIPT)
+            && let Some(binding) = target.binding(&self.bindings)
+        {
+            let script = String::from_utf8_lossy(script.as_bytes());
+            binding.check_script(&percent_decode(&script, "Tallykeep-Script")?)?;
         }
         let is_recorded =
             |route: &&Route| route.is_recorded || (self.record_reads && route.returns_entries);

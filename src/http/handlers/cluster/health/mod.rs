@@ -12,6 +12,7 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use tallykeep_api_types::{Certificate, Cluster, FindingKind, Severity};
+use tallykeep_machine::cluster::token;
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::metrics::{self, gauges};
 
@@ -75,6 +76,10 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
                 are_writes_stopped: api.cluster.update_store_gauges()?,
                 has_signing_keys: api.cosign.has_all_keys(),
                 is_erasure_pending: api.cosign.is_erasure_pending()?,
+                tokens: token::list(api.cluster.state())?
+                    .into_iter()
+                    .map(|it| it.record.token)
+                    .collect(),
                 descriptors_percent: metrics::open_files_percent(),
             })
         })

@@ -6,7 +6,10 @@ use std::time::Duration;
 use tallykeep_api_types::FindingKind::{self, *};
 use tallykeep_api_types::{Backups, Clock, Cluster, Disk, Finding, Role, View};
 use tallykeep_cosign::WitnessFailure::{self, Conflict, Rejected, Unavailable};
-use tallykeep_primitives::duration::format_ms;
+use tallykeep_machine::Token;
+use tallykeep_primitives::duration::{DAY_MS, format_ms};
+use tallykeep_primitives::scopes::Scopes;
+use tallykeep_primitives::time::format_seconds;
 use tallykeep_tls::{Expiry, Urgency};
 
 /// A node is reported as lagging if its log is this many entries behind the leader's, or if it has this many unapplied
@@ -21,6 +24,8 @@ const WITNESS_LAG_MAX: Duration = Duration::from_secs(60);
 const QUEUE_PERCENT_MAX: usize = 50;
 /// Maximum share of the file descriptor limit that the process may use.
 const DESCRIPTORS_PERCENT_MAX: u64 = 80;
+/// A health finding is reported if an API token expires within this many days.
+const TOKEN_WARNING_DAYS: u64 = 14;
 
 /// A node's local health observations, which supplement its [`Cluster`] report.
 pub(super) struct Observations {
@@ -53,6 +58,7 @@ pub(super) struct DiskObservations {
     pub(super) are_writes_stopped: bool,
     pub(super) has_signing_keys: bool,
     pub(super) is_erasure_pending: bool,
+    pub(super) tokens: Vec<Token>,
     pub(super) descriptors_percent: u64,
 }
 
@@ -189,6 +195,14 @@ impl Findings {
         }
         if observed.disk.as_ref().is_ok_and(|stored| !stored.has_signing_keys) {
             self.add(SigningKeysMissing, None, "a voter has no signing key yet, so proofs fail");
+        }
+        let soon = observed.clock.time..observed.clock.time + TOKEN_WARNING_DAYS * DAY_MS;
+        let tokens = observed.disk.iter().flat_map(|stored| &stored.tokens);
+        for token in tokens.filter(|token| token.scopes != Scopes::JOIN) {
+            if let Some(expires_ms) = token.expires_ms.filter(|time_ms| soon.contains(time_ms)) {
+                let (name, time) = (&token.name, format_seconds(expires_ms));
+                self.add(TokenExpires, None, format!("the token {name:?} expires at {time}"));
+            }
         }
         for (binding, has_rejected) in &observed.quotas {
             match has_rejected {

@@ -6,6 +6,8 @@ use serde_json::json;
 use tallykeep_api_types::FindingKind::*;
 use tallykeep_api_types::{Backups, Clock, Disk, Role};
 use tallykeep_cosign::WitnessFailure;
+use tallykeep_machine::Token;
+use tallykeep_primitives::scopes::Scopes;
 use tallykeep_tls::Expiry;
 
 use super::*;
@@ -34,6 +36,12 @@ impl Fixture {
         let (time, certificate_ms) = (NOW_MS, NOW_MS + 30 * DAY_MS);
         let expiry = Expiry { certificate_ms, ca_ms: None, serial: String::new(), issued: None };
         let majority_time = Some(time);
+        let token = |scopes, ms| Token {
+            name: "shop".into(),
+            scopes,
+            expires_ms: Some(ms),
+            ..Token::default()
+        };
         let own = Observations {
             not_ready: None,
             reaches_majority: true,
@@ -50,6 +58,11 @@ impl Fixture {
                 expiry_delay_ms: 60_000,
                 descriptors_percent: 80,
                 has_signing_keys: true,
+                tokens: vec![
+                    token(Scopes::CHECK, NOW_MS + 14 * DAY_MS),
+                    token(Scopes::CHECK, NOW_MS - 1),
+                    token(Scopes::JOIN, NOW_MS + 1),
+                ],
                 ..DiskObservations::default()
             }),
         };
@@ -110,6 +123,7 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.stored().has_signing_keys = false, SigningKeysMissing, None, "key"),
     (|it| it.stored().is_erasure_pending = true, ErasurePending, Some(1), "redacted"),
     (|it| it.stored().settings_warnings = vec!["x".into()], SettingsDiffer, Some(1), "x"),
+    (|it| it.own.clock.time += 1, TokenExpires, None, "\"shop\" expires at 2027-01-15T00:00:00Z"),
     (|it| it.backups().error = Some("why".into()), BackupFails, Some(1), "(why)"),
     (|it| it.own.backup_age_ms += 1, BackupOld, Some(1), "in b is overdue"),
     (|it| it.own.witnesses[0].1 *= 2, WitnessSilent, None, "witness w"),

@@ -64,7 +64,7 @@ impl GrpcResponse for CommitResponse {
 pub(crate) struct Call {
     headers: HeaderMap,
     /// The body, or why it was not read.
-    body: Result<Payload, Problem>,
+    pub(super) body: Result<Payload, Problem>,
 }
 
 impl<S: Send + Sync> FromRequest<S> for Call {

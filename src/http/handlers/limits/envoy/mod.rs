@@ -17,8 +17,8 @@ use uuid::Uuid;
 
 use tallykeep_machine::limits::policy;
 use tallykeep_machine::{
-    Check, CheckAll, Decision, GatewayChecks, NamespaceId, Operation, Outcome, Rejection, Reserve,
-    Settle, Settlement, View,
+    Check, CheckAll, Decision, GatewayChecks, IdempotencyKey, NamespaceId, Operation, Outcome,
+    Rejection, Reserve, Settle, Settlement, View,
 };
 use tallykeep_primitives::bounds::{REQUESTS_MAX, RESERVATION_TTL_MS_MAX};
 use tallykeep_primitives::cost::Cost;
@@ -37,6 +37,7 @@ use crate::base::client_budget::ClientBudget;
 use crate::base::error;
 use crate::bounds::{ATOMIC_CHECKS_MAX, HITS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::context::api::{Api, ApiState};
+use crate::context::idempotency::KeyHeader;
 use crate::context::scope::ObjectScope;
 
 /// Maximum number of attempts to match a request's policies, in case one is removed before the request is decided.
@@ -48,13 +49,15 @@ const ATTEMPTS: usize = 3;
 pub(crate) async fn should_rate_limit(
     State(api): ApiState,
     scope: ObjectScope,
+    header: KeyHeader,
     call: Call,
 ) -> Response {
     let (api, scope) = (&*api, &scope);
+    let key = call.body.as_ref().ok().and_then(|body| header.to_key(|| scope.key_scope(), body));
     grpc::serve_unary(call, |request: RateLimitRequest| async move {
         let states_cost = |one: &Descriptor| !one.is_negative_hits && one.hits_addend > Some(0);
         let is_charged = request.hits_addend > 1 || request.descriptors.iter().any(states_cost);
-        count_request(api, scope, &request, is_charged).await
+        count_request(api, scope, key, &request, is_charged).await
     })
     .await
 }
@@ -64,8 +67,8 @@ pub(crate) async fn should_rate_limit(
 pub(crate) async fn check(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request: RateLimitRequest| async move {
-        count_request(api, scope, &request_with_cost(request.domain, request.descriptors, 0), false)
-            .await
+        let request = request_with_cost(request.domain, request.descriptors, 0);
+        count_request(api, scope, None, &request, false).await
     })
     .await
 }
@@ -74,7 +77,7 @@ pub(crate) async fn check(State(api): ApiState, scope: ObjectScope, call: Call) 
 pub(crate) async fn report_cost(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request| async move {
-        let mut response = count_request(api, scope, &request, true).await?;
+        let mut response = count_request(api, scope, None, &request, true).await?;
         response.set_overall_code(messages::Code::Ok);
         response.statuses.iter_mut().for_each(|status| status.set_code(messages::Code::Ok));
         Ok(response)
@@ -142,8 +145,8 @@ pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call)
                 other => return Err(error::from_outcome(&other)),
             }
         }
-        count_request(api, scope, &request_with_cost(domain, descriptors, actual_amount), true)
-            .await?;
+        let request = request_with_cost(domain, descriptors, actual_amount);
+        count_request(api, scope, None, &request, true).await?;
         Ok(CommitResponse { reservation_released: false })
     })
     .await
@@ -201,16 +204,21 @@ fn request_with_cost(
 async fn count_request(
     api: &Api,
     scope: &ObjectScope,
+    key: Option<IdempotencyKey>,
     request: &RateLimitRequest,
     is_charged: bool,
 ) -> Result<RateLimitResponse> {
     if request.descriptors.iter().any(|one| one.is_negative_hits) {
         let refunds = find_rules(api, scope, request, HITS_MAX, true).await?.to_refunds();
         if !refunds.is_empty() {
-            api.proposer.execute_all(None, refunds).await?;
+            // The refunds are a separate command, so they need a key of their own.
+            let key = key.map(|key| IdempotencyKey { id: key.id.map(|byte| !byte), ..key });
+            if let Outcome::Rejected(why) = api.proposer.execute_all(key, refunds).await? {
+                return Err(error::from_rejection(why));
+            }
         }
     }
-    let decide = |checks| execute_checks(api, GatewayChecks { checks, is_charged });
+    let decide = |checks| execute_checks(api, key, GatewayChecks { checks, is_charged });
     let decided = decide_with_retry(api, scope, request, HITS_MAX, decide).await;
     if let (Err(error), true) = (&decided, is_charged) {
         log_uncounted_cost(None, error);
@@ -236,16 +244,20 @@ fn log_uncounted_cost(limiter: Option<&str>, error: &Error) {
 }
 
 /// Returns a decision for each check, or `None` if one of their policies was removed and nothing was counted.
-async fn execute_checks(api: &Api, mut hits: GatewayChecks) -> Result<Option<Vec<Decision>>> {
+async fn execute_checks(
+    api: &Api,
+    key: Option<IdempotencyKey>,
+    mut hits: GatewayChecks,
+) -> Result<Option<Vec<Decision>>> {
     // A charge of nothing must not open a meter.
     hits.is_charged &= hits.checks.iter().any(|check| !check.cost.is_zero());
     let charged = hits.checks.iter().filter(|_| hits.is_charged);
     let names: Vec<_> = charged.map(|check| check.object.name.clone()).collect();
-    match api.proposer.execute(None, Operation::Hit(hits)).await?.outcome {
+    match api.proposer.execute(key, Operation::Hit(hits)).await?.outcome {
         Outcome::Hit { decisions, uncounted, .. } => {
             if let Some((position, rejection)) = uncounted {
                 let error = error::from_rejection(rejection);
-                log_uncounted_cost(names[position as usize].as_deref(), &error);
+                log_uncounted_cost(names.get(position as usize).and_then(Option::as_deref), &error);
             }
             Ok(Some(decisions))
         }
