@@ -139,7 +139,7 @@ async fn serve(settings: Settings, mut shutdown: BoxFuture<'static, ()>) -> Resu
     let served = run_node(&settings, &mut shutdown).await;
     if let Err(ServeError::Untrusted(finding)) = &served
         && (shutdown.as_mut().now_or_never().is_some()
-            || !untrusted::persist_marker(&settings, finding, &mut shutdown).await?)
+            || !untrusted::persist_fault_marker(&settings, finding, &mut shutdown).await?)
     {
         return Ok(());
     }
@@ -180,7 +180,7 @@ async fn run_node(
     background.spawn("archive", archiving);
     let mut router = Router::default();
     let signer = cosign.clone();
-    tallykeep_raft::calls::add_routes(&mut router, &node, move || signer.pin_log_trees());
+    tallykeep_raft::calls::add_routes(&mut router, &node, move || signer.persist_log_roots());
     tallykeep_propose::calls::add_routes(&mut router, &proposals.leader);
     tallykeep_cosign::calls::route(&mut router, &cosign);
     let identity = node.identity();
@@ -259,7 +259,7 @@ async fn run_node(
     let failure = loop {
         tokio::select! {
             () = &mut *shutdown => break None,
-            finding = node.corruption_monitor().wait_for_finding(), if !is_announced => {
+            finding = node.corruption_monitor().wait_for_fault(), if !is_announced => {
                 is_announced = true;
                 untrusted::report_fault(settings, &finding);
             }

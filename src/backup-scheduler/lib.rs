@@ -37,7 +37,7 @@ use store::{Source, Store};
 
 /// How often a newly started node checks whether it is ready.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of [turns](Schedule::turn_duration) (the time that each node gets to start a due backup) that a node waits
+/// Number of [turns](Schedule::stagger_interval) (the time that each node gets to start a due backup) that a node waits
 /// after a failed backup.
 const RETRY_TURNS: u32 = 3;
 
@@ -102,7 +102,7 @@ impl Backups {
         node: &Node,
         record_audit: impl Fn(Value) -> F,
     ) {
-        let turn = self.schedule.turn_duration();
+        let turn = self.schedule.stagger_interval();
         let until_ready = async {
             while !can_back_up(node) {
                 sleep(START_POLL_INTERVAL).await;
@@ -148,7 +148,7 @@ impl Backups {
         let removed = self.remove_obsolete(node, &own).await;
         if !self.is_due(node, &own) {
             *due_since = None;
-        } else if due_since.get_or_insert_with(Instant::now).elapsed() >= self.turn_delay(node) {
+        } else if due_since.get_or_insert_with(Instant::now).elapsed() >= self.stagger_delay(node) {
             let entry = self.back_up(node, incarnation, own.verified.last()).await?;
             *due_since = None;
             return Ok(entry);
@@ -172,7 +172,7 @@ impl Backups {
 
     /// Returns how long this node waits for other nodes to create a due backup. The leader waits longest, because it is
     /// the busiest.
-    fn turn_delay(&self, node: &Node) -> Duration {
+    fn stagger_delay(&self, node: &Node) -> Duration {
         let leader = match node.leadership() {
             Leadership::Local { .. } => Some(node.id()),
             Leadership::Remote(id) => Some(id),
@@ -180,7 +180,7 @@ impl Backups {
         };
         let order = |id: u64| (Some(id) == leader, id);
         let before = node.members().into_iter().filter(|id| order(*id) < order(node.id()));
-        before.map(|_| self.schedule.turn_duration()).sum()
+        before.map(|_| self.schedule.stagger_interval()).sum()
     }
 
     async fn remove_obsolete(&self, node: &Node, listing: &Listing) -> io::Result<()> {

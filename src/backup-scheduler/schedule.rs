@@ -29,7 +29,7 @@ pub(crate) struct Listing {
 impl Schedule {
     /// Returns the time that each node gets to start a due backup before the next node tries. The turns of seven nodes
     /// together take less than half of the backup interval.
-    pub(crate) fn turn_duration(self) -> Duration {
+    pub(crate) fn stagger_interval(self) -> Duration {
         Duration::from_millis(self.interval_ms / 16).min(TURN_MAX)
     }
 

@@ -127,7 +127,7 @@ impl Bindings {
     /// # Errors
     /// `not_found`.
     pub(crate) fn resolve(&self, class: Class, name: Option<&str>) -> Result<&Binding> {
-        let found = name.map_or_else(|| self.root_binding(class), |name| self.get(name));
+        let found = name.map_or_else(|| self.default_binding(class), |name| self.get(name));
         found.filter(|binding| binding.class == class).ok_or_else(|| {
             let name = name.map(|name| format!(" {name:?}")).unwrap_or_default();
             Error::not_found(format!("there is no binding{name} of the class {}", class.name()))
@@ -158,7 +158,7 @@ impl Bindings {
     }
 
     /// Returns the default binding of `class`, which routes without a binding in their path (such as `/check`) use.
-    pub(crate) fn root_binding(&self, class: Class) -> Option<&Binding> {
+    pub(crate) fn default_binding(&self, class: Class) -> Option<&Binding> {
         match class {
             Class::RateLimiter => self.default_limiter(),
             Class::AuditLogger => self.default_audit(),

@@ -413,7 +413,7 @@ pub struct NewEntry {
 /// The shard of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShardRef {
-    /// The shard of the UTC day of the batch.
+    /// The daily shard that the batch's timestamp selects, in UTC.
     Day {
         /// The key of the audit log's namespace. The id of the day's object is derived from it.
         #[serde(with = "serde_bytes")]
@@ -448,7 +448,7 @@ pub struct ImportedEntry {
     pub day: u32,
     /// The entry's time, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// See [`NewEntry::terms`].
+    /// The hashes under which the entry's fields are indexed.
     pub terms: Terms,
     /// The entry's JSON object, stored unchanged. It begins with the id: `{"id":"…",…`.
     pub body: Bytes,

@@ -313,14 +313,14 @@ pub fn entry_range(shard: u64) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// Returns the key of a Merkle tree node: `shard ‖ level ‖ number`.
-pub fn tree_node(shard: u64, level: u8, number: u64) -> Vec<u8> {
+pub fn tree_node_key(shard: u64, level: u8, number: u64) -> Vec<u8> {
     [&shard.to_be_bytes()[..], &[level], &number.to_be_bytes()].concat()
 }
 
 /// Returns the key in [`super::Table::Tree`] of a head recorded in the ledger. It uses level 255, which no tree
 /// reaches.
 pub fn head_key(shard: u64, size: u64) -> Vec<u8> {
-    tree_node(shard, u8::MAX, size)
+    tree_node_key(shard, u8::MAX, size)
 }
 
 /// Returns the sequence number at the end of the key of an entry or an index row.

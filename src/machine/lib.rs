@@ -80,10 +80,10 @@ use crate::format::{
     TICK_WINDOWS_MAX,
 };
 use audit::{archive, entry, head, import, legal_hold, redaction, signers, witnesses};
-use cluster::idempotency::{KeyStore, KeysRecord};
+use cluster::idempotency::{KeyStore, KeyTotals};
 use cluster::quota::StorageUse;
 use cluster::session::{GroupStatus, Sessions};
-use cluster::token::TokensRecord;
+use cluster::token::TokenTotals;
 use cluster::{clock, settings, token, version};
 use limits::limiter::{CountMode, LimitClaim};
 use limits::reservation::Reservations;
@@ -97,7 +97,7 @@ pub struct Machine {
     settings: Settings,
     sessions: Sessions,
     keys: KeyStore,
-    tokens: TokensRecord,
+    tokens: TokenTotals,
     usage: StorageUse,
     reservations: Reservations,
     /// The newest format version that the Raft log may use.
@@ -145,7 +145,7 @@ struct Transaction<'a> {
     rows: Overlay<'a>,
     registers: &'a mut Registers,
     settings: &'a mut Settings,
-    tokens: &'a mut TokensRecord,
+    tokens: &'a mut TokenTotals,
     usage: &'a mut StorageUse,
     reservations: &'a mut Reservations,
     /// The newest format version that the Raft log may use. If a release changes what an existing command does, the
@@ -283,7 +283,7 @@ impl Machine {
             settings: Settings::load(view)?,
             sessions: Sessions::load(view)?,
             keys: KeyStore::load(view)?,
-            tokens: TokensRecord::load(view)?,
+            tokens: TokenTotals::load(view)?,
             usage: StorageUse::load(view)?,
             reservations: Reservations::load(view)?,
         })
@@ -526,7 +526,7 @@ pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
     let shards =
         [shard(false, Some(settings.effective_retention_ms()))?, shard(true, meters.retention_ms)?];
     let meter = meters.earliest_end_ms(view, confirmed_ms)?.map(when_confirmed);
-    let known = KeysRecord::load(view)?;
+    let known = KeyTotals::load(view)?;
     let key = match known.alarms {
         0 => None,
         _ => first(keys::Alarm::Key, known.from_ms, until_ms)?,

@@ -13,11 +13,11 @@ use super::audit::head::RecordedHead;
 use super::audit::legal_hold::LegalHolds;
 use super::audit::signers::SignersRecord;
 use super::audit::witnesses::WitnessesRecord;
-use super::cluster::idempotency::{KeyRecord, KeyUsage, KeysRecord};
+use super::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use super::cluster::session::SessionRecord;
-use super::cluster::token::{TokenRecord, TokensRecord};
+use super::cluster::token::{TokenRecord, TokenTotals};
 use super::limits::limiter::{Cell, Meters, MetersRecord};
-use super::limits::policy::{Exceptions, PoliciesRecord, PolicyRecord};
+use super::limits::policy::{Exceptions, PolicyRecord, PolicyTotals};
 use super::limits::reservation::{ReservationRecord, ReservationsRecord};
 use super::limits::sweep::SweepRecord;
 use super::{NamespaceId, NamespaceSize, ObjectRecord, Outcome, Registers, SettingsRecord};
@@ -29,11 +29,11 @@ tallykeep_primitives::records! {
     Expiries = Format::new("the expiries of a feed");
     Extent = Format::new("an extent of a feed");
     KeyRecord = Format::new("an idempotency key");
-    KeysRecord = Format::new("the totals of idempotency keys");
+    KeyTotals = Format::new("the totals of idempotency keys");
     Meters = Format::new("the meters of an identifier");
     MetersRecord = Format::new("the register of the meters");
     ObjectRecord = Format::new("an object");
-    PoliciesRecord = Format::new("the totals of policies");
+    PolicyTotals = Format::new("the totals of policies");
     PolicyRecord = Format::new("a policy");
     DryRunCursor = Format::new("the cursor of a dry run");
     RecordedHead = Format::new("a recorded head");
@@ -46,7 +46,7 @@ tallykeep_primitives::records! {
     SignersRecord = Format::new("the signers");
     SweepRecord = Format::new("the exceptions that are left to remove");
     TokenRecord = Format::new("an API token");
-    TokensRecord = Format::new("the totals of API tokens");
+    TokenTotals = Format::new("the totals of API tokens");
     Watermark = Format::new("the archive's watermark");
     WitnessesRecord = Format::new("the witnesses");
 }

@@ -289,7 +289,7 @@ impl Identity {
         if hello.to != self.id {
             return Err(format!("this is node {}, not {}", self.id, hello.to).into());
         }
-        if self.known.borrow().is_of_another_cluster(hello) {
+        if self.known.borrow().is_from_other_cluster(hello) {
             let why = format!(
                 "cluster {:?} was recreated (from a backup, by `recover` or on empty disks), and one of \
                  nodes {} and {} still has data from before, which may be the only copy. If this was \
@@ -350,7 +350,7 @@ impl Identity {
     pub(super) async fn wait_until_caller_invalid(&self, hello: &Hello) {
         self.wait_until(|known| {
             let latest = known.latest.get(&hello.from);
-            known.is_of_another_cluster(hello)
+            known.is_from_other_cluster(hello)
                 || hello.start.is_some() && latest > hello.start.as_ref()
         })
         .await;
@@ -377,7 +377,7 @@ impl Identity {
 }
 
 impl IdentityState {
-    fn is_of_another_cluster(&self, hello: &Hello) -> bool {
+    fn is_from_other_cluster(&self, hello: &Hello) -> bool {
         let own = self.incarnation;
         own.is_some() && hello.incarnation.is_some() && own != hello.incarnation
     }

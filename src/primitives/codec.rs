@@ -89,8 +89,8 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
     }
 }
 
-/// A type with exactly one [`Format`]. Foreign types, and types that encode several kinds of values, use `Format`
-/// constants instead.
+/// A type that is always stored in the same [`Format`]. For a type from another crate, or with several formats, use a
+/// `Format` constant instead.
 pub trait Record: Serialize + DeserializeOwned {
     /// The type's format.
     const FORMAT: Format<Self>;

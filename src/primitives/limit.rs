@@ -196,7 +196,7 @@ impl Limit {
     }
 
     /// Checks `anchor_day`, `metered` and `alert_percents`.
-    fn check_billing(&self) -> Result<(), String> {
+    fn validate_billing_fields(&self) -> Result<(), String> {
         let Self { window_ms, period, anchor_day, metered, alert_percents: alerts, .. } = self;
         let last_day = period.filter(|period| *period != Period::Day).map_or(0, Period::days_max);
         let is_long = period.is_some() || *window_ms >= METERED_WINDOW_MS_MIN;
@@ -242,7 +242,7 @@ impl Limit {
         if name.as_ref().is_some_and(|name| name.len() > LIMIT_NAME_BYTES_MAX) {
             return Err(format!("name: expected a string of 1 to {LIMIT_NAME_BYTES_MAX} bytes"));
         }
-        wrong.map_or_else(|| self.check_billing(), |wrong| Err(wrong.to_owned()))
+        wrong.map_or_else(|| self.validate_billing_fields(), |wrong| Err(wrong.to_owned()))
     }
 
     /// Returns true if this is an unnamed fixed-window limit with no options, as created by [`Self::new`].
@@ -252,13 +252,13 @@ impl Limit {
 
     /// Returns true if both limits use the same stored count for an identifier, because they have the same name,
     /// algorithm and window.
-    pub fn shares_count(&self, other: &Self) -> bool {
-        fn count_key(limit: &Limit) -> impl PartialEq {
+    pub fn shares_counter(&self, other: &Self) -> bool {
+        fn counter_key(limit: &Limit) -> impl PartialEq {
             let zone = limit.time_zone.as_ref().map_or("UTC", TimeZone::name);
             let period = (limit.period, limit.anchor_day.unwrap_or(1), zone);
             (limit.window_ms, limit.algorithm, &limit.name, period)
         }
-        count_key(self) == count_key(other)
+        counter_key(self) == counter_key(other)
     }
 
     /// Returns the maximum number of requests that are admitted at once.
@@ -446,7 +446,7 @@ impl Limits {
                 Some(name) if earlier.next().is_some() => {
                     return Err(format!("two limits have the name {name:?}"));
                 }
-                None if earlier.any(|other| other.shares_count(limit)) => {
+                None if earlier.any(|other| other.shares_counter(limit)) => {
                     return Err("name: two limits with the same window need names".to_owned());
                 }
                 _ => {}

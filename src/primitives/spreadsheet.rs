@@ -11,7 +11,7 @@ const TRIGGERS: [char; 12] = ['=', '+', '-', '@', '\t', '\r', '\n', '\0', '＝',
 
 /// Escapes a CSV cell, so that a spreadsheet does not execute it as a formula.
 pub fn escape(text: &str) -> Cow<'_, str> {
-    if is_harmless(text.trim_start_matches('\'')) {
+    if needs_no_escaping(text.trim_start_matches('\'')) {
         Cow::Borrowed(text)
     } else {
         Cow::Owned(format!("'{text}"))
@@ -21,13 +21,13 @@ pub fn escape(text: &str) -> Cow<'_, str> {
 /// Restores the text of a cell that [`escape`] returned.
 pub fn unescape(cell: &str) -> &str {
     match cell.strip_prefix('\'') {
-        Some(rest) if !is_harmless(rest.trim_start_matches('\'')) => rest,
+        Some(rest) if !needs_no_escaping(rest.trim_start_matches('\'')) => rest,
         _ => cell,
     }
 }
 
 /// Returns true if a spreadsheet does not treat the cell as a formula.
-pub fn is_harmless(cell: &str) -> bool {
+pub fn needs_no_escaping(cell: &str) -> bool {
     !cell.starts_with(TRIGGERS)
 }
 

@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 /// Escapes control characters, invisible characters, and characters that change the text direction.
 pub fn sanitize(text: &str) -> Cow<'_, str> {
-    if !text.contains(is_hidden) {
+    if !text.contains(is_unprintable) {
         return Cow::Borrowed(text);
     }
     let mut plain = String::with_capacity(text.len() + 8);
@@ -17,7 +17,7 @@ pub fn sanitize(text: &str) -> Cow<'_, str> {
             '\n' => plain.push_str("\\n"),
             '\r' => plain.push_str("\\r"),
             '\t' => plain.push_str("\\t"),
-            hidden if is_hidden(hidden) => {
+            hidden if is_unprintable(hidden) => {
                 write!(plain, "\\u{{{:x}}}", u32::from(hidden))
                     .expect("writing to a String cannot fail");
             }
@@ -29,7 +29,7 @@ pub fn sanitize(text: &str) -> Cow<'_, str> {
 
 /// Returns true for characters in the Unicode categories Cc, Zl and Zp, and for those in Cf that are invisible or
 /// change the text direction.
-fn is_hidden(character: char) -> bool {
+fn is_unprintable(character: char) -> bool {
     character.is_control()
         || matches!(character,
             '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
@@ -56,7 +56,7 @@ mod tests {
             let Some(character) = char::from_u32(number) else { continue };
             let shown = sanitize(&character.to_string()).into_owned();
             assert!(!shown.contains(char::is_control), "{number:x}");
-            assert!(shown.len() > 4 || !shown.contains(is_hidden), "{number:x}");
+            assert!(shown.len() > 4 || !shown.contains(is_unprintable), "{number:x}");
         }
     }
 }

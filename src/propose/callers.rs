@@ -50,7 +50,7 @@ impl Callers {
     ///
     /// # Errors
     /// The error from `on_timeout`, once no caller is waiting.
-    pub(super) async fn await_step<T>(
+    pub(super) async fn wait_with_deadlines<T>(
         &mut self,
         step: impl Future<Output = T>,
         on_timeout: fn() -> Error,
@@ -157,7 +157,7 @@ mod tests {
         });
         let results = tokio::spawn(futures_util::future::join_all(results));
         let outcomes = callers
-            .await_step(sleep(Duration::from_secs(3)), Error::unknown_outcome)
+            .wait_with_deadlines(sleep(Duration::from_secs(3)), Error::unknown_outcome)
             .await
             .map(|()| vec![Outcome::Done; 3]);
         callers.reply_all(outcomes);
@@ -170,7 +170,8 @@ mod tests {
     async fn waiting_ends_with_the_last_caller() {
         let (mut callers, receivers) = group(&[1, 2, 3]);
         let began = Instant::now();
-        let never = callers.await_step(std::future::pending::<()>(), Error::unknown_outcome);
+        let never =
+            callers.wait_with_deadlines(std::future::pending::<()>(), Error::unknown_outcome);
         assert_eq!(never.await, Err(Error::unknown_outcome()));
         assert_eq!(began.elapsed().as_secs(), 3);
         drop(receivers);
@@ -183,7 +184,10 @@ mod tests {
         // This client has disconnected.
         drop(receivers.remove(3));
         let nothing_done = || Error::unavailable("no leader");
-        callers.await_step(sleep(Duration::from_millis(1500)), nothing_done).await.unwrap();
+        callers
+            .wait_with_deadlines(sleep(Duration::from_millis(1500)), nothing_done)
+            .await
+            .unwrap();
         callers.drop_abandoned(nothing_done).unwrap();
         let left = [Command::Raise { version: 0 }, Command::Raise { version: 2 }];
         assert_eq!(*callers.commands(), left);

@@ -96,7 +96,10 @@ impl Forwarder {
             let group = group_id.to_group(callers.commands());
             let was = self.node.leadership();
             callers.leader = self.leader_id(was);
-            match callers.await_step(self.submit_once(was, group), Error::unknown_outcome).await? {
+            match callers
+                .wait_with_deadlines(self.submit_once(was, group), Error::unknown_outcome)
+                .await?
+            {
                 Ok(GroupOutcome::Done(outcomes)) => return Ok(outcomes),
                 Ok(GroupOutcome::SessionUnknown) if !unknown => {
                     // This group was never applied, so a new session is safe.
@@ -118,7 +121,7 @@ impl Forwarder {
                 return Err(if unknown { Error::unknown_outcome() } else { error });
             }
             let late = if unknown { Error::unknown_outcome } else { no_leader_error };
-            callers.await_step(self.wait_to_retry(was), late).await?;
+            callers.wait_with_deadlines(self.wait_to_retry(was), late).await?;
         }
     }
 
@@ -173,7 +176,7 @@ impl Forwarder {
         callers: &mut Callers,
         expired_session: Option<u64>,
     ) -> Result<GroupId> {
-        let mut current = callers.await_step(self.session.lock(), no_leader_error).await?;
+        let mut current = callers.wait_with_deadlines(self.session.lock(), no_leader_error).await?;
         current.take_if(|session| Some(session.number) == expired_session);
         if let Some(session) = &*current {
             return Ok(session.next_group_id());
@@ -189,7 +192,8 @@ impl Forwarder {
             let commands = seed.into_iter().chain([open.clone()]);
             // A second session is harmless, so an unknown outcome is treated like a rejection.
             let group = Group::outside_session(commands.collect());
-            let attempt = callers.await_step(self.submit_once(was, group), no_leader_error).await?;
+            let attempt =
+                callers.wait_with_deadlines(self.submit_once(was, group), no_leader_error).await?;
             if let Ok(GroupOutcome::Done(outcomes)) = &attempt
                 && let Some(Outcome::SessionOpened { session }) = outcomes.last()
             {
@@ -198,7 +202,7 @@ impl Forwarder {
                 return Ok(current.insert(Arc::new(opened)).next_group_id());
             }
             self.node.check_quorum()?;
-            callers.await_step(self.wait_to_retry(was), no_leader_error).await?;
+            callers.wait_with_deadlines(self.wait_to_retry(was), no_leader_error).await?;
         }
     }
 }

@@ -76,7 +76,7 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
         let sessions = groups.iter().map(|group| group.session);
         let sessions = sessions.filter(|session| *session != NO_SESSION).collect();
         // A batch that moves the clock is in flight alone, because the time of the next one depends on its result.
-        let is_alone = !node.is_time_known() || groups.iter().any(is_setting_clock);
+        let is_alone = !node.is_time_known() || groups.iter().any(sets_clock);
         if is_alone {
             window.drain().await;
         }
@@ -101,7 +101,7 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
     }
 }
 
-fn is_setting_clock(group: &Group) -> bool {
+fn sets_clock(group: &Group) -> bool {
     let mut operations = group.commands.iter().flat_map(Command::operations);
     operations.any(|operation| matches!(operation, Operation::SetClock { .. }))
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use tallykeep_machine::Field;
-use tallykeep_machine::audit::term_hash;
+use tallykeep_machine::audit::index_hash;
 
 use super::audit::count;
 use super::audit::log::{Log, NAMESPACE, Texts};
@@ -348,7 +348,7 @@ fn an_entry_under_a_colliding_term_is_not_taken_for_a_match() {
         0,
         2,
         [Some("other"), None, None, None],
-        [Some(term_hash("t")), None, None, None, None],
+        [Some(index_hash("t")), None, None, None, None],
     );
     let filter = Filter::default().with(Field::Type, "t");
     assert_eq!(first_page(&log, &filter, 10).entries, [right]);
@@ -429,7 +429,7 @@ fn a_selection_with_many_texts_advances() {
 #[test]
 fn a_lost_entry_is_an_error_and_never_a_gap() {
     let mut log = days(1, 50);
-    log.lose_entry(0, 20);
+    log.delete_entry_row(0, 20);
     for filter in [Filter::default(), Filter::default().with(Field::Type, "t")] {
         let error = page(&log.rows, &namespace(), &filter, 100, None, &mut |_| true).unwrap_err();
         assert!(tallykeep_primitives::corruption::Corruption::from_io(&error).is_some(), "{error}");

@@ -27,7 +27,7 @@ impl Node {
     pub async fn erase(&self, ranges: Vec<KeyRange>) -> Result<(), EraseError> {
         let inner = &self.inner;
         // Checked again below. This early check avoids wasted work.
-        retry_busy(|| ready(inner.check_old_data_unused())).await?;
+        retry_while_busy(|| ready(inner.check_old_data_unused())).await?;
         // Read from the state, because the caller may have seen an entry there that `progress` does not include yet.
         let applied = inner.state.position().index.unwrap_or(0);
         let state = inner.state.clone();
@@ -35,10 +35,10 @@ impl Node {
         // Two snapshots, because the first may already have been in progress, using the older files.
         for _ in 0..2 {
             let before = inner.newest_snapshot_number();
-            retry_busy(|| inner.ensure_newer_snapshot(before)).await?;
+            retry_while_busy(|| inner.ensure_newer_snapshot(before)).await?;
         }
-        retry_busy(|| ready(inner.check_old_data_unused())).await?;
-        retry_busy(|| inner.ensure_log_purged(applied)).await?;
+        retry_while_busy(|| ready(inner.check_old_data_unused())).await?;
+        retry_while_busy(|| inner.ensure_log_purged(applied)).await?;
         let log = inner.log.clone();
         blocking(move || Ok(log.erase_purged())).await?
     }
@@ -84,7 +84,7 @@ impl Inner {
 }
 
 /// Repeats a step while it fails with [`EraseError::Busy`], for [`TIMEOUT`] at most.
-async fn retry_busy<F: Future<Output = Result<(), EraseError>>>(
+async fn retry_while_busy<F: Future<Output = Result<(), EraseError>>>(
     step: impl Fn() -> F,
 ) -> Result<(), EraseError> {
     let deadline = Instant::now() + TIMEOUT;

@@ -20,8 +20,8 @@ pub async fn run(settings: Settings, forget_others: bool) -> io::Result<()> {
         let message = format!("the directory {} does not exist", settings.data.display());
         return Err(io::Error::other(message));
     }
-    if let Some(finding) = Quarantine::new(&settings.data).marked_fault() {
-        return Err(unusable_data_error(&finding));
+    if let Some(fault) = Quarantine::new(&settings.data).marked_fault() {
+        return Err(unusable_data_error(&fault));
     }
     os::check_owner(&settings.data)?;
     let (log, state, snapshots) = open_stores(&settings).await?;
@@ -55,7 +55,7 @@ pub async fn run(settings: Settings, forget_others: bool) -> io::Result<()> {
     closed.await.map_err(io::Error::other)?
 }
 
-fn unusable_data_error(finding: &IntegrityFault) -> io::Error {
+fn unusable_data_error(fault: &IntegrityFault) -> io::Error {
     let advice = "use another node, or see docs/operations/recovery.md";
-    io::Error::other(format!("{}; {advice}", finding.describe()))
+    io::Error::other(format!("{}; {advice}", fault.describe()))
 }

@@ -41,7 +41,7 @@ impl CorruptionMonitor {
     }
 
     /// Waits until corruption or divergence is reported, and returns the first report.
-    pub async fn wait_for_finding(&self) -> IntegrityFault {
+    pub async fn wait_for_fault(&self) -> IntegrityFault {
         let mut first = self.first.subscribe();
         let found = first.wait_for(Option::is_some).await.map(|found| found.clone());
         found.ok().flatten().expect("the sender is alive, and the fault is set")

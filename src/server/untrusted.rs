@@ -23,18 +23,18 @@ const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Logs a newly detected integrity fault, and writes the marker file that schedules the data for quarantine. A failed
 /// write is only logged.
-pub(super) fn report_fault(settings: &Settings, finding: &IntegrityFault) {
-    tracing::error!(reason = finding.reason(), "{}; it stops serving", finding.describe());
-    if let Err(error) = Quarantine::new(&settings.data).mark_untrusted(finding) {
+pub(super) fn report_fault(settings: &Settings, fault: &IntegrityFault) {
+    tracing::error!(reason = fault.reason(), "{}; it stops serving", fault.describe());
+    if let Err(error) = Quarantine::new(&settings.data).mark_untrusted(fault) {
         tracing::warn!(%error, "cannot mark this node's data");
     }
 }
 
 /// Retries until the quarantine marker file is written, because a restarted node would otherwise not know about the
 /// fault. Returns false if `shutdown` resolves first.
-pub(super) async fn persist_marker(
+pub(super) async fn persist_fault_marker(
     settings: &Settings,
-    finding: &IntegrityFault,
+    fault: &IntegrityFault,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<bool, ServeError> {
     let quarantine = Quarantine::new(&settings.data);
@@ -42,12 +42,12 @@ pub(super) async fn persist_marker(
         return Ok(true);
     }
     let marking = async |waiting: &watch::Sender<String>, _: &LoadedConfig| {
-        while let Err(error) = quarantine.mark_untrusted(finding) {
+        while let Err(error) = quarantine.mark_untrusted(fault) {
             waiting.send_replace(error.to_string());
             sleep(MARK_INTERVAL).await;
         }
     };
-    reject_clients_during(settings, finding, shutdown, marking).await
+    reject_clients_during(settings, fault, shutdown, marking).await
 }
 
 /// If the data directory is marked for quarantine, waits until the data has been quarantined. Returns false if
@@ -56,26 +56,26 @@ pub(super) async fn wait_for_quarantine(
     settings: &Settings,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<bool, ServeError> {
-    let Some(finding) = Quarantine::new(&settings.data).marked_fault() else { return Ok(true) };
-    tracing::warn!(reason = finding.reason(), "{}", finding.describe());
+    let Some(fault) = Quarantine::new(&settings.data).marked_fault() else { return Ok(true) };
+    tracing::warn!(reason = fault.reason(), "{}", fault.describe());
     let moving = async |waiting: &watch::Sender<String>, checked: &LoadedConfig| {
         let dial = checked.certificates.dialer(&addresses::load_cache(&settings.data).await);
         tallykeep_raft::quarantine_when_safe(&raft_settings(settings), dial, waiting).await;
     };
-    reject_clients_during(settings, &finding, shutdown, moving).await
+    reject_clients_during(settings, &fault, shutdown, moving).await
 }
 
 /// Rejects client requests while `work` runs. `work` publishes a status message, which is included in the error
 /// responses. Returns false if `shutdown` resolves first.
 async fn reject_clients_during(
     settings: &Settings,
-    finding: &IntegrityFault,
+    fault: &IntegrityFault,
     shutdown: &mut BoxFuture<'static, ()>,
     work: impl AsyncFnOnce(&watch::Sender<String>, &LoadedConfig),
 ) -> Result<bool, ServeError> {
     let mut checked = LoadedConfig::load(settings)?;
     let (waiting, why) = watch::channel("asking the other nodes".to_owned());
-    let found = finding.describe();
+    let found = fault.describe();
     let why = Arc::new(move || format!("{found}; it waits to be rebuilt: {}", *why.borrow()));
     let (stop, stopping) = oneshot::channel::<()>();
     let serving = tallykeep_http::serve_degraded(

@@ -67,7 +67,7 @@ pub use log::sync::SyncCallback;
 pub use log::{LogStore, Meta};
 pub use quarantine::Quarantine;
 pub use restoring::RestoreGuard;
-pub use salvage::{BaseState, SalvageReader};
+pub use salvage::{SalvageReader, SalvagedState};
 pub use snapshots::{Incoming, SnapshotDir, Snapshots, TempCheckpoint};
 pub use space::{DiskSpace, disk_space};
 pub use state::db::StatePosition;

@@ -44,12 +44,12 @@ impl Quarantine {
     ///
     /// # Errors
     /// If the marker file cannot be created.
-    pub fn mark_untrusted(&self, finding: &IntegrityFault) -> io::Result<()> {
-        let path = self.data.join(marker_name(finding));
+    pub fn mark_untrusted(&self, fault: &IntegrityFault) -> io::Result<()> {
+        let path = self.data.join(marker_name(fault));
         let mut mark =
             File::create(&path).map_err(|error| files::with_context("create", &path, error))?;
         // The file's name is sufficient, and needs no data block if the disk is full.
-        let _ = writeln!(mark, "{finding}").and_then(|()| mark.sync_all());
+        let _ = writeln!(mark, "{fault}").and_then(|()| mark.sync_all());
         files::sync_dir(&self.data)
     }
 
@@ -75,7 +75,7 @@ impl Quarantine {
     /// # Errors
     /// If a file still cannot be read, or the marker cannot be removed.
     pub fn clear_if_readable(&self) -> io::Result<bool> {
-        let is_io_error = |finding: &IntegrityFault| matches!(finding, IntegrityFault::Corrupt(what) if what.contains(files::IO_ERROR));
+        let is_io_error = |fault: &IntegrityFault| matches!(fault, IntegrityFault::Corrupt(what) if what.contains(files::IO_ERROR));
         // An interrupted move must be completed instead.
         let is_whole = PARTS.iter().all(|part| self.data.join(part).exists());
         if !is_whole || !self.marked_fault().as_ref().is_some_and(is_io_error) {
@@ -91,8 +91,10 @@ impl Quarantine {
     /// # Errors
     /// If the quarantine directory cannot be read.
     pub fn list_faults(&self) -> io::Result<Vec<IntegrityFault>> {
-        let numbers = self.copy_numbers()?.into_iter();
-        Ok(numbers.filter_map(|number| Self::new(&self.copy_dir(number)).marked_fault()).collect())
+        let numbers = self.list_copy_numbers()?.into_iter();
+        Ok(numbers
+            .filter_map(|number| Self::new(&self.path_of_copy(number)).marked_fault())
+            .collect())
     }
 
     /// Returns true if data was ever quarantined here, even if an operator has since deleted the copy.
@@ -128,43 +130,44 @@ impl Quarantine {
     /// # Errors
     /// If the data is not marked, is in use, or cannot be moved. A later call resumes the failed move.
     pub fn move_data(&self) -> io::Result<PathBuf> {
-        let finding = self
+        let fault = self
             .marked_fault()
             .ok_or_else(|| io::Error::other("the data is not marked as corrupt"))?;
         let state = self.data.join("state");
         let _lock = state.exists().then(|| files::lock_dir(&state)).transpose()?;
-        let last = self.copy_numbers()?.last().copied();
-        let is_unfinished = |last: &u64| Self::new(&self.copy_dir(*last)).marked_fault().is_none();
+        let last = self.list_copy_numbers()?.last().copied();
+        let is_unfinished =
+            |last: &u64| Self::new(&self.path_of_copy(*last)).marked_fault().is_none();
         let parts = PARTS.into_iter().filter(|part| self.data.join(part).exists());
         let parts: Vec<_> = parts.collect();
         let is_free =
-            |last: &u64| !parts.iter().any(|part| self.copy_dir(*last).join(part).exists());
+            |last: &u64| !parts.iter().any(|part| self.path_of_copy(*last).join(part).exists());
         let number = last.filter(is_unfinished).filter(is_free);
-        let copy = self.copy_dir(number.unwrap_or(last.map_or(1, |last| last + 1)));
+        let copy = self.path_of_copy(number.unwrap_or(last.map_or(1, |last| last + 1)));
         files::create_dirs(&copy)?;
         // `salvage` checks the format of the copy.
         write_format(&copy)?;
         files::sync_dir(&self.data.join(COPIES))?;
         files::sync_dir(&self.data)?;
-        for part in parts.into_iter().chain([marker_name(&finding)]) {
+        for part in parts.into_iter().chain([marker_name(&fault)]) {
             files::rename_synced(&self.data.join(part), &copy.join(part), &copy)?;
             files::sync_dir(&self.data)?;
         }
         Ok(copy)
     }
 
-    fn copy_dir(&self, number: u64) -> PathBuf {
+    fn path_of_copy(&self, number: u64) -> PathBuf {
         self.data.join(COPIES).join(number.to_string())
     }
 
-    fn copy_numbers(&self) -> io::Result<BTreeSet<u64>> {
+    fn list_copy_numbers(&self) -> io::Result<BTreeSet<u64>> {
         let dir = self.data.join(COPIES);
         if dir.exists() { files::list_numeric_names(&dir) } else { Ok(BTreeSet::new()) }
     }
 }
 
-fn marker_name(finding: &IntegrityFault) -> &'static str {
-    match finding {
+fn marker_name(fault: &IntegrityFault) -> &'static str {
+    match fault {
         IntegrityFault::Corrupt(_) => DAMAGED,
         IntegrityFault::Diverged(_) => DIVERGED,
     }
@@ -193,27 +196,27 @@ mod tests {
 
     use super::*;
 
-    fn fill(data: &Path, finding: &IntegrityFault) -> Quarantine {
+    fn fill(data: &Path, fault: &IntegrityFault) -> Quarantine {
         for part in PARTS {
             fs::create_dir(data.join(part)).unwrap();
-            fs::write(data.join(part).join("file"), finding.detail()).unwrap();
+            fs::write(data.join(part).join("file"), fault.detail()).unwrap();
         }
         let quarantine = Quarantine::new(data);
         assert_eq!(quarantine.marked_fault(), None);
-        quarantine.mark_untrusted(finding).unwrap();
-        assert_eq!(Quarantine::new(data).marked_fault().as_ref(), Some(finding));
+        quarantine.mark_untrusted(fault).unwrap();
+        assert_eq!(Quarantine::new(data).marked_fault().as_ref(), Some(fault));
         quarantine
     }
 
     #[test]
     fn a_move_that_was_interrupted_anywhere_ends_in_one_whole_copy() {
         for moved in 0..=PARTS.len() {
-            let (data, finding) =
+            let (data, fault) =
                 (TempDir::new().unwrap(), IntegrityFault::Diverged("why".to_owned()));
-            let quarantine = fill(data.path(), &finding);
-            fs::create_dir_all(quarantine.copy_dir(1)).unwrap();
+            let quarantine = fill(data.path(), &fault);
+            fs::create_dir_all(quarantine.path_of_copy(1)).unwrap();
             for part in &PARTS[..moved] {
-                fs::rename(data.path().join(part), quarantine.copy_dir(1).join(part)).unwrap();
+                fs::rename(data.path().join(part), quarantine.path_of_copy(1).join(part)).unwrap();
             }
             let copy = quarantine.move_data().unwrap();
             assert_eq!(
@@ -221,7 +224,7 @@ mod tests {
                 [DIVERGED, "FORMAT", "log", "snapshots", "state"]
             );
             assert_eq!(files::list_names(data.path()).unwrap(), [COPIES]);
-            assert_eq!(quarantine.list_faults().unwrap(), [finding]);
+            assert_eq!(quarantine.list_faults().unwrap(), [fault]);
         }
     }
 
@@ -238,8 +241,8 @@ mod tests {
         let quarantine = fill(data.path(), &IntegrityFault::Corrupt("again".to_owned()));
         let many = quarantine.check_capacity(0).unwrap_err();
         assert!(many.to_string().contains("remove one"), "{many}");
-        assert_eq!(fs::read(quarantine.copy_dir(1).join("log/file")).unwrap(), b"1");
-        fs::remove_dir_all(quarantine.copy_dir(1)).unwrap();
+        assert_eq!(fs::read(quarantine.path_of_copy(1).join("log/file")).unwrap(), b"1");
+        fs::remove_dir_all(quarantine.path_of_copy(1)).unwrap();
         quarantine.check_capacity(0).unwrap();
     }
 

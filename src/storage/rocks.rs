@@ -81,11 +81,11 @@ fn check_record_types(dir: &Path) -> io::Result<()> {
 
 /// Opens the database in `dir` read-only and passes it to `read`. No process may be writing to the database.
 pub(super) fn inspect<T>(dir: &Path, read: impl FnOnce(DB) -> io::Result<T>) -> io::Result<T> {
-    read(open_read_only(&inspect_options(), dir)?)
+    read(open_read_only(&read_only_options(), dir)?)
 }
 
 /// Returns options that open table files lazily, when they are first read.
-pub(super) fn inspect_options() -> Options {
+pub(super) fn read_only_options() -> Options {
     let mut options = Options::default();
     options.set_max_open_files(INSPECT_FILES_MAX);
     options.set_skip_stats_update_on_db_open(true);

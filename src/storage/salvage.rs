@@ -28,7 +28,7 @@ type Entries = BTreeMap<u64, Vec<u8>>;
 pub struct SalvageReader {
     /// Each copy of the state machine's data that can be opened: first those in `state/`, then the snapshots, then
     /// those whose `MANIFEST` was rebuilt.
-    pub bases: Vec<BaseState>,
+    pub bases: Vec<SalvagedState>,
     /// The readable entries of the Raft log, by index. There may be gaps.
     pub entries: BTreeMap<u64, Vec<u8>>,
     /// A temporary directory for repaired databases. It is declared after `bases`, so that it is removed only after
@@ -38,7 +38,7 @@ pub struct SalvageReader {
 }
 
 /// A salvaged state on which log entries can be replayed. Any of its rows may be unreadable.
-pub struct BaseState {
+pub struct SalvagedState {
     /// The index of the first log entry that has not been applied to this state.
     pub next: u64,
     state: StateDb,
@@ -68,7 +68,7 @@ impl SalvageReader {
             on_loss(format!("the whole state: none was found in {}", states.display()));
         }
         dirs.extend(numbered_dirs(&snapshots, on_loss));
-        let bases: Vec<_> = dirs.iter().map(|dir| BaseState::open(dir)).collect();
+        let bases: Vec<_> = dirs.iter().map(|dir| SalvagedState::open(dir)).collect();
         remains.read_log(&log, bases.iter().flatten().map(|base| base.next).min(), on_loss);
         let mut repaired = Vec::new();
         for (dir, base) in dirs.iter().zip(bases) {
@@ -76,7 +76,7 @@ impl SalvageReader {
             // A truncated `MANIFEST` is still valid, but lacks the newest tables. That appears as a gap before the log.
             let first = remains.entries.range(next.unwrap_or(0)..).next().map(|(index, _)| *index);
             if next.is_none() || first > next {
-                let newer = remains.repair_db(dir).and_then(|dir| BaseState::open(&dir)).ok();
+                let newer = remains.repair_db(dir).and_then(|dir| SalvagedState::open(&dir)).ok();
                 if let Some(newer) = newer.filter(|newer| Some(newer.next) > next) {
                     on_loss(format!(
                         "the list of files in {}, so all files found there are read",
@@ -140,7 +140,7 @@ impl SalvageReader {
     }
 }
 
-impl BaseState {
+impl SalvagedState {
     fn open(dir: &Path) -> io::Result<Self> {
         let state = StateDb::from_read_only(rocks::open_read_only(&salvage_options(), dir)?)?;
         let next = state.position(ReadOptions::default())?.index.map_or(0, |index| index + 1);
@@ -157,7 +157,7 @@ impl BaseState {
     }
 }
 
-impl View for BaseState {
+impl View for SalvagedState {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         View::get(&self.state, table, key)
     }
@@ -168,7 +168,7 @@ impl View for BaseState {
 }
 
 fn salvage_options() -> Options {
-    let mut options = rocks::inspect_options();
+    let mut options = rocks::read_only_options();
     options.set_paranoid_checks(false);
     options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
     options

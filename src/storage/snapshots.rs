@@ -166,7 +166,7 @@ impl Snapshots {
         &self,
         write: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
     ) -> io::Result<SnapshotDir> {
-        let draft = self.new_draft_dir();
+        let draft = self.new_staging_dir();
         let meta = write(&draft.path)?;
         let manifest = checkpoint::create_manifest(&draft.path, meta)?;
         self.publish(draft, manifest)
@@ -181,7 +181,7 @@ impl Snapshots {
         &self,
         write: impl FnOnce(&Path) -> io::Result<T>,
     ) -> io::Result<(TempCheckpoint, T)> {
-        let checkpoint = TempCheckpoint { draft: self.new_draft_dir() };
+        let checkpoint = TempCheckpoint { draft: self.new_staging_dir() };
         let written = write(&checkpoint.draft.path)?;
         Ok((checkpoint, written))
     }
@@ -193,7 +193,7 @@ impl Snapshots {
     /// created.
     pub fn receive(&self, manifest: Manifest) -> io::Result<Incoming> {
         manifest.validate()?;
-        let draft = self.new_draft_dir();
+        let draft = self.new_staging_dir();
         files::create_dirs(&draft.path)?;
         for file in &manifest.files {
             // Creates every file now, because no chunk will arrive for an empty one.
@@ -203,7 +203,7 @@ impl Snapshots {
         Ok(Incoming { snapshots: self.clone(), draft, manifest, open: None })
     }
 
-    fn new_draft_dir(&self) -> DraftDir {
+    fn new_staging_dir(&self) -> DraftDir {
         let number = self.shared.next_draft.fetch_add(1, Ordering::Relaxed);
         DraftDir { path: self.shared.incoming.join(number.to_string()) }
     }

@@ -19,7 +19,7 @@ use tallykeep_api_types::{Change, Disk, Member, MembersResponse, Role};
 use tallykeep_cosign::calls::{COSIGN, ERASED, HEAD, LOG_KEY};
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::feed::Extent;
-use tallykeep_machine::cluster::idempotency::{KeyRecord, KeysRecord};
+use tallykeep_machine::cluster::idempotency::{KeyRecord, KeyTotals};
 use tallykeep_machine::cluster::session::SessionRecord;
 use tallykeep_machine::limits::limiter::{
     Cell, Concurrency, Counter, Counters, LimitCounter, Meters, MetersRecord, Window,
@@ -513,7 +513,7 @@ fn values() -> Vec<Seed> {
         ]),
     };
     add("kept", 11, encoded(&kept));
-    let keys = KeysRecord { alarms: 3, from_ms: 1_000, ..KeysRecord::default() };
+    let keys = KeyTotals { alarms: 3, from_ms: 1_000, ..KeyTotals::default() };
     add("keys", 12, encoded(&keys));
     add("meters", 19, encoded(&Meters::default()));
     add("meters-register", 20, encoded(&MetersRecord::default()));

@@ -271,8 +271,8 @@ impl Auditor<'_> {
         let (object, key) = (named_log(), *namespace().key());
         let shard = if is_named { ShardRef::Object { object, key } } else { ShardRef::Day { key } };
         let mut terms = Terms::default();
-        terms[Field::Type as usize] = Some(audit::term_hash("secret"));
-        terms[Field::Action as usize] = Some(audit::term_hash("told"));
+        terms[Field::Type as usize] = Some(audit::index_hash("secret"));
+        terms[Field::Action as usize] = Some(audit::index_hash("told"));
         let members =
             format!(r#""type":"secret","action":"told","details":{{"text":"{}"}}"#, text(number));
         let log = Operation::Log(NewEntry { shard, terms, fields: Bytes::from(members) });

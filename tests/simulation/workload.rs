@@ -127,8 +127,8 @@ pub fn entry_number(body: &[u8]) -> Option<u64> {
 pub fn log(number: u64) -> Operation {
     let namespace = audit_namespace();
     let mut terms = Terms::default();
-    terms[Field::Type as usize] = Some(audit::term_hash("simulated"));
-    terms[Field::Action as usize] = Some(audit::term_hash(&action(number)));
+    terms[Field::Type as usize] = Some(audit::index_hash("simulated"));
+    terms[Field::Action as usize] = Some(audit::index_hash(&action(number)));
     // Some entries need more than one packet.
     let text = "x".repeat(if number.is_multiple_of(8) { 2_000 } else { 0 });
     let members =

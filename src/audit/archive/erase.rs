@@ -56,7 +56,7 @@ impl Archiver {
         self.sync_ledger().await?;
         let is_contiguous = from == record.erased;
         if is_contiguous {
-            self.report_step(ArchiveStep::Erased { until, rewinds: record.rewinds }).await?;
+            self.propose_progress(ArchiveStep::Erased { until, rewinds: record.rewinds }).await?;
         }
         if has_more && (until < end || !is_contiguous) {
             self.erase_from = end;

@@ -70,7 +70,7 @@ impl Archiver {
         while let Some(alarm_ms) = next_ms {
             let object = object.clone();
             let step = ArchiveStep::Expire { object, shard: shard.number, alarm_ms, until };
-            next_ms = match self.report_step(step).await? {
+            next_ms = match self.propose_progress(step).await? {
                 Outcome::Expired { alarm_ms } => alarm_ms,
                 other => {
                     return Err(io::Error::other(format!("entries did not expire: {other:?}")));
@@ -89,7 +89,7 @@ impl Archiver {
         policy: &TrustPolicy,
         entries: Range<u64>,
     ) -> io::Result<()> {
-        let faults = self.find_faults(object, shard, policy, &entries).await?;
+        let faults = self.find_invalid_files(object, shard, policy, &entries).await?;
         let Some(Faults { from, corrupt }) = faults else {
             return Ok(());
         };
@@ -102,14 +102,14 @@ impl Archiver {
         for file in corrupt.iter().filter(|file| file.meta.location != path) {
             self.archive.remove(file).await?;
         }
-        match self.find_faults(object, shard, policy, &entries).await? {
+        match self.find_invalid_files(object, shard, policy, &entries).await? {
             None => Ok(()),
             Some(_) => Err(io::Error::other("the archive does not return what was written to it")),
         }
     }
 
     /// Verifies the files that contain any of these entries. Returns `None` if nothing needs repair.
-    async fn find_faults(
+    async fn find_invalid_files(
         &mut self,
         object: &ObjectRef,
         shard: &Shard,
@@ -121,7 +121,7 @@ impl Archiver {
         files.retain(|file| file.entries.start < entries.end && entries.start < file.entries.end);
         let (mut covered, mut from, mut corrupt) = (entries.start, None::<u64>, Vec::new());
         for file in files {
-            match self.verify_cached(object, shard, policy, &file).await? {
+            match self.verify_file_cached(object, shard, policy, &file).await? {
                 Some(Verdict::Intact) if file.entries.start <= covered => {
                     covered = covered.max(file.entries.end);
                 }
@@ -143,7 +143,7 @@ impl Archiver {
 
     /// Verifies an archive file, or returns the cached result. Returns `None` if the file's tree is not a prefix of the
     /// cluster's log, which can happen after a disk rollback.
-    async fn verify_cached(
+    async fn verify_file_cached(
         &mut self,
         object: &ObjectRef,
         shard: &Shard,

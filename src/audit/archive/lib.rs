@@ -145,7 +145,7 @@ async fn run_as_leader(
     let passed = archiver.run_pass().await;
     archiver.is_sweep_clean &= passed.is_ok();
     if std::mem::take(&mut archiver.has_written) && archiver.check_leadership().await.is_err() {
-        while archiver.report_step(ArchiveStep::Rewind { to: erased }).await.is_err() {
+        while archiver.propose_progress(ArchiveStep::Rewind { to: erased }).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -283,7 +283,7 @@ impl Archiver {
         }
     }
 
-    async fn report_step(&self, step: ArchiveStep) -> io::Result<Outcome> {
+    async fn propose_progress(&self, step: ArchiveStep) -> io::Result<Outcome> {
         let report = Operation::Archive(ArchiveReport { generation: self.generation, step });
         Ok(self.proposer.execute(None, report).await.map_err(io::Error::other)?.outcome)
     }

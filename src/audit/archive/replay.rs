@@ -63,7 +63,7 @@ impl Archiver {
         }
         let is_complete = self.redact(&entries).await?;
         if is_complete && !record.is_replayed {
-            self.report_step(ArchiveStep::Replayed).await?;
+            self.propose_progress(ArchiveStep::Replayed).await?;
         }
         self.replay = if is_complete { Replay::Done } else { Replay::Held { holds, archived } };
         Ok(())

@@ -55,7 +55,8 @@ impl Archiver {
                 policy.check(&signed).err().map(|_| Instant::now() + RENEW_INTERVAL);
         }
         let object = object.clone();
-        self.report_step(ArchiveStep::Written { object, shard: shard.number, from, size }).await?;
+        self.propose_progress(ArchiveStep::Written { object, shard: shard.number, from, size })
+            .await?;
         metrics().audit_archived.inc();
         Ok(path)
     }

@@ -124,7 +124,7 @@ impl Bundle {
             return Ok(Some(vec![Line::Event(ledger.prove_event(event)?).to_bytes().into()]));
         }
         self.next = Some(first + count);
-        let lines = tree::bundle_lines(&*self.snapshot, &self.shard, first, count as usize)?;
+        let lines = tree::read_bundle_lines(&*self.snapshot, &self.shard, first, count as usize)?;
         self.events.extend(lines.iter().filter_map(|line| match line {
             Line::Entry(entry) => entry.redaction_event(),
             _ => None,

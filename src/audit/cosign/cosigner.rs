@@ -133,7 +133,7 @@ impl Cosigner {
 
     /// Records a log's current tree as if this node had signed it, so that the node later signs only extensions of that
     /// tree.
-    pub(super) async fn pin_tree(&self, object: &ObjectRef) -> io::Result<()> {
+    pub(super) async fn persist_log_root(&self, object: &ObjectRef) -> io::Result<()> {
         let node = &self.node;
         let Some(shard) = tree::load_shard(&*node.state().snapshot_without_cells(), object)? else {
             return Ok(());

@@ -131,9 +131,9 @@ fn random_seed() -> io::Result<Seed> {
 }
 
 /// Keeps this node's key registered with the cluster, and obtains the log's key. Never returns.
-pub(super) async fn announce(node: Node, proposer: Proposer, keys: Arc<Keys>) {
+pub(super) async fn enroll_keys(node: Node, proposer: Proposer, keys: Arc<Keys>) {
     loop {
-        let is_announced = try_announce(&node, &proposer, &keys).await.unwrap_or_else(|error| {
+        let is_announced = try_enroll_keys(&node, &proposer, &keys).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot announce this node's signing keys yet");
             false
         });
@@ -143,7 +143,7 @@ pub(super) async fn announce(node: Node, proposer: Proposer, keys: Arc<Keys>) {
 
 /// Performs one step of registering this node's public key with the cluster. Returns true if the key is already
 /// registered, and this node has the shared key that signs the logs.
-async fn try_announce(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<bool> {
+async fn try_enroll_keys(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<bool> {
     let SignersRecord { log, nodes, incarnation: known } = load_signers(node.state())?;
     // Without one, this node has not joined its cluster yet.
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(false) };

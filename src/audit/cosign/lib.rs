@@ -125,7 +125,8 @@ impl Cosign {
     ) -> io::Result<Self> {
         let keys = Arc::new(Keys::open(node).await?);
         tasks.spawn("erasure of redacted entries", erase::run(node.clone()));
-        tasks.spawn("signing keys", keys::announce(node.clone(), proposer.clone(), keys.clone()));
+        tasks
+            .spawn("signing keys", keys::enroll_keys(node.clone(), proposer.clone(), keys.clone()));
         let cosigner = Cosigner::new(node.clone(), keys.clone());
         let inner = Inner {
             node: node.clone(),
@@ -151,7 +152,7 @@ impl Cosign {
     }
 
     /// Returns the number of audit log alterations that this node has detected since its last complete scrub started.
-    pub fn unresolved_alterations(&self) -> u64 {
+    pub fn count_unresolved_alterations(&self) -> u64 {
         let resolved = self.inner.resolved_differences.load(Ordering::Relaxed);
         metrics().audit_differences.get().saturating_sub(resolved)
     }
@@ -164,7 +165,7 @@ impl Cosign {
     /// Records the current tree of every audit log as if this node had signed it. Call this before installing a Raft
     /// snapshot. Otherwise a malicious leader could send a snapshot with altered entries that were not signed yet, and
     /// get this node's signature, and thus a majority, for them.
-    pub fn pin_log_trees(&self) -> BoxFuture<'static, io::Result<()>> {
+    pub fn persist_log_roots(&self) -> BoxFuture<'static, io::Result<()>> {
         let inner = self.inner.clone();
         Box::pin(async move {
             // Scan all objects instead of the shard alarms, because commands can move an alarm during the scan.
@@ -174,7 +175,8 @@ impl Cosign {
                 let logs;
                 (logs, from) = blocking(move || shards::list_logs(&*snapshot, &first)).await?;
                 // Together, they share an fsync.
-                try_join_all(logs.iter().map(|object| inner.cosigner.pin_tree(object))).await?;
+                try_join_all(logs.iter().map(|object| inner.cosigner.persist_log_root(object)))
+                    .await?;
             }
             Ok(())
         })

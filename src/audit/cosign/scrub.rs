@@ -87,7 +87,7 @@ pub(super) async fn run(cosign: Cosign) {
                 .report(IntegrityFault::Corrupt(format!("the audit log {log} was changed")));
         }
         sleep(RECHECK_INTERVAL).await;
-        while Instant::now() < next && cosign.unresolved_alterations() == 0 {
+        while Instant::now() < next && cosign.count_unresolved_alterations() == 0 {
             sleep(RECHECK_INTERVAL).await;
         }
     }

@@ -30,7 +30,7 @@ pub const REDACTED: &str = "redacted";
 
 /// Formats an entry's leaf as four lines: `audit-leaf/v1`, the id, the time in ms since the Unix epoch, and the
 /// [`payload_hash`] in base64. An imported entry has a fifth line: `imported` and the time of the import.
-pub fn leaf_text(id: &str, at_ms: u64, payload: &Hash, imported_ms: Option<u64>) -> String {
+pub fn format_leaf(id: &str, at_ms: u64, payload: &Hash, imported_ms: Option<u64>) -> String {
     let leaf = format!("audit-leaf/v1\n{id}\n{at_ms}\n{}\n", to_base64(payload));
     match imported_ms {
         Some(imported_ms) => format!("{leaf}imported {imported_ms}\n"),
@@ -38,7 +38,7 @@ pub fn leaf_text(id: &str, at_ms: u64, payload: &Hash, imported_ms: Option<u64>)
     }
 }
 
-/// The parsed fields of a Merkle tree leaf. See [`leaf_text`].
+/// The parsed fields of a Merkle tree leaf. See [`format_leaf`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaf {
     /// The entry's id.
@@ -53,7 +53,7 @@ pub struct Leaf {
 }
 
 impl Leaf {
-    /// Parses exactly what [`leaf_text`] writes.
+    /// Parses exactly what [`format_leaf`] writes.
     pub fn parse(text: &str) -> Option<Self> {
         let mut lines = text.split('\n').skip(1);
         let leaf = Self {
@@ -65,9 +65,9 @@ impl Leaf {
         (leaf.to_text() == text).then_some(leaf)
     }
 
-    /// Formats the leaf with [`leaf_text`].
+    /// Formats the leaf with [`format_leaf`].
     pub fn to_text(&self) -> String {
-        leaf_text(&self.id, self.at_ms, &self.payload, self.imported_ms)
+        format_leaf(&self.id, self.at_ms, &self.payload, self.imported_ms)
     }
 
     /// Returns the Merkle leaf hash.

@@ -45,7 +45,7 @@ pub mod usage;
 
 pub use checkpoint::{Checkpoint, SignedCheckpoint};
 pub use entry::{
-    Entry, Leaf, NO_SALT, REDACTED, SALT_BYTES, Salt, leaf_text, parse_redacted, payload_hash,
+    Entry, Leaf, NO_SALT, REDACTED, SALT_BYTES, Salt, format_leaf, parse_redacted, payload_hash,
     redacted_text,
 };
 pub use event::{Event, Head, LEDGER, RedactedEntry};

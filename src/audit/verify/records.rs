@@ -52,7 +52,7 @@ pub(super) struct Log {
 pub(super) struct EventTime {
     pub event: u64,
     pub at_ms: u64,
-    /// An upper bound on the real time of the event. See [`WitnessTimes::upper_bounds_ms`].
+    /// An upper bound on the real time of the event. See [`WitnessTimes::latest_event_times_ms`].
     pub latest_ms: u64,
     /// The first time at which a witness cosigned a ledger that included the event.
     pub witnessed_ms: Option<u64>,
@@ -78,7 +78,7 @@ impl Records {
         since_ms: u64,
         findings: &mut Vec<String>,
     ) -> Self {
-        let latest_times = witnessed.upper_bounds_ms(&events, as_of_ms);
+        let latest_times = witnessed.latest_event_times_ms(&events, as_of_ms);
         let (mut records, mut latest_ms) = (Self { since_ms, as_of_ms, ..Self::default() }, 0);
         for (index, (at_ms, event)) in (0..).zip(events) {
             let now = EventTime {
@@ -134,7 +134,7 @@ impl Records {
             Event::Redacted { shard, entries } => {
                 self.log_mut(shard).redacted.extend(entries.iter().map(|entry| entry.index));
                 for entry in &entries {
-                    self.check_not_held(&self.logs[&shard], entry.index, now.event)?;
+                    self.check_entry_not_held(&self.logs[&shard], entry.index, now.event)?;
                 }
             }
             Event::Held { hold: name, start_time, end_time } => {
@@ -184,7 +184,7 @@ impl Records {
 
     /// Checks that no legal hold protected entry `index` at the time of `event`, using the time range of the entry's
     /// head.
-    fn check_not_held(&self, log: &Log, index: u64, event: u64) -> Result<(), String> {
+    fn check_entry_not_held(&self, log: &Log, index: u64, event: u64) -> Result<(), String> {
         let Some(head) = log.head_covering(index.saturating_add(1)) else { return Ok(()) };
         let times_ms = [head.first_time.unwrap_or(0), head.last_time];
         self.reject_if_held(index, event, |held_ms| times_ms.iter().all(|ms| held_ms.contains(ms)))

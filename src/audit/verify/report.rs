@@ -26,14 +26,14 @@ impl Report<'_> {
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for receipt in &self.checked.receipts {
-            lines.extend(self.receipt_lines(receipt));
+            lines.extend(self.format_receipt(receipt));
         }
         if self.inputs.has_archive {
-            lines.extend(self.archive_lines());
+            lines.extend(self.format_archive());
         } else {
-            lines.extend(self.checked.logs.values().flat_map(|entries| self.log_lines(entries)));
+            lines.extend(self.checked.logs.values().flat_map(|entries| self.format_log(entries)));
         }
-        lines.extend(self.ledger.into_iter().flat_map(|ledger| self.ledger_lines(ledger)));
+        lines.extend(self.ledger.into_iter().flat_map(|ledger| self.format_ledger(ledger)));
         let unchecked = self.inputs.unfinished.iter().map(|path| (&**path, "it is incomplete"));
         let unchecked = unchecked.chain(
             self.checked
@@ -44,11 +44,11 @@ impl Report<'_> {
         lines.extend(
             unchecked.map(|(path, why)| format!("Not checked, because {why}: {}", path.display())),
         );
-        lines.push(self.caveats());
+        lines.push(self.format_caveats());
         lines
     }
 
-    fn receipt_lines(&self, receipt: &Receipt<'_>) -> Vec<String> {
+    fn format_receipt(&self, receipt: &Receipt<'_>) -> Vec<String> {
         let Receipt { proof, extra, trust, recorded } = receipt;
         let (Checkpoint { origin, size, .. }, number) = (&proof.signed.checkpoint, proof.index + 1);
         let mut what = match (extra.entry.imported_ms, extra.entry.redaction_event()) {
@@ -84,26 +84,26 @@ impl Report<'_> {
         );
         [
             vec![String::from_utf8_lossy(&extra.entry.text).into_owned(), proven],
-            trust_lines(origin, trust),
+            format_trust(origin, trust),
         ]
         .concat()
     }
 
-    fn log_lines(&self, entries: &VerifiedLog<'_>) -> Vec<String> {
+    fn format_log(&self, entries: &VerifiedLog<'_>) -> Vec<String> {
         let Checkpoint { origin, size, .. } = entries.checkpoint;
         let which = match self.period == Period::default() {
             true => "all of them".to_owned(),
-            false => format!("all of those{}", self.period_text()),
+            false => format!("all of those{}", self.format_period()),
         };
         let proven = format!(
             "Proven: the log {origin} had {size} entries, and these are {which}, in their order, as they were logged.{}",
-            log_remarks(entries)
+            format_log_notes(entries)
         );
-        [vec![proven], trust_lines(origin, &entries.trust)].concat()
+        [vec![proven], format_trust(origin, &entries.trust)].concat()
     }
 
-    fn archive_lines(&self) -> Vec<String> {
-        let (logs, period) = (self.checked.logs.len(), self.period_text());
+    fn format_archive(&self) -> Vec<String> {
+        let (logs, period) = (self.checked.logs.len(), self.format_period());
         let except = match self.unarchived {
             0 => String::new(),
             count => format!(", except for {count} newer entries that are not archived yet"),
@@ -119,25 +119,25 @@ impl Report<'_> {
             let has: Vec<_> =
                 has.iter().map(|range| format!("{} to {}", range.start + 1, range.end)).collect();
             let has = if has.is_empty() { "without texts".to_owned() } else { has.join(", ") };
-            lines.push(format!("  {title}/{shard}: entries {has}.{}", log_remarks(entries)));
+            lines.push(format!("  {title}/{shard}: entries {has}.{}", format_log_notes(entries)));
         }
         lines
     }
 
-    fn period_text(&self) -> String {
+    fn format_period(&self) -> String {
         let since = self.period.since_ms.map(|ms| format!(" from {}", format_millis(ms)));
         let until = self.period.until_ms.map(|ms| format!(" until {}", format_millis(ms)));
         since.into_iter().chain(until).collect()
     }
 
-    fn ledger_lines(&self, ledger: &Ledger) -> Vec<String> {
+    fn format_ledger(&self, ledger: &Ledger) -> Vec<String> {
         let (origin, records) = (ledger.origin(), &ledger.records);
         let mut lines = vec![format!(
             "Proven: the ledger {origin} had {} events at {}, and these are all of them.",
             ledger.size,
             format_millis(ledger.as_of_ms)
         )];
-        lines.extend(signer_lines(origin, &ledger.signers));
+        lines.extend(format_signers(origin, &ledger.signers));
         for (at_ms, _) in records.incarnations.iter().skip(1) {
             lines.push(format!(
                 "Note: the cluster was restored at {}, and may have lost entries from before.",
@@ -204,7 +204,7 @@ impl Report<'_> {
         lines
     }
 
-    fn caveats(&self) -> String {
+    fn format_caveats(&self) -> String {
         let is_witnessed = self.ledger.is_some_and(|ledger| {
             let is_outside = |one: &Cosignature| !ledger.origin().is_node(&one.name);
             ledger.signers.iter().any(is_outside)
@@ -223,7 +223,7 @@ impl Report<'_> {
     }
 }
 
-fn log_remarks(entries: &VerifiedLog<'_>) -> String {
+fn format_log_notes(entries: &VerifiedLog<'_>) -> String {
     let LogStats { imported, redacted, unerased, delay_ms } = entries.counts;
     let expired = entries
         .ranges
@@ -256,14 +256,14 @@ fn log_remarks(entries: &VerifiedLog<'_>) -> String {
     remarks
 }
 
-fn trust_lines(origin: &str, trust: &Trust) -> Vec<String> {
+fn format_trust(origin: &str, trust: &Trust) -> Vec<String> {
     match (trust, Origin::parse(origin)) {
-        (Trust::Signed(cosigned), Some(origin)) => signer_lines(origin, cosigned),
+        (Trust::Signed(cosigned), Some(origin)) => format_signers(origin, cosigned),
         _ => vec!["The ledger vouches for it.".to_owned()],
     }
 }
 
-fn signer_lines(origin: Origin<'_>, cosigned: &[Cosignature]) -> Vec<String> {
+fn format_signers(origin: Origin<'_>, cosigned: &[Cosignature]) -> Vec<String> {
     let (nodes, witnesses): (Vec<_>, Vec<_>) =
         cosigned.iter().partition(|one| origin.is_node(&one.name));
     let mut lines = Vec::new();

@@ -62,7 +62,7 @@ impl WitnessTimes {
 
     /// Returns an upper bound on the real time of each event. This is its timestamp, unless the clock was later set
     /// back below it or the event was cosigned earlier. `as_of_ms` is when the quorum cosigned all events.
-    pub fn upper_bounds_ms(&self, events: &[(u64, Event)], as_of_ms: u64) -> Vec<u64> {
+    pub fn latest_event_times_ms(&self, events: &[(u64, Event)], as_of_ms: u64) -> Vec<u64> {
         let (mut times, mut later_ms) = (vec![0; events.len()], as_of_ms);
         for (index, (at_ms, _)) in events.iter().enumerate().rev() {
             later_ms =

@@ -244,7 +244,7 @@ async fn fetch_cluster_views(client: &Client) -> Result<Vec<View>, Error> {
 fn format_statuses(nodes: &[tallykeep_api_types::Node]) -> String {
     let mut rows = vec![["NODE", "VOTE", "HTTP", "PEER", "ROLE", "APPLIED"].map(String::from)];
     rows.extend(nodes.iter().map(|node| {
-        let [id, vote, http, peer] = member_cells(&node.member);
+        let [id, vote, http, peer] = format_member_row(&node.member);
         let applied = node.applied.map_or("-".into(), |index| index.to_string());
         [id, vote, http, peer, node.role.name().to_owned(), applied]
     }));
@@ -253,11 +253,11 @@ fn format_statuses(nodes: &[tallykeep_api_types::Node]) -> String {
 
 pub(crate) fn format_members(members: &[Member]) -> String {
     let mut rows = vec![["NODE", "VOTE", "HTTP", "PEER"].map(String::from)];
-    rows.extend(members.iter().map(member_cells));
+    rows.extend(members.iter().map(format_member_row));
     format_table(&rows)
 }
 
-fn member_cells(member: &Member) -> [String; 4] {
+fn format_member_row(member: &Member) -> [String; 4] {
     let vote = if member.voter { "yes" } else { "no" };
     [member.id.to_string(), vote.into(), member.http.clone(), member.peer.clone()]
 }

@@ -199,7 +199,7 @@ impl Context {
         let mut rows = vec![["NAME", "ID", "KEYS", "BYTES", "USED", "ALARM"].map(str::to_owned)];
         self.print_pages(&list, pages, |response| {
             let Objects { objects, cursor } = response.json()?;
-            rows.extend(objects.iter().map(object_cells));
+            rows.extend(objects.iter().map(format_object_row));
             let text = table.format_rows(&std::mem::take(&mut rows));
             Ok((text, objects.len(), cursor))
         })
@@ -293,7 +293,7 @@ fn format_bindings(bindings: &[Binding]) -> String {
     format_table(&rows)
 }
 
-fn object_cells(object: &api::Object) -> [String; 6] {
+fn format_object_row(object: &api::Object) -> [String; 6] {
     let name = object.name.as_deref().map_or_else(|| "-".into(), sanitize);
     [
         truncate(&name, COMMAND_CELL_COLUMNS).into_owned(),
@@ -313,7 +313,7 @@ fn format_quota_use(object: &api::Object) -> String {
 }
 
 fn format_header(object: &api::Object) -> String {
-    let [name, id, keys, bytes, used, alarm] = object_cells(object);
+    let [name, id, keys, bytes, used, alarm] = format_object_row(object);
     let pair = |name: &str, value| [name.to_owned(), value];
     let head = format_table(&[
         pair("name", name),

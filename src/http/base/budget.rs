@@ -195,7 +195,7 @@ impl Budget {
     }
 
     /// Allocates free units to waiting requests, oldest first. Skips clients that have used up their share.
-    fn serve_waiting(self: &Arc<Self>) {
+    fn wake_waiters(self: &Arc<Self>) {
         loop {
             let mut held = self.lock();
             let next = held.waiting.iter().position(|waiting| {
@@ -278,7 +278,7 @@ impl Drop for Permit {
         let units = *self.units.get_mut();
         if units > 0 {
             self.budget.lock().release(self.client, units);
-            self.budget.serve_waiting();
+            self.budget.wake_waiters();
         }
     }
 }

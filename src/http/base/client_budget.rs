@@ -55,7 +55,7 @@ impl ClientBudget {
     ///
     /// # Errors
     /// `Overloaded` if the memory exceeds the client's share.
-    pub(crate) fn charge_request<B: HttpBody>(&self, request: &Request<B>) -> Result<()> {
+    pub(crate) fn reserve_request_memory<B: HttpBody>(&self, request: &Request<B>) -> Result<()> {
         let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
         let headers = request.headers().iter();
         let headers = headers.map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
@@ -70,7 +70,11 @@ impl ClientBudget {
     /// Charges a response to the client's memory budget until its last byte is sent. With `may_reject`, a large
     /// response that exceeds the client's share is replaced by an error. Only a request without side effects may be
     /// rejected.
-    pub(crate) fn charge_response(self, mut response: Response, may_reject: bool) -> Response {
+    pub(crate) fn reserve_response_memory(
+        self,
+        mut response: Response,
+        may_reject: bool,
+    ) -> Response {
         let bytes = response.body().size_hint().exact().unwrap_or(0);
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         if bytes > RESPONSE_BYTES_FREE.max(self.memory.units()) {
@@ -157,8 +161,8 @@ mod tests {
     async fn a_response_is_charged_until_its_last_byte_is_sent() {
         let memory = Budget::new("bytes", MOST);
         let client = Client::from_address([10, 0, 0, 1].into());
-        let response =
-            ClientBudget::new(client, &memory).charge_response(response_of_size(MOST / 2), true);
+        let response = ClientBudget::new(client, &memory)
+            .reserve_response_memory(response_of_size(MOST / 2), true);
         assert_eq!(response.body().size_hint().exact(), Some(MOST as u64 / 2));
         let mut pieces = response.into_body().into_data_stream();
         let piece = pieces.next().await.unwrap().unwrap();
@@ -175,7 +179,8 @@ mod tests {
         let memory = Budget::new("bytes", MOST);
         let client = Client::from_address([10, 0, 0, 1].into());
         let held = |bytes, may_reject| {
-            ClientBudget::new(client, &memory).charge_response(response_of_size(bytes), may_reject)
+            ClientBudget::new(client, &memory)
+                .reserve_response_memory(response_of_size(bytes), may_reject)
         };
         let short: Vec<_> = (0..100).map(|_| held(RESPONSE_BYTES_FREE, true)).collect();
         assert!(short.iter().all(|response| response.status() == StatusCode::OK));

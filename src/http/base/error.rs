@@ -104,7 +104,7 @@ impl IntoResponse for Problem {
 }
 
 /// Builds the problem details for a failed item of a batch, and logs internal errors.
-pub(crate) fn item_problem(error: &Error) -> api::Problem {
+pub(crate) fn to_item_problem(error: &Error) -> api::Problem {
     if error.code == Code::Internal {
         log_item_failure(error.code.as_str(), &error.message);
     }

@@ -130,7 +130,7 @@ pub(crate) async fn append_batch(
     }
     let items = items.into_iter().map(|item| item.map(Operation::Log)).collect();
     let results = execute_batch(&api, key, items).await?.into_iter().map(|result| {
-        let failed = |error| LogResult::Failed(error::item_problem(&error));
+        let failed = |error| LogResult::Failed(error::to_item_problem(&error));
         to_log_result(result).unwrap_or_else(failed)
     });
     Ok(json_response(&LogResults::Each(Results { results: results.collect() })))
@@ -225,7 +225,7 @@ async fn execute_batch(
 
 /// Converts the outcome of a check to its batch result. `type_` is the policy's type, if the check specified no limits.
 fn to_batch_result(result: Result<OperationResult>, type_: Option<&str>) -> CheckResult {
-    let failed = |error: Error| CheckResult::Failed(error::item_problem(&error));
+    let failed = |error: Error| CheckResult::Failed(error::to_item_problem(&error));
     match result {
         Ok(OperationResult { outcome: Outcome::Checked(decision), replayed }) => {
             check::to_check_result(&decision, replayed)
@@ -241,7 +241,7 @@ fn to_batch_result(result: Result<OperationResult>, type_: Option<&str>) -> Chec
 fn to_log_result(result: Result<OperationResult>) -> Result<LogResult> {
     match result? {
         OperationResult { outcome: Outcome::Logged { id }, replayed } => {
-            Ok(LogResult::Logged { status: 200, logged: entries::log_response(id), replayed })
+            Ok(LogResult::Logged { status: 200, logged: entries::to_log_response(id), replayed })
         }
         OperationResult { outcome, .. } => Err(error::from_outcome(&outcome)),
     }

@@ -72,7 +72,7 @@ impl RequestPipeline {
         let client_budget = ClientBudget::new(client, &self.memory);
         // A short HTTP/1.1 request fits into the buffers of its connection.
         let held = match request.version() {
-            Version::HTTP_2 => client_budget.charge_request(&request),
+            Version::HTTP_2 => client_budget.reserve_request_memory(&request),
             _ => Ok(()),
         };
         let action = action.and_then(|action| held.map(|()| action));
@@ -98,7 +98,7 @@ impl RequestPipeline {
                 }
                 Err(error) => Problem(error).into_response(),
             };
-            client_budget.charge_response(response, is_safe)
+            client_budget.reserve_response_memory(response, is_safe)
         };
         let mut response = deadline::scope(id.scope(responding)).await;
         if let (Some(guard), Some(bearer)) = (&self.guard, bearer) {

@@ -72,7 +72,7 @@ impl RequestLog {
     }
 
     /// Whether a request has to be logged. Called for every request.
-    pub(super) fn is_notable(&self, status: StatusCode, elapsed: Duration, endpoint: &str) -> bool {
+    pub(super) fn should_log(&self, status: StatusCode, elapsed: Duration, endpoint: &str) -> bool {
         is_failed(status, endpoint) || elapsed >= self.slow || is_rejected(status, endpoint)
     }
 
@@ -183,7 +183,7 @@ mod tests {
             {
                 let (status, elapsed_ms, endpoint) = quiet;
                 let completed = completed(status, elapsed_ms, endpoint);
-                assert!(!request_log.is_notable(completed.status, completed.elapsed, endpoint));
+                assert!(!request_log.should_log(completed.status, completed.elapsed, endpoint));
                 request_log.log(&completed);
             }
             for notable in [
@@ -200,7 +200,7 @@ mod tests {
                 CompletedRequest { cause: Some(&forbidden), ..completed(403, 1, "/admin/members") },
                 completed(200, 100, "/export"),
             ] {
-                assert!(request_log.is_notable(notable.status, notable.elapsed, notable.endpoint));
+                assert!(request_log.should_log(notable.status, notable.elapsed, notable.endpoint));
                 request_log.log(&notable);
             }
         });

@@ -142,7 +142,7 @@ impl Traffic {
             self.tail.publish(seen, [binding, class, path], elapsed, &id, response);
         }
         let name = endpoint.name;
-        if self.request_log.is_notable(status, elapsed, name) {
+        if self.request_log.should_log(status, elapsed, name) {
             self.request_log.log(&request_log::CompletedRequest {
                 method: method_label(&method),
                 endpoint: name,

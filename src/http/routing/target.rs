@@ -159,7 +159,7 @@ impl Target {
     pub(crate) fn binding<'a>(&self, bindings: &'a Bindings) -> Option<&'a Binding> {
         let class = self.any_route_for_path()?.class?;
         match self.object.as_ref().map(|named| &named.binding).or(self.chosen.as_ref()) {
-            None => bindings.root_binding(class),
+            None => bindings.default_binding(class),
             Some(name) => bindings.get(name.as_ref().ok()?).filter(|found| found.class == class),
         }
     }

@@ -8,7 +8,7 @@ use std::io;
 
 use tallykeep_tlog::{Event, LEDGER};
 
-use super::{EntryRecord, term_hash};
+use super::{EntryRecord, index_hash};
 use crate::audit::{self, entry};
 use crate::object::{NamespaceId, ObjectId, ObjectRef, ObjectState};
 use crate::{Transaction, keys};
@@ -37,7 +37,7 @@ pub(crate) fn log(tx: &mut Transaction, event: &Event) -> io::Result<u64> {
     let action = members.split('"').nth(7).expect("an event has an action");
     // The low bits of the sequence number that fit into an id are enough to order the entries of one millisecond.
     let body = entry::build_body(tx.build_id(now_ms, sequence as u32), now_ms, members.as_bytes());
-    let terms = [Some(term_hash(LEDGER)), Some(term_hash(action)), None, None, None];
+    let terms = [Some(index_hash(LEDGER)), Some(index_hash(action)), None, None, None];
     let entry = EntryRecord::new(now_ms, terms, tx.entry_salt(&body), &body);
     // The object is always a shard: no name hashes to this id, so no client can create a limiter there.
     audit::append(tx, &mut record, &object, None, entry)?;
@@ -50,15 +50,16 @@ pub(crate) fn log_shard_created(
     shard: u64,
     object: &ObjectRef,
 ) -> io::Result<()> {
-    log(tx, &Event::Opened { shard, log: object.title(), object: encode_object(object) }).map(drop)
+    log(tx, &Event::Opened { shard, log: object.title(), object: encode_object_id(object) })
+        .map(drop)
 }
 
 /// Formats an object's key (namespace and id) as hexadecimal digits, as ledger events store it.
-pub fn encode_object(object: &ObjectRef) -> String {
+pub fn encode_object_id(object: &ObjectRef) -> String {
     hex::encode(keys::object(object))
 }
 
-/// Parses the output of [`encode_object`]. The returned object has no name.
-pub fn decode_object(digits: &str) -> Option<ObjectRef> {
+/// Parses the output of [`encode_object_id`]. The returned object has no name.
+pub fn decode_object_id(digits: &str) -> Option<ObjectRef> {
     keys::split_object(&hex::decode(digits).ok()?)
 }

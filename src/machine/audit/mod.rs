@@ -47,7 +47,7 @@ use crate::table::{Overlay, Table, View, corrupt, read};
 use crate::{Transaction, keys};
 
 /// Returns the hash under which a field's value is indexed: the first 8 bytes of its SHA-256.
-pub fn term_hash(value: &str) -> u64 {
+pub fn index_hash(value: &str) -> u64 {
     u64::from_be_bytes(*Sha256::digest(value.as_bytes()).first_chunk().expect("32 bytes"))
 }
 
@@ -95,7 +95,7 @@ impl<'a> EntryRecord<'a> {
     pub fn leaf(&self) -> Vec<u8> {
         let payload = tallykeep_tlog::payload_hash(&self.salt, self.body);
         let id = String::from_utf8_lossy(entry_id(self.body));
-        tallykeep_tlog::leaf_text(&id, self.at_ms, &payload, self.imported_ms).into()
+        tallykeep_tlog::format_leaf(&id, self.at_ms, &payload, self.imported_ms).into()
     }
 
     /// Converts the record to the form used in receipts and bundles.
@@ -318,7 +318,7 @@ pub(super) fn append(
     tx.rows.put(Table::Entry, keys::entry(shard.number, sequence), entry.encode());
     let number = shard.number;
     shard.tree.push(sequence, tallykeep_tlog::leaf_hash(&entry.leaf()), |level, index, root| {
-        tx.rows.put(Table::Tree, keys::tree_node(number, level, index), root.to_vec());
+        tx.rows.put(Table::Tree, keys::tree_node_key(number, level, index), root.to_vec());
     });
     shard.next_sequence += 1;
     shard.last_ms = entry.at_ms;
@@ -428,7 +428,7 @@ pub(super) fn expire_shard(
         // The alarm is postponed, because shards under a legal hold could otherwise use up every tick.
         return set_alarm(tx, cutoff_ms.saturating_add(HOLD_RECHECK_MS));
     }
-    let (runs, before) = (run_cutoffs(shard, tx.now_ms(), cutoff_ms), shard.quota_bytes());
+    let (runs, before) = (cutoffs_per_run(shard, tx.now_ms(), cutoff_ms), shard.quota_bytes());
     let first = shard.first_sequence;
     if until_sequence >= shard.next_sequence
         && runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms)
@@ -472,7 +472,7 @@ pub(super) fn expire_shard(
 /// up to which its entries expire. That is normally `cutoff_ms`. After the clock was set back, a run may have
 /// timestamps in the future. Such a run expires together with the first entry after it. Otherwise it would block the
 /// removal of all later entries, possibly for years.
-pub fn run_cutoffs(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, u64)> {
+pub fn cutoffs_per_run(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, u64)> {
     let next = shard.sorted_runs().skip(1).map(Some).chain([None]);
     let due = |(run, next): (Run, Option<Run>)| {
         let is_older = run.last_ms > now_ms && next.is_some_and(|next| next.first_ms <= cutoff_ms);
@@ -525,7 +525,7 @@ fn remove_oldest_entries(
             }
             shard.bytes -= entry.body.len() as u64;
             shard.first_sequence = sequence + 1;
-            rows.put(Table::Tree, keys::tree_node(shard.number, 0, sequence), entry.leaf());
+            rows.put(Table::Tree, keys::tree_node_key(shard.number, 0, sequence), entry.leaf());
             rows.delete(Table::Entry, key);
             removed += 1;
         }

@@ -17,7 +17,7 @@ use tallykeep_tlog::{Event, NO_SALT, REDACTED, RedactedEntry, parse_redacted};
 
 use super::entry::{daily_shard, entry_id};
 use super::import::EntryPosition;
-use super::{EntryRecord, term_hash};
+use super::{EntryRecord, index_hash};
 use crate::audit::{self, import, ledger, legal_hold};
 use crate::command::{Command, NewEntry, Operation, Redact, ShardRef};
 use crate::format::{REDACT_BYTES_MAX, REDACT_ENTRIES_MAX};
@@ -146,7 +146,7 @@ fn write_placeholder(
     let id = String::from_utf8_lossy(entry_id(entry.body));
     let payload = tallykeep_tlog::payload_hash(&entry.salt, entry.body);
     let body = tallykeep_tlog::redacted_text(&id, entry.at_ms, event_sequence, &payload);
-    let terms = [Some(term_hash(REDACTED)), Some(term_hash(REDACTED)), None, None, None];
+    let terms = [Some(index_hash(REDACTED)), Some(index_hash(REDACTED)), None, None, None];
     for key in keys::index_keys(shard.number, index, entry.terms) {
         rows.delete(Table::Index, key);
     }

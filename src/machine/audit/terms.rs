@@ -1,6 +1,6 @@
 //! The indexed fields of an audit entry.
 
-/// The hash of each [`Field`]'s value, in the order of [`Field`]; see [`super::term_hash`].
+/// The hash of each [`Field`]'s value, in the order of [`Field`]; see [`super::index_hash`].
 pub type Terms = [Option<u64>; Field::ALL.len()];
 
 /// The indexed fields of an entry.

@@ -94,7 +94,7 @@ impl Clock {
 
     /// Returns true if the clock may skip `gap_ms` without an operator's confirmation. If so, deducts the gap from the
     /// allowance for such gaps.
-    fn try_tolerate_gap(&mut self, steady_ms: u64, gap_ms: u64) -> bool {
+    fn try_accept_time_gap(&mut self, steady_ms: u64, gap_ms: u64) -> bool {
         let cost_ms = gap_ms.saturating_mul(TOLERATED_ONE_IN);
         let until_ms = self.tolerated_until_ms.max(steady_ms).saturating_add(cost_ms);
         let is_tolerated = until_ms - steady_ms <= CLOCK_ERROR_MS_MAX * TOLERATED_ONE_IN;
@@ -122,11 +122,11 @@ pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> io::Result<Outcome> {
         (clock.set_backs, clock.set_back_to_ms) = (clock.set_backs.wrapping_add(1), to_ms);
         // The remaining skipped time is how long the cluster was really down.
         let left_ms = clock.unconfirmed_ms.saturating_sub(by_ms);
-        let is_tolerated = clock.try_tolerate_gap(registers.steady_ms, left_ms);
+        let is_tolerated = clock.try_accept_time_gap(registers.steady_ms, left_ms);
         clock.unconfirmed_ms = if is_tolerated { 0 } else { left_ms };
         registers.id_counter = clock.first_id_counter();
         token::correct_times(tx, ClockCorrection { after_ms: to_ms, by_ms })?;
-    } else if clock.try_tolerate_gap(registers.steady_ms, by_ms) {
+    } else if clock.try_accept_time_gap(registers.steady_ms, by_ms) {
         registers.steady_ms = registers.steady_ms.saturating_add(by_ms);
         return Ok(Outcome::Done);
     } else {

@@ -56,7 +56,7 @@ pub struct KeyRecord {
 
 /// The stored totals of all idempotency keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeysRecord {
+pub struct KeyTotals {
     /// Number of rows in the alarm table that schedule the removal of idempotency keys.
     pub alarms: u64,
     /// Number of alarm rows ever created, which is the number of the next one.
@@ -110,7 +110,7 @@ impl KeyUsage {
     }
 }
 
-impl KeysRecord {
+impl KeyTotals {
     pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
         Ok(read(view, Table::Register, keys::KEYS)?.unwrap_or_default())
     }
@@ -119,7 +119,7 @@ impl KeysRecord {
 /// The in-memory state of idempotency keys: their totals, and the keys that the current group has added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeyStore {
-    pub(crate) totals: KeysRecord,
+    pub(crate) totals: KeyTotals,
     /// The keys that the current group has added, by client. Empty between groups.
     added: BTreeMap<[u8; 16], PendingKeys>,
 }
@@ -135,7 +135,7 @@ struct PendingKeys {
 
 impl KeyStore {
     pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
-        Ok(Self { totals: KeysRecord::load(view)?, added: BTreeMap::new() })
+        Ok(Self { totals: KeyTotals::load(view)?, added: BTreeMap::new() })
     }
 
     /// Executes the operations that have no stored result under the key, and stores their results.

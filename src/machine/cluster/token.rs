@@ -4,8 +4,8 @@
 //! a token creates the secret, which never reaches the machine. The HTTP API decides whether a request is allowed.
 //!
 //! Invariants:
-//! - [`TokensRecord::tokens`] is the number of rows.
-//! - [`TokensRecord::changes`] grows with every change of a row. So a reader can check whether cached rows are still
+//! - [`TokenTotals::tokens`] is the number of rows.
+//! - [`TokenTotals::changes`] grows with every change of a row. So a reader can check whether cached rows are still
 //!   valid.
 //! - No two unexpired tokens have the same name.
 //! - A join token is claimed by at most one host, and no two hosts are assigned the same new node id.
@@ -131,7 +131,7 @@ pub struct TokenRecord {
 
 /// The stored totals of all tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TokensRecord {
+pub struct TokenTotals {
     /// The number of tokens, including expired ones.
     pub tokens: u64,
     /// The number of times that a token was stored or revoked.
@@ -149,7 +149,7 @@ pub struct StoredToken {
     pub record: TokenRecord,
 }
 
-impl TokensRecord {
+impl TokenTotals {
     pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
         Ok(table::read(view, Table::Register, keys::TOKENS)?.unwrap_or_default())
     }
@@ -235,7 +235,7 @@ pub(crate) fn revoke(tx: &mut Transaction, id: TokenId) -> io::Result<Outcome> {
 }
 
 fn update_totals(tx: &mut Transaction, tokens: u64) {
-    *tx.tokens = TokensRecord { tokens, changes: tx.tokens.changes + 1, ..*tx.tokens };
+    *tx.tokens = TokenTotals { tokens, changes: tx.tokens.changes + 1, ..*tx.tokens };
     tx.rows.write(Table::Register, keys::TOKENS.to_vec(), tx.tokens);
 }
 

@@ -7,7 +7,7 @@
 //! temporary one is pushed on top, so that the previous one applies again after it expires.
 //!
 //! Invariants:
-//! - [`PoliciesRecord`] stores the total numbers of rows, and [`PolicyRecord::exceptions`] the number of one policy's
+//! - [`PolicyTotals`] stores the total numbers of rows, and [`PolicyRecord::exceptions`] the number of one policy's
 //!   exceptions. Only the total includes the exceptions of deleted policies.
 //! - Each change of a row has its own revision, even if it restores an earlier limit. So a reader who finds the same
 //!   revision twice knows that nothing has changed in between.
@@ -42,7 +42,7 @@ pub struct PolicyRecord {
     pub is_shadow: bool,
     /// When the policy was stored, in ms since the Unix epoch.
     pub updated_ms: u64,
-    /// The value of [`PoliciesRecord::changes`] when the policy was stored.
+    /// The value of [`PolicyTotals::changes`] when the policy was stored.
     pub revision: u64,
     /// The number of stored exceptions.
     pub exceptions: u64,
@@ -86,7 +86,7 @@ pub struct ExceptionRecord {
     pub until_ms: Option<u64>,
     /// When the exception was stored, in ms since the Unix epoch.
     pub updated_ms: u64,
-    /// The value of [`PoliciesRecord::changes`] when this exception, or one that it overrides, was last stored.
+    /// The value of [`PolicyTotals::changes`] when this exception, or one that it overrides, was last stored.
     pub revision: u64,
 }
 
@@ -141,13 +141,13 @@ impl Exceptions {
 }
 
 /// Returns the revision of an identifier's exception with the highest precedence, or 0 if there are no exceptions.
-pub fn top_revision(layers: &[ExceptionRecord]) -> u64 {
+pub fn active_revision(layers: &[ExceptionRecord]) -> u64 {
     layers.first().map_or(0, |top| top.revision)
 }
 
 /// The stored totals of all policies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PoliciesRecord {
+pub struct PolicyTotals {
     /// The number of policies.
     pub policies: u64,
     /// The number of exceptions of all policies.
@@ -265,7 +265,7 @@ pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
         // As for a policy, this may be a retry.
         return Ok(done);
     }
-    if revision.is_some_and(|expected| top_revision(layers) != expected) {
+    if revision.is_some_and(|expected| active_revision(layers) != expected) {
         return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
     let mut revision = load_totals(&tx.rows)?.changes + 1;
@@ -279,7 +279,7 @@ pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
         revision += u64::from(layers[0].revision != revision);
         layers[0].revision = revision;
     } else {
-        let top = top_revision(layers);
+        let top = active_revision(layers);
         row.remove_if(now_ms, |layer| layer.revision == top);
     }
     let is_stored = row != Exceptions::default();
@@ -429,6 +429,6 @@ pub fn revision(view: &dyn View) -> io::Result<u64> {
     Ok(load_totals(view)?.revision)
 }
 
-pub(crate) fn load_totals(view: &dyn View) -> io::Result<PoliciesRecord> {
+pub(crate) fn load_totals(view: &dyn View) -> io::Result<PolicyTotals> {
     Ok(read(view, Table::Register, keys::POLICIES)?.unwrap_or_default())
 }

@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
     use crate::format::EXCEPTIONS_MAX;
-    use crate::limits::policy::{Exception, PoliciesRecord};
+    use crate::limits::policy::{Exception, PolicyTotals};
     use crate::tests::memory::Memory;
     use crate::*;
 
@@ -177,7 +177,7 @@ mod tests {
         assert_eq!(replica.counts(), [10_002; 3]);
 
         let all = policy::load_totals(&replica.rows).unwrap();
-        let nearly_full = PoliciesRecord { exceptions: EXCEPTIONS_MAX - 1, ..all };
+        let nearly_full = PolicyTotals { exceptions: EXCEPTIONS_MAX - 1, ..all };
         replica.rows.put(Table::Register, keys::POLICIES.to_vec(), codec::encode(&nearly_full));
         assert_eq!(replica.add_exceptions(10_002..10_004, None), 1);
     }

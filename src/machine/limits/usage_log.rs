@@ -11,7 +11,7 @@ use tallykeep_tlog::Event;
 use tallykeep_tlog::usage::{Action, Period, UsageEntry};
 
 use super::limiter::MetersRecord;
-use crate::audit::{self, EntryRecord, entry, head, term_hash};
+use crate::audit::{self, EntryRecord, entry, head, index_hash};
 use crate::format::USAGE_RETENTION_MS_DEFAULT;
 use crate::object::{Namespace, NamespaceId};
 use crate::table::{Table, View, corrupt};
@@ -78,7 +78,7 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
         (Field::Action, new.action.name()),
         (Field::UserId, &new.user_id),
     ] {
-        terms[field as usize] = Some(term_hash(text));
+        terms[field as usize] = Some(index_hash(text));
     }
     let entry = EntryRecord::new(now_ms, terms, tx.entry_salt(&body), &body);
     match audit::append(tx, &mut record, &object, Some(day), entry)? {
@@ -97,7 +97,7 @@ pub(crate) fn has_statement(
     let (object, _) = entry::daily_shard(&Namespace::new(NAME), period.end_time);
     let Some(shard) = audit::find_shard(view, &object)? else { return Ok(false) };
     let key =
-        |sequence| keys::index_key(shard.number, Field::UserId, term_hash(identifier), sequence);
+        |sequence| keys::index_key(shard.number, Field::UserId, index_hash(identifier), sequence);
     for (key, _) in view.scan(Table::Index, &key(0), &key(u64::MAX), usize::MAX)? {
         let sequence = keys::parse_sequence(&key).ok_or_else(|| corrupt("invalid index key"))?;
         let row = view.get(Table::Entry, &keys::entry(shard.number, sequence))?;

@@ -73,14 +73,14 @@ use super::memory::Memory;
 use crate::audit::EntryRecord;
 use crate::audit::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
 use crate::audit::ledger;
-use crate::cluster::idempotency::{KeyRecord, KeyUsage, KeysRecord};
+use crate::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use crate::cluster::session::SessionRecord;
-use crate::cluster::token::{JoinScope, TokenClaim, TokenRecord, TokensRecord};
+use crate::cluster::token::{JoinScope, TokenClaim, TokenRecord, TokenTotals};
 use crate::limits::limiter::{
     Cell, Concurrency, Counter, Counters, LimitClaim, LimitCounter, Meters, SlidingWindow,
     TokenBucket, Window,
 };
-use crate::limits::policy::{Exception, ExceptionRecord, Exceptions, PoliciesRecord, PolicyRecord};
+use crate::limits::policy::{Exception, ExceptionRecord, Exceptions, PolicyRecord, PolicyTotals};
 use crate::limits::reservation::{ReservationRecord, ReservationsRecord, ReservedCounts};
 use crate::*;
 
@@ -422,8 +422,8 @@ impl Runner {
     fn append(&mut self, name: &str, options: &BTreeMap<&str, &str>) -> Result<Operation> {
         let terms = FIELDS.map(|field| {
             let value = options.get(field)?;
-            self.values.insert(audit::term_hash(value), (*value).to_owned());
-            Some(audit::term_hash(value))
+            self.values.insert(audit::index_hash(value), (*value).to_owned());
+            Some(audit::index_hash(value))
         });
         let key = *self.namespace.key();
         let shard = if name == "today" {
@@ -563,12 +563,12 @@ impl Runner {
         while let Some(entry) = args.next_pos() {
             let (at_ms, id) = entry.split_once('/').ok_or("of which id?")?;
             let id = id.replacen('/', "\",\"text\":\"", 1);
-            self.values.insert(audit::term_hash("imported"), "imported".to_owned());
+            self.values.insert(audit::index_hash("imported"), "imported".to_owned());
             entries.push(ImportedEntry {
                 object: object.clone(),
                 day: u32::try_from(day)?,
                 at_ms: at_ms.parse()?,
-                terms: [Some(audit::term_hash("imported")), None, None, None, None],
+                terms: [Some(audit::index_hash("imported")), None, None, None, None],
                 body: format!(r#"{{"id":"{id}"{padding}}}"#).into(),
             });
         }
@@ -738,7 +738,7 @@ impl Runner {
         let key = self.key(table, bytes);
         let value = match table {
             Table::Register if key == "keys" => {
-                let KeysRecord { alarms, from_ms, used, .. } = codec::decode(value)?;
+                let KeyTotals { alarms, from_ms, used, .. } = codec::decode(value)?;
                 format!("alarms={alarms} from={from_ms} {used:?}")
             }
             Table::Register if key.starts_with("keys of ") => {
@@ -748,7 +748,7 @@ impl Runner {
                 format!("{:?}", codec::decode::<crate::limits::sweep::SweepRecord>(value)?)
             }
             Table::Register if key == "policies" => {
-                let PoliciesRecord { policies, exceptions, changes, .. } = codec::decode(value)?;
+                let PolicyTotals { policies, exceptions, changes, .. } = codec::decode(value)?;
                 let exceptions = match exceptions {
                     0 => String::new(),
                     _ => format!(" exceptions={exceptions}"),
@@ -786,7 +786,7 @@ impl Runner {
                 crate::records::OPEN_RESERVATIONS.decode(value)?.to_string()
             }
             Table::Register if key == "tokens" => {
-                let TokensRecord { tokens, changes, .. } = codec::decode(value)?;
+                let TokenTotals { tokens, changes, .. } = codec::decode(value)?;
                 format!("tokens={tokens} changes={changes}")
             }
             Table::Register if key == "holds" => {

@@ -10,11 +10,11 @@ use crate::audit::EntryRecord;
 use crate::audit::{feed, ledger};
 use crate::cluster::idempotency::{KeyRecord, KeyUsage};
 use crate::cluster::quota;
-use crate::cluster::token::TokensRecord;
+use crate::cluster::token::TokenTotals;
 use crate::format::{POLICIES_MAX, TOKENS_MAX};
 use crate::keys::Alarm;
 use crate::limits::limiter::Cell;
-use crate::limits::policy::PoliciesRecord;
+use crate::limits::policy::PolicyTotals;
 use crate::limits::reservation::ReservationRecord;
 use crate::*;
 
@@ -195,7 +195,7 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
                     entry.leaf()
                 }
                 None => {
-                    let key = keys::tree_node(shard.number, 0, sequence);
+                    let key = keys::tree_node_key(shard.number, 0, sequence);
                     let leaf =
                         rows.get(Table::Tree, &key).unwrap().expect("an expired entry has a leaf");
                     expected.insert(key, leaf.clone());
@@ -203,7 +203,7 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
                 }
             };
             tree.push(sequence, tallykeep_tlog::leaf_hash(&leaf), |level, index, root| {
-                expected.insert(keys::tree_node(shard.number, level, index), root.to_vec());
+                expected.insert(keys::tree_node_key(shard.number, level, index), root.to_vec());
             });
             if let Some((head, recorded)) = heads.get(&(shard.number, sequence + 1)) {
                 assert_eq!(head.root, tree.root());
@@ -263,7 +263,7 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
 /// The number of policies is right, and each of them has its own revision.
 fn assert_policies(rows: &Memory) {
     let register = rows.table(Table::Register).find(|(key, _)| *key == keys::POLICIES);
-    let PoliciesRecord { policies, exceptions, changes, revision } =
+    let PolicyTotals { policies, exceptions, changes, revision } =
         register.map(|(_, value)| codec::decode(value).unwrap()).unwrap_or_default();
     let stored = policy::list(rows).unwrap();
     assert_eq!(stored.len() as u64, policies, "the policies are counted");
@@ -279,7 +279,7 @@ fn assert_policies(rows: &Memory) {
 
 /// The number of tokens is right, and unexpired tokens have different names.
 fn assert_tokens(machine: &Machine, rows: &Memory) {
-    let TokensRecord { tokens, changes, .. } = machine.tokens;
+    let TokenTotals { tokens, changes, .. } = machine.tokens;
     let stored = token::list(rows).unwrap();
     assert_eq!(stored.len() as u64, tokens, "the tokens are counted");
     assert!(tokens <= TOKENS_MAX && tokens <= changes, "they are bounded");

@@ -16,7 +16,7 @@ use super::memory::Memory;
 use crate::audit::ledger;
 use crate::audit::signers::SignersRecord;
 use crate::audit::witnesses::WitnessedNote;
-use crate::audit::{EntryRecord, term_hash};
+use crate::audit::{EntryRecord, index_hash};
 use crate::cluster::idempotency::{KeyRecord, KeyUsage};
 use crate::cluster::quota;
 use crate::cluster::session::SessionRecord;
@@ -804,7 +804,7 @@ impl Model {
         let details = format!(r#"{{"ledger":{ledger},"payload":"{payload}"}}"#);
         let members = format!(r#""type":"redacted","action":"redacted","details":{details}"#);
         *body = format!(r#"{{"id":"{id}","timestamp":{at_ms},{members}}}"#).into();
-        *terms = [Some(term_hash("redacted")), Some(term_hash("redacted")), None, None, None];
+        *terms = [Some(index_hash("redacted")), Some(index_hash("redacted")), None, None, None];
         RedactStatus::Now { ledger }
     }
 

@@ -190,7 +190,7 @@ impl<'a> EntryBuilder<'a> {
         if !self.writer.out.is_empty() {
             self.writer.out.push(b',');
         }
-        let name = self.writer.write_name(key, &mut self.names, None);
+        let name = self.writer.write_field_name(key, &mut self.names, None);
         let pointer = Pointer::field(None, &name);
         if let Some(field) = INDEXED_FIELDS.iter().position(|text| *text == name) {
             self.texts[field] = self.write_indexed_field(INDEXED_FIELDS[field], value, &pointer)?;
@@ -208,14 +208,14 @@ impl<'a> EntryBuilder<'a> {
 
     fn add_empty_details(&mut self) {
         self.writer.out.push(b',');
-        self.writer.write_name(Key::new(DETAILS), &mut self.names, None);
+        self.writer.write_field_name(Key::new(DETAILS), &mut self.names, None);
         self.writer.out.extend_from_slice(b"{}");
     }
 
     fn add_tenant(&mut self, tenant: Option<&str>) {
         let Some(tenant) = tenant else { return };
         self.writer.out.push(b',');
-        self.writer.write_name(Key::new(TENANT), &mut self.names, None);
+        self.writer.write_field_name(Key::new(TENANT), &mut self.names, None);
         self.writer.out.extend_from_slice(to_json_string(&tenant).as_bytes());
         self.tenant = Ok(Some(tenant.to_owned()));
     }
@@ -223,7 +223,7 @@ impl<'a> EntryBuilder<'a> {
     /// Adds a field named `value` that contains the truncated `text`.
     fn add_truncated(&mut self, text: &str) {
         self.writer.out.push(b',');
-        let name = self.writer.write_name(Key::new("value"), &mut self.names, None);
+        let name = self.writer.write_field_name(Key::new("value"), &mut self.names, None);
         let (short, original) = truncate(text);
         let pointer = Pointer::field(None, &name);
         self.writer.changes.add(&pointer, Alteration::Cut, Some(original));

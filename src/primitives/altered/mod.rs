@@ -92,7 +92,7 @@ fn truncate(text: &str) -> (String, Original) {
 /// The location of a value in an audit entry, which can be written as a JSON Pointer.
 #[derive(Clone, Copy)]
 struct Pointer<'a> {
-    above: Option<&'a Pointer<'a>>,
+    parent: Option<&'a Pointer<'a>>,
     step: Step<'a>,
     /// The number of objects and arrays around the value, including the entry.
     depth: usize,
@@ -106,19 +106,19 @@ enum Step<'a> {
 
 impl<'a> Pointer<'a> {
     /// Creates a pointer to a child of the given parent value, or of the entry itself if the parent is `None`.
-    fn new(above: Option<&'a Pointer<'a>>, step: Step<'a>) -> Self {
-        Self { above, step, depth: above.map_or(0, |above| above.depth) + 1 }
+    fn new(parent: Option<&'a Pointer<'a>>, step: Step<'a>) -> Self {
+        Self { parent, step, depth: parent.map_or(0, |parent| parent.depth) + 1 }
     }
 
     /// Creates a pointer to a field of the given parent value, or of the entry itself if the parent is `None`.
-    fn field(above: Option<&'a Pointer<'a>>, name: &'a str) -> Self {
-        Self::new(above, Step::Member(name))
+    fn field(parent: Option<&'a Pointer<'a>>, name: &'a str) -> Self {
+        Self::new(parent, Step::Member(name))
     }
 
     /// Appends the JSON Pointer.
     fn write(&self, out: &mut String) {
-        if let Some(above) = self.above {
-            above.write(out);
+        if let Some(parent) = self.parent {
+            parent.write(out);
         }
         match self.step {
             Step::Member(name) => {

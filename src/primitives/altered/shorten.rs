@@ -10,7 +10,7 @@ use crate::bounds::CUT_BYTES;
 /// Truncates the largest fields of `object` until its size is at most `bytes_max`. Fields in `kept` are not truncated,
 /// and must be short enough. If there are too many fields, one truncated field, `value`, replaces all others.
 ///
-/// `above` points to the object within the entry, and is `None` if the object is the entry itself.
+/// `parent` points to the object within the entry, and is `None` if the object is the entry itself.
 ///
 /// # Panics
 /// If `object` is not a JSON object.
@@ -18,7 +18,7 @@ pub(super) fn truncate_fields(
     object: &[u8],
     bytes_max: usize,
     kept: &[&str],
-    above: Option<&Pointer<'_>>,
+    parent: Option<&Pointer<'_>>,
     changes: &mut Changes,
 ) -> Vec<u8> {
     let source = Source::new(object);
@@ -49,14 +49,18 @@ pub(super) fn truncate_fields(
     }
     if bytes <= bytes_max {
         for (index, short, original) in cuts {
-            changes.add(&Pointer::field(above, &members[index].0), Alteration::Cut, Some(original));
+            changes.add(
+                &Pointer::field(parent, &members[index].0),
+                Alteration::Cut,
+                Some(original),
+            );
             members[index].1 = short.into();
         }
     } else {
         let (kept, others): (Vec<_>, Vec<_>) =
             members.into_iter().partition(|(name, _)| is_kept(name));
         let (short, original) = truncate(&to_json(&others));
-        changes.add(&Pointer::field(above, "value"), Alteration::Cut, Some(original));
+        changes.add(&Pointer::field(parent, "value"), Alteration::Cut, Some(original));
         members = kept;
         members.push(("value".into(), to_json_string(&short).into()));
     }

@@ -86,11 +86,11 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes a field's name and the colon. Returns the name, which is changed if `names` already contains it.
-    pub fn write_name(
+    pub fn write_field_name(
         &mut self,
         key: Key<'a>,
         names: &mut Names<'a>,
-        above: Option<&Pointer<'_>>,
+        parent: Option<&Pointer<'_>>,
     ) -> Cow<'a, str> {
         let name = names.insert_unique(key.text.clone());
         let is_renamed = name != key.text;
@@ -99,7 +99,7 @@ impl<'a> Writer<'a> {
             None => self.out.extend_from_slice(to_json_string(&name).as_bytes()),
         }
         self.out.push(b':');
-        let pointer = Pointer::field(above, &name);
+        let pointer = Pointer::field(parent, &name);
         for (is_changed, how) in [
             (key.is_latin1, Alteration::Latin1),
             (key.is_escaped, Alteration::Escaped),
@@ -117,12 +117,12 @@ impl<'a> Writer<'a> {
         let text = self.source.text();
         match text.as_bytes()[at] {
             b'"' => {
-                let end = string_end(text, at);
+                let end = find_string_end(text, at);
                 self.write_string(at..end, pointer);
                 end
             }
             b'{' | b'[' if pointer.depth == JSON_DEPTH_MAX => {
-                let end = value_end(text, at);
+                let end = find_value_end(text, at);
                 let (value, is_latin1) = self.source.decode(at..end);
                 self.out.extend_from_slice(to_json_string(&compact(&value)).as_bytes());
                 if is_latin1 {
@@ -152,8 +152,9 @@ impl<'a> Writer<'a> {
                 self.out.push(b',');
                 at = skip_space(text, at + 1);
             }
-            let end = string_end(text, at);
-            let name = self.write_name(Key::read(self.source, at..end), &mut names, Some(pointer));
+            let end = find_string_end(text, at);
+            let name =
+                self.write_field_name(Key::read(self.source, at..end), &mut names, Some(pointer));
             let value = skip_space(text, skip_space(text, end) + 1);
             at = skip_space(text, self.write_value(value, &Pointer::field(Some(pointer), &name)));
         }
@@ -206,7 +207,7 @@ pub(super) fn compact(json: &str) -> String {
     let mut compact = String::with_capacity(json.len());
     let mut at = skip_space(json, 0);
     while at < json.len() {
-        let end = if json.as_bytes()[at] == b'"' { string_end(json, at) } else { at + 1 };
+        let end = if json.as_bytes()[at] == b'"' { find_string_end(json, at) } else { at + 1 };
         compact.push_str(&json[at..end]);
         at = skip_space(json, end);
     }
@@ -220,7 +221,7 @@ fn skip_space(json: &str, at: usize) -> usize {
 }
 
 /// Returns the offset after the string that starts at `at`.
-fn string_end(json: &str, at: usize) -> usize {
+fn find_string_end(json: &str, at: usize) -> usize {
     let bytes = json.as_bytes();
     let mut at = at + 1;
     while bytes[at] != b'"' {
@@ -230,12 +231,12 @@ fn string_end(json: &str, at: usize) -> usize {
 }
 
 /// Returns the offset after the array or object that starts at `at`.
-fn value_end(json: &str, mut at: usize) -> usize {
+fn find_value_end(json: &str, mut at: usize) -> usize {
     let mut open = 0_usize;
     loop {
         match json.as_bytes()[at] {
             b'"' => {
-                at = string_end(json, at);
+                at = find_string_end(json, at);
                 continue;
             }
             b'{' | b'[' => open += 1,

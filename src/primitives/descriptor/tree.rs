@@ -90,7 +90,7 @@ impl Tree {
     /// A message that explains why no descriptor matches.
     pub fn check_identifier(&self, type_: &str, identifier: &str) -> Result<(), String> {
         let (domain, steps) = parse_policy_type(type_);
-        let count = steps.iter().filter(|(_, value)| value.is_variable()).count();
+        let count = steps.iter().filter(|(_, value)| value.counts_per_value()).count();
         let is_hash = identifier.len() == 64 && hex::decode(identifier).is_ok();
         let open = match count {
             _ if steps.is_empty() || (is_hash && count > 0) => return Ok(()),
@@ -182,14 +182,14 @@ impl Branches {
     /// identifier.
     fn matching_nodes(&self, value: &[u8]) -> impl Iterator<Item = (bool, &Node)> {
         let others = self.others.iter().filter(move |(required, _)| required.matches(value));
-        let others = others.map(|(required, node)| (required.is_variable(), node));
+        let others = others.map(|(required, node)| (required.counts_per_value(), node));
         self.exact.get(value).map(|node| (false, node)).into_iter().chain(others)
     }
 }
 
 impl Value {
     /// Returns true if each matching value is counted separately, and so becomes part of the identifier.
-    fn is_variable(&self) -> bool {
+    fn counts_per_value(&self) -> bool {
         matches!(self, Self::Any | Self::Pattern { is_shared: false, .. })
     }
 

@@ -58,7 +58,8 @@ pub fn archive_tasks(
         let cutoff_ms =
             cutoffs.for_namespace(object.namespace).filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
         let cutoff_ms = cutoff_ms.filter(|_| !legal_hold::covers_shard(&holds, &shard));
-        let until = cutoff_ms.map(|cutoff_ms| expirable_until(snapshot, &shard, now_ms, cutoff_ms));
+        let until =
+            cutoff_ms.map(|cutoff_ms| find_expiry_boundary(snapshot, &shard, now_ms, cutoff_ms));
         let expire_until = until.transpose()?.filter(|until| *until > shard.first_sequence);
         let first = archive.first_unarchived_sequence(&shard);
         let is_written = expire_until > Some(first)
@@ -84,13 +85,13 @@ pub(crate) fn resolve_alarm(
 
 /// Returns the sequence number before which entries can expire now. Unless all entries are old enough, only the shard's
 /// first run (entries in timestamp order) is considered.
-fn expirable_until(
+fn find_expiry_boundary(
     snapshot: &dyn Snapshot,
     shard: &Shard,
     now_ms: u64,
     cutoff_ms: u64,
 ) -> io::Result<u64> {
-    let runs = audit::run_cutoffs(shard, now_ms, cutoff_ms);
+    let runs = audit::cutoffs_per_run(shard, now_ms, cutoff_ms);
     if runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms) {
         return Ok(shard.next_sequence);
     }

@@ -174,7 +174,7 @@ mod tests {
             let read = cells(&rows);
             prop_assert_eq!(read.len(), 1);
             for (cell, text) in read[0][2..6].iter().zip(&texts) {
-                prop_assert!(!escape || spreadsheet::is_harmless(cell));
+                prop_assert!(!escape || spreadsheet::needs_no_escaping(cell));
                 let read = if escape { spreadsheet::unescape(cell) } else { &cell[..] };
                 prop_assert_eq!(read, &text[..]);
             }

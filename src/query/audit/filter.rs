@@ -7,7 +7,7 @@ use std::io;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use tallykeep_machine::audit::{EntryRecord, term_hash};
+use tallykeep_machine::audit::{EntryRecord, index_hash};
 use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run, Terms};
 use tallykeep_primitives::error::{Code, Error, Result};
 
@@ -121,9 +121,9 @@ impl Filter {
             && self.end_ms.is_none_or(|end| end >= run.first_ms)
     }
 
-    /// Whether the entry with this body matches the filter's texts and details.
+    /// Returns true if the entry with this body matches the filter's string fields and `details`.
     ///
-    /// The indexes contain hashes, which may collide, so the texts have to be compared too.
+    /// The indexes contain hashes, which may collide, so the values have to be compared too.
     pub(crate) fn accepts(&self, body: &[u8]) -> io::Result<bool> {
         if self.texts.is_empty() && self.details.is_empty() {
             return Ok(true);
@@ -162,7 +162,7 @@ pub(crate) fn index_terms(entry: &EntryRecord<'_>) -> io::Result<Terms> {
     let mut texts = EntryFields::parse(entry.body)?;
     // The body does not show whether its `tenant` field was treated as a tenant: see `Field::Tenant`.
     texts.tenant.take_if(|_| entry.terms[Field::Tenant as usize].is_none());
-    Ok(Field::ALL.map(|field| texts.get(field).map(term_hash)))
+    Ok(Field::ALL.map(|field| texts.get(field).map(index_hash)))
 }
 
 /// The fields of an entry that a filter can match.

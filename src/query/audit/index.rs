@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 
-use tallykeep_machine::audit::term_hash;
+use tallykeep_machine::audit::index_hash;
 use tallykeep_machine::{Field, Table, keys};
 use tallykeep_primitives::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 
@@ -43,7 +43,7 @@ impl Intersection {
         let union = |(&field, texts): (&Field, &BTreeSet<String>)| {
             let stream =
                 |term| Stream { field, term, ahead: VecDeque::new(), rows: READ_ROWS_FIRST };
-            Union(texts.iter().map(|text| stream(term_hash(text))).collect())
+            Union(texts.iter().map(|text| stream(index_hash(text))).collect())
         };
         let fields: Vec<_> = filter
             .texts

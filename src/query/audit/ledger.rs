@@ -3,7 +3,7 @@
 use std::io;
 
 use tallykeep_machine::audit::ledger;
-use tallykeep_machine::audit::{EntryRecord, term_hash};
+use tallykeep_machine::audit::{EntryRecord, index_hash};
 use tallykeep_machine::keys::{self, Alarm};
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{Field, ObjectRef, Shard, Table, View, entry_id, parse_day};
@@ -29,7 +29,7 @@ fn decode_event(value: &[u8]) -> io::Result<(u64, Event)> {
 }
 
 /// Returns the redactions that a ledger row records.
-fn redactions_in(value: &[u8]) -> io::Result<Vec<Redaction>> {
+fn decode_redactions(value: &[u8]) -> io::Result<Vec<Redaction>> {
     let (_, Event::Redacted { shard, entries }) = decode_event(value)? else {
         return Ok(Vec::new());
     };
@@ -44,7 +44,7 @@ pub fn redactions(snapshot: &dyn Snapshot, first: u64) -> io::Result<Vec<Redacti
     let (from, (_, to)) = (keys::entry(ledger::NUMBER, first), keys::entry_range(ledger::NUMBER));
     let mut redactions = Vec::new();
     snapshot.visit_range(Table::Entry, (&from, &to), false, &mut |_, value| {
-        redactions.push(redactions_in(value));
+        redactions.push(decode_redactions(value));
         true
     })?;
     Ok(redactions.into_iter().collect::<io::Result<Vec<_>>>()?.concat())
@@ -61,7 +61,7 @@ pub fn ledger_events(
     limit: usize,
 ) -> io::Result<Vec<(u64, Event)>> {
     let key =
-        |sequence| keys::index_key(ledger::NUMBER, Field::Action, term_hash(action), sequence);
+        |sequence| keys::index_key(ledger::NUMBER, Field::Action, index_hash(action), sequence);
     let rows = view.scan(Table::Index, &key(first), &key(u64::MAX), limit)?;
     let events = rows.iter().map(|(key, _)| {
         let missing = || inconsistent("an indexed ledger event is missing");
@@ -100,7 +100,7 @@ pub fn find_opened_logs(
             let middle = low + (high - low) / 2;
             match ledger_events(snapshot, "opened", middle, 1)?.pop() {
                 Some((_, Event::Opened { shard, log, object })) if shard == target => {
-                    let object = ledger::decode_object(&object);
+                    let object = ledger::decode_object_id(&object);
                     let object =
                         object.ok_or_else(|| inconsistent("invalid log location in the ledger"))?;
                     return Ok(OpenedLog { shard, title: log, object });
@@ -135,7 +135,7 @@ pub(crate) fn has_redaction(
     redaction: Redaction,
 ) -> io::Result<bool> {
     let value = snapshot.get(Table::Entry, &keys::entry(ledger::NUMBER, sequence))?;
-    value.map_or(Ok(false), |value| Ok(redactions_in(&value)?.contains(&redaction)))
+    value.map_or(Ok(false), |value| Ok(decode_redactions(&value)?.contains(&redaction)))
 }
 
 /// Replays the whole ledger. Returns the resulting state, and a message for each invalid event.
@@ -212,7 +212,7 @@ fn check_shard(
     let mut wrong = Vec::new();
     let mut day = shard.day;
     match replayed.open_logs.remove(&shard.number) {
-        Some(log) if log.object == ledger::encode_object(object) => {
+        Some(log) if log.object == ledger::encode_object_id(object) => {
             day = parse_day(&log.title).or(day)
         }
         _ => wrong.push("the ledger has no record of this log at this location"),

@@ -1,6 +1,6 @@
 //! An audit log in memory for tests, with a minimal writer.
 
-use tallykeep_machine::audit::{EntryRecord, term_hash};
+use tallykeep_machine::audit::{EntryRecord, index_hash};
 use tallykeep_machine::{
     NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, Terms,
     TimeRegression, View, keys, read,
@@ -37,7 +37,7 @@ impl Log {
 
     /// Appends an entry as the machine does, and returns its body.
     pub fn append(&mut self, day: u32, at_ms: u64, texts: Texts) -> Vec<u8> {
-        let [type_, action, user_id, ip] = texts.map(|text| text.map(term_hash));
+        let [type_, action, user_id, ip] = texts.map(|text| text.map(index_hash));
         self.append_with_terms(day, at_ms, texts, [type_, action, user_id, ip, None])
     }
 
@@ -94,7 +94,7 @@ impl Log {
             |level, index, root| {
                 self.rows.put(
                     Table::Tree,
-                    keys::tree_node(shard.number, level, index),
+                    keys::tree_node_key(shard.number, level, index),
                     root.to_vec(),
                 );
             },
@@ -120,7 +120,7 @@ impl Log {
             let key = keys::entry(shard.number, sequence);
             let value = self.rows.get(Table::Entry, &key).unwrap().expect("an entry");
             let leaf = EntryRecord::decode(&value).unwrap().leaf();
-            self.rows.put(Table::Tree, keys::tree_node(shard.number, 0, sequence), leaf);
+            self.rows.put(Table::Tree, keys::tree_node_key(shard.number, 0, sequence), leaf);
             self.rows.delete(Table::Entry, &key);
             shard.first_sequence += 1;
         }
@@ -140,7 +140,7 @@ impl Log {
     }
 
     /// Deletes an entry as if the store had lost it.
-    pub fn lose_entry(&mut self, day: u32, sequence: u64) {
+    pub fn delete_entry_row(&mut self, day: u32, sequence: u64) {
         let shard = self.shard(day).expect("the test has made this shard");
         self.rows.delete(Table::Entry, &keys::entry(shard.number, sequence));
     }

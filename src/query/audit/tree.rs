@@ -101,7 +101,7 @@ impl HashReader for ShardHashes<'_> {
     fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
         let mut hashes = Vec::with_capacity(count);
         if level == 0 {
-            self.each_leaf(first, count, &mut |leaf| {
+            self.for_each_leaf(first, count, &mut |leaf| {
                 hashes.push(match leaf {
                     Leaf::Expired(leaf) => leaf_hash(leaf),
                     Leaf::Entry(entry) => leaf_hash(&entry.leaf()),
@@ -110,7 +110,7 @@ impl HashReader for ShardHashes<'_> {
         } else {
             let end = first + count as u64;
             let (from, to) =
-                [first, end].map(|index| keys::tree_node(self.number, level, index)).into();
+                [first, end].map(|index| keys::tree_node_key(self.number, level, index)).into();
             for (_, root) in self.snapshot.scan(Table::Tree, &from, &to, count)? {
                 let root = root.try_into();
                 hashes.push(root.map_err(|_| inconsistent("the root of a subtree is missing"))?);
@@ -183,7 +183,7 @@ pub fn verify(
 ///
 /// # Errors
 /// As [`find`].
-pub fn bundle_lines(
+pub fn read_bundle_lines(
     snapshot: &dyn Snapshot,
     shard: &Shard,
     first: u64,
@@ -210,7 +210,7 @@ pub fn receipt(
     signed: SignedCheckpoint,
     prove_event: impl FnOnce(u64) -> io::Result<Option<Proof>>,
 ) -> io::Result<Option<Proof>> {
-    let Some(Line::Entry(entry)) = bundle_lines(snapshot, shard, index, 1)?.pop() else {
+    let Some(Line::Entry(entry)) = read_bundle_lines(snapshot, shard, index, 1)?.pop() else {
         return Ok(None);
     };
     let mut tree = open(snapshot, shard, signed.checkpoint.size);
@@ -235,7 +235,7 @@ fn map_leaves<T>(
 ) -> io::Result<Vec<T>> {
     let (number, first_sequence) = (shard.number, shard.first_sequence);
     let (mut all, mut changed) = (Vec::with_capacity(count), None);
-    ShardHashes { snapshot, number, first_sequence }.each_leaf(first, count, &mut |leaf| {
+    ShardHashes { snapshot, number, first_sequence }.for_each_leaf(first, count, &mut |leaf| {
         if let Leaf::Entry(entry) = &leaf {
             changed = changed.take().or(entry.verify_checksum().err());
         }
@@ -253,7 +253,7 @@ pub fn has_subtree_root(
     shard: &Shard,
     (level, index, root): (u8, u64, Hash),
 ) -> io::Result<bool> {
-    let stored = snapshot.get(Table::Tree, &keys::tree_node(shard.number, level, index))?;
+    let stored = snapshot.get(Table::Tree, &keys::tree_node_key(shard.number, level, index))?;
     Ok(stored.is_some_and(|stored| stored == root))
 }
 
@@ -294,7 +294,7 @@ enum Leaf<'a> {
 }
 
 impl ShardHashes<'_> {
-    fn each_leaf(
+    fn for_each_leaf(
         &self,
         first: u64,
         count: usize,
@@ -302,7 +302,8 @@ impl ShardHashes<'_> {
     ) -> io::Result<()> {
         let end = first + count as u64;
         let border = self.first_sequence.clamp(first, end);
-        let (from, to) = [first, border].map(|index| keys::tree_node(self.number, 0, index)).into();
+        let (from, to) =
+            [first, border].map(|index| keys::tree_node_key(self.number, 0, index)).into();
         let mut visited = 0;
         self.snapshot.visit_range(Table::Tree, (&from, &to), false, &mut |_, leaf| {
             visit(Leaf::Expired(leaf));
@@ -349,7 +350,8 @@ mod tests {
             let found = find(&log.rows, &scope, at_ms, &id).unwrap().expect("it is there");
             assert_eq!(found.text, entries[target]);
             let payload = tallykeep_tlog::payload_hash(&found.salt, &found.text);
-            let leaf = leaf_hash(tallykeep_tlog::leaf_text(&id, at_ms, &payload, None).as_bytes());
+            let leaf =
+                leaf_hash(tallykeep_tlog::format_leaf(&id, at_ms, &payload, None).as_bytes());
             for size in [found.sequence + 1, 700] {
                 let mut tree = open(&log.rows, &found.shard, size);
                 let (root, proof) =
@@ -372,7 +374,7 @@ mod tests {
             let terms = [None, None, None, None, term];
             index_terms(&EntryRecord::new(1, terms, [3; 16], body.as_bytes())).unwrap()[4]
         };
-        let acme = Some(tallykeep_machine::audit::term_hash("acme"));
+        let acme = Some(tallykeep_machine::audit::index_hash("acme"));
         assert_eq!(terms_of(r#""acme""#, acme), acme);
         assert_eq!(terms_of(r#""acme""#, None), None);
         assert_eq!(terms_of(r#"{"id":7}"#, None), None);

@@ -83,7 +83,7 @@ fn read_page(
         ObjectState::Limiter(LimiterSize { cells, .. }) => {
             let known = cells::read_candidate_cells(&snapshot, object, &name)?;
             if known.len() as u64 == *cells {
-                cells_page(cells::sizes(&known), known, limit, last)
+                build_cells_page(cells::sizes(&known), known, limit, last)
             } else {
                 drop(snapshot);
                 return scan_page(source, object, limit, last);
@@ -117,10 +117,10 @@ fn scan_page(
         cells.push((identifier, codec::decode_stored(&value)?));
     }
     let sizes = if is_small { cells::sizes(&cells) } else { sizes };
-    Ok(Some((record, cells_page(sizes, cells, limit, last))))
+    Ok(Some((record, build_cells_page(sizes, cells, limit, last))))
 }
 
-fn cells_page(sizes: Sizes, mut cells: Cells, limit: usize, last: Option<&[u8]>) -> Page {
+fn build_cells_page(sizes: Sizes, mut cells: Cells, limit: usize, last: Option<&[u8]>) -> Page {
     if let Some(last) = last {
         cells.retain(|(identifier, _)| identifier.as_bytes() > last);
     }

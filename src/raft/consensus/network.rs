@@ -375,7 +375,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         let reply = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            finding = corruption.wait_for_finding() => Err(io::Error::other(finding.describe())),
+            finding = corruption.wait_for_fault() => Err(io::Error::other(finding.describe())),
             sent = send => sent,
         };
         reply.map_err(|error| {

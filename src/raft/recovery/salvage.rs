@@ -17,7 +17,7 @@ use tallykeep_machine::{
     Batch, BindingKeys, Machine, ObjectRecord, ObjectRef, ObjectState, Row, SettingsRecord, Table,
     VERSION_MAX, View, Write,
 };
-use tallykeep_storage::{BaseState, SalvageReader};
+use tallykeep_storage::{SalvageReader, SalvagedState};
 
 use crate::records::ENTRY;
 
@@ -31,7 +31,7 @@ pub type LossCallback<'a> = &'a mut dyn FnMut(String);
 pub struct Salvage<'a> {
     /// The stored data on which the log is replayed. `None` if the log is replayed from its first entry, on an empty
     /// store.
-    base: Option<&'a BaseState>,
+    base: Option<&'a SalvagedState>,
     /// The rows that the replay has changed. `None` marks a deleted row.
     changes: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
     /// The index of the first log entry that is not applied.
@@ -64,7 +64,7 @@ impl<'a> Salvage<'a> {
             .filter(|(salvage, _)| salvage.base.is_some() || salvage.next > 0)
             // Of those that get equally far, the first one that is fully readable.
             .min_by_key(|(salvage, _)| {
-                Reverse((salvage.next, salvage.base.is_none_or(BaseState::is_readable)))
+                Reverse((salvage.next, salvage.base.is_none_or(SalvagedState::is_readable)))
             })
             .ok_or_else(|| {
                 io::Error::other(
@@ -184,7 +184,7 @@ impl<'a> Salvage<'a> {
     /// a shard for the object.
     fn shard_from_ledger(&self, object: ObjectRef) -> Option<SalvagedLog> {
         let (needle, mut opened) =
-            (format!(r#""object":"{}""#, ledger::encode_object(&object)), None);
+            (format!(r#""object":"{}""#, ledger::encode_object_id(&object)), None);
         let (from, to) = keys::entry_range(ledger::NUMBER);
         // The caller reports an error anyway.
         let _ = self.for_each_row(Table::Entry, from, &to, |(_, row)| {

@@ -6,7 +6,7 @@ use tallykeep::fuzzing::{self, LogEntry, ParsedImport, QueryBody};
 use tallykeep_api_types::{
     self as api, Change, Check, CheckBatch, NewPolicy, Refund, Reset, parse_strict,
 };
-use tallykeep_machine::audit::term_hash;
+use tallykeep_machine::audit::index_hash;
 use tallykeep_primitives::bounds::{
     ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, NAME_BYTES_MAX, QUERY_LIMIT_MAX, REQUESTS_MAX, TIME_MS_MAX,
     WINDOW_MS_MAX, WINDOW_MS_MIN,
@@ -89,7 +89,7 @@ pub fn log(body: &[u8]) -> Verdict {
     if let Ok(value) = serde_json::from_slice::<Value>(&body) {
         for (name, found) in ["type", "action", "userId", "ip"].iter().zip(terms) {
             let text = value.get(name).and_then(Value::as_str);
-            assert_eq!(text.map(term_hash), *found, "{name}");
+            assert_eq!(text.map(index_hash), *found, "{name}");
             assert!(text.is_none_or(|text| text.len() <= NAME_BYTES_MAX));
             assert!(text.is_none_or(|text| !text.chars().any(char::is_control)));
         }

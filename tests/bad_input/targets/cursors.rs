@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 
 use tallykeep_machine::audit::ledger;
-use tallykeep_machine::audit::{EntryRecord, term_hash};
+use tallykeep_machine::audit::{EntryRecord, index_hash};
 use tallykeep_machine::{
     Batch, Command, Field, Group, Machine, Namespace, NewEntry, ObjectRef, Operation, RANDOM_BYTES,
     ShardRef, Table,
@@ -54,7 +54,7 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
         written.push((day, kind));
         let log = Command::One(Operation::Log(NewEntry {
             shard: ShardRef::Object { object: shard(&namespace, day), key: *namespace.key() },
-            terms: [Some(term_hash(kind)), Some(term_hash("act")), None, None, None],
+            terms: [Some(index_hash(kind)), Some(index_hash("act")), None, None, None],
             fields: Bytes::from(format!(r#""type":"{kind}","action":"act","details":{{}}"#)),
         }));
         // Two entries share each millisecond. The session keeps up to 64 unconfirmed outcomes, enough for all.

@@ -6,11 +6,11 @@ use serde::de::DeserializeOwned;
 use tallykeep::fuzzing::{self, Stored};
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::feed::{Expiries, Extent};
-use tallykeep_machine::cluster::idempotency::{KeyRecord, KeysRecord};
+use tallykeep_machine::cluster::idempotency::{KeyRecord, KeyTotals};
 use tallykeep_machine::cluster::session::SessionRecord;
-use tallykeep_machine::cluster::token::{TokenRecord, TokensRecord};
+use tallykeep_machine::cluster::token::{TokenRecord, TokenTotals};
 use tallykeep_machine::limits::limiter::{Cell, Meters, MetersRecord};
-use tallykeep_machine::limits::policy::{PoliciesRecord, PolicyRecord};
+use tallykeep_machine::limits::policy::{PolicyRecord, PolicyTotals};
 use tallykeep_machine::limits::sweep::SweepRecord;
 use tallykeep_machine::{Machine, ObjectRecord, SettingsRecord, Table, keys, records};
 use tallykeep_memory::Memory;
@@ -34,11 +34,11 @@ pub fn value(input: &[u8]) -> Verdict {
         9 => round_trip_raft(Stored::Membership, value),
         10 => round_trip_raft(Stored::SnapshotMeta, value),
         11 => round_trip(KeyRecord::FORMAT, value),
-        12 => round_trip(KeysRecord::FORMAT, value),
+        12 => round_trip(KeyTotals::FORMAT, value),
         13 => round_trip(PolicyRecord::FORMAT, value),
-        14 => round_trip(PoliciesRecord::FORMAT, value),
+        14 => round_trip(PolicyTotals::FORMAT, value),
         15 => round_trip(TokenRecord::FORMAT, value),
-        16 => round_trip(TokensRecord::FORMAT, value),
+        16 => round_trip(TokenTotals::FORMAT, value),
         17 => round_trip(records::USAGE, value),
         18 => round_trip(SettingsRecord::FORMAT, value),
         19 => round_trip(Meters::FORMAT, value),

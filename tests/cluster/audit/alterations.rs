@@ -106,7 +106,11 @@ const ALTERATIONS: &[Alteration] = &[
             let (number, mut writes) = (log.shard().number, Vec::new());
             for (sequence, (key, value)) in (0..HIDDEN).zip(&log.entries) {
                 let entry = EntryRecord::decode(value).unwrap();
-                writes.push(put(Table::Tree, keys::tree_node(number, 0, sequence), entry.leaf()));
+                writes.push(put(
+                    Table::Tree,
+                    keys::tree_node_key(number, 0, sequence),
+                    entry.leaf(),
+                ));
                 writes.push(delete(Table::Entry, key));
                 let index = keys::index_keys(number, sequence, entry.terms);
                 writes.extend(index.map(|key| delete(Table::Index, &key)));
@@ -163,7 +167,9 @@ const ALTERATIONS: &[Alteration] = &[
     },
     Alteration {
         name: "a-hash-of-the-tree",
-        alter: |log| vec![put(Table::Tree, keys::tree_node(log.shard().number, 1, 0), vec![7; 32])],
+        alter: |log| {
+            vec![put(Table::Tree, keys::tree_node_key(log.shard().number, 1, 0), vec![7; 32])]
+        },
         by: SIGNED,
     },
     Alteration {
@@ -307,7 +313,11 @@ impl Log {
         for (index, (_, value)) in (0..).zip(&self.entries) {
             let entry = EntryRecord::decode(value).unwrap();
             tree.push(index, leaf_hash(&entry.leaf()), |level, index, root| {
-                writes.push(put(Table::Tree, keys::tree_node(number, level, index), root.to_vec()));
+                writes.push(put(
+                    Table::Tree,
+                    keys::tree_node_key(number, level, index),
+                    root.to_vec(),
+                ));
             });
             let rows = keys::index_keys(number, index, entry.terms);
             writes.extend(rows.map(|key| put(Table::Index, key, Vec::new())));

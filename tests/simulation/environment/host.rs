@@ -215,7 +215,7 @@ impl Host {
         };
         let signer = cosign.clone();
         tallykeep_raft::calls::add_routes(&mut router, &node, move || match &signer {
-            Some(cosign) => cosign.pin_log_trees(),
+            Some(cosign) => cosign.persist_log_roots(),
             None => Box::pin(async { Ok(()) }),
         });
         world.planted.replace_handlers(&mut router, leader);
@@ -399,7 +399,7 @@ async fn start_evidence(
 
 async fn watch_for_divergence(world: Arc<World>, node: Node) {
     let id = node.id();
-    match node.corruption_monitor().wait_for_finding().await {
+    match node.corruption_monitor().wait_for_fault().await {
         IntegrityFault::Diverged(details) => {
             world.violate("no node finds that it has diverged", format!("node {id}: {details}"));
         }

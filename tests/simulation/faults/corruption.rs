@@ -131,7 +131,7 @@ impl Operator {
         let (node, quarantine) = (&process.node, Quarantine::new(host.dir()));
         let finding = match kind {
             CorruptionKind::Unopenable => IntegrityFault::Corrupt("it cannot be opened".to_owned()),
-            _ => match timeout(FOUND_WITHIN, node.corruption_monitor().wait_for_finding()).await {
+            _ => match timeout(FOUND_WITHIN, node.corruption_monitor().wait_for_fault()).await {
                 Ok(finding) => finding,
                 Err(_) => return false,
             },

@@ -73,7 +73,7 @@ async fn detect_and_rebuild(
         }
     };
     let finding = tokio::select! {
-        finding = timeout(FOUND_WITHIN, node.corruption_monitor().wait_for_finding()) => finding.expect("it is found"),
+        finding = timeout(FOUND_WITHIN, node.corruption_monitor().wait_for_fault()) => finding.expect("it is found"),
         () = probing => unreachable!("it runs forever"),
     };
     assert!(matches!(finding, IntegrityFault::Diverged(_)), "{finding}");

@@ -10,15 +10,15 @@ use serde_json::value::RawValue;
 
 use super::rows::{Entry, Row, RowCallback, invalid_data};
 
-/// Calls the callback `each` for every entry of a JSON export. Entries are numbered from 1.
+/// Calls the callback `on_row` for every entry of a JSON export. Entries are numbered from 1.
 ///
 /// # Errors
 /// If the export is incomplete: it is not valid JSON, has no `entries` field, or the number of entries differs from
 /// `count`.
-pub(super) fn read_rows(input: impl Read, each: RowCallback<'_>) -> io::Result<()> {
+pub(super) fn read_rows(input: impl Read, on_row: RowCallback<'_>) -> io::Result<()> {
     let mut failed = None;
     let mut deserializer = serde_json::Deserializer::from_reader(input);
-    let export = ExportVisitor { each, failed: &mut failed };
+    let export = ExportVisitor { on_row, failed: &mut failed };
     let read = deserializer.deserialize_map(export).and_then(|()| deserializer.end());
     match (failed, read) {
         (Some(error), _) => Err(error),
@@ -30,7 +30,7 @@ pub(super) fn read_rows(input: impl Read, each: RowCallback<'_>) -> io::Result<(
 /// A serde visitor for the outer object of a JSON export. `failed` stores any I/O error of the row callback, because
 /// serde cannot propagate that error.
 struct ExportVisitor<'a, 'b> {
-    each: RowCallback<'a>,
+    on_row: RowCallback<'a>,
     failed: &'b mut Option<io::Error>,
 }
 
@@ -48,7 +48,7 @@ impl<'de> Visitor<'de> for ExportVisitor<'_, '_> {
                 "entries" if number.is_some() => return Err(A::Error::duplicate_field("entries")),
                 "entries" => {
                     let entries =
-                        EntriesVisitor { each: &mut *self.each, failed: &mut *self.failed };
+                        EntriesVisitor { on_row: &mut *self.on_row, failed: &mut *self.failed };
                     number = Some(map.next_value_seed(entries)?);
                 }
                 "count" => count = Some(map.next_value::<u64>()?),
@@ -72,7 +72,7 @@ impl<'de> Visitor<'de> for ExportVisitor<'_, '_> {
 
 /// A visitor for the `entries` array, which returns the number of entries.
 struct EntriesVisitor<'a, 'b> {
-    each: &'a mut dyn FnMut(Row) -> io::Result<()>,
+    on_row: &'a mut dyn FnMut(Row) -> io::Result<()>,
     failed: &'b mut Option<io::Error>,
 }
 
@@ -96,7 +96,7 @@ impl<'de> Visitor<'de> for EntriesVisitor<'_, '_> {
         while let Some(text) = elements.next_element::<Box<RawValue>>()? {
             number += 1;
             let entry = Entry::parse(text.get().as_bytes());
-            if let Err(error) = (self.each)(Row { number, entry }) {
+            if let Err(error) = (self.on_row)(Row { number, entry }) {
                 *self.failed = Some(error);
                 return Err(A::Error::custom("interrupted"));
             }

@@ -94,17 +94,17 @@ pub(super) fn parse_timestamp_ms(text: &str) -> Result<u64, String> {
 /// The callback for each row.
 pub(super) type RowCallback<'a> = &'a mut dyn FnMut(Row) -> io::Result<()>;
 
-/// Calls the callback `each` for every row of an export. Returns the export's format, which is detected if `format` is
+/// Calls the callback `on_row` for every row of an export. Returns the export's format, which is detected if `format` is
 /// `None`.
 ///
 /// # Errors
 /// If the file cannot be read, is incomplete, or has a row that is too long; or the error of
-/// `each`.
+/// `on_row`.
 pub(super) fn read_rows(
     input: impl Read,
     format: Option<Format>,
     escape: CsvEscape,
-    each: RowCallback<'_>,
+    on_row: RowCallback<'_>,
 ) -> io::Result<Format> {
     let budget = Cell::new(ROW_BUDGET_BYTES);
     let mut input = BufReader::new(BoundedReader { input, budget: &budget });
@@ -115,14 +115,14 @@ pub(super) fn read_rows(
         Some(format) => format,
         None => detect_format(input.fill_buf()?),
     };
-    let each: RowCallback<'_> = &mut |row| {
+    let on_row: RowCallback<'_> = &mut |row| {
         budget.set(ROW_BUDGET_BYTES);
-        each(row)
+        on_row(row)
     };
     match format {
-        Format::Json => json::read_rows(input, each)?,
-        Format::Csv => csv::read_rows(input, escape, each)?,
-        Format::Ndjson => read_ndjson(input, each)?,
+        Format::Json => json::read_rows(input, on_row)?,
+        Format::Csv => csv::read_rows(input, escape, on_row)?,
+        Format::Ndjson => read_ndjson(input, on_row)?,
     }
     Ok(format)
 }
@@ -139,7 +139,7 @@ fn detect_format(beginning: &[u8]) -> Format {
 }
 
 /// Reads one entry per line. Blank lines are skipped, but count towards the line numbers.
-fn read_ndjson(mut input: impl BufRead, each: RowCallback<'_>) -> io::Result<()> {
+fn read_ndjson(mut input: impl BufRead, on_row: RowCallback<'_>) -> io::Result<()> {
     let mut line = Vec::new();
     for number in 1.. {
         line.clear();
@@ -148,7 +148,7 @@ fn read_ndjson(mut input: impl BufRead, each: RowCallback<'_>) -> io::Result<()>
         }
         let text = line.trim_ascii();
         if !text.is_empty() {
-            each(Row { number, entry: Entry::parse(text) })?;
+            on_row(Row { number, entry: Entry::parse(text) })?;
         }
     }
     Ok(())
@@ -186,11 +186,11 @@ pub(super) mod tests {
     /// Parses all rows of a text, or returns the error message.
     pub(in crate::audit::import) fn rows(text: &str) -> Result<(Format, Vec<Row>), String> {
         let mut rows = Vec::new();
-        let mut each = |row| {
+        let mut on_row = |row| {
             rows.push(row);
             Ok(())
         };
-        let format = read_rows(text.as_bytes(), None, CsvEscape::ApostropheV1, &mut each);
+        let format = read_rows(text.as_bytes(), None, CsvEscape::ApostropheV1, &mut on_row);
         format.map(|format| (format, rows)).map_err(|error| error.to_string())
     }
 

@@ -179,11 +179,11 @@ impl Findings {
     }
 
     /// Adds a health finding of a predefined `kind`, with the severity and advice that nodes use for that kind.
-    fn add_predefined(&mut self, kind: FindingKind, subject: Subject<'_>, message: String) {
-        self.add_reported(subject, &kind.to_finding(None, message));
+    fn add_of_kind(&mut self, kind: FindingKind, subject: Subject<'_>, message: String) {
+        self.add_from_node(subject, &kind.to_finding(None, message));
     }
 
-    fn add_reported(&mut self, subject: Subject<'_>, finding: &tallykeep_api_types::Finding) {
+    fn add_from_node(&mut self, subject: Subject<'_>, finding: &tallykeep_api_types::Finding) {
         let message = format!("{}: {}", finding.message, finding.advice);
         self.add(finding.severity, &finding.kind, subject, message);
     }
@@ -201,7 +201,7 @@ fn add_member_findings(findings: &mut Findings, members: &[MemberState<'_>]) {
         for finding in &cluster.findings {
             if finding.node.is_none_or(counts) && !replaced.contains(&finding.kind.as_str()) {
                 let about = finding.node.map_or(Subject::Cluster, Subject::Node);
-                findings.add_reported(about, finding);
+                findings.add_from_node(about, finding);
             }
         }
     }
@@ -277,7 +277,7 @@ fn check_availability(
             let way = if is_one_way { ", though the other direction works" } else { "" };
             let message = format!("cannot reach node {id} at {peer}{way}");
             let caller = Subject::Node(caller.member.id);
-            findings.add_predefined(FindingKind::PeerUnreachable, caller, message);
+            findings.add_of_kind(FindingKind::PeerUnreachable, caller, message);
         }
     }
 }
@@ -309,7 +309,7 @@ fn check_non_member(findings: &mut Findings, probe: &Probe, all_responded: bool,
 }
 
 fn report_not_ready(findings: &mut Findings, subject: Subject<'_>, reason: &str) {
-    findings.add_predefined(FindingKind::NotReady, subject, format!("not ready ({reason})"));
+    findings.add_of_kind(FindingKind::NotReady, subject, format!("not ready ({reason})"));
 }
 
 /// Adds a finding that explains why a node's view of the cluster could not be fetched.
@@ -399,6 +399,6 @@ fn check_versions(findings: &mut Findings, members: &[MemberState<'_>]) {
         ids.iter().map(|(it, ids)| format!("{it} on {}", format_nodes(ids))).collect();
     if each.len() > 1 {
         let message = format!("the nodes run different versions ({})", each.join("; "));
-        findings.add_predefined(FindingKind::UpgradeUnfinished, Subject::Cluster, message);
+        findings.add_of_kind(FindingKind::UpgradeUnfinished, Subject::Cluster, message);
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use tallykeep_machine::audit::term_hash;
+use tallykeep_machine::audit::index_hash;
 use tallykeep_machine::{NewEntry, ShardRef, Terms};
 use tallykeep_primitives::altered::{Entry, EntryError, Source};
 use tallykeep_primitives::error::{Error, Result};
@@ -53,7 +53,7 @@ impl TenantRule<'_> {
             (_, Ok(tenant)) => tenant.as_deref(),
         };
         let [type_, action, user_id, ip] = entry.texts.each_ref().map(Option::as_deref);
-        Ok([type_, action, user_id, ip, tenant].map(|text| text.map(term_hash)))
+        Ok([type_, action, user_id, ip, tenant].map(|text| text.map(index_hash)))
     }
 }
 
@@ -112,7 +112,7 @@ mod tests {
             r#""type":"wix","action":"a\/b","userId":"","ip":"::1","details":{"n":9007199254740993,"t":"\n \u0007","f":1.0},"clientTime":17.50,"clientId":{"a":1},"z":[1,{"é":2}],"\u0061":null,"err":{"stack":"TypeError\n  at"}"#
         );
         let terms = parse_log_body(body.as_bytes()).unwrap().terms;
-        assert_eq!(terms[..4], ["wix", "a/b", "", "::1"].map(|text| Some(term_hash(text))));
+        assert_eq!(terms[..4], ["wix", "a/b", "", "::1"].map(|text| Some(index_hash(text))));
     }
 
     #[test]
@@ -132,7 +132,7 @@ mod tests {
         ] {
             assert_eq!(members(body.as_bytes()), expected);
             let terms = parse_log_body(body.as_bytes()).unwrap().terms;
-            assert_eq!(terms, [Some(term_hash("t")), Some(term_hash("a")), None, None, None]);
+            assert_eq!(terms, [Some(index_hash("t")), Some(index_hash("a")), None, None, None]);
         }
     }
 
@@ -244,7 +244,7 @@ mod tests {
                 serde_json::from_slice(&[b"{", &entry.members[..], b"}"].concat()).unwrap();
             let kept = format!("{short}...sha256:{sha256}");
             assert_eq!(members[name], kept);
-            assert!(entry.terms.contains(&Some(term_hash(&kept))));
+            assert!(entry.terms.contains(&Some(index_hash(&kept))));
             let path = format!("/{name}");
             let cut =
                 serde_json::json!([{"path": path, "how": "cut", "bytes": 600, "sha256": sha256}]);
@@ -380,7 +380,7 @@ mod tests {
             for (name, value, term, kept) in
                 [("userId", &user_id, terms[2], texts.user_id), ("ip", &ip, terms[3], texts.ip)]
             {
-                prop_assert_eq!(kept.as_deref().map(self::term_hash), term);
+                prop_assert_eq!(kept.as_deref().map(self::index_hash), term);
                 let Some(kept) = kept else { continue };
                 // Filters take only strings and numbers. Other values are found by their stored text.
                 let stored = serde_json::to_vec(&kept).unwrap();

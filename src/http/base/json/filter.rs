@@ -35,7 +35,7 @@ pub(crate) fn build_filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Fi
             }
         };
         let texts = parse_values(field.name(), json.get(), expected, |json| {
-            stored_text(source, field, json)
+            normalize_value(source, field, json)
         })?;
         filter.texts.insert(field, texts);
     }
@@ -48,7 +48,7 @@ pub(crate) fn build_filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Fi
 
 /// Converts the filter value `json` into the string that an entry would store in `field`. Returns `None` if the value
 /// is not valid in a filter.
-fn stored_text(source: &Source<'_>, field: Field, json: &str) -> Option<String> {
+fn normalize_value(source: &Source<'_>, field: Field, json: &str) -> Option<String> {
     match (field, json.as_bytes().first()?) {
         (Field::Tenant, _) => altered::parse_tenant(source.original_bytes(json)).ok()?,
         (_, b'"') | (Field::UserId | Field::Ip, b'-' | b'0'..=b'9') => {

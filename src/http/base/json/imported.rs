@@ -57,7 +57,7 @@ fn parse_timestamp(value: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_machine::audit::term_hash;
+    use tallykeep_machine::audit::index_hash;
 
     use super::*;
 
@@ -79,7 +79,7 @@ mod tests {
         let entry = parse_import(spaced.as_bytes()).unwrap();
         assert_eq!(entry.body, r#"{"id":"a","timestamp":5,"ty\u0070e":"t","action":"a"}"#);
         assert_eq!(entry.at_ms, 5);
-        assert_eq!(entry.terms, [Some(term_hash("t")), Some(term_hash("a")), None, None, None]);
+        assert_eq!(entry.terms, [Some(index_hash("t")), Some(index_hash("a")), None, None, None]);
     }
 
     /// An entry that this log has altered stays as it is. An entry of another log is altered now.

@@ -53,7 +53,7 @@ pub(crate) async fn append_entry(
     let operation = Operation::Log(entry.into_command(scope.shard()));
     let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;
     match outcome {
-        Outcome::Logged { id } => Ok(mark_replayed(json_response(&log_response(id)), replayed)),
+        Outcome::Logged { id } => Ok(mark_replayed(json_response(&to_log_response(id)), replayed)),
         other => Err(Problem(error::from_outcome(&other))),
     }
 }
@@ -75,7 +75,7 @@ pub(crate) async fn query_entries(
 }
 
 /// Builds the response for a stored entry with this id.
-pub(crate) fn log_response(id: [u8; 16]) -> LogResponse {
+pub(crate) fn to_log_response(id: [u8; 16]) -> LogResponse {
     LogResponse { success: true, id: Uuid::from_bytes(id).hyphenated().to_string() }
 }
 

@@ -71,7 +71,7 @@ pub(crate) async fn import_entries(
     let mut results = placed.into_iter().map(to_import_result);
     let in_place = |item: Result<()>| match item {
         Ok(()) => results.next().expect("an outcome for each entry"),
-        Err(mistake) => ImportResult::Failed(error::item_problem(&mistake)),
+        Err(mistake) => ImportResult::Failed(error::to_item_problem(&mistake)),
     };
     let results = items.into_iter().map(in_place).collect();
     Ok(json_response(&ImportResults { results, cursor: progress.as_ref().map(opaque::to_text) }))
@@ -129,7 +129,7 @@ fn to_import_result(import_status: ImportStatus) -> ImportResult {
         ImportStatus::Added => ImportResult::Imported { status: 200, imported: true },
         ImportStatus::Present => ImportResult::Imported { status: 200, imported: false },
         ImportStatus::Rejected(rejection) => {
-            ImportResult::Failed(error::item_problem(&error::from_rejection(rejection)))
+            ImportResult::Failed(error::to_item_problem(&error::from_rejection(rejection)))
         }
     }
 }

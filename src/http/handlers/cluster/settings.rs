@@ -74,9 +74,14 @@ async fn apply_change(
     }
     let is_confirmed = change.confirm && if_match_revision.is_some();
     if !is_confirmed
-        && let Some(what) =
-            describe_irreversible(api, client_budget, &before, &after, [usage_before_ms, usage_ms])
-                .await?
+        && let Some(what) = describe_irreversible_effects(
+            api,
+            client_budget,
+            &before,
+            &after,
+            [usage_before_ms, usage_ms],
+        )
+        .await?
     {
         let how = format!("send it with \"confirm\":true and If-Match: \"{}\".", before.revision);
         let message = format!("{what}{HOW_TO_CONFIRM}{how}");
@@ -127,7 +132,7 @@ fn merge_change(api: &Api, mut settings: Settings, change: &SettingsChange) -> R
 }
 
 /// Describes the irreversible effects of a change for the operator. Returns `None` if there are none.
-async fn describe_irreversible(
+async fn describe_irreversible_effects(
     api: &Api,
     client_budget: &ClientBudget,
     before: &SettingsRecord,

@@ -51,7 +51,7 @@ pub(crate) async fn check(
     let subject = api.tail.capture_subject(&check.object, &check.identifier);
     let type_ = policy_type(&check);
     let result = api.proposer.check(key, check).await;
-    Ok(tail::attach_subjects(subject, check_response(&api, result, type_).into_response()))
+    Ok(tail::attach_subjects(subject, to_check_response(&api, result, type_).into_response()))
 }
 
 /// `POST /charge`: counts a cost like a check, even if it exceeds the limits.
@@ -67,7 +67,7 @@ pub(crate) async fn charge(
     let subject = api.tail.capture_subject(&charge.object, &charge.identifier);
     let type_ = policy_type(&charge);
     let result = api.proposer.execute(key, Operation::Charge(charge)).await;
-    Ok(tail::attach_subjects(subject, check_response(&api, result, type_).into_response()))
+    Ok(tail::attach_subjects(subject, to_check_response(&api, result, type_).into_response()))
 }
 
 /// `POST /refund`: refunds requests that a check or a charge has counted.
@@ -90,7 +90,7 @@ pub(crate) async fn refund(
         amount: amount.zero_unnamed_limits(),
     };
     let result = api.proposer.execute(key, Operation::Refund(refund)).await;
-    Ok(tail::attach_subjects(subject, refund_response(result).into_response()))
+    Ok(tail::attach_subjects(subject, to_refund_response(result).into_response()))
 }
 
 /// `POST /reset`: resets the limiter that a check would use.
@@ -106,12 +106,16 @@ pub(crate) async fn reset(
     let subject = api.tail.capture_subject(&object, &identifier);
     let reset = Reset { object, identifier: identifier.into() };
     let result = api.proposer.execute(key, Operation::Reset(reset)).await;
-    let response = reset_response(result, scope.object.is_none());
+    let response = to_reset_response(result, scope.object.is_none());
     Ok(tail::attach_subjects(subject, response.into_response()))
 }
 
 /// Builds the response to a check or a charge. `type_` is the policy's type, if the request specified no limits.
-fn check_response(api: &Api, result: Result<OperationResult>, type_: Option<String>) -> HttpResult {
+fn to_check_response(
+    api: &Api,
+    result: Result<OperationResult>,
+    type_: Option<String>,
+) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
         Outcome::Checked(decision) => {
@@ -124,7 +128,7 @@ fn check_response(api: &Api, result: Result<OperationResult>, type_: Option<Stri
     }
 }
 
-fn refund_response(result: Result<OperationResult>) -> HttpResult {
+fn to_refund_response(result: Result<OperationResult>) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
         Outcome::Refunded { requests, unmatched } => Ok(mark_replayed(
@@ -236,7 +240,7 @@ pub(crate) fn no_policy_error(type_: &str) -> Error {
 /// Builds the response to a reset. If the URL names an object, the response is exactly as in the Durable Objects guide.
 /// For plain `/reset` (`at_root`), it adds `X-RateLimit-Existed`, because a request that omits `type` can select the
 /// wrong limiter.
-fn reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResult {
+fn to_reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
         Outcome::Reset { existed } => {

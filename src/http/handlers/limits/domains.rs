@@ -102,7 +102,7 @@ fn diff_policies(mut stored: Vec<StoredPolicy>, new: &[DomainPolicy]) -> Vec<Pol
     for DomainPolicy { type_, policy, .. } in new {
         let old = stored.remove(type_);
         let goes_on = |limit: &Limit| {
-            old.iter().flat_map(|old| old.limits.iter()).any(|old| old.shares_count(limit))
+            old.iter().flat_map(|old| old.limits.iter()).any(|old| old.shares_counter(limit))
         };
         let from_zero = policy.limits.iter().filter(|limit| !goes_on(limit));
         let change = PolicyChange {

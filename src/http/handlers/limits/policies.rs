@@ -182,7 +182,7 @@ pub(crate) async fn explain_limits(State(api): ApiState, uri: Uri) -> HttpResult
         policy::find_with_exceptions(view, namespace, &type_, &identifier, now_ms)
     };
     let found = api.cluster.read(read).await?.map(|(record, all)| (record, all.layers));
-    let revision = found.as_ref().map_or(0, |(_, layers)| policy::top_revision(layers));
+    let revision = found.as_ref().map_or(0, |(_, layers)| policy::active_revision(layers));
     let beneath = found.as_ref().and_then(|(_, layers)| layers.get(1).cloned()).map(to_api_record);
     let found = found.map(|(record, layers)| (record, layers.into_iter().next()));
     let (source, shadow, rule) = match found {

@@ -22,7 +22,7 @@ pub(crate) fn check_limits_change(
     after: &[Limit],
     is_confirmed: bool,
 ) -> Result<StoreResponse> {
-    let is_in = |limits: &[Limit], limit| limits.iter().any(|one| one.shares_count(limit));
+    let is_in = |limits: &[Limit], limit| limits.iter().any(|one| one.shares_counter(limit));
     let new = after.iter().filter(|limit| !before.is_empty() && !is_in(before, limit));
     for new in new.clone().filter(|_| !is_confirmed) {
         let mut gone = before.iter().filter(|old| !is_in(after, old));

@@ -386,7 +386,7 @@ impl Guard {
             (None, _) => None,
             (Some(_), Ok(Some(name))) => Some(name),
             (Some(class), Ok(None)) => {
-                self.bindings.root_binding(class).map(|binding| binding.name.as_str())
+                self.bindings.default_binding(class).map(|binding| binding.name.as_str())
             }
             // The path is badly encoded. The route detects the same error, and rejects the request.
             (Some(_), Err(_)) => return Ok(()),

@@ -11,17 +11,17 @@ use tallykeep_primitives::limit::Limit;
 
 /// Returns the start and the end of the limit's calendar period at `now_ms`, in ms since the Unix epoch, or `None` if
 /// the limit has no period.
-pub(crate) fn period(limit: &Limit, now_ms: u64) -> Option<(u64, u64)> {
+pub(crate) fn period_range_ms(limit: &Limit, now_ms: u64) -> Option<(u64, u64)> {
     let period = limit.period?;
     let zone = limit.time_zone.as_ref();
     let (rule, deviations) =
         zone.map_or(("UTC0", &[][..]), |zone| (zone.rule(), zone.deviations()));
     // The calendar ends with the year 9999, so later times get an unbounded period.
     let anchor = i8::try_from(limit.anchor_day.unwrap_or(1)).unwrap_or(i8::MAX);
-    Some(period_bounds((period, anchor), rule, deviations, now_ms).unwrap_or((0, u64::MAX)))
+    Some(compute_period_range((period, anchor), rule, deviations, now_ms).unwrap_or((0, u64::MAX)))
 }
 
-fn period_bounds(
+fn compute_period_range(
     (period, anchor): (Period, i8),
     rule: &str,
     deviations: &[Deviation],
@@ -76,7 +76,8 @@ mod tests {
             let first: Timestamp = "2026-12-01T00:00Z".parse().unwrap();
             let changes = zone.following(first).take(6).map(|change| change.timestamp());
             for at in changes.chain([first]).flat_map(|at| [at - 1.second(), at, at + 12.hours()]) {
-                let (start_ms, ends_ms) = period(&limit, at.as_millisecond() as u64).unwrap();
+                let (start_ms, ends_ms) =
+                    period_range_ms(&limit, at.as_millisecond() as u64).unwrap();
                 let date = |ms: u64| {
                     zone.to_datetime(Timestamp::from_millisecond(ms as i64).unwrap()).date()
                 };
@@ -102,7 +103,7 @@ mod tests {
             let ms =
                 |day| format!("{day}T00:00Z").parse::<Timestamp>().unwrap().as_millisecond() as u64;
             assert_eq!(
-                period(&text.parse().unwrap(), ms(now)),
+                period_range_ms(&text.parse().unwrap(), ms(now)),
                 Some((ms(start), ms(end))),
                 "{text} at {now}"
             );
@@ -128,10 +129,10 @@ mod tests {
             ("1/month", 0, (0, 2_678_400_000)),
         ] {
             let limit: Limit = text.parse().unwrap();
-            assert_eq!(period(&limit, now_ms), Some(expected), "{text}");
+            assert_eq!(period_range_ms(&limit, now_ms), Some(expected), "{text}");
         }
         let limit: Limit = "1/day".parse().unwrap();
-        assert_eq!(period(&limit, u64::MAX), Some((0, u64::MAX)));
-        assert_eq!(period(&Limit::new(1, 1), 0), None);
+        assert_eq!(period_range_ms(&limit, u64::MAX), Some((0, u64::MAX)));
+        assert_eq!(period_range_ms(&Limit::new(1, 1), 0), None);
     }
 }

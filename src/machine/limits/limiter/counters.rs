@@ -1,6 +1,6 @@
 //! The counters of one identifier, and how a limit is matched to its counter.
 //!
-//! A counter is identified by its limit's name, algorithm and window ([`Limit::shares_count`]). Requests under other
+//! A counter is identified by its limit's name, algorithm and window ([`Limit::shares_counter`]). Requests under other
 //! limits do not affect it. A token bucket is also specific to inline configs or to one policy, because only a policy
 //! records which rate applied when.
 //!
@@ -60,7 +60,7 @@ impl Origin {
 impl LimitCounter {
     /// Returns true if this is the counter of `limit` from `origin`.
     pub fn belongs_to(&self, limit: &Limit, origin: Origin) -> bool {
-        self.limit.shares_count(limit)
+        self.limit.shares_counter(limit)
             && (limit.algorithm != Algorithm::TokenBucket || self.origin == origin)
     }
 }
@@ -197,7 +197,7 @@ impl Counters {
         now_ms: u64,
     ) -> Result<(), Rejection> {
         let current =
-            rule.and_then(|rule| rule.limits().find(|one| one.shares_count(&claim.limit)));
+            rule.and_then(|rule| rule.limits().find(|one| one.shares_counter(&claim.limit)));
         let request = Request { cost, count: CountMode::Charged, now_ms, rule };
         let Some(at) = self.find_index(&claim.limit, claim.origin, now_ms) else {
             let limit = current.unwrap_or(&claim.limit);

@@ -30,7 +30,7 @@ pub struct Window {
 impl Window {
     /// Creates an empty window for a request at `now_ms`.
     fn new(limit: &Limit, now_ms: u64) -> Self {
-        let ends_ms = match calendar::period(limit, now_ms) {
+        let ends_ms = match calendar::period_range_ms(limit, now_ms) {
             Some((_, ends_ms)) => ends_ms,
             // Limits in the Raft log are not validated again, so the window may be 0.
             None => now_ms.saturating_add(limit.window_ms.max(1)),
@@ -41,7 +41,7 @@ impl Window {
     /// Whether the window is open at `now_ms` for a request with this limit.
     pub fn is_open(&self, limit: &Limit, now_ms: u64) -> bool {
         now_ms < self.ends_ms
-            && match calendar::period(limit, now_ms) {
+            && match calendar::period_range_ms(limit, now_ms) {
                 Some((start_ms, _)) => start_ms <= self.start_ms,
                 None => now_ms < self.start_ms.saturating_add(limit.window_ms),
             }

@@ -36,7 +36,7 @@ use crate::{Transaction, audit};
 
 /// Returns the hash that represents a policy's type in keys and counters.
 pub fn type_hash(type_: &str) -> u64 {
-    audit::term_hash(type_)
+    audit::index_hash(type_)
 }
 
 /// The bounds of a period, in ms since the Unix epoch.
@@ -180,13 +180,13 @@ impl<'a> LoadedMeters<'a> {
     fn find(&self, limit: &Limit, now_ms: u64) -> Result<usize, TimeSpan> {
         let is_current = |meter: &Meter| {
             (meter.span.start_ms..meter.span.end_ms).contains(&now_ms)
-                && meter.limit.shares_count(limit)
+                && meter.limit.shares_counter(limit)
         };
         if let Some(at) = self.meters.open.iter().position(is_current) {
             return Ok(at);
         }
         let window = (now_ms, now_ms.saturating_add(limit.window_ms.max(1)));
-        let (start_ms, end_ms) = calendar::period(limit, now_ms).unwrap_or(window);
+        let (start_ms, end_ms) = calendar::period_range_ms(limit, now_ms).unwrap_or(window);
         let span = TimeSpan { start_ms, end_ms };
         // Two time zones can have the same period.
         self.meters.open.iter().position(|meter| meter.matches(limit, span)).ok_or(span)
@@ -198,7 +198,7 @@ impl<'a> LoadedMeters<'a> {
         let (found, open) = (self.find(limit, tx.now_ms()), &mut self.meters.open);
         let span = match found {
             Ok(at) => {
-                if !open[at].limit.shares_count(limit) {
+                if !open[at].limit.shares_counter(limit) {
                     open[at].limit = limit.clone();
                 }
                 return Ok(Some(at));
@@ -470,7 +470,7 @@ fn find_dropped_limits(
     for claim in counts.claims.iter().filter(|claim| claim.mark.is_some()) {
         let is_its_meter = |one: &LimitClaim| {
             matches!(one.origin, Origin::Meter(_))
-                && one.limit.shares_count(&claim.limit)
+                && one.limit.shares_counter(&claim.limit)
                 && filter(one)
         };
         if counts.claims.iter().any(is_its_meter) {
@@ -510,7 +510,7 @@ pub(super) fn settle(
             Some(at) if amount > 0 => loaded.add(at, amount.unsigned_abs(), rule()?.as_ref()),
             Some(at) => {
                 // A period that no longer applies to the customer is not corrected.
-                let is_this = |limit: &Limit| limit.shares_count(&claim.limit);
+                let is_this = |limit: &Limit| limit.shares_counter(&claim.limit);
                 let was_corrected = corrected.iter().any(is_this)
                     && rule()?.iter().flat_map(Rule::metered_limits).any(is_this);
                 loaded.subtract(at, amount.unsigned_abs(), was_corrected);

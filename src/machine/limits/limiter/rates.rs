@@ -89,7 +89,7 @@ impl Rates {
         self.0.sort_by_key(|rate| rate.during_ms.end);
         while self.0.len() > PAST_MAX {
             let next_of = |at: usize| {
-                let shares = |next: &usize| self.0[*next].limit.shares_count(&self.0[at].limit);
+                let shares = |next: &usize| self.0[*next].limit.shares_counter(&self.0[at].limit);
                 Some((at, (at + 1..self.0.len()).find(shares)?))
             };
             match (0..self.0.len()).find_map(next_of) {
@@ -119,8 +119,8 @@ pub(super) fn total_refill<'a>(
     during_ms: &Range<u64>,
     default_rate: u64,
 ) -> u128 {
-    let rates =
-        rates.filter(|rate| during_ms.start < rate.during_ms.end && rate.limit.shares_count(limit));
+    let rates = rates
+        .filter(|rate| during_ms.start < rate.during_ms.end && rate.limit.shares_counter(limit));
     let (mut refilled, mut from_ms) = (0u128, during_ms.start);
     while from_ms < during_ms.end {
         let changes = rates.clone().flat_map(|rate| [rate.during_ms.start, rate.during_ms.end]);

@@ -148,14 +148,14 @@ impl<'a> Rule<'a> {
     /// Returns the limits that apply to the identifier when it is not blocked, each with its decision for the next
     /// request at `now_ms`.
     pub fn peek(&self, counters: &Counters, now_ms: u64) -> Vec<(&Limit, LimitDecision)> {
-        let Effect::Limits(limits) = self.top_unblocked_layer().effect else { return Vec::new() };
+        let Effect::Limits(limits) = self.first_unblocked_layer().effect else { return Vec::new() };
         let decide = |limit| counters.evaluate(self, limit, (0, CountMode::Checked), now_ms).0;
         limits.iter().map(|limit| (limit, decide(limit))).collect()
     }
 
     /// Returns the limits that currently apply, or `None` if the identifier is blocked or unlimited.
     pub fn active_limits(&self) -> Option<&Limits> {
-        match self.top_layer().effect {
+        match self.active_layer().effect {
             Effect::Limits(limits) => Some(limits),
             Effect::Unlimited | Effect::Blocked => None,
         }
@@ -179,26 +179,26 @@ impl<'a> Rule<'a> {
 
     /// Returns the number of requests allowed per period of `limit`, or `None` if no such limit applies.
     pub fn requests_per_period(&self, limit: &Limit) -> Option<u64> {
-        let Effect::Limits(limits) = self.top_unblocked_layer().effect else { return None };
-        limits.iter().find(|one| one.shares_count(limit)).map(|one| one.requests)
+        let Effect::Limits(limits) = self.first_unblocked_layer().effect else { return None };
+        limits.iter().find(|one| one.shares_counter(limit)).map(|one| one.requests)
     }
 
     /// Returns true if a charge under this rule would be counted in `counter`.
     pub(super) fn charges_counter(&self, counter: &LimitCounter) -> bool {
-        let Effect::Limits(limits) = self.top_unblocked_layer().effect else { return false };
+        let Effect::Limits(limits) = self.first_unblocked_layer().effect else { return false };
         limits.iter().any(|limit| counter.belongs_to(limit, self.limit_origin(CountMode::Charged)))
     }
 
     /// Returns true if the identifier is currently blocked.
     pub fn is_blocked(&self) -> bool {
-        matches!(self.top_layer().effect, Effect::Blocked)
+        matches!(self.active_layer().effect, Effect::Blocked)
     }
 
-    fn top_layer(&self) -> Layer<'_> {
+    fn active_layer(&self) -> Layer<'_> {
         self.layers().next().expect("there is a last layer")
     }
 
-    fn top_unblocked_layer(&self) -> Layer<'_> {
+    fn first_unblocked_layer(&self) -> Layer<'_> {
         let mut layers = self.layers();
         layers
             .find(|one| !matches!(one.effect, Effect::Blocked))
@@ -218,8 +218,11 @@ impl<'a> Rule<'a> {
         now_ms: u64,
     ) -> Result<RuleDecision, Rejection> {
         // A charge records usage that has already happened, so it ignores blocks.
-        let top =
-            if count == CountMode::Charged { self.top_unblocked_layer() } else { self.top_layer() };
+        let top = if count == CountMode::Charged {
+            self.first_unblocked_layer()
+        } else {
+            self.active_layer()
+        };
         let fixed = |allowed, limit, at_ms| {
             let limit_decision = LimitDecision {
                 allowed,

@@ -41,7 +41,7 @@ pub(crate) fn find_unsatisfiable(
     if checks.iter().map(cell_key).collect::<BTreeSet<_>>().len() == checks.len() {
         return Ok(None);
     }
-    let waits = simulate(view, checks, Cells::new(), count, at_ms)?;
+    let waits = simulate_checks(view, checks, Cells::new(), count, at_ms)?;
     Ok(waits.iter().find(|wait| !wait.is_blocked).map(|wait| wait.position))
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn extend_retry_time(
     };
     for trials in 0..2 * EXACT_TRIALS_MAX {
         let at_ms = round_retry_ms(longest.retry_ms, tx.now_ms());
-        let waits = simulate(&tx.rows, checks, cells.clone(), count, at_ms)?;
+        let waits = simulate_checks(&tx.rows, checks, cells.clone(), count, at_ms)?;
         let next_ms = waits.iter().map(|wait| wait.retry_ms).fold(at_ms, u64::max);
         // Waiting does not help checks that can never fit. The retry gets an error instead.
         if next_ms == at_ms || find_unsatisfiable(&tx.rows, checks, count, at_ms)?.is_some() {
@@ -88,7 +88,7 @@ fn cell_key(check: &Check) -> (ObjectId, &str) {
 
 /// Simulates the checks at `at_ms`, and returns those that would be denied, with their retry times. Returns an empty
 /// list if any check is rejected. Checks with a limit of 0 are omitted, because waiting does not help them.
-fn simulate<'a>(
+fn simulate_checks<'a>(
     view: &dyn View,
     checks: &'a [Check],
     mut cells: Cells<'a>,

@@ -64,7 +64,7 @@ pub(crate) async fn join_cluster(inner: &Inner, reads: &Reads) -> io::Result<Joi
                     let (start, is_running) = (later.start, later.is_running);
                     inner.gate.step(Event::Rejected { start, is_running, has_majority }).await?
                 }
-                result = runner.perform(action) => runner.handle_result(result?).await?,
+                result = runner.execute_action(action) => runner.handle_result(result?).await?,
             },
         };
         runner.log_notice(note);
@@ -88,7 +88,7 @@ enum ActionResult {
 }
 
 impl Runner<'_> {
-    async fn perform(&mut self, action: Action) -> io::Result<ActionResult> {
+    async fn execute_action(&mut self, action: Action) -> io::Result<ActionResult> {
         let inner = self.inner;
         match action {
             Action::QueryPeers => Ok(self.query_peers().await),

@@ -52,7 +52,7 @@ pub(crate) async fn cluster_status(api: &Arc<Api>) -> Cluster {
         expiries,
         queue_percent: api.proposer.queue_fill_percent(),
         quotas: quotas.collect(),
-        audit_differences: api.cosign.unresolved_alterations(),
+        audit_differences: api.cosign.count_unresolved_alterations(),
         witnesses: api.cosign.witness_reports(),
         archive_error: monitored.archive_error.borrow().clone(),
         backup_age_ms: monitored.backups.as_ref().map_or(0, |it| it.newest_age_ms(node.now_ms())),
