@@ -11,6 +11,7 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody};
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
+use http_body_util::{BodyStream, StreamBody};
 use tokio::select;
 use tokio::time::sleep;
 
@@ -50,9 +51,10 @@ async fn wait_until_invalid(bearer: &Bearer, now_ms: impl Fn() -> u64) {
     }
 }
 
-/// Wraps `body`, so that it ends in an error when `signal` completes.
+/// Wraps `body`, so that it ends in an error when `signal` completes. Keeps the trailers, which contain the status of a
+/// gRPC call.
 fn abort_when(body: Body, signal: impl Future<Output = ()> + Send + 'static) -> Body {
-    let state = Some((body.into_data_stream(), Box::pin(signal)));
+    let state = Some((BodyStream::new(body), Box::pin(signal)));
     let pieces = stream::unfold(state, |state| async {
         let (mut pieces, mut signal) = state?;
         select! {
@@ -61,7 +63,7 @@ fn abort_when(body: Body, signal: impl Future<Output = ()> + Send + 'static) -> 
             piece = pieces.next() => piece.map(|piece| (piece, Some((pieces, signal)))),
         }
     });
-    Body::from_stream(pieces.fuse())
+    Body::new(StreamBody::new(pieces.fuse()))
 }
 
 #[cfg(test)]
@@ -69,6 +71,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use axum::body::to_bytes;
+    use http_body_util::BodyExt;
     use tokio::sync::oneshot;
     use tokio::time::timeout;
 
@@ -105,6 +108,13 @@ mod tests {
         timeout(hour, wait_until_invalid(&ending, now_ms)).await.unwrap();
         endless.revoke();
         timeout(hour, wait_until_invalid(&endless, now_ms)).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_body_keeps_its_trailers() {
+        let body = Body::from("message").with_trailers(async { Some(Ok(Default::default())) });
+        let received = abort_when(Body::new(body), pending()).collect().await.unwrap();
+        assert!(received.trailers().is_some());
     }
 
     #[tokio::test]
