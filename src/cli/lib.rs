@@ -23,7 +23,7 @@ use limits::{limiter, policy, reservation, usage};
 
 pub use audit::inventory::ClusterLogs;
 pub use cluster::backup::transfer_progress_bar;
-pub use error::{Error, write_error};
+pub use error::{Error, read_file, write_error};
 pub use nodes::{Endpoints, LocalNode};
 pub use terminal::{print_summary, progress_bar, sanitize};
 

@@ -1,6 +1,6 @@
 //! Arguments that select the nodes, and the construction of a client from them.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use reqwest::Url;
 
 use tallykeep_client::{Builder, Client, ConnectionString, Fallback};
 
-use super::Error;
+use super::{Error, read_file};
 use crate::bounds::{CLIENT_TIMEOUT, COMMAND_KEY_MARGIN, COMMAND_TIMEOUT_MAX};
 
 /// The endpoints of the development cluster that `scripts/cluster.sh` starts.
@@ -136,10 +136,6 @@ pub(super) fn build_client(
         .key_margin(COMMAND_KEY_MARGIN)
         .fallback(Fallback::Fail);
     Ok(client.build()?)
-}
-
-fn read_file(path: &Path) -> Result<String, Error> {
-    std::fs::read_to_string(path).map_err(|source| Error::File { path: path.to_owned(), source })
 }
 
 /// Parses an endpoint: `http://host:port` or `https://host:port`, with at most a slash after it.

@@ -1,9 +1,9 @@
 //! `tallykeep init`: sets up the first node of a new cluster.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::{fs, io};
 
 use toml::{Table, toml};
 use url::Url;
@@ -12,7 +12,7 @@ use tallykeep_api_types::NewJoinToken;
 use tallykeep_api_types::cluster::secret::{self, OPERATOR, Secret};
 use tallykeep_archive::Location;
 use tallykeep_backup_scheduler::find;
-use tallykeep_cli::Error;
+use tallykeep_cli::{Error, read_file};
 use tallykeep_raft::bounds::NODES_MAX;
 use tallykeep_runtime::clock::{Clock, SystemClock};
 use tallykeep_storage::LogStorage;
@@ -153,9 +153,7 @@ async fn prepare_node(machine: &mut Machine, args: &Init) -> Result<Settings, Er
         url = backups
     };
     if let Some(path) = &args.wrangler {
-        let text = fs::read_to_string(path)
-            .map_err(|source| Error::File { path: path.clone(), source })?;
-        machine.write_file(&wrangler_file_name(path), &text)?;
+        machine.write_file(&wrangler_file_name(path), &read_file(path)?)?;
         shared.insert("wrangler".to_owned(), wrangler_file_name(path).into());
     }
     shared.extend(args.environment.clone().map(|name| ("environment".to_owned(), name.into())));

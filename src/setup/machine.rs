@@ -155,8 +155,7 @@ impl Machine {
 
     /// Reads a file in the configuration directory.
     pub fn read_file(&self, name: &str) -> Result<String, Error> {
-        let path = self.file_path(name);
-        fs::read_to_string(&path).map_err(|source| Error::File { path, source })
+        tallykeep_cli::read_file(&self.file_path(name))
     }
 
     /// Writes a file in the configuration directory. Every file except the CA's certificate gets the permissions of a

@@ -88,7 +88,8 @@ impl Calls {
 
     /// Returns a transport with the current token, for a call that is retried for up to `duration`.
     fn transport(&self, session: &Session, duration: Duration) -> Transport {
-        Transport::new(session.http.clone(), lock(&self.token).clone(), duration + self.key_margin)
+        let token = lock(&self.token).clone();
+        Transport { http: session.http.clone(), token, key_ttl: duration + self.key_margin }
     }
 
     /// Sends a request without batching: with failover across all nodes, or exactly once to `node` if given.

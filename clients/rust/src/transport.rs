@@ -42,18 +42,13 @@ pub(crate) enum Retry {
 
 /// Sends the attempts of one call. They all have the same token, because an idempotency key belongs to its token.
 pub(crate) struct Transport {
-    http: reqwest::Client,
-    token: Option<Arc<str>>,
+    pub(crate) http: reqwest::Client,
+    pub(crate) token: Option<Arc<str>>,
     /// How long the cluster remembers the keys that this client generates.
-    key_ttl_s: u64,
+    pub(crate) key_ttl: Duration,
 }
 
 impl Transport {
-    /// Creates a transport that asks the cluster to remember generated idempotency keys for `key_ttl`.
-    pub(crate) fn new(http: reqwest::Client, token: Option<Arc<str>>, key_ttl: Duration) -> Self {
-        Self { http, token, key_ttl_s: key_ttl.as_millis().div_ceil(1000) as u64 }
-    }
-
     /// Sends a request to `endpoint`, a URL without a trailing slash.
     pub(crate) async fn send(
         &self,
@@ -109,7 +104,7 @@ impl Transport {
             // A string of RFC 9651, as draft-ietf-httpapi-idempotency-key-header requires.
             let mut key = format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
             if request.has_own_key {
-                key.push_str(&format!(";ttl={}", self.key_ttl_s));
+                key.push_str(&format!(";ttl={}", self.key_ttl.as_millis().div_ceil(1000)));
             }
             sent = sent.header("Idempotency-Key", key);
         }
