@@ -66,7 +66,7 @@ urls() { for node; do url "$node"; done | paste -sd,; }
 # Runs `tallykeep status` for the nodes with the URLs $1.
 ask_status() {
   ! secured || export TALLYKEEP_CA=$certs/ca.crt TALLYKEEP_TOKEN_FILE=$token
-  TALLYKEEP_ENDPOINT=$1 "$TALLYKEEP_BIN" status "${@:2}"
+  TALLYKEEP_URL='' TALLYKEEP_ENDPOINT=$1 "$TALLYKEEP_BIN" status "${@:2}"
 }
 
 # Prints the state's letter and the start time of the process $1.

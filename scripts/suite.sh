@@ -41,6 +41,8 @@ keep_temporary_files_in_memory
 
 case $suite in
   js)
+    need deno deno=2.8.0
+    need bun bun=1.3.11
     npm_install clients/js
     cd clients/js
     [ $# != 0 ] || set -- test/*.test.js

@@ -46,8 +46,9 @@ export class TallykeepError extends Error {
   }
 }
 
-export function timeoutError(): TallykeepError {
-  return new TallykeepError("no response within the timeout", { retryable: true });
+/** @param other The error of another node, which the timeout would otherwise hide. */
+export function timeoutError(other?: Error): TallykeepError {
+  return new TallykeepError(`no response within the timeout${other ? `; ${other.message}` : ""}`, { retryable: true });
 }
 
 /**

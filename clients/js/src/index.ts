@@ -1,6 +1,6 @@
 /** tallykeep: Durable Objects bindings, rate limits and audit logging on a cluster of your own. */
 
-export { durableObjects, type GuideBindings, type StubOf } from "./durable-objects/bindings.js";
+export { durableObjects, type GuideBindings, setToken, type StubOf } from "./durable-objects/bindings.js";
 export { TallykeepError } from "./error.js";
 export type { DurableObjectId } from "./durable-objects/id.js";
 export { type CountOptions, LimiterStub } from "./durable-objects/limiter-stub.js";

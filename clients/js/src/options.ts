@@ -1,6 +1,7 @@
 /** The options of `durableObjects`, and their validation. */
 
 import { validateChoice, validateConfig, validateInteger, type Limit, type Limits } from "./limits/check.js";
+import { type Connection, parseConnectionString } from "./connection-string.js";
 import { LimiterStub } from "./durable-objects/limiter-stub.js";
 import { ObjectStub } from "./durable-objects/stub.js";
 
@@ -23,9 +24,14 @@ export interface BindingOptions {
 
 /** Options of `durableObjects`: how to connect to a cluster. */
 export interface DurableObjectsOptions {
-  /** The URLs of the nodes, or of a proxy in front of them, such as `http://10.0.0.1:7001`. Must not be empty. */
-  endpoints: readonly string[];
-  /** The API token, sent as `Authorization: Bearer`. */
+  /**
+   * The connection string that `tallykeep tokens create --connection-string` prints. Without `endpoints`, the default is
+   * `process.env.TALLYKEEP_URL`.
+   */
+  url?: string | undefined;
+  /** Instead of `url`: the URLs of the nodes, or of a proxy in front of them, such as `http://10.0.0.1:7001`. */
+  endpoints?: readonly string[] | undefined;
+  /** The API token, sent as `Authorization: Bearer`. It overrides the token in `url`. */
   token?: string | undefined;
   /** The timeout of a call, including all attempts: 1 to 600,000, 5,000 by default. */
   timeoutMs?: number | undefined;
@@ -39,11 +45,14 @@ export interface DurableObjectsOptions {
    * of its `type`. If omitted, such checks are denied.
    */
   fallbackLimit?: Limits | undefined;
-  /** The script whose classes are bound: `wix-gamma-integration` by default, as in the guide. */
+  /**
+   * The script whose classes are bound. If it is set, the cluster of another script rejects all calls. If not, ids are
+   * derived from `wix-gamma-integration`, as in the guide.
+   */
   scriptName?: string | undefined;
   /**
    * A custom `fetch` for all requests. By default, Node.js uses a faster transport, and other platforms use their own
-   * `fetch`.
+   * `fetch`. It does not get the CA in `url`.
    */
   fetch?: typeof fetch | undefined;
 }
@@ -61,14 +70,13 @@ export interface Binding {
   readonly name: string;
   /** The key from which object ids are derived: `{script_name}-{class_name}`. */
   readonly uniqueKey: string;
+  /** The script, if the options name one. */
+  readonly scriptName: string | undefined;
   readonly stub: StubClass;
 }
 
 /** The validated options, with defaults for missing ones. */
-export interface Settings {
-  /** The URLs of the nodes, without a trailing slash. */
-  readonly endpoints: readonly string[];
-  readonly token: string | undefined;
+export interface Settings extends Connection {
   readonly timeoutMs: number;
   readonly fallback: "local" | "allow" | "refuse";
   readonly fallbackLimit: Limit | Limit[] | undefined;
@@ -76,7 +84,7 @@ export interface Settings {
   readonly fetch: typeof fetch | undefined;
 }
 
-const KEYS = ["endpoints", "token", "timeoutMs", "fallback", "fallbackLimit", "scriptName", "bindings", "fetch"];
+const KEYS = ["url", "endpoints", "token", "timeoutMs", "fallback", "fallbackLimit", "scriptName", "bindings", "fetch"];
 const CLASSES = ["RateLimiter", "AuditLogger"];
 export const DEFAULT_TIMEOUT_MS = 5_000;
 const TIMEOUT_MS_MAX = 600_000;
@@ -87,20 +95,20 @@ const TIMEOUT_MS_MAX = 600_000;
  */
 export function parseOptions(options: AnyOptions): Settings {
   if (typeof options !== "object" || options === null || Array.isArray(options)) {
-    throw new TypeError('durableObjects takes an object: { endpoints: ["http://10.0.0.1:7001"] }');
+    throw new TypeError('durableObjects takes an object: { url: "tallykeep://127.0.0.1:7001" }');
   }
   rejectUnknownOptions(options, KEYS);
-  const { token, timeoutMs = DEFAULT_TIMEOUT_MS, fallback = "local", fallbackLimit } = options;
+  const connection = selectConnection(options);
+  const { token = connection.token, timeoutMs = DEFAULT_TIMEOUT_MS, fallback = "local", fallbackLimit } = options;
   validateInteger("timeoutMs", timeoutMs, 1, TIMEOUT_MS_MAX);
   validateChoice("fallback", fallback, ["local", "allow", "refuse"]);
-  if (token !== undefined && (typeof token !== "string" || !/^[\x21-\x7e]+$/.test(token))) {
-    throw new TypeError("token must be a string of visible ASCII characters");
-  }
+  if (token !== undefined) validateToken(token);
   if (options.fetch !== undefined && typeof options.fetch !== "function") {
     throw new TypeError("fetch must be a function");
   }
   return {
-    endpoints: parseEndpoints(options.endpoints),
+    endpoints: parseEndpoints(connection.endpoints),
+    ca: connection.ca,
     token,
     timeoutMs,
     fallback,
@@ -108,6 +116,20 @@ export function parseOptions(options: AnyOptions): Settings {
     bindings: parseBindings(options),
     fetch: options.fetch,
   };
+}
+
+function selectConnection({ url, endpoints }: AnyOptions): Connection {
+  if (endpoints !== undefined && url === undefined) return { endpoints };
+  url ??= globalThis.process?.env?.TALLYKEEP_URL;
+  if (endpoints === undefined && url) return parseConnectionString(url);
+  throw new TypeError("durableObjects needs either endpoints, or a connection string in url or TALLYKEEP_URL");
+}
+
+/** @throws {TypeError} if the token cannot be sent in a header. */
+export function validateToken(token: string): void {
+  if (typeof token !== "string" || !/^[\x21-\x7e]+$/.test(token)) {
+    throw new TypeError("token must be a string of visible ASCII characters");
+  }
 }
 
 /** @throws {TypeError} if `options` contains a key that is not in `known`. */
@@ -137,7 +159,6 @@ function parseEndpoint(text: unknown): string {
 }
 
 function parseBindings(options: AnyOptions): Binding[] {
-  const script = validateScriptName(options.scriptName ?? "wix-gamma-integration");
   const declared = options.bindings ?? {
     RATE_LIMITER: { className: "RateLimiter" },
     AUDIT_LOGGER: { className: "AuditLogger" },
@@ -149,8 +170,9 @@ function parseBindings(options: AnyOptions): Binding[] {
     if (!CLASSES.includes(binding?.className)) {
       throw new TypeError(`className of ${name} must be ${CLASSES.join(" or ")}`);
     }
-    const own = binding.scriptName === undefined ? script : validateScriptName(binding.scriptName);
-    return { name, uniqueKey: `${own}-${binding.className}`, stub: selectStubClass(name, binding) };
+    const scriptName = binding.scriptName ?? options.scriptName;
+    const uniqueKey = `${validateScriptName(scriptName ?? "wix-gamma-integration")}-${binding.className}`;
+    return { name, uniqueKey, scriptName, stub: selectStubClass(name, binding) };
   });
 }
 

@@ -5,8 +5,10 @@ import test from "node:test";
 
 import { durableObjects, exportAudit, logAudit, queryAudit, readAudit } from "tallykeep-client";
 
-import { startCluster } from "./support/cluster.js";
 import { fakeNode, json, problem } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
+
+const cluster = await installCluster(test);
 
 const textOf = (stream) => new Response(stream).text();
 
@@ -17,8 +19,7 @@ async function all(entries) {
 }
 
 test("entries are read with every filter, in pages and all at once", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   const common = { type: "login", action: "failed", userId: "alice", ip: "1.2.3.4" };
   const others = ["type", "action", "userId", "ip"].map((member) => ({ ...common, [member]: "other" }));
   const logged = [common, ...others, common].map((entry, index) => logAudit(env, { ...entry, details: { index } }));
@@ -61,8 +62,7 @@ test("entries are read with every filter, in pages and all at once", async (t) =
 });
 
 test("a filter may have several values, and look into details", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   for (const type of ["a", "b", "c"]) {
     for (const id of [1, 2]) await logAudit(env, { type, action: "x", details: { order: { id } } });
   }
@@ -75,8 +75,7 @@ test("a filter may have several values, and look into details", async (t) => {
 });
 
 test("all pages are read, and only as many as the caller wants", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   await Promise.all(Array.from({ length: 2_500 }, (_, index) => logAudit(env, { type: "many", action: `${index}` })));
   const seen = new Set();
   for await (const { action } of readAudit(env, { type: "many" })) seen.add(action);
@@ -88,8 +87,7 @@ test("all pages are read, and only as many as the caller wants", async (t) => {
 });
 
 test("text that the log has altered is found by what was sent", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   for (const userId of ["a b&c=é+", "mallory\n", "\ud800", "x".repeat(600)]) {
     const { id } = await logAudit(env, { type: "login", action: "failed", userId });
     assert.deepEqual(
@@ -102,8 +100,7 @@ test("text that the log has altered is found by what was sent", async (t) => {
 });
 
 test("no number loses digits", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   // JavaScript has these numbers, however they are written.
   const kept = [
     "0",
@@ -136,7 +133,7 @@ test("no number loses digits", async (t) => {
   const details = `{"kept":[${kept}],"lost":[${lost}],"text":"1e400 \\" 12345678901234567890","12345678901234567890":1}`;
   const quotes = '"'.repeat(200_000);
   const body = `{"type":"a","action":"b","details":${details},"quotes":${JSON.stringify(quotes)}}`;
-  assert.equal((await fetch(`${cluster.endpoints[0]}/log`, { method: "POST", body })).status, 200);
+  assert.equal((await cluster.fetch("/log", { method: "POST", body })).status, 200);
   const [entry] = (await queryAudit(env)).entries;
   assert.deepEqual(entry.details, {
     kept: kept.map(Number),

@@ -6,11 +6,13 @@ import test from "node:test";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
-import { durableObjects, flushAudit, logAudit } from "tallykeep-client";
+import { durableObjects, flushAudit, logAudit, setToken } from "tallykeep-client";
 
-import { startCluster } from "./support/cluster.js";
+import { stopClock } from "./support/clock.js";
 import { errorLines } from "./support/console.js";
 import { deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
+import { waitFor } from "./support/wait.js";
 
 const ENTRY = {
   type: "wix_request",
@@ -52,7 +54,7 @@ test("entries of one moment go in one batch, and each gets its own answer", asyn
   assert.equal(node.requests.length, 1);
   assert.equal(node.requests[0].path, "/log/batch?binding=AUDIT_LOGGER");
   assert.deepEqual(JSON.parse(node.requests[0].body), { entries: ["a", "bad", "c"].map((action) => entry(action)) });
-  assert.match(node.requests[0].headers["idempotency-key"], /^"[0-9a-f-]{36}";ttl=65$/);
+  assert.match(node.requests[0].headers["idempotency-key"], /^"[0-9a-f-]{36}";ttl=360$/);
   assert.deepEqual(shown.lines(), [JSON.stringify(entry("bad"))]);
   assert.deepEqual(shown.errors(), ["tallykeep: an entry was not logged: the entry failed: 400 no"]);
 });
@@ -67,11 +69,9 @@ test("flushAudit waits for all entries", async (t) => {
 });
 
 test("what cannot be logged goes to the console, as what POST /log takes, and nothing is thrown", async (t) => {
-  const dead = await deadEndpoint();
   const unauthorized = await fakeNode(t, (_, response) => problem(response, 401, "unauthorized"));
   const strange = await fakeNode(t, (_, response) => json(response, 200, {}));
   const cases = [
-    [dead, /ECONNREFUSED/],
     [unauthorized.endpoint, /401 detail of unauthorized/],
     [strange.endpoint, /is the endpoint a tallykeep node/],
   ];
@@ -105,8 +105,8 @@ test("what is the program's own mistake is thrown at once, also if nobody waits 
 });
 
 test("nobody can choose a text that keeps an entry out of the log", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const cluster = await installCluster(t);
+  const env = durableObjects({ url: cluster.url });
   const shown = silence(t);
   const round = {};
   round.self = round;
@@ -169,8 +169,66 @@ test("ctx.waitUntil gets the entry, and the caller need not wait", async (t) => 
     contexts.map(({ promises }) => promises.length),
     [2, 2],
   );
-  const results = await Promise.all(contexts.flatMap(({ promises }) => promises));
-  assert.ok(results.every(({ success }) => success));
+  await Promise.all(one.promises);
+  assert.equal(JSON.parse(node.requests[0].body).entries.length, 4);
+});
+
+const PENDING = { success: false, pending: true };
+
+test("logAudit returns after its timeout, and the batch is resent with the same key and token", async (t) => {
+  const shown = silence(t);
+  const advance = stopClock(t);
+  const node = await fakeNode(t, (_, response) => {
+    if (node.requests.length === 1) advance(100);
+    else json(response, 200, { results: [{ status: 200, id: "id" }] });
+  });
+  const env = durableObjects({ endpoints: [node.endpoint], token: "old", timeoutMs: 100 });
+  assert.deepEqual(await logAudit(env, ENTRY), PENDING);
+  setToken({ ...process.env, ...env }, "new");
+  await flushAudit(env);
+  await logAudit(env, ENTRY);
+  assert.deepEqual(node.requests[1], node.requests[0]);
+  assert.deepEqual(
+    node.requests.map(({ headers }) => headers.authorization),
+    ["Bearer old", "Bearer old", "Bearer new"],
+  );
+  assert.deepEqual(shown.lines(), []);
+});
+
+test("entries go to the console on overflow, after five minutes, and after a failed flush", async (t) => {
+  const shown = silence(t);
+  const advance = stopClock(t);
+  const env = durableObjects({ endpoints: [await deadEndpoint()] });
+  const large = entry("a", { details: { x: "x".repeat(900_000) } });
+  for (let count = 0; count < 10; count++) assert.deepEqual(await logAudit(env, large), PENDING);
+  assert.deepEqual(await logAudit(env, ENTRY), { success: false });
+  assert.deepEqual(shown.lines(), [JSON.stringify(ENTRY)]);
+  assert.match(shown.errors()[0], /must be resent.*ECONNREFUSED/);
+
+  advance(300_000);
+  await waitFor("the entries expire", () => shown.lines().length === 11);
+
+  assert.deepEqual(await logAudit(env, ENTRY), PENDING);
+  const flushed = flushAudit(env);
+  advance(6_000);
+  await flushed;
+  assert.deepEqual(shown.lines().slice(11), [JSON.stringify(ENTRY)]);
+});
+
+test("a flush waits for as long as the backlog is draining", async (t) => {
+  const shown = silence(t);
+  const advance = stopClock(t);
+  let isBack = false;
+  const node = await fakeNode(t, async (_, response) => {
+    if (!isBack) return problem(response, 503, "no_leader", { "Retry-After": "60" });
+    advance(100);
+    json(response, 200, { results: [{ status: 200, id: "id" }] });
+  });
+  const env = durableObjects({ endpoints: [node.endpoint] });
+  for (let count = 0; count < 160; count++) assert.deepEqual(await logAudit(env, ENTRY), PENDING);
+  isBack = true;
+  await flushAudit(env);
+  assert.deepEqual(shown.lines(), []);
 });
 
 const program = promisify(execFile);

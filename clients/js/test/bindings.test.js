@@ -1,12 +1,10 @@
 /** Other bindings than the guide's, and tokens that are restricted to them, on a real node. */
 
 import assert from "node:assert/strict";
-import { execFile } from "node:child_process";
 import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import test from "node:test";
-import { promisify } from "node:util";
 
 import {
   chargeRateLimit,
@@ -21,7 +19,7 @@ import {
   resetRateLimit,
 } from "tallykeep-client";
 
-import { binary, startCluster } from "./support/cluster.js";
+import { installCluster } from "./support/installed.js";
 
 const CONFIG = { requests: 10, windowMs: 600_000 };
 const BINDINGS = {
@@ -40,18 +38,15 @@ test("bindings of a team", async (t) => {
     wrangler,
     (await readFile(new URL("../../../cluster/wrangler.toml", import.meta.url), "utf8")) + tables.join(""),
   );
-  const { stdout: settings } = await promisify(execFile)(binary, ["tokens", "operator", join(folder, "token")]);
-  const { endpoints } = await startCluster(t, 1, { wrangler, settings });
-  const operator = (await readFile(join(folder, "token"), "utf8")).trim();
+  const cluster = await installCluster(t, 1, "--wrangler", wrangler);
   const connect = async (name, members, bindings) => {
-    const headers = { Authorization: `Bearer ${operator}`, "Content-Type": "application/json" };
-    const answer = await fetch(`${endpoints[0]}/admin/tokens`, {
+    const answer = await cluster.fetch("/admin/tokens", {
       method: "POST",
-      headers,
+      headers: { "Content-Type": "application/json" },
       body: JSON.stringify({ name, ...members }),
     });
     const { token } = await answer.json();
-    return durableObjects({ endpoints, token, bindings, fallback: "refuse", timeoutMs: 60_000 });
+    return durableObjects({ url: cluster.url, token, bindings, fallback: "refuse", timeoutMs: 60_000 });
   };
   const guide = await connect("guide", { scopes: ["check", "read"] });
 

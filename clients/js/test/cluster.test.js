@@ -3,17 +3,19 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import { checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
+import { checkRateLimit, durableObjects, flushAudit, logAudit, queryAudit } from "tallykeep-client";
 
-import { startCluster } from "./support/cluster.js";
+import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 
 const post = (body) => ({ method: "POST", body: JSON.stringify(body) });
 const check = (identifier, requests, windowMs = 3_600_000) => post({ identifier, config: { requests, windowMs } });
 
+const cluster = await installCluster(test, 3);
+
 test("a real cluster", async (t) => {
-  const cluster = await startCluster(t, 3);
-  const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 30_000 });
+  // Without a wrangler file, ids are derived from the cluster's name.
+  const env = durableObjects({ url: cluster.url, scriptName: "tallykeep", timeoutMs: 30_000 });
   const { RATE_LIMITER } = env;
 
   await t.test("a name, its id and the bare digits are one object", async () => {
@@ -49,13 +51,12 @@ async function load(lanes, isOver, call) {
   return results;
 }
 
-for (const [what, fault] of [
-  ["the leader is killed", async (cluster) => cluster.signal(await cluster.leader(), "SIGKILL")],
-  ["the leader freezes", async (cluster) => cluster.signal(await cluster.leader(), "SIGSTOP")],
+for (const [what, signal, repair] of [
+  ["the leader is killed", "SIGKILL", (id) => cluster.start(id)],
+  ["the leader freezes", "SIGSTOP", (id) => cluster.signal(id, "SIGCONT")],
 ]) {
   test(`no call fails while ${what}`, async (t) => {
-    const cluster = await startCluster(t, 3);
-    const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 30_000 });
+    const env = durableObjects({ url: cluster.url, timeoutMs: 30_000 });
     let checks = 0;
     let entries = 0;
     let isOver = false;
@@ -65,7 +66,7 @@ for (const [what, fault] of [
         6,
         () => isOver,
         async () => {
-          const { counted, remaining } = await checkRateLimit(env, "load", "wix", {
+          const { counted, remaining } = await checkRateLimit(env, signal, "wix", {
             requests: 1_000_000,
             windowMs: 3_600_000,
           });
@@ -87,7 +88,9 @@ for (const [what, fault] of [
     ];
     try {
       await waitFor("the load runs", () => checks >= 200 && entries >= 20);
-      await fault(cluster);
+      const leader = await cluster.leader();
+      await cluster.signal(leader, signal);
+      t.after(() => repair(leader));
       const [checksThen, entriesThen] = [checks, entries];
       await waitFor("the load goes on", () => checks >= checksThen + 500 && entries >= entriesThen + 50);
     } finally {
@@ -106,24 +109,26 @@ for (const [what, fault] of [
   });
 }
 
-test("with no majority, calls throw and checks are counted in the process; with one again, both work", async (t) => {
-  const cluster = await startCluster(t, 3);
-  const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 1_500 });
+test("without a majority, calls throw, checks are counted in the process, and entries wait", async (t) => {
+  const env = durableObjects({ url: cluster.url, timeoutMs: 1_500 });
   const config = { requests: 5, windowMs: 60_000 };
-  assert.equal((await checkRateLimit(env, "a", "wix", config)).remaining, 4);
   await cluster.signal(1, "SIGKILL");
   await cluster.signal(2, "SIGKILL");
+  const logged = logAudit(env, { type: "outage", action: "a" });
   const stub = env.RATE_LIMITER.getByName("wix:a");
   await assert.rejects(stub.fetch("https://any/check", check("a", 5)), { name: "TallykeepError", retryable: true });
+  assert.deepEqual(await logged, { success: false, pending: true });
   const error = t.mock.method(console, "error", () => {}).mock;
   const open = await checkRateLimit(env, "a", "wix", config);
   assert.deepEqual([open.allowed, open.remaining, open.counted], [true, 4, false]);
   assert.equal(error.calls.length, 1);
-  cluster.start(1);
-  await cluster.waitReady(1);
+  await cluster.start(1);
   const back = await waitFor("checks are decided again", async () => {
     const result = await checkRateLimit(env, "b", "wix", config);
     return result.counted !== false && result;
   });
   assert.equal(back.allowed, true);
+  await flushAudit(env);
+  const { entries } = await waitFor("the log is readable", () => queryAudit(env, { type: "outage" }));
+  assert.equal(entries.length, 1);
 });

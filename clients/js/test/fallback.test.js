@@ -17,9 +17,9 @@ import {
 } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
-import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
 import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 
 const CONFIG = { requests: 2, windowMs: 600_000 };
@@ -144,10 +144,10 @@ test("in a known outage checks return at once, one probe is in flight, and its d
 
 test("a policy, an exception, a block and a shadow policy apply as the cluster has told them", async (t) => {
   errorLines(t);
-  const cluster = await startCluster(t);
+  const cluster = await installCluster(t);
   const admin = async (method, path, body) => {
     const init = { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
-    const answer = await fetch(`${cluster.endpoints[0]}/admin/policies/${path}`, init);
+    const answer = await cluster.fetch(`/admin/policies/${path}`, init);
     assert.ok(answer.ok, await answer.text());
   };
   const limitOf = (requests) => ({ limits: { requests, windowMs: 600_000 } });
@@ -158,7 +158,7 @@ test("a policy, an exception, a block and a shadow policy apply as the cluster h
   await admin("PUT", "api/identifiers/trial", { ...limitOf(6), until: Date.now() + 3_600_000 });
   await admin("PUT", "api/identifiers/evil", { blocked: true, until: Date.now() + 3_600_000 });
   const [env, strict] = [{ fallbackLimit: { requests: 3, window: 600_000 } }, {}].map((options) => {
-    return durableObjects({ endpoints: cluster.endpoints, timeoutMs: 60_000, ...options });
+    return durableObjects({ url: cluster.url, timeoutMs: 60_000, ...options });
   });
   for (const identifier of ["gold", "former", "evil"]) await checkRateLimit(env, identifier, "api");
   await reserveRateLimit(env, { identifier: "trial", type: "api" });

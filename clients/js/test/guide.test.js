@@ -8,8 +8,9 @@ import test from "node:test";
 
 import { checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
 
-import { startCluster } from "./support/cluster.js";
 import { deadEndpoint } from "./support/fake.js";
+import { ownCheck, ownLog } from "./support/guide.js";
+import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 
 /** "Rate Limiter", "Usage": `response` is what the request gets if it is allowed. */
@@ -38,39 +39,9 @@ async function rateLimited(env, clientIp, response) {
   return response;
 }
 
-/** "Naming Strategies" and "API Endpoints": a client without this package's helpers. */
-async function ownCheck(env, type, identifier, config) {
-  try {
-    const id = env.RATE_LIMITER.idFromName(`${type}:${identifier}`);
-    const stub = env.RATE_LIMITER.get(id);
-    const response = await stub.fetch("https://rate-limiter/check", {
-      method: "POST",
-      headers: { "Content-Type": "application/json" },
-      body: JSON.stringify({ identifier, config }),
-    });
-    // Whatever the status is.
-    return await response.json();
-  } catch (error) {
-    console.error("Rate limit check error:", error);
-    // Fail open - allow request if rate limiter fails
-    return { allowed: true, remaining: 0, resetTime: Date.now() + 60000 };
-  }
-}
-
-async function ownLog(env, entry) {
-  const dateKey = new Date().toISOString().split("T")[0]; // YYYY-MM-DD
-  const id = env.AUDIT_LOGGER.idFromName(dateKey);
-  const stub = env.AUDIT_LOGGER.get(id);
-  return stub.fetch("https://audit-logger/log", {
-    method: "POST",
-    headers: { "Content-Type": "application/json" },
-    body: JSON.stringify(entry),
-  });
-}
-
 test("the guide's samples", async (t) => {
-  const cluster = await startCluster(t);
-  const env = { ...process.env, ...durableObjects({ endpoints: cluster.endpoints, token: "secret" }) };
+  const cluster = await installCluster(t);
+  const env = { ...process.env, ...durableObjects({ url: cluster.url }) };
 
   await t.test("rate limiter, usage", async () => {
     for (let remaining = 99; remaining >= 0; remaining--) {

@@ -5,9 +5,11 @@ import test from "node:test";
 
 import { durableObjects, LimiterStub } from "tallykeep-client";
 
-import { startCluster } from "./support/cluster.js";
 import { deadEndpoint } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
 import { startWorker } from "./support/workerd.js";
+
+const cluster = await installCluster(test);
 
 /** A Worker with a class of its own. Each request says whether that is used, or the cluster. */
 const WORKER = `
@@ -49,15 +51,14 @@ const WORKER = `
   export default {
     async fetch(request, env) {
       if (request.method !== "POST") return new Response("ready");
-      const { endpoints } = await request.json();
+      const { url } = await request.json();
       const bindings = { RATE_LIMITER: { className: "RateLimiter", stub: Limiter } };
-      return Response.json(await ask(endpoints ? durableObjects({ endpoints, bindings }) : env));
+      return Response.json(await ask(url ? durableObjects({ url, bindings }) : env));
     },
   };`;
 
 test("a Worker gets the same results from its own class and from the cluster", async (t) => {
-  const cluster = await startCluster(t);
-  const worker = await startWorker(t, { "worker.js": WORKER }, { objects: true });
+  const worker = await startWorker(t, { "worker.js": WORKER }, { objects: true, ca: cluster.ca });
   const ask = async (body) => {
     const answer = await fetch(worker.url, { method: "POST", body: JSON.stringify(body) });
     assert.equal(answer.status, 200, worker.output());
@@ -66,7 +67,7 @@ test("a Worker gets the same results from its own class and from the cluster", a
   const own = await ask({});
   assert.deepEqual(own["hit,2,60000"], [true, true, false]);
   assert.deepEqual(own["attempt,b"], [{ ok: true }, { ok: true }, { ok: false }]);
-  const ours = await ask({ endpoints: cluster.endpoints });
+  const ours = await ask({ url: cluster.url });
   assert.deepEqual(Object.keys(ours), Object.keys(own));
   // The cluster's results also say when to come back.
   const pick = (result, { ...members }) => Object.fromEntries(Object.keys(members).map((name) => [name, result[name]]));
@@ -79,8 +80,7 @@ test("a Worker gets the same results from its own class and from the cluster", a
 });
 
 test("requests are counted by object, by key and by cost, and the limits are checked", async (t) => {
-  const cluster = await startCluster(t);
-  const { RATE_LIMITER } = durableObjects({ endpoints: cluster.endpoints });
+  const { RATE_LIMITER } = durableObjects({ url: cluster.url, scriptName: "tallykeep" });
   const config = { requests: 10, windowMs: 60_000 };
   const left = async (stub, options) => (await stub.count(config, options)).remaining;
   const stub = RATE_LIMITER.getByName("a");

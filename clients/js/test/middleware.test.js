@@ -9,10 +9,12 @@ import { durableObjects } from "tallykeep-client";
 import { rateLimit as expressLimit } from "tallykeep-client/express";
 import { rateLimit as honoLimit } from "tallykeep-client/hono";
 
-import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
 import { checkingNode, deadEndpoint, fakeNode, problem } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
 import { serve } from "./support/serve.js";
+
+const cluster = await installCluster(test);
 
 const CONFIG = { requests: 2, windowMs: 60_000 };
 
@@ -35,8 +37,7 @@ async function assertLimited(get) {
 }
 
 test("Express", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   const app = express();
   app.get("/ip", expressLimit({ env, type: "ip", config: CONFIG }), (_, response) => response.send("hello"));
   const byKey = expressLimit({ env, type: "key", config: CONFIG, identifier: (request) => request.get("X-Api-Key") });
@@ -64,7 +65,7 @@ test("Express", async (t) => {
 });
 
 test("Express counts an IPv6 network as one client, and each IPv4 address by itself", async (t) => {
-  const env = durableObjects({ endpoints: (await startCluster(t)).endpoints });
+  const env = durableObjects({ url: cluster.url });
   const app = express().set("trust proxy", "loopback");
   app.use(expressLimit({ env, type: "ip", config: CONFIG }), (_, response) => response.send("hello"));
   const url = await serve(t, app);
@@ -122,8 +123,8 @@ const planOf = { Express: (request) => request.get("X-Plan"), Hono: (c) => c.req
 for (const [name, start] of Object.entries(servers)) {
   test(`${name}: an identifier that is looked up has its own count`, async (t) => {
     const identifier = async (request) => planOf[name](request);
-    const env = durableObjects({ endpoints: (await startCluster(t)).endpoints });
-    const get = await start(t, { env, type: "api", config: CONFIG, identifier });
+    const env = durableObjects({ url: cluster.url });
+    const get = await start(t, { env, type: name, config: CONFIG, identifier });
     for (const plan of ["free", "gold"]) await assertLimited(() => get(plan));
   });
 
@@ -162,10 +163,9 @@ for (const [name, start] of Object.entries(servers)) {
   });
 
   test(`${name}: the headers of the IETF's draft are added on request`, async (t) => {
-    const cluster = await startCluster(t);
-    const env = durableObjects({ endpoints: cluster.endpoints });
+    const env = durableObjects({ url: cluster.url });
     const config = [CONFIG, { requests: 9, windowMs: 3_600_000, name: "hour" }];
-    const get = await start(t, { env, type: "api", config, standardHeaders: "draft-12" });
+    const get = await start(t, { env, type: "api", config, identifier: () => name, standardHeaders: "draft-12" });
     for (const [status, left] of [
       [200, 1],
       [200, 0],
@@ -225,8 +225,7 @@ for (const [name, start] of Object.entries(servers)) {
 }
 
 test("Hono", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   const identifier = (c) => c.req.header("CF-Connecting-IP");
   const app = new Hono();
   app.use("/own/*", honoLimit({ type: "own", config: CONFIG, identifier }));

@@ -33,7 +33,15 @@ test("bindings of other names, scripts and classes have other ids", () => {
 test("options out of bounds are TypeErrors that name them", () => {
   const cases = [
     [undefined, /endpoints/],
-    [{}, /endpoints must be a list of at least one URL/],
+    [{}, /either endpoints, or a connection string in url or TALLYKEEP_URL/],
+    [{ ...GOOD, url: "tallykeep://a:1" }, /either endpoints/],
+    ...[
+      "https://secret@a:1",
+      "tallykeep://secret@a:1?ca=AA",
+      "tallykeep+https://secret@a:1?x=1",
+      "tallykeep://secret@",
+      "tallykeep+https://tk_secret",
+    ].map((url) => [{ url }, /^url must have the form (?!.*secret)/]),
     [{ endpoints: [] }, /endpoints must be a list of at least one URL/],
     [{ endpoints: "http://a" }, /endpoints must be a list/],
     [{ endpoints: ["a:1"] }, /endpoint a:1 must be a URL like/],

@@ -57,6 +57,7 @@ test("the package can be installed and imported by itself", async (t) => {
     "refundRateLimit",
     "reserveRateLimit",
     "resetRateLimit",
+    "setToken",
   ];
   const both = ["TallykeepStore", "rateLimit"];
   assert.deepEqual(JSON.parse(stdout), [names, both, ["tallykeepStore"], both, ["TallykeepStorage"]]);

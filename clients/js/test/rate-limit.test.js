@@ -13,9 +13,11 @@ import {
   resetRateLimit,
 } from "tallykeep-client";
 
-import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
 import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
+
+const cluster = await installCluster(test);
 
 const CONFIG = { requests: 2, windowMs: 60_000 };
 
@@ -90,16 +92,14 @@ test("a charge, a refund or a reset without a result is an error, also in an out
 });
 
 test("without a config the limit is the policy of the type", async (t) => {
-  const cluster = await startCluster(t);
-  const [endpoint] = cluster.endpoints;
-  const env = durableObjects({ endpoints: [endpoint] });
+  const env = durableObjects({ url: cluster.url });
   await assert.rejects(checkRateLimit(env, "1.2.3.4", "login"), {
     name: "TallykeepError",
     message: /no policy is stored for the type "login"/,
     status: 400,
     code: "no_policy",
   });
-  const stored = await fetch(`${endpoint}/admin/policies/login`, {
+  const stored = await cluster.fetch("/admin/policies/login", {
     method: "PUT",
     headers: { "Content-Type": "application/json" },
     body: JSON.stringify({ limits: { requests: 1, windowMs: 60_000 } }),
@@ -120,8 +120,7 @@ test("without a config the limit is the policy of the type", async (t) => {
 });
 
 test("no value of JSON, as an identifier or a cost, is an error or disturbs its batch", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 60_000 });
+  const env = durableObjects({ url: cluster.url, timeoutMs: 60_000 });
   let deep = [];
   for (let level = 0; level < 100_000; level++) deep = [deep];
   for (const [index, identifier] of [
@@ -318,8 +317,7 @@ test("the headers of the IETF's draft name each limit, what is left of it, and f
 });
 
 test("Cloudflare's rate limit binding", async (t) => {
-  const cluster = await startCluster(t);
-  const { RATE_LIMITER } = durableObjects({ endpoints: cluster.endpoints });
+  const { RATE_LIMITER } = durableObjects({ url: cluster.url });
   const options = { namespaceId: "1001", simple: { limit: 2, period: 60 } };
   const env = { MY_LIMITER: rateLimitBinding(RATE_LIMITER, options), SAME: rateLimitBinding(RATE_LIMITER, options) };
   const other = rateLimitBinding(RATE_LIMITER, { ...options, namespaceId: "1002" });

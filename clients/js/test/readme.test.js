@@ -7,8 +7,8 @@ import { join } from "node:path";
 import test from "node:test";
 import { fileURLToPath, pathToFileURL } from "node:url";
 
-import { startCluster } from "./support/cluster.js";
 import { deadEndpoint } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
 import { freePorts } from "./support/ports.js";
 import { start, stop } from "./support/processes.js";
 import { waitFor } from "./support/wait.js";
@@ -29,7 +29,7 @@ test("there are samples, and no code of other languages", () => {
 });
 
 test("the samples", async (t) => {
-  const cluster = await startCluster(t);
+  const cluster = await installCluster(t);
   // Inside the package, so that `tallykeep-client` is this one.
   const folder = await mkdtemp(fileURLToPath(new URL("./.work-", import.meta.url)));
   t.after(() => rm(folder, { recursive: true, force: true }));
@@ -40,11 +40,10 @@ test("the samples", async (t) => {
       const file = join(folder, `${index}.js`);
       // The samples of failures are the only ones with this address.
       const isDead = code.includes("10.0.0.9");
-      const endpoints = isDead ? [await deadEndpoint()] : cluster.endpoints;
+      const connection = isDead ? `endpoints: ["${await deadEndpoint()}"]` : `url: "${cluster.url}"`;
       const real = code
-        .replace(/endpoints: \[[^\]]*\]/, `endpoints: ${JSON.stringify(endpoints)}`)
+        .replace(/endpoints: \[[^\]]*\]/, connection)
         .replace("listen(3000)", `listen(${port}, "127.0.0.1")`);
-      assert.notEqual(real, code);
       await writeFile(file, real);
 
       if (code.includes("export default app")) {
@@ -54,7 +53,7 @@ test("the samples", async (t) => {
       }
       const child = start(process.execPath, [file], {
         cwd: folder,
-        env: { ...process.env, TALLYKEEP_TOKEN: "secret" },
+        env: { ...process.env, TALLYKEEP_URL: cluster.url },
       });
       t.after(() => stop(child));
       let stdout = "";
@@ -67,7 +66,12 @@ test("the samples", async (t) => {
       }
       const [status] = await once(child, "close");
       assert.deepEqual(
-        [status, stderr.replace(/^tallykeep: a check got no decision.*\n/, (line) => (isDead ? "" : line))],
+        [
+          status,
+          stderr.replace(/^tallykeep: a (?:check got no decision|call to an object failed).*\n/, (line) =>
+            isDead ? "" : line,
+          ),
+        ],
         [0, ""],
       );
       assert.ok(output, "a sample that is run has an output");
@@ -75,6 +79,7 @@ test("the samples", async (t) => {
         .replace(/[.*+?^${}()|[\]\\]/g, "\\$&")
         .replace(/<(\w+)>/g, (_, name) => PLACEHOLDERS[name]);
       assert.match(stdout, new RegExp(`^${pattern}$`));
+      if (index === 0) assert.match(await cluster.runFromPage(readme, "objects limiter"), /^5\/1m +1 /m);
     });
   }
 });

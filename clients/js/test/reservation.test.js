@@ -5,16 +5,17 @@ import test from "node:test";
 
 import { checkRateLimit, checkRateLimits, durableObjects, Reservation, reserveRateLimit } from "tallykeep-client";
 
-import { startCluster } from "./support/cluster.js";
 import { ALLOWED, deadEndpoint, fakeNode, json } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
+
+const cluster = await installCluster(test);
 
 const CONFIG = { requests: 2, windowMs: 60_000 };
 const ID = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
 const HELD = { reservation: ID, state: "held", expiresTime: 1634567890000 };
 
 test("several checks are counted together, or none", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   const user = { identifier: "user", type: "api", config: CONFIG };
   const company = { identifier: "company", type: "api", config: { requests: 3, windowMs: 60_000 } };
   const both = await checkRateLimits(env, [user, company]);
@@ -40,8 +41,7 @@ test("several checks are counted together, or none", async (t) => {
 });
 
 test("a reservation counts an estimate, and then the real cost", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   const config = [
     { requests: 10, period: "day", timeZone: "Europe/Berlin" },
     { requests: 100, windowMs: 60_000, name: "tokens" },
@@ -77,8 +77,7 @@ test("a reservation counts an estimate, and then the real cost", async (t) => {
 });
 
 test("requests at the same time are limited until their reservations end", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   const config = { requests: 1, algorithm: "concurrency" };
   const check = { identifier: "a", type: "render", config };
   const { reservation } = await reserveRateLimit(env, check);
@@ -89,9 +88,8 @@ test("requests at the same time are limited until their reservations end", async
 });
 
 test("a shadow policy refuses nobody, and the result says whom it would refuse", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
-  const stored = await fetch(`${cluster.endpoints[0]}/admin/policies/new`, {
+  const env = durableObjects({ url: cluster.url });
+  const stored = await cluster.fetch("/admin/policies/new", {
     method: "PUT",
     headers: { "Content-Type": "application/json" },
     body: JSON.stringify({ limits: { requests: 1, windowMs: 60_000 }, shadow: true }),

@@ -20,11 +20,13 @@ import { tallykeepStore } from "tallykeep-client/fastify";
 import { TallykeepStore as HonoStore } from "tallykeep-client/hono";
 import { TallykeepStorage } from "tallykeep-client/nestjs";
 
-import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
 import { checkingNode, deadEndpoint, fakeNode, problem } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
 import { serve } from "./support/serve.js";
 import { waitFor } from "./support/wait.js";
+
+const cluster = await installCluster(test, 3);
 
 /**
  * The servers say hello to `limit` requests in `windowMs`, and answer `/fail` with a 500. The returned function sends a
@@ -95,14 +97,13 @@ async function statuses(get, count, path) {
 
 test("exactly the limit passes in all processes together, while the leader is killed", async (t) => {
   const [limit, requests] = [300, 400];
-  const cluster = await startCluster(t, 3);
   for (const [name, start] of Object.entries(servers)) {
     await t.test(name, async (t) => {
       const leader = await cluster.leader();
       // Like two processes: each has its own connections.
       const gets = await Promise.all(
         [0, 1].map(() => {
-          const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 30_000 });
+          const env = durableObjects({ url: cluster.url, timeoutMs: 30_000 });
           return start(t, { env, type: name }, { limit, windowMs: 600_000 });
         }),
       );
@@ -121,15 +122,13 @@ test("exactly the limit passes in all processes together, while the leader is ki
       await Promise.all(Array.from({ length: 16 }, lane));
       assert.deepEqual(counts, { 200: limit, 429: requests - limit });
       await killed;
-      cluster.start(leader);
-      await cluster.waitReady(leader);
+      await cluster.start(leader);
     });
   }
 });
 
 test("what the limiters ask of their stores", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
+  const env = durableObjects({ url: cluster.url });
   const two = { limit: 2, windowMs: 60_000 };
 
   await t.test("express-rate-limit: it has nothing to say against the store", async (t) => {
@@ -181,6 +180,25 @@ test("what the limiters ask of their stores", async (t) => {
   });
 
   for (const [name, start] of Object.entries(servers)) {
+    await t.test(`${name}: limits and durations are rounded or clamped`, async (t) => {
+      // express-rate-limit warns about a limit of 0.
+      t.mock.method(console, "warn", () => {});
+      // @fastify/rate-limit replaces an infinite value with its default, which has the same effect here.
+      for (const [limit, windowMs, wanted] of [
+        [Infinity, 60_000, [200, 200]],
+        [1e30, 60_000, [200, 200]],
+        [1.5, 60_000.5, [200, 429]],
+        [0, 60_000, [429]],
+        [5, 0, [200, 200]],
+        [1, 1e15, [200, 429]],
+        [1, Infinity, [200, 429]],
+      ]) {
+        const type = `${name}: ${limit} in ${windowMs}`;
+        const get = await start(t, { env, type }, { limit, windowMs });
+        assert.deepEqual(await statuses(get, wanted.length), wanted, type);
+      }
+    });
+
     await t.test(`${name}: requests pass again when the window ends`, async (t) => {
       const get = await start(t, { env, type: `${name} window` }, { limit: 1, windowMs: 1_000 });
       await waitFor("one passes, and the next does not", async () => (await statuses(get, 2)).join() === "200,429");

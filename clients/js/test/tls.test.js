@@ -1,43 +1,15 @@
-/** Endpoints with TLS, and certificates of `tallykeep certs`. */
+/** Endpoints that speak another protocol. runtimes.test.js covers certificates. */
 
 import assert from "node:assert/strict";
-import { execFile } from "node:child_process";
-import { mkdtemp, readFile, rm } from "node:fs/promises";
-import { tmpdir } from "node:os";
-import { join } from "node:path";
 import test from "node:test";
-import { fileURLToPath } from "node:url";
-import { promisify } from "node:util";
 
 import { checkRateLimit, durableObjects } from "tallykeep-client";
 
-import { binary } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
 import { ALLOWED, fakeNode, json } from "./support/fake.js";
 
-const run = promisify(execFile);
-const root = fileURLToPath(new URL("../", import.meta.url));
 const CONFIG = { requests: 2, windowMs: 60_000 };
 const allow = (_, response) => json(response, 200, { results: [{ status: 200, ...ALLOWED }] });
-
-test("a certificate that is not trusted is no outage, and Node can be told to trust it", async (t) => {
-  const folder = await mkdtemp(join(tmpdir(), "tallykeep-certs-"));
-  t.after(() => rm(folder, { recursive: true, force: true }));
-  await run(binary, ["certs", "init", "--cluster", "js", "--node", "1=127.0.0.1", folder]);
-  const [cert, key] = await Promise.all(["node1.crt", "node1.key"].map((name) => readFile(join(folder, name))));
-  const { endpoint } = await fakeNode(t, allow, { cert, key });
-  await assertRefused(t, endpoint, /certificate/);
-
-  const program = `
-    import { checkRateLimit, durableObjects } from "tallykeep-client";
-    const env = durableObjects({ endpoints: [${JSON.stringify(endpoint)}] });
-    console.log(JSON.stringify(await checkRateLimit(env, "a", "login", ${JSON.stringify(CONFIG)})));`;
-  const { stdout } = await run(process.execPath, ["--input-type=module", "--eval", program], {
-    cwd: root,
-    env: { ...process.env, NODE_EXTRA_CA_CERTS: join(folder, "ca.crt") },
-  });
-  assert.deepEqual(JSON.parse(stdout), ALLOWED);
-});
 
 test("a port that does not speak HTTP or TLS is no outage", async (t) => {
   const ssh = await fakeNode(t, (request) => request.socket.end("SSH-2.0-OpenSSH_9.2\r\n"));
@@ -47,11 +19,20 @@ test("a port that does not speak HTTP or TLS is no outage", async (t) => {
 });
 
 test("one endpoint that is not tallykeep does not make the others' silence a mistake", async (t) => {
-  errorLines(t);
+  const lines = errorLines(t);
   const ssh = await fakeNode(t, (request) => request.socket.end("SSH-2.0-OpenSSH_9.2\r\n"));
   const silent = await fakeNode(t, () => {});
-  const env = durableObjects({ endpoints: [ssh.endpoint, silent.endpoint], timeoutMs: 300 });
+  const env = durableObjects({ endpoints: [ssh.endpoint, silent.endpoint], timeoutMs: 2_000 });
   assert.equal((await checkRateLimit(env, "a", "login", CONFIG)).counted, false);
+  assert.match(lines()[0], /timeout; .* is not a tallykeep node/);
+});
+
+test("if an older workerd hides a certificate error, the log names the likely cause", async (t) => {
+  const lines = errorLines(t);
+  // This is the message of workerd 2025-09-06.
+  const send = () => Promise.reject(new Error("internal error; reference = 26ndqj8e9s7td76k34kjqti7"));
+  await checkRateLimit(durableObjects({ url: "tallykeep+https://node", fetch: send }), "a", "login", CONFIG);
+  assert.match(lines()[0], /likely cause.*trustedCertificates/);
 });
 
 /** Asserts that checks throw an error that says why, also after the first one has failed. */

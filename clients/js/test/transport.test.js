@@ -320,13 +320,13 @@ test("a 507 is the whole cluster's and thrown at once", async (t) => {
   }
 });
 
-test("what is below 500 is the answer, and is given with its body and headers", async (t) => {
+test("a response below 500, other than 401 and 403, is returned with its body and headers", async (t) => {
   const node = await fakeNode(t, (request, response) => {
     const status = Number(request.url.split("/").at(-1));
     json(response, status, { status }, { "X-RateLimit-Remaining": "0", "Retry-After": "7" });
   });
   const stub = stubOn([node.endpoint]);
-  for (const status of [200, 400, 401, 403, 404, 405, 409, 413, 422, 429]) {
+  for (const status of [200, 400, 404, 405, 409, 413, 422, 429]) {
     const answer = await stub.fetch(`https://any/${status}`, CHECK);
     assert.equal(answer.status, status);
     assert.deepEqual(await answer.json(), { status });
@@ -498,4 +498,21 @@ test("a connection that is still being made ends with its call", async (t) => {
   const cwd = new URL(".", import.meta.url);
   const { stdout } = await promisify(execFile)(process.execPath, ["--input-type=module", "-e", program], { cwd });
   assert.doesNotMatch(stdout, /Timeout/);
+});
+
+test("learned members are tried only after an endpoint has failed, and never without TLS", async (t) => {
+  stopClock(t);
+  const asked = [];
+  let failing;
+  const send = async (url) => {
+    asked.push(new URL(url).origin);
+    const headers = { "Tallykeep-Members": "http://plain,https://member" };
+    return Response.json({}, { status: asked.at(-1) === failing ? 500 : 200, headers });
+  };
+  const stub = durableObjects({ url: "tallykeep+https://proxy", fetch: send }).RATE_LIMITER.getByName("a");
+  const call = () => stub.fetch("https://any/check", { method: "POST", body: "{}" });
+  for (const _ of [1, 2, 3]) assert.equal((await call()).headers.get("Tallykeep-Members"), null);
+  failing = "https://proxy";
+  await call();
+  assert.deepEqual(asked, [...Array(4).fill("https://proxy"), "https://member"]);
 });

@@ -7,9 +7,11 @@ import test from "node:test";
 import { checkRateLimit, durableObjects, logAudit, networkOf, queryAudit } from "tallykeep-client";
 
 import { retryAfterMs } from "../dist/transport/retry-after.js";
-import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
 import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
+
+const cluster = await installCluster(test);
 
 /** The values that the file only describes. */
 const EXPANSIONS = {
@@ -57,7 +59,7 @@ test("names", async (t) => {
 });
 
 test("stored entries", async (t) => {
-  const env = durableObjects({ endpoints: (await startCluster(t)).endpoints, timeoutMs: 60_000 });
+  const env = durableObjects({ url: cluster.url, timeoutMs: 60_000 });
   const { cases } = vectors.stored_entries;
   const results = await Promise.all(cases.map(({ sent }) => logAudit(env, sent)));
   const { entries } = await queryAudit(env);
@@ -90,13 +92,13 @@ test("Retry-After", () => {
 test("costs", async (t) => {
   errorLines(t);
   const { limit, cases } = vectors.costs;
-  const [live, dead] = [(await startCluster(t)).endpoints, [await deadEndpoint()]];
-  for (const [endpoints, fallback] of [
+  const [live, dead] = [{ url: cluster.url }, { endpoints: [await deadEndpoint()] }];
+  for (const [connection, fallback] of [
     [live, "refuse"],
     [dead, "local"],
     [dead, "allow"],
   ]) {
-    const env = durableObjects({ endpoints, fallback, timeoutMs: 60_000 });
+    const env = durableObjects({ ...connection, fallback, timeoutMs: 60_000 });
     for (const [index, { cost, counts }] of cases.entries()) {
       const what = `${fallback}: ${JSON.stringify(cost)}`;
       assert.equal((await checkRateLimit(env, `${index}`, "api", limit, cost)).allowed, counts !== null, what);

@@ -3,40 +3,49 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { once } from "node:events";
-import { readFile } from "node:fs/promises";
+import { copyFile, cp, mkdtemp, readFile, rm } from "node:fs/promises";
 import http from "node:http";
 import { join } from "node:path";
 import test from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
-import { durableObjects } from "tallykeep-client";
+import { durableObjects, readAudit } from "tallykeep-client";
 
-import { startCluster } from "./support/cluster.js";
-import { ALLOWED, checkingNode } from "./support/fake.js";
+import { ALLOWED, checkingNode, fakeNode, json, problem } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 import { serveWorker, startWorker } from "./support/workerd.js";
 
 const EXAMPLE = fileURLToPath(new URL("../examples/worker/", import.meta.url));
+const GUIDE_WRANGLER = fileURLToPath(new URL("../../../cluster/wrangler.toml", import.meta.url));
 
-/** All entries of the log. */
-async function entriesOf(cluster) {
-  const answer = await fetch(`${cluster.endpoints[0]}/query`, {
-    method: "POST",
-    body: JSON.stringify({ limit: 1000 }),
-  });
-  return (await answer.json()).entries;
+/** Returns all entries of a type. */
+async function entriesOf(url, type) {
+  const entries = [];
+  for await (const entry of readAudit(durableObjects({ url, timeoutMs: 60_000 }), { type })) entries.push(entry);
+  return entries;
 }
 
-test("the example Worker limits and logs, also while a node is dead", async (t) => {
-  const cluster = await startCluster(t, 3);
-  // The page has the Worker, and the commands to build and to start it.
-  const page = await readFile(new URL("../../../docs/guide/workers.md", import.meta.url), "utf8");
-  assert.ok(page.includes(await readFile(join(EXAMPLE, "src/index.ts"), "utf8")));
-  assert.match(page, /^TALLYKEEP_ENDPOINTS=\S+ npx workerd serve workerd\.capnp$/m);
-  const [, build] = /^npx (esbuild .*)$/m.exec(page);
-  execFileSync("npx", ["--no", ...build.split(" ")], { cwd: EXAMPLE, stdio: "pipe" });
-  const environment = { TALLYKEEP_ENDPOINTS: cluster.endpoints.join(",") };
-  const worker = await serveWorker(t, join(EXAMPLE, "workerd.capnp"), environment);
+const read = (path) => readFile(new URL(path, import.meta.url), "utf8");
+const cluster = await installCluster(test, 3, "--wrangler", GUIDE_WRANGLER);
+
+test("the example Worker, set up as workers.md says, limits and logs while the leader dies", async (t) => {
+  const page = await read("../../../docs/guide/workers.md");
+  assert.ok(page.includes(await read("../examples/worker/src/index.ts")));
+  // Inside the package, so that `tallykeep-client` is this one.
+  const folder = await mkdtemp(fileURLToPath(new URL("./.work-", import.meta.url)));
+  t.after(() => rm(folder, { recursive: true, force: true }));
+  await cp(EXAMPLE, folder, { recursive: true });
+  const TALLYKEEP_URL = await cluster.runFromPage(page, "tokens create");
+  await copyFile(cluster.ca, join(folder, "ca.crt"));
+  const [, build] = /^ *npx (esbuild .*)$/m.exec(page);
+  execFileSync("npx", ["--no", ...build.split(" ")], { cwd: folder, stdio: "pipe" });
+  const [, config] = /^ *TALLYKEEP_URL=\S+ npx workerd serve (\S+)$/m.exec(page);
+  // This also sends the page's one request from 127.0.0.1.
+  const worker = await serveWorker(t, join(folder, config), { TALLYKEEP_URL });
+  assert.match(await cluster.runFromPage(page, "objects limiter"), /^100\/1m +1 /m);
+  const leader = await cluster.leader();
   // Neither a forged address nor a query string makes another client.
   const get = async (number, localAddress = "127.0.0.2") => {
     const options = { localAddress, headers: { "CF-Connecting-IP": `1.2.3.${number}` } };
@@ -45,7 +54,10 @@ test("the example Worker limits and logs, also while a node is dead", async (t) 
   };
 
   for (let call = 1; call <= 100; call++) {
-    if (call === 50) await cluster.signal(await cluster.leader(), "SIGKILL");
+    if (call === 50) {
+      await cluster.signal(leader, "SIGKILL");
+      t.after(() => cluster.start(leader));
+    }
     const answer = await get(call);
     assert.equal(answer.status, 200, worker.output());
     assert.deepEqual(await answer.json(), { path: "/api/wix/content" });
@@ -59,27 +71,14 @@ test("the example Worker limits and logs, also while a node is dead", async (t) 
   assert.ok(Date.parse(denied.headers.get("x-ratelimit-reset")) > Date.now());
   assert.equal((await get(1, "127.0.0.3")).status, 200);
 
-  const survivor = durableObjects({ endpoints: cluster.endpoints }).AUDIT_LOGGER.getByName(
-    new Date().toISOString().slice(0, 10),
-  );
-  await waitFor("every request is in the log", async () => {
-    const answer = await survivor.fetch("https://audit-logger/query", {
-      method: "POST",
-      body: JSON.stringify({ limit: 1000 }),
-    });
-    const { entries } = await answer.json();
-    const seen = (ip, status) => entries.filter((one) => one.ip === ip && one.details.status === status).length;
-    return seen("127.0.0.2", 200) >= 98 && seen("127.0.0.2", 429) >= 1 && seen("127.0.0.3", 200) >= 1;
-  });
+  await waitFor("every request is in the log", async () => (await entriesOf(cluster.url, "api")).length === 103);
   assert.doesNotMatch(worker.output(), /rror/);
 });
 
 test("in a Worker: bindings made outside of requests, entries shared by a request, and the fallback", async (t) => {
-  const cluster = await startCluster(t);
-  const [endpoint] = cluster.endpoints;
   const source = `
     import { checkRateLimit, durableObjects, flushAudit, logAudit } from "tallykeep-client";
-    const live = durableObjects({ endpoints: [${JSON.stringify(endpoint)}] });
+    const live = durableObjects({ url: "${cluster.url}" });
     const dead = durableObjects({ endpoints: ["http://127.0.0.1:1"], timeoutMs: 200 });
     export default {
       async fetch(request, env, ctx) {
@@ -103,7 +102,7 @@ test("in a Worker: bindings made outside of requests, entries shared by a reques
         return new Response(null, { status: 404 });
       },
     };`;
-  const worker = await startWorker(t, { "worker.js": source });
+  const worker = await startWorker(t, { "worker.js": source }, { ca: cluster.ca });
   const get = (path, init) => fetch(worker.url + path, init);
 
   // Concurrent requests. None may wait for another one's timers.
@@ -114,7 +113,7 @@ test("in a Worker: bindings made outside of requests, entries shared by a reques
     worker.output(),
   );
   assert.equal((await together[1].json()).success, true);
-  await waitFor("all entries are in the log", async () => (await entriesOf(cluster)).length === 43);
+  await waitFor("all entries are in the log", async () => (await entriesOf(cluster.url, "worker")).length === 43);
 
   const csv = await get("/export");
   assert.equal(csv.headers.get("content-disposition"), 'attachment; filename="audit-log.csv"');
@@ -128,6 +127,39 @@ test("in a Worker: bindings made outside of requests, entries shared by a reques
   const [open, fallen] = await (await get("/dead")).json();
   assert.deepEqual([open.allowed, open.counted, fallen], [true, false, { success: false }]);
   assert.match(worker.output(), /"action":"dead"/);
+});
+
+test("a Worker resends only with ctx, and writes the entry of an ended request to the console", async (t) => {
+  let isBack = false;
+  const node = await fakeNode(t, (_, response, body) => {
+    if (body.includes("dropped")) return;
+    if (!isBack) return problem(response, 503, "no_leader");
+    json(response, 200, { results: [{ status: 200, id: "id" }] });
+  });
+  const source = `
+    import { durableObjects, logAudit } from "tallykeep-client";
+    const env = durableObjects({ endpoints: ["${node.endpoint}"], timeoutMs: 300 });
+    export default {
+      async fetch(request, _, ctx) {
+        const action = new URL(request.url).pathname.slice(1);
+        const logged = action && logAudit(env, { type: "t", action }, action === "resent" ? ctx : undefined);
+        return Response.json(action === "dropped" ? null : await logged);
+      },
+    };`;
+  const worker = await startWorker(t, { "worker.js": source });
+  const log = async (action) => (await fetch(`${worker.url}/${action}`)).json();
+  await log("dropped");
+  assert.deepEqual(await log("resent"), { success: false, pending: true });
+  for (const _ of [1, 2]) assert.deepEqual(await log("once"), { success: false });
+  node.requests.length = 0;
+  isBack = true;
+  await waitFor("the entry is resent", () => node.requests.some(({ body }) => body.includes("resent")));
+  await log("later");
+  await waitFor(
+    "the others are on the console",
+    () => /"dropped"/.test(worker.output()) && /"once"/.test(worker.output()),
+  );
+  assert.doesNotMatch(worker.output(), /"resent"/);
 });
 
 /** A Worker that makes `count` checks at once, of the identifier `who`. */
@@ -233,4 +265,81 @@ test("the helpers work on Cloudflare's own objects too", async (t) => {
     { success: true, id: "id of x" },
     { success: true, id: "id of y" },
   ]);
+});
+
+// This test is the last one, because it leaves no machine that `cluster.url` names.
+test("the guide's Worker serves an access log exactly, while all machines are replaced", async (t) => {
+  const log = await read(process.env.WORKER_ACCESS_LOG ?? "../../../examples/access.log");
+  const requests = log
+    .trimEnd()
+    .split("\n")
+    .map((line) => line.split(" "));
+  // The window outlasts the test, so that the expected result does not depend on the machine's speed.
+  const limit = { requests: 20, windowMs: 3_600_000 };
+  const source = `
+    import { checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
+    import { ownCheck, ownLog } from "guide.js";
+    const env = durableObjects({ url: "${cluster.url}", scriptName: "wix-gamma-integration" });
+    const limit = ${JSON.stringify(limit)};
+    export default {
+      async fetch(request, _, ctx) {
+        const ip = request.headers.get("CF-Connecting-IP");
+        if (ip === null) return new Response("ready");
+        const line = Number(request.headers.get("Line"));
+        const usesStubs = line % 2 === 0;
+        const result = await (usesStubs ? ownCheck(env, "wix", ip, limit) : checkRateLimit(env, ip, "wix", limit));
+        const status = result.allowed ? 200 : 429;
+        const details = { path: new URL(request.url).pathname, status, line };
+        ctx.waitUntil((usesStubs ? ownLog : logAudit)(env, { type: "wix_request", action: "api_call", ip, details }));
+        return Response.json(result, { status });
+      },
+    };`;
+  const modules = { "worker.js": source, "guide.js": await read("support/guide.js") };
+  const worker = await startWorker(t, modules, { ca: cluster.ca });
+
+  const served = [];
+  let next = 0;
+  const serveUntil = async (end, pause) => {
+    while (next < end) {
+      const line = next++;
+      const { 0: ip, 6: path } = requests[line];
+      const response = await fetch(worker.url + path, { headers: { "CF-Connecting-IP": ip, Line: line } });
+      assert.notEqual(response.status, 500, worker.output());
+      served[line] = { ip, status: response.status, ...(await response.json()) };
+      await pause?.();
+    }
+  };
+  for (const id of [1, 2, 3]) {
+    const end = (requests.length * id) / 3;
+    const replaced = cluster.call("replace", id);
+    // The pauses spread a short log over the replacement. Some requests remain for the time after it.
+    const pause = () => Promise.race([replaced, sleep(100_000 / requests.length)]);
+    await Promise.all([replaced, ...Array.from({ length: 8 }, () => serveUntil(end - 10, pause))]);
+    await serveUntil(end);
+  }
+
+  for (const ip of new Set(served.map((one) => one.ip))) {
+    const own = served.filter((one) => one.ip === ip);
+    const counts = own.filter(({ allowed }) => allowed).map(({ remaining }) => limit.requests - remaining);
+    const wanted = own.slice(0, limit.requests).map((_, index) => index + 1);
+    assert.deepEqual(
+      counts.sort((a, b) => a - b),
+      wanted,
+      `${ip}: ${counts}\n${worker.output()}`,
+    );
+  }
+  const url = await cluster.createToken(["read"], "--connection-string");
+  const entries = await waitFor("every request is in the log", async () => {
+    const all = await entriesOf(url, "wix_request");
+    assert.ok(all.length >= requests.length, worker.output());
+    return all;
+  });
+  assert.deepEqual(
+    entries.map(({ ip, details }) => [details.line, ip, details.status]).sort(([a], [b]) => a - b),
+    served.map(({ ip, status }, line) => [line, ip, status]),
+  );
+  assert.doesNotMatch(worker.output(), /tallykeep:/);
+  const denied = served.filter(({ allowed }) => !allowed).length;
+  assert.ok(denied > 0);
+  t.diagnostic(`${served.length} requests, ${denied} denied, ${entries.length} entries`);
 });

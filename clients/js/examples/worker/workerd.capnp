@@ -5,8 +5,12 @@ using Workerd = import "/workerd/workerd.capnp";
 const config :Workerd.Config = (
   services = [
     (name = "main", worker = .worker),
-    # Without this, a Worker cannot reach the nodes at private addresses.
-    (name = "internet", network = (allow = ["public", "private"], tlsOptions = (trustBrowserCas = true))),
+    (name = "internet", network = (
+      # Without "private", a Worker cannot reach nodes at private addresses.
+      allow = ["public", "private"],
+      # workerd ignores the CA in the connection string. Copy /etc/tallykeep/ca.crt from a node to this directory.
+      tlsOptions = (trustBrowserCas = true, trustedCertificates = [embed "ca.crt"]),
+    )),
   ],
   sockets = [(name = "http", address = "*:8080", http = (), service = "main")],
 );
@@ -14,8 +18,5 @@ const config :Workerd.Config = (
 const worker :Workerd.Worker = (
   modules = [(name = "worker.js", esModule = embed "dist/worker.js")],
   compatibilityDate = "2026-11-01",
-  bindings = [
-    (name = "TALLYKEEP_ENDPOINTS", fromEnvironment = "TALLYKEEP_ENDPOINTS"),
-    (name = "TALLYKEEP_TOKEN", fromEnvironment = "TALLYKEEP_TOKEN"),
-  ],
+  bindings = [(name = "TALLYKEEP_URL", fromEnvironment = "TALLYKEEP_URL")],
 );

@@ -3,11 +3,12 @@
 import { serializeEntry } from "./entry.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import { type AuditLoggerEnv, type FetchNamespace, requireNamespace, postToObject, type WaitUntil } from "../env.js";
-import { batchItem, replyError, type Reply, parseReply, timeoutError } from "../error.js";
+import { batchItem, replyError, type Reply, parseReply, TallykeepError, timeoutError } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
 import { ObjectNamespace } from "../durable-objects/namespace.js";
 import { DEFAULT_TIMEOUT_MS } from "../options.js";
-import { IS_WORKERS } from "../util/platform.js";
+import { HAS_NODE_APIS, IS_WORKERS } from "../util/platform.js";
+import { Backlog, RESEND_MS, RESEND_PAUSE_MS } from "../transport/backlog.js";
 import { BATCHES, Queue, tooManyCalls } from "../transport/queue.js";
 
 /**
@@ -27,18 +28,27 @@ export interface AuditEntry {
   [field: string]: unknown;
 }
 
-/** The result of {@link logAudit}. `success` is false if the entry was written to the console instead of the log. */
-export type AuditResult = { success: true; id: string } | { success: false };
+/**
+ * The result of {@link logAudit}. If `success` is false, the entry was written to the console, unless it is `pending`:
+ * then the client is still resending it, and you must not log it again.
+ */
+export type AuditResult = { success: true; id: string } | { success: false; pending?: true };
 
 /** Interval at which {@link flushAudit} polls for pending entries. */
 const FLUSH_POLL_MS = 5;
+/** Maximum memory of the entries that this process keeps for resending. */
+const BACKLOG_BYTES_MAX = 32 * 1024 * 1024;
+/** The approximate memory of a kept entry and its request, besides their text. */
+const ENTRY_OVERHEAD_BYTES = 1_024;
 
 /**
  * Logs an entry in today's object (guide, "Audit Logger" and "Naming Strategies"), batched with other concurrent
- * entries. Resolves when the entry is durable or was written to the console. Never rejects (guide, "Graceful
- * Degradation"), so callers need not wait for it.
+ * entries. Resolves when the entry is durable, and at the latest after the timeout. Never rejects (guide, "Graceful
+ * Degradation"), so callers need not wait for it. During an outage, the entry is resent for up to five minutes, and is
+ * then written to the console.
  *
- * If `ctx` is given, the promise is also passed to `ctx.waitUntil`, so that the response need not wait.
+ * In a Worker, pass `ctx`. Its `waitUntil` then keeps the request alive while the entry is resent, for up to 25 s.
+ * Without `ctx`, a Worker does not resend.
  *
  * @throws {TypeError} synchronously, if `env` lacks `AUDIT_LOGGER`, or the entry lacks `type` or `action`.
  */
@@ -49,22 +59,23 @@ export function logAudit(env: AuditLoggerEnv, entry: AuditEntry, ctx?: WaitUntil
     if (typeof value === "string" && value !== "") continue;
     throw new TypeError(`an audit entry needs ${name}: a non-empty string`);
   }
-  const logged = new Promise<AuditResult>((resolve) => log.add(entry, resolve));
-  ctx?.waitUntil(logged);
-  return logged;
+  return new Promise((resolve) => log.add(entry, resolve, ctx));
 }
 
 /**
  * Waits until all entries logged so far are durable or were written to the console. Call it before the program exits.
+ * If the cluster acknowledges nothing for a timeout, the entries of all callers are written to the console.
  */
 export async function flushAudit(env: AuditLoggerEnv): Promise<void> {
   const log = getAuditLog(env);
+  let progressAtMs = performance.now();
   // Poll, because a Worker must not await the promises of other requests.
   for (const pending of [...inFlight].filter((one) => one.log === log)) {
-    while (inFlight.has(pending)) {
+    progressAtMs = Math.max(progressAtMs, log.acknowledgedAtMs);
+    while (inFlight.has(pending) && performance.now() < progressAtMs + RESEND_PAUSE_MS + log.timeoutMs) {
       await new Promise((resolve) => setTimeout(resolve, FLUSH_POLL_MS));
-      abandonLost();
     }
+    log.abandon(pending, timeoutError());
   }
 }
 
@@ -73,13 +84,18 @@ interface PendingEntry {
   readonly log: AuditLog;
   readonly json: string;
   readonly resolve: (result: AuditResult) => void;
-  /** When the entry is considered lost: twice the timeout after the call, on the `performance.now()` clock. */
-  readonly lostAtMs: number;
+  /** Ends the `waitUntil` of the entry's request. Undefined if the caller passed no `ctx`. */
+  release?: () => void;
+  /** The time of the call, on the `performance.now()` clock. */
+  readonly addedAtMs: number;
+  /** The entry's share of `backlogBytes`, which is 0 unless it is being resent. */
+  keptBytes: number;
 }
 
 /** The pending entries of all logs, oldest first. */
 const inFlight = new Set<PendingEntry>();
 const logs = new WeakMap<FetchNamespace, AuditLog>();
+let backlogBytes = 0;
 let isExitHooked = false;
 
 function getAuditLog(env: AuditLoggerEnv): AuditLog {
@@ -91,20 +107,24 @@ function getAuditLog(env: AuditLoggerEnv): AuditLog {
 /** Sends audit entries to one namespace. */
 class AuditLog {
   readonly #namespace: FetchNamespace;
-  readonly #timeoutMs: number;
+  readonly timeoutMs: number;
+  /** When the cluster last acknowledged an entry, on the `performance.now()` clock. */
+  acknowledgedAtMs = 0;
   /** Undefined for a namespace that this package did not create, to which entries are sent individually. */
   readonly #queue: Queue<PendingEntry> | undefined;
   readonly #failures = new FailureLog("an entry was not logged", "entries were not logged");
+  readonly #delays = new FailureLog("a batch of entries must be resent", "batches of entries had to be resent");
+  readonly #backlog = new Backlog();
 
   constructor(namespace: FetchNamespace) {
     const route = ObjectNamespace.getRoute(namespace);
     this.#namespace = namespace;
-    this.#timeoutMs = route?.cluster.settings.timeoutMs ?? DEFAULT_TIMEOUT_MS;
-    this.#queue = route && new Queue(BATCHES, this.#timeoutMs, (...batch) => this.#sendBatch(route, ...batch));
+    this.timeoutMs = route?.cluster.settings.timeoutMs ?? DEFAULT_TIMEOUT_MS;
+    this.#queue = route && new Queue(BATCHES, this.timeoutMs, (...batch) => this.#sendBatch(route, ...batch));
     installExitHook();
   }
 
-  add(entry: AuditEntry, resolve: PendingEntry["resolve"]): void {
+  add(entry: AuditEntry, resolve: PendingEntry["resolve"], ctx?: WaitUntil): void {
     let json: string;
     try {
       json = serializeEntry(entry);
@@ -114,7 +134,8 @@ class AuditLog {
       return resolve({ success: false });
     }
     abandonLost();
-    const pending = { log: this, json, resolve, lostAtMs: performance.now() + 2 * this.#timeoutMs };
+    const pending: PendingEntry = { log: this, json, resolve, addedAtMs: performance.now(), keptBytes: 0 };
+    ctx?.waitUntil(new Promise<void>((release) => Object.assign(pending, { release })));
     inFlight.add(pending);
     if (this.#queue === undefined) this.#sendUnbatched(pending);
     else if (!this.#queue.add(pending, json.length)) this.abandon(pending, tooManyCalls());
@@ -125,20 +146,42 @@ class AuditLog {
    * Degradation").
    */
   abandon(pending: PendingEntry, error: unknown): void {
-    if (!inFlight.delete(pending)) return;
+    if (!inFlight.has(pending)) return;
     this.#failures.recordFailure(error);
     console.log(pending.json);
-    pending.resolve({ success: false });
+    finish(pending, { success: false });
   }
 
-  async #sendBatch({ cluster, query }: BindingRoute, batch: PendingEntry[], deadlineMs: number): Promise<void> {
-    try {
-      const body = `{"entries":[${batch.map(({ json }) => json).join(",")}]}`;
-      const reply = parseReply(await cluster.sendNow(cluster.post(`/log/batch${query}`, body), deadlineMs));
-      batch.forEach((pending, index) => this.#settle(pending, batchItem(reply, index)));
-    } catch (error) {
-      for (const pending of batch) this.abandon(pending, error);
+  async #sendBatch(route: BindingRoute, batch: PendingEntry[], firstDeadlineMs: number): Promise<void> {
+    const body = `{"entries":[${batch.map(({ json }) => json).join(",")}]}`;
+    const canResend = !IS_WORKERS || batch.some(({ release }) => release !== undefined);
+    const request = route.buildPost("/log/batch", body, Math.max(RESEND_MS, this.timeoutMs));
+    const endMs = canResend ? batch[0]!.addedAtMs + RESEND_MS : 0;
+    let failure: unknown;
+    /** Returns false if the batch should be sent again. */
+    const trySend = async (deadlineMs = Math.min(performance.now() + this.timeoutMs, endMs)) => {
+      if (!batch.some((pending) => inFlight.has(pending))) return true;
+      try {
+        const reply = parseReply(await route.cluster.sendNow(request, deadlineMs));
+        batch.forEach((pending, index) => this.#settle(pending, batchItem(reply, index)));
+      } catch (error) {
+        failure = error;
+        if (error instanceof TallykeepError && error.retryable && performance.now() < endMs) return false;
+        for (const pending of batch) this.abandon(pending, error);
+      }
+      return true;
+    };
+    if (await trySend(firstDeadlineMs)) return;
+    if (backlogBytes >= BACKLOG_BYTES_MAX) return batch.forEach((pending) => this.abandon(pending, failure));
+    this.#delays.recordFailure(failure);
+    for (const pending of batch.filter((one) => inFlight.has(one))) {
+      // The request contains a second copy of the text, and a character takes up to two bytes.
+      pending.keptBytes = 4 * pending.json.length + ENTRY_OVERHEAD_BYTES;
+      backlogBytes += pending.keptBytes;
+      pending.resolve({ success: false, pending: true });
     }
+    // In a Worker, one request must not depend on the timers of another.
+    (IS_WORKERS ? new Backlog() : this.#backlog).add(trySend);
   }
 
   #sendUnbatched(pending: PendingEntry): void {
@@ -154,9 +197,15 @@ class AuditLog {
     const { id } = Object(reply.body) as { id?: unknown };
     if (reply.status !== 200 || typeof id !== "string") return this.abandon(pending, replyError("entry", reply));
     this.#failures.recordSuccess();
-    inFlight.delete(pending);
-    pending.resolve({ success: true, id });
+    this.acknowledgedAtMs = performance.now();
+    finish(pending, { success: true, id });
   }
+}
+
+function finish(pending: PendingEntry, result: AuditResult): void {
+  if (inFlight.delete(pending)) backlogBytes -= pending.keptBytes;
+  pending.resolve(result);
+  pending.release?.();
 }
 
 /**
@@ -166,17 +215,18 @@ class AuditLog {
 function abandonLost(): void {
   if (!IS_WORKERS) return;
   for (const pending of inFlight) {
-    if (performance.now() < pending.lostAtMs) return;
+    const resendMs = pending.keptBytes > 0 ? RESEND_MS : 0;
+    if (performance.now() < pending.addedAtMs + resendMs + 2 * pending.log.timeoutMs) return;
     pending.log.abandon(pending, timeoutError());
   }
 }
 
 /**
  * Registers an exit handler that writes pending entries to the console, because nothing can be sent after
- * `process.exit`. A program that exits naturally has no pending entries, because a call in flight keeps it alive.
+ * `process.exit`. A call in flight keeps a program alive, but entries that wait to be resent do not.
  */
 function installExitHook(): void {
-  if (isExitHooked || IS_WORKERS) return;
+  if (isExitHooked || !HAS_NODE_APIS) return;
   isExitHooked = true;
   globalThis.process?.on?.("exit", () => {
     for (const pending of inFlight) pending.log.abandon(pending, "the program exited before the audit log responded");

@@ -69,9 +69,7 @@ const PAGE_ENTRIES = 1_000;
  * @throws {TallykeepError} if no node responds in time, or the cluster rejects the query.
  */
 export async function queryAudit(env: AuditLoggerEnv, query: AuditQuery = {}): Promise<AuditPage> {
-  const { cluster, query: binding } = requireRoute(env);
-  const body = JSON.stringify(query);
-  const reply = parseReply(await cluster.send(cluster.post(`/query${binding}`, body)), parseExactly);
+  const reply = parseReply(await requireRoute(env).post("/query", JSON.stringify(query)), parseExactly);
   const { entries, cursor, archivedUntil } = (reply.body ?? {}) as AuditPage;
   if (reply.status !== 200 || !Array.isArray(entries)) throw replyError("query", reply);
   return {
@@ -120,9 +118,9 @@ export async function exportAudit(
     // A URL cannot contain an unpaired surrogate. The log stores such names in their normalized form.
     for (const one of values) parameters.append(name, name === "details" ? one : normalizeName(String(one)));
   }
-  const { cluster, query } = requireRoute(env);
-  const path = `/export${query}&${parameters}`;
-  const reply = await cluster.send({ method: "GET", path, headers: {}, needsResponse: true });
+  const route = requireRoute(env);
+  const path = `/export${route.query}&${parameters}`;
+  const reply = await route.cluster.send({ method: "GET", path, headers: route.buildHeaders(), needsResponse: true });
   if (reply.status !== 200 || !reply.response?.body) throw replyError("export", parseReply(reply));
   return reply.response.body;
 }

@@ -3,7 +3,13 @@
 import { Cluster } from "../transport/cluster.js";
 import type { LimiterStub } from "./limiter-stub.js";
 import { type DurableObjectNamespace, ObjectNamespace } from "./namespace.js";
-import { type BindingOptions, type BindingsOptions, type DurableObjectsOptions, parseOptions } from "../options.js";
+import {
+  type BindingOptions,
+  type BindingsOptions,
+  type DurableObjectsOptions,
+  parseOptions,
+  validateToken,
+} from "../options.js";
 import type { DurableObjectStub } from "./stub.js";
 
 /** The two bindings of the Durable Objects guide. */
@@ -27,7 +33,7 @@ export type StubOf<Binding extends BindingOptions> = Binding extends {
  * counters of the `fallback`.
  *
  * ```js
- * const env = { ...process.env, ...durableObjects({ endpoints: ["http://10.0.0.1:7001"] }) };
+ * const env = { ...process.env, ...durableObjects({ url: process.env.TALLYKEEP_URL }) };
  * ```
  *
  * @throws {TypeError} that names the invalid option.
@@ -35,10 +41,21 @@ export type StubOf<Binding extends BindingOptions> = Binding extends {
 export function durableObjects<Bindings extends Record<string, BindingOptions>>(
   options: BindingsOptions<Bindings>,
 ): { [Name in keyof Bindings]: DurableObjectNamespace<StubOf<Bindings[Name]>> };
-export function durableObjects(options: DurableObjectsOptions): GuideBindings;
-export function durableObjects(options: DurableObjectsOptions): object {
+export function durableObjects(options?: DurableObjectsOptions): GuideBindings;
+export function durableObjects(options: DurableObjectsOptions = {}): object {
   const checked = parseOptions(options);
   const cluster = new Cluster(checked);
   const namespaces = checked.bindings.map((binding) => [binding.name, new ObjectNamespace(binding, cluster)]);
   return Object.fromEntries(namespaces) as object;
+}
+
+/**
+ * Replaces the API token of the bindings in `env`. A request that was already sent keeps the old token.
+ * @throws {TypeError} if the token is invalid, or `env` contains no binding of {@link durableObjects}.
+ */
+export function setToken(env: object, token: string): void {
+  validateToken(token);
+  const routes = Object.values(env).flatMap((value) => ObjectNamespace.getRoute(value) ?? []);
+  if (routes.length === 0) throw new TypeError("env must contain the bindings of durableObjects(…)");
+  for (const { cluster } of routes) cluster.token = token;
 }

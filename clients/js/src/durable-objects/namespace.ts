@@ -1,6 +1,6 @@
 /** Object namespaces, such as `env.RATE_LIMITER`. */
 
-import type { Cluster, BindingRoute } from "../transport/cluster.js";
+import { BindingRoute, type Cluster } from "../transport/cluster.js";
 import { type DurableObjectId, IdFactory, isObjectId, argumentTypeError, setClassName } from "./id.js";
 import type { Binding, StubClass } from "../options.js";
 import { objectPath } from "./path.js";
@@ -58,10 +58,10 @@ export class ObjectNamespace implements DurableObjectNamespace {
   readonly #route: BindingRoute;
   readonly #Stub: StubClass;
 
-  constructor({ name, uniqueKey, stub }: Binding, cluster: Cluster) {
+  constructor({ name, uniqueKey, scriptName, stub }: Binding, cluster: Cluster) {
     this.#binding = name;
     this.#ids = new IdFactory(uniqueKey);
-    this.#route = { cluster, query: `?binding=${encodeURIComponent(name)}` };
+    this.#route = new BindingRoute(cluster, name, scriptName);
     this.#Stub = stub;
   }
 
@@ -110,7 +110,7 @@ export class ObjectNamespace implements DurableObjectNamespace {
     // workerd accepts an id of another namespace here. Its name would denote a different object in this
     // namespace, so send the id rather than the name, and let the cluster reject it.
     const path = objectPath(this.#binding, id, this.#ids.matchesName(id));
-    return new this.#Stub(id, path, this.#route.cluster);
+    return new this.#Stub(id, path, this.#route);
   }
 
   static {

@@ -1,6 +1,7 @@
 /** A stub is the local proxy that sends requests to an object. */
 
-import type { Cluster } from "../transport/cluster.js";
+import { parseReply, replyError, TallykeepError } from "../error.js";
+import type { BindingRoute } from "../transport/cluster.js";
 import { type DurableObjectId, defineReadOnly, argumentTypeError, setClassName } from "./id.js";
 import { buildStubRequest } from "./request.js";
 
@@ -13,12 +14,14 @@ export interface DurableObjectStub {
    * Sends a request to the object. The path and the query of the URL select the operation. Its scheme, host, user and
    * fragment are ignored, but it must have a scheme and a host.
    *
-   * Returns every response with a status below 500, such as a 400 or the 429 of a denied check. A body may be up to 1
-   * MiB. Streams are read completely before they are sent.
+   * Returns the object's response, such as a 400 or the 429 of a denied check. A body may be up to 1 MiB. Streams are
+   * read completely before they are sent.
    *
    * @throws {TypeError} for arguments that are not a valid request, as workerd does.
    * @throws {TallykeepError} if no node responded in time, the response is a 5xx, the token exceeds its rate limit (429
-   * `token_rate_limited`), or the body is a stream that did not arrive in time.
+   * `token_rate_limited`), or the body is a stream that did not arrive in time. Also for a configuration error: a 401,
+   * a 403, an untrusted certificate, or plain HTTP on a TLS port. Failed calls are logged, because the guide's `catch`
+   * would hide them.
    * @throws the signal's reason, if the signal is aborted.
    */
   fetch(input: string | URL | Request, init?: RequestInit): Promise<Response>;
@@ -37,22 +40,31 @@ export class ObjectStub implements DurableObjectStub {
   declare readonly id: DurableObjectId;
   declare readonly name?: string;
   readonly #path: string;
-  readonly #cluster: Cluster;
+  readonly #route: BindingRoute;
 
-  constructor(id: DurableObjectId, path: string, cluster: Cluster) {
+  constructor(id: DurableObjectId, path: string, route: BindingRoute) {
     defineReadOnly(this, "name", id.name);
     defineReadOnly(this, "id", id);
     this.#path = path;
-    this.#cluster = cluster;
+    this.#route = route;
   }
 
   async fetch(input: string | URL | Request, init?: RequestInit): Promise<Response> {
     if (arguments.length === 0) throw argumentTypeError("fetch", "Fetcher", 1, "Request or string");
-    const request = await buildStubRequest(input, init, this.#cluster);
-    const response = (await this.#cluster.send({ ...request, path: this.#path + request.path })).response!;
-    // Report the caller's URL, as workerd does, rather than the node's URL.
-    Object.defineProperty(response, "url", { value: request.url, configurable: true });
-    return response;
+    const { cluster, failures } = this.#route;
+    const request = await buildStubRequest(input, init, cluster);
+    const headers = this.#route.buildHeaders(request.headers);
+    try {
+      const result = await cluster.send({ ...request, headers, path: this.#path + request.path });
+      // Cloudflare's objects never send these, so callers would mistake them for a decision.
+      if (result.status === 401 || result.status === 403) throw replyError("call", parseReply(result));
+      failures.recordSuccess();
+      // Report the caller's URL, as workerd does, rather than the node's URL.
+      return Object.defineProperty(result.response!, "url", { value: request.url, configurable: true });
+    } catch (error) {
+      if (error instanceof TallykeepError) failures.recordFailure(error);
+      throw error;
+    }
   }
 
   connect(): never {

@@ -1,6 +1,6 @@
 /** A storage for @nestjs/throttler: `import { TallykeepStorage } from "tallykeep-client/nestjs"`. */
 
-import { validateStoreOptions, checkKey, isUncounted, type StoreOptions } from "./store.js";
+import { validateStoreOptions, checkKey, clampWindow, isUncounted, type StoreOptions } from "./store.js";
 
 export type { StoreOptions };
 
@@ -37,22 +37,24 @@ export class TallykeepStorage {
     throttlerName: string,
   ): Promise<ThrottlerRecord> {
     const options = { ...this.#options, type: `${this.#options.type}:${throttlerName}` };
-    const hits = { requests: limit, windowMs: ttl };
+    // Like `Infinity`, a limit of `NaN` is never exceeded in the throttler's own storage.
+    const requests = limit < Number.MAX_SAFE_INTEGER ? Math.max(0, Math.floor(limit)) : Number.MAX_SAFE_INTEGER;
+    const hits = { requests, windowMs: clampWindow(ttl) };
     // The first denial exhausts this limit, which blocks the key until the limit's window ends.
-    const blocking = { requests: 1, windowMs: blockDuration, name: "block" };
+    const blocking = { requests: 1, windowMs: clampWindow(blockDuration), name: "block" };
     const result = await (blockDuration > 0
       ? checkKey(options, key, [hits, blocking], { [blocking.name]: 0 })
       : checkKey(options, key, hits));
     const [own = result, blocked] = result.limits ?? [];
     const timeToExpire = secondsUntil(own.resetTime);
     if (result.allowed) {
-      const totalHits = isUncounted(result) ? 0 : limit - own.remaining;
+      const totalHits = isUncounted(result) ? 0 : requests - own.remaining;
       return { totalHits, timeToExpire, isBlocked: false, timeToBlockExpire: 0 };
     }
     const block = blocked?.allowed ? await checkKey(options, key, blocking) : blocked;
     // Wait for the window or the block, whichever ends later.
-    const waitS = Math.max(own.retryAfter ?? 0, block?.retryAfter ?? blockDuration / 1000);
-    return { totalHits: limit + 1, timeToExpire, isBlocked: true, timeToBlockExpire: Math.ceil(waitS) };
+    const waitS = Math.max(own.retryAfter ?? 0, block?.retryAfter ?? blocking.windowMs / 1000);
+    return { totalHits: requests + 1, timeToExpire, isBlocked: true, timeToBlockExpire: Math.ceil(waitS) };
   }
 }
 

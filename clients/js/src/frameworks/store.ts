@@ -3,7 +3,14 @@
  * cluster.
  */
 
-import { validateName, buildCheck, type Cost, type Limits, type RateLimitResult } from "../limits/check.js";
+import {
+  validateName,
+  buildCheck,
+  type Cost,
+  type Limits,
+  type RateLimitResult,
+  WINDOW_MS_MAX,
+} from "../limits/check.js";
 import { requireNamespace, type RateLimiterEnv } from "../env.js";
 import { isUndecided, throwWithoutStatus } from "../error.js";
 import { getLimiter } from "../limits/limiter.js";
@@ -28,6 +35,11 @@ export function validateStoreOptions(options: StoreOptions): void {
 /** Calls `checkRateLimit` with a store's options. Errors are rethrown without their HTTP status. */
 export function checkKey(options: StoreOptions, key: string, config: Limits, cost?: Cost): Promise<RateLimitResult> {
   return checkRateLimit(options.env, key, options.type, config, cost).catch(throwWithoutStatus);
+}
+
+/** Rounds a library's duration up to a window that the cluster accepts. */
+export function clampWindow(durationMs: number): number {
+  return Math.min(Math.max(Math.ceil(durationMs) || 1, 1), WINDOW_MS_MAX);
 }
 
 /** Returns true if the `allow` fallback allowed the request without counting it. */
@@ -89,7 +101,8 @@ export class HitCounter {
     return resetRateLimit(this.#options.env, key, this.#options.type).catch(throwWithoutStatus);
   }
 
-  async #count(key: string, windowMs: number, hits: 0 | 1): Promise<Hits> {
+  async #count(key: string, durationMs: number, hits: 0 | 1): Promise<Hits> {
+    const windowMs = clampWindow(durationMs);
     const { env, type } = this.#options;
     const result = await checkKey(this.#options, key, { requests: REQUESTS_MAX, windowMs }, hits);
     if (result.counted === false && hits > 0 && !getLimiter(env).fallback.counts.hasOwnCounter(buildCheck(key, type))) {

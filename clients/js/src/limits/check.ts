@@ -94,7 +94,7 @@ export interface Check {
 
 const ALGORITHMS = ["fixed-window", "sliding-window", "token-bucket", "concurrency"];
 const PERIODS = ["day", "week", "month"];
-const WINDOW_MS_MAX = 400 * 24 * 60 * 60 * 1000;
+export const WINDOW_MS_MAX = 400 * 24 * 60 * 60 * 1000;
 /** Maximum number of limits in one check. */
 const LIMITS_MAX = 8;
 /** Maximum length of a `type`. */

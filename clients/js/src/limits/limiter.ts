@@ -96,13 +96,13 @@ export class Limiter {
    * errors.
    */
   async checkAll(path: "/check/batch" | "/reserve", body: AtomicBody): Promise<Decision & { id?: string | undefined }> {
-    const { cluster, query } = this.route;
+    const { route } = this;
     const checks = "checks" in body ? body.checks : [body];
     const options = { listsResults: "checks" in body, ttlMs: body.ttlMs };
     if (checks.some(({ cost }) => cost === null)) return { result: uncountedDenial() };
     if (this.#shouldBypassCluster(checks[0]!)) return this.fallback.decide(checks, this.#outage?.error, options);
     try {
-      const reply = await this.#observe(cluster.send(cluster.post(path + query, JSON.stringify(body))));
+      const reply = await this.#observe(route.post(path, JSON.stringify(body)));
       const result = parseResult("check", reply);
       this.fallback.cachePolicies(checks, reply);
       return { result, id: (reply.body as { reservation?: string }).reservation };
@@ -120,8 +120,7 @@ export class Limiter {
     if (this.#route === undefined) {
       return postToObject(this.#namespace, `${body.type}:${body.identifier}`, `https://rate-limiter/${endpoint}`, json);
     }
-    const { cluster, query } = this.#route;
-    return parseReply(await cluster.send(cluster.post(`/${endpoint}${query}`, json)));
+    return parseReply(await this.#route.post(`/${endpoint}`, json));
   }
 
   async #sendBatch(batch: PendingCheck[], deadlineMs: number): Promise<void> {
@@ -143,8 +142,8 @@ export class Limiter {
   }
 
   #postChecks(checks: string, deadlineMs: number): Promise<Reply> {
-    const { cluster, query } = this.route;
-    return this.#observe(cluster.sendNow(cluster.post(`/check/batch${query}`, `{"checks":[${checks}]}`), deadlineMs));
+    const request = this.route.buildPost("/check/batch", `{"checks":[${checks}]}`);
+    return this.#observe(this.route.cluster.sendNow(request, deadlineMs));
   }
 
   #settle(pending: PendingCheck, reply: Reply): void {

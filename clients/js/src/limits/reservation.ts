@@ -151,9 +151,8 @@ export class Reservation {
 
   async #post(endpoint: string, body: object): Promise<void> {
     if (this.id === LOCAL_ID) return;
-    const { cluster, query } = this.#route;
-    const path = `/reservations/${encodeURIComponent(this.id)}/${endpoint}${query}`;
-    const reply = parseReply(await cluster.send(cluster.post(path, JSON.stringify(body))));
+    const path = `/reservations/${encodeURIComponent(this.id)}/${endpoint}`;
+    const reply = parseReply(await this.#route.post(path, JSON.stringify(body)));
     const { state } = (reply.body ?? {}) as { state?: unknown };
     if (reply.status !== 200 || typeof state !== "string") throw replyError(`request to ${endpoint}`, reply);
   }

@@ -1,8 +1,9 @@
 /** Sends requests to a cluster, and tracks which node is the leader and which nodes to avoid. */
 
-import { connect } from "#transport";
+import { connect, createFetch } from "#transport";
 
 import { randomBytes, toHex } from "../util/bytes.js";
+import { FailureLog } from "../util/failure-log.js";
 import { Call, type Node } from "./failover.js";
 import type { Settings } from "../options.js";
 import { Queue, type QueueBounds, tooManyCalls } from "./queue.js";
@@ -17,38 +18,41 @@ const UNBATCHED: QueueBounds = { itemsMax: 1, inFlightMax: 64, waitingMax: 10_00
  * a request or gives up, and clock skew.
  */
 const KEY_TTL_MARGIN_S = 60;
+/** Maximum number of members that are read from a response. */
+const MEMBERS_MAX = 16;
 
 export class Cluster {
   readonly settings: Settings;
-  readonly #nodes: readonly Node[];
+  /** The API token for new requests. */
+  token: string | undefined;
+  readonly #fetch: typeof fetch | undefined;
+  readonly #configured: readonly Node[];
+  /** The configured nodes, followed by the other members. */
+  #nodes: readonly Node[];
+  /** The most recent value of the response header `Tallykeep-Members`. */
+  #members = "";
   readonly #unbatched: Queue<(deadlineMs: number) => Promise<void>>;
   /** Index of the node to try first. This is the leader, once the leader has responded. */
   #first = 0;
 
   constructor(settings: Settings) {
     this.settings = settings;
-    this.#nodes = settings.endpoints.map((endpoint) => {
-      const fetchTransport = connectByFetch(endpoint, settings.fetch);
-      const transport = settings.fetch === undefined ? connect(endpoint) : fetchTransport;
-      return { endpoint, transport, fetchTransport, avoidUntilMs: 0 };
-    });
+    this.token = settings.token;
+    this.#fetch = settings.fetch ?? (settings.ca === undefined ? undefined : createFetch(settings.ca));
+    this.#configured = settings.endpoints.map((endpoint) => this.#createNode(endpoint, true));
+    this.#nodes = this.#configured;
     this.#unbatched = new Queue(UNBATCHED, settings.timeoutMs, ([send], deadlineMs) => send!(deadlineMs));
-  }
-
-  /** Builds a POST request with a JSON body and a new `Idempotency-Key`. */
-  post(path: string, body: string): WireRequest {
-    const headers = { "content-type": "application/json", "idempotency-key": this.newIdempotencyKey() };
-    return { method: "POST", path, headers, body };
   }
 
   /**
    * Generates an idempotency key, formatted as an RFC 9651 string as draft-ietf-httpapi-idempotency-key-header
    * requires. The `ttl` is shorter than the cluster's default of a day, because the key is not used after the deadline.
+   * @param retryMs How long the request may be retried.
    */
-  newIdempotencyKey(): string {
+  newIdempotencyKey(retryMs = this.settings.timeoutMs): string {
     // Browsers do not provide `randomUUID` on pages without TLS.
     const key = crypto.randomUUID?.() ?? toHex(randomBytes(16));
-    return `"${key}";ttl=${Math.ceil(this.settings.timeoutMs / 1000) + KEY_TTL_MARGIN_S}`;
+    return `"${key}";ttl=${Math.ceil(retryMs / 1000) + KEY_TTL_MARGIN_S}`;
   }
 
   /** Sends a request with {@link sendNow}, after waiting in a queue if too many requests are in flight. */
@@ -74,15 +78,40 @@ export class Cluster {
    * @throws the signal's reason, if the signal is aborted.
    */
   sendNow(request: WireRequest, deadlineMs: number): Promise<WireResponse> {
-    const { token } = this.settings;
-    const headers = token === undefined ? request.headers : { ...request.headers, authorization: `Bearer ${token}` };
     return new Promise((settle, reject) => {
       const resolve = (response: WireResponse, node: Node) => {
-        this.#first = this.#nodes.indexOf(node) + (response.header("tallykeep-leader") === null ? 1 : 0);
+        this.#learnMembers(node, response.header("tallykeep-members"));
+        this.#selectFirst(node, response.header("tallykeep-leader") !== null);
         settle(response);
       };
-      new Call({ ...request, headers }, { nodes: this.#orderNodes(), deadlineMs, resolve, reject }).start();
+      new Call(request, { nodes: this.#orderNodes(), deadlineMs, resolve, reject }).start();
     });
+  }
+
+  #createNode(endpoint: string, isConfigured: boolean): Node {
+    const fetchTransport = connectByFetch(endpoint, { fetch: this.#fetch });
+    const { ca, fetch: custom } = this.settings;
+    const transport = custom === undefined ? connect(endpoint, { ca, fetch: this.#fetch }) : fetchTransport;
+    return { endpoint, isConfigured, transport, fetchTransport, avoidUntilMs: 0 };
+  }
+
+  /** Replaces the nodes that are not configured with the members that a response from `source` lists. */
+  #learnMembers(source: Node, members: string | null): void {
+    if (members === null || members === this.#members) return;
+    this.#members = members;
+    // A client never leaves TLS, even if a proxy terminates it.
+    const scheme = new URL(source.endpoint).protocol;
+    const isNew = (url: string) => url.startsWith(scheme) && !this.settings.endpoints.includes(url);
+    const urls = members.split(",", MEMBERS_MAX).filter((url) => isNew(url) && URL.canParse(url));
+    this.#nodes = [...this.#configured, ...urls.map((url) => this.#createNode(url, false))];
+  }
+
+  /** Selects the node for the next call: the one that has just responded if it is the leader, or else its successor. */
+  #selectFirst({ endpoint }: Node, isLeader: boolean): void {
+    const index = this.#nodes.findIndex((node) => node.endpoint === endpoint);
+    // The other members may be unreachable from here, so they are searched only if an endpoint has failed.
+    const searched = this.#configured.some((node) => node.avoidUntilMs > 0) ? this.#nodes : this.#configured;
+    this.#first = isLeader && index >= 0 ? index : (index + 1) % searched.length;
   }
 
   #orderNodes(): Node[] {
@@ -93,11 +122,37 @@ export class Cluster {
   }
 }
 
-/**
- * The cluster and the query string with which to call a binding through routes that name no object, such as `/check`.
- */
-export interface BindingRoute {
+/** Builds the requests of one binding. */
+export class BindingRoute {
   readonly cluster: Cluster;
-  /** The query string that selects the binding: `?binding=NAME`. */
+  /** The query string that selects the binding on routes that name no object, such as `/check`. */
   readonly query: string;
+  /** Logs the failed calls of the binding's stubs. */
+  readonly failures = new FailureLog("a call to an object failed", "calls to objects failed");
+  readonly #script: string | undefined;
+
+  constructor(cluster: Cluster, name: string, scriptName: string | undefined) {
+    this.cluster = cluster;
+    this.query = `?binding=${encodeURIComponent(name)}`;
+    this.#script = scriptName && encodeURIComponent(scriptName);
+  }
+
+  /** Adds the headers of every request. A request keeps its token, because an idempotency key belongs to its token. */
+  buildHeaders(own: WireRequest["headers"] = {}): WireRequest["headers"] {
+    const headers: Record<string, string> = { ...own, "tallykeep-discover": "true" };
+    if (this.cluster.token !== undefined) headers.authorization = `Bearer ${this.cluster.token}`;
+    if (this.#script) headers["tallykeep-script"] = this.#script;
+    return headers;
+  }
+
+  /** Builds a POST request with a JSON body and a new `Idempotency-Key`, which may be retried for `retryMs`. */
+  buildPost(path: string, body: string, retryMs?: number): WireRequest {
+    const own = { "content-type": "application/json", "idempotency-key": this.cluster.newIdempotencyKey(retryMs) };
+    return { method: "POST", path: path + this.query, headers: this.buildHeaders(own), body };
+  }
+
+  /** Sends a single POST request. See {@link Cluster.send}. */
+  post(path: string, body: string): Promise<WireResponse> {
+    return this.cluster.send(this.buildPost(path, body));
+  }
 }

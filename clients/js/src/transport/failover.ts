@@ -24,19 +24,28 @@ const SETTLE_PATHS = /\/(commit|release)(\?|$)/;
 const AVOID_MS = 5_000;
 /**
  * Node.js error codes for an untrusted certificate, or a server that does not speak TLS or HTTP. Codes with `EOF` are
- * excluded, because they mean that the node crashed.
+ * excluded, because they mean that the node crashed. So does `UNKNOWN_CERTIFICATE_VERIFICATION_ERROR` in Bun 1.3.
  */
-const NOT_TALLYKEEP_CODES = /^ERR_SSL_(?!.*EOF)|CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|^PATH_LENGTH|^HPE_(?!.*EOF)/;
+const NOT_TALLYKEEP_CODES = /^(ERR_SSL|HPE)_(?!.*EOF)|(?<!UNKNOWN_)CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|^PATH_LEN/;
+/** The same errors in Deno and workerd, which report no codes. */
+const NOT_TALLYKEEP_MESSAGES = /invalid peer certificate|received corrupt message/;
+/** Older versions of workerd report only an "internal error", and write the cause to their own log. */
+const HIDDEN_CAUSE = "; the likely cause is that workerd's trustedCertificates lack the cluster's CA (see its log)";
 /** The error for a truncated response. Its code distinguishes it from a refused connection. */
 const TRUNCATED = Object.assign(new Error("the response was truncated"), { code: "ECONNRESET" });
 
 export interface Node {
   readonly endpoint: string;
+  /** False for a member that the client has learned from the cluster. */
+  readonly isConfigured: boolean;
   /** The fastest transport available on this platform. */
   readonly transport: Transport;
   /** The transport for requests that need a `Response` object. */
   readonly fetchTransport: Transport;
-  /** The node is tried last until this time. All times in this file are on the `performance.now()` clock. */
+  /**
+   * The node is tried last until this time, which is 0 unless it has failed since its last response. All times in this
+   * file are on the `performance.now()` clock.
+   */
   avoidUntilMs: number;
 }
 
@@ -141,18 +150,21 @@ export class Call {
 
   #onTransportError(candidate: Candidate, cause: unknown): void {
     candidate.attempt = undefined;
-    const { endpoint } = candidate.node;
+    const { endpoint, isConfigured } = candidate.node;
     // In Node.js, the `fetch failed` error carries the real reason in its `cause`.
     const { name, message, code } = Object((cause as Error | undefined)?.cause ?? cause) as NodeJS.ErrnoException;
-    if (name === "HTTPParserError" || NOT_TALLYKEEP_CODES.test(String(code))) {
+    if (name === "HTTPParserError" || NOT_TALLYKEEP_CODES.test(String(code)) || NOT_TALLYKEEP_MESSAGES.test(message)) {
       candidate.isAbsent = true;
-      const text = `the server at ${endpoint} is not tallykeep: ${message}`;
-      return this.#retry(candidate, new TallykeepError(text, { code: NOT_TALLYKEEP, retryable: false, cause }));
+      const text = `the server at ${endpoint} is not a tallykeep node that this client trusts: ${message}`;
+      // An unusable address that the cluster has announced is not an error in the caller's configuration.
+      const details = { code: NOT_TALLYKEEP, retryable: !isConfigured, cause };
+      return this.#retry(candidate, new TallykeepError(text, details));
     }
-    // Only Node.js reports an error code. Elsewhere, the first failure may come from a keep-alive connection that the
-    // node has closed.
-    candidate.isAbsent = typeof code === "string" ? code === "ECONNREFUSED" : candidate.failures > 0;
-    const text = `tallykeep at ${endpoint} cannot be reached: ${message || code}`;
+    // Only Node.js and Bun report an error code. Elsewhere, the first failure may come from a keep-alive connection that
+    // the node has closed.
+    candidate.isAbsent = typeof code === "string" ? /^(ECONN|Connection)REFUSED$/i.test(code) : candidate.failures > 0;
+    const hint = endpoint.startsWith("https:") && /^internal error/.test(message) ? HIDDEN_CAUSE : "";
+    const text = `tallykeep at ${endpoint} cannot be reached: ${message || code}${hint}`;
     this.#retry(candidate, new TallykeepError(text, { retryable: true, cause }));
   }
 
@@ -178,7 +190,7 @@ export class Call {
     const error = errors.find((one) => one?.retryable === false) ?? errors.findLast((one) => one !== undefined);
     for (const { node, attempt } of this.#candidates) if (attempt) node.avoidUntilMs = nowMs + AVOID_MS;
     this.#cleanUp();
-    this.#options.reject(error ?? timeoutError());
+    this.#options.reject(error ?? timeoutError(this.#candidates.find((one) => one.error?.retryable === false)?.error));
   }
 
   readonly #abort = (): void => {
@@ -211,10 +223,11 @@ function toNodeError({ endpoint }: Node, response: WireResponse): TallykeepError
   const { status, body } = parseReply(response);
   const { code, detail = "no details" } = Object(body) as { code?: string; detail?: string };
   // The 429 of a denied check is a normal result.
-  if (status === 429 ? code !== "token_rate_limited" : !isTemporary(status, code)) return undefined;
+  const hasFailed = status === 429 ? code === "token_rate_limited" : isTemporary(status, code);
+  if (!hasFailed && code !== "not_tls") return undefined;
   // The node logs each 5xx with this id.
   const id = response.header("x-request-id");
   const message = `tallykeep at ${endpoint} returned ${status}: ${detail}${id === null ? "" : ` (request ${id})`}`;
   // A 507 applies to the whole cluster, so retrying at another node would not help.
-  return new TallykeepError(message, { status, code, retryable: status !== 507 });
+  return new TallykeepError(message, { status, code, retryable: hasFailed && status !== 507 });
 }

@@ -3,13 +3,27 @@
  */
 
 import { readBounded } from "../util/bytes.js";
-import { RESPONSE_BYTES_MAX, type WireResponse, type Transport, type WireRequest } from "./transport.js";
+import {
+  RESPONSE_BYTES_MAX,
+  type WireResponse,
+  type Transport,
+  type TransportOptions,
+  type WireRequest,
+} from "./transport.js";
+
+declare const Deno: { createHttpClient(options: { caCerts: string[] }): unknown } | undefined;
 
 /**
- * Creates a transport to one node.
- * @param send Replaces the platform's `fetch`.
+ * Returns a `fetch` that trusts the CA certificates in a PEM text. Deno and Bun each have an option for that. Other
+ * platforms ignore it, because their own configuration decides whom they trust.
  */
-export function connect(endpoint: string, send?: typeof fetch): Transport {
+export function createFetch(ca: string): typeof fetch {
+  const trust = typeof Deno === "undefined" ? { tls: { ca } } : { client: Deno.createHttpClient({ caCerts: [ca] }) };
+  return (url, init) => fetch(url, { ...init, ...trust });
+}
+
+/** Creates a transport to one node. */
+export function connect(endpoint: string, { fetch: send }: TransportOptions): Transport {
   return (request) => {
     const controller = new AbortController();
     return { result: exchange(endpoint, request, controller, send ?? fetch), cancel: () => controller.abort() };
@@ -46,6 +60,8 @@ async function exchange(
 function copyResponse(fetched: Response, body: BodyInit | null): Response {
   const { status, statusText } = fetched;
   const headers = new Headers(fetched.headers);
+  // A Worker may pass the response on to its own users.
+  headers.delete("tallykeep-members");
   if (headers.has("content-encoding")) {
     // `fetch` has decompressed the body.
     headers.delete("content-encoding");

@@ -1,10 +1,14 @@
 /** The Node.js transport. undici's `dispatch` uses far less CPU than `fetch`, and a third less than `node:http`. */
 
+import { once } from "node:events";
+import { Agent, request } from "node:https";
+import { Readable } from "node:stream";
+
 // Importing "undici" itself would replace the dispatcher of the program's own `fetch`.
 import buildConnector from "undici/lib/core/connect.js";
 import Pool from "undici/lib/dispatcher/pool.js";
 
-import { RESPONSE_BYTES_MAX, type WireResponse, type Transport } from "./transport.js";
+import { RESPONSE_BYTES_MAX, type WireResponse, type Transport, type TransportOptions } from "./transport.js";
 
 const OPTIONS = {
   // A node closes idle connections after 75 s, and most proxies after 60 s. Idle connections do not keep the process
@@ -16,10 +20,27 @@ const OPTIONS = {
   maxResponseSize: RESPONSE_BYTES_MAX,
 };
 
-export function connect(endpoint: string): Transport {
+/**
+ * Returns the subset of `fetch` that the `fetch` transport uses, which trusts only the CA certificates in a PEM text.
+ * The built-in `fetch` accepts a CA only through a dispatcher, whose interface depends on the version of Node.js.
+ */
+export function createFetch(ca: string): typeof fetch {
+  const agent = new Agent({ ca, keepAlive: true, timeout: OPTIONS.keepAliveTimeout });
+  return async (url, { method, headers, body, signal } = {}) => {
+    const options = { agent, method, headers: { ...(headers as object), "accept-encoding": "identity" } };
+    const sent = request(String(url), { ...options, signal: signal! }).end(body);
+    // An error after the response has begun also fails its stream.
+    sent.on("error", () => {});
+    const [response] = await once(sent, "response");
+    const init = { status: response.statusCode, statusText: response.statusMessage, headers: response.headers };
+    return new Response(Readable.toWeb(response) as ReadableStream, init);
+  };
+}
+
+export function connect(endpoint: string, { ca }: TransportOptions): Transport {
   const { origin } = new URL(endpoint);
   const prefix = endpoint.slice(origin.length);
-  const open = buildConnector({});
+  const open = buildConnector({ ca });
   const connecting = new Set<ReturnType<typeof open>>();
   const awaited = new Set<Promise<WireResponse>>();
   const pool = new Pool(origin, {

@@ -2,18 +2,17 @@
 
 import { once } from "node:events";
 import http from "node:http";
-import https from "node:https";
 
 import { freePorts } from "./ports.js";
 
 /**
  * A node that answers with `answer(request, response, body)`, and records its requests:
- * `{ method, path, headers, body }`. With `tls`, the `cert` and the `key` of a server, it speaks HTTPS.
+ * `{ method, path, headers, body }`.
  */
-export async function fakeNode(context, answer, tls) {
+export async function fakeNode(context, answer) {
   const requests = [];
   const sockets = new Set();
-  const server = (tls ? https : http).createServer(tls ?? {}, async (request, response) => {
+  const server = http.createServer(async (request, response) => {
     const chunks = [];
     try {
       for await (const chunk of request) chunks.push(chunk);
@@ -38,7 +37,7 @@ export async function fakeNode(context, answer, tls) {
     await once(server, "close");
   };
   context.after(close);
-  const endpoint = `${tls ? "https" : "http"}://127.0.0.1:${server.address().port}`;
+  const endpoint = `http://127.0.0.1:${server.address().port}`;
   return { endpoint, requests, close, sockets };
 }
 

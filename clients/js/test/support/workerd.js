@@ -1,6 +1,6 @@
 /** Runs a Worker in real workerd. */
 
-import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
+import { copyFile, mkdir, mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
@@ -16,9 +16,10 @@ const dist = fileURLToPath(new URL("../../dist/", import.meta.url));
 /**
  * Starts a Worker of these modules, `{ name: source }`. The first is the main one, and all can import
  * `tallykeep-client`. `objects` says whether it has the guide's two classes itself, and `onDisk` whether these keep
- * their state in files. Returns its URL and output. `context.after` ends it.
+ * their state in files. `ca` is the path of a certificate to trust.
+ * Returns its URL and output. `context.after` ends it.
  */
-export async function startWorker(context, modules, { objects = false, onDisk = false } = {}) {
+export async function startWorker(context, modules, { objects = false, onDisk = false, ca } = {}) {
   const folder = await mkdtemp(join(tmpdir(), "tallykeep-workerd-"));
   let worker;
   context.after(async () => {
@@ -50,12 +51,14 @@ export async function startWorker(context, modules, { objects = false, onDisk = 
   );
   const storage = onDisk ? `localDisk = "storage"` : "inMemory = void";
   if (onDisk) await mkdir(join(folder, "storage"));
+  if (ca) await copyFile(ca, join(folder, "ca.crt"));
+  const tls = `tlsOptions = (trustedCertificates = [${ca ? 'embed "ca.crt"' : ""}])`;
   const config = `
 using Workerd = import "/workerd/workerd.capnp";
 const config :Workerd.Config = (
   services = [
     (name = "main", worker = .mainWorker),
-    (name = "internet", network = (allow = ["public", "private", "local"])),
+    (name = "internet", network = (allow = ["public", "private", "local"], ${tls})),
     ${onDisk ? `(name = "storage", disk = (path = ${JSON.stringify(join(folder, "storage"))}, writable = true)),` : ""}
   ],
   sockets = [(name = "http", address = "*:8080", http = (), service = "main")],

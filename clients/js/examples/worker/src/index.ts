@@ -3,22 +3,18 @@
 import { checkRateLimit, durableObjects, logAudit, networkOf, rateLimitHeaders } from "tallykeep-client";
 
 interface Vars {
-  /** URLs of the nodes, separated by commas. */
-  TALLYKEEP_ENDPOINTS: string;
-  TALLYKEEP_TOKEN?: string;
+  /** The connection string of the cluster. */
+  TALLYKEEP_URL: string;
 }
 
 const LIMIT = { requests: 100, windowMs: 60_000 };
 
-/** Made once for many requests: it knows which nodes answer. */
+/** Created once, because it remembers the members of the cluster, and which of them respond. */
 let env: ReturnType<typeof durableObjects> | undefined;
 
 export default {
   async fetch(request, vars, ctx): Promise<Response> {
-    env ??= durableObjects({
-      endpoints: vars.TALLYKEEP_ENDPOINTS.split(","),
-      token: vars.TALLYKEEP_TOKEN || undefined,
-    });
+    env ??= durableObjects({ url: vars.TALLYKEEP_URL });
     // workerd says who has connected, with a port. The header can only be trusted on Cloudflare, which sets it.
     // Behind a proxy of your own, use only the header that the proxy sets.
     const peer = (request.cf?.clientIp as string | undefined)?.replace(/^\[|\]?:\d+$/g, "");

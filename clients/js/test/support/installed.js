@@ -1,0 +1,73 @@
+/** A cluster with TLS and tokens, as `init` and `join` install it. See tests/installed.sh. */
+
+import { execFile } from "node:child_process";
+import { randomUUID } from "node:crypto";
+import { mkdtempSync, readFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
+
+import { createFetch } from "#transport";
+
+const FIXTURE = fileURLToPath(new URL("../../../../tests/installed.sh", import.meta.url));
+
+/** Installs `count` machines, with ids from 1. `options` go to `init`. `context.after` removes the cluster. */
+export async function installCluster(context, count = 1, ...options) {
+  const cluster = new InstalledCluster();
+  context.after(() => cluster.call("destroy"));
+  await cluster.call("create", count, ...options);
+  cluster.url = await cluster.createToken(["check", "log", "read"], "--connection-string");
+  return cluster;
+}
+
+class InstalledCluster {
+  #folder = mkdtempSync(join(tmpdir(), "tallykeep-js-"));
+  /** The path of the CA's certificate. */
+  ca = join(this.#folder, "ca.crt");
+  /** A connection string whose token may check, log and read. */
+  url;
+
+  /** Creates a token, and returns what `tallykeep tokens create` prints. */
+  createToken(scopes, ...options) {
+    return this.run("tokens", "create", randomUUID(), ...scopes.map((scope) => `--scope=${scope}`), ...options);
+  }
+
+  /** Runs `tallykeep` as the operator, and returns its output. */
+  run(...args) {
+    return this.call("run", ...args);
+  }
+
+  /** Runs the `tallykeep` command that a page of the manual gives for `subcommand`. */
+  runFromPage(page, subcommand) {
+    const [, command] = new RegExp(`^ *tallykeep (${subcommand} .*)$`, "m").exec(page);
+    return this.run(...command.split(" "));
+  }
+
+  /** Sends a request to node 1 as the operator. */
+  fetch(path, init) {
+    const read = (file) => readFileSync(join(this.#folder, file), "utf8").trim();
+    const headers = { ...init.headers, authorization: `Bearer ${read("operator.token")}` };
+    return createFetch(read("ca.crt"))(read("1/endpoint") + path, { ...init, headers });
+  }
+
+  /** Returns the leader's id. */
+  async leader() {
+    return Number(await this.call("leader"));
+  }
+
+  /** Sends a signal to a node. After SIGKILL or SIGTERM, waits for it to exit. */
+  signal(id, name) {
+    return this.call("signal", id, name);
+  }
+
+  /** Starts stopped nodes, and waits until they are ready. */
+  start(...ids) {
+    return this.call("start", ...ids);
+  }
+
+  /** Runs a command of the fixture, which must succeed. */
+  async call(...args) {
+    return (await promisify(execFile)(FIXTURE, [this.#folder, ...args])).stdout.trim();
+  }
+}
