@@ -16,7 +16,7 @@ from collections.abc import Iterator
 
 from tallykeep import AsyncClient, NoAnswerError
 
-LOCAL_CLUSTER = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:7003"
+LOCAL_CLUSTER = "tallykeep://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 WINDOW_MS = 24 * 60 * 60 * 1000
 # The common log format, with which the lines of Apache and nginx begin.
 LINE = re.compile(r'(?P<address>\S+) \S+ .+? \[(?P<time>.+?)\] "(?P<request>.*?)" (?P<status>\d+) ')
@@ -46,10 +46,9 @@ async def replay_line(client: AsyncClient, args: argparse.Namespace, number: int
 async def replay(args: argparse.Namespace, lines: Iterator[tuple[int, str]]) -> Counter[str]:
     """Replays numbered lines concurrently, and counts their results. Stops at the first error."""
     counts: Counter[str] = Counter()
-    endpoints = os.environ.get("TALLYKEEP_ENDPOINT", LOCAL_CLUSTER).split(",")
-    token = os.environ.get("TALLYKEEP_TOKEN")
+    url = os.environ.get("TALLYKEEP_URL", LOCAL_CLUSTER)
     # The timeout covers all retries of a call, so it has to outlast an election.
-    client = AsyncClient(endpoints, token=token, timeout_s=60, fallback="refuse")
+    client = AsyncClient(url, timeout_s=60, fallback="refuse")
 
     async def replay_remaining_lines() -> None:
         for number, line in lines:
@@ -67,7 +66,7 @@ def main() -> None:
     """Runs the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__,
-        epilog="TALLYKEEP_ENDPOINT lists the nodes' URLs, and TALLYKEEP_TOKEN is the API token.",
+        epilog="TALLYKEEP_URL is the cluster's connection string; the default is the local cluster.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("file", help="an access log of Apache or nginx")

@@ -61,7 +61,8 @@ class Proxy:
         # On a new connection, because the node closes those that have waited for long.
         reader, writer = await asyncio.open_connection(*self._host.split(":"))
         with contextlib.closing(writer):
-            writer.write(request)
+            # A client that learned the members would bypass the fault.
+            writer.write(re.sub(rb"(?i)\r\ntallykeep-discover:[^\r]*", b"", request))
             return await _read_message(reader)
 
 

@@ -1,8 +1,7 @@
-"""LiteLLM's proxy with a `TokenBudget`, between a node and a provider."""
+"""LiteLLM's proxy with a `TokenBudget`, set up as in clients/python/README.md."""
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 import shutil
@@ -13,11 +12,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 
 from provider import Provider
-from support.cluster import Cluster, running_cluster
 from support.http import get
+from support.installed import InstalledCluster, installed_cluster
 from support.ports import free_ports
+from support.readme import find_block, run_command
 from support.wait import wait_for
 
 MODELS = {
@@ -39,8 +40,9 @@ MODELS = {
 
 
 @pytest.fixture(scope="session")
-def node() -> Iterator[Cluster]:
-    with running_cluster(1) as cluster:
+def node() -> Iterator[InstalledCluster]:
+    with installed_cluster(1) as cluster:
+        run_command(cluster, "policy put")
         yield cluster
 
 
@@ -56,7 +58,7 @@ def provider() -> Iterator[Provider]:
 
 @pytest.fixture(scope="session")
 def proxy(
-    node: Cluster, provider: Provider, tmp_path_factory: pytest.TempPathFactory
+    node: InstalledCluster, provider: Provider, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[str]:
     """The proxy's address."""
     folder = tmp_path_factory.mktemp("proxy")
@@ -71,18 +73,20 @@ def proxy(
     ]
     settings = {
         "model_list": models,
-        "litellm_settings": {"callbacks": ["hooks.budget"]},
         "router_settings": {"num_retries": 0, "disable_cooldowns": True},
         "general_settings": {
             "custom_auth": "hooks.authenticate",
             "master_key": f"sk-{secrets.token_hex(24)}",
         },
     }
-    (folder / "config.yaml").write_text(json.dumps(settings))
+    (folder / "config.yaml").write_text(yaml.safe_dump(settings) + find_block("litellm_settings"))
+    # On a busy machine, the default timeout could leave a decision to the fallback.
+    module = find_block("budget = TokenBudget").replace("Client()", "Client(timeout_s=60)")
+    (folder / "budgets.py").write_text(module)
     shutil.copy(Path(__file__).with_name("hooks.py"), folder)
     environment = os.environ | {
         "PYTHONPATH": str(Path(__file__).parents[2] / "clients/python/src"),
-        "TALLYKEEP_ENDPOINT": node.endpoints[0],
+        "TALLYKEEP_URL": run_command(node, "tokens create"),
         "LITELLM_LOCAL_MODEL_COST_MAP": "True",
         # Where requests are passed through to.
         **{f"{name}_API_BASE": base for name in ("OPENAI", "ANTHROPIC", "GEMINI")},

@@ -1,14 +1,7 @@
-"""What the proxy loads: a budget, and keys that need no database."""
-
-import os
+"""Keys for the proxy that need no database."""
 
 from fastapi import Request
 from litellm.proxy._types import UserAPIKeyAuth
-
-from tallykeep import AsyncClient
-from tallykeep.litellm import TokenBudget
-
-budget = TokenBudget(AsyncClient([os.environ["TALLYKEEP_ENDPOINT"]], timeout_s=60), "llm")
 
 
 async def authenticate(request: Request, api_key: str) -> UserAPIKeyAuth:

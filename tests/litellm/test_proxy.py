@@ -5,24 +5,24 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
-from collections.abc import Mapping
+import ssl
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
+from urllib.parse import urlsplit
 
+import httpcore2
 import pytest
 from websockets import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
 
 from provider import TOKENS, Json, Provider
-from support.cluster import Cluster
-from support.http import send
+from support.installed import InstalledCluster
+from support.readme import run_command
 from support.wait import wait_for
 
+# As in the README's policy.
 BUDGET = 4_000
-LIMITS = [
-    {"name": "tokens", "requests": BUDGET, "windowMs": 86_400_000},
-    {"name": "slots", "requests": 10, "algorithm": "concurrency"},
-]
 # The bound of each answer. With a short prompt, a call reserves a little more.
 LONGEST = 500
 RESERVED = range(LONGEST + 1, LONGEST + 50)
@@ -70,9 +70,10 @@ whole_and_stream = pytest.mark.parametrize("is_stream", [False, True], ids=["who
 class Caller:
     """Has a key of its own."""
 
-    def __init__(self, proxy: str, node: Cluster) -> None:
+    def __init__(self, proxy: str, node: InstalledCluster, pool: httpcore2.ConnectionPool) -> None:
         self._proxy = proxy
-        self._node = node.endpoints[0]
+        self._node = node
+        self._pool = pool
         self._key = f"sk-{secrets.token_hex(8)}"
         self.identifier = hashlib.sha256(self._key.encode()).hexdigest()
 
@@ -99,7 +100,11 @@ class Caller:
     def counted(self) -> tuple[int, int]:
         """Tokens and slots."""
         look = {"identifier": self.identifier, "type": "llm", "cost": 0}
-        limits = json.loads(send("POST", f"{self._node}/check", look).content)["limits"]
+        token = urlsplit(self._node.url).username
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        url, body = f"{self._node.endpoints[0]}/check", json.dumps(look).encode()
+        response = self._pool.request("POST", url, headers=headers, content=body)
+        limits = json.loads(response.content)["limits"]
         tokens, slots = (limit["limit"] - limit["remaining"] for limit in limits)
         return tokens, slots
 
@@ -109,15 +114,17 @@ class Caller:
         return self.counted()[0]
 
 
-@pytest.fixture(scope="module", autouse=True)
-def policy(node: Cluster) -> None:
-    assert send("PUT", f"{node.endpoints[0]}/admin/policies/llm", {"limits": LIMITS}).status == 200
-
-
 @pytest.fixture
-def caller(proxy: str, node: Cluster, provider: Provider) -> Caller:
+def caller(proxy: str, node: InstalledCluster, provider: Provider) -> Iterator[Caller]:
     provider.calls.clear()
-    return Caller(proxy, node)
+    with httpcore2.ConnectionPool(ssl.create_default_context(cafile=node.ca)) as pool:
+        yield Caller(proxy, node, pool)
+
+
+def test_the_command_in_the_readme_shows_a_call(caller: Caller, node: InstalledCluster) -> None:
+    assert caller.post(*request("chat gpt")) == 200
+    # The table shortens long names.
+    assert f"llm:{caller.identifier[:32]}" in run_command(node, "--prefix llm:")
 
 
 @each_route

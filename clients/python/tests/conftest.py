@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -10,9 +11,10 @@ from typing import Any
 
 import pytest
 
-from support.cluster import Cluster, running_cluster
+from support.cluster import ROOT
 from support.either import open_client
 from support.fake import Asked, FakeNode, Reply, fake_nodes
+from support.installed import InstalledCluster, installed_cluster
 from tallykeep import _nodes
 
 # Or LiteLLM asks the network for prices when it is imported.
@@ -20,6 +22,7 @@ os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
 
 Nodes = Callable[..., list[FakeNode]]
 Connect = Callable[..., Any]
+Stop = Callable[[int, signal.Signals], None]
 
 
 @pytest.fixture(params=["sync", "async"])
@@ -52,7 +55,29 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
 
 
 @pytest.fixture(scope="session")
-def cluster() -> Iterator[Cluster]:
-    """Three nodes, for tests that break none."""
-    with running_cluster(3) as cluster:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledCluster]:
+    """Three machines, with two bindings of each class."""
+    bindings = "".join(
+        f'[[durable_objects.bindings]]\nname = "{name}"\nclass_name = "{sort}"\nscript_name = "b"\n'
+        for name, sort in (("OTHER_LIMITER", "RateLimiter"), ("OTHER_LOG", "AuditLogger"))
+    )
+    wrangler = tmp_path_factory.mktemp("worker") / "wrangler.toml"
+    wrangler.write_text((ROOT / "cluster/wrangler.toml").read_text() + bindings)
+    with installed_cluster(3, "--wrangler", str(wrangler)) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def stop(cluster: InstalledCluster) -> Iterator[Stop]:
+    """Kills or freezes a node of the shared cluster, and restarts it after the test."""
+    stopped = []
+
+    def stop_node(id: int, number: signal.Signals) -> None:
+        stopped.append(id)
+        cluster.signal(id, number)
+
+    yield stop_node
+    for id in stopped:
+        cluster.signal(id, signal.SIGKILL)
+    if stopped:
+        cluster.start(*stopped)

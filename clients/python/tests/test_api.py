@@ -513,8 +513,9 @@ make_client: Any = Client
     ("make", "error", "what"),
     [
         (lambda: make_client([]), ValueError, "endpoints must have at least one"),
-        (lambda: make_client(GOOD), TypeError, "endpoints must be a list"),
-        (lambda: make_client(None), TypeError, "endpoints must be a list"),
+        (lambda: make_client(GOOD), ValueError, "a list of URLs, or a connection string"),
+        (lambda: make_client("tallykeep://a:1?ca=AA"), ValueError, "connection string"),
+        (lambda: make_client(7), TypeError, "endpoints must be a list"),
         (lambda: make_client([None]), TypeError, "endpoints must have strings, not NoneType"),
         (lambda: make_client([GOOD, GOOD + "/"]), ValueError, "endpoints must not have the same"),
         (lambda: make_client(["10.0.0.1:7001"]), ValueError, "endpoints must have URLs like"),

@@ -14,15 +14,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from conftest import Nodes
-from support.cluster import Cluster
 from support.fake import Asked, Reply
+from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from support.wait import wait_for
-from tallykeep import AuditLog, Client
+from tallykeep import AuditLog, Client, _audit_log, _loop
 
 
 def answer(reply: Reply, asked: Asked) -> None:
@@ -56,9 +57,9 @@ def sizes(requests: list[Asked]) -> list[int]:
 
 
 def lines(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """What went to the logger."""
+    """What went to the logger about entries that were given up."""
     assert {record.name for record in caplog.records} <= {"tallykeep.audit"}
-    return [record.getMessage() for record in caplog.records]
+    return [line for line in caplog.messages if not line.startswith("batches that must be resent")]
 
 
 @pytest.fixture(autouse=True)
@@ -125,13 +126,43 @@ def test_a_mistake_of_the_program_raises(nodes: Nodes) -> None:
     assert node.requests == []
 
 
-def test_every_entry_of_an_outage_has_a_line_and_its_reason_has_one(
-    caplog: pytest.LogCaptureFixture,
+def test_a_batch_is_resent_with_its_key_and_token(nodes: Nodes) -> None:
+    # The Retry-After ends each series of attempts at once.
+    (node,) = nodes(lambda reply, _: reply.problem(503, "no_leader", {"Retry-After": "60"}))
+    with Client([node.endpoint], token="old") as client, AuditLog(client) as audit:
+        first = audit.log("t", "a")
+        wait_for("the batch is resent", lambda: len(node.requests) > 1)
+        client.set_token("new")
+        second = audit.log("t", "b")
+        node.answer = answer
+        assert (first.result(30), second.result(30)) == ("a", "b")
+    *attempts, last = [(one.key, one.headers["authorization"]) for one in node.requests]
+    ((key, token),) = set(attempts)
+    assert str(key).endswith(";ttl=365")
+    assert (token, last[1]) == ("Bearer old", "Bearer new")
+
+
+def test_every_expired_entry_has_a_line_and_the_reason_has_one(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with audit_log(dead_endpoint(), timeout_s=0.01) as audit:
-        for action in "abcdefgh":
+    monkeypatch.setattr(_audit_log, "RESEND_S", 0.05)
+    monkeypatch.setattr(_audit_log, "RESEND_PAUSE_S", 0.01)
+    with audit_log(dead_endpoint()) as audit:
+        for action in "abc":
             assert audit.log("t", action).result(30) is None
-    assert len(lines(caplog)) == 9
+    reason, *entries = lines(caplog)
+    assert "no acknowledgement within" in reason
+    assert [json.loads(entry)["action"] for entry in entries] == ["a", "b", "c"]
+
+
+def test_an_entry_goes_to_the_logger_if_no_thread_can_start(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _loop.start()
+    with audit_log(dead_endpoint()) as audit:
+        monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("shutdown")))
+        assert [audit.log("t", action).result(0) for action in "ab"] == [None, None]
+    assert len(lines(caplog)) == 3
 
 
 def test_a_flush_in_an_outage_waits_for_one_batch_only(
@@ -257,12 +288,11 @@ def test_the_bound_is_checked() -> None:
         AuditLog(client, queue_bytes_max=0)
 
 
-def test_a_real_log(cluster: Cluster) -> None:
-    with Client(cluster.endpoints) as client:
-        with AuditLog(client) as audit:
-            logged = [audit.log("audit-log-test", f"a{index}") for index in range(30)]
-        ids = [one.result(0) for one in logged]
-        page = client.query(type="audit-log-test", order="asc")
-        assert [(entry.id, entry.action) for entry in page.entries] == [
-            (id, f"a{index}") for index, id in enumerate(ids)
-        ]
+def test_a_batch_that_the_token_does_not_allow_is_not_resent(
+    cluster: InstalledCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Client(cluster.url, token=cluster.create_token("check")) as client:
+        assert AuditLog(client).log("t", "a").result(60) is None
+    reason, entry = lines(caplog)
+    assert re.search("403: .*scope", reason)
+    assert entry == '{"type":"t","action":"a"}'

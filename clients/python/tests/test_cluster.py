@@ -1,4 +1,4 @@
-"""Both clients against three real nodes."""
+"""Both clients against an installed cluster."""
 
 from __future__ import annotations
 
@@ -8,27 +8,28 @@ import io
 import json
 import math
 import signal
-import subprocess
+import ssl
 import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
 import pytest
 
-from conftest import Connect
-from support.cluster import BINARY, Cluster, running_cluster
-from support.http import send
+from conftest import Connect, Stop
+from support.either import open_client
+from support.installed import InstalledCluster
 from support.wait import wait_for
 from tallykeep import (
     AsyncClient,
+    AuditLog,
     Check,
     Client,
     Limit,
     OutageError,
+    ProtocolError,
     RequestError,
 )
 
@@ -40,8 +41,8 @@ def some() -> str:
     return uuid.uuid4().hex
 
 
-def test_a_limit_is_exact_over_all_nodes(connect: Connect, cluster: Cluster) -> None:
-    client, name = connect(cluster.endpoints), some()
+def test_a_limit_is_exact_over_all_nodes(connect: Connect, cluster: InstalledCluster) -> None:
+    client, name = connect(cluster.url), some()
     before_ms = time.time_ns() // 10**6
     decisions = [client.check(name, "login", requests=5, window_ms=HOUR_MS) for _ in range(7)]
     assert [one.allowed for one in decisions] == [True] * 5 + [False] * 2
@@ -72,8 +73,10 @@ def test_a_limit_is_exact_over_all_nodes(connect: Connect, cluster: Cluster) -> 
     assert client.refund(name, "several", amount=100) == 4
 
 
-def test_checks_together_are_all_counted_or_none(connect: Connect, cluster: Cluster) -> None:
-    client, name = connect(cluster.endpoints), some()
+def test_checks_together_are_all_counted_or_none(
+    connect: Connect, cluster: InstalledCluster
+) -> None:
+    client, name = connect(cluster.url), some()
     checks = [Check(name, "user", 1, HOUR_MS), Check(name, "organisation", 9, HOUR_MS, cost=4)]
     decisions = [client.check_all(checks) for _ in range(2)]
     assert [one.allowed for one in decisions] == [True, False]
@@ -92,9 +95,9 @@ def test_checks_together_are_all_counted_or_none(connect: Connect, cluster: Clus
 
 
 def test_a_reservation_counts_at_once_and_is_settled_once(
-    connect: Connect, cluster: Cluster
+    connect: Connect, cluster: InstalledCluster
 ) -> None:
-    client, name = connect(cluster.endpoints), some()
+    client, name = connect(cluster.url), some()
     tokens = Limit(10, HOUR_MS, name="tokens")
     limits = [tokens, Limit(1, algorithm="concurrency")]
 
@@ -115,7 +118,7 @@ def test_a_reservation_counts_at_once_and_is_settled_once(
     assert (decision.allowed, none) == (False, None)
     reservation.extend(30_000)
     # From another process, and again.
-    for settled in (connect(cluster.endpoints).reservation(reservation.id), reservation):
+    for settled in (connect(cluster.url).reservation(reservation.id), reservation):
         settled.commit({"tokens": 2})
         assert remaining() == 8
     assert refused(reservation.release) == (409, "reservation_settled")
@@ -136,9 +139,9 @@ def test_a_reservation_counts_at_once_and_is_settled_once(
 
 
 def test_what_the_cluster_would_not_take_is_limited_all_the_same(
-    connect: Connect, cluster: Cluster
+    connect: Connect, cluster: InstalledCluster
 ) -> None:
-    client, type = connect(cluster.endpoints), some()
+    client, type = connect(cluster.url), some()
     for identifier in ("", "x" * 600, "a\nb", "\x85", "a\ud800", 7, {"a": 1}, b"\xff"):
         decisions = [client.check(identifier, type, requests=1, window_ms=HOUR_MS) for _ in "12"]
         assert [one.allowed for one in decisions] == [True, False]
@@ -146,8 +149,8 @@ def test_what_the_cluster_would_not_take_is_limited_all_the_same(
         assert client.check(identifier, type, requests=1, window_ms=HOUR_MS).allowed
 
 
-def test_an_entry_comes_back_as_it_was_logged(connect: Connect, cluster: Cluster) -> None:
-    client, type = connect(cluster.endpoints), some()
+def test_an_entry_comes_back_as_it_was_logged(connect: Connect, cluster: InstalledCluster) -> None:
+    client, type = connect(cluster.url), some()
     details = {"big": 2**70, "ключ": ["a,b", '"', None, 0.5], "nested": {"a": {}}}
     members = {"timestamp": 7, "id": "mine", "requestId": "r-1"}
     id = client.log(type, "a", user_id="u", ip="1.2.3.4", details=details, members=members)
@@ -164,9 +167,9 @@ def test_an_entry_comes_back_as_it_was_logged(connect: Connect, cluster: Cluster
 
 @pytest.mark.parametrize("user_id", ["mallory\n", "a\ud83d", "m" * 600, "", "\x00\\"])
 def test_no_text_keeps_an_entry_out_of_the_log(
-    connect: Connect, cluster: Cluster, user_id: str
+    connect: Connect, cluster: InstalledCluster, user_id: str
 ) -> None:
-    client, type = connect(cluster.endpoints), some()
+    client, type = connect(cluster.url), some()
     id = client.log(type, "a", user_id=user_id, details={user_id: math.nan, "other": user_id})
     (entry,) = client.query(type=type, user_id=user_id).entries
     assert entry.id == id
@@ -175,8 +178,10 @@ def test_no_text_keeps_an_entry_out_of_the_log(
         assert json.loads(b"".join(parts))["id"] == id
 
 
-def test_pages_follow_each_other_and_filters_filter(connect: Connect, cluster: Cluster) -> None:
-    client, type = connect(cluster.endpoints), some()
+def test_pages_follow_each_other_and_filters_filter(
+    connect: Connect, cluster: InstalledCluster
+) -> None:
+    client, type = connect(cluster.url), some()
     ids = [client.log(type, f"a{index % 2}", user_id=f"u{index}") for index in range(7)]
     for order, expected in (("asc", ids), ("desc", ids[::-1])):
         found, cursor, pages = [], None, 0
@@ -192,8 +197,8 @@ def test_pages_follow_each_other_and_filters_filter(connect: Connect, cluster: C
     assert len(client.query(type=type, action="a0").entries) == 4
 
 
-def test_exports_are_whole_in_every_format(connect: Connect, cluster: Cluster) -> None:
-    client, type = connect(cluster.endpoints), some()
+def test_exports_are_whole_in_every_format(connect: Connect, cluster: InstalledCluster) -> None:
+    client, type = connect(cluster.url), some()
     ids = [client.log(type, "=a", details={"n": index, "s": 'a,"b'}) for index in range(5)]
 
     def whole(format: str, **filters: Any) -> str:
@@ -213,8 +218,10 @@ def test_exports_are_whole_in_every_format(connect: Connect, cluster: Cluster) -
     assert whole("ndjson", action="none") == ""
 
 
-def test_what_the_cluster_refuses_is_a_request_error(connect: Connect, cluster: Cluster) -> None:
-    client = connect(cluster.endpoints)
+def test_what_the_cluster_refuses_is_a_request_error(
+    connect: Connect, cluster: InstalledCluster
+) -> None:
+    client = connect(cluster.url)
 
     def refused(call: Callable[[], object]) -> tuple[int | None, str | None]:
         with pytest.raises(RequestError) as caught:
@@ -233,8 +240,8 @@ def test_what_the_cluster_refuses_is_a_request_error(connect: Connect, cluster: 
     assert refused(lambda: export(start_time_ms=2, end_time_ms=1))[0] == 400
 
 
-def test_a_callers_key_holds_across_calls(connect: Connect, cluster: Cluster) -> None:
-    client, name = connect(cluster.endpoints), some()
+def test_a_callers_key_holds_across_calls(connect: Connect, cluster: InstalledCluster) -> None:
+    client, name = connect(cluster.url), some()
     first, again = (
         client.check(name, requests=10, window_ms=HOUR_MS, idempotency_key=name) for _ in "12"
     )
@@ -245,23 +252,11 @@ def test_a_callers_key_holds_across_calls(connect: Connect, cluster: Cluster) ->
     assert caught.value.status == 422
 
 
-Fault = Callable[[Cluster], None]
-
-
-def kill_the_leader(cluster: Cluster) -> None:
-    """kill -9."""
-    cluster.signal(cluster.leader(), signal.SIGKILL)
-
-
-def freeze_the_leader(cluster: Cluster) -> None:
-    """It keeps its connections, and answers none."""
-    cluster.signal(cluster.leader(), signal.SIGSTOP)
-
-
 class Load:
     """What was answered. Lists grow from many threads."""
 
     def __init__(self) -> None:
+        self.name = some()
         self.remaining: list[int] = []
         self.ids: list[str] = []
         self.failures: list[Exception] = []
@@ -269,7 +264,7 @@ class Load:
 
 
 @contextmanager
-def blocking_load(endpoints: list[str]) -> Iterator[Load]:
+def blocking_load(url: str) -> Iterator[Load]:
     """Six threads of checks and two of entries, through one :class:`Client`."""
     load = Load()
 
@@ -280,10 +275,10 @@ def blocking_load(endpoints: list[str]) -> Iterator[Load]:
             except Exception as error:
                 load.failures.append(error)
 
-    with Client(endpoints, timeout_s=30) as client:
+    with Client(url, timeout_s=30) as client:
 
         def check() -> None:
-            decision = client.check("load", "login", requests=10**6, window_ms=HOUR_MS)
+            decision = client.check(load.name, "login", requests=10**6, window_ms=HOUR_MS)
             assert (decision.allowed, decision.counted) == (True, True)
             load.remaining.append(decision.remaining)
 
@@ -302,12 +297,12 @@ def blocking_load(endpoints: list[str]) -> Iterator[Load]:
 
 
 @contextmanager
-def async_load(endpoints: list[str]) -> Iterator[Load]:
+def async_load(url: str) -> Iterator[Load]:
     """The same in tasks, through one :class:`AsyncClient`."""
     load = Load()
 
     async def check(client: AsyncClient) -> None:
-        decision = await client.check("load", "login", requests=10**6, window_ms=HOUR_MS)
+        decision = await client.check(load.name, "login", requests=10**6, window_ms=HOUR_MS)
         assert (decision.allowed, decision.counted) == (True, True)
         load.remaining.append(decision.remaining)
 
@@ -322,7 +317,7 @@ def async_load(endpoints: list[str]) -> Iterator[Load]:
                 load.failures.append(error)
 
     async def main() -> None:
-        async with AsyncClient(endpoints, timeout_s=30) as client:
+        async with AsyncClient(url, timeout_s=30) as client:
             await asyncio.gather(*[run(call, client) for call in [check] * 6 + [log] * 2])
 
     thread = threading.Thread(target=lambda: asyncio.run(main()))
@@ -335,68 +330,104 @@ def async_load(endpoints: list[str]) -> Iterator[Load]:
 
 
 @pytest.mark.parametrize("loaded", [blocking_load, async_load])
-@pytest.mark.parametrize("fault", [kill_the_leader, freeze_the_leader])
-def test_no_call_fails_while(fault: Fault, loaded: Callable[[list[str]], Any]) -> None:
-    with running_cluster(3) as cluster:
-        with loaded(cluster.endpoints) as load:
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["dead", "hung"])
+def test_no_call_fails_while_the_leader_is(
+    cluster: InstalledCluster, stop: Stop, fault: signal.Signals, loaded: Callable[[str], Any]
+) -> None:
+    with loaded(cluster.url) as load:
 
-            def reaches(checks: int, entries: int) -> bool:
-                assert load.failures == []
-                return len(load.remaining) >= checks and len(load.ids) >= entries
+        def reaches(checks: int, entries: int) -> bool:
+            assert load.failures == []
+            return len(load.remaining) >= checks and len(load.ids) >= entries
 
-            wait_for("the load runs", lambda: reaches(200, 20))
-            fault(cluster)
-            checks, entries = len(load.remaining) + 500, len(load.ids) + 50
-            wait_for("the load goes on", lambda: reaches(checks, entries))
-        assert load.failures == []
-        # Every answer is a grant of its own, and every entry is an entry of its own.
-        assert len(set(load.remaining)) == len(load.remaining)
-        assert len(set(load.ids)) == len(load.ids)
-        # And nothing was counted that has no answer, however often it was sent.
-        assert min(load.remaining) == 10**6 - len(load.remaining)
+        wait_for("the load runs", lambda: reaches(200, 20))
+        stop(cluster.leader(), fault)
+        checks, entries = len(load.remaining) + 500, len(load.ids) + 50
+        wait_for("the load goes on", lambda: reaches(checks, entries))
+    assert load.failures == []
+    # Every answer is a grant of its own, and every entry is an entry of its own.
+    assert len(set(load.remaining)) == len(load.remaining)
+    assert len(set(load.ids)) == len(load.ids)
+    # And nothing was counted that has no answer, however often it was sent.
+    assert min(load.remaining) == 10**6 - len(load.remaining)
 
 
-def test_without_a_majority_the_process_counts_by_the_clusters_policy() -> None:
-    with running_cluster(3) as cluster, Client(cluster.endpoints, timeout_s=1.5) as client:
-        policy = {"limits": {"requests": 3, "windowMs": HOUR_MS}}
-        assert send("PUT", f"{cluster.endpoints[0]}/admin/policies/login", policy).status == 200
-        wait_for("a check is decided", lambda: client.check("a", "login", cost=0).counted)
-        cluster.signal(1, signal.SIGKILL)
-        cluster.signal(2, signal.SIGKILL)
-        decisions = [client.check("a", "login") for _ in range(5)]
+def test_without_a_majority_the_process_counts_by_the_policy_and_keeps_its_entries(
+    cluster: InstalledCluster, stop: Stop, caplog: pytest.LogCaptureFixture
+) -> None:
+    type = some()
+    cluster.run("policy", "put", type, "3/1h")
+    with Client(cluster.url, timeout_s=1.5) as client, AuditLog(client) as audit:
+        wait_for("a check is decided", lambda: client.check("a", type, cost=0).counted)
+        for id in cluster.ids[:2]:
+            stop(id, signal.SIGKILL)
+        logged = [audit.log(type, str(index)) for index in range(20)]
+        decisions = [client.check("a", type) for _ in range(5)]
         assert [one.allowed for one in decisions] == [True] * 3 + [False] * 2
         assert not any(one.counted for one in decisions)
         with pytest.raises(OutageError) as caught:
-            client.charge("a", "login")
+            client.charge("a", type)
         assert caught.value.retryable
-        cluster.start(1)
-        wait_for("checks are decided again", lambda: client.check("b", "login").counted)
+        wait_for("the batch has failed", lambda: "must be resent" in caplog.text)
+        cluster.start(cluster.ids[0])
+        wait_for("checks are decided again", lambda: client.check("b", type).counted)
+        ids = [one.result(60) for one in logged]
+        page = wait_for("the entries are read", lambda: client.query(type=type, order="asc"))
+        assert [entry.id for entry in page.entries] == ids
 
 
-@pytest.fixture(scope="module")
-def operator(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The file for an operator's token."""
-    return tmp_path_factory.mktemp("operator") / "token"
+def test_clients_outlive_all_machines(cluster: InstalledCluster) -> None:
+    name, url = some(), cluster.url
+    del cluster.url  # Later tests need a connection string with the new machines.
+    with ExitStack() as stack:
+        clients = [
+            stack.enter_context(closing(open_client(kind, url, timeout_s=60)))
+            for kind in ("sync", "async")
+        ]
+        decisions = []
+        for id in list(cluster.ids):
+            cluster.replace(id)
+            decisions += [one.check(name, requests=6, window_ms=HOUR_MS) for one in clients]
+    assert all(one.counted for one in decisions)
+    assert [one.remaining for one in decisions] == [5, 4, 3, 2, 1, 0]
 
 
-@pytest.fixture(scope="module")
-def guarded(operator: Path) -> Iterator[Cluster]:
-    """A node that asks for tokens, and has further bindings."""
-    command = [BINARY, "tokens", "operator", str(operator)]
-    auth = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    bindings = "".join(
-        f'[[durable_objects.bindings]]\nname = "{name}"\nclass_name = "{sort}"\nscript_name = "b"\n'
-        for name, sort in (("OTHER_LIMITER", "RateLimiter"), ("OTHER_LOG", "AuditLogger"))
-    )
-    with running_cluster(1, auth, bindings) as cluster:
-        yield cluster
+def test_a_misconfiguration_is_an_error(connect: Connect, cluster: InstalledCluster) -> None:
+    limit = {"requests": 1, "window_ms": HOUR_MS}
+    without_ca = cluster.url.partition("?")[0]
+    with pytest.raises(ProtocolError, match=r"the certificate of https://\S+ is not trusted"):
+        connect(without_ca, timeout_s=30).check("a", **limit)
+    with pytest.raises(RequestError, match="this port uses TLS"):
+        connect(without_ca.replace("+https", ""), timeout_s=30).check("a", **limit)
+    client = connect(cluster.url, token="wrong", timeout_s=30)
+    with pytest.raises(RequestError, match=r"401: .*token"):
+        client.check("a", **limit)
+    client.set_token(cluster.create_token("log"))
+    with pytest.raises(RequestError, match=r"403: .*scope"):
+        client.check("a", **limit)
+    assert client.log(some(), "a")
 
 
-def test_other_bindings(connect: Connect, guarded: Cluster, operator: Path) -> None:
+def test_a_truncated_connection_string_is_rejected(cluster: InstalledCluster) -> None:
+    url = cluster.url
+    for end in (0, url.index("@"), url.index("@") + 1, url.index("?") + 4, -4, -3, -2, -1):
+        with pytest.raises(ValueError, match="connection string") as caught:
+            Client(url[:end])
+        assert url.partition("@")[0][-20:] not in str(caught.value)
+
+
+def test_certificates_pass_the_strict_checks_of_python_3_13(cluster: InstalledCluster) -> None:
+    strict = ssl.create_default_context(cafile=cluster.ca)
+    strict.verify_flags |= ssl.VERIFY_X509_STRICT
+    with Client(cluster.url, ssl_context=strict, timeout_s=30) as client:
+        assert client.check(some(), requests=1, window_ms=1).counted
+
+
+def test_other_bindings(connect: Connect, cluster: InstalledCluster) -> None:
     name, limit = some(), {"requests": 1, "window_ms": HOUR_MS}
-    usual = connect(guarded.endpoints, token=operator.read_text().strip(), timeout_s=30)
+    usual = connect(cluster.url, timeout_s=30)
     bindings = {"limiter_binding": "OTHER_LIMITER", "log_binding": "OTHER_LOG"}
-    other = connect(guarded.endpoints, token=operator.read_text().strip(), timeout_s=30, **bindings)
+    other = connect(cluster.url, timeout_s=30, **bindings)
     assert [one.check(name, **limit).allowed for one in (usual, other, other)] == [
         True,
         True,
@@ -412,14 +443,10 @@ def test_other_bindings(connect: Connect, guarded: Cluster, operator: Path) -> N
         assert json.loads(b"".join(parts))["id"] == id
 
 
-def test_a_token_that_is_restricted_to_names(
-    connect: Connect, guarded: Cluster, operator: Path
-) -> None:
+def test_a_token_that_is_restricted_to_names(connect: Connect, cluster: InstalledCluster) -> None:
     name, limit = some(), {"requests": 1, "window_ms": HOUR_MS}
-    wanted = {"name": name, "scopes": ["check"], "namePrefixes": ["a:"]}
-    headers = {"Authorization": f"Bearer {operator.read_text().strip()}"}
-    made = send("POST", f"{guarded.endpoints[0]}/admin/tokens", wanted, headers)
-    restricted = connect(guarded.endpoints, token=json.loads(made.content)["token"], timeout_s=30)
+    url = cluster.create_token("check", options=["--name-prefix=a:", "--connection-string"])
+    restricted = connect(url, timeout_s=30)
     with restricted.reserve(some(), "a", **limit)[1]:
         pass
     for identifier in (name, name + "\ufffd"):

@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 
 from conftest import Nodes
-from support.cluster import Cluster
-from support.fake import allow, checks
+from support.fake import allow, announcing, checks
+from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from test_audit_log import answer
+from test_transport import drop
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this platform does not fork")
 
@@ -64,10 +65,10 @@ def run(tmp_path: Path, program: str, *endpoints: str) -> None:
     assert (ran.returncode, ran.stderr) == (0, "")
 
 
-def test_each_child_gets_its_own_decisions(cluster: Cluster, tmp_path: Path) -> None:
+def test_each_child_gets_its_own_decisions(cluster: InstalledCluster, tmp_path: Path) -> None:
     # Each has a limit that no other has, so that another's answer shows.
     program = """
-    client = Client(sys.argv[1:], timeout_s=60)
+    client = Client(sys.argv[1], timeout_s=60)
     def count(name, limit):
         for index in range(150):
             decision = client.check(name, "fork", requests=limit, window_ms=3_600_000)
@@ -78,7 +79,7 @@ def test_each_child_gets_its_own_decisions(cluster: Cluster, tmp_path: Path) -> 
     count("parent", 9_000)
     ended(children)
     """
-    run(tmp_path, program, *cluster.endpoints)
+    run(tmp_path, program, cluster.url)
 
 
 def test_a_parents_connections_outlive_its_children(nodes: Nodes, tmp_path: Path) -> None:
@@ -219,6 +220,23 @@ def test_a_client_for_asyncio_begins_anew_in_a_child(nodes: Nodes, tmp_path: Pat
     (node,) = nodes(allow)
     run(tmp_path, program, node.endpoint)
     assert (len(node.requests), node.connection_count) == (4, 4)
+
+
+def test_children_and_new_event_loops_know_the_members(nodes: Nodes, tmp_path: Path) -> None:
+    program = """
+    import asyncio
+    client = AsyncClient(sys.argv[1:])
+    def check():
+        assert asyncio.run(client.check("a", requests=1, window_ms=1)).counted
+    check()
+    ended([forked(check)])
+    check()
+    """
+    (member,) = nodes(allow)
+    responses = iter([announcing(member)])
+    (node,) = nodes(lambda reply, asked: next(responses, drop)(reply, asked))
+    run(tmp_path, program, node.endpoint)
+    assert len(member.requests) == 2
 
 
 def test_a_child_cannot_call_on_its_parents_loop(nodes: Nodes, tmp_path: Path) -> None:

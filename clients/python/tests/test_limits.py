@@ -25,8 +25,8 @@ from limits.storage import storage_from_string
 from slowapi import Limiter as SlowapiLimiter
 from slowapi.errors import RateLimitExceeded
 
-from support.cluster import Cluster
 from support.either import Blocking
+from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from support.wait import wait_for
 from tallykeep import Client, NoAnswerError, network_of
@@ -36,21 +36,16 @@ from test_cluster import some
 PATIENT = {"timeout_s": 30}
 
 
-def uri(cluster: Cluster) -> str:
-    """How the library names a cluster."""
-    return "tallykeep://" + ",".join(cluster.hosts)
-
-
 @contextmanager
-def fixed_window(kind: str, cluster: Cluster) -> Iterator[Any]:
+def fixed_window(kind: str, cluster: InstalledCluster) -> Iterator[Any]:
     """The library's fixed window, of the kind ``"sync"`` or ``"async"``. Its calls block."""
     if kind == "sync":
-        storage = storage_from_string(uri(cluster), **PATIENT)
+        storage = storage_from_string(cluster.url, **PATIENT)
         assert isinstance(storage, Storage)
         with storage.client:
             yield strategies.FixedWindowRateLimiter(storage)
     else:
-        storage = storage_from_string("async+" + uri(cluster), **PATIENT)
+        storage = storage_from_string("async+" + cluster.url, **PATIENT)
         assert isinstance(storage, AsyncStorage)
         limiter = Blocking(aio.strategies.FixedWindowRateLimiter(storage))
         try:
@@ -67,7 +62,7 @@ def closed(limiter: FlaskLimiter | SlowapiLimiter) -> Client:
 
 
 @pytest.fixture(params=["sync", "async"])
-def limiter(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[Any]:
+def limiter(request: pytest.FixtureRequest, cluster: InstalledCluster) -> Iterator[Any]:
     with fixed_window(request.param, cluster) as limiter:
         yield limiter
 
@@ -89,6 +84,19 @@ def test_a_fixed_window_is_that_of_the_library(limiter: Any) -> None:
     assert limiter.get_window_stats(limit, user).remaining == 10
 
 
+def test_whatever_the_library_accepts_gets_a_decision(limiter: Any) -> None:
+    limit, user = parse("3 per 10 years"), some()
+    assert limiter.hit(limit, user, cost=1.5)
+    assert not any(limiter.hit(limit, user, cost=cost) for cost in (-1, 2**53 - 1, 10**30))
+    stats = limiter.get_window_stats(limit, user)
+    assert (stats.remaining, round((stats.reset_time - time.time()) / 86_400)) == (1, 400)
+    assert not limiter.hit(parse("0/hour"), user)
+    fraction: Any = 0.5
+    for odd in (parse(f"{10**30}/hour"), RateLimitItemPerSecond(5, fraction)):
+        assert limiter.hit(odd, user)
+        assert limiter.test(odd, user)
+
+
 def test_a_window_ends(limiter: Any) -> None:
     limit, user = RateLimitItemPerSecond(1), some()
     assert limiter.hit(limit, user)
@@ -107,14 +115,14 @@ def test_other_strategies_are_refused() -> None:
             strategy(storage)
 
 
-def test_a_storage_tells_an_outage(cluster: Cluster) -> None:
+def test_a_storage_tells_an_outage(cluster: InstalledCluster) -> None:
     async def check(uri: str) -> bool:
         storage = AsyncStorage("async+" + uri)
         async with storage.client:
             return await storage.check()
 
     dead = dead_endpoint().replace("http", "tallykeep")
-    for one, decides in ((uri(cluster), True), (dead, False)):
+    for one, decides in ((cluster.url, True), (dead, False)):
         storage = Storage(one)
         with storage.client:
             assert storage.check() == asyncio.run(check(one)) == decides
@@ -132,12 +140,12 @@ def test_in_an_outage_the_fallback_counts(fallback: str, passed: int) -> None:
         assert sum(limiter.hit(parse("3/hour"), "a") for _ in range(10)) == passed
 
 
-def test_flask_limiter(cluster: Cluster) -> None:
+def test_flask_limiter(cluster: InstalledCluster) -> None:
     app = Flask("shop")
     limiter = FlaskLimiter(
         get_remote_address,
         app=app,
-        storage_uri=uri(cluster),
+        storage_uri=cluster.url,
         key_prefix=some(),
         headers_enabled=True,
     )
@@ -154,12 +162,12 @@ def test_flask_limiter(cluster: Cluster) -> None:
     assert 3_500 < int(answers[2].headers["Retry-After"]) < 3_700
 
 
-def test_slowapi(cluster: Cluster) -> None:
+def test_slowapi(cluster: InstalledCluster) -> None:
     app = FastAPI()
     limiter = SlowapiLimiter(
         key_func=lambda request: network_of(request.client.host),
         key_style="endpoint",
-        storage_uri=uri(cluster),
+        storage_uri=cluster.url,
         key_prefix=some(),
     )
     app.state.limiter = limiter
@@ -174,7 +182,7 @@ def test_slowapi(cluster: Cluster) -> None:
         assert [client.get(path).status_code for path in ("/1", "/01", "/1?a")] == [200, 200, 429]
 
 
-def test_a_django_view(cluster: Cluster) -> None:
+def test_a_django_view(cluster: InstalledCluster) -> None:
     limit, name = parse("2/hour"), some()
     with fixed_window("sync", cluster) as limiter:
 

@@ -12,7 +12,8 @@ import litellm
 import pytest
 from litellm.caching.caching import Cache
 
-from support.cluster import Cluster, running_cluster
+from conftest import Stop
+from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from support.wait import wait_for
 from tallykeep import AsyncClient, Client, Limit
@@ -53,14 +54,16 @@ class User:
 
 
 @asynccontextmanager
-async def user(cluster: Cluster, **budgets: int) -> AsyncIterator[User]:
+async def user(cluster: InstalledCluster, **budgets: int) -> AsyncIterator[User]:
     patient: Any = {"timeout_s": 30}
-    with Client(cluster.endpoints, **patient) as client:
-        async with AsyncClient(cluster.endpoints, **patient) as asynchronous:
+    with Client(cluster.url, **patient) as client:
+        async with AsyncClient(cluster.url, **patient) as asynchronous:
             yield User(client, asynchronous, budgets)
 
 
-def test_parallel_calls_never_overspend_while_the_leader_dies() -> None:
+def test_parallel_calls_never_overspend_while_the_leader_dies(
+    cluster: InstalledCluster, stop: Stop
+) -> None:
     tokens = 20_000
     usage = {"prompt_tokens": 14, "completion_tokens": 86, "total_tokens": 100}
     used: list[int] = []
@@ -73,12 +76,12 @@ def test_parallel_calls_never_overspend_while_the_leader_dies() -> None:
                 return
             used.append(answer.usage.total_tokens)
 
-    async def main(cluster: Cluster) -> None:
+    async def main() -> None:
         leader = cluster.leader()
         async with user(cluster, llm=tokens) as one:
             asking = asyncio.gather(*[ask_until_refused(one) for _ in range(100)])
             await asyncio.to_thread(wait_for, "an answer", lambda: used or asking.done())
-            await asyncio.to_thread(cluster.signal, leader, signal.SIGKILL)
+            await asyncio.to_thread(stop, leader, signal.SIGKILL)
             answered = len(used)
             await asking
             assert len(used) > answered, "the leader died too late to show anything"
@@ -86,11 +89,10 @@ def test_parallel_calls_never_overspend_while_the_leader_dies() -> None:
             # What was reserved and not used is there again.
             await one.comes_to(tokens - sum(used))
 
-    with running_cluster(3) as cluster:
-        asyncio.run(main(cluster))
+    asyncio.run(main())
 
 
-def test_a_stream_is_settled_at_its_end(cluster: Cluster) -> None:
+def test_a_stream_is_settled_at_its_end(cluster: InstalledCluster) -> None:
     async def main() -> None:
         async with user(cluster, llm=1_000) as one:
             stream = await one.ask(**{"no-log": True}, stream=True, stream_options=WITH_USAGE)
@@ -102,7 +104,7 @@ def test_a_stream_is_settled_at_its_end(cluster: Cluster) -> None:
     asyncio.run(main())
 
 
-def test_a_stream_that_nobody_reads_stays_counted(cluster: Cluster) -> None:
+def test_a_stream_that_nobody_reads_stays_counted(cluster: InstalledCluster) -> None:
     async def main() -> None:
         async with user(cluster, llm=1_000) as one:
             for _ in range(3):
@@ -113,7 +115,7 @@ def test_a_stream_that_nobody_reads_stays_counted(cluster: Cluster) -> None:
 
 
 def test_an_answer_from_litellms_cache_costs_nothing(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: InstalledCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
         async with user(cluster, llm=1_000) as one:
@@ -126,7 +128,7 @@ def test_an_answer_from_litellms_cache_costs_nothing(
     asyncio.run(main())
 
 
-def test_a_call_that_fails_costs_nothing_unless_nobody_knows(cluster: Cluster) -> None:
+def test_a_call_that_fails_costs_nothing_unless_nobody_knows(cluster: InstalledCluster) -> None:
     async def main() -> None:
         async with user(cluster, llm=1_000) as one:
             with pytest.raises(litellm.InternalServerError):
@@ -139,7 +141,7 @@ def test_a_call_that_fails_costs_nothing_unless_nobody_knows(cluster: Cluster) -
     asyncio.run(main())
 
 
-def test_what_one_budget_refuses_costs_the_other_nothing(cluster: Cluster) -> None:
+def test_what_one_budget_refuses_costs_the_other_nothing(cluster: InstalledCluster) -> None:
     async def main() -> None:
         async with user(cluster, month=1_000, day=200) as one:
             used = (await one.ask()).usage.total_tokens
@@ -153,7 +155,7 @@ def test_what_one_budget_refuses_costs_the_other_nothing(cluster: Cluster) -> No
     asyncio.run(main())
 
 
-def test_calls_with_one_id_are_counted_apart(cluster: Cluster) -> None:
+def test_calls_with_one_id_are_counted_apart(cluster: InstalledCluster) -> None:
     async def main() -> None:
         async with user(cluster, llm=1_000) as one:
             answers = await asyncio.gather(*[one.ask(litellm_call_id="same") for _ in range(4)])

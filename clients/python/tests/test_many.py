@@ -7,7 +7,7 @@ import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-from support.cluster import Cluster
+from support.installed import InstalledCluster
 from tallykeep import AsyncClient, Client, Decision
 
 COUNT = 10_000
@@ -23,9 +23,9 @@ def assert_exact(decisions: list[Decision]) -> None:
     assert sorted(one.remaining for one in decisions if one.allowed) == list(range(LIMIT))
 
 
-def test_checks_of_tasks(cluster: Cluster) -> None:
+def test_checks_of_tasks(cluster: InstalledCluster) -> None:
     async def run() -> None:
-        async with AsyncClient(cluster.endpoints, timeout_s=60) as client:
+        async with AsyncClient(cluster.url, timeout_s=60) as client:
             for _ in range(ROUNDS):
                 name = uuid.uuid4().hex
                 calls = [
@@ -37,8 +37,8 @@ def test_checks_of_tasks(cluster: Cluster) -> None:
     asyncio.run(run())
 
 
-def test_checks_of_threads(cluster: Cluster) -> None:
-    with Client(cluster.endpoints, timeout_s=60) as client, ThreadPoolExecutor(1_000) as threads:
+def test_checks_of_threads(cluster: InstalledCluster) -> None:
+    with Client(cluster.url, timeout_s=60) as client, ThreadPoolExecutor(1_000) as threads:
         for _ in range(ROUNDS):
             name = uuid.uuid4().hex
 
@@ -48,9 +48,9 @@ def test_checks_of_threads(cluster: Cluster) -> None:
             assert_exact(list(threads.map(check, range(COUNT))))
 
 
-def test_entries_of_tasks(cluster: Cluster) -> None:
+def test_entries_of_tasks(cluster: InstalledCluster) -> None:
     async def run() -> None:
-        async with AsyncClient(cluster.endpoints, timeout_s=60) as client:
+        async with AsyncClient(cluster.url, timeout_s=60) as client:
             type = uuid.uuid4().hex
             ids = await asyncio.gather(*[client.log(type, str(n)) for n in range(COUNT)])
             page = await client.query(type=type, limit=COUNT)

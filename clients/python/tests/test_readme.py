@@ -1,4 +1,4 @@
-"""Every sample of the README, as it stands but for the endpoints, does what the README says."""
+"""Every sample of the README does what the README says, on an installed cluster."""
 
 from __future__ import annotations
 
@@ -9,43 +9,63 @@ from pathlib import Path
 
 import pytest
 
-from support.cluster import Cluster
-from support.ports import dead_endpoint
+from support.cluster import running_cluster
+from support.installed import InstalledCluster
+from support.readme import README, run_command
 
-README = (Path(__file__).parents[1] / "README.md").read_text()
 # The samples, each with the output that stands behind it.
-SAMPLES = re.findall(r"```python\n(.*?)```\n```text\n(.*?)```\n", README, re.DOTALL)
+SAMPLES = re.findall(r"```python\n([^`]*)```\n```text\n(.*?)```\n", README, re.DOTALL)
 # What differs from run to run.
 PLACEHOLDERS = {
     "id": "[0-9a-f-]{36}",
     "time": r"\d{4}-\d\d-\d\dT[\d:.]{12}Z",
 }
+# For the text in a sample: the command that ends its section, and a pattern for what that prints.
+COUNTED = {
+    '"signup"': ("objects limiter", "5/1h +1 "),
+    "flask_limiter": ("--prefix limits:", "2001:db8:0:0::/64"),
+}
 
 
-def test_there_are_samples_and_no_code_that_is_none() -> None:
-    assert len(SAMPLES) == 12
-    fences = re.findall(r"^```\w+$", README, re.MULTILINE)
-    assert fences == ["```python", "```text"] * len(SAMPLES)
+@pytest.fixture(scope="module")
+def url(cluster: InstalledCluster) -> str:
+    return run_command(cluster, "tokens create")
 
 
-@pytest.mark.parametrize("index", range(len(SAMPLES)))
+def test_every_program_is_a_sample() -> None:
+    # tests/litellm runs the module for the proxy.
+    assert len(SAMPLES) == README.count("```python") - 1 == 13
+    assert all(any(text in code for code, _ in SAMPLES) for text in COUNTED)
+
+
+def test_the_quick_start_needs_no_tls_or_token(tmp_path: Path) -> None:
+    code, output = SAMPLES[0]
+    with running_cluster(1) as plain:
+        assert run(re.sub('127[^"]+', plain.hosts[0], code), tmp_path) == output
+
+
+@pytest.mark.parametrize("index", range(1, len(SAMPLES)))
 def test_sample(
-    index: int, cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    index: int,
+    cluster: InstalledCluster,
+    url: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     code, output = SAMPLES[index]
-    dead = dead_endpoint()
-    real = code.replace('"http://127.0.0.1:1"', repr(dead))
-    real = re.sub(r'\["http://127\.0\.0\.1:7001".*?\]', repr(cluster.endpoints), real)
-    real = re.sub(r"(?<=tallykeep://)127[^\"]+", ",".join(cluster.hosts), real)
-    assert real != code
+    monkeypatch.setenv("TALLYKEEP_URL", url)
     if "import litellm" in code:
         # To import it again, in a process of its own, would take many seconds.
-        exec(real, {})
+        exec(code, {})
         printed = capsys.readouterr().out
     else:
-        printed = run(real, tmp_path)
+        printed = run(code, tmp_path)
     pattern = re.sub(r"<(\w+)>", lambda name: PLACEHOLDERS[name[1]], re.escape(output))
     assert re.fullmatch(pattern, printed), printed
+    for text, (command, shown) in COUNTED.items():
+        if text in code:
+            assert re.search(shown, run_command(cluster, command))
 
 
 def run(code: str, folder: Path) -> str:

@@ -1,4 +1,4 @@
-"""``examples/replay.py`` against three real nodes. ``ACCESS_LOG`` names another access log."""
+"""``examples/replay.py`` against an installed cluster. ``ACCESS_LOG`` names another access log."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from support.cluster import ROOT, running_cluster
+from conftest import Stop
+from support.cluster import ROOT
+from support.installed import InstalledCluster
 from support.wait import wait_for
 from tallykeep import Client
 
@@ -19,7 +21,9 @@ LIMIT = 20
 DAY_MS = 24 * 60 * 60 * 1000
 
 
-def test_counts_are_exact_and_each_line_is_logged_once_while_the_leader_is_killed() -> None:
+def test_counts_are_exact_and_each_line_is_logged_once_while_the_leader_is_killed(
+    cluster: InstalledCluster, stop: Stop
+) -> None:
     lines = ACCESS_LOG.read_text().splitlines(keepends=True)
     addresses = [line.split()[0] for line in lines]
     allowed = {address: min(count, LIMIT) for address, count in Counter(addresses).items()}
@@ -27,8 +31,8 @@ def test_counts_are_exact_and_each_line_is_logged_once_while_the_leader_is_kille
     command = [sys.executable, str(ROOT / "examples/replay.py"), "/dev/stdin"]
     command += ["--requests", str(LIMIT), "--concurrency", "16"]
 
-    with running_cluster(3) as cluster, Client(cluster.endpoints, timeout_s=60) as client:
-        environment = os.environ | {"TALLYKEEP_ENDPOINT": ",".join(cluster.endpoints)}
+    with Client(cluster.url, timeout_s=60) as client:
+        environment = os.environ | {"TALLYKEEP_URL": cluster.url}
         with subprocess.Popen(
             command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         ) as replay:
@@ -38,7 +42,7 @@ def test_counts_are_exact_and_each_line_is_logged_once_while_the_leader_is_kille
             replay.stdin.writelines(lines[:half])
             replay.stdin.flush()
             wait_for("an entry is logged", lambda: client.query(type="visits", limit=1).entries)
-            cluster.signal(leader, signal.SIGKILL)
+            stop(leader, signal.SIGKILL)
             printed, _ = replay.communicate("".join(lines[half:]), timeout=300)
 
         assert replay.returncode == 0

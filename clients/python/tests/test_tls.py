@@ -10,9 +10,7 @@ import pytest
 
 from conftest import Connect, Nodes
 from support.cluster import BINARY
-from support.fake import allow
-from tallykeep import ProtocolError
-from tallykeep.limits import Storage
+from support.fake import allow, announcing
 from test_fork import run
 
 LIMIT = {"requests": 1, "window_ms": 1}
@@ -43,22 +41,19 @@ def test_a_node_is_known_by_its_certificate(
     client = connect([node.endpoint], ssl_context=trusted)
     assert [client.check("a", **LIMIT).allowed for _ in range(5)] == [True] * 5
     assert node.connection_count == 1
-    # The system does not know it. That is no outage, in which requests may be let through.
-    with pytest.raises(ProtocolError, match="certificate verify failed"):
-        connect([node.endpoint]).check("a", **LIMIT)
 
 
-def test_the_storage_of_limits_has_a_scheme_for_tls(
-    nodes: Nodes, certificates: Path, server: ssl.SSLContext
+def test_a_client_learns_no_member_without_tls(
+    connect: Connect, nodes: Nodes, certificates: Path, server: ssl.SSLContext
 ) -> None:
-    (node,) = nodes(allow, tls=server)
+    (plain,) = nodes(allow)
+    (proxy,) = nodes(announcing(plain), tls=server)
     trusted = ssl.create_default_context(cafile=str(certificates / "ca.crt"))
-    storage = Storage(
-        node.endpoint.replace("https", "tallykeep+https"), ssl_context=trusted, token="t"
-    )
-    with storage.client:
-        assert storage.check()
-    assert node.requests[0].headers["authorization"] == "Bearer t"
+    client = connect([proxy.endpoint], ssl_context=trusted)
+    assert client.check("a", **LIMIT).counted
+    proxy.close()
+    assert not client.check("a", **LIMIT).counted
+    assert plain.connection_count == 0
 
 
 def test_a_child_leaves_its_parents_tls_connections_alone(

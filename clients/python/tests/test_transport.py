@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from conftest import Connect, Nodes
-from support.fake import ALLOWED, Asked, Reply, allow, checks, fake_nodes
+from support.fake import ALLOWED, Asked, Reply, allow, announcing, checks, fake_nodes
 from support.ports import dead_endpoint
 from support.wait import wait_for
 from tallykeep import (
@@ -58,7 +58,12 @@ def garbage(reply: Reply, _: Asked) -> None:
     reply.drop()
 
 
-@pytest.mark.parametrize("fault", [drop, half, garbage])
+def unusual_5xx(reply: Reply, _: Asked) -> None:
+    """Fails with a status that only proxies use."""
+    reply.whole(521, b"")
+
+
+@pytest.mark.parametrize("fault", [drop, half, garbage, unusual_5xx])
 def test_what_breaks_off_is_asked_of_the_next_node_with_the_same_bytes_and_key(
     connect: Connect, nodes: Nodes, fault: object
 ) -> None:
@@ -95,6 +100,23 @@ def test_the_leader_is_asked_first_once_it_is_found(connect: Connect, nodes: Nod
     three[1].answer, three[2].answer = allow, leader
     assert [client.check("a", **LIMIT) for _ in range(10)] == [ANSWER] * 10
     assert [len(node.requests) for node in three] == [1, 10, 9]
+
+
+def test_a_member_is_tried_after_an_endpoint_has_failed_and_until_it_leaves(
+    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_nodes, "AVOID_S", 600)
+    old, new = nodes(allow, allow)
+    (configured,) = nodes(announcing(old))
+    client = connect([configured.endpoint], timeout_s=60)
+    assert [client.check("a", **LIMIT) for _ in range(4)] == [ANSWER] * 4
+    assert old.connection_count == 0
+    configured.close()
+    assert client.check("a", **LIMIT) == ANSWER
+    old.answer = announcing(new)
+    assert [client.check("a", **LIMIT) for _ in range(4)] == [ANSWER] * 4
+    assert (len(old.requests), len(new.requests)) == (2, 3)
+    wait_for("the connections to the old member are closed", lambda: not old.is_connected)
 
 
 def trickle(reply: Reply, _: Asked) -> None:

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from conftest import Connect
-from support.cluster import ROOT, Cluster
+from support.cluster import ROOT
+from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from tallykeep import Limit, _fallback, network_of
 from tallykeep._entry import ENTRY_BYTES_MAX, serialize_entry
@@ -78,8 +79,8 @@ def test_names(case: Any) -> None:
 
 
 @cases("stored_entries")
-def test_stored_entries(connect: Connect, cluster: Cluster, case: Any) -> None:
-    client = connect(cluster.endpoints, timeout_s=30)
+def test_stored_entries(connect: Connect, cluster: InstalledCluster, case: Any) -> None:
+    client = connect(cluster.url, timeout_s=30)
     id = client.log(**arguments_of(case["sent"]))
     with client.export("ndjson", type=case["stored"]["type"]) as parts:
         stored = [json.loads(line) for line in b"".join(parts).splitlines()]
@@ -106,9 +107,9 @@ def test_retry_after(case: Any) -> None:
 
 
 @pytest.mark.parametrize("decider", ["cluster", "local", "allow", "refuse"])
-def test_costs(connect: Connect, cluster: Cluster, decider: str) -> None:
+def test_costs(connect: Connect, cluster: InstalledCluster, decider: str) -> None:
     if decider == "cluster":
-        client = connect(cluster.endpoints, timeout_s=30)
+        client = connect(cluster.url, timeout_s=30)
     else:
         client = connect([dead_endpoint()], fallback=decider)
     limit = limit_of(VECTORS["costs"]["limit"])

@@ -30,8 +30,8 @@ from .results import Decision, Entry, Filters, LimitDecision, OnExpiry, Page
 TTL_MS_MAX = 24 * 60 * 60 * 1000
 # Python's limit on the number of digits when it parses an int.
 _INT_DIGITS_MAX = 4300
-# Statuses after which a retry may succeed. Any other 5xx applies to the whole cluster.
-_RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)
+# Statuses after which a retry may succeed. A 507 applies to the whole cluster.
+_RETRYABLE_STATUSES = {408, 429, *range(500, 600)} - {507}
 # The program stalled while sending the body, or the body was truncated in transit.
 _BODY_CODES = ("slow_body", "broken_body")
 _FILTERS = {"start_time_ms": "startTime", "end_time_ms": "endTime", "user_id": "userId"}
@@ -50,15 +50,19 @@ class Request:
     """The URL path, including the query string."""
     body: bytes = b""
     key: str | None = None
-    """The ``Idempotency-Key``, an RFC 9651 string. If it is None, the first attempt sets it."""
+    """The ``Idempotency-Key``, an RFC 9651 string. If it is None, the client generates one."""
     method: str = "POST"
     is_audit: bool = False
     is_read: bool = False
     """Whether the request is read-only, and so needs no idempotency key."""
     settles: bool = False
     """Whether to retry until the deadline, even if all nodes refuse the connection."""
-    failed: tuple[int, Response | TallykeepError] | None = None
-    """The node index and the outcome of a failed first attempt made by the caller's thread."""
+    resend_s: float = 0.0
+    """How long the request may be sent again, in addition to the client's timeout."""
+    tail: bytes = b""
+    """The headers and the body, as the first attempt has serialized them."""
+    failed: tuple[str, Response | TallykeepError] | None = None
+    """The endpoint and the outcome of a failed first attempt made by the caller's thread."""
 
 
 @dataclass(slots=True)

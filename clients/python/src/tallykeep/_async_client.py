@@ -25,7 +25,7 @@ class AsyncClient:
 
     def __init__(
         self,
-        endpoints: Sequence[str],
+        endpoints: str | Sequence[str] | None = None,
         *,
         token: str | None = None,
         timeout_s: float = 5.0,
@@ -38,8 +38,10 @@ class AsyncClient:
         """Creates a client. Does no I/O.
 
         Args:
-            endpoints: URLs of the nodes, or of a proxy in front of them. Must not be empty.
-            token: the API token, sent as ``Authorization: Bearer``.
+            endpoints: the connection string that ``tallykeep tokens create --connection-string``
+                prints; by default, the environment variable ``TALLYKEEP_URL``. Or a list of the
+                URLs of the nodes, or of a proxy in front of them.
+            token: the API token. It overrides the token in a connection string.
             timeout_s: total time for a call, including retries: 0.001 to 600 seconds.
             fallback: how to decide a check if the cluster returns no decision. ``"local"`` counts
                 it in this process against the same limit, ``"allow"`` allows it, and ``"refuse"``
@@ -48,16 +50,20 @@ class AsyncClient:
                 has not received yet. If omitted, such checks are denied.
             limiter_binding: the binding of the limiters, if it is not the default binding.
             log_binding: the binding of the audit log, if it is not the default binding.
-            ssl_context: replaces Python's default context for ``https`` endpoints.
+            ssl_context: replaces the context for ``https`` endpoints, which trusts the CA in the
+                connection string, or else the system's CAs.
         """
         limits = [fallback_limit] if isinstance(fallback_limit, Limit) else fallback_limit
+        default_token, ca = None, None
+        if isinstance(endpoints, str | None):
+            endpoints, default_token, ca = _settings.parse_connection_string(endpoints)
         urls = _settings.parse_endpoints(endpoints)
         if ssl_context is None and any(url.startswith("https:") for url in urls):
             # Create it once rather than per connection, because it reads the system's certificates.
-            ssl_context = ssl.create_default_context()
+            ssl_context = _settings.create_ssl_context(ca)
         settings = _settings.Settings(
             endpoints=urls,
-            token=_settings.validate_token(token),
+            token=_settings.validate_token(default_token if token is None else token),
             timeout_s=_settings.validate_timeout(timeout_s),
             fallback=validate_choice("fallback", fallback, Fallback),
             fallback_limits=None if limits is None else validate_limits(limits),
@@ -66,6 +72,10 @@ class AsyncClient:
             ssl_context=ssl_context,
         )
         self._session = Session(settings)
+
+    def set_token(self, token: str) -> None:
+        """Replaces the API token. A request that was already sent keeps the old token."""
+        self._session.settings.token = _settings.validate_token(token)
 
     async def close(self) -> None:
         """Closes the connections. The client cannot be used afterwards."""

@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
+import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from itertools import accumulate, islice
 from typing import Any
 
-from . import _loop
+from . import _api, _loop
 from ._batches import BYTES_MAX, ITEMS_MAX
 from ._checks import validate_int
 from ._client import Client
 from ._entry import serialize_entry
 from ._throttled_log import ThrottledLog
-from .errors import OutageError
+from .errors import OutageError, TallykeepError
 
 logger = logging.getLogger("tallykeep.audit")
+
+# How long an unacknowledged batch is resent, from the time at which its first entry was logged.
+RESEND_S = 300.0
+RESEND_PAUSE_S = 1.0
 
 
 @dataclass(frozen=True)
@@ -28,10 +34,12 @@ class _PendingEntry:
 
     json: bytes
     logged: Future[str | None] = field(default_factory=Future)
+    added_s: float = field(default_factory=time.monotonic)
 
 
 class AuditLog:
-    """Logs audit entries in order, from a background thread.
+    """Logs audit entries in order, from a background thread. During an outage, it resends them for
+    up to five minutes.
 
     Threads and tasks may share an instance. The thread runs while entries are queued, and a program
     that exits normally waits for it. After a fork, the parent sends the queued entries, and the
@@ -59,6 +67,7 @@ class AuditLog:
         self._flushes = 0
         self._is_working = False
         self._log = ThrottledLog(logger, "entries that were not sent")
+        self._delays = ThrottledLog(logger, "batches that must be resent")
 
     def log(
         self,
@@ -83,10 +92,18 @@ class AuditLog:
         # The future must not be cancellable, because the entry may already be in flight.
         pending.logged.set_running_or_notify_cancel()
         with self._lock:
-            reason = self._enqueue(pending)
-        if reason is not None:
-            self._log.add(reason)
+            has_room = self._queue_bytes + len(pending.json) <= self._queue_bytes_max
+            was_idle = not self._is_working
+            if has_room:
+                self._queue.append(pending)
+                self._queue_bytes += len(pending.json)
+                self._is_working = True
+        if not has_room:
+            self._log.add("too many audit entries are queued")
             _resolve(pending, None)
+        elif was_idle:
+            # The lock must be free, because gevent switches greenlets when a thread starts.
+            self._start_thread()
         return pending.logged
 
     def flush(self) -> None:
@@ -109,44 +126,57 @@ class AuditLog:
     def __exit__(self, *_: object) -> None:
         self.flush()
 
-    def _enqueue(self, pending: _PendingEntry) -> str | None:
-        """Enqueues an entry. Returns the reason if that fails, and otherwise None."""
-        if self._queue_bytes + len(pending.json) > self._queue_bytes_max:
-            return "too many audit entries are queued"
-        if not self._is_working:
+    def _start_thread(self) -> None:
+        try:
+            # Start the loop here, because the thread could not during interpreter shutdown.
+            _loop.start()
             # Not a daemon thread, so that the interpreter waits for the entries before it exits.
-            thread = threading.Thread(target=self._drain, name="tallykeep-audit", daemon=False)
-            try:
-                # Start the loop here, because the thread could not during interpreter shutdown.
-                _loop.start()
-                thread.start()
-            except RuntimeError as error:
-                return f"the program is exiting: {error}"
-            self._is_working = True
-        self._queue.append(pending)
-        self._queue_bytes += len(pending.json)
-        return None
+            threading.Thread(target=self._drain, name="tallykeep-audit", daemon=False).start()
+        except RuntimeError as error:
+            while batch := self._next_batch():
+                self._finish(batch, [error] * len(batch))
 
     def _drain(self) -> None:
         # Send one batch at a time, to preserve the order.
         while batch := self._next_batch():
             try:
-                results = _loop.run(self._client._session.log_each([one.json for one in batch]))
-            except RuntimeError as error:
+                results = list(_loop.run(self._send(batch)))
+            except (RuntimeError, TallykeepError) as error:
                 results = [error] * len(batch)
-            is_urgent = self._flushes > 0 or not threading.main_thread().is_alive()
-            if is_urgent and isinstance(results[-1], OutageError):
+            if self._is_urgent() and isinstance(results[-1], OutageError):
                 # Each further batch would also wait for its full timeout, and an exiting program
                 # may be killed before then.
                 with self._lock:
                     batch = list(self._queue)
                 results += [results[-1]] * (len(batch) - len(results))
-            if errors := [one for one in results if not isinstance(one, str)]:
-                self._log.add(str(errors[0]), len(errors))
-            for pending, result in zip(batch, results, strict=True):
-                _resolve(pending, result if isinstance(result, str) else None)
-                with self._lock:
-                    self._queue_bytes -= len(self._queue.popleft().json)
+            self._finish(batch, results)
+
+    def _finish(self, batch: list[_PendingEntry], results: Sequence[str | Exception]) -> None:
+        """Reports the result of each entry, and removes it from the queue."""
+        if errors := [one for one in results if not isinstance(one, str)]:
+            self._log.add(str(errors[0]), len(errors))
+        for pending, result in zip(batch, results, strict=True):
+            _resolve(pending, result if isinstance(result, str) else None)
+            with self._lock:
+                self._queue_bytes -= len(self._queue.popleft().json)
+
+    async def _send(self, batch: list[_PendingEntry]) -> Sequence[str | Exception]:
+        """Sends a batch until it gets a response, and returns the id or the error of each entry."""
+        operation = _api.log_batch([one.json for one in batch], None)
+        operation.request.resend_s = RESEND_S
+        while time.monotonic() < batch[0].added_s + RESEND_S:
+            try:
+                return await self._client._session.execute(operation)
+            except OutageError as error:
+                if not error.retryable or self._is_urgent():
+                    raise
+                self._delays.add(str(error))
+            await asyncio.sleep(RESEND_PAUSE_S)
+        raise OutageError(f"no acknowledgement within {RESEND_S:g} s")
+
+    def _is_urgent(self) -> bool:
+        """Returns true if a flush, or the exit of the program, is waiting for the queue."""
+        return self._flushes > 0 or not threading.main_thread().is_alive()
 
     def _next_batch(self) -> list[_PendingEntry]:
         """Returns the next batch, which is empty if no entry is queued."""

@@ -87,6 +87,10 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def set_token(self, token: str) -> None:
+        """Replaces the API token. See :meth:`tallykeep.AsyncClient.set_token`."""
+        self._inner.set_token(token)
+
     def check(
         self,
         identifier: object,

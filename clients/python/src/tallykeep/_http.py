@@ -64,6 +64,7 @@ class Pool:
         self.url = urlsplit(endpoint)
         self.tls = ssl_context if self.url.scheme == "https" else None
         self.port = self.url.port or (443 if self.tls else 80)
+        self.is_retired = False
         self.all: set[Connection] = set()
         self.idle: dict[Connection, float] = {}
         """The idle connections, oldest first, with the monotonic time at which each became idle."""
@@ -107,15 +108,23 @@ class Pool:
                 connection.abort()
         return outcomes[0]
 
+    def retire(self) -> None:
+        """Closes the idle connections, and each other connection when its request has ended."""
+        self.is_retired = True
+        while connection := self._take_idle():
+            connection.abort()
+
     def _build_head(self, method: str, path: str) -> bytes:
         return f"{method} {self.url.path}{path} HTTP/1.1\r\nHost: {self.url.netloc}\r\n".encode()
 
     def _take_idle(self) -> Connection | None:
-        while self.idle:
-            connection, since_s = self.idle.popitem()
-            if time.monotonic() - since_s < IDLE_S_MAX:
-                return connection
-            connection.abort()
+        # Another thread may retire the pool, so only `popitem` can tell whether it is empty.
+        with suppress(KeyError):
+            while True:
+                connection, since_s = self.idle.popitem()
+                if time.monotonic() - since_s < IDLE_S_MAX:
+                    return connection
+                connection.abort()
         return None
 
 
@@ -236,15 +245,16 @@ class Connection(asyncio.Protocol):
         if not self._is_streamed:
             body, self._body = bytes(self._body), bytearray()
             self._finish(Response(self._pool.endpoint, self._status, self._headers, body))
-        if keep_alive and self.transport is not None:
+        if keep_alive and self.transport is not None and not self._pool.is_retired:
             self._pool.idle[self] = time.monotonic()
         else:
             self.abort()
 
     def _fail(self, kind: type[TallykeepError], cause: Exception) -> None:
         endpoint, reason = self._pool.endpoint, str(cause) or type(cause).__name__
-        error: TallykeepError
-        if kind is ProtocolError:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            error = kind(f"the certificate of {endpoint} is not trusted: {reason}")
+        elif kind is ProtocolError:
             error = kind(f"the server at {endpoint} is not tallykeep: {reason}")
         else:
             error = kind(f"tallykeep at {endpoint} cannot be reached: {reason}", retryable=True)

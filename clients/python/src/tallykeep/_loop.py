@@ -19,13 +19,9 @@ from weakref import WeakSet
 
 T = TypeVar("T")
 
-# Held by the one thread that may do I/O directly, outside the loop. A fork waits for this lock too.
-direct_io = threading.Lock()
 _lock = threading.RLock()
-_loop: asyncio.AbstractEventLoop | None = None
+_loop: _Loop | None = None
 _thread: threading.Thread | None = None
-# For each forking thread, the events that resume the loop's thread.
-_forks = threading.local()
 # Maximum time that a fork waits for the loop's thread to pause.
 PAUSE_TIMEOUT_S = 1.0
 # In a child, the loops inherited from its ancestors. They must not be garbage-collected, because
@@ -37,10 +33,66 @@ reset_after_fork = _resettables.add
 
 
 class _Loop(asyncio.SelectorEventLoop):
+    """The loop creates its own lock and hooks, because gevent may patch after the import."""
+
     def __init__(self) -> None:
         # Avoid epoll, whose interest list a child would share with its parent.
         selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
         super().__init__(selector())
+        # Held by the one thread that may do I/O outside the loop. A fork waits for this lock too.
+        self.direct_io = threading.Lock()
+        # For each forking thread, the events that resume the loop's thread.
+        self._forks = threading.local()
+        # Later hooks run first. This one switches greenlets, so it must run before that of gevent.
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(before=self._pause, after_in_parent=self._resume)
+
+    def _pause(self) -> None:
+        if self is not _loop or threading.current_thread() is _thread:
+            return
+        is_paused, resume = threading.Event(), threading.Event()
+        vars(self._forks).setdefault("resume", []).append(resume)
+
+        def pause() -> None:
+            with self.direct_io:
+                is_paused.set()
+                resume.wait()
+
+        self.call_soon_threadsafe(pause)
+        is_paused.wait(PAUSE_TIMEOUT_S)
+
+    def _resume(self) -> None:
+        if events := vars(self._forks).get("resume"):
+            events.pop().set()
+
+    def run_forever(self) -> None:
+        greenlet = sys.modules.get("greenlet")
+        if greenlet is not None and greenlet.getcurrent().parent is not None:
+            self._hide_from_other_greenlets(greenlet)
+        super().run_forever()
+
+    def _hide_from_other_greenlets(self, greenlet: Any) -> None:
+        """Under gevent, the loop's thread is a greenlet, and shares asyncio's thread state with the
+        application. Django, for one, refuses to work in a thread that has a running loop. So each
+        switch from or to this greenlet also swaps the running loop.
+        """
+        own, inactive = greenlet.getcurrent(), None
+
+        def swap() -> None:
+            nonlocal inactive
+            active = asyncio._get_running_loop()
+            asyncio._set_running_loop(inactive)
+            inactive = active
+
+        def on_switch(event: str, greenlets: tuple[object, object]) -> None:
+            if own in greenlets:
+                swap()
+            if previous is not None:
+                previous(event, greenlets)
+
+        swap()
+        previous = greenlet.settrace(on_switch)
+        self.call_soon(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
 
     async def getaddrinfo(self, *args: Any, **kwargs: Any) -> Any:
         """Resolves a host name, even during interpreter shutdown, when no thread can start."""
@@ -50,7 +102,7 @@ class _Loop(asyncio.SelectorEventLoop):
             return socket.getaddrinfo(*args, **kwargs)
 
 
-def start() -> asyncio.AbstractEventLoop:
+def start() -> _Loop:
     """Returns the background loop, and starts it if needed.
 
     Raises:
@@ -59,10 +111,14 @@ def start() -> asyncio.AbstractEventLoop:
     global _loop, _thread
     with _lock:
         if _loop is None:
-            loop = _Loop()
-            thread = threading.Thread(target=loop.run_forever, name="tallykeep", daemon=True)
-            thread.start()
-            _loop, _thread = loop, thread
+            # Assign first: under gevent, other greenlets can get here while the thread starts.
+            _loop = _Loop()
+            _thread = threading.Thread(target=_loop.run_forever, name="tallykeep", daemon=True)
+            try:
+                _thread.start()
+            except RuntimeError:
+                _loop = None
+                raise
         return _loop
 
 
@@ -85,31 +141,9 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
         future.cancel()
 
 
-def _before_fork() -> None:
-    resume = threading.Event()
-    vars(_forks).setdefault("resume", []).append(resume)
-    with _lock:
-        loop = _loop
-    if loop is None or threading.current_thread() is _thread:
-        return
-    is_paused = threading.Event()
-
-    def pause() -> None:
-        with direct_io:
-            is_paused.set()
-            resume.wait()
-
-    loop.call_soon_threadsafe(pause)
-    is_paused.wait(PAUSE_TIMEOUT_S)
-
-
-def _after_fork_in_parent() -> None:
-    _forks.resume.pop().set()
-
-
 def _after_fork_in_child() -> None:
-    global direct_io, _lock, _loop, _thread, _forks
-    direct_io, _lock, _forks = threading.Lock(), threading.RLock(), threading.local()
+    global _lock, _loop, _thread
+    _lock = threading.RLock()
     _inherited_loops.append(_loop)
     _loop, _thread = None, None
     for resettable in _resettables:
@@ -117,8 +151,4 @@ def _after_fork_in_child() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_before_fork,
-        after_in_parent=_after_fork_in_parent,
-        after_in_child=_after_fork_in_child,
-    )
+    os.register_at_fork(after_in_child=_after_fork_in_child)

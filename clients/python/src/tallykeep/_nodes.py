@@ -7,13 +7,15 @@ import json
 import math
 import os
 import random
+import ssl
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 
 from ._api import Request, parse_error
 from ._http import Connection, Pool, Response, UnreachableError
 from ._retry_after import retry_after_s
-from ._settings import Settings
+from ._settings import Settings, parse_endpoints
 from .errors import NoAnswerError, OutageError, ProtocolError, TallykeepError
 
 # How long an attempt may take before the next node is tried too. Queries and exports get longer.
@@ -27,14 +29,16 @@ AVOID_S = 5.0
 # How long the cluster keeps an idempotency key beyond the call's timeout. This covers the 5 s in
 # which a node executes a request or gives up, and clock skew.
 KEY_TTL_MARGIN_S = 60
+# Maximum number of members that are read from a response.
+MEMBERS_MAX = 16
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Node:
-    index: int
     pool: Pool
     blocking_pool: Pool
     avoided_until_s: float = 0.0
+    """0 unless the node has failed since its last response."""
 
 
 @dataclass(slots=True)
@@ -51,18 +55,17 @@ class _Target:
 class Nodes:
     """Sends the requests of one client to its nodes with failover, on one event loop."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
         self._settings = settings
-        self._nodes = [
-            _Node(index, Pool(endpoint, settings.ssl_context), Pool(endpoint, settings.ssl_context))
-            for index, endpoint in enumerate(settings.endpoints)
-        ]
+        self._configured = [self._create_node(endpoint) for endpoint in settings.endpoints]
+        # The configured nodes, followed by the other members. It is replaced rather than modified,
+        # because two threads may use it.
+        self._nodes = self._configured + [self._create_node(url) for url in settings.members]
+        self._members = b""
         self._first = 0
         self._waits: set[asyncio.Future[None]] = set()
         self._is_closed = False
-        token = "" if settings.token is None else f"Authorization: Bearer {settings.token}\r\n"
-        self._headers = f"User-Agent: tallykeep-python\r\n{token}"
-        self._key_ttl_s = math.ceil(settings.timeout_s) + KEY_TTL_MARGIN_S
 
     def close(self) -> None:
         """Closes the connections, and fails the calls in progress."""
@@ -78,14 +81,16 @@ class Nodes:
         it returns None, pass the same request to :meth:`send`. Not thread-safe.
         """
         node, now_s = self._order_nodes()[0].node, time.monotonic()
-        if node.pool.address is None or node.avoided_until_s > now_s:
+        # A context that is older than gevent's patch cannot wrap gevent's sockets.
+        can_wrap = node.pool.tls is None or isinstance(node.pool.tls, ssl.SSLContext)
+        if node.pool.address is None or node.avoided_until_s > now_s or not can_wrap:
             return None
         path, end_s = self._build_path(request), min(now_s + HEDGE_S, deadline_s)
         outcome = node.blocking_pool.post(node.pool.address, path, self._build_tail(request), end_s)
         if isinstance(outcome, Response) and _retryable_error(outcome) is None:
             self._record_success(node, outcome, [])
             return outcome
-        request.failed = node.index, outcome
+        request.failed = node.pool.endpoint, outcome
         return None
 
     async def send(self, request: Request, deadline_s: float) -> Response:
@@ -105,10 +110,9 @@ class Nodes:
         in_flight: dict[Connection, _Target] = {}
         ended: list[tuple[_Target, Response | TallykeepError, list[_Target]]] = []
         if request.failed is not None:
-            index, outcome = request.failed
-            ended += [(target, outcome, []) for target in targets if target.node.index == index]
-        loop = asyncio.get_running_loop()
-        wait = loop.create_future()
+            endpoint, outcome = request.failed
+            ended += [(one, outcome, []) for one in targets if one.node.pool.endpoint == endpoint]
+        wait = self._loop.create_future()
         next_s = 0.0
         last: TallykeepError | None = None
 
@@ -136,13 +140,14 @@ class Nodes:
                 is_over = start_s >= deadline_s or (not request.settles and _all_absent(targets))
                 if now_s >= deadline_s or (is_over and not in_flight):
                     late = f"no tallykeep node responded within {self._settings.timeout_s:g} s"
-                    raise (_config_error(targets) or last or NoAnswerError(late, retryable=True))
+                    error = _config_error(targets, self._configured) or last
+                    raise error or NoAnswerError(late, retryable=True)
                 if start_s <= now_s:
                     in_flight[target.node.pool.send(request.method, path, tail, report)] = target
                     target.not_before_s, target.error = math.inf, None
                     start_s = next_s = now_s + hedge_s
-                wait = loop.create_future()
-                timer = loop.call_later(min(start_s, deadline_s) - now_s, _wake, wait)
+                wait = self._loop.create_future()
+                timer = self._loop.call_later(min(start_s, deadline_s) - now_s, _wake, wait)
                 self._waits.add(wait)
                 try:
                     await wait
@@ -159,16 +164,46 @@ class Nodes:
 
     def _order_nodes(self) -> list[_Target]:
         """Returns all nodes, in the order in which a new call tries them."""
-        now_s = time.monotonic()
-        nodes = self._nodes[self._first :] + self._nodes[: self._first]
+        now_s, nodes, first = time.monotonic(), self._nodes, self._first
+        nodes = nodes[first:] + nodes[:first]
         nodes.sort(key=lambda node: node.avoided_until_s > now_s)
         return [_Target(node) for node in nodes]
 
     def _record_success(self, node: _Node, response: Response, overtaken: list[_Target]) -> None:
-        is_leader = b"tallykeep-leader" in response.headers
-        self._first = node.index if is_leader else (node.index + 1) % len(self._nodes)
+        node.avoided_until_s = 0.0
         for target in overtaken:
             target.node.avoided_until_s = time.monotonic() + AVOID_S
+        members = response.headers.get(b"tallykeep-members", self._members)
+        if members != self._members:
+            with suppress(ValueError):
+                self._learn_members(node, members)
+        nodes = self._nodes
+        self._first = nodes.index(node) if node in nodes else 0
+        if b"tallykeep-leader" not in response.headers:
+            # The other members may be unreachable from here, so they are searched only if an
+            # endpoint has failed.
+            has_failed = any(one.avoided_until_s for one in self._configured)
+            self._first = (self._first + 1) % len(nodes if has_failed else self._configured)
+
+    def _create_node(self, endpoint: str) -> _Node:
+        tls = self._settings.ssl_context
+        return _Node(Pool(endpoint, tls), Pool(endpoint, tls))
+
+    def _learn_members(self, source: _Node, members: bytes) -> None:
+        """Replaces the nodes that are not configured with the members that ``source`` lists."""
+        self._members = members
+        urls = self._settings.members = [
+            url
+            for url in parse_endpoints(members.decode().split(",")[:MEMBERS_MAX])
+            # A client never leaves TLS, even if a proxy terminates it.
+            if url.startswith(f"{source.pool.url.scheme}:") and url not in self._settings.endpoints
+        ]
+        old = {node.pool.endpoint: node for node in self._nodes if node not in self._configured}
+        learned = [old.pop(url) if url in old else self._create_node(url) for url in urls]
+        self._nodes = self._configured + learned
+        for node in old.values():
+            self._loop.call_soon_threadsafe(node.pool.retire)
+            node.blocking_pool.retire()
 
     def _build_path(self, request: Request) -> str:
         binding = self._settings.log_binding if request.is_audit else self._settings.limiter_binding
@@ -177,15 +212,23 @@ class Nodes:
         return f"{request.path}{'&' if '?' in request.path else '?'}binding={binding}"
 
     def _build_tail(self, request: Request) -> bytes:
-        """Serializes the headers and the body, which are the same for all attempts."""
-        headers = self._headers
+        """Serializes the headers and the body once, so that all attempts have the same idempotency
+        key and the same token, to which the key belongs.
+        """
+        if request.tail:
+            return request.tail
+        headers = "User-Agent: tallykeep-python\r\nTallykeep-Discover: true\r\n"
+        if token := self._settings.token:
+            headers += f"Authorization: Bearer {token}\r\n"
         if not request.is_read:
+            ttl_s = math.ceil(self._settings.timeout_s + request.resend_s) + KEY_TTL_MARGIN_S
             # Use the system's randomness, because a seeded generator would repeat after a fork.
-            request.key = request.key or f'"{os.urandom(16).hex()}";ttl={self._key_ttl_s}'
-            headers += f"Idempotency-Key: {request.key}\r\n"
+            key = request.key or f'"{os.urandom(16).hex()}";ttl={ttl_s}'
+            headers += f"Idempotency-Key: {key}\r\n"
         if request.body:
             headers += f"Content-Type: application/json\r\nContent-Length: {len(request.body)}\r\n"
-        return f"{headers}\r\n".encode() + request.body
+        request.tail = f"{headers}\r\n".encode() + request.body
+        return request.tail
 
 
 def _wake(wait: asyncio.Future[None]) -> None:
@@ -235,7 +278,10 @@ def _all_absent(targets: list[_Target]) -> bool:
     return all(isinstance(target.error, UnreachableError | ProtocolError) for target in targets)
 
 
-def _config_error(targets: list[_Target]) -> TallykeepError | None:
-    """Returns a ProtocolError only if no endpoint can be a live node, so overload never raises."""
-    errors = [target.error for target in targets if isinstance(target.error, ProtocolError)]
+def _config_error(targets: list[_Target], configured: list[_Node]) -> TallykeepError | None:
+    """Returns the ProtocolError of a configured endpoint, but only if no target can be a live node,
+    so that overload never raises.
+    """
+    errors = [target.error for target in targets if target.node in configured]
+    errors = [error for error in errors if isinstance(error, ProtocolError)]
     return errors[0] if errors and _all_absent(targets) else None

@@ -55,7 +55,7 @@ class Session:
 
     def __init__(self, settings: Settings) -> None:
         self.timeout_s = settings.timeout_s
-        self._settings = settings
+        self.settings = settings
         self.fallback = Fallback(settings)
         self._states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._is_closed = False
@@ -94,15 +94,15 @@ class Session:
         """The blocking version of :meth:`check`. If no other check is pending, the calling thread
         sends it directly, because a round trip to the loop's thread would double its CPU time.
         """
-        state, direct_io = self._loop_state(_loop.start()), _loop.direct_io
+        state = self._loop_state(loop := _loop.start())
         request, deadline_s = _api.check_batch([check], key), time.monotonic() + self.timeout_s
         is_plain = check.cost is not None and self._outage is None and state.checks.is_idle()
         response = None
-        if is_plain and direct_io.acquire(blocking=False):
+        if is_plain and loop.direct_io.acquire(blocking=False):
             try:
                 response = state.nodes.try_send_blocking(request, deadline_s)
             finally:
-                direct_io.release()
+                loop.direct_io.release()
         if response is not None:
             return self._to_decision(check, self._read_batch([check], response)[0])
         if request.failed is not None:
@@ -139,11 +139,6 @@ class Session:
             raise _copy_error(outcome)
         return outcome
 
-    async def log_each(self, entries: Sequence[bytes]) -> list[str | Exception]:
-        """Logs entries, and returns the id or the error of each."""
-        batches = self._loop_state().entries
-        return [await one for one in [batches.add(entry, len(entry)) for entry in entries]]
-
     def _loop_state(self, loop: asyncio.AbstractEventLoop | None = None) -> _LoopState:
         if self._is_closed:
             raise RuntimeError("the client was closed")
@@ -152,7 +147,7 @@ class Session:
             for closed in [one for one in list(self._states) if one.is_closed()]:
                 self._states.pop(closed, None)
             state = _LoopState(
-                Nodes(self._settings),
+                Nodes(self.settings, loop),
                 Batches(self._send_checks, self.timeout_s, loop),
                 Batches(self._send_entries, self.timeout_s, loop),
                 {settles: asyncio.Semaphore(IN_FLIGHT_MAX) for settles in (False, True)},

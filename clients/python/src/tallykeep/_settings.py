@@ -1,18 +1,22 @@
 """A client's settings, and their validation."""
 
+import os
 import re
 import ssl
+from base64 import urlsafe_b64decode
 from collections.abc import Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
 from urllib.parse import quote, urlsplit
 
 from ._checks import Config, type_error, validate_name
 
 TIMEOUT_S_MAX = 600.0
+_CONNECTION_STRING = re.compile(r"tallykeep(\+https)?://(?:([^@?]+)@)?([^@?]+)(?:\?ca=([\w,-]+))?")
 
 
-class Settings(NamedTuple):
-    """The validated arguments of a client."""
+@dataclass(slots=True, repr=False)
+class Settings:
+    """The validated arguments of a client. Only the token and the members can change."""
 
     endpoints: tuple[str, ...]
     token: str | None
@@ -22,11 +26,39 @@ class Settings(NamedTuple):
     limiter_binding: str | None
     log_binding: str | None
     ssl_context: ssl.SSLContext | None
+    members: Sequence[str] = ()
+    """The learned URLs, with which a new event loop or a forked child starts."""
+
+
+def parse_connection_string(text: str | None) -> tuple[list[str], str | None, str | None]:
+    """Returns the endpoints, the token, and the CA certificates of a connection string
+    (docs/guide/clients.md). The default is the environment variable ``TALLYKEEP_URL``.
+    """
+    text = os.environ.get("TALLYKEEP_URL", "") if text is None else text
+    match = _CONNECTION_STRING.fullmatch(text.strip())
+    # If the string is truncated within its token, the token appears to be the host.
+    if match is None or (match[4] and not match[1]) or re.fullmatch("tk_[^:.]*", match[3]):
+        # The message must not quote the text, which contains a secret.
+        raise ValueError(
+            "pass a list of URLs, or a connection string as an argument or in TALLYKEEP_URL: "
+            "tallykeep+https://TOKEN@HOST:PORT,HOST:PORT?ca=CERTIFICATE"
+        )
+    tls, token, hosts, ca = match.groups()
+    return [f"{'https' if tls else 'http'}://{host}" for host in hosts.split(",")], token, ca
+
+
+def create_ssl_context(ca: str | None) -> ssl.SSLContext:
+    """Returns a context that trusts the ``ca`` of a connection string, or else the system's CAs."""
+    try:
+        der = b"".join(urlsafe_b64decode(f"{one}==") for one in ca.split(",")) if ca else None
+        return ssl.create_default_context(cadata=der)
+    except (ValueError, ssl.SSLError) as error:
+        raise ValueError("the ca of the connection string is truncated or damaged") from error
 
 
 def parse_endpoints(urls: Sequence[str]) -> tuple[str, ...]:
     """Validates the endpoints, and returns them without trailing slashes."""
-    if isinstance(urls, str) or not isinstance(urls, Sequence):
+    if not isinstance(urls, Sequence):
         raise TypeError("endpoints must be a list of URLs")
     if not urls:
         raise ValueError("endpoints must have at least one URL")

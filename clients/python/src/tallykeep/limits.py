@@ -10,6 +10,7 @@ strategies need times and counts that the API does not return. The library rejec
 
 from __future__ import annotations
 
+import math
 import time
 from typing import Any
 
@@ -17,7 +18,7 @@ import limits.aio.storage
 import limits.storage
 
 from ._async_client import AsyncClient
-from ._checks import REQUESTS_MAX
+from ._checks import REQUESTS_MAX, WINDOW_MS_MAX
 from ._client import Client
 from .errors import TallykeepError
 from .results import Decision
@@ -27,16 +28,14 @@ _TYPE = "limits"
 
 
 class Storage(limits.storage.Storage):
-    """A blocking storage in a cluster, for URIs like
-    ``tallykeep://10.0.0.1:7001,10.0.0.2:7001``.
-    """
+    """A blocking storage in a cluster. Its URI is a connection string."""
 
     STORAGE_SCHEME = ["tallykeep", "tallykeep+https"]  # noqa: RUF012
 
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
         """Does no I/O. ``options`` are arguments of :class:`tallykeep.Client`."""
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self.client = Client(_parse_endpoints(uri), **options)
+        self.client = Client(uri, **options)
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -79,7 +78,7 @@ class AsyncStorage(limits.aio.storage.Storage):
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
         """Does no I/O. ``options`` are arguments of :class:`tallykeep.AsyncClient`."""
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self.client = AsyncClient(_parse_endpoints(uri), **options)
+        self.client = AsyncClient(uri.removeprefix("async+"), **options)
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -114,17 +113,11 @@ class AsyncStorage(limits.aio.storage.Storage):
         await self.client.reset(key, _TYPE)
 
 
-def _parse_endpoints(uri: str) -> list[str]:
-    scheme, _, hosts = uri.partition("://")
-    prefix = "https://" if scheme.endswith("+https") else "http://"
-    return [prefix + host for host in hosts.split(",")]
-
-
 def _check_args(key: str, expiry_s: int, cost: int) -> dict[str, Any]:
     """Returns the arguments of a check. The library compares the count with the limit itself, and
     does not pass the limit to a storage, so the cluster counts against an unreachable limit.
     """
-    window_ms = expiry_s * 1000
+    window_ms = min(max(math.ceil(expiry_s * 1000), 1), WINDOW_MS_MAX)
     return {
         "identifier": key,
         "type": _TYPE,
@@ -143,7 +136,8 @@ def _peek_args(key: str) -> dict[str, Any]:
 
 
 def _used_requests(decision: Decision) -> int:
-    return REQUESTS_MAX - decision.remaining
+    # A denied amount is not counted, so the count alone would let the library allow it.
+    return REQUESTS_MAX - decision.remaining if decision.allowed else REQUESTS_MAX
 
 
 def _window_end_s(decision: Decision) -> float:

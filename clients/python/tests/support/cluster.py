@@ -23,7 +23,7 @@ BINARY = os.environ.get("TALLYKEEP_BIN", str(ROOT / "target/debug/tallykeep"))
 class Cluster:
     """Nodes with the ids from 1 on."""
 
-    def __init__(self, folder: Path, count: int, settings: str = "", bindings: str = "") -> None:
+    def __init__(self, folder: Path, count: int, settings: str = "") -> None:
         self._folder = folder
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         ports = free_ports(count * 2)
@@ -33,10 +33,7 @@ class Cluster:
             f'[[nodes]]\nid = {id}\nhttp = "{http}"\npeer = "{peers[id]}"\n'
             for id, http in self._http.items()
         )
-        path = ROOT / "cluster/wrangler.toml"
-        if bindings:
-            (folder / path.name).write_text(path.read_text() + bindings)
-        wrangler = json.dumps(str(folder / path.name if bindings else path))
+        wrangler = json.dumps(str(ROOT / "cluster/wrangler.toml"))
         for id in self._http:
             head = f'cluster = "python"\nid = {id}\ndata = "data{id}"\nwrangler = {wrangler}\n'
             self._file(id, "toml").write_text(head + settings + nodes)
@@ -109,10 +106,10 @@ class Cluster:
 
 
 @contextmanager
-def running_cluster(count: int, settings: str = "", bindings: str = "") -> Iterator[Cluster]:
-    """Nodes that are ready, with further settings and bindings. They are killed at the end."""
+def running_cluster(count: int, settings: str = "") -> Iterator[Cluster]:
+    """Nodes that are ready, with further settings. They are killed at the end."""
     folder = Path(tempfile.mkdtemp(prefix="tallykeep-python-"))
-    cluster = Cluster(folder, count, settings, bindings)
+    cluster = Cluster(folder, count, settings)
     try:
         for id in cluster.ids:
             cluster.start(id)

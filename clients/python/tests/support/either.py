@@ -62,6 +62,10 @@ class BlockingClient(Blocking):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(AsyncClient(*args, **kwargs))
 
+    def set_token(self, token: str) -> None:
+        """As of the client that blocks."""
+        self._asynchronous.set_token(token)
+
     def reserve(self, *args: Any, **kwargs: Any) -> Any:
         """As of the client that blocks."""
         return self._reserved(self._asynchronous.reserve(*args, **kwargs))

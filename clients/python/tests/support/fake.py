@@ -134,6 +134,11 @@ class FakeNode:
         """How many connections there were."""
         return len(self._server.connections)
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether a connection is still open."""
+        return any(one.fileno() >= 0 for one in self._server.connections)
+
     def close(self) -> None:
         """Ends the server and its connections."""
         self._server.ended.set()
@@ -151,6 +156,12 @@ def allow(reply: Reply, asked: Asked) -> None:
         reply.json(200, {"results": [{"status": 200, **ALLOWED} for _ in checks(asked)]})
     else:
         reply.json(200, ALLOWED)
+
+
+def announcing(*members: FakeNode) -> Callable[[Reply, Asked], None]:
+    """Allows a batch of one check, and lists the cluster's members."""
+    headers = {"Tallykeep-Members": ",".join(one.endpoint for one in members)}
+    return lambda reply, _: reply.json(200, {"results": [{"status": 200, **ALLOWED}]}, headers)
 
 
 def checks(asked: Asked) -> list[Any]:

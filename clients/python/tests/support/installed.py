@@ -1,0 +1,77 @@
+"""A cluster with TLS and tokens, as `init` and `join` install it. See tests/installed.sh."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cached_property
+from pathlib import Path
+from signal import Signals
+
+from .cluster import ROOT
+
+
+class InstalledCluster:
+    """Machines with ids from 1."""
+
+    def __init__(self, folder: Path, count: int, settings: dict[str, str]) -> None:
+        self.folder = folder
+        self.ca = folder / "ca.crt"
+        self.ids = list(range(1, count + 1))
+        self._settings = settings
+
+    @property
+    def endpoints(self) -> list[str]:
+        """The URLs of the current members, in the order of their ids."""
+        return [(self.folder / f"{id}/endpoint").read_text().strip() for id in self.ids]
+
+    @cached_property
+    def url(self) -> str:
+        """A connection string whose token may check, log and read."""
+        return self.create_token("check", "log", "read", options=["--connection-string"])
+
+    def create_token(self, *scopes: str, options: list[str] | None = None) -> str:
+        """Creates a token, and returns what `tallykeep tokens create` prints."""
+        arguments = [f"--scope={scope}" for scope in scopes] + (options or [])
+        return self.run("tokens", "create", uuid.uuid4().hex, *arguments)
+
+    def run(self, *arguments: object) -> str:
+        """Runs `tallykeep` as the operator, and returns its output."""
+        return self.call("run", *arguments)
+
+    def leader(self) -> int:
+        """Returns the leader's id."""
+        return int(self.call("leader"))
+
+    def signal(self, id: int, number: Signals) -> None:
+        """Sends a signal to a node. After SIGKILL or SIGTERM, waits for it to exit."""
+        self.call("signal", id, number.name)
+
+    def start(self, *ids: int) -> None:
+        """Starts stopped nodes, and waits until they are ready."""
+        self.call("start", *ids)
+
+    def replace(self, id: int) -> None:
+        """Replaces a machine with a new one at another address."""
+        self.ids.append(int(self.call("replace", id)))
+        self.ids.remove(id)
+
+    def call(self, *arguments: object) -> str:
+        """Runs a command of the fixture, which must succeed."""
+        command = [str(one) for one in (ROOT / "tests/installed.sh", self.folder, *arguments)]
+        return subprocess.check_output(command, text=True, env=os.environ | self._settings).strip()
+
+
+@contextmanager
+def installed_cluster(count: int, *options: str, **settings: str) -> Iterator[InstalledCluster]:
+    """Installs a cluster. `options` go to `init`, and `settings` are `TALLYKEEP__…` variables."""
+    cluster = InstalledCluster(Path(tempfile.mkdtemp(prefix="tallykeep-")), count, settings)
+    try:
+        cluster.call("create", count, *options)
+        yield cluster
+    finally:
+        cluster.call("destroy")

@@ -1,0 +1,52 @@
+"""A Django site, which test_gevent.py runs under gunicorn."""
+
+import os
+import subprocess
+
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.db import connections
+from django.http import HttpRequest, JsonResponse
+from django.urls import path
+
+from tallykeep import AuditLog, Client
+
+TYPE = os.environ["SHOP_TYPE"]
+client = Client(timeout_s=60)
+audit = AuditLog(client)
+# Nothing listens there. The name makes the client use its resolver.
+unreachable = AuditLog(Client(["http://localhost:1"]))
+
+
+def count(identifier: str) -> int:
+    decision = client.check(identifier, TYPE, requests=100, window_ms=3_600_000)
+    assert decision.counted
+    return 100 - decision.remaining
+
+
+def page(request: HttpRequest, action: str) -> JsonResponse:
+    used = count("visitor")
+    audit.log(TYPE, str(used))
+    if action == "subprocess":
+        subprocess.run(["true"], check=True)
+    elif action == "fork":
+        if not (child := os.fork()):
+            os._exit(count("child"))
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
+    elif action == "outage":
+        unreachable.log(TYPE, "undelivered")
+    # Django raises SynchronousOnlyOperation here if it sees a running event loop. Its shared
+    # connection would not work with --preload, whatever the client does.
+    connections.create_connection("default").cursor().execute("select 1")
+    return JsonResponse(used, safe=False)
+
+
+settings.configure(
+    ALLOWED_HOSTS=["*"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    DEBUG_PROPAGATE_EXCEPTIONS=True,
+    ROOT_URLCONF=(path("<action>", page),),
+)
+application = get_wsgi_application()
+# With --preload, the worker inherits a client that has been used.
+count("start")

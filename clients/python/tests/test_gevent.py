@@ -1,0 +1,68 @@
+"""Django under gunicorn's gevent worker, in which the client's threads are greenlets."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from support.installed import InstalledCluster
+from tallykeep import Client
+from test_cluster import some
+
+CONFIGS = {
+    "default": "",
+    # The client's locks and TLS context are created before the worker patches their classes.
+    "preload": "preload_app = True",
+    # The worker inherits the client's greenlets.
+    "patched preload": "import gevent.monkey; gevent.monkey.patch_all(); preload_app = True",
+}
+
+
+@pytest.mark.parametrize("config", CONFIGS)
+def test_django_under_gunicorn(
+    cluster: InstalledCluster, config: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    type = some()
+    (tmp_path / "gunicorn.conf.py").write_text(CONFIGS[config])
+    command = [sys.executable, "-m", "gunicorn", "-k", "gevent", "--no-control-socket"]
+    command += ["--timeout=120", "--pythonpath", str(Path(__file__).parent), "support.shop"]
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        host, port = listener.getsockname()
+        server = subprocess.Popen(
+            [*command, f"--bind=fd://{listener.fileno()}"],
+            cwd=tmp_path,
+            env=os.environ | {"TALLYKEEP_URL": cluster.url, "SHOP_TYPE": type},
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
+        )
+
+    def get(path: str) -> int:
+        with closing(HTTPConnection(host, port, timeout=60)) as connection:
+            connection.request("GET", path)
+            return int(connection.getresponse().read())
+
+    try:
+        with ThreadPoolExecutor(20) as threads:
+            counts = sorted(threads.map(get, (["/page"] * 4 + ["/subprocess"]) * 4))
+        counts += map(get, ["/fork", "/page", "/outage"])
+        server.terminate()
+        assert server.wait(60) == 0
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
+
+    log = capfd.readouterr().err
+    assert "Traceback" not in log, log
+    # The exiting worker stops resending, and reports the entry.
+    assert log.count('"action":"undelivered"') == 1, log
+    with Client(cluster.url, timeout_s=60) as client:
+        logged = sorted(int(entry.action) for entry in client.query(type=type).entries)
+    assert counts == logged == list(range(1, 24))
