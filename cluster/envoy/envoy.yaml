@@ -1,8 +1,13 @@
 # Envoy with exact limits, by its rate limit service. limits.yaml has the limits. scripts/suite.sh proxies tests
-# both files.
+# both files. docs/guide/envoy.md says what to change.
 #
 # A request is counted in all limits, or refused with a 429 and counted in none. The nodes answer within a few
 # milliseconds. After the death of a leader they need about a second, so the timeout is longer than Envoy's 20 ms.
+
+bootstrap_extensions:
+  - name: envoy.bootstrap.internal_listener
+    typed_config:
+      "@type": type.googleapis.com/envoy.extensions.bootstrap.internal_listener.v3.InternalListener
 
 static_resources:
   listeners:
@@ -52,7 +57,7 @@ static_resources:
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
                       domain: web
-                      timeout: 3s
+                      timeout: 5s
                       # Without an answer from any node, requests are refused with a 500. `false` lets them through.
                       failure_mode_deny: true
                       enable_x_ratelimit_headers: DRAFT_VERSION_03
@@ -65,9 +70,49 @@ static_resources:
                       rate_limit_service:
                         transport_api_version: V3
                         grpc_service:
-                          envoy_grpc: { cluster_name: tallykeep }
-                          # If the nodes need tokens:
-                          # initial_metadata: [{ key: authorization, value: "Bearer tk_…" }]
+                          envoy_grpc: { cluster_name: checks }
+                  - name: envoy.filters.http.router
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
+    # The rate limit filter does not log why a call failed, so its calls pass through this listener, which has no port.
+    - name: checks
+      internal_listener: {}
+      filter_chains:
+        - filters:
+            - name: envoy.filters.network.http_connection_manager
+              typed_config:
+                "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
+                stat_prefix: checks
+                route_config:
+                  virtual_hosts:
+                    - name: tallykeep
+                      domains: ["*"]
+                      routes: [{ match: { prefix: "/" }, route: { cluster: tallykeep } }]
+                      request_headers_to_add:
+                        - header: { key: authorization, value: "Bearer YOUR_TOKEN" }
+                        # All attempts of a call share this key, so it counts once. Do not use x-request-id or
+                        # %STREAM_ID%, which a client may be able to choose.
+                        - header: { key: idempotency-key, value: '"%UNIQUE_ID%";ttl=60' }
+                      retry_policy:
+                        retry_on: 5xx,unavailable
+                        num_retries: 2
+                        per_try_timeout: 2s
+                        host_selection_retry_max_attempts: 5
+                        retry_host_predicate:
+                          - name: envoy.retry_host_predicates.previous_hosts
+                            typed_config:
+                              "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
+                access_log:
+                  - name: envoy.access_loggers.stderr
+                    filter: { grpc_status_filter: { statuses: [OK], exclude: true } }
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.access_loggers.stream.v3.StderrAccessLog
+                      log_format:
+                        text_format_source:
+                          inline_string: >
+                            %START_TIME% the check with tallykeep failed: %UPSTREAM_HOST% %RESPONSE_CODE% %GRPC_STATUS%
+                            %RESPONSE_CODE_DETAILS% %UPSTREAM_TRANSPORT_FAILURE_REASON%
+                http_filters:
                   - name: envoy.filters.http.router
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
@@ -79,35 +124,51 @@ static_resources:
         endpoints:
           - lb_endpoints:
               - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 9000 } } }
-    - name: tallykeep
+    - name: checks
       type: STATIC
-      connect_timeout: 0.5s
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
           explicit_http_config: { http2_protocol_options: {} }
-      # A node that is down or cannot reach the others is passed over. By default, Envoy asks all nodes once
-      # fewer than half are left.
-      common_lb_config: { healthy_panic_threshold: { value: 0 } }
+      load_assignment:
+        cluster_name: checks
+        endpoints:
+          - lb_endpoints:
+              - endpoint: { address: { envoy_internal_address: { server_listener_name: checks } } }
+    - name: tallykeep
+      # This type accepts both addresses and DNS names.
+      type: STRICT_DNS
+      dns_lookup_family: V4_PREFERRED
+      connect_timeout: 1s
+      transport_socket:
+        name: envoy.transport_sockets.tls
+        typed_config:
+          "@type": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext
+          common_tls_context:
+            alpn_protocols: [h2]
+            tls_params: { tls_maximum_protocol_version: TLSv1_3 }
+            validation_context:
+              trusted_ca: { filename: /etc/ssl/tallykeep-ca.crt }
+              # Every node's certificate contains this name. It is never resolved.
+              match_typed_subject_alt_names: [{ san_type: DNS, matcher: { exact: tallykeep.internal } }]
+      typed_extension_protocol_options:
+        envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
+          "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
+          explicit_http_config: { http2_protocol_options: {} }
+      # By default, Envoy resends only three calls at a time.
+      circuit_breakers: { thresholds: [{ max_retries: 1024 }] }
+      # A node that is down or cannot reach the others is skipped. If fewer than half are left, as during an election,
+      # Envoy uses all of them.
       health_checks:
         - timeout: 1s
           interval: 1s
           unhealthy_threshold: 1
           healthy_threshold: 1
           http_health_check: { path: /readyz, codec_client_type: HTTP2 }
-      # Between two health checks, one refused connection is enough. It counts for two seconds, by which they know. By
-      # default, a node that is back would wait for ten.
-      outlier_detection:
-        split_external_local_origin_errors: true
-        consecutive_local_origin_failure: 1
-        interval: 1s
-        base_ejection_time: 2s
-        max_ejection_time: 2s
-        max_ejection_percent: 50
       load_assignment:
         cluster_name: tallykeep
         endpoints:
           - lb_endpoints:
-              - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 7001 } } }
-              - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 7002 } } }
-              - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 7003 } } }
+              - endpoint: { address: { socket_address: { address: 10.0.0.1, port_value: 7001 } } }
+              - endpoint: { address: { socket_address: { address: 10.0.0.2, port_value: 7001 } } }
+              - endpoint: { address: { socket_address: { address: 10.0.0.3, port_value: 7001 } } }

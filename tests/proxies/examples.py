@@ -12,17 +12,23 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from email.message import Message
 from http.client import HTTPConnection
+from itertools import count
 from pathlib import Path
 from socket import SO_LINGER, SOL_SOCKET
 from tempfile import TemporaryDirectory
 
 import pytest
 
+from support.installed import InstalledCluster
 from support.ports import free_ports
 from support.wait import wait_for
 
 CLUSTER = Path(__file__).parents[2] / "cluster"
+GUIDE = CLUSTER.parent / "docs/guide"
+# Each of these client addresses is used once, so it has a limit of its own.
+SOURCES = (f"127.0.1.{last}" for last in count(1))
 
+ENVOY_OPTIONS = ("--disable-hot-restart", "--concurrency", "1", "--file-flush-interval-msec", "50")
 NGINX = (os.environ.get("NGINX", ""), "-p", ".", "-c", "nginx.conf")
 # What a distribution has around a file for conf.d, with all paths in a test's folder.
 NGINX_CONF = """
@@ -49,6 +55,9 @@ class Example:
     # text becomes the second.
     is_open: bool
     change: tuple[str, str]
+    # The `type` of its checks.
+    type: str
+    page: str = "proxies.md"
     limit: int = 5
     # Whether the application's answers get X-RateLimit-* too.
     shows_remaining: bool = True
@@ -61,6 +70,7 @@ EXAMPLES = {
         refusal=rb'{"error":"Too Many Requests","retryAfter":\d+}',
         is_open=True,
         change=("@unknown {\n        return 204;", "@unknown {\n        return 503;"),
+        type="nginx",
     ),
     "caddy": Example(
         commands=[("caddy", "run", "--config", "cluster/caddy/Caddyfile")],
@@ -68,21 +78,25 @@ EXAMPLES = {
         refusal=rb'{"allowed":false,.+}',
         is_open=True,
         change=("status 2xx 5xx", "status 2xx"),
+        type="caddy",
     ),
     "traefik": Example(
         commands=[NGINX, ("traefik", "--configFile=cluster/traefik/traefik.yaml")],
         port=8088,
         refusal=rb'{"allowed":false,.+}',
         is_open=True,
-        change=("error_page 502 503 504 507 = @let_through;", ""),
+        change=("@unknown {\n        return 204;", "@unknown {\n        return 503;"),
+        type="proxy",
         shows_remaining=False,
     ),
     "envoy": Example(
-        commands=[("envoy", "-c", "cluster/envoy/envoy.yaml", "--disable-hot-restart")],
+        commands=[("envoy", "-c", "cluster/envoy/envoy.yaml", *ENVOY_OPTIONS)],
         port=8088,
         refusal=b"",
         is_open=False,
         change=("failure_mode_deny: true", "failure_mode_deny: false"),
+        type="web/masked_remote_address",
+        page="envoy.md",
         limit=100,
     ),
 }
@@ -118,16 +132,47 @@ def ask(
         connection.close()
 
 
+def list_hosts(cluster: InstalledCluster) -> list[str]:
+    """Returns the host and port of each node."""
+    return [endpoint.removeprefix("https://") for endpoint in cluster.endpoints]
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What the manual tells a user to put into the files."""
+
+    ca: Path
+    token: str
+    nodes: Sequence[str]
+    application: str
+
+    def fill_in(self, text: str) -> str:
+        """Puts the CA, the token and the nodes into a file's text."""
+        for id, node in enumerate(self.nodes, 1):
+            host, port = node.split(":")
+            text = re.sub(rf"10\.0\.0\.{id}(\D+)7001", rf"{host}\g<1>{port}", text)
+        text = text.replace("/etc/ssl/tallykeep-ca.crt", str(self.ca))
+        return text.replace("YOUR_TOKEN", self.token)
+
+
+@dataclass(frozen=True)
+class Proxy:
+    """A running proxy."""
+
+    example: Example
+    address: str
+    # The address that stands for port 8079.
+    adapter: str
+    log: Path
+
+
 @contextmanager
-def running(
-    example: Example, nodes: Sequence[str], application: str, *changes: tuple[str, str]
-) -> Iterator[dict[int, str]]:
-    """Runs a proxy. Gives the address that each port in its files stands for."""
+def running(example: Example, setup: Setup, *changes: tuple[str, str]) -> Iterator[Proxy]:
+    """Runs a proxy on free ports. Each change is a regular expression and its replacement."""
     if NGINX in example.commands and not NGINX[0]:
         pytest.skip("nginx is not installed (Debian: nginx)")
     front, other_front, adapter = (f"127.0.0.1:{port}" for port in free_ports(3))
-    addresses = {8080: front, 8088: other_front, 8079: adapter, 9000: application}
-    addresses |= enumerate(nodes, 7001)
+    addresses = {8080: front, 8088: other_front, 8079: adapter, 9000: setup.application}
 
     def actual(port: re.Match[str]) -> str:
         return addresses.get(int(port[0]), port[0]).rpartition(":")[2]
@@ -140,8 +185,9 @@ def running(
             for file in (CLUSTER / name).iterdir():
                 text = file.read_text()
                 for change in changes:
-                    text = text.replace(*change)
-                text = re.sub(r"\b\d{4}\b", actual, text)
+                    text = re.sub(*change, text)
+                text = setup.fill_in(re.sub(r"\b\d{4}\b", actual, text))
+                text = text.replace("/var/log/nginx/tallykeep.log", str(log))
                 Path(folder, "cluster", name, file.name).write_text(text)
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"PATH": path, "HOME": folder, "CADDY_ADMIN": f"unix/{folder}/admin"}
@@ -150,8 +196,10 @@ def running(
         def answers() -> bool:
             if any(process.poll() is not None for process in processes):
                 pytest.fail(log.read_text()[-4000:])
-            # Envoy answers with a 500 until it has found a node.
-            return ask(addresses[example.port], "/healthz").status in (200, 429)
+            if example is not EXAMPLES["envoy"]:
+                ask(adapter)
+            # Traefik responds with a 404 until it has read its routes.
+            return ask(addresses[example.port], "/healthz").status != 404
 
         try:
             for command in example.commands:
@@ -160,8 +208,8 @@ def running(
                         command, cwd=folder, env=environment, stdout=output, stderr=output
                     )
                 processes.append(process)
-            wait_for(f"{command[0]} lets requests through", answers)
-            yield addresses
+            wait_for(f"{command[0]} responds", answers)
+            yield Proxy(example, addresses[example.port], adapter, log)
         finally:
             for process in processes:
                 process.kill()

@@ -9,9 +9,8 @@ from itertools import product
 
 import pytest
 
-from examples import EXAMPLES, Answer, ask, running
-from support.cluster import Cluster, running_cluster
-from support.http import send
+from examples import EXAMPLES, Answer, Setup, ask, running
+from support.installed import InstalledCluster
 
 # Loopback has one IPv6 address. So clients with others come through a proxy at this address, and
 # the files are changed as docs/guide/proxies.md says for that.
@@ -28,14 +27,6 @@ BEHIND_OUTER = {
         ("set_real_ip_from", f"real_ip_recursive on; set_real_ip_from {OUTER}; set_real_ip_from"),
     ],
 }
-TYPES = {"nginx": "nginx", "caddy": "caddy", "traefik": "proxy"}
-LIMIT = {"requests": 5, "windowMs": 3_600_000}
-
-
-@pytest.fixture(scope="module")
-def node() -> Iterator[Cluster]:
-    with running_cluster(1) as cluster:
-        yield cluster
 
 
 @pytest.fixture(scope="module", params=BEHIND_OUTER)
@@ -44,18 +35,19 @@ def name(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture(scope="module")
-def address(name: str, node: Cluster, application: str) -> Iterator[str]:
-    example = EXAMPLES[name]
-    an_hour = ('"windowMs":60000', f'"windowMs":{LIMIT["windowMs"]}')
-    with running(example, node.hosts * 3, application, an_hour, *BEHIND_OUTER[name]) as ports:
-        yield ports[example.port]
+def address(name: str, setup: Setup) -> Iterator[str]:
+    an_hour = ('"windowMs":60000', '"windowMs":3600000')
+    with running(EXAMPLES[name], setup, an_hour, *BEHIND_OUTER[name]) as proxy:
+        yield proxy.address
 
 
-def test_an_ipv6_network_is_one_client(name: str, address: str, node: Cluster) -> None:
+def test_an_ipv6_network_is_one_client(
+    name: str, address: str, installed: InstalledCluster
+) -> None:
     def counted(identifier: str) -> int:
-        look = {"identifier": identifier, "type": TYPES[name], "config": LIMIT, "cost": 0}
-        answer = send("POST", f"{node.endpoints[0]}/check", look)
-        return LIMIT["requests"] - json.loads(answer.content)["remaining"]
+        limiter = f"{EXAMPLES[name].type}:{identifier}"
+        shown = installed.run("objects", "limiter", "--binding=RATE_LIMITER", "--json", limiter)
+        return json.loads(shown)["limits"][0]["count"]
 
     def status(client: str) -> int:
         return ask(address, headers={"X-Forwarded-For": f"9.9.9.9, {client}"}, source=OUTER).status

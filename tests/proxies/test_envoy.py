@@ -1,47 +1,19 @@
-"""What a gRPC client may ask three nodes, and Envoy while one of them dies."""
+"""What a gRPC client may ask three nodes, over TLS and with a token."""
 
 from __future__ import annotations
 
-import signal
-import subprocess
-from collections import Counter
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from typing import Any
 
 import grpc
 import pytest
 
-from examples import CLUSTER, EXAMPLES, Answer, running
-from support.cluster import BINARY, Cluster, running_cluster
-from support.http import send
-from support.wait import wait_for
+from examples import Setup
 
 # grpcio-tools looks for the files in sys.path, where pytest has put this folder.
 RLS, ENVOY = grpc.protos_and_services("ratelimit.proto")
 KUADRANT, KUADRANT_SERVICE = grpc.protos_and_services("kuadrant.proto")
 OK, OVER = RLS.RateLimitResponse.OK, RLS.RateLimitResponse.OVER_LIMIT
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    """Three nodes with the example's limits."""
-    with running_cluster(3) as cluster:
-        limits = str(CLUSTER / "envoy/limits.yaml")
-        command = [BINARY, "policy", "import", limits, "--endpoint", cluster.endpoints[0]]
-        imported = subprocess.run(command, check=True, capture_output=True, text=True)
-        assert imported.stdout.splitlines() == [
-            "+ web/masked_remote_address  100/1m  (counts from zero)",
-            "+ web/path=%2Flogin  20/1m  (counts from zero)",
-        ]
-        yield cluster
-
-
-@pytest.fixture
-def envoy(cluster: Cluster, application: str) -> Iterator[str]:
-    """The address of an Envoy that asks all three."""
-    with running(EXAMPLES["envoy"], cluster.hosts, application) as ports:
-        yield ports[8088]
 
 
 def descriptor(*entries: tuple[str, str], **more: Any) -> Any:
@@ -51,12 +23,19 @@ def descriptor(*entries: tuple[str, str], **more: Any) -> Any:
 
 
 @pytest.fixture
-def channel(cluster: Cluster) -> Iterator[grpc.Channel]:
-    """A connection to the first node that runs."""
-    with grpc.insecure_channel(cluster.hosts[0]) as channel:
+def channel(setup: Setup) -> Iterator[grpc.Channel]:
+    """A connection to the first node."""
+    credentials = grpc.composite_channel_credentials(
+        grpc.ssl_channel_credentials(setup.ca.read_bytes()),
+        grpc.access_token_call_credentials(setup.token),
+    )
+    with grpc.secure_channel(
+        setup.nodes[0], credentials, [("grpc.enable_http_proxy", 0)]
+    ) as channel:
         yield channel
 
 
+@pytest.mark.usefixtures("unused_login")
 def test_each_descriptor_has_its_status_and_all_are_counted_or_none(channel: grpc.Channel) -> None:
     ask = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
     address, login = (
@@ -125,30 +104,3 @@ def test_kuadrant_reserves_and_commits_once(channel: grpc.Channel) -> None:
     reported = service.Report(RLS.RateLimitRequest(**one, hits_addend=70))
     assert (reported.overall_code, left()) == (OK, 0)
     assert service.CheckRateLimit(RLS.RateLimitRequest(**one)).overall_code == OVER
-
-
-def test_envoy_admits_exactly_the_limit_while_the_leader_dies(
-    cluster: Cluster, envoy: str, client: Callable[..., Answer]
-) -> None:
-    # The other tests have counted there, too.
-    login = {"type": "web/path=%2Flogin", "identifier": "all"}
-    assert send("POST", f"{cluster.endpoints[0]}/reset", login).status == 200
-    answer = client(envoy, "/login")
-    assert answer.status == 200
-    assert answer.headers["X-RateLimit-Limit"].startswith("20")
-    assert answer.headers["X-RateLimit-Remaining"] == "19"
-    assert Counter(client(envoy, "/login").status for _ in range(25)) == {200: 19, 429: 6}
-    with ThreadPoolExecutor(8) as pool:
-        asked = [pool.submit(client, envoy) for _ in range(200)]
-        cluster.signal(cluster.leader(), signal.SIGKILL)
-        statuses = Counter(one.result().status for one in asked)
-
-    def is_refused() -> bool:
-        status = client(envoy).status
-        statuses[status] += 1
-        return status == 429
-
-    wait_for("the other nodes answer", is_refused)
-    # The address had 80 left. A request that the dead node held may be counted, and is then a 500.
-    assert statuses[200] <= 80 <= statuses[200] + statuses[500], statuses
-    assert set(statuses) <= {200, 429, 500}

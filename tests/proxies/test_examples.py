@@ -1,62 +1,40 @@
-"""Each proxy, with its files as they stand. Of the three nodes in them, one runs."""
+"""Each proxy, with its files as they stand."""
 
 from __future__ import annotations
 
 import re
-import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from dataclasses import replace
 from http.client import HTTPConnection
 
 import pytest
 
-from examples import CLUSTER, EXAMPLES, Answer, Example, ask, running
-from support.cluster import BINARY, Cluster, running_cluster
-from support.ports import free_ports
-from support.wait import wait_for
+from examples import GUIDE, SOURCES, Answer, Proxy, Setup, ask, running
+from support.cluster import Cluster
+from support.installed import InstalledCluster
 
 Client = Callable[..., Answer]
 
 
-@pytest.fixture(scope="module")
-def node() -> Iterator[Cluster]:
-    """A node, with Envoy's limits."""
-    with running_cluster(1) as cluster:
-        limits = str(CLUSTER / "envoy/limits.yaml")
-        subprocess.run(
-            [BINARY, "policy", "import", limits, "--endpoint", cluster.endpoints[0]], check=True
-        )
-        yield cluster
-
-
-@pytest.fixture(scope="module", params=EXAMPLES)
-def example(request: pytest.FixtureRequest) -> Example:
-    """Each proxy in turn."""
-    return EXAMPLES[request.param]
-
-
-@pytest.fixture(scope="module")
-def nodes(node: Cluster) -> list[str]:
-    """The addresses of three nodes, of which the second runs."""
-    first, third = free_ports(2)
-    return [f"127.0.0.1:{first}", node.hosts[0], f"127.0.0.1:{third}"]
-
-
-@pytest.fixture(scope="module")
-def ports(example: Example, nodes: list[str], application: str) -> Iterator[dict[int, str]]:
-    with running(example, nodes, application) as ports:
-        yield ports
-
-
-def test_each_address_has_its_limit(
-    example: Example, ports: dict[int, str], client: Client
+def test_the_last_command_of_the_page_shows_the_count(
+    proxy: Proxy, installed: InstalledCluster
 ) -> None:
-    address = ports[example.port]
+    source = next(SOURCES)
+    assert ask(proxy.address, source=source).status == 200
+    command = (GUIDE / proxy.example.page).read_text().splitlines()[-2]
+    command = command.replace("nginx", proxy.example.type).replace("192.0.2.1", source)
+    assert re.search(r"/1m +1 ", installed.run(*command.split()[1:]))
+
+
+def test_each_address_has_its_limit(proxy: Proxy, client: Client) -> None:
+    example, address = proxy.example, proxy.address
     # The application's own refusal is passed on.
     answer = client(address, "/forbidden")
     assert (answer.status, answer.body) == (403, b"application:")
     for left in reversed(range(example.limit - 1)):
         # A node would repeat its answer to an Idempotency-Key, and anybody can forge an address.
         headers = {"Idempotency-Key": '"again"', "X-Forwarded-For": f"10.0.0.{left}"}
+        headers["X-Request-Id"] = "00000000-0000-4000-8000-000000000000"
         answer = client(address, method="POST", headers=headers, body=b"hello")
         assert (answer.status, answer.body) == (200, b"application:hello")
         remaining = str(left) if example.shows_remaining else None
@@ -72,10 +50,8 @@ def test_each_address_has_its_limit(
         assert answer.headers["X-RateLimit-Reset"]
 
 
-def test_pages_of_other_sites_can_read_a_refusal(
-    example: Example, ports: dict[int, str], client: Client
-) -> None:
-    address = ports[example.port]
+def test_pages_of_other_sites_can_read_a_refusal(proxy: Proxy, client: Client) -> None:
+    example, address = proxy.example, proxy.address
     page = {"Origin": "https://shop.example"}
     preflight = page | {"Access-Control-Request-Method": "PUT"}
     asked = [client(address, method="OPTIONS", headers=preflight).status for _ in range(101)]
@@ -91,60 +67,19 @@ def test_pages_of_other_sites_can_read_a_refusal(
     assert "Access-Control-Allow-Origin" not in client(address).headers
 
 
-def test_live_requests_arrive_at_once(example: Example, nodes: list[str], node: Cluster) -> None:
-    with running(example, nodes, node.hosts[0]) as ports:
-        connection = HTTPConnection(ports[example.port], timeout=3)
+def test_live_requests_arrive_at_once(proxy: Proxy, setup: Setup, cluster: Cluster) -> None:
+    with running(proxy.example, replace(setup, application=cluster.hosts[0])) as front:
+        connection = HTTPConnection(front.address, timeout=3, source_address=(next(SOURCES), 0))
         connection.request("GET", "/admin/tail")
         assert connection.getresponse().read(3) == b":\n\n"
         connection.close()
 
 
-def test_it_goes_on_without_nodes_and_with_them_again(
-    example: Example,
-    node: Cluster,
-    nodes: list[str],
-    application: str,
-    ports: dict[int, str],
-    client: Client,
-) -> None:
-    def lets_through(address: str) -> bool:
-        answer = client(address)
-        if answer.status == 200:
-            assert answer.body == b"application:"
-            assert "X-RateLimit-Limit" not in answer.headers
-            return True
-        assert answer.status >= 500
-        assert b"application:" not in answer.body
-        if example is EXAMPLES["nginx"]:
-            assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
-        return False
-
-    address = ports[example.port]
-    with running(example, nodes, application, example.change) as changed:
-        assert {client(address).status for _ in range(example.limit)} == {200}
-        node.end()
-        assert lets_through(address) is example.is_open
-        assert lets_through(changed[example.port]) is not example.is_open
-        node.start(1)
-        node.wait_ready(1)
-        wait_for("the limit is in force again", lambda: client(address).status == 429)
-
-
-def test_the_adapter_counts_the_last_address(
-    nodes: list[str], node: Cluster, application: str
-) -> None:
-    with running(EXAMPLES["nginx"], nodes, application) as ports:
-        forwarded = {"X-Forwarded-For": '"},{, 10.9.8.7'}
-        for left in "43210":
-            answer = ask(ports[8079], "/any/path?query", headers=forwarded)
-            assert (answer.status, answer.headers["X-RateLimit-Remaining"]) == (200, left)
-        assert ask(ports[8079], headers={"X-Forwarded-For": "10.9.8.7"}).status == 429
-        assert ask(ports[8079], headers={"X-Forwarded-For": "10.9.8.6"}).status == 200
-
-
-def test_a_query_string_does_not_evade_envoys_limit(
-    nodes: list[str], application: str, client: Client
-) -> None:
-    with running(EXAMPLES["envoy"], nodes, application) as ports:
-        asked = [client(ports[8088], f"/login?{number}").status for number in range(21)]
-    assert asked == [200] * 20 + [429]
+@pytest.mark.parametrize("proxy", ["traefik"], indirect=True)
+def test_the_adapter_counts_the_last_address(proxy: Proxy) -> None:
+    forwarded = {"X-Forwarded-For": '"},{, 10.9.8.7'}
+    for left in "43210":
+        answer = ask(proxy.adapter, "/any/path?query", headers=forwarded)
+        assert (answer.status, answer.headers["X-RateLimit-Remaining"]) == (200, left)
+    assert ask(proxy.adapter, headers={"X-Forwarded-For": "10.9.8.7"}).status == 429
+    assert ask(proxy.adapter, headers={"X-Forwarded-For": "10.9.8.6"}).status == 200

@@ -14,9 +14,10 @@ from urllib.request import urlopen
 import grpc
 import pytest
 
-from examples import CLUSTER, EXAMPLES, Answer, ask, running
+from examples import EXAMPLES, Answer, Proxy, Setup, ask, running
 from support.cluster import BINARY, Cluster, running_cluster
 from support.http import send
+from support.installed import InstalledCluster
 from support.wait import wait_for
 from test_envoy import ENVOY, KUADRANT, KUADRANT_SERVICE, OK, OVER, RLS, descriptor
 
@@ -48,21 +49,15 @@ class Domain:
         self.file.write_text(f"domain: {self.name}\ndescriptors: [{nodes}]")
         return self.policy("import", str(self.file), *flags, code=code).splitlines()
 
-    def ask(self, *descriptors: Any, hits: int = 0) -> Any:
+    def ask(self, *descriptors: Any, hits: int = 0, key: str = "") -> Any:
         """The answer of ShouldRateLimit."""
         request = RLS.RateLimitRequest(domain=self.name, descriptors=descriptors, hits_addend=hits)
-        return ENVOY.RateLimitServiceStub(self.channel).ShouldRateLimit(request)
+        metadata = [("idempotency-key", f'"{key}";ttl=60')] if key else []
+        return ENVOY.RateLimitServiceStub(self.channel).ShouldRateLimit(request, metadata=metadata)
 
     def admitted(self, *descriptors: Any) -> int:
         """How many of six such requests are admitted."""
         return sum(self.ask(*descriptors).overall_code == OK for _ in range(6))
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    """Three nodes."""
-    with running_cluster(3) as cluster:
-        yield cluster
 
 
 @pytest.fixture
@@ -92,6 +87,26 @@ def test_costs_after_the_response_exhaust_all_budgets(
     after = domain.ask(costing(0, user), costing(0, team))
     assert after.overall_code == OVER
     assert after.statuses[1].limit_remaining == max(0, 10000 - served * tokens)
+
+
+def test_a_call_with_a_key_counts_once(domain: Domain) -> None:
+    domain.policy("put", "D/user", "10/1h")
+    user = descriptor(("user", "a"))
+    refund = descriptor(("user", "a"), hits_addend={"value": 6}, is_negative_hits=True)
+
+    def send_twice(key: str, one: Any, hits: int = 0) -> tuple[int, int]:
+        (code,) = {domain.ask(one, hits=hits, key=key).overall_code for _ in range(2)}
+        return code, domain.ask(costing(0, ("user", "a"))).statuses[0].limit_remaining
+
+    assert send_twice("allowed", user) == (OK, 9)
+    assert send_twice("charge", user, hits=10) == (OVER, 0)
+    assert send_twice("denied", user) == (OVER, 0)
+    assert send_twice("refund", refund) == (OK, 5)
+    # A denial that counted nothing is not stored, so it is decided again.
+    assert send_twice("denied", user) == (OK, 4)
+    for key, hits, one in [("allowed", 2, user), ("refund", 2, refund)]:
+        with pytest.raises(grpc.RpcError, match="FAILED_PRECONDITION"):
+            domain.ask(one, hits=hits, key=key)
 
 
 def test_a_look_is_refused_if_its_cost_could_not_be_counted(tmp_path: Path) -> None:
@@ -266,41 +281,39 @@ BUDGET = """- match: { prefix: "/" }
 
 
 def test_a_budget_runs_out_behind_envoy_whatever_the_header_is(
-    domain: Domain, application: str
+    installed: InstalledCluster, setup: Setup
 ) -> None:
-    domain.policy("put", "ai/user", "1000/1h")
+    installed.run("policy", "put", "ai/user", "1000/1h")
     change = ('- match: { prefix: "/" }', BUDGET)
-    with running(EXAMPLES["envoy"], domain.cluster.hosts, application, change) as ports:
+    with running(EXAMPLES["envoy"], setup, change) as proxy:
         for user in ("a", "a\xff", "a\tb", "a" * 30_000):
             headers = {"user": user, "tokens": "600"}
-            assert ask(ports[8088], headers=headers).status == 200
-            assert ask(ports[8088], headers=headers).status == 200
+            assert ask(proxy.address, headers=headers).status == 200
+            assert ask(proxy.address, headers=headers).status == 200
             # The cost is sent after the response. These requests add none.
             free = {"user": user, "tokens": "0"}
             wait_for(
-                "the budget is spent", lambda h=free: ask(ports[8088], headers=h).status == 429
+                "the budget is spent", lambda h=free: ask(proxy.address, headers=h).status == 429
             )
-            assert 3000 < int(ask(ports[8088], headers=free).headers["Retry-After"]) <= 3600
+            assert 3000 < int(ask(proxy.address, headers=free).headers["Retry-After"]) <= 3600
 
 
+@pytest.mark.usefixtures("unused_login")
 def test_the_example_counts_all_spellings_of_its_path(
-    domain: Domain, application: str, client: Client
+    proxies: dict[str, Proxy], client: Client
 ) -> None:
-    domain.policy("import", str(CLUSTER / "envoy/limits.yaml"))
     paths = ["/login?a", "//login", "/a/../login", "/%6Cogin", "/login;a", "/login/", "/LOGIN"]
-    with running(EXAMPLES["envoy"], domain.cluster.hosts, application) as ports:
-        left = [client(ports[8088], path).headers["X-RateLimit-Remaining"] for path in paths]
-    assert left == [str(19 - number) for number in range(len(paths))]
+    statuses = [client(proxies["envoy"].address, path).status for path in paths * 3]
+    assert statuses == [200] * 20 + [429]
 
 
-def test_the_example_counts_an_ipv6_prefix(domain: Domain, application: str) -> None:
-    domain.policy("import", str(CLUSTER / "envoy/limits.yaml"))
+def test_the_example_counts_an_ipv6_prefix(setup: Setup) -> None:
     # A test has only one such address, so it poses as a proxy in front of Envoy.
     trusting = "use_remote_address: true\n                xff_num_trusted_hops: 1"
     change = ("use_remote_address: true", trusting)
     addresses = ["2001:db8::1", "2001:db8::ffff:2", "2001:db8:0:1::1", "192.0.2.1", "192.0.2.2"]
-    with running(EXAMPLES["envoy"], domain.cluster.hosts, application, change) as ports:
-        answers = [ask(ports[8088], headers={"X-Forwarded-For": one}) for one in addresses]
+    with running(EXAMPLES["envoy"], setup, change) as proxy:
+        answers = [ask(proxy.address, headers={"X-Forwarded-For": one}) for one in addresses]
     assert [one.headers["X-RateLimit-Remaining"] for one in answers] == [
         "99",
         "98",

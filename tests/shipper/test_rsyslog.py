@@ -12,11 +12,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from support.cluster import BINARY, ROOT, running_cluster
-from support.http import send
+import pytest
+
+from support.cluster import BINARY, ROOT
+from support.installed import InstalledCluster, installed_cluster
 from support.wait import wait_for
 
 RECIPE = ROOT / "cluster/rsyslog"
+PAGE = ROOT / "docs/guide/feed.md"
 
 
 @contextmanager
@@ -30,35 +33,58 @@ def running(*command: str, **environment: str) -> Iterator[None]:
     assert process.returncode == 0
 
 
-def test_the_siem_gets_every_entry_once(tmp_path: Path) -> None:
-    def local(name: str) -> str:
-        text = (RECIPE / name).read_text()
-        return re.sub(r"/var/(log/tallykeep|lib/tallykeep-feed)", str(tmp_path), text)
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[InstalledCluster]:
+    with installed_cluster(3) as cluster:
+        yield cluster
 
-    with running_cluster(3) as cluster, socket.socket() as siem:
+
+def test_the_feed_names_a_configuration_error(cluster: InstalledCluster, tmp_path: Path) -> None:
+    without_ca = cluster.url.partition("?")[0]
+    for cause, url in {
+        "certificate": without_ca,
+        "TLS": without_ca.replace("+https", ""),
+        "token": cluster.url.replace("@", "x@"),
+        "scope": cluster.create_token("check", options=["--connection-string"]),
+    }.items():
+        command = [BINARY, "query", "--follow", "--json", "--url", url]
+        log = tmp_path / "errors"
+        with log.open("w") as errors, subprocess.Popen(command, stderr=errors) as feed:
+            try:
+                wait_for(f"the feed logs {cause}", lambda c=cause, f=log: c in f.read_text())
+            finally:
+                feed.kill()
+
+
+def test_the_siem_gets_every_entry_once(cluster: InstalledCluster, tmp_path: Path) -> None:
+    def local(file: Path) -> str:
+        return re.sub(r"/var/(log/tallykeep|lib/tallykeep-feed)", str(tmp_path), file.read_text())
+
+    with socket.socket() as siem:
         # It has its port, but refuses connections until it listens.
         siem.bind(("127.0.0.1", 0))
         siem.settimeout(60)
         target = f'"127.0.0.1" port="{siem.getsockname()[1]}"'
-        config = local("tallykeep.conf").replace('"siem.example.com" port="514"', target)
+        config = local(RECIPE / "tallykeep.conf").replace('"siem.example.com" port="514"', target)
         (tmp_path / "rsyslog.conf").write_text(f'global(workDirectory="{tmp_path}")\n{config}')
         rsyslog = [os.environ["RSYSLOGD"], "-n", "-iNONE", "-f", str(tmp_path / "rsyslog.conf")]
-        (script,) = re.findall(r"ExecStart=/bin/sh -c '(.*)'", local("tallykeep-feed.service"))
+        (script,) = re.findall(
+            r"ExecStart=/bin/sh -c '(.*)'", local(RECIPE / "tallykeep-feed.service")
+        )
+        (create_token,) = re.findall(r"`tallykeep (tokens create .*?)`", PAGE.read_text())
+        (tmp_path / "tallykeep").symlink_to(Path(BINARY).resolve())
         environment = {
-            "PATH": f"{Path(BINARY).parent}:{os.environ['PATH']}",
-            "TALLYKEEP_ENDPOINT": ",".join(cluster.endpoints),
+            "PATH": f"{tmp_path}:{os.environ['PATH']}",
+            "TALLYKEEP_URL": cluster.run(*create_token.split()),
         }
         sent = []
 
-        def log(node: int, name: str, text: str) -> None:
-            url = f"{cluster.endpoints[node - 1]}/do/AUDIT_LOGGER/name/{name}/log"
-            entry = {"type": "t", "action": "a", "details": {"text": text}}
-
-            def logged() -> str:
-                answer = send("POST", url, entry, {"Idempotency-Key": str(len(sent))})
-                return json.loads(answer.content)["id"]
-
-            sent.append((name, wait_for("the entry is logged", logged), text))
+        def log(name: str, text: str) -> None:
+            entry = ["--type=t", "--action=a", "--details", json.dumps({"text": text})]
+            logged = cluster.run(
+                "log", "--json", "--binding=AUDIT_LOGGER", "--object", name, *entry
+            )
+            sent.append((name, json.loads(logged)["id"], text))
 
         def until_in_file() -> None:
             file = tmp_path / "feed.ndjson"
@@ -66,15 +92,17 @@ def test_the_siem_gets_every_entry_once(tmp_path: Path) -> None:
 
         with running(*rsyslog):
             with running("sh", "-c", script, **environment):
-                log(1, "a", 'two\nlines, "é"')
+                log("a", 'two\nlines, "é"')
                 until_in_file()
                 cluster.signal(1, signal.SIGKILL)
-                log(2, "b", "x" * 100_000)
+                log("b", "x" * 100_000)
                 until_in_file()
-            log(3, "a", "while the command is stopped")
+            log("a", "while the command is stopped")
             with running("sh", "-c", script, **environment):
-                log(2, "b", "last")
+                log("b", "last")
                 until_in_file()
+            last_command = local(PAGE).splitlines()[-2]
+            assert sent[-1][1] in subprocess.check_output(last_command.split(), text=True)
             siem.listen()
             connection, _ = siem.accept()
             connection.settimeout(60)
