@@ -162,6 +162,8 @@ static_resources:
       health_checks:
         - timeout: 1s
           interval: 1s
+          # Otherwise a new Envoy would not notice a dead node for a minute.
+          no_traffic_interval: 1s
           unhealthy_threshold: 1
           healthy_threshold: 1
           http_health_check: { path: /readyz, codec_client_type: HTTP2 }

@@ -115,7 +115,7 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
             "Within an hour, run one of these commands on each other machine, as root:\n\n{commands}"
         );
     }
-    println!("Then connect each application with `tallykeep tokens create --connection-string`.");
+    println!("To connect an application, see `tallykeep tokens create --help`.");
     if args.restore.is_some() {
         println!("{}", restore::RESTORE_NOTICE);
     }

@@ -17,7 +17,7 @@ export default {
     env ??= durableObjects({ url: vars.TALLYKEEP_URL });
     // workerd says who has connected, with a port. The header can only be trusted on Cloudflare, which sets it.
     // Behind a proxy of your own, use only the header that the proxy sets.
-    const peer = (request.cf?.clientIp as string | undefined)?.replace(/^\[|\]?:\d+$/g, "");
+    const peer = (request.cf?.clientIp as string | undefined)?.replace(/^\[(::ffff:)?|\]?:\d+$/g, "");
     const ip = peer ?? request.headers.get("CF-Connecting-IP") ?? "unknown";
     const { pathname: path } = new URL(request.url);
 
