@@ -171,8 +171,11 @@ function parseBindings(options: AnyOptions): Binding[] {
       throw new TypeError(`className of ${name} must be ${CLASSES.join(" or ")}`);
     }
     const scriptName = binding.scriptName ?? options.scriptName;
-    const uniqueKey = `${validateScriptName(scriptName ?? "wix-gamma-integration")}-${binding.className}`;
-    return { name, uniqueKey, scriptName, stub: selectStubClass(name, binding) };
+    const script = scriptName ?? "wix-gamma-integration";
+    if (typeof script !== "string" || script === "") {
+      throw new TypeError("scriptName must be a non-empty string");
+    }
+    return { name, uniqueKey: `${script}-${binding.className}`, scriptName, stub: selectStubClass(name, binding) };
   });
 }
 
@@ -180,11 +183,4 @@ function selectStubClass(name: string, { className, stub }: BindingOptions): Stu
   if (stub === undefined) return className === "RateLimiter" ? LimiterStub : ObjectStub;
   if (className === "RateLimiter" && stub.prototype instanceof LimiterStub) return stub;
   throw new TypeError(`stub of ${name} must be a class that extends LimiterStub, for a RateLimiter`);
-}
-
-function validateScriptName(name: unknown): string {
-  if (typeof name !== "string" || name === "") {
-    throw new TypeError("scriptName must be a non-empty string");
-  }
-  return name;
 }

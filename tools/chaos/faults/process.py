@@ -64,7 +64,7 @@ class PauseLeader(PauseFollower):
     targets_leader = True
 
 
-class Wipe(Fault):
+class Wipe(KillFollower):
     name = "wipe"
     what = "a node is killed, loses all its data and rejoins"
     lasts_s = (1.0, 3.0)
@@ -74,9 +74,6 @@ class Wipe(Fault):
         say(f"  {await self.describe(self.node)} loses its data")
         self.cluster.kill(self.node)
         self.cluster.wipe(self.node)
-
-    async def heal(self):
-        self.cluster.start(self.node)
 
 
 class RollingRestart(Fault):

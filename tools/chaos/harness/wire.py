@@ -45,24 +45,21 @@ class Client:
         head = f"{method} {path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {len(body)}\r\n"
         head += f"idempotency-key: {key}\r\n" if key else ""
         head += "content-type: application/json\r\n\r\n" if body else "\r\n"
+        # Only a complete response leaves the connection usable.
+        is_last = True
         try:
             async with asyncio.timeout(timeout_s):
                 writer.write(head.encode() + body)
                 status, text, is_last = await _read_response(reader)
         except TimeoutError as error:
-            self.close(node)
             raise Lost(history.TIMED_OUT) from error
         except asyncio.IncompleteReadError as error:
-            self.close(node)
             raise Lost(history.BROKEN if error.partial else history.CLOSED) from error
         except (OSError, ValueError, asyncio.LimitOverrunError) as error:
-            self.close(node)
             raise Lost(history.BROKEN) from error
-        except asyncio.CancelledError:
-            self.close(node)
-            raise
-        if is_last:
-            self.close(node)
+        finally:
+            if is_last:
+                self.close(node)
         return status, text
 
     async def _connection(self, node):

@@ -25,7 +25,7 @@ export interface DurableObjectId {
  * Implements the interface of Cloudflare's `DurableObjectId`. Its class name at run time is `DurableObjectId`, as in
  * workerd.
  */
-class ObjectId implements DurableObjectId {
+export class ObjectId implements DurableObjectId {
   readonly #hex: string;
   // These own properties always exist, so that `JSON.stringify` returns the same text as in workerd.
   declare readonly jurisdiction: undefined;
@@ -50,14 +50,10 @@ class ObjectId implements DurableObjectId {
     setClassName(this, "DurableObjectId");
   }
 
+  /** Returns true if the value is an id that this package created. */
   static is(value: unknown): value is ObjectId {
     return typeof value === "object" && value !== null && #hex in value;
   }
-}
-
-/** Returns true if the value is an id that this package created. */
-export function isObjectId(value: unknown): value is DurableObjectId {
-  return ObjectId.is(value);
 }
 
 /** Creates and validates the ids of one namespace. */
@@ -81,11 +77,11 @@ export class IdFactory {
     if (!/^[0-9a-f]{64}$/i.test(digits)) {
       throw new TypeError("Invalid Durable Object ID: must be 64 hex digits");
     }
-    const id = new ObjectId(digits.toLowerCase(), undefined);
-    if (!this.#owns(id)) {
+    const hex = digits.toLowerCase();
+    if (this.#appendMac(fromHex(hex).subarray(0, HALF_BYTES)) !== hex) {
       throw new TypeError("Durable Object ID is not valid for this namespace.");
     }
-    return id;
+    return new ObjectId(hex, undefined);
   }
 
   /**
@@ -94,12 +90,6 @@ export class IdFactory {
    */
   matchesName(id: DurableObjectId): boolean {
     return id.name !== undefined && this.fromName(id.name).equals(id);
-  }
-
-  /** Returns true if the id belongs to this namespace. */
-  #owns(id: DurableObjectId): boolean {
-    const hex = id.toString();
-    return this.#appendMac(fromHex(hex).subarray(0, HALF_BYTES)) === hex;
   }
 
   /** Generates a random id that corresponds to no name. */

@@ -1,7 +1,7 @@
 /** Object namespaces, such as `env.RATE_LIMITER`. */
 
 import { BindingRoute, type Cluster } from "../transport/cluster.js";
-import { type DurableObjectId, IdFactory, isObjectId, argumentTypeError, setClassName } from "./id.js";
+import { type DurableObjectId, IdFactory, ObjectId, argumentTypeError, setClassName } from "./id.js";
 import type { Binding, StubClass } from "../options.js";
 import { objectPath } from "./path.js";
 import type { DurableObjectStub } from "./stub.js";
@@ -71,46 +71,43 @@ export class ObjectNamespace implements DurableObjectNamespace {
   }
 
   // `arguments.length` distinguishes an explicit `undefined`, which workerd converts to "undefined", from a missing
-  // argument, which is an error.
+  // argument, which is an error. A template converts a value as WebIDL does: it throws a `TypeError` for a symbol.
 
   idFromName(name: string): DurableObjectId {
     if (arguments.length === 0) throw argumentTypeError("idFromName", TYPE, 1, "string");
-    return this.#ids.fromName(toIdlString(name));
+    return this.#ids.fromName(`${name}`);
   }
 
   idFromString(id: string): DurableObjectId {
     if (arguments.length === 0) throw argumentTypeError("idFromString", TYPE, 1, "string");
-    return this.#ids.fromString(toIdlString(id));
+    return this.#ids.fromString(`${id}`);
   }
 
   newUniqueId(options?: NewUniqueIdOptions): DurableObjectId {
     validateOptions(options, "newUniqueId", 1, "NewUniqueIdOptions");
-    if (options?.jurisdiction !== undefined && options.jurisdiction !== null) throw jurisdictionError();
+    this.jurisdiction(options?.jurisdiction); // Throws if one is set.
     return this.#ids.newUnique();
   }
 
   get(id: DurableObjectId, options?: GetDurableObjectOptions): DurableObjectStub {
-    if (!isObjectId(id)) throw argumentTypeError("get", TYPE, 1, "DurableObjectId");
+    if (!ObjectId.is(id)) throw argumentTypeError("get", TYPE, 1, "DurableObjectId");
     validateOptions(options, "get", 2, "GetDurableObjectOptions");
-    return this.#createStub(id);
+    // workerd accepts an id of another namespace here. Its name would denote a different object in this
+    // namespace, so send the id rather than the name, and let the cluster reject it.
+    const path = objectPath(this.#binding, id, this.#ids.matchesName(id));
+    return new this.#Stub(id, path, this.#route);
   }
 
   getByName(name: string, options?: GetDurableObjectOptions): DurableObjectStub {
     if (arguments.length === 0) throw argumentTypeError("getByName", TYPE, 1, "string");
     validateOptions(options, "getByName", 2, "GetDurableObjectOptions");
-    return this.#createStub(this.#ids.fromName(toIdlString(name)));
+    return this.get(this.#ids.fromName(`${name}`));
   }
 
   jurisdiction(jurisdiction: string | undefined): DurableObjectNamespace {
-    if (jurisdiction !== undefined && jurisdiction !== null) throw jurisdictionError();
-    return this;
-  }
-
-  #createStub(id: DurableObjectId): DurableObjectStub {
-    // workerd accepts an id of another namespace here. Its name would denote a different object in this
-    // namespace, so send the id rather than the name, and let the cluster reject it.
-    const path = objectPath(this.#binding, id, this.#ids.matchesName(id));
-    return new this.#Stub(id, path, this.#route);
+    if (jurisdiction === undefined || jurisdiction === null) return this;
+    // This is workerd's message, so that code gets the same error on both platforms.
+    throw new Error("Jurisdiction restrictions are not implemented in workerd.");
   }
 
   static {
@@ -118,17 +115,7 @@ export class ObjectNamespace implements DurableObjectNamespace {
   }
 }
 
-/** Converts a value to a string as WebIDL does. Throws a `TypeError` for a symbol. */
-function toIdlString(value: unknown): string {
-  return `${value as string}`;
-}
-
 function validateOptions(options: unknown, method: string, position: number, expected: string): void {
   if (options === undefined || options === null || typeof options === "object") return;
   throw argumentTypeError(method, TYPE, position, expected);
-}
-
-/** Creates an error with workerd's message, so that code gets the same error on both platforms. */
-function jurisdictionError(): Error {
-  return new Error("Jurisdiction restrictions are not implemented in workerd.");
 }

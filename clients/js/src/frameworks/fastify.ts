@@ -24,41 +24,6 @@ export interface FastifyStore {
   child(settings: object): FastifyStore;
 }
 
-class Store implements FastifyStore {
-  readonly #options: StoreOptions;
-  readonly #hits: HitCounter;
-
-  constructor(options: StoreOptions, settings: PluginSettings) {
-    if (settings.continueExceeding || settings.exponentialBackoff) {
-      throw new TypeError(
-        "tallykeep does not support continueExceeding or exponentialBackoff: a window ends at its reported time",
-      );
-    }
-    this.#options = options;
-    this.#hits = new HitCounter(options);
-  }
-
-  incr(key: string, callback: Callback, timeWindow: number): void {
-    reportHits(callback, this.#hits.add(key, timeWindow));
-  }
-
-  read(key: string, callback: Callback, timeWindow: number): void {
-    reportHits(callback, this.#hits.peek(key, timeWindow));
-  }
-
-  decr(key: string, callback: Callback, timeWindow: number): void {
-    const hits = this.#hits.refund(key).then(() => this.#hits.peek(key, timeWindow));
-    reportHits(callback, hits);
-  }
-
-  /** Creates the store for a route with its own settings, for a group of routes, or for all `createRateLimit` calls. */
-  child(settings: PluginSettings): Store {
-    const { method = "", url = "" } = settings.routeInfo ?? {};
-    const type = normalizeName(`${this.#options.type}:${settings.groupId ?? `${method}${url}`}`);
-    return new Store({ ...this.#options, type }, settings);
-  }
-}
-
 /**
  * Returns a store whose counters are exact and shared by all processes, for the plugin's `store` option.
  *
@@ -66,9 +31,36 @@ class Store implements FastifyStore {
  */
 export function tallykeepStore(options: StoreOptions): new (settings: object) => FastifyStore {
   new HitCounter(options);
-  return class TallykeepStore extends Store {
-    constructor(settings: object) {
-      super(options, settings);
+  return class TallykeepStore implements FastifyStore {
+    readonly #hits = new HitCounter(options);
+
+    constructor(settings: PluginSettings) {
+      if (settings.continueExceeding || settings.exponentialBackoff) {
+        throw new TypeError(
+          "tallykeep does not support continueExceeding or exponentialBackoff: a window ends at its reported time",
+        );
+      }
+    }
+
+    incr(key: string, callback: Callback, timeWindow: number): void {
+      reportHits(callback, this.#hits.count(key, timeWindow, 1));
+    }
+
+    read(key: string, callback: Callback, timeWindow: number): void {
+      reportHits(callback, this.#hits.count(key, timeWindow, 0));
+    }
+
+    decr(key: string, callback: Callback, timeWindow: number): void {
+      const hits = this.#hits.refund(key).then(() => this.#hits.count(key, timeWindow, 0));
+      reportHits(callback, hits);
+    }
+
+    /** Creates the store for a route with its own settings, for a group of routes, or for all `createRateLimit` calls. */
+    child(settings: PluginSettings): FastifyStore {
+      const { method = "", url = "" } = settings.routeInfo ?? {};
+      const type = normalizeName(`${options.type}:${settings.groupId ?? `${method}${url}`}`);
+      const Child = tallykeepStore({ ...options, type });
+      return new Child(settings);
     }
   };
 }

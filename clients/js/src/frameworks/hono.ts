@@ -34,17 +34,12 @@ export function rateLimit<E extends Env = any>(options: HonoRateLimitOptions<E>)
   return async (context, next) => {
     const bindings = env ?? (context.env as RateLimiterEnv);
     const { headers, denial } = await check(context, bindings);
-    const set = () => {
-      for (const [name, value] of Object.entries(headers)) context.header(name, value);
-    };
     if (denial !== undefined) {
-      set();
       const { message } = denial;
-      return typeof message === "string" ? context.text(message, 429) : context.json(message, 429);
+      return typeof message === "string" ? context.text(message, 429, headers) : context.json(message, 429, headers);
     }
     await next();
     // Set the headers only now, because the handler may have created its own response.
-    set();
-    return undefined;
+    for (const [name, value] of Object.entries(headers)) context.header(name, value);
   };
 }

@@ -71,16 +71,6 @@ export class HitCounter {
     this.#options = options;
   }
 
-  /** Counts a hit. The window of a key starts with its first hit. */
-  add(key: string, windowMs: number): Promise<Hits> {
-    return this.#count(key, windowMs, 1);
-  }
-
-  /** Returns the hits of a key without counting a new hit. */
-  peek(key: string, windowMs: number): Promise<Hits> {
-    return this.#count(key, windowMs, 0);
-  }
-
   /** Refunds a hit without changing the window. If the cluster does not respond, the hit stays counted. */
   async refund(key: string): Promise<void> {
     const { env, type } = this.#options;
@@ -101,7 +91,8 @@ export class HitCounter {
     return resetRateLimit(this.#options.env, key, this.#options.type).catch(throwWithoutStatus);
   }
 
-  async #count(key: string, durationMs: number, hits: 0 | 1): Promise<Hits> {
+  /** Counts a hit, or none, and returns the hits of the key. The window of a key starts with its first hit. */
+  async count(key: string, durationMs: number, hits: 0 | 1): Promise<Hits> {
     const windowMs = clampWindow(durationMs);
     const { env, type } = this.#options;
     const result = await checkKey(this.#options, key, { requests: REQUESTS_MAX, windowMs }, hits);
@@ -141,13 +132,13 @@ export class TallykeepStore {
 
   /** Returns the hits of a key, or undefined if there are none. */
   async get(key: string): Promise<Hits | undefined> {
-    const hits = await this.#hits.peek(key, this.#windowMs);
+    const hits = await this.#hits.count(key, this.#windowMs, 0);
     return hits.totalHits === 0 ? undefined : hits;
   }
 
   /** Counts a hit, and returns the key's total. */
   increment(key: string): Promise<Hits> {
-    return this.#hits.add(key, this.#windowMs);
+    return this.#hits.count(key, this.#windowMs, 1);
   }
 
   /** Refunds a hit. */

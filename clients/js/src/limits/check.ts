@@ -2,7 +2,7 @@
 
 import { isLongerThan } from "../util/bytes.js";
 import { replyError, type Reply } from "../error.js";
-import { isPrintable, normalizeName } from "../util/name.js";
+import { isPrintable, NAME_BYTES_MAX, normalizeName } from "../util/name.js";
 
 /** The fields of a limit. */
 interface LimitFields {
@@ -97,8 +97,6 @@ const PERIODS = ["day", "week", "month"];
 export const WINDOW_MS_MAX = 400 * 24 * 60 * 60 * 1000;
 /** Maximum number of limits in one check. */
 const LIMITS_MAX = 8;
-/** Maximum length of a `type`. */
-const NAME_BYTES_MAX = 512;
 /** Maximum length of a limit's name. */
 const LIMIT_NAME_BYTES_MAX = 64;
 

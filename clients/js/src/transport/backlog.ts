@@ -1,6 +1,6 @@
 /** Resends unacknowledged requests in the background. */
 
-import { IS_WORKERS, sleepInBackground } from "../util/platform.js";
+import { IS_WORKERS } from "../util/platform.js";
 
 /** How long a request is resent. Cloudflare ends `waitUntil` 30 s after the response. */
 export const RESEND_MS = IS_WORKERS ? 25_000 : 300_000;
@@ -21,7 +21,8 @@ export class Backlog {
 
   async #drain(): Promise<void> {
     for (let hasFailed = true; this.#waiting.length > 0; ) {
-      if (hasFailed) await sleepInBackground(RESEND_PAUSE_MS);
+      // The pause does not keep the process alive.
+      if (hasFailed) await new Promise((resolve) => setTimeout(resolve, RESEND_PAUSE_MS).unref?.());
       const round = this.#waiting.slice(0, IN_FLIGHT_MAX);
       const areDone = await Promise.all(round.map((resend) => resend()));
       this.#waiting.splice(0, round.length, ...round.filter((_, index) => !areDone[index]));

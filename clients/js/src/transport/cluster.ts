@@ -89,9 +89,9 @@ export class Cluster {
   }
 
   #createNode(endpoint: string, isConfigured: boolean): Node {
-    const fetchTransport = connectByFetch(endpoint, { fetch: this.#fetch });
-    const { ca, fetch: custom } = this.settings;
-    const transport = custom === undefined ? connect(endpoint, { ca, fetch: this.#fetch }) : fetchTransport;
+    const settings = { ...this.settings, fetch: this.#fetch };
+    const fetchTransport = connectByFetch(endpoint, settings);
+    const transport = this.settings.fetch === undefined ? connect(endpoint, settings) : fetchTransport;
     return { endpoint, isConfigured, transport, fetchTransport, avoidUntilMs: 0 };
   }
 

@@ -2,14 +2,9 @@
  * The `fetch` transport, used in Workers and browsers, with the `fetch` option, and when a caller needs a `Response`.
  */
 
+import type { Settings } from "../options.js";
 import { readBounded } from "../util/bytes.js";
-import {
-  RESPONSE_BYTES_MAX,
-  type WireResponse,
-  type Transport,
-  type TransportOptions,
-  type WireRequest,
-} from "./transport.js";
+import { RESPONSE_BYTES_MAX, type WireResponse, type Transport, type WireRequest } from "./transport.js";
 
 declare const Deno: { createHttpClient(options: { caCerts: string[] }): unknown } | undefined;
 
@@ -23,7 +18,7 @@ export function createFetch(ca: string): typeof fetch {
 }
 
 /** Creates a transport to one node. */
-export function connect(endpoint: string, { fetch: send }: TransportOptions): Transport {
+export function connect(endpoint: string, { fetch: send }: Settings): Transport {
   return (request) => {
     const controller = new AbortController();
     return { result: exchange(endpoint, request, controller, send ?? fetch), cancel: () => controller.abort() };

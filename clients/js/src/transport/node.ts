@@ -8,7 +8,8 @@ import { Readable } from "node:stream";
 import buildConnector from "undici/lib/core/connect.js";
 import Pool from "undici/lib/dispatcher/pool.js";
 
-import { RESPONSE_BYTES_MAX, type WireResponse, type Transport, type TransportOptions } from "./transport.js";
+import type { Settings } from "../options.js";
+import { RESPONSE_BYTES_MAX, type WireResponse, type Transport } from "./transport.js";
 
 const OPTIONS = {
   // A node closes idle connections after 75 s, and most proxies after 60 s. Idle connections do not keep the process
@@ -37,7 +38,7 @@ export function createFetch(ca: string): typeof fetch {
   };
 }
 
-export function connect(endpoint: string, { ca }: TransportOptions): Transport {
+export function connect(endpoint: string, { ca }: Settings): Transport {
   const { origin } = new URL(endpoint);
   const prefix = endpoint.slice(origin.length);
   const open = buildConnector({ ca });

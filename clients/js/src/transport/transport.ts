@@ -36,11 +36,3 @@ export interface Attempt {
 
 /** Sends requests to one node. */
 export type Transport = (request: WireRequest) => Attempt;
-
-/** How a transport connects. Each implementation uses the field that applies to it. */
-export interface TransportOptions {
-  /** The only CA certificates to trust, as PEM text. */
-  readonly ca?: string | undefined;
-  /** Replaces the platform's `fetch`. */
-  readonly fetch?: typeof fetch | undefined;
-}

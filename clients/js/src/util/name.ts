@@ -7,7 +7,7 @@ import { isLongerThan, toHex, toUtf8 } from "./bytes.js";
 import { sha256 } from "./sha256.js";
 
 /** Maximum length of a name that the cluster accepts. */
-const NAME_BYTES_MAX = 512;
+export const NAME_BYTES_MAX = 512;
 /** Maximum length of the prefix that is kept when a text is truncated. */
 const PREFIX_BYTES_MAX = 256;
 

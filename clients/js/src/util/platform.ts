@@ -9,11 +9,6 @@ export const IS_WORKERS = globalThis.navigator?.userAgent === "Cloudflare-Worker
 /** Whether the APIs of Node.js work. The edge runtime of Next.js defines some of them as functions that throw. */
 export const HAS_NODE_APIS = !IS_WORKERS && !("EdgeRuntime" in globalThis) && typeof setImmediate === "function";
 
-/** Waits for `delayMs`, without keeping the process alive. */
-export function sleepInBackground(delayMs: number): Promise<void> {
-  return new Promise((resolve) => setTimeout(resolve, delayMs).unref?.());
-}
-
 /**
  * Calls `callback` after the work that is currently ready. Node.js first reads all readable sockets, so concurrent
  * incoming requests are handled before the callback.

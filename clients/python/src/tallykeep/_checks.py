@@ -8,7 +8,7 @@ from decimal import Decimal
 from functools import lru_cache
 from json.encoder import encode_basestring
 from numbers import Real
-from typing import Any, NamedTuple, get_args
+from typing import Any, NamedTuple, TypeVar, get_args
 
 from ._entry import to_json
 from ._names import NAME_BYTES_MAX, normalize_identifier, normalize_name, reject_unresolved, to_utf8
@@ -23,6 +23,7 @@ LIMIT_NAME_BYTES_MAX = 64
 CHECKS_MAX = 16
 _NUMBERS: Any = (int, Real, Decimal)
 
+T = TypeVar("T")
 Config = Sequence[Mapping[str, Any]]
 """A list of limits in the API's JSON format."""
 Cost = int | dict[str, int]
@@ -49,7 +50,7 @@ def validate_check(
     cost: object,
 ) -> ValidCheck:
     """Validates the arguments of :meth:`AsyncClient.check`."""
-    frozen = None if limits is None else _to_tuple(limits)
+    frozen = None if limits is None else _to_tuple("limits", limits, Limit, LIMITS_MAX)
     config, fields = _encode_limits(type, requests, window_ms, frozen)
     identifier, cost = normalize_identifier(identifier), round_cost(cost)
     if config is not None and has_unknown_name(cost, config):
@@ -64,19 +65,15 @@ def validate_check(
 
 def validate_checks(checks: Sequence[Check]) -> list[ValidCheck]:
     """Validates the checks of an atomic batch."""
-    if not isinstance(checks, Sequence) or not all(isinstance(one, Check) for one in checks):
-        raise TypeError("checks must be a list of Check")
-    if not 1 <= len(checks) <= CHECKS_MAX:
-        raise ValueError(f"checks must have 1 to {CHECKS_MAX} checks")
     return [
         validate_check(one.identifier, one.type, one.requests, one.window_ms, one.limits, one.cost)
-        for one in checks
+        for one in _to_tuple("checks", checks, Check, CHECKS_MAX)
     ]
 
 
 def validate_limits(limits: Sequence[Limit]) -> Config:
     """Validates the limits of one check."""
-    config = [_limit_fields(one) for one in _to_tuple(limits)]
+    config = [_limit_fields(one) for one in _to_tuple("limits", limits, Limit, LIMITS_MAX)]
     keys = {
         one.name
         or (one.algorithm, one.window_ms, one.period, one.time_zone or "UTC", one.anchor_day or 1)
@@ -140,12 +137,12 @@ def _encode_limits(
     return config, fields + b',"config":%s' % to_json(config if requests is None else config[0])
 
 
-def _to_tuple(limits: Sequence[Limit]) -> tuple[Limit, ...]:
-    if not isinstance(limits, Sequence) or not all(isinstance(one, Limit) for one in limits):
-        raise TypeError("limits must be a list of Limit")
-    if not 1 <= len(limits) <= LIMITS_MAX:
-        raise ValueError(f"limits must have 1 to {LIMITS_MAX} limits")
-    return tuple(limits)
+def _to_tuple(name: str, items: Sequence[T], kind: type[T], count_max: int) -> tuple[T, ...]:
+    if not isinstance(items, Sequence) or not all(isinstance(one, kind) for one in items):
+        raise TypeError(f"{name} must be a list of {kind.__name__}")
+    if not 1 <= len(items) <= count_max:
+        raise ValueError(f"{name} must have 1 to {count_max} {name}")
+    return tuple(items)
 
 
 def _limit_fields(limit: Limit) -> dict[str, Any]:

@@ -107,8 +107,7 @@ def _safe_repr(value: object) -> str:
 
 
 def _truncate_entry(whole: dict[str, Any], size_bytes: int) -> bytes:
-    """Serializes an oversized entry, truncating its largest values until it fits."""
-    whole = dict(whole)
+    """Serializes an oversized entry, truncating its largest values in place until it fits."""
     parents = [("", whole)]
     if isinstance(whole.get("details"), Mapping):
         whole["details"] = dict(whole["details"])

@@ -81,10 +81,11 @@ class Fallback:
         self._log.add(f"{reason} (the fallback is {self._settings.fallback!r})")
         with self._lock:
             now_ms, epoch_ms = read_clock()
-            claims = [self._build_claims(check, ttl_ms, now_ms + epoch_ms) for check in checks]
+            configs = [one.config or self._find_limits(one, now_ms + epoch_ms) for one in checks]
+            claims = [_build_claims(*one, ttl_ms or 0) for one in zip(checks, configs, strict=True)]
             flat = [claim for each in claims for claim in each or ()]
             is_too_costly = any(claim.cost > claim.rule.capacity > 0 for claim in flat)
-            if is_too_costly or any(self._has_bad_name(one, now_ms + epoch_ms) for one in checks):
+            if is_too_costly or any(map(self._has_bad_name, checks, configs)):
                 return permanent_denial(len(checks)), None
             if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
                 message = "a concurrency limit needs a reservation"
@@ -116,20 +117,9 @@ class Fallback:
         with self._lock:
             self._counts.reset(type, identifier)
 
-    def _build_claims(
-        self, check: ValidCheck, ttl_ms: int | None, wall_ms: int
-    ) -> list[Claim] | None:
-        """Returns a check's claim for each of its limits, or None if the limits are unknown."""
-        config = check.config or self._find_limits(check, wall_ms)
-        if config is None or check.cost is None:
-            return None
-        rules = [Rule(check.type, limit, ttl_ms or 0) for limit in config]
-        return [Claim(rule, check.identifier, rule.cost_for_limit(check.cost)) for rule in rules]
-
-    def _has_bad_name(self, check: ValidCheck, wall_ms: int) -> bool:
+    def _has_bad_name(self, check: ValidCheck, limits: Config | None) -> bool:
         """Returns true if the cost names a limit that neither the exception nor the policy has."""
         # The limit names of a shadow policy are unknown, so they are not compared.
-        limits = check.config is None and self._find_limits(check, wall_ms)
         policy = self._policies.get(check.type, ())
         return has_unknown_name(check.cost, [*limits, *policy]) if limits else False
 
@@ -139,6 +129,14 @@ class Fallback:
                 limits: Config = exception["limits"]
                 return limits
         return self._policies.get(check.type, self._settings.fallback_limits)
+
+
+def _build_claims(check: ValidCheck, config: Config | None, ttl_ms: int) -> list[Claim] | None:
+    """Returns a check's claim for each of its limits, or None if the limits are unknown."""
+    if config is None or check.cost is None:
+        return None
+    rules = [Rule(check.type, limit, ttl_ms) for limit in config]
+    return [Claim(rule, check.identifier, rule.cost_for_limit(check.cost)) for rule in rules]
 
 
 def _put_bounded(cache: dict[T, Any], key: T, value: object) -> None:

@@ -12,7 +12,6 @@ HEAD_BYTES = 256
 # Maximum nesting depth of lists in an identifier.
 _DEPTH_MAX = 16
 _UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
-_SURROGATES = re.compile("[\ud800-\udfff]")
 
 
 def normalize_name(text: str) -> str:
@@ -76,10 +75,7 @@ def truncate_with_digest(data: bytes) -> str:
 
 def to_utf8(text: str) -> bytes:
     r"""Encodes text as UTF-8. Unpaired surrogates become JSON escapes, such as ``\ud83d``."""
-    try:
-        return text.encode()
-    except UnicodeEncodeError:
-        return _SURROGATES.sub(_escape, text).encode()
+    return text.encode("utf-8", "backslashreplace")
 
 
 def _escape(character: re.Match[str]) -> str:

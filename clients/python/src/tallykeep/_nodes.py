@@ -238,25 +238,20 @@ def _wake(wait: asyncio.Future[None]) -> None:
 
 def _retryable_error(response: Response) -> OutageError | None:
     """Returns the error for a response if a retry may succeed, and otherwise None."""
-    if response.status == 200:
-        if _is_truncated(response):
-            return NoAnswerError(
-                f"the response of {response.endpoint} was truncated", retryable=True
-            )
-        return None
-    error = parse_error(response)
-    return error if isinstance(error, OutageError) and error.retryable else None
-
-
-def _is_truncated(response: Response) -> bool:
-    """Returns true if a response without ``Content-Length`` contains incomplete JSON."""
+    if response.status != 200:
+        error = parse_error(response)
+        return error if isinstance(error, OutageError) and error.retryable else None
     if b"content-length" in response.headers or response.stream is not None:
-        return False
+        return None
+    # Without `Content-Length`, only incomplete JSON shows that a response was truncated.
     try:
         json.loads(response.body, parse_int=str)
     except ValueError:
-        return response.headers.get(b"content-type", b"").lower().startswith(b"application/json")
-    return False
+        if response.headers.get(b"content-type", b"").lower().startswith(b"application/json"):
+            return NoAnswerError(
+                f"the response of {response.endpoint} was truncated", retryable=True
+            )
+    return None
 
 
 def _record_failure(

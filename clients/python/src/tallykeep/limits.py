@@ -31,16 +31,13 @@ class Storage(limits.storage.Storage):
     """A blocking storage in a cluster. Its URI is a connection string."""
 
     STORAGE_SCHEME = ["tallykeep", "tallykeep+https"]  # noqa: RUF012
+    base_exceptions = TallykeepError
+    """The exception that the methods raise. Outages are handled by the ``fallback``."""
 
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
         """Does no I/O. ``options`` are arguments of :class:`tallykeep.Client`."""
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         self.client = Client(uri, **options)
-
-    @property
-    def base_exceptions(self) -> type[Exception]:
-        """The exception that the methods raise. Outages are handled by the ``fallback``."""
-        return TallykeepError
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Adds ``amount`` to the key's current window, and returns the new count."""
@@ -74,16 +71,13 @@ class AsyncStorage(limits.aio.storage.Storage):
     """The asyncio version of :class:`Storage`."""
 
     STORAGE_SCHEME = ["async+tallykeep", "async+tallykeep+https"]  # noqa: RUF012
+    base_exceptions = TallykeepError
+    """The exception that the methods raise. Outages are handled by the ``fallback``."""
 
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
         """Does no I/O. ``options`` are arguments of :class:`tallykeep.AsyncClient`."""
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         self.client = AsyncClient(uri.removeprefix("async+"), **options)
-
-    @property
-    def base_exceptions(self) -> type[Exception]:
-        """The exception that the methods raise. Outages are handled by the ``fallback``."""
-        return TallykeepError
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Adds ``amount`` to the key's current window, and returns the new count."""
