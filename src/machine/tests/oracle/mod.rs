@@ -4,25 +4,31 @@
 //! - No request is admitted beyond a limit, and none is denied while there is capacity. `remaining` is accurate.
 //! - So units are conserved, and peeks and denials change nothing: the oracle records neither ([`book`]).
 //! - A denied request is admitted at its retry time, which is tested on a copy of the machine.
-//! - A retried reservation is never reported as active after it has ended, or after a reset has removed it from its
-//!   counter.
+//! - A retried reservation is never reported as active after it has ended.
+//!
+//! [`billing`] covers metered limits, credits and statements.
 //!
 //! `.ci/full oracle` runs it for a million operations.
 
+mod account;
+mod billing;
 mod book;
 mod steps;
+mod terms;
 mod vectors;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
 
+use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
 
-use self::book::{Between, Book, Title};
+use self::book::{Between, Book};
 use self::steps::{Request, Scenario, Step, scenario};
+use self::terms::{Changes, Terms, find_cost};
 use super::memory::Memory;
 use crate::format::RESERVATION_KEPT_MS;
 use crate::limits::policy::Exception;
@@ -112,6 +118,41 @@ struct Server {
 }
 
 impl Server {
+    fn new(start_ms: u64) -> Self {
+        let rows = Memory::default();
+        let machine = Machine::load(&rows).unwrap();
+        let mut server = Self { machine, rows, now_ms: 0, session: 0, sequence: 0 };
+        server.wait_until(start_ms);
+        server
+    }
+
+    fn set_policy(&mut self, limits: Option<Limits>, is_shadow: bool) {
+        let policy = limits.map(|limits| NewPolicy { limits, is_shadow });
+        let set =
+            SetPolicy { namespace: namespace().id(), type_: TYPE.into(), policy, revision: None };
+        self.execute(None, Operation::SetPolicy(set));
+    }
+
+    fn set_exception(
+        &mut self,
+        identifier: u8,
+        exception: Option<Exception>,
+        until_ms: Option<u64>,
+        billing_period: Option<BillingPeriod>,
+    ) -> Outcome {
+        let (namespace, type_, identifier) = (namespace().id(), TYPE.into(), locate(identifier).1);
+        let set = SetException {
+            namespace,
+            type_,
+            identifier,
+            exception,
+            billing_period,
+            until_ms,
+            revision: None,
+        };
+        self.execute(None, Operation::SetException(set))
+    }
+
     fn apply(&mut self, group: Group) -> Outcome {
         let batch = Batch { at_ms: self.now_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
         let (mut outcomes, effects) = self.machine.apply(&self.rows, &batch).unwrap();
@@ -148,34 +189,18 @@ struct KnownReservation {
     expires_ms: u64,
     on_expiry: OnExpiry,
     state: ReservationState,
-    /// For each identifier and limit: the reserved amount, the amount refunded on expiry, and whether the limit is from
-    /// a `config`.
-    holds: Vec<(u8, Limit, u64, Between, bool)>,
-    /// For each identifier: until when it surely counts, unless it is reset.
-    counts_until_ms: [u64; 2],
-    /// The same, if it was reset.
-    missing_until_ms: u64,
-    /// Whether a reset, a refund or a faster rate may have emptied its counts.
-    may_be_missing: bool,
-}
-
-impl KnownReservation {
-    /// Checks whether the reservation was correctly reported as active or not.
-    fn judge_active(&self, is_active: bool, now_ms: u64) -> Verdict {
-        let may = self.state == ReservationState::Active && self.missing_until_ms <= now_ms;
-        prop_assert!(may || !is_active, "held after its end");
-        prop_assert!(is_active || !may || self.may_be_missing, "not held before its end");
-        Ok(())
-    }
+    /// For each identifier and limit: the reserved cost, and how much of it was returned on expiry.
+    holds: Vec<(u8, Limit, u64, Between)>,
 }
 
 struct Oracle {
     server: Server,
     /// The limits, and whether they are a shadow.
     policy: Option<(Limits, bool)>,
-    /// The exceptions of each identifier with their ends, the one that applies last.
-    exceptions: [Vec<(Exception, Option<u64>)>; 2],
-    books: [BTreeMap<Title, Book>; 2],
+    exceptions: [Changes; 2],
+    /// For each identifier: the latest change of the policy or its exceptions.
+    changed_ms: [u64; 2],
+    books: [BTreeMap<String, Book>; 2],
     reservations: Vec<KnownReservation>,
 }
 
@@ -196,7 +221,7 @@ fn check_of(Request { identifier, config, cost }: &Request) -> Check {
 fn decisions(outcome: &Outcome) -> &[Decision] {
     match outcome {
         Outcome::Checked(decision) => std::slice::from_ref(decision),
-        Outcome::CheckedAll { decisions, .. } => decisions,
+        Outcome::CheckedAll { decisions, .. } | Outcome::Hit { decisions, .. } => decisions,
         _ => &[],
     }
 }
@@ -207,12 +232,15 @@ fn is_concurrent(limit: &Limit) -> bool {
 
 impl Oracle {
     fn new(start_ms: u64) -> Self {
-        let rows = Memory::default();
-        let machine = Machine::load(&rows).unwrap();
-        let mut server = Server { machine, rows, now_ms: 0, session: 0, sequence: 0 };
-        server.wait_until(start_ms);
-        let (exceptions, books) = Default::default();
-        Self { server, policy: None, exceptions, books, reservations: Vec::new() }
+        let (exceptions, changed_ms, books, reservations) = Default::default();
+        Self {
+            server: Server::new(start_ms),
+            policy: None,
+            exceptions,
+            changed_ms,
+            books,
+            reservations,
+        }
     }
 
     fn step(&mut self, step: Step) -> Verdict {
@@ -220,9 +248,10 @@ impl Oracle {
         match step {
             Step::Wait { ms } => self.wait_until(now_ms + ms),
             Step::Check(request) => self.count(Operation::Check(check_of(&request)), &[request])?,
-            Step::Charge(request) => {
-                self.count(Operation::Charge(check_of(&request)), &[request])?
-            }
+            Step::Charge(request) => self.count(
+                Operation::Charge(Charge { check: check_of(&request), at_ms: None }),
+                &[request],
+            )?,
             Step::All { requests, reserve } => {
                 let reserve = reserve.map(|(ttl_ms, on_expiry)| Reserve {
                     client: [0; 16],
@@ -236,14 +265,7 @@ impl Oracle {
             Step::Repeat { back } => self.repeat(back)?,
             Step::Refund { identifier, amount } => {
                 for book in self.books[usize::from(identifier)].values_mut() {
-                    book.refund(now_ms, amount.for_limit(book.limit()));
-                }
-                for made in &mut self.reservations {
-                    made.may_be_missing |= made.holds.iter().any(|(of, limit, ..)| {
-                        *of == identifier
-                            && limit.algorithm != Algorithm::FixedWindow
-                            && !is_concurrent(limit)
-                    });
+                    book.refund(now_ms, find_cost(&amount, book.limit()).unwrap_or(0));
                 }
                 let (object, identifier) = locate(identifier);
                 self.server.execute(
@@ -258,69 +280,56 @@ impl Oracle {
             }
             Step::Reset { identifier } => {
                 self.books[usize::from(identifier)].clear();
-                for made in &mut self.reservations {
-                    let until_ms = made.counts_until_ms[usize::from(identifier)];
-                    made.missing_until_ms = made.missing_until_ms.max(until_ms);
-                    made.may_be_missing |= made.holds.iter().any(|(of, ..)| *of == identifier);
-                }
                 let (object, identifier) = locate(identifier);
-                self.server.execute(None, Operation::Reset(Reset { object, identifier }));
+                self.server.execute(
+                    None,
+                    Operation::Reset(Reset { object, identifier, type_: None, limit: None }),
+                );
             }
             Step::Policy { limits, is_shadow } => {
-                self.policy = limits.clone().map(|limits| (limits, is_shadow));
+                let policy = limits.clone().map(|limits| (limits, is_shadow));
+                if self.policy != policy {
+                    (self.policy, self.changed_ms) = (policy, [now_ms; 2]);
+                }
                 if limits.is_none() {
                     self.exceptions = Default::default();
                 }
-                let policy = limits.map(|limits| NewPolicy { limits, is_shadow });
-                let (namespace, type_) = (namespace().id(), TYPE.to_owned());
-                let set = SetPolicy { namespace, type_, policy, revision: None };
-                self.server.execute(None, Operation::SetPolicy(set));
+
+                self.server.set_policy(limits, is_shadow);
             }
             Step::Except { identifier, exception, lasts_ms } => {
                 self.except(identifier, exception, lasts_ms.map(|ms| now_ms + ms));
             }
         }
-        self.note_in_force(self.server.now_ms);
-        for made in &mut self.reservations {
-            made.may_be_missing |= made.holds.iter().any(|(identifier, limit, .., is_config)| {
-                let book =
-                    self.books[usize::from(*identifier)].get(&Book::title(limit, *is_config));
-                limit.algorithm == Algorithm::TokenBucket
-                    && book.is_some_and(Book::has_several_rates)
-            });
-        }
+        self.note_rates();
         Ok(())
     }
 
-    /// Records in each book which of its limits applies from `at_ms` on.
-    fn note_in_force(&mut self, at_ms: u64) {
-        for (books, exceptions) in self.books.iter_mut().zip(&self.exceptions) {
-            for (title, book) in books {
-                let excepted = exceptions.iter().rev().flat_map(|(one, _)| one.limits());
-                let mut all =
-                    excepted.chain(self.policy.iter().flat_map(|(limits, _)| limits.iter()));
-                book.note_in_force(at_ms, all.find(|limit| Book::title(limit, false) == *title));
+    /// Tells each book the rate that its policy has now.
+    fn note_rates(&mut self) {
+        let Some(policy) = &self.policy else { return };
+        for (books, changes) in self.books.iter_mut().zip(&self.exceptions) {
+            for limit in changes.apply(policy).limits {
+                books.entry(Book::title(&limit)).and_modify(|book| book.note_rate(&limit));
             }
         }
     }
 
     fn wait_until(&mut self, now_ms: u64) {
         self.server.wait_until(now_ms);
-        let ends = self.exceptions.iter().flatten().filter_map(|(_, until_ms)| *until_ms);
-        for end_ms in ends.filter(|end_ms| *end_ms <= now_ms).collect::<BTreeSet<_>>() {
-            for all in &mut self.exceptions {
-                all.retain(|(_, until_ms)| *until_ms != Some(end_ms));
+        for (changes, changed_ms) in self.exceptions.iter_mut().zip(&mut self.changed_ms) {
+            if let Some((_, until_ms)) = changes.timed.take_if(|timed| timed.1 <= now_ms) {
+                *changed_ms = until_ms;
             }
-            self.note_in_force(end_ms);
         }
+        self.note_rates();
         let mut due: Vec<_> = self.reservations.iter_mut().enumerate().collect();
         due.retain(|(_, made)| made.state == ReservationState::Active && made.expires_ms <= now_ms);
         let are_several = due.len() > 1;
         for (number, made) in due {
             made.state = ReservationState::Expired;
-            for (identifier, limit, reserved, given, is_config) in &mut made.holds {
-                let book =
-                    self.books[usize::from(*identifier)].get_mut(&Book::title(limit, *is_config));
+            for (identifier, limit, reserved, given) in &mut made.holds {
+                let book = self.books[usize::from(*identifier)].get_mut(&Book::title(limit));
                 let is_released = made.on_expiry == OnExpiry::Release || is_concurrent(limit);
                 if let Some(book) = book.filter(|_| is_released && *reserved > 0) {
                     *given = book.settle(now_ms, number, 0);
@@ -333,54 +342,31 @@ impl Oracle {
         }
     }
 
-    fn except(&mut self, identifier: u8, mut exception: Option<Exception>, mut until: Option<u64>) {
-        if let Some(Exception::Blocked { until_ms }) = &mut exception {
-            *until_ms = *until.get_or_insert(self.server.now_ms + 1);
-        }
-        let is_block = |one: &Exception| matches!(one, Exception::Blocked { .. });
-        let all = &mut self.exceptions[usize::from(identifier)];
-        match (exception.clone(), until) {
-            _ if self.policy.is_none() => {}
-            (None, _) => drop(all.pop()),
-            (Some(new), None) => {
-                all.retain(|(_, until)| until.is_some());
-                all.insert(0, (new, None));
-            }
-            (Some(new), Some(_)) => {
-                all.retain(|(old, ends)| match (ends, is_block(&new)) {
-                    (None, _) => true,
-                    (_, true) => !is_block(old),
-                    (_, false) => *old != new && *ends > until,
-                });
-                all.push((new, until));
+    fn except(&mut self, identifier: u8, exception: Option<Exception>, until_ms: Option<u64>) {
+        let (now_ms, at) = (self.server.now_ms, usize::from(identifier));
+        let until_ms = until_ms.or((exception == Some(Exception::Blocked)).then_some(now_ms + 1));
+        if self.policy.is_some() && self.exceptions[at].set(exception.clone(), until_ms) {
+            self.changed_ms[at] = now_ms;
+            if self.exceptions[at] == Changes::default() {
+                // The time of a deletion is only kept if it changes a rate.
+                self.note_rates();
+                self.books[at].values_mut().for_each(Book::loosen);
             }
         }
-        let (namespace, type_, identifier) = (namespace().id(), TYPE.into(), locate(identifier).1);
-        let set = SetException {
-            namespace,
-            type_,
-            identifier,
-            exception,
-            until_ms: until,
-            revision: None,
-        };
-        self.server.execute(None, Operation::SetException(set));
+        self.server.set_exception(identifier, exception, until_ms, None);
     }
 
-    /// What applies to a request, and whether it is a shadow. A charge is counted beneath a block.
-    fn rule(&self, request: &Request, is_charge: bool) -> Option<(Exception, bool)> {
-        if let Some(limits) = &request.config {
-            return Some((Exception::Limits(limits.clone()), false));
+    fn terms(&self, request: &Request) -> Option<Terms> {
+        match &request.config {
+            Some(limits) => Some(Terms { limits: limits.to_vec(), ..Terms::default() }),
+            None => {
+                Some(self.exceptions[usize::from(request.identifier)].apply(self.policy.as_ref()?))
+            }
         }
-        let (limits, is_shadow) = self.policy.clone()?;
-        let mut exceptions = self.exceptions[usize::from(request.identifier)].iter().rev();
-        let found =
-            exceptions.find(|(one, _)| !(is_charge && matches!(one, Exception::Blocked { .. })));
-        Some((found.map_or(Exception::Limits(limits), |(one, _)| one.clone()), is_shadow))
     }
 
-    fn book(&mut self, identifier: u8, limit: &Limit, is_config: bool) -> &mut Book {
-        let book = self.books[usize::from(identifier)].entry(Book::title(limit, is_config));
+    fn book(&mut self, identifier: u8, limit: &Limit) -> &mut Book {
+        let book = self.books[usize::from(identifier)].entry(Book::title(limit));
         let book = book.or_insert_with(|| Book::new(limit));
         book.note_rate(limit);
         book
@@ -407,31 +393,33 @@ impl Oracle {
         }
         let decisions = decisions(&outcome);
         let is_admitted = decisions.iter().all(|decision| decision.limit_decision.allowed);
-        let (mut holds, mut counts_until_ms) = (Vec::new(), [0; 2]);
+        let mut holds = Vec::new();
         for (position, (request, decision)) in requests.iter().zip(decisions).enumerate() {
             let is_again =
                 requests[..position].iter().any(|one| one.identifier == request.identifier);
-            let (rule, is_shadow) = self.rule(request, is_charge).expect("a policy");
+            let terms @ Terms { is_shadow, .. } = self.terms(request).expect("a policy");
             let has_capacity = decision.limit_decision.allowed && !decision.would_deny;
             prop_assert!(decision.limit_decision.allowed || !is_shadow, "a shadow policy refuses");
             prop_assert!(is_shadow || !decision.would_deny);
-            let Exception::Limits(limits) = &rule else {
-                prop_assert_eq!(has_capacity, rule == Exception::Unlimited);
+            let is_blocked = terms.is_blocked && !is_charge;
+            if is_blocked || terms.is_unlimited {
+                prop_assert_eq!(has_capacity, !is_blocked);
                 continue;
-            };
-            let is_config = request.config.is_some();
+            }
+            let changed_ms = request
+                .config
+                .is_none()
+                .then_some(self.changed_ms[usize::from(request.identifier)]);
             let (mut may_fit, mut must_fit) = (true, true);
-            for (at, limit) in limits.iter().enumerate() {
-                let book = self.book(request.identifier, limit, is_config);
-                if is_config {
-                    book.note_in_force(now_ms, None);
-                }
+            for (at, (limit, cost)) in terms.consult(&request.cost).iter().enumerate() {
+                let book = self.book(request.identifier, limit);
+                book.consult(now_ms, limit, changed_ms);
                 if is_again && !is_admitted {
                     // The outcome reflects costs that were rolled back, so only the retry time is verified.
                     must_fit = false;
                     continue;
                 }
-                let (cost, most) = (request.cost.for_limit(limit), limit.capacity().cast_signed());
+                let (cost, most) = (*cost, limit.capacity().cast_signed());
                 // If another identifier was denied, the outcome shows what the next request would get.
                 let needed =
                     if is_admitted || !decision.limit_decision.allowed { cost.max(1) } else { 1 };
@@ -450,23 +438,7 @@ impl Oracle {
                 }
                 if is_admitted && has_capacity && (reserve.is_some() || !is_concurrent(limit)) {
                     book.add(now_ms, cost.into(), reserve.map(|_| number));
-                    holds.push((
-                        request.identifier,
-                        limit.clone(),
-                        cost,
-                        Between::default(),
-                        is_config,
-                    ));
-                    let until_ms = match limit.algorithm {
-                        _ if cost == 0 => 0,
-                        Algorithm::Concurrency => u64::MAX,
-                        Algorithm::TokenBucket => {
-                            now_ms + cost * limit.window_ms / limit.requests.max(1)
-                        }
-                        _ => book.window_ends_ms(now_ms),
-                    };
-                    let longest = &mut counts_until_ms[usize::from(request.identifier)];
-                    *longest = until_ms.max(*longest);
+                    holds.push((request.identifier, limit.clone(), cost, Between::default()));
                 }
                 let count = book.count(now_ms);
                 let left = (most - count.most).max(0)..=(most - count.least).max(0);
@@ -477,8 +449,8 @@ impl Oracle {
                 );
             }
             let is_look = !is_admitted && decision.limit_decision.allowed;
-            prop_assert!(may_fit || !has_capacity || is_look, "admitted beyond {limits}");
-            prop_assert!(!must_fit || has_capacity, "refused while {limits} has room");
+            prop_assert!(may_fit || !has_capacity || is_look, "admitted beyond {terms:?}");
+            prop_assert!(!must_fit || has_capacity, "refused while {terms:?} has room");
         }
         if let (Outcome::CheckedAll { reservation: Some(new), .. }, Some(reserve)) =
             (&outcome, reserve)
@@ -493,9 +465,6 @@ impl Oracle {
                 on_expiry,
                 state,
                 holds,
-                counts_until_ms,
-                missing_until_ms: 0,
-                may_be_missing: false,
             };
             self.reservations.push(made);
         } else if !is_admitted {
@@ -512,17 +481,16 @@ impl Oracle {
         is_charge: bool,
         has_end: bool,
     ) -> bool {
-        let Some((rule, _)) = self.rule(request, is_charge) else {
-            return why == Rejection::NoPolicy;
-        };
-        let Exception::Limits(limits) = rule else { return false };
-        let has = |name| limits.iter().any(|limit| limit.name.as_ref() == Some(name));
+        let Some(terms) = self.terms(request) else { return why == Rejection::NoPolicy };
         match why {
-            Rejection::UnknownLimit => !request.cost.by_name.keys().all(has),
-            Rejection::OnlyReserved => !has_end && limits.iter().any(is_concurrent),
+            Rejection::UnknownLimit => !terms.knows_names(&request.cost),
+            Rejection::OnlyReserved => !has_end && terms.limits.iter().any(is_concurrent),
             Rejection::CostExceedsLimit => {
                 !is_charge
-                    && limits.iter().any(|one| request.cost.for_limit(one) > one.capacity().max(1))
+                    && terms
+                        .consult(&request.cost)
+                        .iter()
+                        .any(|(one, cost)| *cost > one.capacity().max(1))
             }
             _ => false,
         }
@@ -532,12 +500,10 @@ impl Oracle {
     fn is_too_much(&self, requests: &[Request]) -> bool {
         let mut sums = BTreeMap::<_, u64>::new();
         requests.iter().any(|request| {
-            let Some((rule, _)) = self.rule(request, false) else { return false };
-            rule.limits().iter().any(|limit| {
-                let sum = sums
-                    .entry((request.identifier, Book::title(limit, request.config.is_some())))
-                    .or_default();
-                let (before, cost) = (*sum, request.cost.for_limit(limit));
+            let Some(terms) = self.terms(request) else { return false };
+            terms.consult(&request.cost).into_iter().any(|(limit, cost)| {
+                let sum = sums.entry((request.identifier, Book::title(&limit))).or_default();
+                let before = *sum;
                 *sum += cost;
                 before > 0 && before + cost.max(1) > limit.capacity()
             })
@@ -553,18 +519,18 @@ impl Oracle {
             let outcome = server.execute(None, operation.clone());
             decisions(&outcome).iter().map(|one| one.limit_decision.allowed).min()
         };
-        let exceptions =
-            requests.iter().flat_map(|one| &self.exceptions[usize::from(one.identifier)]);
+        let exceptions = requests.iter().flat_map(|one| {
+            let Changes { permanent, timed, .. } = &self.exceptions[usize::from(one.identifier)];
+            permanent.iter().chain(timed.iter().map(|timed| &timed.0))
+        });
         let others = requests.iter().filter_map(|one| one.config.as_ref());
         let others = others.chain(self.policy.iter().map(|(limits, _)| limits));
-        let mut all =
-            exceptions.flat_map(|(one, _)| one.limits()).chain(others.flat_map(|all| &all[..]));
+        let mut all = exceptions.flat_map(Exception::limits).chain(others.flat_map(|all| &all[..]));
         if all.any(|one| is_concurrent(one) || one.requests == 0) {
             return Ok(());
         }
         // `Retry-After` has whole seconds. If no other limit can apply meanwhile, the retry time is exact to the ms.
-        let is_plain =
-            matches!(requests, [one] if self.exceptions[usize::from(one.identifier)].is_empty());
+        let is_plain = matches!(requests, [one] if self.exceptions[usize::from(one.identifier)].timed.is_none());
         let (now_ms, unit_ms) = (self.server.now_ms, if is_plain { 1 } else { 1000 });
         let retry_ms = now_ms + (retry_ms - now_ms).max(1).next_multiple_of(unit_ms);
         prop_assert_ne!(is_admitted(retry_ms), Some(false), "at its retry time, {}", retry_ms);
@@ -588,7 +554,7 @@ impl Oracle {
         let Some(number) = self.reservations.len().checked_sub(back + 1) else { return Ok(()) };
         let (now_ms, made) = (self.server.now_ms, &mut self.reservations[number]);
         let is_open = matches!(made.state, ReservationState::Active | ReservationState::Expired);
-        let is_unsure = |(_, limit, _, given, _): &(u8, Limit, u64, Between, bool)| {
+        let is_unsure = |(_, limit, _, given): &(u8, Limit, u64, Between)| {
             given.least != given.most && limit.algorithm != Algorithm::TokenBucket
         };
         if made.holds.iter().any(is_unsure) || made.expires_ms + RESERVATION_KEPT_MS <= now_ms {
@@ -599,7 +565,8 @@ impl Oracle {
         let outcome = self.server.execute(None, Operation::Settle(settle));
         let is_extension = matches!(settlement, Settlement::Extend { .. });
         if is_extension {
-            made.judge_active(matches!(outcome, Outcome::Settled(_)), now_ms)?;
+            let is_extended = matches!(outcome, Outcome::Settled(_));
+            prop_assert_eq!(is_extended, made.state == ReservationState::Active);
         }
         let (Outcome::Settled(settled), true) = (&outcome, is_open) else {
             prop_assert!(!is_open || is_extension, "{outcome:?}");
@@ -611,16 +578,15 @@ impl Oracle {
             Settlement::Release => Some(Cost::new(0)),
             Settlement::Commit { cost } => cost,
         };
-        for (identifier, limit, reserved, given, is_config) in std::mem::take(&mut made.holds) {
+        for (identifier, limit, reserved, given) in std::mem::take(&mut made.holds) {
             let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
             let cost = if is_concurrent(&limit) { 0 } else { cost };
-            let book = self.book(identifier, &limit, is_config);
-            if is_config {
-                book.note_in_force(now_ms, None);
-            }
+            let book = self.book(identifier, &limit);
+            book.consult(now_ms, &limit, Some(now_ms));
             if reserved > 0 {
                 book.settle(now_ms, number, cost);
             }
+            book.loosen();
             // What is not counted yet, or not any more, is charged now.
             let more = |given: i64| (cost.cast_signed() - reserved.cast_signed() + given).max(0);
             book.add(now_ms, Between { least: more(given.least), most: more(given.most) }, None);
@@ -640,6 +606,7 @@ impl Oracle {
         };
         let held = NewReservation { id: made.id, expires_ms: made.expires_ms };
         prop_assert!(reported.is_none_or(|reported| reported == held), "{reported:?}");
-        made.judge_active(reported.is_some(), self.server.now_ms)
+        prop_assert_eq!(reported.is_some(), made.state == ReservationState::Active);
+        Ok(())
     }
 }

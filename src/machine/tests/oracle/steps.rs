@@ -92,17 +92,24 @@ const STARTS: [&str; 7] = [
 /// The steps of a scenario, on average.
 const STEPS: usize = 100;
 
-pub(super) fn scenario() -> impl Strategy<Value = Scenario> {
-    // A bucket that configs use is only known exactly while its rate stays the same.
-    let requests = select(vec![&[6][..], &[0, 3, 6, 20]]);
-    (select(&WINDOWS[..]), requests, select(&STARTS[..])).prop_flat_map(|(windows, all, start)| {
-        let start_ms = start.parse::<jiff::Timestamp>().unwrap().as_millisecond().cast_unsigned();
-        let steps = vec(step(windows, all), 1..=2 * STEPS);
-        (limits(windows.0, all), steps).prop_map(move |(limits, mut steps)| {
-            steps.insert(0, Step::Policy { limits: Some(limits), is_shadow: false });
-            Scenario { start_ms, steps }
-        })
+pub(super) fn start_ms() -> impl Strategy<Value = u64> {
+    select(&STARTS[..]).prop_map(|start| {
+        start.parse::<jiff::Timestamp>().unwrap().as_millisecond().cast_unsigned()
     })
+}
+
+pub(super) fn scenario() -> impl Strategy<Value = Scenario> {
+    // A bucket with settlements is only known exactly while its rate stays the same.
+    let requests = select(vec![&[6][..], &[0, 3, 6, 20]]);
+    (select(&WINDOWS[..]), requests, start_ms()).no_shrink().prop_flat_map(
+        |(windows, all, start_ms)| {
+            let steps = vec(step(windows, all).no_shrink(), 1..=2 * STEPS);
+            (limits(windows.0, all), steps).prop_map(move |(limits, mut steps)| {
+                steps.insert(0, Step::Policy { limits: Some(limits), is_shadow: false });
+                Scenario { start_ms, steps }
+            })
+        },
+    )
 }
 
 fn limits(windows: &'static [&str], requests: &'static [u64]) -> BoxedStrategy<Limits> {
@@ -148,7 +155,7 @@ fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> Boxe
     let exception = prop_oneof![
         4 => limits(windows, all).prop_map(|limits| Some(Exception::Limits(limits))),
         1 => Just(Some(Exception::Unlimited)),
-        2 => Just(Some(Exception::Blocked { until_ms: 0 })),
+        2 => Just(Some(Exception::Blocked)),
         3 => Just(None),
     ];
     let lasts_ms = prop::option::weighted(0.7, span_ms().prop_map(|ms| ms + 1));
@@ -160,7 +167,7 @@ fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> Boxe
         20 => together,
         17 => (0..4usize, settlement).prop_map(|(back, settlement)| Step::Settle { back, settlement }),
         2 => (0..4usize).prop_map(|back| Step::Repeat { back }),
-        3 => (identifier(), cost()).prop_map(|(identifier, amount)| Step::Refund { identifier, amount }),
+        3 => (identifier(), cost()).prop_map(|(identifier, amount)| Step::Refund { identifier, amount: amount.zero_unnamed_limits() }),
         1 => identifier().prop_map(|identifier| Step::Reset { identifier }),
         4 => (policy, prop::bool::weighted(0.1)).prop_map(|(limits, is_shadow)| Step::Policy { limits, is_shadow }),
         5 => (identifier(), exception, lasts_ms).prop_map(|(identifier, exception, lasts_ms)| {

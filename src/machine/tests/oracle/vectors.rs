@@ -6,7 +6,7 @@ mod file;
 
 use serde_json::{Value, from_value, json};
 
-use super::{Oracle, decisions, namespace};
+use super::{Server, decisions, namespace};
 use crate::{Check, CheckLimits, Operation};
 
 const START_MS: u64 = 1_800_000_000_123;
@@ -14,7 +14,7 @@ const START_MS: u64 = 1_800_000_000_123;
 #[test]
 fn the_fallback_of_the_clients_decides_as_the_machine_does() {
     for case in file::cases("fallback").iter().filter(|case| case["server"] == true) {
-        let mut server = Oracle::new(START_MS).server;
+        let mut server = Server::new(START_MS);
         for step in case["steps"].as_array().unwrap() {
             let now_ms = START_MS + step["time_ms"].as_u64().unwrap();
             server.wait_until(now_ms);
