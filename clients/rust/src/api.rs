@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::Value;
 
 use crate::error::{Error, Result};
 use crate::fallback::Policy;
@@ -59,10 +59,7 @@ impl<'a> Check<'a> {
 
 /// Validates `type_`, and returns the sanitized identifier. The identifier may be untrusted input, and one that the
 /// cluster would reject must not bypass the limit.
-pub(crate) fn limiter_identifier<'a>(
-    identifier: &'a str,
-    type_: Option<&str>,
-) -> Result<Cow<'a, str>> {
+fn limiter_identifier<'a>(identifier: &'a str, type_: Option<&str>) -> Result<Cow<'a, str>> {
     type_.map_or(Ok(()), |type_| check_name("type", type_, NAME_BYTES_MAX))?;
     Ok(outside::identifier(identifier))
 }
@@ -76,12 +73,14 @@ pub(crate) fn ttl_ms(ttl: Duration) -> Result<u64> {
 }
 
 /// The kind of items in a batch.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Kind {
     Checks,
     Entries,
     /// Entries that no caller waits for, and that are resent during an outage.
     BackgroundEntries,
+    /// The usage that the fallback has admitted. It is resent too.
+    Charges,
 }
 
 /// Builds requests for the client's bindings. A binding of `None` selects the cluster's default.
@@ -96,6 +95,24 @@ impl Api {
         Request::post(path, body).parameters([("binding", self.limiter_binding.clone())])
     }
 
+    /// Builds a request about one identifier. Null fields of the object `body` are omitted.
+    pub(crate) fn post(&self, path: &[&str], identifier: &str, mut body: Value) -> Result<Request> {
+        body["identifier"] = limiter_identifier(identifier, body["type"].as_str())?.into();
+        if let Some(members) = body.as_object_mut() {
+            members.retain(|_, value| !value.is_null());
+        }
+        Ok(self.limiter_request(path, json(&body)))
+    }
+
+    /// Builds a request for usage or grants.
+    pub(crate) fn get(&self, path: &str, parameters: &[(&str, &str)]) -> Request {
+        let request = Request::get([path]).parameters([("binding", self.limiter_binding.clone())]);
+        parameters.iter().fold(request, |request, &(name, value)| match name {
+            "identifier" => request.parameter(name, outside::identifier(value)),
+            _ => request.parameter(name, value),
+        })
+    }
+
     pub(crate) fn log_request(&self, request: Request) -> Request {
         request.parameters([("binding", self.log_binding.clone())])
     }
@@ -104,6 +121,7 @@ impl Api {
         let body = |start: &str| [start.as_bytes(), &items.join(&b','), b"]}"].concat();
         match kind {
             Kind::Checks => self.decision_request(&["check", "batch"], body(r#"{"checks":["#)),
+            Kind::Charges => self.limiter_request(&["charge", "batch"], body(r#"{"charges":["#)),
             Kind::Entries | Kind::BackgroundEntries => {
                 self.log_request(Request::post(["log", "batch"], body(r#"{"entries":["#)))
             }
@@ -116,23 +134,10 @@ impl Api {
 
     /// Builds the request to commit, release or extend a reservation. These requests are idempotent, so they need no
     /// key.
-    pub(crate) fn settle(&self, id: &str, action: &str, body: &serde_json::Value) -> Request {
+    pub(crate) fn settle(&self, id: &str, action: &str, body: &Value) -> Request {
         let request = self.limiter_request(&["reservations", id, action], json(body)).repeatable();
         Request { hedge: Hedge::Soon, wait_for_ready: action != "extend", ..request }
     }
-}
-
-/// Builds the body of a refund if `amount` is given, and of a reset otherwise.
-pub(crate) fn correction_body(
-    identifier: &str,
-    type_: Option<&str>,
-    amount: Option<Cost>,
-) -> Vec<u8> {
-    let mut body = json!({"identifier": identifier, "type": type_, "amount": amount});
-    if let Some(members) = body.as_object_mut() {
-        members.retain(|_, value| !value.is_null());
-    }
-    json(&body)
 }
 
 /// Parses the policies in a response to `POST /reserve`.

@@ -1,29 +1,33 @@
-//! Logs entries in the background. No entry is lost silently.
+//! Sends entries and charges in the background. None is lost silently.
 
 use std::sync::Arc;
 
-use crate::api::{self, Kind};
+use crate::api::Kind;
 use crate::calls::Calls;
+use crate::{Response, Result};
 
-/// The JSON of an entry that the cluster has not acknowledged. Dropping it writes the entry to the application's log,
+/// The JSON of an item that the cluster has not acknowledged. Dropping it writes the item to the application's log,
 /// which also happens if the runtime shuts down.
-pub(crate) struct PendingEntry(pub(crate) Option<Vec<u8>>);
+pub(crate) struct PendingItem(pub(crate) Kind, pub(crate) Option<Vec<u8>>);
 
-impl PendingEntry {
-    /// Sends the entry, and returns its id once it is acknowledged.
-    pub(crate) async fn send(mut self, calls: Arc<Calls>) -> Option<String> {
-        let outcome = calls.send_batched(Kind::BackgroundEntries, self.0.clone()?).await;
-        let id = outcome.and_then(|(response, _)| api::parse_id(&response));
-        let id = id.inspect_err(|error| log::warn!("an entry was not logged: {error}")).ok()?;
-        self.0 = None;
-        Some(id)
+type Parse<T> = fn(&Response) -> Result<T>;
+
+impl PendingItem {
+    /// Sends the item, and returns its result once it is acknowledged.
+    pub(crate) async fn send<T>(mut self, calls: Arc<Calls>, parse: Parse<T>) -> Option<T> {
+        let outcome = calls.send_batched(self.0, self.1.clone()?).await;
+        let result = outcome.and_then(|(response, _)| parse(&response));
+        let result = result.inspect_err(|error| log::warn!("delivery failed: {error}")).ok()?;
+        self.1 = None;
+        Some(result)
     }
 }
 
-impl Drop for PendingEntry {
+impl Drop for PendingItem {
     fn drop(&mut self) {
-        if let Some(json) = &self.0 {
-            log::error!(target: "tallykeep::audit", "{}", String::from_utf8_lossy(json));
+        let target = if self.0 == Kind::Charges { "tallykeep::usage" } else { "tallykeep::audit" };
+        if let Some(json) = &self.1 {
+            log::error!(target: target, "{}", String::from_utf8_lossy(json));
         }
     }
 }

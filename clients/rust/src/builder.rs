@@ -158,6 +158,7 @@ impl Builder {
             token: Mutex::new(token),
             new_http: Box::new(new_http),
             outage: Mutex::default(),
+            reports: Default::default(),
             sessions: Mutex::default(),
             process_id: std::process::id(),
         }))

@@ -15,13 +15,14 @@ use crate::failover::Nodes;
 use crate::fallback::FallbackLimiter;
 use crate::lock;
 use crate::outage::Outage;
+use crate::report::Reports;
 use crate::request::Request;
 use crate::response::Response;
 use crate::transport::Transport;
 
 /// Maximum number of unbatched requests in flight. Each needs its own connection.
 const SINGLES_MAX: usize = 64;
-/// How long a batch of [`Kind::BackgroundEntries`] is resent.
+/// How long a batch of [`Kind::BackgroundEntries`] or [`Kind::Charges`] is resent.
 const RESEND_TIME: Duration = Duration::from_secs(300);
 const RESEND_PAUSE: Duration = Duration::from_secs(1);
 
@@ -30,6 +31,7 @@ pub(crate) struct Calls {
     pub(crate) api: Api,
     pub(crate) nodes: Nodes,
     pub(crate) local: FallbackLimiter,
+    pub(crate) reports: Reports,
     pub(crate) timeout: Duration,
     /// How long the cluster remembers an idempotency key after its last possible attempt.
     pub(crate) key_margin: Duration,
@@ -50,7 +52,7 @@ pub(crate) struct Session {
     http: reqwest::Client,
     singles: Semaphore,
     /// One queue for each [`Kind`].
-    queues: [Mutex<Queue>; 3],
+    queues: [Mutex<Queue>; 4],
 }
 
 impl Drop for Session {
@@ -105,6 +107,19 @@ impl Calls {
         self.nodes.send_to(node, &self.transport(&session, self.timeout), request, deadline).await
     }
 
+    /// Resends a commit that got no decision, because its cost would otherwise not be billed. Logs `line` if that fails.
+    pub(crate) async fn resend_commit(self: Arc<Self>, request: Request, line: serde_json::Value) {
+        let end = Instant::now() + RESEND_TIME;
+        loop {
+            sleep(RESEND_PAUSE).await;
+            match self.send_single(&request, None).await.and_then(|it| it.error_for_status()) {
+                Ok(()) => return,
+                Err(error) if error.is_outage() && Instant::now() < end => {}
+                Err(_) => return log::error!(target: "tallykeep::usage", "{line}"),
+            }
+        }
+    }
+
     /// Sends an item as part of a batch. A separate task sends the batch, so that no caller depends on another.
     pub(crate) async fn send_batched(
         self: &Arc<Self>,
@@ -138,7 +153,8 @@ impl Calls {
         let request = self.api.batch(kind, &items);
         let response = match kind {
             Kind::Checks | Kind::Entries => self.send(session, &request, batch.deadline).await,
-            Kind::BackgroundEntries => self.resend(session, &request, batch.deadline).await,
+            Kind::BackgroundEntries => self.resend(session, &request, Some(batch.deadline)).await,
+            Kind::Charges => self.resend(session, &request, None).await,
         };
         let outcomes = match response.and_then(|response| batch::split(&response, items.len())) {
             Ok(outcomes) => outcomes.into_iter().map(Ok).collect::<Vec<_>>(),
@@ -155,13 +171,26 @@ impl Calls {
     }
 
     /// Sends a request until it gets a response, or until `end`. Each round has the usual timeout, so that a connection
-    /// that hangs is replaced.
-    async fn resend(&self, session: &Session, request: &Request, end: Instant) -> Result<Response> {
-        let transport = self.transport(session, RESEND_TIME);
+    /// that hangs is replaced. Without an `end`, the [`RESEND_TIME`] begins with the first round that may have been
+    /// applied, because only then can the idempotency key expire.
+    async fn resend(
+        &self,
+        session: &Session,
+        request: &Request,
+        mut end: Option<Instant>,
+    ) -> Result<Response> {
+        let mut transport = self.transport(session, RESEND_TIME);
         loop {
-            let deadline = end.min(Instant::now() + self.timeout);
+            let until = end.unwrap_or(Instant::now() + RESEND_TIME);
+            let deadline = until.min(Instant::now() + self.timeout);
             match self.nodes.send(&transport, request, deadline).await {
-                Err(error) if error.is_retryable() && Instant::now() + RESEND_PAUSE < end => {}
+                Err(error) if end.is_none() && error.is_outage() && !error.may_be_carried_out() => {
+                    // The token may be replaced during a long outage.
+                    transport = self.transport(session, RESEND_TIME);
+                }
+                Err(error) if error.is_retryable() && Instant::now() + RESEND_PAUSE < until => {
+                    end = Some(until)
+                }
                 result => return result,
             }
             sleep(RESEND_PAUSE).await;
@@ -188,7 +217,7 @@ impl Calls {
     /// with a cost of 0.
     pub(crate) fn check_outage(self: &Arc<Self>, check: &Check<'_>) -> Result<()> {
         let (mut outage, now) = (lock(&self.outage), Instant::now());
-        let Some(error) = outage.current_error(now).cloned() else { return Ok(()) };
+        let Some(error) = outage.current_error(now).map(Error::to_unsent) else { return Ok(()) };
         let deadline = now + self.timeout;
         if outage.begin_probe(now, deadline) {
             drop(outage);

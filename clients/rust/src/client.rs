@@ -5,26 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::IgnoredAny;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 use crate::api::{self, Check, Kind};
-use crate::background::PendingEntry;
+use crate::background::PendingItem;
 use crate::batch::{self, Outcome};
 use crate::builder::{Builder, validate_token};
 use crate::calls::Calls;
 use crate::connection_string::ConnectionString;
-use crate::counts::Counts;
 use crate::entry::{NewEntry, Page};
 use crate::error::{Error, Result};
 use crate::export::{Export, Format};
 use crate::fallback::{Fallback, LOCAL_PREFIX};
 use crate::filter::{Filter, Query};
 use crate::limiter::{Cost, Decision, Limit, Reserved};
-use crate::lock;
 use crate::request::{Request, json};
 use crate::response::Response;
 use crate::stream::Stream;
+use crate::{lock, outside};
 
 const KEY_BYTES_MAX: usize = 255;
 
@@ -175,8 +174,8 @@ impl Client {
     /// limit name, such as `[("tokens", 1_800)]`.
     ///
     /// # Errors
-    /// See [`Client::check`]. A cost that exceeds a limit is denied. A cost with a name that no limit has is denied
-    /// too, or is an error with [`Fallback::Fail`].
+    /// See [`Client::check`]. A cost that exceeds a limit and its credits is denied. A cost with a name that no limit
+    /// has is denied too, or is an error with [`Fallback::Fail`].
     pub async fn check_with_cost(
         &self,
         identifier: &str,
@@ -206,9 +205,19 @@ impl Client {
         match self.decide_remotely(check).await {
             Err(error) if error.code() == Some("cost_exceeds_limit") => Ok(local.deny_cost(&error)),
             Err(error) if error.code() == Some("unknown_limit") => deny_name(error),
-            // The first response was lost, and the reservation expired before a retry arrived.
-            Err(error) if error.code() == Some("reservation_expired") => local.decide(check, error),
-            Err(error) if error.is_outage() => local.decide(check, error),
+            // A reservation can expire before its retry arrives, if the first response was lost.
+            Err(error) if error.is_outage() || error.code() == Some("reservation_expired") => {
+                // The cluster may have billed a check. A reservation that it has made expires without a cost.
+                let is_unbilled = check.ttl_ms.is_some() || !error.may_be_carried_out();
+                let reserved = local.decide(check, error)?;
+                if is_unbilled
+                    && reserved.decision.allowed
+                    && let Some(usage) = local.bill(check, reserved.reservation.as_deref())
+                {
+                    usage.report(&self.calls);
+                }
+                Ok(reserved)
+            }
             decided => decided,
         }
     }
@@ -242,7 +251,7 @@ impl Client {
     /// is known only afterwards. Checks are then denied until the limit has capacity again. The arguments are those of
     /// [`Client::check_with_cost`].
     ///
-    /// With a `cost` by name, unlisted limits count nothing, because the check has already counted the request.
+    /// With a `cost` by name, an omitted unmetered limit counts 1, as in a check. Give it the cost 0 to avoid that.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]. In an outage the cost may or may not have been counted
@@ -259,11 +268,78 @@ impl Client {
         self.call(&self.calls.api.limiter_request(&["charge"], json(&charge))).await?.decision()
     }
 
+    /// Bills usage that happened at `time_ms`, up to 35 days ago. It counts only in the metered limits of the policy.
+    ///
+    /// # Errors
+    /// As [`Client::charge`].
+    pub async fn charge_at(
+        &self,
+        identifier: &str,
+        type_: &str,
+        cost: impl Into<Cost>,
+        time_ms: u64,
+    ) -> Result<Decision> {
+        let body = json!({"type": type_, "cost": cost.into(), "time": time_ms});
+        self.call(&self.calls.api.post(&["charge"], identifier, body)?).await?.decision()
+    }
+
+    /// Sends the usage that the [`Fallback`] has admitted, and waits for up to the client's timeout. Returns false if
+    /// some is still waiting. Call this before the program exits.
+    pub async fn flush_usage(&self) -> bool {
+        self.calls.reports.pending.send_replace(());
+        tokio::time::timeout(self.calls.timeout, self.calls.reports.pending.closed()).await.is_ok()
+    }
+
+    /// Returns one page of `GET /usage`: `periods`, and a `cursor` if there may be more. The `parameters` are those of
+    /// the HTTP API, such as `[("type", "api"), ("startDate", "2027-01-01")]`.
+    ///
+    /// # Errors
+    /// Any [`crate::ErrorKind`].
+    pub async fn usage(&self, parameters: &[(&str, &str)]) -> Result<Value> {
+        self.call(&self.calls.api.get("usage", parameters)).await?.json()
+    }
+
+    /// Grants `amount` credits for the metered `limit`, and returns the grant. Repeating an `id` changes nothing.
+    ///
+    /// # Errors
+    /// Any [`crate::ErrorKind`]; `grant_exists` if the `id` was used with another limit or amount.
+    pub async fn grant(
+        &self,
+        identifier: &str,
+        type_: &str,
+        id: &str,
+        (limit, amount): (&str, u64),
+        expires_time_ms: Option<u64>,
+    ) -> Result<Value> {
+        let mut body = json!({"type": type_, "id": id, "limit": limit, "amount": amount});
+        body["expiresTime"] = expires_time_ms.into();
+        self.call(&self.calls.api.post(&["grants"], identifier, body)?.repeatable()).await?.json()
+    }
+
+    /// Removes the balance of a grant, and returns the grant. Repeating the call changes nothing.
+    ///
+    /// # Errors
+    /// Any [`crate::ErrorKind`].
+    pub async fn revoke_grant(&self, identifier: &str, type_: &str, id: &str) -> Result<Value> {
+        let body = json!({"type": type_, "id": id});
+        let request = self.calls.api.post(&["grants", "revoke"], identifier, body)?;
+        self.call(&request.repeatable()).await?.json()
+    }
+
+    /// Returns an object with the `grants` that have a balance or reserved credits, in the order of their use.
+    ///
+    /// # Errors
+    /// Any [`crate::ErrorKind`].
+    pub async fn list_grants(&self, identifier: &str, type_: &str) -> Result<Value> {
+        let request = self.calls.api.get("grants", &[("type", type_), ("identifier", identifier)]);
+        self.call(&request).await?.json()
+    }
+
     /// Refunds requests that a check or a charge has counted, but never more than were counted. Returns the number
     /// refunded; with several limits, the largest such number. Window boundaries do not change.
     ///
     /// `amount` is a number for all limits, or one for each limit name, such as `[("tokens", 300)]`. Unlisted limits
-    /// are not refunded.
+    /// are not refunded. Metered limits are refunded only if the token has the scope `billing`.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]. In an outage, the same applies as to [`Client::charge`].
@@ -275,9 +351,8 @@ impl Client {
     ) -> Result<u64> {
         let (type_, amount) = (type_.into(), amount.into());
         amount.validate("amount")?;
-        let body =
-            api::correction_body(&api::limiter_identifier(identifier, type_)?, type_, Some(amount));
-        api::parse_refunded(&self.call(&self.calls.api.limiter_request(&["refund"], body)).await?)
+        let body = json!({"type": type_, "amount": amount});
+        api::parse_refunded(&self.call(&self.calls.api.post(&["refund"], identifier, body)?).await?)
     }
 
     /// Reserves `cost` requests for up to `ttl` (1 ms to a day), if the limits allow it. Afterwards, [`Client::commit`]
@@ -304,11 +379,11 @@ impl Client {
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]; `reservation_settled` if it was released, or committed with another
-    /// cost. After an outage, repeat the call.
+    /// cost. After an outage error, the client also resends it in the background for five minutes.
     pub async fn commit(&self, reservation: &str, cost: impl Into<Cost>) -> Result<()> {
         let cost = cost.into();
         cost.validate("cost")?;
-        let locally = |counts: &mut Counts, now_ms| counts.settle(reservation, &cost, now_ms);
+        let locally = |now_ms| self.settle_locally(reservation, &cost, now_ms);
         self.settle(reservation, "commit", json!({"cost": cost}), locally).await
     }
 
@@ -317,7 +392,7 @@ impl Client {
     /// # Errors
     /// As [`Client::commit`].
     pub async fn release(&self, reservation: &str) -> Result<()> {
-        let locally = |counts: &mut Counts, now_ms| counts.settle(reservation, &0.into(), now_ms);
+        let locally = |now_ms| self.settle_locally(reservation, &0.into(), now_ms);
         self.settle(reservation, "release", json!({}), locally).await
     }
 
@@ -327,24 +402,36 @@ impl Client {
     /// As [`Client::commit`]; `reservation_expired` if it has expired.
     pub async fn extend(&self, reservation: &str, ttl: Duration) -> Result<()> {
         let ttl_ms = api::ttl_ms(ttl)?;
-        let locally = |counts: &mut Counts, now_ms| counts.extend(reservation, now_ms + ttl_ms);
+        let locally = |now_ms| self.calls.local.counts().extend(reservation, now_ms + ttl_ms);
         self.settle(reservation, "extend", json!({"ttlMs": ttl_ms}), locally).await
+    }
+
+    fn settle_locally(&self, reservation: &str, cost: &Cost, now_ms: u64) {
+        if let Some(usage) = self.calls.local.counts().settle(reservation, cost, now_ms) {
+            usage.report(&self.calls);
+        }
     }
 
     async fn settle(
         &self,
         reservation: &str,
         action: &str,
-        body: serde_json::Value,
-        locally: impl FnOnce(&mut Counts, u64),
+        body: Value,
+        locally: impl FnOnce(u64),
     ) -> Result<()> {
         self.calls.check_process()?;
         let Calls { api, local, .. } = &*self.calls;
         if reservation.starts_with(LOCAL_PREFIX) {
-            locally(&mut local.counts(), local.now_ms());
+            locally(local.now_ms());
             return Ok(());
         }
-        self.call(&api.settle(reservation, action, &body)).await?.json::<IgnoredAny>().map(drop)
+        let request = api.settle(reservation, action, &body);
+        let response = self.call(&request).await;
+        if action == "commit" && response.as_ref().is_err_and(Error::is_outage) {
+            let line = json!({"reservation": reservation, "cost": body["cost"]});
+            tokio::spawn(Arc::clone(&self.calls).resend_commit(request, line));
+        }
+        response?.json::<IgnoredAny>().map(drop)
     }
 
     /// Resets a limiter's count, if it has one. The local count of the [`Fallback`] is reset even if the call fails.
@@ -352,12 +439,24 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn reset(&self, identifier: &str, type_: impl Into<Option<&str>>) -> Result<()> {
+        self.reset_limit(identifier, type_, None).await
+    }
+
+    /// Like [`Client::reset`], but only for the limit with the given name. No reset changes a bill or a balance.
+    ///
+    /// # Errors
+    /// Any [`crate::ErrorKind`].
+    pub async fn reset_limit(
+        &self,
+        identifier: &str,
+        type_: impl Into<Option<&str>>,
+        limit: impl Into<Option<&str>>,
+    ) -> Result<()> {
         self.calls.check_process()?;
-        let type_ = type_.into();
-        let identifier = api::limiter_identifier(identifier, type_)?;
-        self.calls.local.counts().reset(type_, &identifier);
-        let body = api::correction_body(&identifier, type_, None);
-        api::check_success(&self.call(&self.calls.api.limiter_request(&["reset"], body)).await?)
+        let (type_, limit) = (type_.into(), limit.into());
+        self.calls.local.counts().reset(type_, &outside::identifier(identifier), limit);
+        let body = json!({"type": type_, "limit": limit});
+        api::check_success(&self.call(&self.calls.api.post(&["reset"], identifier, body)?).await?)
     }
 
     /// Logs an entry. Returns its id once the entry is on the disks of a majority.
@@ -374,7 +473,8 @@ impl Client {
     /// has run out, or about 100 MiB of entries are waiting. In those cases, and if the runtime shuts down first, the
     /// entry's JSON goes to the `log` crate, with the target `tallykeep::audit`.
     pub fn log_in_background(&self, entry: &NewEntry) -> JoinHandle<Option<String>> {
-        tokio::spawn(PendingEntry(Some(entry.to_json())).send(Arc::clone(&self.calls)))
+        let item = PendingItem(Kind::BackgroundEntries, Some(entry.to_json()));
+        tokio::spawn(item.send(Arc::clone(&self.calls), api::parse_id))
     }
 
     /// Returns a page of the entries that match a filter.

@@ -5,6 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use crate::api::Check;
 use crate::limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Period};
+use crate::report::Usage;
 
 /// Maximum number of per-identifier counts, of shared counts, and of unsettled reservations, each.
 const COUNTS_MAX: usize = 100_000;
@@ -28,6 +29,8 @@ struct Count {
     window_ms: u64,
     /// Units that a token bucket refills per ms; 0 for a fixed window.
     rate: u64,
+    /// The hash of the limit's name.
+    name: u64,
 }
 
 impl Count {
@@ -72,6 +75,9 @@ struct LimitCharge {
     count: Count,
 }
 
+/// The reserved usage of a billed reservation, and the names of the metered limits.
+type Bill = (Usage, Vec<String>);
+
 #[derive(Default)]
 pub(crate) struct Counts {
     hasher: RandomState,
@@ -79,7 +85,7 @@ pub(crate) struct Counts {
     /// Counts that identifiers share once `own` is full. Evicting a count instead would let a flood reset it.
     shared: BTreeMap<Key, Count>,
     /// The unsettled reservations by id, each with its expiry time.
-    reservations: BTreeMap<String, (Vec<LimitCharge>, u64)>,
+    reservations: BTreeMap<String, (Vec<LimitCharge>, u64, Option<Bill>)>,
     next_sweep_ms: u64,
 }
 
@@ -99,7 +105,8 @@ impl Counts {
             let count = self.count(key, limit, window_ms(limit, check.ttl_ms), now_ms);
             LimitCharge { key, limit: limit.clone(), cost: check.cost.for_limit(limit), count }
         };
-        let mut charges: Vec<_> = limits.iter().map(charge).collect();
+        let consulted = limits.iter().filter(|limit| check.cost.consults(limit, limits));
+        let mut charges: Vec<_> = consulted.map(charge).collect();
         let is_full = reservation.is_some() && self.reservations.len() >= COUNTS_MAX;
         if is_full || !charges.iter().all(|charge| self.has_capacity(charge.key, charges.len())) {
             return Decision::deny(now_ms);
@@ -115,14 +122,24 @@ impl Counts {
         let decision = build_decision(&charges, &retries, now_ms);
         if let Some(id) = reservation.filter(|_| is_allowed) {
             let expires_ms = now_ms.saturating_add(check.ttl_ms.unwrap_or(0));
-            self.reservations.insert(id.to_owned(), (charges, expires_ms));
+            self.reservations.insert(id.to_owned(), (charges, expires_ms, None));
         }
         decision
     }
 
-    /// Corrects the counts of a reservation to its actual cost. Repeated calls have no effect.
-    pub(crate) fn settle(&mut self, reservation: &str, actual: &Cost, now_ms: u64) {
-        let Some((charges, _)) = self.reservations.remove(reservation) else { return };
+    /// Keeps `bill` until its reservation is settled. Logs it if there was no room for the reservation.
+    pub(crate) fn defer(&mut self, reservation: &str, bill: Bill) {
+        match self.reservations.get_mut(reservation) {
+            Some((.., deferred)) => *deferred = Some(bill),
+            None => drop(bill.0.into_item()),
+        }
+    }
+
+    /// Corrects the counts of a reservation to its actual cost, and returns the usage to report. Repeated calls have no
+    /// effect.
+    pub(crate) fn settle(&mut self, id: &str, actual: &Cost, now_ms: u64) -> Option<Usage> {
+        self.sweep(now_ms);
+        let (charges, _, bill) = self.reservations.remove(id)?;
         for charge in charges {
             let mut count = self.count(charge.key, &charge.limit, charge.count.window_ms, now_ms);
             let actual = match charge.limit.algorithm {
@@ -140,25 +157,29 @@ impl Counts {
                 self.store(charge.key, count, now_ms);
             }
         }
+        bill.map(|(usage, metered)| Usage { cost: usage.cost.settle(actual, metered), ..usage })
     }
 
     pub(crate) fn extend(&mut self, reservation: &str, until_ms: u64) {
-        if let Some((_, expires_ms)) = self.reservations.get_mut(reservation) {
+        if let Some((_, expires_ms, _)) = self.reservations.get_mut(reservation) {
             *expires_ms = until_ms;
         }
     }
 
-    pub(crate) fn reset(&mut self, type_: Option<&str>, identifier: &str) {
+    pub(crate) fn reset(&mut self, type_: Option<&str>, identifier: &str, limit: Option<&str>) {
         let owner = self.hasher.hash_one((type_, identifier));
-        self.own.extract_if((owner, 0)..=(owner, u64::MAX), |_, _| true).for_each(drop);
+        let name = self.hasher.hash_one(limit);
+        let is_reset = |_: &Key, count: &mut Count| limit.is_none() || count.name == name;
+        self.own.extract_if((owner, 0)..=(owner, u64::MAX), is_reset).for_each(drop);
     }
 
     /// Returns the count of `key` at `now_ms`. A new count starts as a copy of the shared count, which may include this
     /// key's requests.
     fn count(&self, key: Key, limit: &Limit, window_ms: u64, now_ms: u64) -> Count {
+        let name = self.hasher.hash_one(limit.name.as_deref());
         let stored = [self.own.get(&key), self.shared.get(&shared_key(key))];
         match stored.into_iter().flatten().find(|count| count.is_live(now_ms)) {
-            None => Count { used: 0, since_ms: now_ms, window_ms, rate: refill_rate(limit) },
+            None => Count { used: 0, since_ms: now_ms, window_ms, rate: refill_rate(limit), name },
             Some(window @ Count { rate: 0, .. }) => *window,
             Some(bucket) => {
                 let used = bucket.used.saturating_sub(bucket.refill(bucket.since_ms, now_ms));
@@ -201,7 +222,7 @@ impl Counts {
             self.own.retain(|_, count| count.is_live(now_ms));
             self.shared.retain(|_, count| count.is_live(now_ms));
             let settle_ms = if self.reservations.len() < COUNTS_MAX { SETTLE_MS } else { 0 };
-            self.reservations.retain(|_, (_, end_ms)| now_ms < end_ms.saturating_add(settle_ms));
+            self.reservations.retain(|_, (_, at_ms, _)| now_ms < at_ms.saturating_add(settle_ms));
         }
     }
 }
@@ -219,6 +240,7 @@ fn window_ms(limit: &Limit, ttl_ms: Option<u64>) -> u64 {
         (Some(Period::Day), _) => DAY_MS,
         (Some(Period::Week), _) => 7 * DAY_MS,
         (Some(Period::Month), _) => 31 * DAY_MS,
+        (Some(Period::Year), _) => 366 * DAY_MS,
         // A plain check is never released. If it counts at all, it counts like a reservation with the default TTL.
         (None, Algorithm::Concurrency) => ttl_ms.unwrap_or(60_000),
         (None, _) => limit.window_ms.max(1),
@@ -235,6 +257,7 @@ fn build_decision(charges: &[LimitCharge], retries: &[Option<u64>], now_ms: u64)
             limit: limit.capacity(),
             allowed: retry_ms.is_none(),
             remaining: limit.capacity().saturating_sub(used),
+            balance: None,
             reset_time_ms: count.available_ms(count.used),
             retry_after_s: retry_ms.map(|at_ms| (at_ms - now_ms).div_ceil(1000)),
         }

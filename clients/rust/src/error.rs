@@ -112,6 +112,11 @@ impl Error {
         self
     }
 
+    /// Returns a copy of the error for another call, which was not sent.
+    pub(crate) fn to_unsent(&self) -> Self {
+        Self { may_be_carried_out: false, ..self.clone() }
+    }
+
     pub(crate) fn with_attempts(mut self, said: Vec<String>, key: Option<String>) -> Self {
         self.attempts = Some(Arc::new(Attempts { said, key }));
         self

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Mutex, MutexGuard};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, UNIX_EPOCH};
 
 use serde::Deserialize;
 use uuid::Uuid;
@@ -13,6 +13,7 @@ use crate::counts::Counts;
 use crate::error::{Error, Result};
 use crate::limiter::{Cost, Decision, Limit, Reserved};
 use crate::lock;
+use crate::report::Usage;
 
 /// Maximum number of cached policies. It applies separately to types and to identifiers with exceptions.
 const POLICIES_MAX: usize = 10_000;
@@ -42,6 +43,8 @@ pub(crate) struct Policy {
     type_: String,
     identifier: Option<String>,
     limits: Vec<Limit>,
+    /// Whether requests are billed, which is possible even without `limits`.
+    metered: Option<bool>,
     #[serde(rename = "expiresTime")]
     expires_ms: Option<u64>,
 }
@@ -73,8 +76,7 @@ struct PolicyCache {
 
 impl FallbackLimiter {
     pub(crate) fn new(fallback: Fallback, fallback_limits: Vec<Limit>) -> Self {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let origin = (Instant::now(), millis(wall));
+        let origin = (Instant::now(), millis(UNIX_EPOCH.elapsed().unwrap_or_default()));
         Self {
             fallback,
             fallback_limits,
@@ -126,7 +128,9 @@ impl FallbackLimiter {
             }),
             own => Some(own),
         };
-        let is_too_high = |limit: &Limit| check.cost.for_limit(limit) > limit.capacity().max(1);
+        // Credits may cover a cost above the allowance of a metered limit.
+        let is_too_high =
+            |limit: &Limit| !limit.metered && check.cost.for_limit(limit) > limit.capacity().max(1);
         let id = check.ttl_ms.map(|_| format!("{LOCAL_PREFIX}{}", Uuid::now_v7()));
         let decision = match (self.fallback, limits) {
             (_, Some(limits)) if limits.iter().any(is_too_high) => Decision::deny(now_ms),
@@ -144,6 +148,31 @@ impl FallbackLimiter {
         }
         Ok(Reserved { reservation: id.filter(|_| decision.allowed), decision })
     }
+
+    /// Returns the usage to report for a request that the fallback has admitted, unless it is known to be unmetered.
+    /// That of a reservation is kept until it is settled.
+    pub(crate) fn bill(&self, check: &Check<'_>, reservation: Option<&str>) -> Option<Usage> {
+        let type_ = check.type_.filter(|_| check.limits.is_empty())?.to_owned();
+        let (memory, now_ms) = (lock(&self.memory), self.now_ms());
+        if memory.layers(check, now_ms).next().is_some_and(|one| one.metered != Some(true)) {
+            return None;
+        }
+        // Unlike `now_ms`, the system clock is still right after the machine was suspended.
+        let time_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let identifier = check.identifier.to_string();
+        let usage = Usage { type_, identifier, time_s, cost: check.cost.clone() };
+        let Some(id) = reservation else { return Some(usage) };
+        // An unlimited identifier lists no limits, but is billed for those of its policy.
+        let listed = memory.layers(check, now_ms).find(|one| !one.limits.is_empty());
+        let limits = listed.map_or(&self.fallback_limits, |one| &one.limits);
+        let metered = limits.iter().filter(|one| one.metered).filter_map(|one| one.name.clone());
+        if self.fallback == Fallback::Allow {
+            // This counts nothing, and only stores the reservation.
+            self.counts().decide(check, &[], reservation, now_ms);
+        }
+        self.counts().defer(id, (usage, metered.collect()));
+        None
+    }
 }
 
 impl PolicyCache {
@@ -152,11 +181,15 @@ impl PolicyCache {
     }
 
     fn limits(&self, check: &Check<'_>, now_ms: u64) -> Option<&[Limit]> {
+        Some(&self.layers(check, now_ms).next()?.limits)
+    }
+
+    /// Returns the unexpired exceptions and the policy, of which the first applies.
+    fn layers(&self, check: &Check<'_>, now_ms: u64) -> impl Iterator<Item = &Policy> + use<'_> {
         let (type_key, exception_key) = self.keys(check);
-        let applies = |one: &&Policy| one.expires_ms.is_none_or(|end_ms| now_ms < end_ms);
         let layers =
             self.exceptions.get(&exception_key).into_iter().chain(self.types.get(&type_key));
-        Some(&layers.flatten().find(applies)?.limits)
+        layers.flatten().filter(move |one| one.expires_ms.is_none_or(|end_ms| now_ms < end_ms))
     }
 
     /// Returns true if the cost names a limit that the cluster would not recognize. An exception may omit a limit name

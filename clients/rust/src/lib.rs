@@ -25,6 +25,7 @@ mod fit;
 mod limiter;
 mod outage;
 mod outside;
+mod report;
 mod request;
 mod response;
 mod retry_after;

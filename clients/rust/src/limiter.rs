@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::{Error, Result};
 
-const REQUESTS_MAX: u64 = (1 << 53) - 1;
+pub(crate) const REQUESTS_MAX: u64 = (1 << 53) - 1;
 const WINDOW_MS_MAX: u64 = 400 * 24 * 60 * 60 * 1000;
 /// Maximum number of limits in one check.
 const LIMITS_MAX: usize = 8;
@@ -33,6 +33,13 @@ pub struct Limit {
     /// The day on which the `period` begins: 1 to 31 of a month, or 1 (Monday) to 7 of a week; by default 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub anchor_day: Option<u8>,
+    /// Instead of `anchor_day`: a whole second at which one `period` begins, in milliseconds since the Unix epoch.
+    #[serde(rename = "anchorTime", skip_serializing_if = "Option::is_none")]
+    pub anchor_time_ms: Option<u64>,
+    /// Whether the limit is billed. Only a policy's limits can be, so set it only in a
+    /// [`fallback_limit`](crate::Builder::fallback_limit) that stands in for one.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub metered: bool,
     /// How requests are counted.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub algorithm: Algorithm,
@@ -60,7 +67,7 @@ pub enum Algorithm {
     Concurrency,
 }
 
-/// A period of the calendar, from midnight to midnight.
+/// A period of the calendar, by default from midnight to midnight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Period {
@@ -70,6 +77,8 @@ pub enum Period {
     Week,
     /// A month.
     Month,
+    /// A year.
+    Year,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -93,6 +102,8 @@ impl Limit {
             period: None,
             time_zone: None,
             anchor_day: None,
+            anchor_time_ms: None,
+            metered: false,
             algorithm,
             burst: None,
             name: None,
@@ -100,9 +111,10 @@ impl Limit {
     }
 
     /// Returns the window settings that, together with the name, identify this limit's count.
-    pub(crate) fn window(&self) -> (Algorithm, u64, Option<Period>, &str, u8) {
+    pub(crate) fn window(&self) -> (Algorithm, u64, Option<Period>, &str, (u8, Option<u64>)) {
         let zone = self.time_zone.as_deref().unwrap_or("UTC");
-        (self.algorithm, self.window_ms, self.period, zone, self.anchor_day.unwrap_or(1))
+        let anchor = (self.anchor_day.unwrap_or(1), self.anchor_time_ms);
+        (self.algorithm, self.window_ms, self.period, zone, anchor)
     }
 
     /// Returns the maximum number of requests that are admitted at once.
@@ -129,8 +141,11 @@ impl Limit {
         if self.period.is_some() && self.algorithm != Algorithm::FixedWindow {
             return Err(Error::argument("only a fixed window can have a period"));
         }
-        if self.time_zone.is_some() && self.period.is_none() {
-            return Err(Error::argument("only a period can have a time_zone"));
+        if (self.time_zone.is_some() || self.anchor_time_ms.is_some()) && self.period.is_none() {
+            return Err(Error::argument("only a period can have a time_zone or an anchor_time_ms"));
+        }
+        if self.anchor_time_ms.is_some_and(|at_ms| at_ms % 1000 != 0 || self.anchor_day.is_some()) {
+            return Err(Error::argument("anchor_time_ms needs a whole second, and no anchor_day"));
         }
         if let Some(day) = self.anchor_day {
             let last_day = match self.period {
@@ -170,13 +185,13 @@ pub(crate) fn check_limits(limits: &[Limit]) -> Result<()> {
 }
 
 /// How many requests a check counts as.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
 #[serde(untagged)]
 pub enum Cost {
     /// The same cost for all limits: 0 to 2^53-1. With 0, the check counts nothing, and only reports whether a request
     /// would be allowed.
     All(u64),
-    /// A cost for each limit name. Limits that are not listed count 1.
+    /// A cost for each limit name. An omitted limit counts 1, or is neither charged nor consulted if it is metered.
     ByName(BTreeMap<String, u64>),
 }
 
@@ -193,7 +208,38 @@ impl Cost {
     pub(crate) fn for_limit(&self, limit: &Limit) -> u64 {
         match (self, limit.algorithm) {
             (Self::All(cost), Algorithm::Concurrency) => 1.min(*cost),
-            _ => self.explicit_for(limit).unwrap_or(1),
+            _ => self.explicit_for(limit).unwrap_or(u64::from(!limit.metered)),
+        }
+    }
+
+    /// Returns true if `limit`, which is one of `limits`, takes part in the decision (rules 7 and 8 of `counting.md`).
+    pub(crate) fn consults(&self, limit: &Limit, limits: &[Limit]) -> bool {
+        let is_free = || limits.iter().all(|one| !one.metered || self.for_limit(one) == 0);
+        !limit.metered || self.explicit_for(limit).is_some_and(|cost| cost > 0 || is_free())
+    }
+
+    /// Returns what a reservation of this cost is billed if it is committed with `actual` (rule 16 of `counting.md`).
+    /// `metered` has the names of the metered limits, or is empty if they are unknown.
+    pub(crate) fn settle(self, actual: &Self, metered: Vec<String>) -> Self {
+        let mut costs = match (self, actual) {
+            (Self::All(_), Self::All(_)) => return actual.clone(),
+            (Self::All(cost), _) => metered.iter().map(|name| (name.clone(), cost)).collect(),
+            (Self::ByName(costs), _) => costs,
+        };
+        costs.retain(|name, _| metered.is_empty() || metered.contains(name));
+        let is_free = costs.values().all(|cost| *cost == 0);
+        costs.retain(|_, cost| *cost > 0 || is_free);
+        match actual {
+            Self::All(actual) => costs.values_mut().for_each(|cost| *cost = *actual),
+            Self::ByName(actual) => costs.extend(actual.clone()),
+        }
+        Self::ByName(costs)
+    }
+
+    pub(crate) fn amounts(&mut self) -> Box<dyn Iterator<Item = &mut u64> + '_> {
+        match self {
+            Self::All(cost) => Box::new(once(cost)),
+            Self::ByName(costs) => Box::new(costs.values_mut()),
         }
     }
 
@@ -259,6 +305,9 @@ pub struct Decision {
     pub allowed: bool,
     /// How many more requests are admitted now.
     pub remaining: u64,
+    /// The credits that are neither used nor reserved, which `remaining` includes; with several limits, the smallest
+    /// balance. `None` without a metered calendar limit, or if the fallback decided.
+    pub balance: Option<u64>,
     /// When all requests are available again, in milliseconds since the Unix epoch.
     #[serde(rename = "resetTime")]
     pub reset_time_ms: u64,
@@ -288,6 +337,7 @@ impl Decision {
         Self {
             allowed: false,
             remaining: 0,
+            balance: None,
             reset_time_ms: now_ms + 1_000,
             retry_after_s: Some(1),
             limits: Vec::new(),
@@ -326,6 +376,8 @@ pub struct LimitDecision {
     pub allowed: bool,
     /// See [`Decision::remaining`].
     pub remaining: u64,
+    /// See [`Decision::balance`].
+    pub balance: Option<u64>,
     /// See [`Decision::reset_time_ms`].
     #[serde(rename = "resetTime")]
     pub reset_time_ms: u64,

@@ -22,6 +22,7 @@ const ANSWER: Decision = Decision {
     reset_time_ms: 1_634_567_890_000,
     retry_after_s: None,
     limits: Vec::new(),
+    balance: None,
     would_refuse: false,
     counted: true,
 };

@@ -1,6 +1,7 @@
 //! Tests the client against servers that fail in chosen ways, and against real nodes. They are one
 //! program, so that it is linked once.
 
+mod billing;
 mod cluster;
 mod fake;
 mod fallback;

@@ -15,7 +15,7 @@ static ONE: Mutex<()> = Mutex::const_new(());
 /// Machines with ids from 1. Dropping the cluster kills their nodes.
 pub(crate) struct Cluster {
     folder: TempDir,
-    /// A connection string whose token has the scopes `check`, `log`, `read` and `admin`.
+    /// A connection string whose token has the scopes `check`, `log`, `read`, `billing` and `admin`.
     pub(crate) url: String,
     _one: MutexGuard<'static, ()>,
 }
@@ -26,7 +26,7 @@ impl Cluster {
         let folder = TempDir::with_prefix("tallykeep-rust-").unwrap();
         let mut cluster = Self { folder, url: String::new(), _one: ONE.lock().await };
         cluster.call(&format!("create {count}")).await;
-        let create = "run tokens create test --scope=check --scope=log --scope=read --scope=admin --connection-string";
+        let create = "run tokens create test --scope=check --scope=log --scope=read --scope=billing --scope=admin --connection-string";
         cluster.url = cluster.call(create).await;
         cluster
     }

@@ -1,0 +1,172 @@
+//! Usage, grants, and the reports of the fallback.
+
+use std::sync::Mutex;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::{Value, json};
+use tallykeep_client::{Client, Cost, Fallback, Limit, Period};
+
+use crate::fake::{FakeNode, Reply, dead_endpoint, problem};
+use crate::nodes::Cluster;
+use crate::wait::wait_for;
+
+const LONG: Duration = Duration::from_secs(60);
+/// The cluster would reject this identifier, so every call must sanitize it.
+const ACME: &str = "acme\n";
+
+/// Returns the totals of the limits `a` and `b`.
+async fn read_totals(client: &Client, identifier: &str) -> [u64; 2] {
+    let page = client.usage(&[("type", "api"), ("identifier", identifier)]).await.unwrap();
+    ["a", "b"].map(|name| {
+        let periods = page["periods"].as_array().unwrap().iter();
+        periods.filter(|one| one["limit"] == name).map(|one| one["total"].as_u64().unwrap()).sum()
+    })
+}
+
+#[tokio::test]
+async fn statements_equal_what_was_served_with_credits_and_across_an_outage() {
+    let cluster = Cluster::start(1).await;
+    let start_ms = (UNIX_EPOCH.elapsed().unwrap().as_secs() - 3_600) * 1_000;
+    let limits = ["a", "b"].map(|name| Limit {
+        name: Some(name.to_owned()),
+        period: Some(Period::Year),
+        anchor_time_ms: Some(start_ms),
+        metered: true,
+        ..Limit::new(100, 0)
+    });
+    cluster.admin("policies/api", json!({"limits": limits})).await;
+    let [local, allow] = [Fallback::Local, Fallback::Allow]
+        .map(|one| cluster.builder().timeout(LONG).fallback(one).build().unwrap());
+
+    let expires_ms = start_ms + 86_400_000;
+    for _ in 0..2 {
+        let grant = local.grant(ACME, "api", "pi_1", ("a", 500), Some(expires_ms)).await.unwrap();
+        assert_eq!(grant["expiresTime"], expires_ms);
+    }
+    for (client, balance) in [(&local, 450), (&allow, 300)] {
+        let decision = client.check_with_cost(ACME, "api", None, [("a", 150)]).await.unwrap();
+        assert_eq!((decision.allowed, decision.balance), (true, Some(balance)));
+    }
+    assert_eq!(local.list_grants(ACME, "api").await.unwrap()["grants"][0]["balance"], 300);
+    assert_eq!(local.revoke_grant(ACME, "api", "pi_1").await.unwrap()["state"], "revoked");
+    local.charge_at(ACME, "api", [("b", 7)], start_ms - 1).await.unwrap();
+    let before = local.usage(&[("endTime", &start_ms.to_string())]).await.unwrap();
+    assert_eq!(before["periods"][0]["total"], 7);
+    local.reset_limit(ACME, "api", "b").await.unwrap();
+    assert!(!local.check(ACME, "api", None).await.unwrap().allowed);
+    assert_eq!(read_totals(&local, ACME).await, [300, 7]);
+
+    let running = local.reserve("s", "api", None, 9, LONG).await.unwrap().reservation.unwrap();
+    cluster.signal(1, "KILL").await;
+    let impatient = cluster.builder().timeout(std::time::Duration::from_secs(1)).build().unwrap();
+    impatient.commit(&running, 6).await.unwrap_err();
+    for client in [&local, &allow] {
+        // The first request may be written to the dead connection, which leaves its outcome unknown.
+        client.check_with_cost("other", "api", None, 0).await.unwrap();
+        for (reserved, actual) in [
+            (Cost::All(5), Cost::All(1)),
+            (5.into(), [("a", 2)].into()),
+            ([("a", 5), ("b", 0)].into(), 4.into()),
+            ([("a", 8), ("b", 5)].into(), [("b", 9)].into()),
+        ] {
+            let id = client.reserve("r", "api", None, reserved, LONG).await.unwrap().reservation;
+            for _ in 0..2 {
+                client.commit(id.as_ref().unwrap(), actual.clone()).await.unwrap();
+            }
+        }
+        let reserve = async || client.reserve("r", "api", None, 3, LONG).await.unwrap().reservation;
+        client.release(&reserve().await.unwrap()).await.unwrap();
+        reserve().await.unwrap();
+    }
+    let check = async |cost: Cost| local.check_with_cost("c", "api", None, cost).await.unwrap();
+    for index in 0..12 {
+        assert_eq!(check([("a", 10)].into()).await.allowed, index < 10);
+    }
+    assert!(check([("b", 1)].into()).await.allowed);
+    assert!(check([("a", 0), ("b", 1)].into()).await.allowed);
+    for (name, allowed) in [("b", false), ("a", true)] {
+        local.reset_limit("c", "api", name).await.unwrap_err();
+        assert_eq!(check(0.into()).await.allowed, allowed);
+    }
+    assert!(allow.check_with_cost("c", "api", None, 1_000).await.unwrap().allowed);
+
+    cluster.call("start 1").await;
+    assert!(local.flush_usage().await && allow.flush_usage().await);
+    assert_eq!(read_totals(&local, "r").await, [30, 30]);
+    assert_eq!(read_totals(&local, "c").await, [1_100, 1_002]);
+    let is_resent = async {
+        while read_totals(&local, "s").await != [6, 6] {
+            tokio::time::sleep(LONG / 100).await;
+        }
+    };
+    tokio::time::timeout(LONG, is_resent).await.expect("the commit is resent");
+}
+
+#[tokio::test]
+async fn a_report_is_resent_with_one_key_and_omits_what_the_cluster_may_have_billed() {
+    let fail = |code| problem(503, code, "retry-after: 3600\r\n");
+    let failures =
+        Mutex::new(vec![fail("unknown_outcome"), problem(507, "insufficient_storage", "")]);
+    let result = json!({"status": 200, "allowed": true, "remaining": 1, "resetTime": 1});
+    let body = json!({"results": [result], "policies": [{"type": "free", "limits": []}]});
+    let ok = Reply::Whole(200, String::new(), body.to_string());
+    let node = FakeNode::start(move |before, request| match (before, request.path.as_str()) {
+        (0, _) => ok.clone(),
+        (_, "/charge/batch") => failures.lock().unwrap().pop().unwrap_or(ok.clone()),
+        _ => fail("unknown_outcome"),
+    })
+    .await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).fallback(Fallback::Allow);
+    let client = client.build().unwrap();
+    for (identifier, type_) in [("a", "free"), ("sent", "api"), ("unsent", "api"), ("a", "free")] {
+        assert!(client.check(identifier, type_, None).await.unwrap().allowed);
+    }
+    client.check("config", "api", Limit::new(1, 1)).await.unwrap();
+    let reports = || node.requests().into_iter().filter(|one| one.path == "/charge/batch");
+    wait_for("the report is sent without a flush", async || reports().count() >= 3).await;
+    assert!(client.flush_usage().await);
+    let first = reports().next().unwrap();
+    assert!(reports().all(|one| one.key() == first.key() && one.body == first.body));
+    let charges = serde_json::from_str::<Value>(&first.body).unwrap()["charges"].take();
+    let time_ms = charges[0]["time"].as_u64().unwrap();
+    assert_eq!(
+        charges,
+        json!([{"type": "api", "identifier": "unsent", "cost": 1, "time": time_ms}])
+    );
+}
+
+/// Counts the cost of the undelivered charges of the type `lost`.
+struct LostUsage(Mutex<u64>);
+
+impl log::Log for LostUsage {
+    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
+        metadata.target() == "tallykeep::usage"
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        let charge: Value = serde_json::from_str(&record.args().to_string()).unwrap_or_default();
+        if self.enabled(record.metadata()) && charge["type"] == "lost" {
+            *self.0.lock().unwrap() += charge["cost"].as_u64().unwrap();
+        }
+    }
+
+    fn flush(&self) {}
+}
+
+#[test]
+fn usage_is_logged_if_it_does_not_fit_or_the_runtime_ends() {
+    static LOST: LostUsage = LostUsage(Mutex::new(0));
+    log::set_logger(&LOST).unwrap();
+    log::set_max_level(log::LevelFilter::Error);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let client = Client::builder([dead_endpoint().await]).timeout(LONG);
+        let client = client.fallback(Fallback::Allow).build().unwrap();
+        for index in 0..100_003 {
+            client.check(&index.to_string(), "lost", None).await.unwrap();
+        }
+    });
+    assert_eq!(*LOST.0.lock().unwrap(), 3);
+    drop(runtime);
+    assert_eq!(*LOST.0.lock().unwrap(), 100_003);
+}
