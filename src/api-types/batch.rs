@@ -1,4 +1,4 @@
-//! The bodies of `/check/batch`, `/log/batch` and `/admin/import`.
+//! The bodies of `/check/batch`, `/charge/batch`, `/log/batch` and `/admin/import`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, IMPORT_CURSOR_CHARS_MAX};
 
-use super::{Check, ImportedEntry, LogEntry};
+use super::{Charge, Check, ImportedEntry, LogEntry};
 
 /// Several checks in one request. Each has its own result, in the same order. An invalid check does not stop the
 /// others.
@@ -27,6 +27,15 @@ pub struct CheckBatch<'a> {
     /// Whether the checks (at most 16) are counted atomically: all or none. An invalid check then fails the request.
     #[serde(default)]
     pub atomic: bool,
+}
+
+/// Several charges in one request. Each has its own result, in the same order.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields, example = json!({"charges": [{"identifier": "user-123", "type": "wix"}]}))]
+pub struct ChargeBatch<'a> {
+    /// The charges, in the order in which they are executed.
+    #[serde(borrow)]
+    pub charges: Items<'a, Charge>,
 }
 
 /// Several entries in one request. Each has its own result, in the same order. An invalid entry does not stop the

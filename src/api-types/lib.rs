@@ -27,7 +27,7 @@ pub use audit::redactions::{
     Erasure, FilteredRedaction, NewRedaction, RedactedEntry, RedactedLog, Redaction, Redactions,
     RepeatedRedactions,
 };
-pub use batch::{CheckBatch, ImportBatch, Items, LogBatch};
+pub use batch::{ChargeBatch, CheckBatch, ImportBatch, Items, LogBatch};
 pub use cluster::clock::{Clock, ConfirmClock};
 pub use cluster::health::{Finding, FindingKind, Severity};
 pub use cluster::join::{
@@ -45,13 +45,13 @@ pub use cluster::status::{
 pub use cluster::tokens::{NewToken, RequestsPerSecond, Token, TokenResponse, Tokens, TtlMs};
 pub use limits::domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use limits::limiters::{
-    AppliedLimits, AtomicDecision, Check, CheckResult, CheckResults, Commit, Decision,
+    AppliedLimits, AtomicDecision, Charge, Check, CheckResult, CheckResults, Commit, Decision,
     EXAMPLE_RESERVATION, ExceptedIdentifier, Exception, Exceptions, Extend, LimitCount,
     LimitDecision, Limiter, NamedLimitDecision, NewPolicy, Policies, Policy, Refund,
     RefundResponse, Reservation, ReservationState, Reserve, Reset, Rule, RuleSource, StoreResponse,
     TopLimiter, TopLimiters,
 };
-pub use limits::usage::{UsagePage, UsagePeriod, UsageStatus};
+pub use limits::usage::{Grants, NewGrant, Revocation, UsagePage, UsagePeriod, UsageStatus};
 pub use read::{json_syntax_error, parse_object, parse_strict, parse_value};
 
 use schemars::JsonSchema;

@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use audit::{count, export, import, legal_hold, log, query, redact};
 use cluster::{backup, clock, members, objects, settings, status, tail, tokens};
 use futures_util::future::BoxFuture;
-use limits::{limiter, policy, reservation, usage};
+use limits::{grants, limiter, policy, reservation, usage};
 
 pub use audit::inventory::ClusterLogs;
 pub use cluster::backup::transfer_progress_bar;
@@ -35,8 +35,8 @@ pub enum Command {
     /// The exit code is 0 if the request is allowed, and 1 if it is denied.
     Check(limiter::Check),
     /// Count a request whose cost is known only afterwards, even if it exceeds the limit.
-    Charge(limiter::Check),
-    /// Refund requests that were counted.
+    Charge(limiter::Charge),
+    /// Refund requests that were counted. With the scope `billing`, this also lowers the bill.
     Refund(limiter::Refund),
     /// Reserve requests for a limited time, and commit their actual cost later.
     ///
@@ -50,6 +50,10 @@ pub enum Command {
     ///
     /// See docs/guide/usage.md.
     Usage(usage::Args),
+    /// Grant, list and revoke prepaid credits.
+    ///
+    /// See docs/guide/usage.md.
+    Grants(grants::Args),
     /// Write one or more entries to the audit log.
     Log(log::Args),
     /// Show entries of the audit log.
@@ -119,6 +123,7 @@ async fn execute(command: Command) -> Result<ExitCode, Error> {
         Command::Reserve(args) => limiter::reserve(args).await,
         Command::Reservation(args) => reservation::run(args).await,
         Command::Reset(args) => limiter::reset(args).await,
+        Command::Grants(args) => grants::run(args).await,
         Command::Usage(args) => usage::run(args).await,
         Command::Log(args) => log::run(args).await,
         Command::Query(args) => query::run(args).await,

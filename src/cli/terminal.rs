@@ -36,18 +36,19 @@ pub(super) fn truncate(text: &str, width: usize) -> Cow<'_, str> {
 }
 
 /// A table that may be printed in parts. A column is as wide as its widest cell so far.
-pub(super) struct Table<const N: usize> {
-    widths: [usize; N],
+pub(super) struct Table {
+    widths: Vec<usize>,
 }
 
-impl<const N: usize> Table<N> {
+impl Table {
     pub(super) fn new() -> Self {
-        Self { widths: [0; N] }
+        Self { widths: Vec::new() }
     }
 
     /// Formats the next rows. Control characters in the cells must already be escaped with [`sanitize`].
-    pub(super) fn format_rows(&mut self, rows: &[[String; N]]) -> String {
-        for row in rows {
+    pub(super) fn format_rows(&mut self, rows: &[impl AsRef<[String]>]) -> String {
+        for row in rows.iter().map(AsRef::as_ref) {
+            self.widths.resize(row.len(), 0);
             for (width, cell) in self.widths.iter_mut().zip(row) {
                 *width = cell.width().max(*width);
             }
@@ -55,7 +56,7 @@ impl<const N: usize> Table<N> {
         let mut text = String::new();
         for row in rows {
             let mut line = String::new();
-            for (cell, width) in row.iter().zip(self.widths) {
+            for (cell, width) in row.as_ref().iter().zip(&self.widths) {
                 let padding = width.saturating_sub(cell.width()) + GAP.len();
                 line.push_str(cell);
                 line.extend(std::iter::repeat_n(' ', padding));

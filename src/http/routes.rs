@@ -16,6 +16,7 @@ use axum::handler::Handler;
 
 use tallykeep_api_types as api;
 use tallykeep_primitives::scopes::Scopes;
+use tallykeep_primitives::usage::Grant;
 
 use self::entry::{Entry, delete, get, post, put};
 use crate::bindings::Class::{AuditLogger, RateLimiter};
@@ -27,7 +28,7 @@ use crate::handlers::cluster::{
     backup, clock, inspect, join, metrics, settings, status, tail, tokens,
 };
 use crate::handlers::limits::envoy;
-use crate::handlers::limits::{check, reserve, usage};
+use crate::handlers::limits::{check, grants, reserve, usage};
 use crate::handlers::limits::{domains, limiters, policies};
 use crate::handlers::{batch, ui};
 use crate::middleware::request::ResponseFuture;
@@ -44,6 +45,9 @@ const VERIFY: Access = Access::Scopes(Scopes::READ.union(Scopes::VERIFY));
 /// The scopes that may read metrics. They include `read`, because the web interface shows metrics.
 const METRICS: Access = Access::Scopes(Scopes::READ.union(Scopes::METRICS));
 const BACKUP: Access = Access::Scopes(Scopes::ADMIN.union(Scopes::BACKUP));
+const BILLING: Access = Access::Scopes(Scopes::BILLING);
+const CHECK_OR_BILLING: Access = Access::Scopes(Scopes::CHECK.union(Scopes::BILLING));
+const READ_OR_BILLING: Access = Access::Scopes(Scopes::READ.union(Scopes::BILLING));
 const JOIN: Access = Access::Scopes(Scopes::JOIN);
 /// The scopes for read-only routes under `/admin`. The token list and the backup, which contains all data, require
 /// other scopes.
@@ -85,8 +89,11 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("checkBatch", "Count several requests, in order", operations::describe_check_batch),
         post("/charge", CHECK, check::charge).with_object_paths(RateLimiter).accept_idempotency_key()
             .openapi_doc("charge", "Count a request, even beyond its limit",
-                |it| it.strict_request_body::<api::Check>().response_body::<api::Decision>()),
-        post("/refund", CHECK, check::refund).with_object_paths(RateLimiter).accept_idempotency_key()
+                |it| it.strict_request_body::<api::Charge>().response_body::<api::Decision>()),
+        post("/charge/batch", CHECK, batch::charge_batch).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
+            .openapi_doc("chargeBatch", "Count several requests, even beyond their limits",
+                |it| it.request_body::<api::ChargeBatch<'_>>().response_body::<api::Results<api::CheckResult>>()),
+        post("/refund", CHECK_OR_BILLING, check::refund).with_object_paths(RateLimiter).accept_idempotency_key()
             .openapi_doc("refund", "Refund counted requests",
                 |it| it.strict_request_body::<api::Refund>().response_body::<api::RefundResponse>()),
         post("/reserve", CHECK, reserve::reserve).with_object_paths(RateLimiter).accept_idempotency_key()
@@ -101,11 +108,19 @@ fn build_route_table() -> Vec<Entry> {
         post("/reservations/{reservation}/extend", CHECK, reserve::extend_reservation).with_object_paths(RateLimiter)
             .openapi_doc("extend", "Extend a reservation",
                 |it| operations::describe_reservation(it).strict_request_body::<api::Extend>()),
-        post("/reset", CHECK, check::reset).with_object_paths(RateLimiter).accept_idempotency_key()
+        post("/reset", CHECK_OR_BILLING, check::reset).with_object_paths(RateLimiter).accept_idempotency_key()
             .openapi_doc("reset", "Reset a count", |it| it.request_body::<api::Reset>().response_body::<api::SuccessResponse>()
                 .response_header(200, "X-RateLimit-Existed", "Only at the root: whether there was a count.", "boolean")),
-        get("/usage", READ, usage::list_usage).object_class(RateLimiter).handler_checks_prefixes()
+        get("/usage", READ_OR_BILLING, usage::list_usage).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("usage", "Show the metered usage of identifiers, by period", operations::describe_usage),
+        get("/grants", READ_OR_BILLING, grants::list).object_class(RateLimiter).handler_checks_prefixes()
+            .openapi_doc("grants", "List the prepaid credits of an identifier", operations::describe_grants),
+        post("/grants", BILLING, grants::create).object_class(RateLimiter).handler_checks_prefixes()
+            .openapi_doc("createGrant", "Grant prepaid credits",
+                |it| it.strict_request_body::<api::NewGrant>().response_body::<Grant>().error_statuses(&[409])),
+        post("/grants/revoke", BILLING, grants::revoke).object_class(RateLimiter).handler_checks_prefixes()
+            .openapi_doc("revokeGrant", "Remove the balance of a grant",
+                |it| it.strict_request_body::<api::Revocation>().response_body::<Grant>().error_statuses(&[404])),
         post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", CHECK, envoy::should_rate_limit)
             .object_class(RateLimiter).accept_idempotency_key().without_openapi_doc(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit", CHECK, envoy::check)
@@ -259,7 +274,8 @@ fn build_route_table() -> Vec<Entry> {
                 |it| operations::describe_store_limits(operations::describe_exception_change(it)).strict_request_body::<api::Exception>()),
         delete("/admin/policies/{type}/identifiers/{identifier}", ADMIN, policies::delete_exception)
             .openapi_doc("deleteException", "Delete the exception that applies to an identifier",
-                |it| operations::describe_exception_change(it).response_body::<api::DeleteResponse>()),
+                |it| operations::describe_exception_change(it).response_body::<api::DeleteResponse>()
+                    .query_param("confirm", "Whether a metered period may end.", serde_json::json!({"type": "boolean"}))),
         get("/admin/tokens", ADMIN, tokens::list)
             .openapi_doc("tokens", "List the API tokens", |it| it.response_body::<api::Tokens>()),
         post("/admin/tokens", ADMIN, tokens::create)

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limits, OnExpiry};
 use tallykeep_tlog::SALT_BYTES;
@@ -103,16 +104,8 @@ pub enum Command {
     StartClock {
         /// The wall-clock time according to a majority of the nodes, in ms since the Unix epoch.
         at_ms: u64,
-    },
-    /// Replaces the settings like [`Command::Configure`], and sets the retention of the usage logs. Valid only in a
-    /// session.
-    ConfigureUsage {
-        /// The new cluster settings.
-        settings: Settings,
-        /// The revision that the stored settings must have.
-        revision: u64,
-        /// The age at which entries of the usage logs expire, in ms.
-        retention_ms: u64,
+        /// The cluster's incarnation. If it is new, the skipped time was lost in a restore.
+        incarnation: Option<u128>,
     },
 }
 
@@ -124,7 +117,7 @@ pub enum Operation {
     /// Removes an identifier's counters.
     Reset(Reset),
     /// Counts a request even if it is over its limits.
-    Charge(Check),
+    Charge(Charge),
     /// Subtracts previously counted requests.
     Refund(Refund),
     /// Evaluates several checks atomically: all are counted, or none.
@@ -179,6 +172,8 @@ pub enum Operation {
     Witnessed(CosignedNotes),
     /// Binds a join token to a host.
     ClaimToken(TokenClaim),
+    /// Creates or revokes a grant of prepaid credits.
+    ChangeGrant(ChangeGrant),
 }
 
 /// A client's idempotency key, with the fingerprint of its request.
@@ -218,6 +213,43 @@ pub struct Check {
     pub cost: Cost,
     /// The limits to check against. The request is counted in all of them, or in none.
     pub limits: CheckLimits,
+}
+
+/// A cost that is counted even beyond its limits (`POST /charge`).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Charge {
+    /// The identifier, the cost and the limits.
+    pub check: Check,
+    /// When the usage happened, in ms since the Unix epoch. If set, only metered limits count it.
+    pub at_ms: Option<u64>,
+}
+
+/// A grant to create or revoke.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeGrant {
+    /// The namespace of the policy's limiters.
+    pub namespace: NamespaceId,
+    /// The policy's type.
+    pub type_: String,
+    /// The identifier.
+    pub identifier: String,
+    /// The grant's id.
+    pub id: String,
+    /// The name of the request's token, if clients need tokens.
+    pub author: Option<String>,
+    /// The grant to create; `None` revokes it.
+    pub new: Option<NewGrant>,
+}
+
+/// The content of a grant.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewGrant {
+    /// The name of a metered limit with a calendar period.
+    pub limit: String,
+    /// The number of credits.
+    pub amount: u64,
+    /// When unused credits expire, in ms since the Unix epoch.
+    pub expires_ms: Option<u64>,
 }
 
 /// Where the limits of a check come from.
@@ -288,12 +320,22 @@ pub struct SetException {
     pub type_: String,
     /// The identifier.
     pub identifier: String,
-    /// The new exception; `None` removes the exception that currently takes precedence.
+    /// The new exception, which replaces the timed or the permanent one.
     pub exception: Option<Exception>,
     /// When the exception expires, in ms since the Unix epoch; `None` if it is permanent.
     pub until_ms: Option<u64>,
+    /// The new billing period; `None` keeps the current one.
+    pub billing_period: Option<BillingPeriod>,
     /// The expected revision of the current exception, or 0 if none may exist; `None` skips the comparison.
     pub revision: Option<u64>,
+}
+
+impl SetException {
+    /// Returns true if the command sets nothing. It then removes the timed exception, or else the permanent one, or else
+    /// the billing period.
+    pub fn is_deletion(&self) -> bool {
+        self.exception.is_none() && self.billing_period.is_none()
+    }
 }
 
 /// A legal hold to create, update or end.
@@ -374,6 +416,10 @@ pub struct Reset {
     pub object: ObjectRef,
     /// The identifier to reset.
     pub identifier: String,
+    /// The type whose metered counts are reset too.
+    pub type_: Option<String>,
+    /// The name of the only limit to reset; `None` for all limits.
+    pub limit: Option<String>,
 }
 
 /// A request to subtract from an identifier's counters (`POST /refund`).
@@ -392,10 +438,17 @@ pub struct Refund {
 /// The counts that a [`Refund`] lowers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefundScope {
-    /// All counts of the identifier. If a type is given, its policy defines the valid limit names.
+    /// All unmetered counts of the identifier. If a type is given, its policy defines the valid limit names.
     All(Option<String>),
-    /// Only the counts that a charge under these limits would increase.
+    /// Only the unmetered counts that a charge under these limits would increase.
     Charged(CheckLimits),
+    /// All counts, and the bills of the type's metered limits.
+    Billed {
+        /// The policy's type.
+        type_: String,
+        /// The name of the request's token, if clients need tokens.
+        author: Option<String>,
+    },
 }
 
 /// `POST /log`: an audit entry. The batch determines its id, its time and usually its shard.

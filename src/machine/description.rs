@@ -5,7 +5,7 @@
 
 use std::slice;
 
-use super::command::{Batch, Check, Command, Operation};
+use super::command::{Batch, Charge, Check, Command, Operation};
 use super::keys;
 use super::object::ObjectRef;
 
@@ -45,7 +45,9 @@ impl Operation {
         use Target::{Cell, Checks, Entries, Other};
 
         let (version, low_disk, target) = match self {
-            Self::Check(check) | Self::Charge(check) => (1, Reject, Checks(slice::from_ref(check))),
+            Self::Check(check) | Self::Charge(Charge { check, .. }) => {
+                (1, Reject, Checks(slice::from_ref(check)))
+            }
             Self::CheckAll(all) => (1, Reject, Checks(&all.checks)),
             Self::Hit(hits) => (1, Reject, Checks(&hits.checks)),
             Self::Reset(reset) => (1, Reject, Cell(&reset.object, &reset.identifier)),
@@ -54,6 +56,7 @@ impl Operation {
             Self::Import(import) => (1, Reject, Entries(import.entries.len())),
             // No check is admitted on a low disk, so changes of limits can wait too.
             Self::SetPolicy(_) | Self::SetException(_) | Self::SetDomains(_) => (1, Reject, Other),
+            Self::ChangeGrant(_) => (1, Reject, Other),
             // An erasure rewrites table files, which could use up the reserve.
             Self::Redact(_) | Self::Erase => (1, Reject, Other),
             // The nodes retry these automatically.
@@ -70,6 +73,11 @@ impl Operation {
             Self::Archive(_) | Self::RecordHead(_) | Self::RecordHeads { .. } => (1, Allow, Other),
         };
         Description { version, low_disk, target }
+    }
+
+    /// Returns the checks that this operation decides.
+    pub(super) fn checks(&self) -> &[Check] {
+        if let Target::Checks(checks) = self.describe().target { checks } else { &[] }
     }
 
     /// Returns the number of audit entries whose texts this operation contains.
@@ -94,7 +102,6 @@ impl Command {
             | Self::Tick
             | Self::Seed(_)
             | Self::Configure { .. }
-            | Self::ConfigureUsage { .. }
             | Self::StartClock { .. } => (1, &[]),
         }
     }

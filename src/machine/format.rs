@@ -37,8 +37,14 @@ pub const REMOVE_EXTENTS_MAX: usize = 256;
 pub const FEED_EXPIRIES_MAX: usize = 64;
 /// Maximum number of counters that one identifier can have at a time.
 pub const COUNTS_MAX: usize = 32;
-/// Maximum number of stacked exceptions for one identifier.
-pub const EXCEPTION_LAYERS_MAX: usize = 8;
+/// Maximum number of an identifier's grants for one limit that have a balance. Every check of the identifier reads them.
+pub const GRANTS_MAX: usize = 100;
+/// How far back the time of a charge may be, in ms: 35 days.
+pub const LATE_USAGE_MS_MAX: u64 = 35 * 24 * 60 * 60 * 1000;
+/// How far ahead the time of a charge may be, in ms, because the client's clock may be fast.
+pub const EARLY_USAGE_MS_MAX: u64 = 5 * 60 * 1000;
+/// Maximum number of restores that are remembered separately, to mark statements as incomplete.
+pub const RESTORES_MAX: usize = 16;
 /// Maximum number of idempotency keys that a tick removes. A backlog raises this limit; see [`TICK_DOUBLINGS_MAX`].
 pub const TICK_KEYS_MAX: usize = 256;
 /// The default retention of idempotency keys: one day.
@@ -49,10 +55,10 @@ pub const KEY_OUTCOMES_MAX_DEFAULT: u64 = 20_000_000;
 pub const POLICIES_MAX: u64 = 1000;
 /// Maximum number of identifiers with exceptions across all policies: about 250 bytes of memory each.
 pub const EXCEPTIONS_MAX: u64 = 1_000_000;
-/// Maximum number of identifiers whose exceptions one command scans.
-pub const SWEEP_ROWS_MAX: usize = 10_000;
-/// Number of identifiers scanned for expired exceptions whenever one is added, while there is free capacity.
-pub const SWEEP_ROWS_EACH: usize = 16;
+/// Maximum number of a deleted policy's exceptions that one tick removes.
+pub const TICK_EXCEPTIONS_MAX: usize = 2_000;
+/// How long a token bucket and an ended exception are kept at most in case the rate has changed, in ms.
+pub const RATE_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 /// Maximum number of active legal holds.
 pub const LEGAL_HOLDS_MAX: usize = 100;
 /// The interval at which an expired shard is inspected again while a legal hold covers it, in ms.
@@ -78,9 +84,9 @@ pub const TOKENS_MAX: u64 = 1000;
 pub const RETENTION_MS_DEFAULT: u64 = 30 * 24 * 60 * 60 * 1000;
 /// The default retention of the usage logs: 400 days, which includes the same month of the previous year.
 pub const USAGE_RETENTION_MS_DEFAULT: u64 = 400 * 24 * 60 * 60 * 1000;
-/// Maximum number of identifiers whose statements a tick writes. A backlog raises this limit; see
+/// Maximum number of [tasks](crate::limits::schedule) that a tick runs. A backlog raises this limit; see
 /// [`TICK_DOUBLINGS_MAX`].
-pub const TICK_METERS_MAX: usize = 64;
+pub const TICK_TASKS_MAX: usize = 64;
 /// Maximum difference between the cluster's clock and the nodes' wall clocks that is corrected without an operator.
 /// Also the longest time that the clock may skip without an operator's confirmation.
 pub const CLOCK_ERROR_MS_MAX: u64 = 15 * 60 * 1000;

@@ -3,22 +3,24 @@
 //!
 //! | table | key | bytes |
 //! |---|---|---|
-//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"meters"`, `"policies"`, `"reservations"`, `"signers"`, `"sweep"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
+//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"billing"`, `"policies"`, `"reservations"`, `"signers"`, `"schedule"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
-//! | register (exception) | `"except"` ‖ namespace ‖ bytes of the type ‖ type ‖ identifier | 6 + 8 + 2 + n + m |
+//! | register (exception) | `"except"` ‖ policy's number ‖ identifier | 6 + 8 + n |
 //! | register (watermark) | `"watermark"` ‖ namespace | 9 + 8 |
 //! | register (token) | `"token/"` ‖ id | 6 + 8 |
 //! | register (a client's idempotency keys) | `"keys/"` ‖ client | 5 + 16 |
 //! | register (a client's reservations) | `"reservation/"` ‖ client | 12 + 16 |
 //! | object | namespace ‖ id | 8 + 16 |
 //! | cell | namespace ‖ id ‖ identifier | 8 + 16 + n |
-//! | cell (meters) | usage namespace ‖ namespace ‖ hash of the type ‖ identifier | 8 + 8 + 8 + n |
+//! | cell (account) | `"accounts"` ‖ namespace ‖ hash of the type ‖ identifier | 8 + 8 + 8 + n |
 //! | alarm (window) | `0` ‖ due ms ‖ cell key | 1 + 8 + 24 + n |
-//! | alarm (shard) | `1` ‖ oldest entry's ms ‖ object key | 1 + 8 + 24 |
-//! | alarm (idempotency key) | `2` ‖ due ms ‖ key ‖ client | 1 + 8 + 16 + 16 |
+//! | alarm (shard) | `1`, or `2` for a usage log, ‖ oldest entry's ms ‖ object key | 1 + 8 + 24 |
+//! | alarm (idempotency key) | `6` ‖ due ms ‖ key ‖ client | 1 + 8 + 16 + 16 |
 //! | alarm (reservation, but for its first one) | `3` ‖ due ms ‖ id | 1 + 8 + 16 |
 //! | alarm (head) | `4` ‖ ms of the first change ‖ object key | 1 + 8 + 24 |
-//! | alarm (meters) | `5` ‖ end of the first period ‖ cell key | 1 + 8 + 24 + n |
+//! | alarm (task) | `5` ‖ due ms ‖ task ‖ key of its row | 1 + 8 + 1 + n |
+//! | billing (closed period) | `0` ‖ hash of the account and the limit's name ‖ inverted start | 1 + 16 + 8 |
+//! | billing (finished grant) | `1` ‖ hash of the account and the id | 1 + 16 |
 //! | key | idempotency key | 16 |
 //! | reservation | id, which begins with when it expires | 16 |
 //! | entry | shard ‖ sequence | 8 + 8 |
@@ -55,8 +57,10 @@ pub const LEGAL_HOLDS: &[u8] = b"holds";
 pub const KEYS: &[u8] = b"keys";
 /// The key prefix of the rows that count each client's idempotency keys.
 const CLIENT: &[u8] = b"keys/";
-/// The key of the row with the state that all meters share. If the row is absent, nothing was ever metered.
-pub const METERS: &[u8] = b"meters";
+/// The key of the row with the state that all accounts share.
+pub const BILLING: &[u8] = b"billing";
+/// The key prefix of the accounts, in the table of cells.
+const ACCOUNT: &[u8] = b"accounts";
 /// The key of the row with the policies' totals. Absent until a policy is stored or removed.
 pub const POLICIES: &[u8] = b"policies";
 /// The key prefix of the policies' rows.
@@ -69,9 +73,8 @@ pub const RESERVATIONS: &[u8] = b"reservations";
 const OPEN_COUNT: &[u8] = b"reservation/";
 /// The key of the row with the public signing keys. Absent until a node has registered its signing key.
 pub const SIGNERS: &[u8] = b"signers";
-/// The key of the row that tracks the incremental removal of exceptions. Absent until there are enough exceptions to
-/// need it.
-pub const SWEEP: &[u8] = b"sweep";
+/// The key of the row with a lower bound for the keys of all scheduled tasks. Absent until a task is scheduled.
+pub const SCHEDULE: &[u8] = b"schedule";
 /// The key of the row with the tokens' totals. Absent until the first token is stored.
 pub const TOKENS: &[u8] = b"tokens";
 /// The key prefix of the tokens' rows. [`TOKENS`] does not begin with it.
@@ -81,7 +84,7 @@ pub const USAGE: &[u8] = b"usage";
 /// The key of the row with the checkpoints that outside witnesses have cosigned. Absent until the first one is stored.
 pub const WITNESSES: &[u8] = b"witnesses";
 
-/// The kind of an alarm, which is a row that schedules work for a given time. `Shard` and `Meter` alarms use Unix time,
+/// The kind of an alarm, which is a row that schedules work for a given time. The alarms of shards and tasks use Unix time,
 /// and all others use steady time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
@@ -90,14 +93,16 @@ pub enum Alarm {
     /// Schedules the expiry of a shard's entries. The alarm's time is the oldest entry's timestamp, so the work is due
     /// one retention period later.
     Shard = 1,
+    /// Like [`Self::Shard`], for the usage logs, which have their own retention.
+    UsageShard = 2,
     /// Schedules the removal of idempotency keys.
-    Key = 2,
+    Key = 6,
     /// Schedules the expiry or the removal of a reservation.
     Reservation = 3,
     /// Marks a shard whose head is not yet recorded in the ledger. The alarm's time is when the shard changed.
     Head = 4,
-    /// Schedules an identifier's usage statements. The alarm's time is the earliest end of its meters' periods.
-    Meter = 5,
+    /// Schedules a [task](super::limits::schedule).
+    Task = 5,
 }
 
 /// The length of an object's key, in bytes.
@@ -134,16 +139,32 @@ pub fn split_cell(key: &[u8]) -> Option<(&[u8], NamespaceId, &str)> {
     Some((object, namespace, std::str::from_utf8(identifier).ok()?))
 }
 
-/// Returns the key of an identifier's meters: `usage namespace ‖ namespace ‖ hash of the type ‖ identifier`. The usage
-/// namespace has no limiters, so the key cannot collide with a cell.
-pub fn meters_key(namespace: NamespaceId, type_hash: u64, identifier: &str) -> Vec<u8> {
-    [&usage_log::NAMESPACE.0, &namespace.0, &type_hash.to_be_bytes()[..], identifier.as_bytes()]
-        .concat()
+/// Returns the key of an account: `"accounts" ‖ namespace ‖ hash of the type ‖ identifier`.
+pub fn account_key(namespace: NamespaceId, type_hash: u64, identifier: &str) -> Vec<u8> {
+    [ACCOUNT, &namespace.0, &type_hash.to_be_bytes(), identifier.as_bytes()].concat()
 }
 
-/// Splits a key of [`meters_key`] into the namespace, the type's hash and the identifier.
-pub fn split_meters(key: &[u8]) -> Option<(NamespaceId, u64, &str)> {
-    let (namespace, key) = key.strip_prefix(&usage_log::NAMESPACE.0)?.split_first_chunk()?;
+/// Returns the key of a closed period of the account with the key `account`. The start is inverted, so that a forward scan
+/// finds the last period that began by a given time.
+pub fn period_key(account: &[u8], limit: &str, start_ms: u64) -> Vec<u8> {
+    [&[0], &hash_name(account, limit)[..], &(!start_ms).to_be_bytes()].concat()
+}
+
+/// Returns the key of a finished grant of the account with the key `account`.
+pub fn grant_key(account: &[u8], id: &str) -> Vec<u8> {
+    [&[1], &hash_name(account, id)[..]].concat()
+}
+
+/// Hashes an account's key and a name, so that rows that outlive the account do not contain its identifier.
+fn hash_name(account: &[u8], name: &str) -> [u8; 16] {
+    // UTF-8 text never contains the byte 0xff.
+    let hash = blake3::hash(&[account, &[0xff], name.as_bytes()].concat());
+    *hash.as_bytes().first_chunk().expect("a hash has 32 bytes")
+}
+
+/// Splits a key of [`account_key`] into the namespace, the type's hash and the identifier.
+pub fn split_account(key: &[u8]) -> Option<(NamespaceId, u64, &str)> {
+    let (namespace, key) = key.strip_prefix(ACCOUNT)?.split_first_chunk()?;
     let (type_hash, identifier) = key.split_first_chunk()?;
     let identifier = std::str::from_utf8(identifier).ok()?;
     Some((NamespaceId(*namespace), u64::from_be_bytes(*type_hash), identifier))
@@ -160,36 +181,15 @@ pub fn policy_range() -> (Vec<u8>, Vec<u8>) {
     (POLICY.to_vec(), [&POLICY[..POLICY.len() - 1], &[POLICY[POLICY.len() - 1] + 1]].concat())
 }
 
-/// Returns the key of an identifier's exceptions: `"except" ‖ namespace ‖ length of the type ‖ type ‖ identifier`.
-pub fn exception_key(namespace: NamespaceId, type_: &str, identifier: &str) -> Vec<u8> {
-    let bytes = u16::try_from(type_.len()).expect("a name is short").to_be_bytes();
-    [EXCEPTION, &namespace.0, &bytes, type_.as_bytes(), identifier.as_bytes()].concat()
+/// Returns the key of an identifier's exceptions: `"except" ‖ policy's number ‖ identifier`.
+pub fn exception_key(policy: u64, identifier: &str) -> Vec<u8> {
+    [EXCEPTION, &policy.to_be_bytes(), identifier.as_bytes()].concat()
 }
 
-/// Returns the key range of all exceptions of a policy.
-pub fn exception_range(namespace: NamespaceId, type_: &str) -> (Vec<u8>, Vec<u8>) {
-    let from = exception_key(namespace, type_, "");
-    // UTF-8 text never contains the byte 0xff.
-    let to = [&from[..], &[0xff]].concat();
-    (from, to)
-}
-
-/// Returns the key range of the exceptions of all policies.
-pub fn all_exceptions_range() -> (Vec<u8>, Vec<u8>) {
-    // No type is 0xffff bytes long.
-    (EXCEPTION.to_vec(), [EXCEPTION, &[0xff; 10]].concat())
-}
-
-/// Given the row key of an identifier's exceptions, returns the row key of their policy.
-pub fn exception_to_policy_key(key: &[u8]) -> Option<Vec<u8>> {
-    let (namespace, rest) = key.strip_prefix(EXCEPTION)?.split_first_chunk::<8>()?;
-    let (bytes, rest) = rest.split_first_chunk()?;
-    Some([POLICY, namespace, rest.get(..usize::from(u16::from_be_bytes(*bytes)))?].concat())
-}
-
-/// Returns the identifier in a key of [`exception_key`].
-pub fn exception_identifier<'a>(key: &'a [u8], type_: &str) -> Option<&'a str> {
-    std::str::from_utf8(key.get(EXCEPTION.len() + 8 + 2 + type_.len()..)?).ok()
+/// Splits a key of [`exception_key`] into the policy's number and the identifier.
+pub fn split_exception(key: &[u8]) -> Option<(u64, &str)> {
+    let (policy, identifier) = key.strip_prefix(EXCEPTION)?.split_first_chunk()?;
+    Some((u64::from_be_bytes(*policy), std::str::from_utf8(identifier).ok()?))
 }
 
 /// Returns the key of a client's number of open reservations: `"reservation/" ‖ client`.
@@ -254,25 +254,15 @@ pub fn alarm_range(kind: Alarm, from_ms: u64, to_ms: u64) -> (Vec<u8>, Vec<u8>) 
     (alarm(kind, from_ms, &[]), alarm(kind, to_ms.saturating_add(1), &[]))
 }
 
-/// Offset added to the alarm times of the usage logs, which have their own retention and so need their own key range.
-const USAGE_ALARMS_MS: u64 = 1 << 62;
-
 /// Returns the alarm key of the shard with the object key `object`.
 pub fn shard_alarm(at_ms: u64, object: &[u8]) -> Vec<u8> {
-    let first_ms = if object.starts_with(&usage_log::NAMESPACE.0) { USAGE_ALARMS_MS } else { 0 };
-    alarm(Alarm::Shard, first_ms | at_ms, object)
+    let is_usage = object.starts_with(&usage_log::NAMESPACE.0);
+    alarm(if is_usage { Alarm::UsageShard } else { Alarm::Shard }, at_ms, object)
 }
 
-/// Returns the key range of the shard alarms up to `to_ms`, inclusive: for the usage logs if `is_usage`, otherwise for
-/// all other logs.
-pub fn shard_alarm_range(is_usage: bool, to_ms: u64) -> (Vec<u8>, Vec<u8>) {
-    let first_ms = if is_usage { USAGE_ALARMS_MS } else { 0 };
-    alarm_range(Alarm::Shard, first_ms, first_ms + to_ms.min(USAGE_ALARMS_MS - 1))
-}
-
-/// Splits a key of [`shard_alarm`] into the time and the object's key.
-pub fn split_shard_alarm(key: &[u8]) -> Option<(u64, &[u8])> {
-    split_alarm(key).map(|(at_ms, object)| (at_ms & !USAGE_ALARMS_MS, object))
+/// Returns the key range of the alarms of all shards. Each shard except the ledger has exactly one.
+pub fn shard_alarm_range() -> (Vec<u8>, Vec<u8>) {
+    (alarm(Alarm::Shard, 0, &[]), alarm(Alarm::UsageShard, u64::MAX, &[]))
 }
 
 /// Splits an alarm key into its time and its subject.

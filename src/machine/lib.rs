@@ -55,13 +55,13 @@ pub use cluster::settings::{
 pub use cluster::token::{NewToken, StoredToken, Token, TokenId, TokenPurpose};
 pub use cluster::version::{VERSION_MAX, VERSION_MIN, check_state_version, check_version};
 pub use command::{
-    Batch, Check, CheckAll, CheckLimits, Command, CosignedNotes, Enroll, Group, IdempotencyKey,
-    Import, ImportedEntry, NO_SESSION, NewEntry, NewPolicy, Operation, RANDOM_BYTES, Redact,
-    Refund, RefundScope, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement,
-    ShardRef,
+    Batch, ChangeGrant, Charge, Check, CheckAll, CheckLimits, Command, CosignedNotes, Enroll,
+    Group, IdempotencyKey, Import, ImportedEntry, NO_SESSION, NewEntry, NewGrant, NewPolicy,
+    Operation, RANDOM_BYTES, Redact, Refund, RefundScope, Reserve, Reset, SetException,
+    SetLegalHold, SetPolicy, Settle, Settlement, ShardRef,
 };
 pub use limits::domain::{DomainPolicy, SetDomains};
-pub use limits::gateway::GatewayChecks;
+pub use limits::gateway::{GatewayChecks, GatewayMode};
 pub use object::{
     LimiterSize, Namespace, NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Run,
     Shard, TimeRegression,
@@ -76,7 +76,7 @@ use tallykeep_primitives::codec;
 use tallykeep_tlog::Salt;
 
 use crate::format::{
-    TICK_DOUBLINGS_MAX, TICK_ENTRIES_MAX, TICK_KEYS_MAX, TICK_METERS_MAX, TICK_RESERVATIONS_MAX,
+    TICK_DOUBLINGS_MAX, TICK_ENTRIES_MAX, TICK_KEYS_MAX, TICK_RESERVATIONS_MAX, TICK_TASKS_MAX,
     TICK_WINDOWS_MAX,
 };
 use audit::{archive, entry, head, import, legal_hold, redaction, signers, witnesses};
@@ -85,9 +85,9 @@ use cluster::quota::StorageUse;
 use cluster::session::{GroupStatus, Sessions};
 use cluster::token::TokenTotals;
 use cluster::{clock, settings, token, version};
-use limits::limiter::{CountMode, LimitClaim};
+use limits::limiter::{Claims, CountMode};
 use limits::reservation::Reservations;
-use limits::{domain, gateway, limiter, policy, reservation, sweep};
+use limits::{billing, domain, gateway, limiter, policy, reservation, schedule};
 use table::Overlay;
 
 /// The replicated state machine. This struct is its in-memory state; the rest is in its tables.
@@ -237,7 +237,10 @@ impl Operation {
             Self::Check(check) => {
                 limiter::check(tx, check, CountMode::Checked).map(to_check_outcome)
             }
-            Self::Charge(check) => {
+            Self::Charge(Charge { check, at_ms: Some(at_ms) }) => {
+                billing::charge_late(tx, check, *at_ms)
+            }
+            Self::Charge(Charge { check, at_ms: None }) => {
                 limiter::check(tx, check, CountMode::Charged).map(to_check_outcome)
             }
             Self::CheckAll(all) => reservation::check_all(tx, all),
@@ -245,6 +248,7 @@ impl Operation {
             Self::Settle(settle) => reservation::settle(tx, settle),
             Self::Reset(reset) => limiter::reset(tx, reset),
             Self::Refund(refund) => limiter::refund(tx, refund),
+            Self::ChangeGrant(change) => billing::change_grant(tx, change),
             Self::Log(entry) => audit::log(tx, entry),
             Self::Import(import) => import::import(tx, import).map(Outcome::Imported),
             Self::SetPolicy(set) => policy::set(tx, set),
@@ -267,7 +271,7 @@ impl Operation {
     }
 }
 
-fn to_check_outcome(result: Result<(Decision, Vec<LimitClaim>), Rejection>) -> Outcome {
+fn to_check_outcome(result: Result<(Decision, Claims), Rejection>) -> Outcome {
     result.map_or_else(Outcome::Rejected, |(decision, _)| Outcome::Checked(decision))
 }
 
@@ -423,9 +427,6 @@ fn apply_session_group(
         }
         Command::Seed(seed) => settings::apply_seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
-        Command::ConfigureUsage { settings, revision, retention_ms } => {
-            settings::configure_with_usage(tx, settings, *revision, *retention_ms)
-        }
         Command::OpenSession { .. }
         | Command::Tick
         | Command::Raise { .. }
@@ -461,11 +462,13 @@ fn apply_system_command(
         }
         Command::Seed(seed) => settings::apply_seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
-        Command::StartClock { at_ms } => clock::set(tx, tx.now_ms().max(*at_ms)),
-        Command::Raise { version } => version::raise(tx, *version),
-        Command::One(_) | Command::Several { .. } | Command::ConfigureUsage { .. } => {
-            Ok(Outcome::Rejected(Rejection::Misplaced))
+        Command::StartClock { at_ms, incarnation } => {
+            let to_ms = tx.now_ms().max(*at_ms);
+            billing::detect_restore(tx, *incarnation, to_ms)?;
+            clock::set(tx, to_ms)
         }
+        Command::Raise { version } => version::raise(tx, *version),
+        Command::One(_) | Command::Several { .. } => Ok(Outcome::Rejected(Rejection::Misplaced)),
     }
 }
 
@@ -476,10 +479,9 @@ fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> io::Result<Outcome> {
     let mut stats = TickStats::default();
     limiter::expire_cells(tx, TICK_WINDOWS_MAX << doublings, &mut stats)?;
     reservation::expire_due(tx, TICK_RESERVATIONS_MAX << doublings, &mut stats)?;
-    stats.more |= limiter::meter::write_due_statements(tx, TICK_METERS_MAX << doublings)?;
+    stats.more |= schedule::run_due(tx, TICK_TASKS_MAX << doublings)?;
     audit::remove_expired(tx, TICK_ENTRIES_MAX << doublings, &mut stats)?;
     stats.more |= keys.remove_expired(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
-    stats.more |= sweep::remove_orphaned_exceptions(tx)?;
     // Data can expire as fast as it was written, so ticks must be able to remove it as fast.
     tx.registers.tick_doublings = match stats.more {
         true => (doublings + 1).min(TICK_DOUBLINGS_MAX),
@@ -501,31 +503,25 @@ pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
         let at_ms = rows.first().and_then(|(key, _)| keys::split_alarm(key));
         Ok(at_ms.map(|(at_ms, _)| at_ms))
     };
-    let Registers { steady_ms, windows_from_ms, clock, .. } = Registers::load(view)?;
-    if !sweep::SweepRecord::load(view)?.deleted.is_empty() {
-        return Ok(Some(steady_ms));
-    }
+    let Registers { windows_from_ms, clock, .. } = Registers::load(view)?;
     let window = first(keys::Alarm::Window, windows_from_ms, until_ms)?;
     // Shard alarms are dates. If an archive is configured, ticks do not handle them.
-    let settings = SettingsRecord::load(view)?;
-    let meters = limiter::MetersRecord::load(view)?;
+    let SettingsRecord { settings, awaited, .. } = SettingsRecord::load(view)?;
     let confirmed_ms = clock.to_confirmed_ms(until_ms);
     let when_confirmed =
         |at_ms: u64| clock.to_steady_ms(at_ms.saturating_add(clock.unconfirmed_ms));
-    let shard = |is_usage, kept_ms: Option<u64>| -> io::Result<Option<u64>> {
-        let Some(kept_ms) =
-            kept_ms.filter(|_| settings.settings.archive.is_none() && settings.awaited.is_empty())
-        else {
+    let shard = |kind, kept_ms: u64| -> io::Result<Option<u64>> {
+        if settings.archive.is_some() || !awaited.is_empty() {
             return Ok(None);
-        };
-        let (from, to) = keys::shard_alarm_range(is_usage, confirmed_ms.saturating_sub(kept_ms));
-        let rows = view.scan(Table::Alarm, &from, &to, 1)?;
-        let found = rows.first().and_then(|(key, _)| keys::split_shard_alarm(key));
-        Ok(found.map(|(at_ms, _)| when_confirmed(at_ms.saturating_add(kept_ms))))
+        }
+        let oldest_ms = first(kind, 0, confirmed_ms.saturating_sub(kept_ms))?;
+        Ok(oldest_ms.map(|at_ms| when_confirmed(at_ms.saturating_add(kept_ms))))
     };
-    let shards =
-        [shard(false, Some(settings.effective_retention_ms()))?, shard(true, meters.retention_ms)?];
-    let meter = meters.earliest_end_ms(view, confirmed_ms)?.map(when_confirmed);
+    let shards = [
+        shard(keys::Alarm::Shard, settings.retention_ms)?,
+        shard(keys::Alarm::UsageShard, settings.usage_retention_ms)?,
+    ];
+    let task = schedule::next_due_ms(view, confirmed_ms)?.map(when_confirmed);
     let known = KeyTotals::load(view)?;
     let key = match known.alarms {
         0 => None,
@@ -539,7 +535,7 @@ pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
             first(keys::Alarm::Reservation, reserved.from_ms, until_ms)?,
         ],
     };
-    Ok([window, meter, key].into_iter().chain(shards).chain(reservations).flatten().min())
+    Ok([window, task, key].into_iter().chain(shards).chain(reservations).flatten().min())
 }
 
 /// Extends the hash chain by a batch's time and writes. Each key and each value is preceded by its length.

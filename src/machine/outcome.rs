@@ -3,9 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::usage::Grant;
 
 use super::command::NewPolicy;
-use super::limits::policy::Exception;
+use super::limits::policy::Exceptions;
 use super::object::{NamespaceId, ObjectId};
 use super::table::Write;
 
@@ -133,8 +134,15 @@ pub enum Outcome {
     },
     /// An exception was stored or removed.
     ExceptionSet {
-        /// The exception that was replaced, overridden or removed, and its expiry in ms since the Unix epoch.
-        before: Option<(Exception, Option<u64>)>,
+        /// The identifier's previous exceptions.
+        before: Box<Exceptions>,
+    },
+    /// A grant was created or revoked.
+    Grant {
+        /// The grant as it is now.
+        grant: Box<Grant>,
+        /// Whether nothing changed, because the grant already existed or had already ended.
+        is_replay: bool,
     },
 }
 
@@ -219,6 +227,8 @@ pub struct LimitDecision {
     pub reset_ms: u64,
     /// When the limit will allow the request if no other requests arrive, in ms since the Unix epoch.
     pub retry_ms: u64,
+    /// The available credits, which `remaining` includes. `None` unless the limit is metered and has a calendar period.
+    pub balance: Option<u64>,
 }
 
 impl LimitDecision {
@@ -313,7 +323,7 @@ pub enum Rejection {
     UnknownReservation,
     /// The reservation was already settled differently.
     ReservationSettled,
-    /// The reservation has expired, or a reset has removed it from its counter, so it cannot be extended.
+    /// The reservation has expired, so it cannot be extended.
     ReservationExpired,
     /// The client has reached its limit of stored reservations.
     ReservationsFull,
@@ -351,8 +361,18 @@ pub enum Rejection {
     ObjectsFull,
     /// The retention is locked, and the new settings shorten or unlock it.
     RetentionLocked,
-    /// Ticks have not yet removed all exceptions of the deleted policy of this type.
-    ExceptionsLeft,
+    /// A grant with this id has another limit or amount.
+    GrantExists,
+    /// A new grant has already expired.
+    GrantExpired,
+    /// The identifier has the maximum number of grants or credits for this limit.
+    GrantsFull,
+    /// A grant names no metered limit with a calendar period.
+    NotGrantable,
+    /// The identifier has no grant with this id.
+    UnknownGrant,
+    /// The time of a charge is too far back or ahead.
+    TimeOutOfRange,
 }
 
 /// The result of a group of commands.

@@ -16,23 +16,25 @@ use super::audit::witnesses::WitnessesRecord;
 use super::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use super::cluster::session::SessionRecord;
 use super::cluster::token::{TokenRecord, TokenTotals};
-use super::limits::limiter::{Cell, Meters, MetersRecord};
+use super::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage};
+use super::limits::limiter::Cell;
 use super::limits::policy::{Exceptions, PolicyRecord, PolicyTotals};
 use super::limits::reservation::{ReservationRecord, ReservationsRecord};
-use super::limits::sweep::SweepRecord;
 use super::{NamespaceId, NamespaceSize, ObjectRecord, Outcome, Registers, SettingsRecord};
 
 tallykeep_primitives::records! {
+    Account = Format::new("the account of an identifier");
     ArchiveRecord = Format::new("the archive's record");
+    BillingRecord = Format::new("the totals of accounts");
     Cell = Format::new("a limiter cell");
     Exceptions = Format::new("the exceptions of an identifier");
     Expiries = Format::new("the expiries of a feed");
     Extent = Format::new("an extent of a feed");
+    FinishedGrant = Format::new("a finished grant");
     KeyRecord = Format::new("an idempotency key");
     KeyTotals = Format::new("the totals of idempotency keys");
-    Meters = Format::new("the meters of an identifier");
-    MetersRecord = Format::new("the register of the meters");
     ObjectRecord = Format::new("an object");
+    PeriodUsage = Format::new("a closed period");
     PolicyTotals = Format::new("the totals of policies");
     PolicyRecord = Format::new("a policy");
     DryRunCursor = Format::new("the cursor of a dry run");
@@ -44,7 +46,6 @@ tallykeep_primitives::records! {
     SessionRecord = Format::new("a session");
     SettingsRecord = Format::new("the cluster's settings");
     SignersRecord = Format::new("the signers");
-    SweepRecord = Format::new("the exceptions that are left to remove");
     TokenRecord = Format::new("an API token");
     TokenTotals = Format::new("the totals of API tokens");
     Watermark = Format::new("the archive's watermark");

@@ -24,7 +24,7 @@ pub enum Table {
     /// Objects: `namespace ‖ id` → [`super::object::ObjectRecord`].
     Object,
     /// Limiter cells: `namespace ‖ id ‖ identifier` → [`super::limits::limiter::Cell`]. Also contains
-    /// [`super::limits::limiter::Meters`], so that they share the cells' cache.
+    /// [`super::limits::billing::Account`]s, so that they share the cells' cache.
     Cell,
     /// Rows that schedule work for a given time, such as an expiry: see [`super::keys::alarm`].
     Alarm,
@@ -45,11 +45,13 @@ pub enum Table {
     Session,
     /// Outcomes that a session has not acknowledged: `session ‖ sequence` → outcomes. Named `answer` on disk.
     Outcome,
+    /// Closed periods and finished grants, while late usage or a replay may refer to them: see [`super::limits::billing`].
+    Billing,
 }
 
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 12] = [
+    pub const ALL: [Table; 13] = [
         Table::Register,
         Table::Object,
         Table::Cell,
@@ -62,6 +64,7 @@ impl Table {
         Table::Day,
         Table::Session,
         Table::Outcome,
+        Table::Billing,
     ];
 
     /// Returns the table's stable name on disk.
@@ -79,6 +82,7 @@ impl Table {
             Table::Day => "day",
             Table::Session => "session",
             Table::Outcome => "answer",
+            Table::Billing => "billing",
         }
     }
 }

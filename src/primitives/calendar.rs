@@ -11,6 +11,8 @@ use schemars::JsonSchema;
 use serde::de::{Deserialize, Deserializer, Error};
 use serde::{Deserialize as DeriveDeserialize, Serialize, Serializer};
 
+use crate::bounded::TimeMs;
+
 /// A period of the calendar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, DeriveDeserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -21,22 +23,31 @@ pub enum Period {
     Month,
     /// From midnight on Monday to midnight on the next Monday.
     Week,
+    /// From midnight on 1 January to midnight on the next 1 January.
+    Year,
 }
 
 impl Period {
     /// Returns the period with this name, if any.
     pub fn from_name(text: &str) -> Option<Self> {
-        [Self::Day, Self::Week, Self::Month].into_iter().find(|period| period.to_string() == text)
+        [Self::Day, Self::Week, Self::Month, Self::Year]
+            .into_iter()
+            .find(|period| period.to_string() == text)
     }
+}
 
-    /// Returns the maximum length of the period, in days.
-    pub fn days_max(self) -> u64 {
-        match self {
-            Self::Day => 1,
-            Self::Week => 7,
-            Self::Month => 31,
-        }
-    }
+/// When the calendar periods of one identifier begin. Omitted fields stay as each limit defines them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, DeriveDeserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+#[schemars(deny_unknown_fields)]
+pub struct BillingPeriod {
+    /// A whole second at which one period begins, in ms since the Unix epoch.
+    #[serde(deserialize_with = "TimeMs::deserialize_opt")]
+    #[schemars(with = "Option<TimeMs>")]
+    pub anchor_time: Option<u64>,
+    /// The time zone, such as `Europe/Berlin`.
+    #[schemars(with = "Option<String>")]
+    pub time_zone: Option<TimeZone>,
 }
 
 impl fmt::Display for Period {

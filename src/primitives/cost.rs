@@ -17,7 +17,7 @@ use crate::limit::{Algorithm, Limit, LimitName};
 /// In JSON, it is a number, or an object with a number for each limit name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cost {
-    /// The cost for every limit that is not listed in `by_name`.
+    /// The cost for the limits that are not listed in `by_name`; see [`Self::for_limit`].
     pub requests: u64,
     /// The cost for individual limits, by limit name.
     pub by_name: BTreeMap<String, u64>,
@@ -29,8 +29,7 @@ impl Cost {
         Self { requests, by_name: BTreeMap::new() }
     }
 
-    /// If the cost lists limits by name, sets the cost for all unlisted limits to 0. Charges and refunds use this,
-    /// because the original check has already counted the request against those limits.
+    /// If the cost lists limits by name, sets the cost for all unlisted limits to 0. Refunds use this.
     #[must_use]
     pub fn zero_unnamed_limits(self) -> Self {
         let requests = if self.by_name.is_empty() { self.requests } else { 0 };
@@ -42,12 +41,20 @@ impl Cost {
         self.requests == 0 && self.by_name.is_empty()
     }
 
+    /// Returns true if the cost is a single number, or lists `limit` by name.
+    pub fn applies_to(&self, limit: &Limit) -> bool {
+        self.by_name.is_empty()
+            || limit.name.as_ref().is_some_and(|name| self.by_name.contains_key(name))
+    }
+
     /// Returns the amount that is counted against `limit`. Unless the cost lists it by name, a concurrency limit counts
-    /// at most 1, because even an expensive request is a single concurrent request.
+    /// at most 1, because even an expensive request is a single concurrent request. A metered limit counts nothing if
+    /// the cost lists only other limits.
     pub fn for_limit(&self, limit: &Limit) -> u64 {
         let named = limit.name.as_ref().and_then(|name| self.by_name.get(name));
         let other = match limit.algorithm {
             Algorithm::Concurrency => self.requests.min(1),
+            _ if limit.metered && !self.by_name.is_empty() => 0,
             _ => self.requests,
         };
         named.copied().unwrap_or(other)

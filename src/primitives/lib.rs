@@ -20,3 +20,4 @@ pub mod scopes;
 pub mod spreadsheet;
 pub mod terminal;
 pub mod time;
+pub mod usage;

@@ -12,18 +12,19 @@ use serde::de::{
 };
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::bounded::{Integer, Name, Requests, WindowMs};
+use crate::bounded::{Integer, Name, Requests, TimeMs, WindowMs};
 use crate::bounds::{
     ALERT_PERCENT_MAX, ALERTS_MAX, CHECK_LIMITS_MAX, LIMIT_NAME_BYTES_MAX, METERED_WINDOW_MS_MIN,
     REQUESTS_MAX,
 };
 use crate::calendar::{Period, TimeZone};
-use crate::duration;
+use crate::{duration, time};
 
 /// A rate limit: the number of requests that are admitted per window.
 ///
-/// As text, it is
-/// `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]`: `100/60s`, or `api=100/60s,token-bucket,burst=20`. A window can be a calendar period: `1000/day,timezone=Europe/Berlin`. A concurrency limit has no window: `10,concurrency`. A metered limit for billing: `calls=1000/month,anchor=31,metered,alert=80%`.
+/// As text, it is `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]`: `100/60s`, or `api=100/60s,token-bucket,burst=20`. A
+/// window can be a calendar period: `1000/day,timezone=Europe/Berlin`. A concurrency limit has no window:
+/// `10,concurrency`. A metered limit for billing: `calls=1000/month,anchor=31,metered,alert=80%`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", remote = "Self")]
 #[schemars(rename = "Limit", example = Self::new(100, 60_000))]
@@ -60,6 +61,12 @@ pub struct Limit {
     #[serde(default, deserialize_with = "parse_anchor", skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 31))]
     pub anchor_day: Option<u8>,
+    /// Instead of `anchorDay`: a whole second at which one `period` begins, in ms since the Unix epoch. All other periods
+    /// begin at the same local time and day.
+    #[serde(default, deserialize_with = "TimeMs::deserialize_opt")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<TimeMs>")]
+    pub anchor_time: Option<u64>,
     /// Whether each identifier gets a usage statement when a period ends. Only in a policy or an exception, for a
     /// `fixed-window` with a `name`, and a `period` or a window of at least a second.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -83,6 +90,17 @@ fn parse_alerts<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u16>, D::Error
     percents.into_iter().map(|percent| percent.get().try_into().map_err(D::Error::custom)).collect()
 }
 
+/// Checks that an anchor is a whole second. Clients rely on that when they sum late usage by second.
+///
+/// # Errors
+/// A message that says what is expected.
+pub fn validate_anchor_time(anchor_ms: Option<u64>) -> Result<(), String> {
+    match anchor_ms.is_none_or(|anchor_ms| anchor_ms % 1000 == 0) {
+        true => Ok(()),
+        false => Err("anchorTime: expected a whole second, in ms since the Unix epoch".to_owned()),
+    }
+}
+
 // bincode cannot skip fields, as the derived implementations do for JSON. So the log and the store get a tuple.
 impl Serialize for Limit {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -90,7 +108,7 @@ impl Serialize for Limit {
             return Self::serialize(self, serializer);
         }
         let Self { requests, window_ms, period, time_zone, algorithm, burst, name, .. } = self;
-        let billing = (self.anchor_day, self.metered, &self.alert_percents);
+        let billing = (self.anchor_day, self.anchor_time, self.metered, &self.alert_percents);
         (requests, window_ms, period, time_zone, algorithm, burst, name, billing)
             .serialize(serializer)
     }
@@ -103,7 +121,7 @@ impl<'de> Deserialize<'de> for Limit {
         }
         let (requests, window_ms, period, time_zone, algorithm, burst, name, billing) =
             Deserialize::deserialize(deserializer)?;
-        let (anchor_day, metered, alert_percents) = billing;
+        let (anchor_day, anchor_time, metered, alert_percents) = billing;
         Ok(Self {
             requests,
             window_ms,
@@ -113,6 +131,7 @@ impl<'de> Deserialize<'de> for Limit {
             burst,
             name,
             anchor_day,
+            anchor_time,
             metered,
             alert_percents,
         })
@@ -190,21 +209,28 @@ impl Limit {
             burst: None,
             name: None,
             anchor_day: None,
+            anchor_time: None,
             metered: false,
             alert_percents: Vec::new(),
         }
     }
 
-    /// Checks `anchor_day`, `metered` and `alert_percents`.
+    /// Checks the anchor, `metered` and `alert_percents`.
     fn validate_billing_fields(&self) -> Result<(), String> {
         let Self { window_ms, period, anchor_day, metered, alert_percents: alerts, .. } = self;
-        let last_day = period.filter(|period| *period != Period::Day).map_or(0, Period::days_max);
+        let last_day = match period {
+            Some(Period::Month) => 31,
+            Some(Period::Week) => 7,
+            _ => 0,
+        };
         let is_long = period.is_some() || *window_ms >= METERED_WINDOW_MS_MIN;
         let are_valid = alerts.len() <= ALERTS_MAX
             && alerts.is_sorted_by(|one, next| one < next)
             && alerts.iter().all(|percent| (1..=ALERT_PERCENT_MAX).contains(percent));
-        Err(if anchor_day.is_some_and(|day| !(1..=last_day).contains(&day.into())) {
+        Err(if anchor_day.is_some_and(|day| !(1..=last_day).contains(&day)) {
             "anchorDay: expected 1 to 31 with a month, or 1 to 7 with a week".to_owned()
+        } else if self.anchor_time.is_some() && (period.is_none() || anchor_day.is_some()) {
+            "anchorTime: only allowed with a period, and without anchorDay".to_owned()
         } else if *metered && !(is_long && self.algorithm == Algorithm::FixedWindow) {
             "metered: only allowed with a period, or a fixed window of at least 1s".to_owned()
         } else if *metered && self.name.is_none() {
@@ -216,7 +242,7 @@ impl Limit {
                 "alertPercents: expected up to {ALERTS_MAX} ascending integers from 1 to {ALERT_PERCENT_MAX}"
             )
         } else {
-            return Ok(());
+            return validate_anchor_time(self.anchor_time);
         })
     }
 
@@ -251,12 +277,12 @@ impl Limit {
     }
 
     /// Returns true if both limits use the same stored count for an identifier, because they have the same name,
-    /// algorithm and window.
+    /// algorithm and window, and both or neither are metered.
     pub fn shares_counter(&self, other: &Self) -> bool {
         fn counter_key(limit: &Limit) -> impl PartialEq {
             let zone = limit.time_zone.as_ref().map_or("UTC", TimeZone::name);
-            let period = (limit.period, limit.anchor_day.unwrap_or(1), zone);
-            (limit.window_ms, limit.algorithm, &limit.name, period)
+            let period = (limit.period, limit.anchor_day.unwrap_or(1), limit.anchor_time, zone);
+            (limit.window_ms, limit.algorithm, &limit.name, limit.metered, period)
         }
         counter_key(self) == counter_key(other)
     }
@@ -272,9 +298,9 @@ impl Limit {
     }
 
     /// Returns true if a check with this cost could ever be admitted. A cost of 1 is always valid: a limit of 0 denies
-    /// the check, but that is not an error.
+    /// the check, but that is not an error. So is any cost of a metered limit, which credits may cover.
     pub fn can_admit(&self, cost: u64) -> bool {
-        cost <= self.capacity().max(1)
+        self.metered || cost <= self.capacity().max(1)
     }
 }
 
@@ -298,6 +324,9 @@ impl fmt::Display for Limit {
         }
         if let Some(day) = self.anchor_day {
             write!(formatter, ",anchor={day}")?;
+        }
+        if let Some(anchor_ms) = self.anchor_time {
+            write!(formatter, ",anchor={}", time::format_seconds(anchor_ms))?;
         }
         if self.metered {
             formatter.write_str(",metered")?;
@@ -327,7 +356,7 @@ impl FromStr for Limit {
         if let Some(window) = window.filter(|_| limit.period.is_none()) {
             let window_ms = WindowMs::new(duration::parse_ms(window)?);
             let wrong =
-                |_| format!("{window}: a window must be 1ms to 400days, day, week or month");
+                |_| format!("{window}: a window must be 1ms to 400days, day, week, month or year");
             limit.window_ms = window_ms.map_err(wrong)?.get();
         }
         for part in parts {
@@ -336,9 +365,11 @@ impl FromStr for Limit {
                 limit.burst = Some(burst.get());
             } else if let Some(zone) = part.strip_prefix("timezone=") {
                 limit.time_zone = Some(zone.parse()?);
+            } else if let Some(at) = part.strip_prefix("anchor=").filter(|at| at.contains(':')) {
+                limit.anchor_time = Some(time::parse(at, 0, true)?);
             } else if let Some(day) = part.strip_prefix("anchor=") {
                 limit.anchor_day =
-                    Some(day.parse().map_err(|_| "anchor: expected a day from 1 to 31")?);
+                    Some(day.parse().map_err(|_| "anchor: expected a day, or an RFC 3339 time")?);
             } else if let Some(share) = part.strip_prefix("alert=") {
                 let percent = share.strip_suffix('%').and_then(|number| number.parse().ok());
                 limit.alert_percents.push(percent.ok_or("alert: expected a share such as 80%")?);
@@ -349,7 +380,7 @@ impl FromStr for Limit {
                 let names = Algorithm::ALL.map(|one| one.to_string()).join(", ");
                 let unknown = || {
                     format!(
-                        "{part:?}: expected burst=N, timezone=ZONE, anchor=DAY, metered, alert=N%, or one of {names}"
+                        "{part:?}: expected burst=N, timezone=ZONE, anchor=DAY|TIME, metered, alert=N%, or one of {names}"
                     )
                 };
                 limit.algorithm = found.ok_or_else(unknown)?;
@@ -462,6 +493,12 @@ impl From<Limit> for Limits {
     }
 }
 
+impl From<Limits> for Vec<Limit> {
+    fn from(limits: Limits) -> Self {
+        limits.0
+    }
+}
+
 impl Deref for Limits {
     type Target = [Limit];
 
@@ -531,13 +568,14 @@ struct LimitFields<A> {
 }
 
 impl<'de, A: MapAccess<'de>> LimitFields<A> {
-    const OPTIONAL: [&'static str; 8] = [
+    const OPTIONAL: [&'static str; 9] = [
         "period",
         "timeZone",
         "algorithm",
         "burst",
         "name",
         "anchorDay",
+        "anchorTime",
         "metered",
         "alertPercents",
     ];
@@ -706,6 +744,8 @@ mod tests {
             ("1/month,anchor=32", "anchorDay: expected"),
             ("1/week,anchor=8", "anchorDay: expected"),
             ("1/day,anchor=1", "anchorDay: expected"),
+            ("1/1h,anchor=2027-01-15T10:30:07Z", "only allowed with a period"),
+            ("1/day,anchor=2027-01-15T10:30:07.5Z", "whole second"),
             ("1/month,metered", "needs a name"),
             ("a=1/999ms,metered", "at least 1s"),
             ("a=1/1h,token-bucket,metered", "fixed window"),
@@ -720,8 +760,11 @@ mod tests {
 
     #[test]
     fn a_limit_for_billing_survives_each_encoding() {
-        for text in ["1/week", "a=9/month,anchor=31,metered,alert=80%,alert=100%", "a=1/2s,metered"]
-        {
+        for text in [
+            "1/year,anchor=2027-01-15T10:30:07Z",
+            "a=9/month,anchor=31,metered,alert=80%,alert=100%",
+            "a=1/2s,metered",
+        ] {
             let limits = Limits::from(text.parse::<Limit>().unwrap());
             assert_eq!(limits.to_string(), text);
             let stored = crate::codec::encode_versioned(1, &limits);

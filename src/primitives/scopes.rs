@@ -8,7 +8,7 @@ use serde::ser::{Serialize, Serializer};
 
 /// A set of token scopes (permissions), with one bit for each. In JSON, it is a list of names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Scopes(pub u8);
+pub struct Scopes(pub u16);
 
 impl Scopes {
     /// Allows checks and resets.
@@ -27,12 +27,15 @@ impl Scopes {
     pub const BACKUP: Self = Self(64);
     /// Allows one machine to join the cluster. Only join tokens have this scope.
     pub const JOIN: Self = Self(128);
+    /// Allows changing bills and balances: refunds and resets of metered limits, grants and revocations. Also allows
+    /// reading them.
+    pub const BILLING: Self = Self(256);
     /// All scopes.
-    pub const ALL: Self = Self(255);
+    pub const ALL: Self = Self(511);
 
     /// The names of the scopes, in the order of their bits.
     pub const NAMES: &'static [&'static str] =
-        &["check", "log", "read", "admin", "verify", "metrics", "backup", "join"];
+        &["check", "log", "read", "admin", "verify", "metrics", "backup", "join", "billing"];
 
     /// Returns the union of the two sets.
     #[must_use]
@@ -61,7 +64,7 @@ impl Serialize for Scopes {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match serializer.is_human_readable() {
             true => serializer.collect_seq(self.names()),
-            false => serializer.serialize_u8(self.0),
+            false => serializer.serialize_u16(self.0),
         }
     }
 }
@@ -69,7 +72,7 @@ impl Serialize for Scopes {
 impl<'de> Deserialize<'de> for Scopes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if !deserializer.is_human_readable() {
-            return u8::deserialize(deserializer).map(Self);
+            return u16::deserialize(deserializer).map(Self);
         }
         let names = Vec::<Cow<'_, str>>::deserialize(deserializer)?;
         names.iter().try_fold(Self::default(), |scopes, name| {

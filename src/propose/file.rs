@@ -103,7 +103,7 @@ impl NodeFile {
         if record.is_initializing() {
             return Vec::new();
         }
-        let Settings { retention_ms, retention_locked, archive, idempotency, quotas } =
+        let Settings { retention_ms, retention_locked, archive, idempotency, quotas, .. } =
             &record.settings;
         let stated = &self.settings.stated;
         let span = |name, stated: Option<u64>, in_force| {

@@ -172,7 +172,8 @@ async fn append_batch(
     }
     let stamp = node.next_batch_time(term).await.ok_or(ProposeError::NotLeader)?;
     if let Some(at_ms) = stamp.start_at_ms {
-        groups.insert(0, Group::outside_session(vec![Command::StartClock { at_ms }]));
+        let incarnation = node.identity().incarnation().map(u128::from);
+        groups.insert(0, Group::outside_session(vec![Command::StartClock { at_ms, incarnation }]));
     }
     let mut random = [0; RANDOM_BYTES];
     rand::rng().fill(&mut random);

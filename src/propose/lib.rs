@@ -158,17 +158,8 @@ impl Proposer {
     ///
     /// # Errors
     /// As [`Proposer::execute`], but not `InsufficientStorage`.
-    pub async fn replace_settings(
-        &self,
-        settings: Settings,
-        usage_retention_ms: Option<u64>,
-        revision: u64,
-    ) -> Result<Outcome> {
-        let command = match usage_retention_ms {
-            Some(retention_ms) => Command::ConfigureUsage { settings, revision, retention_ms },
-            None => Command::Configure { settings, revision: Some(revision) },
-        };
-        self.propose(command).await
+    pub async fn replace_settings(&self, settings: Settings, revision: u64) -> Result<Outcome> {
+        self.propose(Command::Configure { settings, revision: Some(revision) }).await
     }
 
     /// Proposes the cluster settings from this node's configuration files, unless that would change nothing.

@@ -12,11 +12,12 @@ use tempfile::TempDir;
 
 use tallykeep_machine::limits::policy::Exception;
 use tallykeep_machine::{
-    Batch, Check, CheckAll, CheckLimits, Command, ExplicitSettings, FileSettings, GatewayChecks,
-    Group, GroupOutcome, IdempotencyKey, Import, ImportedEntry, KeySettings, Machine, NamespaceId,
-    NewEntry, NewPolicy, NewToken, ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES,
-    Refund, RefundScope, Reserve, Reset, Seed, SetException, SetPolicy, Settings, ShardRef, Table,
-    Token, TokenId, TokenPurpose, View,
+    Batch, ChangeGrant, Charge, Check, CheckAll, CheckLimits, Command, ExplicitSettings,
+    FileSettings, GatewayChecks, GatewayMode, Group, GroupOutcome, IdempotencyKey, Import,
+    ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewGrant, NewPolicy, NewToken,
+    ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES, Refund, RefundScope, Reserve,
+    Reset, Seed, SetException, SetPolicy, Settings, ShardRef, Table, Token, TokenId, TokenPurpose,
+    View,
 };
 use tallykeep_primitives::calendar::Period;
 use tallykeep_primitives::codec;
@@ -78,6 +79,7 @@ fn limit() -> impl Strategy<Value = Limit> {
     (number(), number(), name, algorithm).prop_map(
         |(requests, window_ms, name, (algorithm, burst))| Limit {
             period: (window_ms == 0).then_some(Period::Month),
+            metered: name.is_some() && requests % 2 == 0,
             algorithm,
             burst,
             name,
@@ -112,16 +114,33 @@ fn frequent_operation() -> BoxedStrategy<Operation> {
     let check = check.boxed();
     let several = (prop::collection::vec(check.clone(), 1..4), reserve, 0..6u8).prop_map(
         |(checks, reserve, kind)| match kind {
-            0 | 1 => Operation::Hit(GatewayChecks { checks, is_charged: kind == 0 }),
+            0 => Operation::Hit(GatewayChecks { checks, mode: GatewayMode::StatedCost }),
+            1 => Operation::Hit(GatewayChecks { checks, mode: GatewayMode::Check }),
             _ => Operation::CheckAll(CheckAll { checks, reserve }),
         },
     );
-    let check = (check, prop::bool::weighted(0.1)).prop_map(|(check, is_charge)| match is_charge {
-        true => Operation::Charge(check),
-        false => Operation::Check(check),
+    let check =
+        (check, prop::option::of(number()), 0..10u8).prop_map(|(check, at_ms, kind)| {
+            match (kind, &check.limits) {
+                (0, _) => Operation::Charge(Charge { check, at_ms }),
+                (1 | 2, CheckLimits::Policy(type_)) => Operation::ChangeGrant(ChangeGrant {
+                    namespace: check.object.namespace,
+                    type_: type_.clone(),
+                    identifier: check.identifier,
+                    id: String::new(),
+                    author: None,
+                    new: (kind == 1).then(|| NewGrant {
+                        limit: "a".to_owned(),
+                        amount: check.cost.requests,
+                        expires_ms: at_ms,
+                    }),
+                }),
+                _ => Operation::Check(check),
+            }
+        });
+    let reset = (object(), identifier()).prop_map(|(object, identifier)| {
+        Operation::Reset(Reset { type_: object.name.clone(), object, identifier, limit: None })
     });
-    let reset = (object(), identifier())
-        .prop_map(|(object, identifier)| Operation::Reset(Reset { object, identifier }));
     let refund = (object(), identifier(), number()).prop_map(|(object, identifier, amount)| {
         Operation::Refund(Refund {
             scope: RefundScope::All(None),
@@ -169,13 +188,21 @@ fn set_exception() -> impl Strategy<Value = SetException> {
     let exception = prop_oneof![
         2 => limits().prop_map(Exception::Limits),
         1 => Just(Exception::Unlimited),
-        1 => number().prop_map(|until_ms| Exception::Blocked { until_ms }),
+        1 => Just(Exception::Blocked),
     ];
     let exception = (prop::option::weighted(0.8, exception), prop::option::of(number()));
     (object(), identifier(), identifier(), exception).prop_map(
         |(object, type_, identifier, (exception, until_ms))| {
             let namespace = object.namespace;
-            SetException { namespace, type_, identifier, exception, until_ms, revision: None }
+            SetException {
+                namespace,
+                type_,
+                identifier,
+                exception,
+                until_ms,
+                billing_period: None,
+                revision: None,
+            }
         },
     )
 }
@@ -214,7 +241,7 @@ fn token() -> BoxedStrategy<Operation> {
     let token = (identifier(), any::<u8>(), texts(), texts(), expires_ms, rate).prop_map(
         |(name, scopes, bindings, name_prefixes, expires_ms, requests_per_second)| Token {
             name,
-            scopes: Scopes(scopes),
+            scopes: Scopes(scopes.into()),
             bindings,
             name_prefixes,
             expires_ms,
@@ -244,7 +271,14 @@ fn command() -> BoxedStrategy<Command> {
     let settings = (number(), number(), number(), quotas()).prop_map(
         |(retention_ms, key_retention_ms, answers_max, quotas)| {
             let idempotency = KeySettings { retention_ms: key_retention_ms, answers_max };
-            Settings { retention_ms, retention_locked: false, archive: None, idempotency, quotas }
+            Settings {
+                retention_ms,
+                usage_retention_ms: retention_ms,
+                retention_locked: false,
+                archive: None,
+                idempotency,
+                quotas,
+            }
         },
     );
     let configure = settings.prop_map(|settings| Command::Configure { settings, revision: None });

@@ -21,10 +21,10 @@ use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::feed::Extent;
 use tallykeep_machine::cluster::idempotency::{KeyRecord, KeyTotals};
 use tallykeep_machine::cluster::session::SessionRecord;
+use tallykeep_machine::limits::billing::{Account, BillingRecord, PeriodUsage};
 use tallykeep_machine::limits::limiter::{
-    Cell, Concurrency, Counter, Counters, LimitCounter, Meters, MetersRecord, Window,
+    Cell, Concurrency, Counter, Counters, LimitCounter, Window,
 };
-use tallykeep_machine::limits::sweep::SweepRecord;
 use tallykeep_machine::{
     Batch, Check, CheckLimits, Command, Decision, Group, GroupOutcome, IdempotencyKey, Import,
     ImportStatus, ImportedEntry, KeySettings, LimitDecision, LimiterSize, Machine, Namespace,
@@ -391,6 +391,7 @@ fn archives() -> Vec<Seed> {
 fn outcomes() -> Vec<Outcome> {
     let now_ms = 1_000_000_000;
     let limit_decision = LimitDecision {
+        balance: Some(3),
         allowed: true,
         limit: 5,
         remaining: 4,
@@ -444,7 +445,7 @@ fn values() -> Vec<Seed> {
     let tallies = [("5/1s", counter.clone()), ("day=9/day", counter), ("jobs=2,concurrency", jobs)];
     let tallies = tallies.map(|(limit, counter)| LimitCounter {
         limit: limit.parse().expect("a limit"),
-        origin: tallykeep_machine::limits::limiter::Origin::Config,
+        is_guide: false,
         counter,
     });
     let counters = Counters(tallies.into());
@@ -488,6 +489,7 @@ fn values() -> Vec<Seed> {
     let quotas = Quotas::from([(namespace, quota)]);
     let idempotency = KeySettings { retention_ms: 100, answers_max: 9 };
     let settings = Settings {
+        usage_retention_ms: 5_000,
         retention_ms: 1_000,
         retention_locked: true,
         archive: Some("s3://bucket".to_owned()),
@@ -515,9 +517,9 @@ fn values() -> Vec<Seed> {
     add("kept", 11, encoded(&kept));
     let keys = KeyTotals { alarms: 3, from_ms: 1_000, ..KeyTotals::default() };
     add("keys", 12, encoded(&keys));
-    add("meters", 19, encoded(&Meters::default()));
-    add("meters-register", 20, encoded(&MetersRecord::default()));
-    add("sweep", 21, encoded(&SweepRecord::default()));
+    add("account", 19, encoded(&Account::default()));
+    add("billing", 20, encoded(&BillingRecord::default()));
+    add("period", 21, encoded(&PeriodUsage::default()));
     let object = Namespace::new("n").object("log").id;
     let last = Extent { offset: 7, entries: 2, object, shard: 1, sequence: 3 };
     add("extent", 22, encoded(&last));
@@ -552,7 +554,12 @@ fn check(requests: u64, window_ms: u64) -> Check {
 }
 
 fn reset() -> Operation {
-    Operation::Reset(Reset { object: check(1, 1).object, identifier: "a".to_owned() })
+    Operation::Reset(Reset {
+        object: check(1, 1).object,
+        identifier: "a".to_owned(),
+        type_: None,
+        limit: None,
+    })
 }
 
 fn log(by_day: bool) -> Operation {
@@ -614,6 +621,7 @@ fn idempotent_group(sequence: u64, keys: &[(u8, u8)]) -> Group {
 fn configure(retention_ms: u64, answers_max: u64) -> Command {
     let idempotency = KeySettings { retention_ms: 100, answers_max };
     let settings = Settings {
+        usage_retention_ms: 5_000,
         retention_ms,
         retention_locked: false,
         archive: None,

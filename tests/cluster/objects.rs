@@ -352,7 +352,7 @@ async fn the_command_lists_and_shows() {
     let (code, _, err) = cluster.command("refund u1 --type wix --amount day=5").await;
     assert_eq!((code, err.contains("unknown_limit")), (Some(4), true), "{err}");
     let (code, out, _) = cluster.command("refund u1 --type other --amount day=5").await;
-    let unmatched = "refunded 0; nothing is counted under the names [\"day\"]\n";
+    let unmatched = "refunded 0; [\"day\"] have no count, or need the scope billing\n";
     assert_eq!((code, out.as_str()), (Some(0), unmatched));
     let (code, _, err) = cluster.command("refund u1 --type wix --amount -1").await;
     assert_eq!(code, Some(2), "{err}");

@@ -77,6 +77,14 @@ BEYOND_SCHEMAS_TEXTS = (
     "expected a time in the future",
     "expected one of limits, unlimited and blocked",
     "required with blocked",
+    "not allowed with until",
+    "not allowed with a config",
+    "expected a whole second",
+    "expected a date such as",
+    "within the last 35 days",
+    "expected a metered limit",
+    "no grant with this id",
+    "the window of a metered limit",
     "is in none of the domains",
     "appears twice",
     "with %2F for /",
@@ -121,6 +129,9 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
     ):
         # /check ignores other members of a check or a limit. Other routes refuse them, and all have one schema.
         return True
+    if code == "unknown_member" and case.path.endswith(("/check", "/reset", "/check/batch")):
+        # Unknown fields are allowed only together with a config.
+        return case.body.get("config") is None
     if any(text in detail for text in BEYOND_SCHEMAS_TEXTS):
         return True
     if "control characters" in detail:

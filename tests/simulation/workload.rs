@@ -96,7 +96,7 @@ pub fn commit(id: [u8; 16]) -> Operation {
 
 pub fn reset(key: u64) -> Operation {
     let Check { object, identifier, .. } = contended_check(key);
-    Operation::Reset(Reset { object, identifier })
+    Operation::Reset(Reset { object, identifier, type_: None, limit: None })
 }
 
 pub fn refund(key: u64) -> Operation {

@@ -5,12 +5,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use tallykeep_primitives::bounded::{Name, TimeMs, TtlMs};
+use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
 
 use crate::Problem;
 
-/// The body of `/check` and `/charge`. Unknown fields are ignored.
+/// The body of `/check`. Unknown fields are rejected, unless the check has a `config`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[schemars(example = json!({
     "identifier": "user-123", "type": "wix", "config": {"requests": 100, "windowMs": 60000},
@@ -27,7 +28,24 @@ pub struct Check {
     pub cost: Option<Cost>,
 }
 
-/// The body of `/reset`. Unknown fields are ignored.
+/// The body of `/charge`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[schemars(example = json!({"identifier": "user-123", "type": "wix", "cost": 1800}))]
+pub struct Charge {
+    /// The subject whose requests are counted, as in `/check`.
+    pub identifier: Name,
+    /// The type of the limiter, as in `/check`.
+    pub r#type: Option<Name>,
+    /// One or more limits, as in `/check`.
+    pub config: Option<Limits>,
+    /// The cost, as in `/check`.
+    pub cost: Option<Cost>,
+    /// When the usage happened, in ms since the Unix epoch, up to 35 days ago. The charge then counts only in the
+    /// metered limits of the policy, in the period of that time.
+    pub time: Option<TimeMs>,
+}
+
+/// The body of `/reset`. Unknown fields are rejected if it has a `type` or a `limit`, but no `config`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[schemars(example = json!({"identifier": "user-123", "type": "wix"}))]
 pub struct Reset {
@@ -35,6 +53,11 @@ pub struct Reset {
     pub identifier: Name,
     /// The type of the limiter.
     pub r#type: Option<Name>,
+    /// The name of the only limit to reset; by default all limits.
+    pub limit: Option<Name>,
+    /// Accepted and ignored, because callers may send the body of their check.
+    #[schemars(skip)]
+    pub config: Option<serde_json::Value>,
 }
 
 /// The result of a check. A denied check counts nothing.
@@ -70,7 +93,7 @@ pub enum CheckResults {
     Together(AtomicDecision),
 }
 
-/// The limits of a type's policy, or of an identifier's exception. A client can enforce them locally while the cluster
+/// The limits of a type's policy, or those that result from an identifier's exception. A client can enforce them locally while the cluster
 /// is unavailable. All exceptions of an identifier are listed in order of precedence: the first that has not expired
 /// applies, or else the policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -85,6 +108,9 @@ pub struct AppliedLimits {
     /// The limits. Empty if no check is denied, as with a shadow policy. A blocked identifier has a limit of 0
     /// requests.
     pub limits: Vec<Limit>,
+    /// Whether requests are billed, so that a client must report those that it admits by itself.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub metered: bool,
     /// When the exception expires, in ms since the Unix epoch; missing if it is permanent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_time: Option<u64>,
@@ -103,6 +129,9 @@ pub struct LimitDecision {
     /// How long to wait before the next attempt, in seconds. Present only if the check is denied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after: Option<u64>,
+    /// The available prepaid credits, which `remaining` includes. Present only for a metered limit with a `period`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub balance: Option<u64>,
 }
 
 /// The decision of one of several limits on a check.
@@ -177,7 +206,7 @@ pub struct AtomicDecision {
     pub reservation: Option<Reservation>,
 }
 
-/// The body of `/reserve`: a check, or several in `checks`. Unknown fields are ignored.
+/// The body of `/reserve`: a check, or several in `checks`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({
@@ -202,7 +231,7 @@ pub struct Reserve {
     pub on_expiry: Option<OnExpiry>,
 }
 
-/// The body of `/reservations/{reservation}/commit`. Unknown fields are ignored.
+/// The body of `/reservations/{reservation}/commit`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[schemars(example = json!({"cost": 1800}))]
 pub struct Commit {
@@ -211,7 +240,7 @@ pub struct Commit {
     pub cost: Option<Cost>,
 }
 
-/// The body of `/reservations/{reservation}/extend`. Unknown fields are ignored.
+/// The body of `/reservations/{reservation}/extend`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"ttlMs": 30000}))]
@@ -263,7 +292,7 @@ pub struct Refund {
     /// The type of the limiter.
     pub r#type: Option<Name>,
     /// The number of requests to refund in each limit. A JSON object specifies an amount for each limit name. Omitted
-    /// limits refund nothing.
+    /// limits refund nothing. Metered limits are refunded only if the token has the scope `billing`.
     pub amount: Cost,
 }
 
@@ -273,7 +302,7 @@ pub struct Refund {
 pub struct RefundResponse {
     /// The largest number of requests that any limit refunded.
     pub refunded: u64,
-    /// The limit names in `amount` that have no count: their windows have ended, or the names are misspelled.
+    /// The limit names in `amount` that had no effect: they have no count, or need the scope `billing`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unmatched: Vec<String>,
 }
@@ -321,6 +350,9 @@ pub struct LimitCount {
     pub limit: Option<u64>,
     /// The number of further requests that the policy allows now; null if the policy does not include this limit.
     pub remaining: Option<u64>,
+    /// The available prepaid credits, which `remaining` includes. Present only for a metered limit with a `period`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balance: Option<u64>,
 }
 
 /// The limiters that denied the most requests, as counted by one node.
@@ -398,7 +430,7 @@ pub struct Policy {
     pub limits: Limits,
     /// Whether the policy allows all checks, and only reports those that it would deny.
     pub shadow: bool,
-    /// The number of stored exceptions. Expired exceptions are kept until their space is needed.
+    /// The number of identifiers with exceptions. One whose exceptions have ended may count for another day.
     pub exceptions: u64,
     /// The policy's revision, for `If-Match`. It changes whenever the policy changes.
     pub revision: u64,
@@ -406,11 +438,12 @@ pub struct Policy {
     pub updated_time: u64,
 }
 
-/// Overrides the policy of a type for one identifier. Exactly one of `limits`, `unlimited` and `blocked` must be set.
+/// Changes the policy of a type for one identifier. It needs one of `limits`, `unlimited` and `blocked`, or a
+/// `billingPeriod`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"limits": [{"requests": 500, "windowMs": 60000}]}))]
 pub struct Exception {
-    /// The limits that replace those of the policy.
+    /// Limits that replace the policy's limits of the same names, or are added to them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<Limits>,
     /// Whether all checks are allowed, without being counted.
@@ -422,6 +455,9 @@ pub struct Exception {
     /// When the exception expires, in ms since the Unix epoch. Required for `blocked`; by default it is permanent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<TimeMs>,
+    /// When the periods of all calendar limits begin. Not allowed with `until`. If omitted, it stays as it is.
+    #[serde(default, rename = "billingPeriod", skip_serializing_if = "Option::is_none")]
+    pub billing_period: Option<BillingPeriod>,
 }
 
 /// An identifier with an exception.
@@ -469,9 +505,18 @@ pub struct Rule {
     pub shadow: bool,
     /// The revision of the identifier's exceptions, for `If-Match`; 0 if there are none.
     pub revision: u64,
-    /// The effective limits. Without a policy, a check must have limits of its own.
-    #[serde(flatten)]
-    pub rule: Exception,
+    /// The limits that result from the policy and the exceptions; omitted if the identifier is unlimited or blocked.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub limits: Vec<Limit>,
+    /// Whether all checks are allowed, without being counted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unlimited: bool,
+    /// Whether all checks are denied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub blocked: bool,
+    /// When the timed exception expires, in ms since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<u64>,
 }
 
 /// Where the rule for an identifier comes from.

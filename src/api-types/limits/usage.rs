@@ -1,43 +1,33 @@
-//! Response bodies of `/usage`.
+//! Bodies of `/usage` and `/grants`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use tallykeep_primitives::bounded::{Integer, Name, TimeMs};
+use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::spreadsheet::escape;
+use tallykeep_primitives::time::format_millis;
+use tallykeep_primitives::usage::{Credits, Grant, Statement};
 
 /// An identifier's usage of a metered limit in one period.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"type": "api", "identifier": "acme", "limit": "calls", "startTime": 1_796_083_200_000_u64,
-    "endTime": 1_798_761_600_000_u64, "status": "open", "quota": 1000, "granted": 870, "refunded": 20, "reset": 0, "late": 0,
-    "total": 850, "receipts": []}))]
+    "endTime": 1_798_761_600_000_u64, "status": "open", "quota": 1000, "admitted": 870, "refunded": 20, "late": 0, "total": 850,
+    "overage": 0, "timeZone": "UTC", "lastDate": "2026-12-31", "days": {"2026-12-02": 850}, "incomplete": false, "receipts": []}))]
 pub struct UsagePeriod {
     /// The policy's type.
     pub r#type: String,
     /// The identifier.
     pub identifier: String,
-    /// The limit's name.
-    pub limit: String,
-    /// When the period begins, in ms since the Unix epoch.
-    pub start_time: u64,
-    /// When the next period begins, in ms since the Unix epoch.
-    pub end_time: u64,
     /// Whether the period is still open, or closed by a usage statement.
     pub status: UsageStatus,
-    /// The number of requests that the limit allows. For a closed period, this is the value at the time of the period's
-    /// last request. Null if the identifier has no limit.
-    pub quota: Option<u64>,
-    /// The total cost of all allowed checks, charges and committed reservations.
-    pub granted: u64,
-    /// The part of `granted` that was refunded.
-    pub refunded: u64,
-    /// The part of `granted` that resets removed from the count.
-    pub reset: u64,
-    /// The net usage that was recorded after the period's statement was written.
-    pub late: i64,
-    /// `granted - refunded - reset + late`, but at least 0.
-    pub total: i64,
+    /// The period and its usage, including corrections.
+    #[serde(flatten)]
+    pub statement: Statement,
+    /// The part of `total` that corrections added after the statement was written.
+    pub late: u64,
     /// The URL paths of the receipts for the period's statement, and for the first 999 corrections that were recorded
     /// after the statement.
     pub receipts: Vec<String>,
@@ -65,38 +55,63 @@ pub struct UsagePage {
 }
 
 impl UsagePeriod {
-    /// The column names for [`Self::to_row`].
-    pub const COLUMNS: [&str; 12] = [
-        "type",
-        "identifier",
-        "limit",
-        "startTime",
-        "endTime",
-        "status",
-        "quota",
-        "granted",
-        "refunded",
-        "reset",
-        "late",
-        "total",
-    ];
+    /// The column names for [`Self::to_row`], separated by commas.
+    pub const COLUMNS: &str = "type,identifier,limit,startTime,endTime,status,quota,admitted,refunded,late,total,\
+        overage,opening,granted,used,expired,revoked,closing,incomplete";
 
-    /// Formats the period as a table row, escaping text that a spreadsheet would run as a formula. `format_time`
-    /// formats ms since the Unix epoch.
-    pub fn to_row(&self, format_time: impl Fn(u64) -> String) -> [String; 12] {
-        [
-            escape(&self.r#type).into_owned(),
-            escape(&self.identifier).into_owned(),
-            escape(&self.limit).into_owned(),
-            format_time(self.start_time),
-            format_time(self.end_time),
-            if self.status == UsageStatus::Open { "open" } else { "closed" }.to_owned(),
-            self.quota.map(|quota| quota.to_string()).unwrap_or_default(),
-            self.granted.to_string(),
-            self.refunded.to_string(),
-            self.reset.to_string(),
-            self.late.to_string(),
-            self.total.to_string(),
-        ]
+    /// Formats the period as a table row, escaping text that a spreadsheet would run as a formula.
+    pub fn to_row(&self) -> Vec<String> {
+        let Statement { quota, admitted, refunded, total, overage, .. } = self.statement;
+        let Statement { limit, start_time, end_time, credits, incomplete, .. } = &self.statement;
+        let Credits { opening, granted, used, expired, revoked, closing } =
+            credits.unwrap_or_default();
+        let mut row = Vec::from(
+            [&self.r#type, &self.identifier, limit].map(|text| escape(text).into_owned()),
+        );
+        row.extend([*start_time, *end_time].map(format_millis));
+        row.push(if self.status == UsageStatus::Open { "open" } else { "closed" }.to_owned());
+        row.push(quota.map(|quota| quota.to_string()).unwrap_or_default());
+        row.extend([admitted, refunded, self.late, total, overage].map(|sum| sum.to_string()));
+        row.extend([opening, granted, used, expired, revoked, closing].map(|sum| sum.to_string()));
+        row.push(incomplete.to_string());
+        row
     }
+}
+
+/// A request to grant prepaid credits. Repeating it changes nothing.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"type": "api", "identifier": "acme", "id": "pi_3Nx", "limit": "tokens", "amount": 5000}))]
+pub struct NewGrant {
+    /// The policy's type.
+    pub r#type: Name,
+    /// The identifier that gets the credits.
+    pub identifier: Name,
+    /// An id that is unique for this type and identifier, such as that of the payment.
+    pub id: Name,
+    /// The name of a metered limit with a `period`.
+    pub limit: Name,
+    /// The number of credits.
+    pub amount: Integer<1, REQUESTS_MAX>,
+    /// When unused credits expire, in ms since the Unix epoch; by default never.
+    pub expires_time: Option<TimeMs>,
+}
+
+/// A request to remove the balance of a grant. Repeating it changes nothing.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(example = json!({"type": "api", "identifier": "acme", "id": "pi_3Nx"}))]
+pub struct Revocation {
+    /// The policy's type.
+    pub r#type: Name,
+    /// The identifier that has the grant.
+    pub identifier: Name,
+    /// The grant's id.
+    pub id: Name,
+}
+
+/// The grants of an identifier.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Grants {
+    /// The grants with available or reserved credits. Those of one limit are in the order of their use.
+    pub grants: Vec<Grant>,
 }

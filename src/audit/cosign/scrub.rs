@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_machine::audit::ledger;
-use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::keys;
 use tallykeep_machine::{ObjectRef, SettingsRecord, Shard, Table};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_primitives::corruption::Corruption;
@@ -113,7 +113,7 @@ async fn scrub_all(cosign: &Cosign, pass: &mut Pass) -> io::Result<()> {
     }
     scrub_log(cosign, ledger::object_ref(), pass).await;
     // Each shard has an alarm.
-    let (mut from, to) = keys::alarm_range(Alarm::Shard, 0, u64::MAX - 1);
+    let (mut from, to) = keys::shard_alarm_range();
     loop {
         let alarms = node.state().scan(Table::Alarm, &from, &to, SCAN_SHARDS)?;
         let Some((last, _)) = alarms.last() else { return Ok(()) };

@@ -58,6 +58,9 @@ pub enum Event {
     Retention {
         /// The age at which entries expire from now on, in ms.
         retention_ms: u64,
+        /// The same for the entries of the usage logs. The ledgers of 0.1.0, which had none, omit it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        usage_retention_ms: Option<u64>,
         /// Whether the retention can only be lengthened.
         locked: bool,
     },
@@ -109,12 +112,6 @@ pub enum Event {
         /// The cluster's new incarnation, as 32 hexadecimal digits. It is part of the name of every log in a
         /// checkpoint.
         incarnation: String,
-    },
-    /// The retention of the usage logs was set or changed. If [`Event::Retention`] has locked the retention, this one
-    /// can only be lengthened too.
-    UsageRetention {
-        /// The age at which entries of the usage logs expire from now on, in ms.
-        retention_ms: u64,
     },
 }
 
@@ -194,7 +191,7 @@ mod tests {
 
     #[test]
     fn only_the_exact_text_of_an_event_is_read() {
-        let event = Event::Retention { retention_ms: 5, locked: true };
+        let event = Event::Retention { retention_ms: 5, usage_retention_ms: None, locked: true };
         let text = format!(r#"{{"id":"a","timestamp":7,{}}}"#, event.json_fields());
         assert_eq!(
             text,

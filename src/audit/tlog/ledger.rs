@@ -70,11 +70,12 @@ impl LedgerState {
             {
                 return Err(not_open(shard));
             }
-            Event::Retention { retention_ms, locked } => {
-                self.set_retention(retention(false, retention_ms), locked)?
-            }
-            Event::UsageRetention { retention_ms } => {
-                self.set_retention(retention(true, retention_ms), self.is_locked)?
+            Event::Retention { retention_ms, usage_retention_ms, locked } => {
+                let new = [
+                    retention(false, retention_ms),
+                    retention(true, usage_retention_ms.unwrap_or(u64::MAX)),
+                ];
+                self.set_retentions(new, locked)?;
             }
             // Entries may have expired by a later date than the clock shows from now on.
             Event::ClockMoved { confirmed_time, .. } => {
@@ -100,14 +101,16 @@ impl LedgerState {
         Ok(())
     }
 
-    fn set_retention(&mut self, new: Retention, locked: bool) -> Result<(), String> {
-        let is_shorter = Some(new.retention_ms) < self.retention_ms_before(new.is_usage, new.event);
-        if self.is_locked && (is_shorter || !locked) {
+    fn set_retentions(&mut self, new: [Retention; 2], locked: bool) -> Result<(), String> {
+        let is_shorter = |new: &Retention| {
+            Some(new.retention_ms) < self.retention_ms_before(new.is_usage, new.event)
+        };
+        if self.is_locked && (new.iter().any(is_shorter) || !locked) {
             return Err("it undoes a locked retention".to_owned());
         }
         self.is_locked = locked;
-        self.past_cutoffs_ms[usize::from(new.is_usage)] = self.cutoff_ms(new.is_usage, new.at_ms);
-        self.retentions.push(new);
+        self.past_cutoffs_ms = new.map(|new| self.cutoff_ms(new.is_usage, new.at_ms));
+        self.retentions.extend(new);
         Ok(())
     }
 
@@ -132,7 +135,11 @@ mod tests {
     #[test]
     fn the_cutoff_survives_a_longer_retention_and_a_clock_that_is_set_back() {
         let mut state = LedgerState::default();
-        let retention = |retention_ms| Event::Retention { retention_ms, locked: false };
+        let retention = |retention_ms| Event::Retention {
+            retention_ms,
+            usage_retention_ms: None,
+            locked: false,
+        };
         state.apply(0, 100, &retention(10)).unwrap();
         assert_eq!([false, true].map(|is_usage| state.cutoff_ms(is_usage, 150)), [Some(140), None]);
         state.apply(1, 200, &retention(500)).unwrap();

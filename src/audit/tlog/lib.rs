@@ -41,7 +41,6 @@ mod receipt;
 mod tiles;
 mod tree;
 mod trust_policy;
-pub mod usage;
 
 pub use checkpoint::{Checkpoint, SignedCheckpoint};
 pub use entry::{

@@ -149,7 +149,6 @@ impl Records {
             }
             Event::Cluster { incarnation } => self.incarnations.push((now.at_ms, incarnation)),
             Event::Retention { .. }
-            | Event::UsageRetention { .. }
             | Event::Reopened { .. }
             | Event::ClockMoved { .. }
             | Event::ClockConfirmed { .. }

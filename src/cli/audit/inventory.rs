@@ -43,7 +43,7 @@ impl ClusterLogs {
         let mut logs = BTreeMap::new();
         let bindings = all.bindings.iter().filter(|binding| binding.class == "AuditLogger");
         for binding in
-            bindings.map(|binding| &*binding.name).chain([tallykeep_tlog::usage::BINDING])
+            bindings.map(|binding| &*binding.name).chain([tallykeep_primitives::usage::BINDING])
         {
             let first = Request::get(["admin", "objects"]).parameter("binding", binding);
             let mut next = Some(first.clone());

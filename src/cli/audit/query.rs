@@ -103,7 +103,7 @@ pub(crate) enum Printer {
     /// One unmodified JSON object per line.
     Lines,
     Table {
-        table: Table<7>,
+        table: Table,
         /// The table's header row, until it is printed. It is printed with the first page, so that the header and the
         /// page have the same column widths.
         head: Option<[&'static str; 7]>,

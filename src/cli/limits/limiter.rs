@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use serde::Serialize;
 use serde::de::IgnoredAny;
+use serde_json::{Value, json};
 
 use tallykeep_api_types::RefundResponse;
 use tallykeep_client::{Decision, Request, Response};
@@ -13,17 +13,16 @@ use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::terminal::to_json;
 use crate::{Error, exit, terminal, time};
 
-/// Arguments of `tallykeep check` and `tallykeep charge`.
+/// Arguments of `tallykeep check`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Check {
     #[command(flatten)]
     limiter: Limiter,
     /// A limit, such as `100/60s` or `day=1000/24h`; repeat it for several.
     ///
-    /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW can also be `day` or `month`, with
+    /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW can also be `day`, `week`, `month` or `year`, with
     /// `,timezone=ZONE`. By default, the limits are the policy of the type.
     #[arg(long = "limit", value_name = "LIMIT")]
     limits: Vec<Limit>,
@@ -33,6 +32,18 @@ pub struct Check {
     /// only shows whether a request would be allowed.
     #[arg(long)]
     cost: Option<Cost>,
+}
+
+/// Arguments of `tallykeep charge`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Charge {
+    #[command(flatten)]
+    check: Check,
+    /// When the usage happened, up to 35 days ago. It then counts only in metered limits.
+    ///
+    /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
+    #[arg(long, value_parser = time::parse_instant)]
+    time: Option<u64>,
 }
 
 /// Arguments of `tallykeep reserve`.
@@ -63,6 +74,9 @@ pub struct Refund {
 pub struct Reset {
     #[command(flatten)]
     limiter: Limiter,
+    /// Reset only the limit with this name.
+    #[arg(long, value_name = "NAME")]
+    limit: Option<String>,
 }
 
 /// Arguments that select a limiter and control how the request is sent.
@@ -89,29 +103,12 @@ struct Limiter {
     nodes: Nodes,
 }
 
-/// The request body of a check, charge, refund, reset or reservation.
-#[derive(Default, Serialize)]
-struct Body<'a> {
-    identifier: &'a str,
-    #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
-    kind: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    config: Option<Limits>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cost: Option<Cost>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    amount: Option<Cost>,
-    #[serde(rename = "ttlMs", skip_serializing_if = "Option::is_none")]
-    ttl_ms: Option<u64>,
-    #[serde(rename = "onExpiry", skip_serializing_if = "Option::is_none")]
-    on_expiry: Option<OnExpiry>,
-}
-
 impl Limiter {
-    /// Adds the identifier and the type to `body`, and posts it to `endpoint`.
-    async fn post(&self, endpoint: &str, body: Body<'_>) -> Result<Response, Error> {
-        let body = Body { identifier: &self.identifier, kind: self.kind.as_deref(), ..body };
-        let body = to_json(&body);
+    /// Adds the identifier and the type to the JSON object `body`, and posts it to `endpoint`.
+    async fn post(&self, endpoint: &str, mut body: Value) -> Result<Response, Error> {
+        body["identifier"] = json!(self.identifier);
+        body["type"] = json!(self.kind);
+        let body = body.to_string();
         let client = self.nodes.client_with_key(self.idempotency_key.as_ref())?;
         Ok(client.call(&self.target.route(Request::post([endpoint], body))).await?)
     }
@@ -123,7 +120,7 @@ impl Limiter {
 /// # Errors
 /// If the cluster rejects the check, or no node responds in time.
 pub async fn check(args: Check) -> Result<ExitCode, Error> {
-    let response = send_check(&args, "check", Body::default()).await?;
+    let response = send_check(&args, "check", json!({})).await?;
     print_decision(&response, &response.decision()?, args.limiter.json, None)
 }
 
@@ -131,9 +128,9 @@ pub async fn check(args: Check) -> Result<ExitCode, Error> {
 ///
 /// # Errors
 /// See [`check`].
-pub async fn charge(args: Check) -> Result<ExitCode, Error> {
-    let response = send_check(&args, "charge", Body::default()).await?;
-    print_decision(&response, &response.decision()?, args.limiter.json, None)
+pub async fn charge(Charge { check, time }: Charge) -> Result<ExitCode, Error> {
+    let response = send_check(&check, "charge", json!({"time": time})).await?;
+    print_decision(&response, &response.decision()?, check.limiter.json, None)
 }
 
 /// Reserves requests, and prints the decision and the reservation. The exit codes are those of [`check`].
@@ -143,18 +140,19 @@ pub async fn charge(args: Check) -> Result<ExitCode, Error> {
 pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let Reserve { check, ttl, charge_on_expiry } = args;
     let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
-    let body = Body { ttl_ms: ttl, on_expiry, ..Body::default() };
+    let body = json!({"ttlMs": ttl, "onExpiry": on_expiry});
     let response = send_check(&check, "reserve", body).await?;
     let reserved = response.reserved()?;
     print_decision(&response, &reserved.decision, check.limiter.json, reserved.reservation)
 }
 
 /// Adds the limits and the cost of a check to `body`, and posts it to `endpoint`.
-async fn send_check(args: &Check, endpoint: &str, body: Body<'_>) -> Result<Response, Error> {
+async fn send_check(args: &Check, endpoint: &str, mut body: Value) -> Result<Response, Error> {
     let Check { limiter, limits, cost } = args.clone();
     let config = (!limits.is_empty()).then(|| Limits::new(limits));
-    let config = config.transpose().map_err(Error::Rejected)?;
-    limiter.post(endpoint, Body { config, cost, ..body }).await
+    body["config"] = json!(config.transpose().map_err(Error::Rejected)?);
+    body["cost"] = json!(cost);
+    limiter.post(endpoint, body).await
 }
 
 fn print_decision(
@@ -177,11 +175,13 @@ fn print_decision(
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
     let Refund { limiter, amount } = args;
-    let response = limiter.post("refund", Body { amount: Some(amount), ..Body::default() }).await?;
+    let response = limiter.post("refund", json!({"amount": amount})).await?;
     let RefundResponse { refunded, unmatched } = response.json()?;
     terminal::print_response(&response, limiter.json, || match &unmatched[..] {
         [] => format!("refunded {refunded}\n"),
-        names => format!("refunded {refunded}; nothing is counted under the names {names:?}\n"),
+        names => {
+            format!("refunded {refunded}; {names:?} have no count, or need the scope billing\n")
+        }
     })?;
     Ok(ExitCode::SUCCESS)
 }
@@ -191,7 +191,7 @@ pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
 /// # Errors
 /// See [`refund`].
 pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
-    let response = args.limiter.post("reset", Body::default()).await?;
+    let response = args.limiter.post("reset", json!({"limit": args.limit})).await?;
     response.json::<IgnoredAny>()?;
     let existed = response.existed() != Some(false);
     let text = if existed { "reset\n" } else { "" };
@@ -199,7 +199,7 @@ pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
     if !existed {
         eprintln!(
             "tallykeep: nothing was reset, because this limiter has no count. Check the identifier and --type: \
-             `tallykeep objects list` shows the limiters that have one"
+             `tallykeep objects list` shows the limiters that have one. A metered limit needs the scope billing"
         );
     }
     Ok(exit::from_success(existed))
@@ -213,6 +213,7 @@ fn format_decision(decision: &Decision) -> String {
         ["remaining".into(), decision.remaining.to_string()],
         ["all available".into(), time::format_millis(decision.reset_time_ms)],
     ];
+    rows.extend(decision.balance.map(|balance| ["balance".into(), balance.to_string()]));
     rows.extend(retry(decision.retry_after_s).map(|retry| ["retry after".into(), retry]));
     if decision.would_refuse {
         let note = "the limits would deny it, but the policy is a shadow policy";
@@ -227,7 +228,10 @@ fn format_decision(decision: &Decision) -> String {
         [
             terminal::sanitize(limit.name.as_deref().unwrap_or("-")).into_owned(),
             allowed(limit.allowed).to_owned(),
-            format!("{} of {}", limit.remaining, limit.limit),
+            match limit.balance {
+                Some(1..) => format!("{} with credits", limit.remaining),
+                _ => format!("{} of {}", limit.remaining, limit.limit),
+            },
             time::format_millis(limit.reset_time_ms),
             retry(limit.retry_after_s).unwrap_or_else(|| "-".to_owned()),
         ]

@@ -13,6 +13,7 @@ use tallykeep_api_types::{
 use tallykeep_client::Request;
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::CHECK_LIMITS_MAX;
+use tallykeep_primitives::calendar::{BillingPeriod, TimeZone};
 use tallykeep_primitives::duration;
 use tallykeep_primitives::limit::{Limit, Limits};
 
@@ -60,8 +61,9 @@ enum Command {
         r#type: String,
         /// The limits, such as `100/60s day=1000/24h`.
         ///
-        /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW can also be `day` or `month`, with
-        /// `,timezone=ZONE`. `10,concurrency` admits 10 requests at the same time. A check is counted in all limits, or
+        /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW can also be `day`, `week`, `month` or `year`, with
+        /// `,timezone=ZONE` and `,anchor=DAY|TIME`. `,metered` bills a named limit.
+        /// `10,concurrency` admits 10 requests at the same time. A check is counted in all limits, or
         /// in none.
         #[arg(value_name = "LIMIT", required = true, num_args = 1..=CHECK_LIMITS_MAX)]
         limits: Vec<Limit>,
@@ -76,11 +78,12 @@ enum Command {
     },
     /// Create or delete an identifier's exception to the policy of its type.
     ///
-    /// An exception with `--for` temporarily overrides the identifier's current rule, which applies again afterwards.
+    /// An identifier has one permanent exception, and one with `--for`. A new exception replaces the one of its kind, but
+    /// keeps the billing period, which `--anchor` and `--timezone` set.
     Except {
         #[command(flatten)]
         which: IdentifierArgs,
-        /// The identifier's own limits, which replace those of the policy.
+        /// Limits that replace the policy's limits of the same names. All others stay in force.
         #[arg(value_name = "LIMIT", num_args = 0..=CHECK_LIMITS_MAX, group = "rule")]
         limits: Vec<Limit>,
         /// Do not limit the identifier.
@@ -89,8 +92,14 @@ enum Command {
         /// Deny all checks of the identifier; requires `--for`.
         #[arg(long, group = "rule", requires = "ttl")]
         blocked: bool,
-        /// Delete the exception that applies now.
-        #[arg(long, group = "rule", conflicts_with_all = ["ttl", "dry_run"])]
+        /// A time at which one of the identifier's calendar periods begins, such as 2027-01-15T10:30:00Z.
+        #[arg(long, value_name = "TIME", value_parser = time::parse_instant)]
+        anchor: Option<u64>,
+        /// The time zone of the identifier's calendar periods, such as Europe/Berlin.
+        #[arg(long = "timezone", value_name = "ZONE")]
+        zone: Option<TimeZone>,
+        /// Delete the timed exception, or else the permanent one, or else the billing period.
+        #[arg(long, group = "rule", conflicts_with_all = ["ttl", "dry_run", "anchor", "zone"])]
         delete: bool,
         /// How long the exception applies, such as `24h`; by default until it is deleted.
         #[arg(long = "for", id = "ttl", value_name = "TIME", value_parser = duration::parse_ms)]
@@ -134,7 +143,7 @@ struct ChangeFlags {
     /// Only show which limits would start counting from zero.
     #[arg(long)]
     dry_run: bool,
-    /// Continue even if a new limit replaces a similar limit, which resets its counts to zero.
+    /// Continue even if the count of a limit would no longer apply.
     #[arg(long)]
     confirm: bool,
 }
@@ -176,14 +185,14 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 print_policy(&get(r#type).await?, args.json);
             }
         }
-        Command::Except { which, delete: true, .. } => {
+        Command::Except { which, delete: true, flags, .. } => {
             // Without the revision, a retry would also delete the exception that this one overrides.
             let Rule { revision, .. } = context.call(Request::get(which.path_segments())).await?;
             let delete = Request::delete(which.path_segments()).if_revision(revision);
-            context.call::<DeleteResponse>(delete).await?;
+            context.call::<DeleteResponse>(delete.parameter("confirm", flags.confirm)).await?;
             context.print_explanation(which).await?;
         }
-        Command::Except { which, limits, unlimited, blocked, ttl, flags, .. } => {
+        Command::Except { which, limits, unlimited, blocked, anchor, zone, ttl, flags, .. } => {
             let limits = match limits.is_empty() {
                 true => None,
                 false => Some(Limits::new(limits.clone()).map_err(Error::Rejected)?),
@@ -192,7 +201,10 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 Some(ttl_ms) => Some(context.cluster_time_after(*ttl_ms).await?),
                 None => None,
             };
-            let exception = Exception { limits, unlimited: *unlimited, blocked: *blocked, until };
+            let period = BillingPeriod { anchor_time: *anchor, time_zone: zone.clone() };
+            let billing_period = (period != BillingPeriod::default()).then_some(period);
+            let (unlimited, blocked) = (*unlimited, *blocked);
+            let exception = Exception { limits, unlimited, blocked, until, billing_period };
             let put = Request::put(which.path_segments(), to_json(&exception));
             if context.put_policy(put, *flags).await? {
                 context.print_explanation(which).await?;
@@ -333,11 +345,16 @@ fn format_policies(policies: &[Policy]) -> String {
 fn format_exceptions(exceptions: &[ExceptedIdentifier]) -> String {
     let mut rows = vec![["IDENTIFIER", "LIMITS", "UNTIL"].map(String::from)];
     rows.extend(exceptions.iter().map(|ExceptedIdentifier { identifier, exception, .. }| {
-        let limits = match &exception.limits {
+        let mut limits = match &exception.limits {
             Some(limits) => limits.to_string(),
             None if exception.blocked => "blocked".to_owned(),
-            None => "unlimited".to_owned(),
+            None if exception.unlimited => "unlimited".to_owned(),
+            None => "as the policy".to_owned(),
         };
+        let BillingPeriod { anchor_time, time_zone } =
+            exception.billing_period.clone().unwrap_or_default();
+        limits.extend(anchor_time.map(|at_ms| format!("; anchor {}", time::format_seconds(at_ms))));
+        limits.extend(time_zone.map(|zone| format!("; time zone {zone}")));
         let until = exception.until.map(|until| time::format_millis(until.get()));
         [sanitize(identifier).into_owned(), limits, until.unwrap_or_else(|| "-".to_owned())]
     }));

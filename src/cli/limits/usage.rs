@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use chrono::NaiveDate;
+
 use tallykeep_api_types::{UsagePage, UsagePeriod};
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
@@ -30,16 +32,19 @@ pub struct Args {
     min_percent: Option<u64>,
     /// Only periods whose last moment is at this time or later.
     ///
-    /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-    #[arg(long, value_name = "TIME", value_parser = time::parse_range_start)]
-    since: Option<u64>,
+    /// The time is a span before now (`1h`, `7d`), a date in each period's own time zone, RFC 3339, or ms since the Unix epoch.
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_bound(text, true))]
+    since: Option<Parameter>,
     /// Only periods whose last moment is at this time or earlier. A date includes that whole day.
-    #[arg(long, value_name = "TIME", value_parser = time::parse_range_end)]
-    until: Option<u64>,
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_bound(text, false))]
+    until: Option<Parameter>,
+    /// Print one row for each day with usage. The JSON format always contains the days.
+    #[arg(long)]
+    by_day: bool,
     /// The output format.
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
-    /// Write the receipts of the statements and their late corrections into this directory, for `tallykeep verify`.
+    /// Write the receipts of the statements and their corrections into this directory, for `tallykeep verify`.
     #[arg(long, value_name = "DIR")]
     receipts: Option<PathBuf>,
     #[command(flatten)]
@@ -56,24 +61,46 @@ enum Format {
     Csv,
 }
 
+/// The name and value of a query parameter.
+type Parameter = (&'static str, String);
+
+/// Parses the start or the end of a range. A date is passed on, because only the cluster knows each period's time zone.
+fn parse_bound(text: &str, is_start: bool) -> Result<Parameter, String> {
+    Ok(match (text.parse::<NaiveDate>(), is_start) {
+        (Ok(date), true) => ("startDate", date.to_string()),
+        (Ok(date), false) => ("endDate", date.to_string()),
+        (Err(_), true) => ("startTime", time::parse_range_start(text)?.to_string()),
+        (Err(_), false) => ("endTime", time::parse_range_end(text)?.to_string()),
+    })
+}
+
+/// Formats a period as one row, or with `by_day` as one row for each day.
+fn to_rows(period: &UsagePeriod, by_day: bool) -> Vec<Vec<String>> {
+    let row = period.to_row();
+    let days = period.statement.days.iter();
+    let days = days.map(|(date, total)| [&row[..3], &[date.clone(), total.to_string()]].concat());
+    if by_day { days.collect() } else { vec![row] }
+}
+
 /// Prints all periods that match, page by page.
 ///
 /// # Errors
 /// If the cluster rejects a request, no node responds in time, or a receipt cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
-    let number = |number: Option<u64>| number.map(|number| number.to_string());
     let first = Request::get(["usage"]).parameter("limit", USAGE_LIMIT_MAX).parameters([
         ("binding", args.binding),
         ("type", args.type_),
         ("identifier", args.identifier),
         ("status", args.status),
-        ("minPercent", number(args.min_percent)),
-        ("startTime", number(args.since)),
-        ("endTime", number(args.until)),
+        ("minPercent", args.min_percent.map(|percent| percent.to_string())),
     ]);
+    let bounds = args.since.into_iter().chain(args.until);
+    let first = bounds.fold(first, |request, (name, value)| request.parameter(name, value));
     let (mut table, mut next) = (Table::new(), Some(first.clone()));
-    let mut header = Some(UsagePeriod::COLUMNS.map(str::to_owned));
+    let columns =
+        if args.by_day { "type,identifier,limit,date,total" } else { UsagePeriod::COLUMNS };
+    let mut header = Some(columns.split(',').map(str::to_owned).collect());
     while let Some(request) = next {
         let UsagePage { periods, cursor } = client.call(&request).await?.json()?;
         next = cursor.map(|cursor| first.clone().parameter("cursor", cursor));
@@ -82,12 +109,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 save_receipt(&client, path, dir).await?;
             }
         }
-        let rows = periods.iter().map(|period| period.to_row(time::format_millis));
+        let rows = periods.iter().flat_map(|period| to_rows(period, args.by_day));
         let rows = header.take().into_iter().chain(rows);
         let text = match args.format {
             Format::Table => {
-                let rows = rows.map(|row| row.map(|cell| sanitize(&cell).into_owned()));
-                table.format_rows(&rows.collect::<Vec<_>>()).into_bytes()
+                let rows = rows.map(|row| row.iter().map(|cell| sanitize(cell).into()).collect());
+                table.format_rows(&rows.collect::<Vec<Vec<_>>>()).into_bytes()
             }
             Format::Json => {
                 periods.iter().map(|period| to_json(period) + "\n").collect::<String>().into_bytes()

@@ -44,14 +44,6 @@ impl<const MAX: usize> Payload<MAX> {
         &self.0
     }
 
-    /// Parses the body as a `T`. Unknown fields are ignored.
-    ///
-    /// # Errors
-    /// See [`api::parse_object`].
-    pub(crate) fn parse_lenient<T: DeserializeOwned>(self) -> Result<T> {
-        self.parse(|body| api::parse_object(body))
-    }
-
     /// Parses the body as a `T`. Unknown fields are rejected.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 
 use tallykeep_api_types as api;
 use tallykeep_machine::format::{
-    COUNTS_MAX, EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, LEGAL_HOLDS_MAX, POLICIES_MAX, TOKENS_MAX,
+    COUNTS_MAX, EXCEPTIONS_MAX, LEGAL_HOLDS_MAX, POLICIES_MAX, TOKENS_MAX,
 };
 use tallykeep_machine::{Outcome, Rejection};
 use tallykeep_primitives::error::{Code, Error};
@@ -183,15 +183,21 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
     match rejection {
         Rejection::ClockDiffers => Code::ClockDiffers.into(),
         Rejection::CostExceedsLimit => Code::CostExceedsLimit.into(),
-        Rejection::ExceptionsFull => Error::new(
-            Code::ExceptionsFull,
-            format!(
-                "at most {EXCEPTIONS_MAX} identifiers can have exceptions, and each at most {EXCEPTION_LAYERS_MAX} at a time"
-            ),
-        ),
-        Rejection::ExceptionsLeft => Error::overloaded(
-            "the exceptions of a deleted policy of this type are still being removed",
-        ),
+        Rejection::ExceptionsFull => {
+            full(Code::ExceptionsFull, EXCEPTIONS_MAX, "identifiers with exceptions")
+        }
+        Rejection::GrantExists => Code::GrantExists.into(),
+        Rejection::GrantExpired => {
+            Error::invalid_field("expiresTime: expected a time in the future")
+        }
+        Rejection::GrantsFull => Code::GrantsFull.into(),
+        Rejection::NotGrantable => {
+            Error::invalid_field("limit: expected a metered limit with a calendar period")
+        }
+        Rejection::TimeOutOfRange => {
+            Error::invalid_field("time: expected ms since the Unix epoch, within the last 35 days")
+        }
+        Rejection::UnknownGrant => Error::not_found("the identifier has no grant with this id"),
         Rejection::UnderLegalHold => Code::Held.into(),
         Rejection::ImportConflict => Code::ImportConflict.into(),
         Rejection::ImportExpired => Code::ImportExpired.into(),

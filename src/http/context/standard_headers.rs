@@ -83,6 +83,7 @@ mod tests {
     #[test]
     fn each_limit_is_in_both_headers() {
         let limit_decision = |remaining, reset_time, retry_after: Option<u64>| api::LimitDecision {
+            balance: None,
             allowed: retry_after.is_none(),
             remaining,
             reset_time,

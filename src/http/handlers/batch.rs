@@ -1,4 +1,4 @@
-//! `POST /check/batch` and `POST /log/batch`: many checks or entries in one request.
+//! `POST /check/batch`, `/charge/batch` and `/log/batch`: many checks, charges or entries in one request.
 //!
 //! Each item is parsed like the body of a single request. Its result has the same position, and the status and fields
 //! of a single response. All valid items form one command: they are applied together and in order, or not at all. So a
@@ -13,8 +13,8 @@ use axum::response::IntoResponse;
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
-    AppliedLimits, CheckBatch, CheckResult, CheckResults, LogResult, LogResults, Results,
-    SuccessResponse, parse_strict,
+    AppliedLimits, ChargeBatch, CheckBatch, CheckResult, CheckResults, LogResult, LogResults,
+    Results, SuccessResponse, parse_strict,
 };
 use tallykeep_machine::{
     Check, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome, Rejection,
@@ -51,7 +51,7 @@ pub(crate) async fn check_batch(
             is_atomic = atomic;
             Ok(checks.0)
         })?;
-        Ok(items.into_iter().map(api::parse_object).collect())
+        Ok(items.into_iter().map(check::parse_check).collect())
     })?;
     if is_atomic {
         let checks = reserve::build_checks(&scope, items.into_iter())?;
@@ -87,6 +87,25 @@ async fn check_each(
         to_batch_result(result, type_.as_deref())
     });
     Ok((results.collect(), policies))
+}
+
+/// `POST /charge/batch`: counts several charges.
+pub(crate) async fn charge_batch(
+    State(api): ApiState,
+    scope: ObjectScope,
+    header: KeyHeader,
+    body: Payload,
+) -> HttpResult {
+    let key = header.to_key(|| scope.key_scope(), &body);
+    let items = body.parse(|body| {
+        let items =
+            json::split_items(body, |text| Ok(parse_strict::<ChargeBatch>(text)?.charges.0))?;
+        let build = |item| Ok(Operation::Charge(check::build_charge(&scope, parse_strict(item)?)?));
+        Ok(items.into_iter().map(build).collect())
+    })?;
+    let results = execute_batch(&api, key, items).await?.into_iter();
+    let results = results.map(|result| to_batch_result(result, None)).collect();
+    Ok(json_response(&Results { results }))
 }
 
 /// `POST /log/batch`: appends several entries to the shard that `/log` would use.
@@ -230,7 +249,9 @@ fn to_batch_result(result: Result<OperationResult>, type_: Option<&str>) -> Chec
         Ok(OperationResult { outcome: Outcome::Checked(decision), replayed }) => {
             check::to_check_result(&decision, replayed)
         }
-        Ok(OperationResult { outcome: Outcome::Rejected(Rejection::NoPolicy), .. }) => {
+        Ok(OperationResult { outcome: Outcome::Rejected(Rejection::NoPolicy), .. })
+            if type_.is_some() =>
+        {
             failed(check::no_policy_error(type_.unwrap_or_default()))
         }
         Ok(OperationResult { outcome, .. }) => failed(error::from_outcome(&outcome)),
@@ -263,6 +284,7 @@ mod tests {
             remaining: 1,
             reset_ms: 5_000,
             retry_ms: 5_000,
+            balance: None,
         };
         let decision = |limit_decision| Decision {
             limit_decision,

@@ -77,7 +77,7 @@ impl RequestPipeline {
         };
         let action = action.and_then(|action| held.map(|()| action));
         request.extensions_mut().insert(client_budget.clone());
-        if let Some(restrictions) = bearer.as_ref().and_then(Restrictions::from_bearer) {
+        if let Some(restrictions) = bearer.as_ref().map(Restrictions::from_bearer) {
             request.extensions_mut().insert(restrictions);
         }
 

@@ -175,6 +175,7 @@ pub(crate) fn describe_show_limiter(operation: Operation<'_>) -> Operation<'_> {
 pub(crate) fn describe_usage(operation: Operation<'_>) -> Operation<'_> {
     let integer = |max: u64| json!({"type": "integer", "minimum": 0, "maximum": max});
     let time = || integer(tallykeep_primitives::bounds::TIME_MS_MAX);
+    let date = || json!({"type": "string", "format": "date"});
     operation
         .description("With `format=csv`, the response is `text/csv` with all periods. See docs/guide/usage.md.")
         .query_param("type", "Only the policy of this type.", name_schema())
@@ -183,9 +184,21 @@ pub(crate) fn describe_usage(operation: Operation<'_>) -> Operation<'_> {
         .query_param("minPercent", "Only open periods that have reached this share of their limit.", integer(ALERT_PERCENT_MAX.into()))
         .query_param("startTime", "Only periods whose last millisecond is this one or later.", time())
         .query_param("endTime", "Only periods whose last millisecond is this one or earlier.", time())
+        .query_param("startDate", "Only periods whose last day, in their time zone, is this one or later.", date())
+        .query_param("endDate", "Only periods whose last day, in their time zone, is this one or earlier.", date())
         .query_param("limit", "The maximum number of periods. An identifier's open periods are never split.", limit_schema(USAGE_LIMIT_MAX))
         .query_param("cursor", CURSOR, json!({"type": "string"}))
         .response_body::<api::UsagePage>()
+}
+
+pub(crate) fn describe_grants(mut operation: Operation<'_>) -> Operation<'_> {
+    for (name, example) in [("type", "api"), ("identifier", "acme")] {
+        operation.add_parameter(
+            json!({"name": name, "in": "query", "required": true, "schema": name_schema(),
+            "description": "As in `/check`.", "example": example}),
+        );
+    }
+    operation.response_body::<api::Grants>()
 }
 
 pub(crate) fn describe_top_limiters(operation: Operation<'_>) -> Operation<'_> {

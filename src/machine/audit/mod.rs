@@ -378,9 +378,9 @@ pub(super) fn remove_expired(
     }
     let Cutoffs { logs_ms, usage_ms } = Cutoffs::load(&tx.rows, tx.confirmed_ms())?;
     let mut due = Vec::new();
-    for (is_usage, cutoff_ms) in [(false, logs_ms), (true, usage_ms)] {
+    for (kind, cutoff_ms) in [(keys::Alarm::Shard, logs_ms), (keys::Alarm::UsageShard, usage_ms)] {
         let Some(cutoff_ms) = cutoff_ms else { continue };
-        let (from, to) = keys::shard_alarm_range(is_usage, cutoff_ms);
+        let (from, to) = keys::alarm_range(kind, 0, cutoff_ms);
         let alarms = tx.rows.scan(Table::Alarm, &from, &to, TICK_SHARDS_MAX)?;
         stats.more |= alarms.len() == TICK_SHARDS_MAX;
         due.extend(alarms.into_iter().map(|(alarm, _)| (alarm, cutoff_ms)));

@@ -2,7 +2,7 @@
 //!
 //! A key stores the outcomes of operations that changed state: an admitted check, a reset, an entry. A client that
 //! repeats the request gets the stored outcomes. Denials and rejections are not stored but evaluated again, so retrying
-//! a batch completes it.
+//! a batch completes it. `is_final_denial` has the exceptions.
 //!
 //! The number of stored outcomes is limited. Each client may use half of the capacity that the other clients leave free
 //! ([`bounds::share`]). The used capacity is computed from expiry times ([`KeyUsage`]), not from what ticks have
@@ -28,6 +28,8 @@ use crate::Transaction;
 use crate::audit::redaction;
 use crate::command::{IdempotencyKey, Operation};
 use crate::keys::{self, Alarm};
+use crate::limits::gateway::GatewayMode;
+use crate::limits::limiter::Rule;
 use crate::limits::reservation;
 use crate::outcome::{OperationResult, Outcome, Rejection};
 use crate::table::{Overlay, Table, View, corrupt, read};
@@ -133,6 +135,27 @@ struct PendingKeys {
     ids: BTreeMap<u64, Vec<[u8; 16]>>,
 }
 
+/// Returns true if `outcome` is a denial that a repeated request must get too.
+fn is_final_denial(
+    tx: &Transaction,
+    key: &IdempotencyKey,
+    operation: &Operation,
+    outcome: &Outcome,
+) -> io::Result<bool> {
+    if !matches!(outcome, Outcome::Checked(_) | Outcome::CheckedAll { .. } | Outcome::Hit { .. }) {
+        return Ok(false);
+    }
+    // A key with a time to live covers the attempts of one call, which may overlap. If a later attempt were admitted, it
+    // would bill a request that the caller has denied.
+    for check in operation.checks().iter().filter(|_| key.ttl_ms.is_some()) {
+        if Rule::for_check(&tx.rows, check, tx.now_ms())?.is_ok_and(|rule| rule.is_metered()) {
+            return Ok(true);
+        }
+    }
+    // A gateway's stated cost is counted even if it is denied.
+    Ok(matches!(operation, Operation::Hit(hits) if hits.mode != GatewayMode::Check))
+}
+
 impl KeyStore {
     pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
         Ok(Self { totals: KeyTotals::load(view)?, added: BTreeMap::new() })
@@ -193,9 +216,7 @@ impl KeyStore {
                 continue;
             }
             let outcome = operation.apply(tx)?;
-            // A gateway's charge is counted even if it is denied.
-            let is_charged = matches!(operation, Operation::Hit(hits) if hits.is_charged);
-            if outcome.must_be_stored() || is_charged && matches!(outcome, Outcome::Hit { .. }) {
+            if outcome.must_be_stored() || is_final_denial(tx, key, operation, &outcome)? {
                 record.outcomes.insert(position, outcome.clone());
             }
             results.push(OperationResult { outcome, replayed: false });

@@ -22,9 +22,11 @@ use tallykeep_primitives::duration::DAY_MS;
 use super::quota::{Quota, Quotas};
 use crate::audit::{archive, ledger};
 use crate::command::SetPolicy;
-use crate::format::{KEY_OUTCOMES_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, RETENTION_MS_DEFAULT};
-use crate::limits::limiter::MetersRecord;
-use crate::limits::{policy, usage_log};
+use crate::format::{
+    KEY_OUTCOMES_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, RETENTION_MS_DEFAULT,
+    USAGE_RETENTION_MS_DEFAULT,
+};
+use crate::limits::{billing, policy, usage_log};
 use crate::object::NamespaceId;
 use crate::outcome::{Event, Outcome, Rejection};
 use crate::table::{Table, View, read};
@@ -35,7 +37,9 @@ use crate::{Transaction, keys};
 pub struct Settings {
     /// The age at which audit entries expire, in ms.
     pub retention_ms: u64,
-    /// Whether the retention is locked, so that it can only be increased.
+    /// The age at which the entries of the usage logs expire, in ms.
+    pub usage_retention_ms: u64,
+    /// Whether both retentions are locked, so that they can only be increased.
     pub retention_locked: bool,
     /// The URL of the archive. If set, an audit entry expires only after it has been archived.
     pub archive: Option<String>,
@@ -65,7 +69,14 @@ impl Default for KeySettings {
 impl Default for Settings {
     fn default() -> Self {
         let (idempotency, quotas) = (KeySettings::default(), Quotas::new());
-        Self { retention_ms: u64::MAX, retention_locked: false, archive: None, idempotency, quotas }
+        Self {
+            retention_ms: u64::MAX,
+            usage_retention_ms: USAGE_RETENTION_MS_DEFAULT,
+            retention_locked: false,
+            archive: None,
+            idempotency,
+            quotas,
+        }
     }
 }
 
@@ -76,6 +87,11 @@ impl Settings {
     /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View) -> io::Result<Self> {
         Ok(SettingsRecord::load(view)?.settings)
+    }
+
+    /// Returns the age at which the entries of a namespace's logs expire, in ms.
+    pub fn retention_for_ms(&self, namespace: NamespaceId) -> u64 {
+        if namespace == usage_log::NAMESPACE { self.usage_retention_ms } else { self.retention_ms }
     }
 
     /// Returns the timestamp up to which audit entries are due for removal at `now_ms`, or `None` if none can be due.
@@ -91,7 +107,9 @@ impl Settings {
 
     /// Returns true if the retention is locked, and the settings `new` would unlock or shorten it.
     pub fn lock_forbids_change(&self, new: &Self) -> bool {
-        self.retention_locked && (!new.retention_locked || new.retention_ms < self.retention_ms)
+        let is_shorter = new.retention_ms < self.retention_ms
+            || new.usage_retention_ms < self.usage_retention_ms;
+        self.retention_locked && (!new.retention_locked || is_shorter)
     }
 }
 
@@ -116,10 +134,8 @@ impl Cutoffs {
             return Ok(Self::default());
         }
         let logs_ms = settings.cutoff_ms(now_ms);
-        let usage = MetersRecord::load(view)?
-            .retention_ms
-            .map(|retention_ms| Settings { retention_ms, ..settings });
-        Ok(Self { logs_ms, usage_ms: usage.and_then(|usage| usage.cutoff_ms(now_ms)) })
+        let usage = Settings { retention_ms: settings.usage_retention_ms, ..settings };
+        Ok(Self { logs_ms, usage_ms: usage.cutoff_ms(now_ms) })
     }
 
     /// Returns the cutoff for a namespace's logs.
@@ -318,6 +334,8 @@ fn merge_file_settings(files: &BTreeMap<u64, ExplicitSettings>, settings: &mut S
 /// Applies the settings from a node's configuration files, where the cluster has not decided them yet.
 pub(crate) fn apply_seed(tx: &mut Transaction, seed: &Seed) -> io::Result<Outcome> {
     let before = SettingsRecord::load(&tx.rows)?;
+    // Usually `Command::StartClock` has done this, but not if the wall clocks were implausible.
+    billing::detect_restore(tx, Some(seed.incarnation), tx.now_ms())?;
     // A policy that an operator has removed is not restored.
     if before.is_initializing() && !policy::was_any_policy_set(&tx.rows)? {
         for set in &seed.file.policies {
@@ -345,30 +363,6 @@ pub(crate) fn configure(
     store(tx, &before, SettingsRecord { settings, awaited, files, ..before.clone() })
 }
 
-/// Replaces the settings like [`configure`], and also sets the retention of the usage logs, in ms.
-pub(crate) fn configure_with_usage(
-    tx: &mut Transaction,
-    settings: &Settings,
-    revision: u64,
-    retention_ms: u64,
-) -> io::Result<Outcome> {
-    let mut record = SettingsRecord::load(&tx.rows)?;
-    let before = &record.settings;
-    if revision != record.revision {
-        return Ok(Outcome::Rejected(Rejection::RevisionChanged));
-    }
-    if before.lock_forbids_change(settings)
-        || (before.retention_locked && retention_ms < usage_log::retention_ms(&tx.rows)?)
-    {
-        return Ok(Outcome::Rejected(Rejection::RetentionLocked));
-    }
-    // The usage retention is set first, because the other settings may lock it.
-    usage_log::set_retention(tx, retention_ms)?;
-    record.revision += 1;
-    tx.rows.write(Table::Register, keys::SETTINGS.to_vec(), &record);
-    configure(tx, settings, None)
-}
-
 fn store(
     tx: &mut Transaction,
     before: &SettingsRecord,
@@ -381,13 +375,15 @@ fn store(
     }
     // The ledger records every retention under which entries can expire.
     let retention = |record: &SettingsRecord| {
-        let Settings { retention_ms, retention_locked, .. } = record.settings;
-        if record.files.is_empty() { (retention_ms, retention_locked) } else { (u64::MAX, false) }
+        let unset = Settings::default();
+        let Settings { retention_ms, usage_retention_ms, retention_locked: locked, .. } =
+            *if record.files.is_empty() { &record.settings } else { &unset };
+        let usage_retention_ms = Some(usage_retention_ms);
+        tallykeep_tlog::Event::Retention { retention_ms, usage_retention_ms, locked }
     };
     if retention(&after) != retention(before) {
-        let (retention_ms, locked) = retention(&after);
         crate::audit::head::record_all_heads(tx)?;
-        ledger::log(tx, &tallykeep_tlog::Event::Retention { retention_ms, locked })?;
+        ledger::log(tx, &retention(&after))?;
     }
     if after.settings.archive.is_some() && after.settings.archive != before.settings.archive {
         archive::start_generation(tx)?;

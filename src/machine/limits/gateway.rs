@@ -19,20 +19,34 @@ use crate::outcome::{Decision, Outcome, Rejection};
 pub struct GatewayChecks {
     /// The checks. The request is allowed only if all of them are.
     pub checks: Vec<Check>,
-    /// Whether the checks are counted even if the request is denied.
-    pub is_charged: bool,
+    /// How the checks are counted.
+    pub mode: GatewayMode,
+}
+
+/// How a gateway's request is counted. It is billed exactly if the gateway gets the response `OK`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GatewayMode {
+    /// The request is counted in all its limits, or denied.
+    Check,
+    /// Unmetered limits count the request even if it is denied, because the gateway may have served it already.
+    StatedCost,
+    /// The request is a charge, and the caller always responds with `OK`.
+    Report,
 }
 
 /// Decides a gateway's checks atomically. If the request is denied, each decision reports the remaining requests after
 /// the denial, and when a retry of its check would be allowed. The client must wait for the longest of these times.
 pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> io::Result<Outcome> {
-    let GatewayChecks { checks, is_charged } = hits;
-    let (decided, is_counted) = tx.run_atomically(checks.len(), |tx| {
+    let GatewayChecks { checks, mode } = hits;
+    let is_charged = *mode != GatewayMode::Check;
+    // A charge may replace the checks, so even a single check needs a savepoint.
+    let steps = checks.len() + usize::from(is_charged);
+    let (decided, is_counted) = tx.run_atomically(steps, |tx| {
         let decided = checks.iter().map(|check| decide(tx, check));
         let decided = decided.collect::<io::Result<Vec<_>>>()?;
         let is_counted = decided.iter().all(|one| match one {
-            // A shadow policy has not counted a request that it would deny.
-            Ok((one, _)) => one.limit_decision.allowed && !(*is_charged && one.would_deny),
+            // A shadow policy has not fully counted a request that it would deny.
+            Ok((one, _)) => one.limit_decision.allowed && !(is_charged && one.would_deny),
             Err(_) => false,
         });
         Ok(((decided, is_counted), is_counted))
@@ -47,23 +61,23 @@ pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> io::Resul
             Err(rejection) => return Ok(Outcome::CheckRejected { position, rejection }),
         }
     }
-    for (check, decision) in checks.iter().zip(&decisions) {
-        if is_counted && decision.would_deny && !check.cost.is_zero() {
-            limiter::meter_shadow_request(tx, check)?;
-        }
-    }
+    let is_allowed = decisions.iter().all(|decision| decision.limit_decision.allowed);
     let mut uncounted = None;
-    if *is_charged && !is_counted {
+    if is_charged && !is_counted {
         for (position, check) in (0..).zip(checks) {
+            let charged = match is_allowed || *mode == GatewayMode::Report {
+                true => limiter::check(tx, check, CountMode::Charged)?,
+                false => limiter::charge_denied(tx, check)?,
+            };
             // A check that cannot be counted must not prevent the others from being counted.
-            match limiter::check(tx, check, CountMode::Charged)? {
+            match charged {
                 // A concurrency limit does not count costs.
                 Ok(_) | Err(Rejection::OnlyReserved) => {}
                 Err(why) => (uncounted, rejection) = (Some((position, why)), Some(why)),
             }
         }
     }
-    if decisions.iter().any(|decision| !decision.limit_decision.allowed) {
+    if !is_allowed {
         for (check, decision) in checks.iter().zip(&mut decisions) {
             if let Some(next) = preview_retry(tx, check, decision.limit_decision.allowed)? {
                 *decision = next;
@@ -78,8 +92,8 @@ pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> io::Resul
 /// paired with the reason.
 type GatewayResult = Result<(Decision, Option<Rejection>), Rejection>;
 
-/// Decides one check, and counts it if its limits allow it. Returns a rejection only if the check's policy does not
-/// exist.
+/// Decides one check, and counts it if its limits allow it. Returns a rejection only if the check's policy, or a
+/// limit that it names, does not exist.
 fn decide(tx: &mut Transaction, check: &Check) -> io::Result<GatewayResult> {
     let rejection = match limiter::check(tx, check, CountMode::Hit)? {
         Ok((decision, _)) => return Ok(Ok((decision, None))),

@@ -1,9 +1,11 @@
-//! Rate limits: the algorithms, policies, reservations and metering.
+//! Rate limits: the algorithms, policies, reservations and billing.
 
+pub mod billing;
+mod calendar;
 pub(crate) mod domain;
 pub(crate) mod gateway;
 pub mod limiter;
 pub mod policy;
 pub mod reservation;
-pub mod sweep;
+pub mod schedule;
 pub mod usage_log;

@@ -3,31 +3,29 @@
 //! Policies are the same for all callers, and change for all of them at once. A check uses the policy that is stored
 //! when the check is applied. A policy can have exceptions for single identifiers.
 //!
-//! An identifier's exceptions form a stack, and the top one applies. A permanent exception is at the bottom. A
-//! temporary one is pushed on top, so that the previous one applies again after it expires.
+//! [`Rule`] combines a policy with an identifier's exceptions.
 //!
 //! Invariants:
 //! - [`PolicyTotals`] stores the total numbers of rows, and [`PolicyRecord::exceptions`] the number of one policy's
 //!   exceptions. Only the total includes the exceptions of deleted policies.
 //! - Each change of a row has its own revision, even if it restores an earlier limit. So a reader who finds the same
 //!   revision twice knows that nothing has changed in between.
-//! - An identifier's exceptions are one row, and count as one. After they expire, the row stays until its capacity is
-//!   needed: see [`sweep`].
+//! - An identifier's exceptions are one row, and count as one. A task removes the row after they have ended,
+//!   or after their policy was deleted.
 
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::codec;
-use tallykeep_primitives::limit::{Limit, Limits};
+use tallykeep_primitives::limit::{Algorithm, Limit, Limits};
 
-use super::limiter::{RateSource, Rates};
-use super::sweep::SweepRecord;
+use super::billing;
+use super::limiter::Rule;
+use super::schedule::Task;
 use crate::command::{NewPolicy, SetException, SetPolicy};
-use crate::format::{
-    EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, POLICIES_MAX, SWEEP_ROWS_EACH, SWEEP_ROWS_MAX,
-};
-use crate::limits::sweep;
+use crate::format::{EXCEPTIONS_MAX, POLICIES_MAX, RATE_KEPT_MS, TICK_EXCEPTIONS_MAX};
 use crate::object::NamespaceId;
 use crate::outcome::{Outcome, Rejection};
 use crate::table::{Table, View, corrupt, read};
@@ -49,22 +47,19 @@ pub struct PolicyRecord {
     /// The rank of a policy imported from Envoy in the matching order: among types with patterns, the smallest value is
     /// tried first. `None` for other policies.
     pub position: Option<u32>,
-    /// The refill rates of the policy's earlier token bucket limits.
-    pub past: Rates,
+    /// The policy's first revision. It is part of the keys of its exceptions, so a later policy of the type has none.
+    pub number: u64,
 }
 
-/// An override of a policy's limits for one identifier.
+/// A change of a policy for one identifier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Exception {
-    /// Limits that replace those of the policy.
+    /// Limits that replace single limits of the policy, or are added to them.
     Limits(Limits),
     /// No limit. Nothing is counted.
     Unlimited,
     /// Every check is denied, unless the policy is in shadow mode.
-    Blocked {
-        /// When the block ends, in ms since the Unix epoch.
-        until_ms: u64,
-    },
+    Blocked,
 }
 
 impl Exception {
@@ -72,45 +67,7 @@ impl Exception {
     pub fn limits(&self) -> &[Limit] {
         match self {
             Self::Limits(limits) => limits,
-            Self::Unlimited | Self::Blocked { .. } => &[],
-        }
-    }
-}
-
-/// The stored record of an exception.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExceptionRecord {
-    /// The override that applies.
-    pub exception: Exception,
-    /// When the exception expires, in ms since the Unix epoch; `None` if it is permanent.
-    pub until_ms: Option<u64>,
-    /// When the exception was stored, in ms since the Unix epoch.
-    pub updated_ms: u64,
-    /// The value of [`PolicyTotals::changes`] when this exception, or one that it overrides, was last stored.
-    pub revision: u64,
-}
-
-impl ExceptionRecord {
-    /// Returns when the exception expires, in ms since the Unix epoch, or `u64::MAX` if it is permanent.
-    pub fn ends_ms(&self) -> u64 {
-        self.until_ms.unwrap_or(u64::MAX)
-    }
-
-    /// Returns the source of the exception's refill rates, which determines their precedence.
-    pub(crate) fn rate_source(&self) -> RateSource {
-        let Self { until_ms, updated_ms, revision, .. } = *self;
-        until_ms.map_or(RateSource::Lasting, |_| RateSource::Timed { updated_ms, revision })
-    }
-
-    /// Returns true if this new exception replaces `old` instead of temporarily overriding it. A block replaces only
-    /// another block, because the overridden exception must apply again if the block is lifted early.
-    fn replaces(&self, old: &Self) -> bool {
-        let is_block = |one: &Self| matches!(one.exception, Exception::Blocked { .. });
-        match (self.until_ms, old.until_ms) {
-            (None, None) => true,
-            (Some(_), Some(_)) if is_block(self) => is_block(old),
-            (Some(new_ms), Some(old_ms)) => old_ms <= new_ms || old.exception == self.exception,
-            _ => false,
+            Self::Unlimited | Self::Blocked => &[],
         }
     }
 }
@@ -118,31 +75,69 @@ impl ExceptionRecord {
 /// The row of an identifier's exceptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exceptions {
-    /// The identifier's exceptions, highest precedence first.
-    pub layers: Vec<ExceptionRecord>,
-    /// The refill rates of the token bucket limits of past exceptions.
-    pub past: Rates,
+    /// The exception that applies until it is deleted.
+    pub permanent: Option<Exception>,
+    /// When the identifier's calendar periods begin.
+    pub billing_period: BillingPeriod,
+    /// The exception that applies on top of `permanent`, and when it ends, in ms since the Unix epoch.
+    pub timed: Option<(Exception, u64)>,
+    /// When the exceptions last changed, in ms since the Unix epoch.
+    pub updated_ms: u64,
+    /// The value of [`PolicyTotals::changes`] when the row was stored.
+    pub revision: u64,
 }
 
 impl Exceptions {
-    /// Returns the row without the exceptions that have expired at `now_ms`.
-    pub(crate) fn without_expired(mut self, now_ms: u64) -> Self {
-        self.remove_if(now_ms, |layer| layer.until_ms.is_some_and(|until_ms| until_ms <= now_ms));
-        self
+    /// Returns true if there is a permanent exception or a billing period.
+    pub fn has_permanent(&self) -> bool {
+        self.permanent.is_some() || self.billing_period != BillingPeriod::default()
     }
 
-    /// Removes the exceptions that match `predicate`, and records their rates as ending at `now_ms` at the latest.
-    fn remove_if(&mut self, now_ms: u64, predicate: impl Fn(&ExceptionRecord) -> bool) {
-        for old in self.layers.extract_if(.., |layer| predicate(layer)) {
-            let during_ms = old.updated_ms..old.ends_ms().min(now_ms);
-            self.past.add_past(old.exception.limits(), &during_ms, old.rate_source());
+    /// Returns true if the policy applies unchanged.
+    pub fn is_empty(&self) -> bool {
+        !self.has_permanent() && self.timed.is_none()
+    }
+
+    /// Returns the revision for `If-Match`, which is 0 if there are no exceptions.
+    pub fn active_revision(&self) -> u64 {
+        if self.is_empty() { 0 } else { self.revision }
+    }
+
+    /// Returns the exceptions after the command `set`, with the same revision and time.
+    #[must_use]
+    pub fn with_change(mut self, set: &SetException) -> Self {
+        match (set.exception.clone(), set.until_ms) {
+            (Some(timed), Some(until_ms)) => self.timed = Some((timed, until_ms)),
+            (Some(permanent), None) => self.permanent = Some(permanent),
+            _ if !set.is_deletion() => {}
+            _ if self.timed.is_some() => self.timed = None,
+            _ if self.permanent.is_some() => self.permanent = None,
+            _ => self.billing_period = BillingPeriod::default(),
         }
+        Self { billing_period: set.billing_period.clone().unwrap_or(self.billing_period), ..self }
     }
-}
 
-/// Returns the revision of an identifier's exception with the highest precedence, or 0 if there are no exceptions.
-pub fn active_revision(layers: &[ExceptionRecord]) -> u64 {
-    layers.first().map_or(0, |top| top.revision)
+    /// Returns when the row is removed, in ms since the Unix epoch. It outlives its exceptions, because token buckets need
+    /// the time of the last change.
+    pub fn removal_ms(&self) -> Option<u64> {
+        let ends_ms = self.timed.as_ref().map_or(self.updated_ms, |(_, until_ms)| *until_ms);
+        (!self.has_permanent()).then_some(ends_ms.saturating_add(RATE_KEPT_MS))
+    }
+
+    /// Returns the exceptions that apply at `now_ms`.
+    fn without_expired(mut self, now_ms: u64) -> Self {
+        if let Some((_, until_ms)) = self.timed.take_if(|(_, until_ms)| *until_ms <= now_ms) {
+            // An expiry is a change too. `set_exception` has left this revision free for it.
+            (self.updated_ms, self.revision) = (until_ms, self.revision - 1);
+        }
+        // Otherwise the outcome would depend on when ticks run.
+        if self.removal_ms().is_some_and(|at_ms| at_ms <= now_ms) { Self::default() } else { self }
+    }
+
+    fn has_token_bucket(&self) -> bool {
+        let all = self.permanent.iter().chain(self.timed.iter().map(|(timed, _)| timed));
+        all.flat_map(Exception::limits).any(|limit| limit.algorithm == Algorithm::TokenBucket)
+    }
 }
 
 /// The stored totals of all policies.
@@ -200,20 +195,13 @@ pub(crate) fn set_with_match_order(
     let mut all = load_totals(&tx.rows)?;
     all.changes += 1;
     all.revision = all.changes;
-    let (mut sweep, name) = (SweepRecord::load(&tx.rows)?, (*namespace, type_.clone()));
+    let (exceptions, number) = before.map_or((0, all.changes), |old| (old.exceptions, old.number));
     match policy {
-        Some(_) if sweep.deleted.contains(&name) => {
-            return Ok(Outcome::Rejected(Rejection::ExceptionsLeft));
-        }
         Some(new) => {
             if !existed && all.policies >= POLICIES_MAX {
                 return Ok(Outcome::Rejected(Rejection::PoliciesFull));
             }
             all.policies += u64::from(!existed);
-            let (exceptions, past) = before.map_or_else(Default::default, |mut old| {
-                old.past.add_past(&old.limits, &(old.updated_ms..tx.now_ms()), RateSource::Policy);
-                (old.exceptions, old.past)
-            });
             let record = PolicyRecord {
                 limits: new.limits.clone(),
                 is_shadow: new.is_shadow,
@@ -221,18 +209,15 @@ pub(crate) fn set_with_match_order(
                 revision: all.changes,
                 exceptions,
                 position,
-                past,
+                number,
             };
             tx.rows.write(Table::Register, key, &record);
         }
         None => {
             all.policies -= 1;
-            // The total is compared, rather than this policy's number, because one command can delete many policies.
-            if all.exceptions <= SWEEP_ROWS_MAX as u64 {
-                all.exceptions -= remove_exceptions(tx, *namespace, type_)?;
-            } else if before.is_some_and(|old| old.exceptions > 0) {
-                sweep.deleted.insert(name);
-                sweep.store(tx);
+            if exceptions > 0 {
+                let first = keys::exception_key(number, "");
+                Task::RemoveOrphans.schedule(tx, tx.confirmed_ms(), &first, &[])?;
             }
             tx.rows.delete(Table::Register, key);
         }
@@ -241,88 +226,91 @@ pub(crate) fn set_with_match_order(
     Ok(done)
 }
 
-/// Stores an exception, or removes the identifier's exception with the highest precedence. The type must have a policy.
-/// Storing the same exception again changes nothing.
+/// Stores or removes an exception. The type must have a policy. Storing the same exception again changes nothing.
 pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Result<Outcome> {
-    let SetException { namespace, type_, identifier, exception, until_ms, revision } = set;
-    if find(&tx.rows, *namespace, type_)?.is_none() {
+    let SetException { namespace, type_, identifier, revision, .. } = set;
+    let Some(mut policy) = find(&tx.rows, *namespace, type_)? else {
         return Ok(Outcome::Rejected(Rejection::NoPolicy));
-    }
-    let (key, now_ms) = (keys::exception_key(*namespace, type_, identifier), tx.now_ms());
-    let stored: Option<Exceptions> = read(&tx.rows, Table::Register, &key)?;
-    let was_stored = u64::from(stored.is_some());
-    let mut row = stored.unwrap_or_default().without_expired(now_ms);
-    let layers = &row.layers;
-    let before = match (exception, until_ms) {
-        (Some(_), None) => layers.last().filter(|last| last.until_ms.is_none()),
-        _ => layers.first(),
     };
-    let done =
-        Outcome::ExceptionSet { before: before.map(|old| (old.exception.clone(), old.until_ms)) };
-    let slot = if until_ms.is_some() { layers.first() } else { layers.last() };
-    let current = slot.map(|current| (&current.exception, current.until_ms));
-    if current == exception.as_ref().map(|new| (new, *until_ms)) {
+    let (key, now_ms) = (keys::exception_key(policy.number, identifier), tx.now_ms());
+    let stored: Option<Exceptions> = read(&tx.rows, Table::Register, &key)?;
+    let before = stored.clone().unwrap_or_default().without_expired(now_ms);
+    let mut row = before.clone().with_change(set);
+    if row == before {
         // As for a policy, this may be a retry.
-        return Ok(done);
+        return Ok(Outcome::ExceptionSet { before: before.into() });
     }
-    if revision.is_some_and(|expected| active_revision(layers) != expected) {
+    if revision.is_some_and(|expected| before.active_revision() != expected) {
         return Ok(Outcome::Rejected(Rejection::RevisionChanged));
     }
-    let mut revision = load_totals(&tx.rows)?.changes + 1;
-    if let Some(exception) = exception.clone() {
-        let new = ExceptionRecord { exception, until_ms: *until_ms, updated_ms: now_ms, revision };
-        row.remove_if(now_ms, |old| new.replaces(old));
-        let layers = &mut row.layers;
-        layers.insert(if until_ms.is_some() { 0 } else { layers.len() }, new);
-        // A change beneath the top exception also updates the top one's revision. Revisions are unique, so a repeated
-        // deletion fails.
-        revision += u64::from(layers[0].revision != revision);
-        layers[0].revision = revision;
-    } else {
-        let top = active_revision(layers);
-        row.remove_if(now_ms, |layer| layer.revision == top);
-    }
-    let is_stored = row != Exceptions::default();
-    if row.layers.len() > EXCEPTION_LAYERS_MAX
-        || (was_stored == 0 && !ensure_exception_capacity(tx)?)
-    {
+    let mut all = load_totals(&tx.rows)?;
+    if stored.is_none() && all.exceptions >= EXCEPTIONS_MAX {
         return Ok(Outcome::Rejected(Rejection::ExceptionsFull));
     }
-    let policy = find(&tx.rows, *namespace, type_)?;
-    let mut policy = policy.ok_or_else(|| corrupt("the policy of an exception is missing"))?;
-    let mut all = load_totals(&tx.rows)?;
-    all.changes = revision;
+    // Loaded under the old terms, with which its past periods have ended.
+    let account = billing::LoadedAccount::read(tx, *namespace, type_, identifier)?;
+
+    all.changes += 1 + u64::from(row.timed.is_some());
+    (row.updated_ms, row.revision) = (now_ms, all.changes);
+    let is_stored = !row.is_empty() || before.has_token_bucket();
     for count in [&mut all.exceptions, &mut policy.exceptions] {
-        *count = *count + u64::from(is_stored) - was_stored;
+        *count = *count + u64::from(is_stored) - u64::from(stored.is_some());
+    }
+    let policy_key = keys::policy_key(*namespace, type_);
+    Task::RemoveExceptions.cancel(tx, stored.and_then(|old| old.removal_ms()), &key);
+    if let Some(at_ms) = row.removal_ms().filter(|_| is_stored) {
+        Task::RemoveExceptions.schedule(tx, at_ms, &key, &policy_key)?;
     }
     match is_stored {
         true => tx.rows.write(Table::Register, key, &row),
         false => tx.rows.delete(Table::Register, key),
     }
-    tx.rows.write(Table::Register, keys::policy_key(*namespace, type_), &policy);
+    tx.rows.write(Table::Register, policy_key, &policy);
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
-    Ok(done)
+    account.with_rule(&Rule::new(policy, &row)).write(tx)?;
+    Ok(Outcome::ExceptionSet { before: before.into() })
 }
 
-/// Removes expired exceptions if many are stored. Returns true if there is capacity for another identifier's
-/// exceptions.
-fn ensure_exception_capacity(tx: &mut Transaction) -> io::Result<bool> {
-    let stored = load_totals(&tx.rows)?.exceptions;
-    if stored < SWEEP_ROWS_MAX as u64 {
-        return Ok(true);
+/// Removes the row `key` of an identifier's exceptions, which have ended.
+pub(super) fn remove_ended_exceptions(
+    tx: &mut Transaction,
+    key: &[u8],
+    policy_key: &[u8],
+) -> io::Result<()> {
+    let (number, _) = split_key(key)?;
+    let policy: Option<PolicyRecord> = read(&tx.rows, Table::Register, policy_key)?;
+    if let Some(mut policy) = policy.filter(|policy| policy.number == number) {
+        policy.exceptions -= 1;
+        tx.rows.write(Table::Register, policy_key.to_vec(), &policy);
     }
-    let rows_max = if stored < EXCEPTIONS_MAX { SWEEP_ROWS_EACH } else { SWEEP_ROWS_MAX };
-    sweep::remove_expired(tx, rows_max)?;
-    Ok(load_totals(&tx.rows)?.exceptions < EXCEPTIONS_MAX)
+    remove_row(tx, key.to_vec())
 }
 
-/// Removes all exceptions of a policy. Returns the number of identifiers that had exceptions.
-fn remove_exceptions(tx: &mut Transaction, namespace: NamespaceId, type_: &str) -> io::Result<u64> {
-    let (from, to) = keys::exception_range(namespace, type_);
-    let rows = tx.rows.scan(Table::Register, &from, &to, usize::MAX)?;
-    let removed = rows.len() as u64;
-    rows.into_iter().for_each(|(key, _)| tx.rows.delete(Table::Register, key));
-    Ok(removed)
+/// Removes some exceptions of a deleted policy, from the key `first` on, and schedules the removal of the rest.
+pub(super) fn remove_orphans(tx: &mut Transaction, first: &[u8]) -> io::Result<()> {
+    let to = keys::exception_key(split_key(first)?.0 + 1, "");
+    let rows = tx.rows.scan(Table::Register, first, &to, TICK_EXCEPTIONS_MAX)?;
+    if let Some((last, _)) = rows.get(TICK_EXCEPTIONS_MAX - 1) {
+        Task::RemoveOrphans.schedule(tx, tx.confirmed_ms(), last, &[])?;
+    }
+    for (key, value) in rows {
+        let row: Exceptions = codec::decode_stored(&value)?;
+        Task::RemoveExceptions.cancel(tx, row.removal_ms(), &key);
+        remove_row(tx, key)?;
+    }
+    Ok(())
+}
+
+fn remove_row(tx: &mut Transaction, key: Vec<u8>) -> io::Result<()> {
+    let mut all = load_totals(&tx.rows)?;
+    all.exceptions -= 1;
+    tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
+    tx.rows.delete(Table::Register, key);
+    Ok(())
+}
+
+fn split_key(key: &[u8]) -> io::Result<(u64, &str)> {
+    keys::split_exception(key).ok_or_else(|| corrupt("invalid exception key"))
 }
 
 /// Reads the policy of a type, if there is one.
@@ -351,7 +339,7 @@ pub fn find_with_exceptions(
     let Some(policy) = find(view, namespace, type_)? else { return Ok(None) };
     let row: Option<Exceptions> = match policy.exceptions {
         0 => None,
-        _ => read(view, Table::Register, &keys::exception_key(namespace, type_, identifier))?,
+        _ => read(view, Table::Register, &keys::exception_key(policy.number, identifier))?,
     };
     Ok(Some((policy, row.unwrap_or_default().without_expired(now_ms))))
 }
@@ -359,8 +347,8 @@ pub fn find_with_exceptions(
 /// One page of a policy's exceptions.
 #[derive(Debug, Default)]
 pub struct ExceptionsPage {
-    /// The exceptions, sorted by identifier and then by descending precedence.
-    pub exceptions: Vec<(String, ExceptionRecord)>,
+    /// The exceptions, sorted by identifier .
+    pub exceptions: Vec<(String, Exceptions)>,
     /// The identifier with which the next page begins, if there is one.
     pub next: Option<String>,
 }
@@ -377,22 +365,18 @@ pub fn list_exceptions(
     (first, limit): (&str, usize),
     now_ms: u64,
 ) -> io::Result<Option<ExceptionsPage>> {
-    if find(view, namespace, type_)?.is_none() {
-        return Ok(None);
-    }
-    let (from, (_, to)) =
-        (keys::exception_key(namespace, type_, first), keys::exception_range(namespace, type_));
+    let Some(PolicyRecord { number, .. }) = find(view, namespace, type_)? else { return Ok(None) };
+    let (from, to) = (keys::exception_key(number, first), keys::exception_key(number + 1, ""));
     let mut page = ExceptionsPage::default();
     let rows = view.scan(Table::Register, &from, &to, limit + 1)?;
     for (index, (key, value)) in rows.iter().enumerate() {
-        let identifier = keys::exception_identifier(key, type_);
-        let identifier = identifier.ok_or_else(|| corrupt("invalid exception key"))?;
+        let (_, identifier) = split_key(key)?;
         if index == limit {
             page.next = Some(identifier.to_owned());
             break;
         }
-        let layers = codec::decode_stored::<Exceptions>(value)?.without_expired(now_ms).layers;
-        page.exceptions.extend(layers.into_iter().map(|layer| (identifier.to_owned(), layer)));
+        let row = codec::decode_stored::<Exceptions>(value)?.without_expired(now_ms);
+        page.exceptions.push((identifier.to_owned(), row));
     }
     Ok(Some(page))
 }

@@ -11,7 +11,7 @@
 //!   to remove it. Only a reservation that ends at a very different time has an alarm row instead.
 //! - A reservation's claims are settled at most once. An expired reservation can still be committed until its row is
 //!   removed.
-//! - A reset cannot update reservations. So a reservation is reported as active only after its counters were checked.
+//! - A reservation is billed once: by its commit, or when its row is removed if it is charged on expiry.
 //! - The number of rows is bounded, and so is the number of open reservations. Each client may use half of the open
 //!   reservations that the other clients leave free ([`bounds::share`]).
 //! - A tick refunds what an expired reservation has counted. So that refund may depend on when ticks run, unlike other
@@ -25,9 +25,9 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::bounds;
 use tallykeep_primitives::codec;
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::limit::{Algorithm, OnExpiry};
+use tallykeep_primitives::limit::OnExpiry;
 
-use super::limiter::{CountMode, LimitClaim, ReservationRef};
+use super::limiter::{Claims, CountMode, ReservationRef, Rule};
 use crate::Transaction;
 use crate::cluster::clock::Clock;
 use crate::cluster::idempotency::KeyUsage;
@@ -36,7 +36,7 @@ use crate::format::{
     RESERVATION_KEPT_MS, RESERVATION_LATE_MS, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX,
 };
 use crate::keys::{self, Alarm};
-use crate::limits::limiter;
+use crate::limits::{billing, limiter};
 use crate::object::{NamespaceId, ObjectId, ObjectRef};
 use crate::outcome::{
     Decision, NewReservation, Outcome, Rejection, Reservation, ReservationState, TickStats,
@@ -85,12 +85,12 @@ pub struct ReservedCounts {
     pub object: ObjectRef,
     /// The identifier.
     pub identifier: String,
-    /// The type whose policy supplied the limits, if any. A commit may then name limits that this identifier does not
-    /// have.
+    /// The type whose policy supplied the limits, if any.
     pub policy: Option<String>,
-    /// What the reservation has counted in each limit and meter. The limits are omitted if the identifier is unlimited,
-    /// or was allowed only by shadow mode.
-    pub claims: Vec<LimitClaim>,
+    /// When the reservation was made, in ms since the Unix epoch.
+    pub created_ms: u64,
+    /// What the reservation holds of each limit.
+    pub claims: Claims,
 }
 
 /// The stored totals of all reservations.
@@ -162,6 +162,7 @@ pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
             CheckLimits::Policy(type_) => Some(type_.clone()),
             CheckLimits::Own(_) => None,
         },
+        created_ms: tx.now_ms(),
         claims,
     });
     let parts: Vec<_> = parts.collect();
@@ -184,7 +185,7 @@ pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
 }
 
 /// The decisions of all checks, and what each has reserved; or the index of the first rejected check, and the reason.
-type CheckResults = Result<(Vec<Decision>, Vec<Vec<LimitClaim>>), (u32, Rejection)>;
+type CheckResults = Result<(Vec<Decision>, Vec<Claims>), (u32, Rejection)>;
 
 fn check_each(
     tx: &mut Transaction,
@@ -233,7 +234,7 @@ pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> io::Resu
     let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, &new.id)?;
     let expired = Outcome::Rejected(Rejection::ReservationExpired);
     let Some(record) = record else { return Ok(expired) };
-    let Reservation { state, expires_ms } = record.status(&tx.rows, tx.steady_ms(), tx.clock())?;
+    let Reservation { state, expires_ms } = record.status(tx.steady_ms(), tx.clock());
     new.expires_ms = expires_ms;
     Ok(match state {
         ReservationState::Active if !record.is_past_expiry(tx) => outcome,
@@ -255,20 +256,21 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
         expire(tx, id, &mut record)?;
         tx.rows.write(Table::Reservation, id.to_vec(), &record);
     }
-    if matches!(settlement, Settlement::Extend { .. })
-        && record.status(&tx.rows, now_ms, tx.clock())?.state == ReservationState::Expired
+    if matches!(settlement, Settlement::Extend { .. }) && record.state == ReservationState::Expired
     {
         return Ok(Outcome::Rejected(Rejection::ReservationExpired));
     }
     let Some(open) = &mut record.open else {
         return Ok(match settlement.was_applied_to(&record.state) {
-            true => Outcome::Settled(record.stored_status(now_ms, tx.clock())),
+            true => Outcome::Settled(record.status(now_ms, tx.clock())),
             false => Outcome::Rejected(Rejection::ReservationSettled),
         });
     };
     let state = match settlement {
         Settlement::Commit { cost } => {
-            if cost.as_ref().is_some_and(|cost| !open.accepts_limit_names(cost)) {
+            if let Some(cost) = cost
+                && !open.has_limits(tx, cost)?
+            {
                 return Ok(Outcome::Rejected(Rejection::UnknownLimit));
             }
             ReservationState::Committed { cost: cost.clone() }
@@ -282,10 +284,8 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
     };
     let rejection = tx.run_atomically(open.parts.len(), |tx| {
         let rejection = match &state {
-            ReservationState::Committed { cost } => {
-                open.settle(tx, |claim| actual_cost(claim, cost.as_ref()))?
-            }
-            ReservationState::Released => open.settle(tx, |_| 0)?,
+            ReservationState::Committed { cost } => open.settle(tx, cost.as_ref())?,
+            ReservationState::Released => open.settle(tx, Some(&Cost::new(0)))?,
             _ => open.extend(tx, tx.clock().to_unix_ms(record.expires_ms))?,
         };
         Ok((rejection, rejection.is_none()))
@@ -304,21 +304,7 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
     }
     record.state = state;
     tx.rows.write(Table::Reservation, id.to_vec(), &record);
-    Ok(Outcome::Settled(record.stored_status(now_ms, tx.clock())))
-}
-
-/// Returns the actual cost for one limit of a reservation (`claim`), given the cost in the commit.
-fn actual_cost(claim: &LimitClaim, cost: Option<&Cost>) -> u64 {
-    match cost {
-        // The request has finished, so it no longer counts as concurrent.
-        _ if claim.limit.algorithm == Algorithm::Concurrency => 0,
-        None => claim.reserved,
-        Some(cost) if cost.by_name.is_empty() => cost.requests,
-        Some(cost) => {
-            let named = claim.limit.name.as_ref().and_then(|name| cost.by_name.get(name));
-            named.copied().unwrap_or(claim.reserved)
-        }
-    }
+    Ok(Outcome::Settled(record.status(now_ms, tx.clock())))
 }
 
 impl Settlement {
@@ -333,24 +319,8 @@ impl Settlement {
 }
 
 impl ReservationRecord {
-    /// Returns the reservation's status at the steady time `now_ms`. It is reported as expired if a reset has removed
-    /// it from a counter.
-    fn status(&self, view: &dyn View, now_ms: u64, clock: &Clock) -> io::Result<Reservation> {
-        let stored = self.stored_status(now_ms, clock);
-        if let (ReservationState::Active, Some(mut open)) = (&stored.state, self.open.clone()) {
-            open.correct_times(clock);
-            for part in &open.parts {
-                if limiter::has_lost_reservation(view, clock, part, clock.to_unix_ms(now_ms))? {
-                    return Ok(Reservation { state: ReservationState::Expired, ..stored });
-                }
-            }
-        }
-        Ok(stored)
-    }
-
-    /// Returns the reservation's status at the steady time `now_ms` from its record alone, without checking the
-    /// counters.
-    fn stored_status(&self, now_ms: u64, clock: &Clock) -> Reservation {
+    /// Returns the reservation's status at the steady time `now_ms`.
+    pub fn status(&self, now_ms: u64, clock: &Clock) -> Reservation {
         let state = match &self.state {
             // A tick may be late.
             ReservationState::Active if self.expires_ms <= now_ms => ReservationState::Expired,
@@ -372,38 +342,52 @@ impl ReservationRecord {
     }
 }
 
+impl ReservedCounts {
+    /// Loads the rule that applies to the identifier now, if a policy supplied the limits.
+    pub(super) fn load_rule(&self, tx: &Transaction) -> io::Result<Option<Rule<'static>>> {
+        let Some(type_) = &self.policy else { return Ok(None) };
+        Rule::load(&tx.rows, self.object.namespace, type_, &self.identifier, tx.now_ms())
+    }
+}
+
 impl Unsettled {
-    /// Returns true if every name in `cost` is a limit of the reservation. Always true if a policy supplied limits.
-    fn accepts_limit_names(&self, cost: &Cost) -> bool {
-        let has = |name: &String| {
-            let mut claims = self.parts.iter().flat_map(|part| &part.claims);
-            claims.any(|claim| claim.limit.name.as_ref() == Some(name))
-        };
-        self.parts.iter().any(|part| part.policy.is_some()) || cost.by_name.keys().all(has)
+    /// Returns true if every name in `cost` is a limit of the reservation, or of one of its policies.
+    fn has_limits(&self, tx: &Transaction, cost: &Cost) -> io::Result<bool> {
+        let mut unknown: Vec<_> = cost.by_name.keys().collect();
+        for part in &self.parts {
+            unknown.retain(|name| !part.claims.has_limit(name));
+            if !unknown.is_empty()
+                && let Some(rule) = part.load_rule(tx)?
+            {
+                unknown.retain(|name| !rule.has_limit(name));
+            }
+        }
+        Ok(unknown.is_empty())
     }
 
     /// If the clock was set back, shifts back the reservation's stored times, so that they still match its counters.
     fn correct_times(&mut self, clock: &Clock) {
         if let Some(correction) = clock.correction_since(self.offset_ms) {
-            let claims = self.parts.iter_mut().flat_map(|part| &mut part.claims);
+            let claims = self.parts.iter_mut().flat_map(|part| &mut part.claims.unmetered);
             let marks = claims.filter_map(|claim| claim.mark.as_mut());
             marks.for_each(|mark| correction.apply(&mut mark.until_ms));
         }
         self.offset_ms = clock.offset_ms;
     }
 
-    /// Settles the reservation in each limit and meter, at the actual cost that `cost` returns. Returns the first
+    /// Settles the reservation in each limit, at `cost` or else at the reserved cost. Returns the first
     /// rejection, if any.
     fn settle(
         &mut self,
         tx: &mut Transaction,
-        cost: impl Fn(&LimitClaim) -> u64,
+        cost: Option<&Cost>,
     ) -> io::Result<Option<Rejection>> {
         self.correct_times(tx.clock());
         for part in &mut self.parts {
-            if let Some(rejection) = limiter::settle_reserved(tx, part, &cost)? {
+            if let Some(rejection) = limiter::settle_reserved(tx, part, cost)? {
                 return Ok(Some(rejection));
             }
+            billing::settle(tx, part, cost)?;
         }
         Ok(None)
     }
@@ -411,7 +395,8 @@ impl Unsettled {
     fn extend(&mut self, tx: &mut Transaction, until_ms: u64) -> io::Result<Option<Rejection>> {
         self.correct_times(tx.clock());
         for ReservedCounts { object, identifier, claims, .. } in &mut self.parts {
-            let rejection = limiter::extend_reserved(tx, object, identifier, claims, until_ms)?;
+            let rejection =
+                limiter::extend_reserved(tx, object, identifier, &mut claims.unmetered, until_ms)?;
             if rejection.is_some() {
                 return Ok(rejection);
             }
@@ -422,15 +407,9 @@ impl Unsettled {
 
 /// Expires a reservation: refunds what it has counted, unless it is charged on expiry.
 fn expire(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) -> io::Result<()> {
-    match &mut record.open {
+    if let Some(open) = record.open.as_mut().filter(|open| open.on_expiry == OnExpiry::Release) {
         // Nothing is charged, so no quota can reject the release.
-        Some(open) if open.on_expiry == OnExpiry::Release => drop(open.settle(tx, |_| 0)?),
-        Some(open) => {
-            for part in &mut open.parts {
-                limiter::meter::charge_expired(tx, part)?;
-            }
-        }
-        None => {}
+        open.settle(tx, Some(&Cost::new(0)))?;
     }
     record.state = ReservationState::Expired;
     schedule_removal(tx, id, record);
@@ -475,31 +454,6 @@ pub fn find(
     Ok(record.filter(|record| {
         record.namespace == namespace && (object.is_none() || record.object == object)
     }))
-}
-
-/// Reads a reservation like [`find`], and returns its status at the steady time `now_ms`. The result is valid even if
-/// `view` changes during the call.
-///
-/// # Errors
-/// If the view cannot be read or is corrupt.
-pub fn read_status(
-    view: &dyn View,
-    namespace: NamespaceId,
-    object: Option<ObjectId>,
-    id: &[u8; 16],
-    now_ms: u64,
-    clock: &Clock,
-) -> io::Result<Option<Reservation>> {
-    let show = || {
-        let record = find(view, namespace, object, id)?;
-        record.map(|record| record.status(view, now_ms, clock)).transpose()
-    };
-    match show()? {
-        // A settlement between the reads of the record and of the counters would be mistaken for a reset, so read
-        // again.
-        Some(Reservation { state: ReservationState::Expired, .. }) => show(),
-        status => Ok(status),
-    }
 }
 
 /// Reads the totals of all reservations.
@@ -609,10 +563,7 @@ pub(crate) fn expire_due(
         &mut left,
         (all.removed_id, to.min(all.from_id)),
         |tx, id, record| {
-            if record.alarm_ms.is_none() {
-                remove(tx, id, &record);
-            }
-            Ok(1)
+            if record.alarm_ms.is_none() { remove(tx, id, record) } else { Ok(1) }
         },
     )?;
     let (from, to) = keys::alarm_range(Alarm::Reservation, all.from_ms, now_ms);
@@ -630,8 +581,7 @@ pub(crate) fn expire_due(
             left = left.saturating_sub(record.identifier_count());
             stats.reservations += u64::from(expire_if_due(tx, &id, record)?);
         } else {
-            left -= 1;
-            remove(tx, &id, &record);
+            left = left.saturating_sub(remove(tx, &id, record)?);
         }
     }
     if left > 0 {
@@ -696,15 +646,20 @@ fn expire_if_due(
     Ok(is_due)
 }
 
-fn remove(tx: &mut Transaction, id: &[u8; 16], record: &ReservationRecord) {
+/// Removes a reservation, which makes an expired one final. Returns the number of identifiers that it has handled.
+fn remove(tx: &mut Transaction, id: &[u8; 16], mut record: ReservationRecord) -> io::Result<usize> {
     if let Some(alarm_ms) = record.alarm_ms {
         tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Reservation, alarm_ms, id));
     }
-    if record.open.is_some() {
+    if let Some(open) = &mut record.open {
+        if open.on_expiry == OnExpiry::Charge {
+            open.parts.iter_mut().try_for_each(|part| billing::settle(tx, part, None))?;
+        }
         tx.reservations.add_to_open_count(&record.client, -1);
     }
     tx.reservations.add_to_stored_count(-1);
     tx.rows.delete(Table::Reservation, id.to_vec());
+    Ok(record.identifier_count())
 }
 
 /// Returns when a tick must next visit the reservations in id order, in ms of steady time, or `None` if that is after

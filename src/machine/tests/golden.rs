@@ -8,15 +8,16 @@
 //! | `open node=1` | opens a session |
 //! | `check ID LIMIT… [object=NAME] [cost=COST]` | `LIMIT` like `3/1s`, `COST` like `2`; default object: named like ID |
 //! | `check ID policy=TYPE [object=NAME] [cost=n]` | uses the stored policy of the type |
-//! | `reset ID [object=NAME]` | |
-//! | `charge ID LIMIT… [object=NAME] [cost=COST]` | like `check`, but always counted |
-//! | `refund ID amount=COST [policy=TYPE] [object=NAME]` | |
+//! | `reset ID [object=NAME] [policy=TYPE] [limit=NAME]` | |
+//! | `grant ID [amount=n] [expires=ms] [limit=NAME]` | for `u`, the type `api` and the limit `calls`; revokes it without an amount |
+//! | `charge ID LIMIT… [object=NAME] [cost=COST] [time=ms]` | like `check`, but always counted |
+//! | `refund ID amount=COST [policy=TYPE] [billed=TYPE] [object=NAME]` | |
 //! | `append NAME [type=…] [action=…] [user=…] [ip=…] [body=…]` | `nameless=true`: id only; `today`: today's shard |
 //! | … `[key=NAME] [by=CLIENT] [request=NAME] [ttl=ms]` | for `check`, `charge`, `reset`, `refund`, `append`: once per key |
 //! | `import NAME MS/ID[/TEXT]… [day=n] [keep=true] [pad=n]` | entries with these times and ids, and n more bytes |
 //! | `atomic ID LIMIT… [also=ID,…] [cost=COST]` | checks all these identifiers: all are counted or none |
 //! | `reserve ID LIMIT… [also=ID,…] [cost=COST] [for=ms] [expiry=charge]` | the same, for a reservation of 60 s |
-//! | `hit TYPE[:COST]… [charged=true]` | a gateway's request, by these policies |
+//! | `hit TYPE[:COST]… [mode=StatedCost] [mode=Report]` | a gateway's request, by these policies |
 //! | `domain NAME [TYPE[:LIMIT]…] [repeat=n]` | replaces the policies whose types begin with `NAME/` |
 //! | `archived NAME shard=N [from=N] size=N [generation=n]` | notes that a file has these entries; NAME may be `ledger` |
 //! | `expire NAME shard=N alarm=ms until=N [generation=n]` | removes archived entries |
@@ -27,15 +28,15 @@
 //! | `hold NAME [from=ms to=ms]` | without times, the hold ends |
 //! | `commit N [cost=COST]`, `release N`, `extend N for=ms` | N is 1 for the script's first reservation |
 //! | `policy TYPE [LIMIT…] [space=NAME] [shadow=true] [revision=n]` | stores the policy; removes it if no limit is given |
-//! | `except ID type=TYPE [LIMIT…] [is=unlimited] [is=blocked] [until=ms]` | the same, for one identifier |
-//! | `configure [retention=ms] [keep=ms] [answers=n] [locked=BOOL] [archive=URL] [revision=n]` | others stay; the URL `none` removes it |
+//! | `except ID type=TYPE [LIMIT…] [is=unlimited] [is=blocked] [until=ms] [anchor=ms] [zone=NAME]` | the same, for one identifier |
+//! | `configure [retention=ms] [usage=ms] [keep=ms] [answers=n] [locked=BOOL] [archive=URL] [revision=n]` | others stay; the URL `none` removes it |
 //! | `seed node=n [of=n] [cluster=n] [space=NAME] [objects=n] [TYPE:LIMIT…]` | a file, also with the settings of `configure`; `of` nodes vote |
 //! | `token NAME id=n [scopes=bits] [expires=ms] [binding=NAME] [prefix=TEXT] [rate=n]` | its secret is NAME; with the scope 128, a join token |
 //! | `claim ID by=n known=n [node=n]` | a machine uses a join token |
 //! | `revoke ID` | |
 //! | `quotas [bytes=n] [objects=n] [exempt=NAME]` | without arguments: no quotas |
 //! | `tick` | |
-//! | `start DATE`, `set DATE`, `confirm DATE` | moves or confirms the clock; `at=` is steady time |
+//! | `start DATE [cluster=n]`, `set DATE`, `confirm DATE` | moves or confirms the clock; `at=` is steady time |
 //! | `groups N` | N groups without commands |
 //! | `begin`, `apply` | the commands between them are one batch |
 //! | `dump [TABLE…]` | the rows of these tables; default: all but `register` and `answer` |
@@ -63,10 +64,11 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context};
 use sha2::{Digest, Sha256};
 
+use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 use tallykeep_primitives::scopes::Scopes;
-use tallykeep_tlog::usage::UsageEntry;
+use tallykeep_primitives::usage::{Grant, UsageEntry};
 
 use super::invariants::assert_sound;
 use super::memory::Memory;
@@ -76,12 +78,14 @@ use crate::audit::ledger;
 use crate::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use crate::cluster::session::SessionRecord;
 use crate::cluster::token::{JoinScope, TokenClaim, TokenRecord, TokenTotals};
+use crate::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage};
 use crate::limits::limiter::{
-    Cell, Concurrency, Counter, Counters, LimitClaim, LimitCounter, Meters, SlidingWindow,
-    TokenBucket, Window,
+    Cell, Concurrency, Counter, Counters, LimitClaim, LimitCounter, SlidingWindow, TokenBucket,
+    Window,
 };
-use crate::limits::policy::{Exception, ExceptionRecord, Exceptions, PolicyRecord, PolicyTotals};
+use crate::limits::policy::{Exception, Exceptions, PolicyRecord, PolicyTotals};
 use crate::limits::reservation::{ReservationRecord, ReservationsRecord, ReservedCounts};
+use crate::limits::schedule::Task;
 use crate::*;
 
 #[test]
@@ -207,7 +211,10 @@ impl Runner {
         if let "start" | "set" | "confirm" = name {
             let at_ms = subject.parse()?;
             return Ok(vec![match name {
-                "start" => Command::StartClock { at_ms },
+                "start" => Command::StartClock {
+                    at_ms,
+                    incarnation: number(args, "cluster")?.map(u128::from),
+                },
                 "set" => Command::One(Operation::SetClock { to_ms: at_ms }),
                 _ => Command::One(Operation::ConfirmClock { at_ms }),
             }]);
@@ -223,6 +230,9 @@ impl Runner {
         }
         if name == "policy" {
             return self.policy(subject, args);
+        }
+        if name == "grant" {
+            return self.grant(subject, args);
         }
         if name == "hit" {
             return self.hit(subject, args);
@@ -311,7 +321,7 @@ impl Runner {
         let is_one = !apart && (together || key.is_some());
         let options: BTreeMap<&str, &str> = [
             "object", "policy", "cost", "amount", "charged", "body", "nameless", "also", "for",
-            "expiry",
+            "expiry", "billed", "limit", "time",
         ]
         .into_iter()
         .chain(FIELDS)
@@ -403,19 +413,37 @@ impl Runner {
         Ok(vec![Command::One(Operation::Settle(Settle { namespace, object, id, settlement }))])
     }
 
+    fn grant(&self, id: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
+        let (limit, expires_ms) =
+            (args.take_key("limit").unwrap_or("calls").into(), number(args, "expires")?);
+        let new = number(args, "amount")?.map(|amount| NewGrant { limit, amount, expires_ms });
+        let (namespace, type_, identifier) = (self.namespace.id(), "api".into(), "u".into());
+        let change = ChangeGrant { namespace, type_, identifier, id: id.into(), author: None, new };
+        Ok(vec![Command::One(Operation::ChangeGrant(change))])
+    }
+
     fn except(&self, identifier: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
         let until_ms = number(args, "until")?;
         let exception = match args.take_key("is") {
             Some("unlimited") => Some(Exception::Unlimited),
-            Some("blocked") => {
-                Some(Exception::Blocked { until_ms: until_ms.ok_or("until when?")? })
-            }
+            Some("blocked") => Some(Exception::Blocked),
             _ => take_limits(args)?.map(Exception::Limits),
         };
         let (namespace, identifier) = (self.namespace.id(), identifier.to_owned());
         let type_ = args.take_key("type").ok_or("of which type?")?.to_owned();
         let revision = number(args, "revision")?;
-        let set = SetException { namespace, type_, identifier, exception, until_ms, revision };
+        let time_zone = args.take_key("zone").map(str::parse).transpose()?;
+        let period = BillingPeriod { anchor_time: number(args, "anchor")?, time_zone };
+        let billing_period = (period != BillingPeriod::default()).then_some(period);
+        let set = SetException {
+            billing_period,
+            namespace,
+            type_,
+            identifier,
+            exception,
+            until_ms,
+            revision,
+        };
         Ok(vec![Command::One(Operation::SetException(set))])
     }
 
@@ -469,8 +497,8 @@ impl Runner {
             checks.push(Check { object, identifier: "u".to_owned(), cost: cost.parse()?, limits });
             next = args.next_pos();
         }
-        let is_charged = args.take_key("charged").is_some();
-        Ok(vec![Command::One(Operation::Hit(GatewayChecks { checks, is_charged }))])
+        let mode = serde_json::from_value(args.take_key("mode").unwrap_or("Check").into())?;
+        Ok(vec![Command::One(Operation::Hit(GatewayChecks { checks, mode }))])
     }
 
     fn domain(&self, name: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
@@ -530,6 +558,7 @@ impl Runner {
         let mut settings = Settings::load(&self.rows)?;
         for (key, setting) in [
             ("retention", &mut settings.retention_ms),
+            ("usage", &mut settings.usage_retention_ms),
             ("keep", &mut settings.idempotency.retention_ms),
             ("answers", &mut settings.idempotency.answers_max),
         ] {
@@ -744,8 +773,12 @@ impl Runner {
             Table::Register if key.starts_with("keys of ") => {
                 format!("{:?}", codec::decode::<KeyUsage>(value)?)
             }
-            Table::Register if key == "sweep" => {
-                format!("{:?}", codec::decode::<crate::limits::sweep::SweepRecord>(value)?)
+            Table::Register if key == "schedule" => {
+                format!("from={}", keys::split_alarm(value).unwrap().0)
+            }
+            Table::Register if key == "billing" => {
+                let BillingRecord { accounts, lost_ms } = codec::decode(value)?;
+                format!("accounts={} lost={lost_ms:?}", accounts.values().sum::<u64>())
             }
             Table::Register if key == "policies" => {
                 let PolicyTotals { policies, exceptions, changes, .. } = codec::decode(value)?;
@@ -766,17 +799,16 @@ impl Runner {
                 format!("{limits}{shadow} updated={updated_ms} revision={revision}{exceptions}")
             }
             Table::Register if key.starts_with("exception ") => {
-                let show = |ExceptionRecord { exception, until_ms, revision, .. }| {
-                    let until = until_ms.map_or(String::new(), |ms| format!(" until={ms}"));
-                    let exception = match exception {
-                        Exception::Limits(limits) => limits.to_string(),
-                        Exception::Unlimited => "unlimited".to_owned(),
-                        Exception::Blocked { .. } => "blocked".to_owned(),
-                    };
-                    format!("{exception}{until} revision={revision}")
+                let show = |exception| match exception {
+                    Exception::Limits(limits) => limits.to_string(),
+                    Exception::Unlimited => "unlimited".to_owned(),
+                    Exception::Blocked => "blocked".to_owned(),
                 };
-                let layers = codec::decode::<Exceptions>(value)?.layers.into_iter().map(show);
-                layers.collect::<Vec<_>>().join(", over ")
+                let Exceptions { permanent, timed, revision, .. } = codec::decode(value)?;
+                let timed =
+                    timed.map(|(timed, until_ms)| format!("{} until={until_ms}", show(timed)));
+                let both = Vec::from_iter(timed.into_iter().chain(permanent.map(show)));
+                format!("{} revision={revision}", both.join(", over "))
             }
             Table::Register if key == "reservations" => {
                 let ReservationsRecord { reservations, .. } = codec::decode(value)?;
@@ -826,19 +858,16 @@ impl Runner {
             }
             Table::Reservation => show_reservation(&codec::decode(value)?),
             Table::Object => show_object(&codec::decode(value)?),
-            Table::Cell if key.starts_with("meters ") => {
-                let Meters { type_, open } = codec::decode(value)?;
-                let shown = open.iter().map(|one| {
-                    format!(
-                        " {} {}..{} total={}",
-                        one.limit,
-                        one.span.start_ms,
-                        one.span.end_ms,
-                        one.total()
-                    )
+            Table::Cell if key.starts_with("account ") => {
+                let Account { type_, meters } = codec::decode(value)?;
+                let shown = meters.iter().flat_map(|one| {
+                    one.periods.iter().map(show_period).chain(one.grants.iter().map(show_grant))
                 });
-                type_ + &shown.collect::<String>()
+                format!("{type_} {}", shown.collect::<Vec<_>>().join("; "))
             }
+            Table::Billing if key == "period" => show_period(&codec::decode(value)?),
+            Table::Billing => show_grant(&codec::decode::<FinishedGrant>(value)?.grant),
+            Table::Alarm if key.starts_with("task ") => String::new(),
             Table::Cell => {
                 let cell: Cell = codec::decode(value)?;
                 format!("{} alarm={}", show_counters(&cell.counters), cell.alarm_ms)
@@ -878,12 +907,20 @@ impl Runner {
         for (key, value) in self.rows.table(Table::Entry) {
             let entry = UsageEntry::parse(EntryRecord::decode(value)?.body);
             if let Some(entry) = entry.filter(|_| self.shown_usage.insert(key.to_vec())) {
-                let namespace = format!("namespace:{},", entry.action.period().namespace);
-                writeln!(
-                    shown,
-                    "{}",
-                    entry.json_fields().replace('"', "").replace(&namespace, "")
-                )?;
+                let mut text = entry.json_fields().replace('"', "");
+                // Usual values are omitted, to keep the lines short.
+                let namespace = format!(",namespace:{}", entry.namespace);
+                for usual in [
+                    &namespace,
+                    ",timeZone:UTC",
+                    ",incomplete:false",
+                    ",refunded:0",
+                    ",overage:0",
+                    ",author:null",
+                ] {
+                    text = text.replace(usual, "");
+                }
+                writeln!(shown, "{text}")?;
             }
         }
         Ok(shown)
@@ -903,7 +940,7 @@ impl Runner {
                     match (keys::parse_client_usage_key(key), key.strip_prefix(b"except")) {
                         (Some(client), _) => format!("keys of {}", text(&client)),
                         (_, Some(exception)) => {
-                            format!("exception {}", String::from_utf8_lossy(&exception[10..]))
+                            format!("exception {}", String::from_utf8_lossy(&exception[8..]))
                         }
                         _ => match key.strip_prefix(b"reservation/") {
                             Some(client) => format!("reservations of {}", text(client)),
@@ -914,17 +951,19 @@ impl Runner {
             },
             Table::Object | Table::Cell => self.subject(key),
             Table::Alarm => {
-                let kind =
-                    ["window", "shard", "key", "reservation", "head", "meter"][usize::from(key[0])];
+                let kind = ["window", "shard", "usage", "reservation", "head", "task", "key"]
+                    [usize::from(key[0])];
                 let (at_ms, subject) = keys::split_alarm(key).unwrap();
                 let subject = match kind {
                     "key" => format!("of {}", text(&subject[8..])),
+                    "task" => format!("{:?}", Task::parse(key).unwrap().0),
                     "reservation" => self.reservation(subject),
                     _ => self.subject(subject),
                 };
                 format!("{kind} {at_ms} {subject}")
             }
             Table::Key => text(key),
+            Table::Billing => ["period", "grant"][usize::from(key[0])].to_owned(),
             Table::Reservation => self.reservation(key),
             Table::Entry | Table::Outcome => format!("{}/{}", number(0), number(8)),
             Table::Index if number(0) == u64::MAX => match key[16] {
@@ -955,10 +994,11 @@ impl Runner {
     /// An object's name, and the identifier in it if there is one.
     fn subject(&self, key: &[u8]) -> String {
         let (object, identifier) = key.split_at(keys::OBJECT_BYTES);
-        match keys::split_meters(key) {
-            Some((.., "")) => return "usage".to_owned(),
-            Some((.., identifier)) => return format!("meters of {identifier}"),
-            None => {}
+        if let Some((.., identifier)) = keys::split_account(key) {
+            return format!("account of {identifier}");
+        }
+        if key.starts_with(&limits::usage_log::NAMESPACE.0) {
+            return "usage".to_owned();
         }
         let name = &self.names[&object[8..]];
         match identifier {
@@ -991,15 +1031,22 @@ fn count_operation(
     limits: &Option<Limits>,
     options: &BTreeMap<&str, &str>,
 ) -> Result<Operation> {
+    let option = |key| options.get(key).map(|text| (*text).to_owned());
     if name == "reset" {
-        return Ok(Operation::Reset(Reset { object, identifier }));
+        return Ok(Operation::Reset(Reset {
+            object,
+            identifier,
+            type_: option("policy"),
+            limit: option("limit"),
+        }));
     }
     if name == "refund" {
         let amount: Cost = serde_json::from_str(options.get("amount").ok_or("how many?")?)?;
         let amount = amount.zero_unnamed_limits();
-        let type_ = |option| options.get(option).map(|type_| (*type_).to_owned());
-        let charged = type_("charged").map(CheckLimits::Policy).map(RefundScope::Charged);
-        let scope = charged.unwrap_or(RefundScope::All(type_("policy")));
+        let charged = option("charged").map(CheckLimits::Policy).map(RefundScope::Charged);
+        let billed = option("billed")
+            .map(|type_| RefundScope::Billed { type_, author: Some("support".into()) });
+        let scope = charged.or(billed).unwrap_or(RefundScope::All(option("policy")));
         return Ok(Operation::Refund(Refund { scope, object, identifier, amount }));
     }
     let cost =
@@ -1009,7 +1056,12 @@ fn count_operation(
         None => CheckLimits::Own(limits.clone().ok_or("which limit?")?),
     };
     let check = Check { object, identifier, cost, limits };
-    Ok(if name == "charge" { Operation::Charge(check) } else { Operation::Check(check) })
+    let at_ms = options.get("time").map(|ms| ms.parse()).transpose()?;
+    Ok(if name == "charge" {
+        Operation::Charge(Charge { check, at_ms })
+    } else {
+        Operation::Check(check)
+    })
 }
 
 fn number(args: &mut ArgumentConsumer, key: &str) -> Result<Option<u64>> {
@@ -1022,7 +1074,7 @@ fn token_id(number: u64) -> TokenId {
 
 fn new_token(name: &str, args: &mut ArgumentConsumer) -> Result<Operation> {
     let some = |text: Option<&str>| text.map(str::to_owned).into_iter().collect();
-    let scopes = Scopes(u8::try_from(number(args, "scopes")?.unwrap_or(1))?);
+    let scopes = Scopes(u16::try_from(number(args, "scopes")?.unwrap_or(1))?);
     let token = Token {
         name: name.to_owned(),
         scopes,
@@ -1064,7 +1116,7 @@ fn show_usage(usage: &BTreeMap<NamespaceId, NamespaceSize>) -> String {
 
 fn show_settings(record: &SettingsRecord) -> String {
     let SettingsRecord { settings, awaited, .. } = record;
-    let Settings { retention_ms, retention_locked, archive, idempotency, quotas } = settings;
+    let Settings { retention_ms, retention_locked, archive, idempotency, quotas, .. } = settings;
     let show = |max: Option<u64>| max.map_or("any".to_owned(), |max| max.to_string());
     let quotas = quotas.values().map(|quota| {
         let (bytes, objects) = (show(quota.object_bytes_max), show(quota.objects_max));
@@ -1171,9 +1223,13 @@ fn show_outcome(outcome: &Outcome) -> String {
         Outcome::LegalHoldSet { existed } => {
             format!("set, {}", if *existed { "in place of one" } else { "where there was none" })
         }
-        Outcome::PolicySet { before: None } | Outcome::ExceptionSet { before: None } => {
+        Outcome::Grant { grant, is_replay } => {
+            format!("{}{}", if *is_replay { "replayed: " } else { "" }, show_grant(grant))
+        }
+        Outcome::ExceptionSet { before } if before.is_empty() => {
             "set, where there was none".to_owned()
         }
+        Outcome::PolicySet { before: None } => "set, where there was none".to_owned(),
         Outcome::PolicySet { .. } | Outcome::ExceptionSet { .. } => {
             "set, in place of one".to_owned()
         }
@@ -1241,10 +1297,11 @@ fn show_state(state: &ReservationState) -> String {
 fn show_reservation(record: &ReservationRecord) -> String {
     let parts = record.open.iter().flat_map(|open| &open.parts);
     let parts = parts.map(|ReservedCounts { identifier, claims: holds, .. }| {
-        let holds = holds.iter().map(|LimitClaim { limit, reserved, requests, .. }| {
-            let name = limit.name.as_ref().map_or(String::new(), |name| format!("{name}:"));
-            format!(" {name}{requests}/{reserved}")
-        });
+        let holds =
+            holds.unmetered.iter().map(|LimitClaim { limit, reserved, requests, .. }| {
+                let name = limit.name.as_ref().map_or(String::new(), |name| format!("{name}:"));
+                format!(" {name}{requests}/{reserved}")
+            });
         format!(" {identifier}{}", holds.collect::<String>())
     });
     let (state, parts) = (show_state(&record.state), parts.collect::<String>());
@@ -1253,11 +1310,23 @@ fn show_reservation(record: &ReservationRecord) -> String {
 }
 
 fn show_limit_decision(limit_decision: &LimitDecision) -> String {
-    let LimitDecision { allowed, limit, remaining, reset_ms, retry_ms } = limit_decision;
+    let LimitDecision { allowed, limit, remaining, reset_ms, retry_ms, balance } = limit_decision;
+    let balance =
+        balance.filter(|balance| *balance > 0).map_or(String::new(), |n| format!(", balance {n}"));
     let allowed = if *allowed { "admitted" } else { "refused" };
     let is_later = allowed == "refused" && retry_ms != reset_ms;
     let again = if is_later { format!(", again at {retry_ms}") } else { String::new() };
-    format!("{allowed}, {remaining} of {limit} remain until {reset_ms}{again}")
+    format!("{allowed}, {remaining} of {limit} remain until {reset_ms}{again}{balance}")
+}
+
+fn show_period(
+    PeriodUsage { start_ms, end_ms, count, reserved, sums, .. }: &PeriodUsage,
+) -> String {
+    format!("{start_ms}..{end_ms} count={count} reserved={reserved} admitted={}", sums.admitted)
+}
+
+fn show_grant(Grant { id, state, amount, balance, reserved, .. }: &Grant) -> String {
+    format!("{id} is {state:?}, {balance} of {amount} left, {reserved} reserved")
 }
 
 fn show_counters(counters: &Counters) -> String {

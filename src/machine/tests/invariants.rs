@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tallykeep_primitives::codec;
+use tallykeep_primitives::usage::{Action, Credits, GrantState, UsageEntry};
 use tallykeep_tlog::Frontier;
 
 use super::memory::Memory;
@@ -11,11 +12,13 @@ use crate::audit::{feed, ledger};
 use crate::cluster::idempotency::{KeyRecord, KeyUsage};
 use crate::cluster::quota;
 use crate::cluster::token::TokenTotals;
-use crate::format::{POLICIES_MAX, TOKENS_MAX};
+use crate::format::{LATE_USAGE_MS_MAX, POLICIES_MAX, TOKENS_MAX};
 use crate::keys::Alarm;
+use crate::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage};
 use crate::limits::limiter::Cell;
-use crate::limits::policy::PolicyTotals;
+use crate::limits::policy::{Exceptions, PolicyTotals};
 use crate::limits::reservation::ReservationRecord;
+use crate::limits::schedule::Task;
 use crate::*;
 
 /// Panics unless the tables satisfy all invariants, and contain everything that the machine keeps in memory.
@@ -35,6 +38,9 @@ pub(super) fn assert_sound(machine: &Machine, rows: &Memory) {
     assert_tokens(machine, rows);
     assert_usage(rows);
     assert_reservations(rows);
+    assert_accounts(rows);
+    assert_statements(rows);
+    assert_tasks(rows);
 }
 
 type Limiters = BTreeMap<Vec<u8>, LimiterSize>;
@@ -54,15 +60,10 @@ fn objects(rows: &Memory) -> (Limiters, Shards) {
 /// Each cell has one alarm, and each alarm one cell. A limiter has a row while it has cells, with their total size.
 fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
     let mut counted = Limiters::new();
-    let (mut expected, mut of_meters) = (BTreeSet::new(), BTreeSet::new());
-    for (key, value) in rows.table(Table::Cell) {
-        if keys::split_meters(key).is_some() {
-            let crate::limits::limiter::Meters { open, .. } = codec::decode(value).unwrap();
-            let end_ms =
-                open.iter().map(|meter| meter.span.end_ms).min().expect("a row has a meter");
-            of_meters.insert(keys::alarm(Alarm::Meter, end_ms, key));
-            continue;
-        }
+    let mut expected = BTreeSet::new();
+    for (key, value) in
+        rows.table(Table::Cell).filter(|(key, _)| keys::split_account(key).is_none())
+    {
         let cell: Cell = codec::decode(value).unwrap();
         let ends_ms = cell.counters.ends_ms();
         let ends_ms =
@@ -75,14 +76,6 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
         expected.insert(keys::alarm(Alarm::Window, cell.alarm_ms, key));
     }
     assert_eq!(alarms(rows, Alarm::Window), expected, "a cell has one alarm, an alarm one cell");
-    assert_eq!(alarms(rows, Alarm::Meter), of_meters, "meters have one alarm, at their first end");
-    let crate::limits::limiter::MetersRecord { from, rows: by_namespace, .. } =
-        crate::limits::limiter::MetersRecord::load(rows).unwrap();
-    assert_eq!(by_namespace.values().sum::<u64>(), of_meters.len() as u64);
-    assert!(
-        of_meters.iter().all(|alarm| from.as_ref().is_some_and(|from| from <= alarm)),
-        "ticks find them"
-    );
     assert_eq!(counted, *limiters, "a limiter has a row while it has cells, and measures them");
 }
 
@@ -125,8 +118,8 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
         }
     }
     assert!(entries.is_empty(), "entries without a shard: {entries:?}");
-    for alarm in alarms(rows, Alarm::Shard) {
-        let (at_ms, object) = keys::split_shard_alarm(&alarm).unwrap();
+    for alarm in &alarms(rows, Alarm::Shard) | &alarms(rows, Alarm::UsageShard) {
+        let (at_ms, object) = keys::split_alarm(&alarm).unwrap();
         let first_ms = oldest.remove(object).expect("an alarm has one shard, a shard one alarm");
         assert!(first_ms <= at_ms, "no alarm is before the oldest entry");
     }
@@ -269,9 +262,13 @@ fn assert_policies(rows: &Memory) {
     assert_eq!(stored.len() as u64, policies, "the policies are counted");
     assert!(stored.iter().all(|one| one.record.revision <= revision), "none is newer than all");
     assert!(policies <= POLICIES_MAX, "they are bounded");
-    let own = stored.iter().map(|stored| stored.record.exceptions).sum::<u64>();
-    let found = rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"except"));
-    assert_eq!((own, found.count() as u64), (exceptions, exceptions), "the exceptions are counted");
+    let found: Vec<_> =
+        rows.table(Table::Register).filter_map(|(key, _)| keys::split_exception(key)).collect();
+    assert_eq!(found.len() as u64, exceptions, "the exceptions are counted");
+    for policy in &stored {
+        let own = found.iter().filter(|(number, _)| *number == policy.record.number);
+        assert_eq!(own.count() as u64, policy.record.exceptions, "also by policy");
+    }
     let revisions: BTreeSet<u64> = stored.iter().map(|stored| stored.record.revision).collect();
     assert_eq!(revisions.len(), stored.len(), "a revision is of one change");
     assert!(revisions.iter().all(|revision| (1..=changes).contains(revision)));
@@ -345,4 +342,118 @@ fn assert_reservations(rows: &Memory) {
         (key.to_vec(), crate::records::OPEN_RESERVATIONS.decode(value).unwrap())
     });
     assert_eq!(counted.collect::<BTreeMap<_, u64>>(), clients, "also by client");
+}
+
+/// Accounts are counted, their credits reconcile, and their reserved credits are those that reservations hold.
+fn assert_accounts(rows: &Memory) {
+    let mut held = BTreeMap::<_, u64>::new();
+    for (_, value) in rows.table(Table::Reservation) {
+        let record: ReservationRecord = codec::decode(value).unwrap();
+        for part in record.open.iter().flat_map(|open| &open.parts) {
+            for (id, amount) in part.claims.metered.iter().flat_map(|claim| &claim.hold.credits) {
+                *held
+                    .entry((part.policy.clone().unwrap(), part.identifier.clone(), id.clone()))
+                    .or_default() += amount;
+            }
+        }
+    }
+    let mut uncounted = BillingRecord::load(rows).unwrap().accounts;
+    for (key, value) in rows.table(Table::Cell) {
+        let Some((namespace, _, identifier)) = keys::split_account(key) else { continue };
+        *uncounted.get_mut(&namespace).unwrap() -= 1;
+        let Account { type_, meters } = codec::decode(value).unwrap();
+        assert!(!meters.is_empty(), "an account has a meter");
+        for meter in meters {
+            assert!(meter.periods.len() + meter.grants.len() > 0, "a meter is in use");
+            assert!(meter.periods.iter().all(|period| period.start_ms < period.end_ms));
+            assert!(
+                meter.periods.is_sorted_by(|one, next| one.end_ms <= next.start_ms),
+                "{meter:?}"
+            );
+            let mut balance = 0;
+            for grant in &meter.grants {
+                assert!((1..=grant.amount).contains(&(grant.balance + grant.reserved)));
+                let held = held.remove(&(type_.clone(), identifier.to_owned(), grant.id.clone()));
+                assert_eq!(
+                    grant.reserved,
+                    held.unwrap_or(0),
+                    "reservations hold the reserved credits"
+                );
+                assert_eq!(
+                    rows.get(Table::Billing, &keys::grant_key(key, &grant.id)).unwrap(),
+                    None
+                );
+                balance += grant.balance + grant.reserved;
+            }
+            let changes = meter.periods.iter().map(|period| period.sums.credits);
+            assert_eq!(changes.fold(meter.stated_balance, apply_changes), balance, "{meter:?}");
+        }
+    }
+    assert!(held.is_empty(), "held credits without a grant: {held:?}");
+    assert!(uncounted.values().all(|accounts| *accounts == 0), "the accounts are counted");
+}
+
+fn apply_changes(balance: u64, changes: Credits) -> u64 {
+    balance + changes.granted - changes.used - changes.expired - changes.revoked
+}
+
+/// Every statement and correction adds up.
+fn assert_statements(rows: &Memory) {
+    for (_, value) in rows.table(Table::Entry) {
+        let entry = UsageEntry::parse(EntryRecord::decode(value).unwrap().body);
+        if let Some(Action::Statement(one) | Action::Correction(one)) =
+            entry.map(|entry| entry.action)
+        {
+            let credits = one.credits.unwrap_or_default();
+            assert_eq!(apply_changes(credits.opening, credits), credits.closing, "{one:?}");
+            assert_eq!(one.days.values().sum::<i64>(), one.total.cast_signed(), "{one:?}");
+            assert!(one.overage <= one.total, "{one:?}");
+        }
+    }
+}
+
+/// Each row that must be updated or removed has a task that ticks find, and there are no other tasks.
+fn assert_tasks(rows: &Memory) {
+    let mut tasks = alarms(rows, Alarm::Task);
+    let from = rows.get(Table::Register, keys::SCHEDULE).unwrap();
+    assert!(tasks.first().is_none_or(|first| from.unwrap() <= *first), "ticks find all tasks");
+    let mut take_rows = |kind| -> BTreeSet<_> {
+        let found = tasks.extract_if(.., |alarm| Task::parse(alarm).unwrap().0 == kind);
+        found.map(|alarm| Task::parse(&alarm).unwrap().1.to_vec()).collect()
+    };
+    let (mut grants, orphans) = (take_rows(Task::RemoveGrant), take_rows(Task::RemoveOrphans));
+    let mut expected = BTreeSet::new();
+    for (key, value) in
+        rows.table(Table::Cell).filter(|(key, _)| keys::split_account(key).is_some())
+    {
+        let due_ms = codec::decode::<Account>(value).unwrap().due_ms();
+        expected.extend(due_ms.map(|due_ms| Task::UpdateAccount.alarm_key(due_ms, key)));
+    }
+    for (key, value) in rows.table(Table::Billing) {
+        if grants.remove(key) {
+            let FinishedGrant { grant, .. } = codec::decode(value).unwrap();
+            assert!(grant.state != GrantState::Active && grant.balance + grant.reserved == 0);
+        } else {
+            let period: PeriodUsage = codec::decode(value).unwrap();
+            assert_eq!(period.sums, Default::default(), "the usage of a closed period is logged");
+            assert!(
+                tasks.contains(
+                    &Task::RemovePeriod.alarm_key(period.end_ms + LATE_USAGE_MS_MAX, key)
+                )
+            );
+        }
+    }
+    assert!(grants.is_empty(), "tasks without a grant");
+    let policies = policy::list(rows).unwrap();
+    for (key, value) in rows.table(Table::Register) {
+        let Some((number, _)) = keys::split_exception(key) else { continue };
+        let due_ms = codec::decode::<Exceptions>(value).unwrap().removal_ms();
+        expected.extend(due_ms.map(|due_ms| Task::RemoveExceptions.alarm_key(due_ms, key)));
+        let is_swept =
+            orphans.range(keys::exception_key(number, "")..=key.to_vec()).next().is_some();
+        assert_ne!(is_swept, policies.iter().any(|policy| policy.record.number == number));
+    }
+    // After the clock was set back, a period can close twice with different ends. Its second removal does nothing.
+    tasks.retain(|alarm| Task::parse(alarm).unwrap().0 != Task::RemovePeriod);
+    assert_eq!(tasks, expected);
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use tallykeep_primitives::codec;
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::limit::Limit;
+use tallykeep_primitives::limit::{Limit, Limits};
 
 use super::memory::Memory;
 use crate::audit::ledger;
@@ -23,7 +23,7 @@ use crate::cluster::session::SessionRecord;
 use crate::cluster::token::TokenRecord;
 use crate::format::WITNESS_NOTES_MAX;
 use crate::limits::limiter::{Cell, CountMode};
-use crate::limits::policy::Exception;
+use crate::limits::policy::{Exception, Exceptions};
 use crate::*;
 
 /// The expected state of the machine, in the simplest form.
@@ -51,7 +51,10 @@ pub(super) struct Model {
     /// The policies and their time, by namespace and type.
     policies: BTreeMap<(NamespaceId, String), (NewPolicy, u64)>,
     /// What applies to an identifier, by namespace, type and identifier.
-    exceptions: BTreeMap<(NamespaceId, String, String), Exception>,
+    exceptions: BTreeMap<(NamespaceId, String, String), Exceptions>,
+    policy_revision: u64,
+    /// The number of deleted policies whose exceptions no tick has removed yet.
+    orphaned: u64,
     /// Whether a policy was ever stored, even if it was removed since.
     had_policies: bool,
     tokens: BTreeMap<TokenId, TokenRecord>,
@@ -113,7 +116,14 @@ impl History {
         self.window_ms = Some((start_ms, ends_ms.max(reset_ms)));
         let remaining = limit.requests.saturating_sub(self.count());
         let retry_ms = if allowed { now_ms } else { reset_ms };
-        LimitDecision { allowed, limit: limit.requests, remaining, reset_ms, retry_ms }
+        LimitDecision {
+            allowed,
+            limit: limit.requests,
+            remaining,
+            reset_ms,
+            retry_ms,
+            balance: None,
+        }
     }
 }
 
@@ -213,9 +223,7 @@ impl Model {
             }
             Command::Configure { settings, revision } => self.configure(settings, *revision),
             Command::Seed(_) => unreachable!("the golden scripts test seeds"),
-            Command::One(_) | Command::Several { .. } | Command::ConfigureUsage { .. } => {
-                Outcome::Rejected(Rejection::Misplaced)
-            }
+            Command::One(_) | Command::Several { .. } => Outcome::Rejected(Rejection::Misplaced),
             Command::StartClock { .. } => unreachable!("no plan moves the clock"),
         }
     }
@@ -229,7 +237,9 @@ impl Model {
         if before.retention_locked && retention(settings) < retention(&before) {
             return Outcome::Rejected(Rejection::RetentionLocked);
         }
-        if retention(&before) != retention(settings) {
+        if retention(&before) != retention(settings)
+            || before.usage_retention_ms != settings.usage_retention_ms
+        {
             self.record_heads(u64::MAX);
             self.ledger += 1;
         }
@@ -249,7 +259,7 @@ impl Model {
                 unreachable!("no plan moves the clock")
             }
             Operation::Check(check) => self.check(check, CountMode::Checked),
-            Operation::Charge(check) => self.check(check, CountMode::Charged),
+            Operation::Charge(Charge { check, .. }) => self.check(check, CountMode::Charged),
             Operation::Hit(_) | Operation::SetDomains(_) => unreachable!("no plan has a gateway"),
             Operation::CheckAll(_) | Operation::Settle(_) => unreachable!("the oracle tests them"),
             Operation::Reset(reset) => {
@@ -265,6 +275,7 @@ impl Model {
             Operation::Log(entry) => self.log(entry),
             Operation::Import(import) => self.import(import),
             Operation::SetPolicy(set) => self.set_policy(set),
+            Operation::ChangeGrant(_) => unreachable!("the oracle tests grants"),
             Operation::SetException(set) => self.set_exception(set),
             Operation::Archive(_) => unreachable!("no plan has a leader that archives"),
             Operation::SetLegalHold(SetLegalHold { name, hold: Some(new) })
@@ -383,6 +394,7 @@ impl Model {
         let SetPolicy { namespace, type_, policy, .. } = set;
         let key = (*namespace, type_.clone());
         let before = self.policies.remove(&key);
+        self.policy_revision += u64::from(before.as_ref().map(|(old, _)| old) != policy.as_ref());
         let outcome = Outcome::PolicySet { before: before.clone().map(|(policy, _)| policy) };
         match policy {
             Some(policy) => {
@@ -393,7 +405,12 @@ impl Model {
                 self.policies.insert(key, (policy.clone(), since_ms));
                 self.had_policies = true;
             }
-            None => self.exceptions.retain(|(space, of, _), _| (*space, of) != (*namespace, type_)),
+            None => {
+                let removed = self
+                    .exceptions
+                    .extract_if(.., |(space, of, _), _| (*space, of) == (*namespace, type_));
+                self.orphaned += u64::from(removed.count() > 0);
+            }
         }
         outcome
     }
@@ -404,11 +421,18 @@ impl Model {
             return Outcome::Rejected(Rejection::NoPolicy);
         }
         let key = (*namespace, type_.clone(), identifier.clone());
-        let before = self.exceptions.remove(&key);
-        if let Some(exception) = exception {
-            self.exceptions.insert(key, exception.clone());
+        let before = self.exceptions.get(&key).cloned().unwrap_or_default();
+        if before.permanent != *exception {
+            self.policy_revision += 1;
+            let (permanent, updated_ms, revision) =
+                (exception.clone(), self.now_ms, self.policy_revision);
+            self.exceptions.insert(
+                key,
+                Exceptions { permanent, updated_ms, revision, ..Exceptions::default() },
+            );
+            self.exceptions.retain(|_, row| row.permanent.is_some());
         }
-        Outcome::ExceptionSet { before: before.map(|exception| (exception, None)) }
+        Outcome::ExceptionSet { before: before.into() }
     }
 
     fn create_token(&mut self, NewToken { id, token }: &NewToken) -> Outcome {
@@ -485,8 +509,20 @@ impl Model {
                 names.extend(policy.limits.iter().filter_map(|limit| limit.name.clone()));
                 let exception = self.exceptions.get(&(key.0, key.1, check.identifier.clone()));
                 let now_ms = self.now_ms;
-                match exception {
-                    Some(Exception::Limits(limits)) => limits.clone(),
+                match exception.and_then(|row| row.permanent.as_ref()) {
+                    Some(Exception::Limits(changes)) => {
+                        let mut limits = policy.limits.to_vec();
+                        for new in changes.iter().cloned() {
+                            match limits.iter_mut().find(|old| old.name == new.name) {
+                                Some(old) => *old = new,
+                                None => limits.push(new),
+                            }
+                        }
+                        Limits::new(limits).unwrap()
+                    }
+                    Some(_) if check.cost.by_name.keys().any(|name| !names.contains(name)) => {
+                        return Outcome::Rejected(Rejection::UnknownLimit);
+                    }
                     None => policy.limits.clone(),
                     Some(_) => {
                         let (limit, remaining) = ((1 << 53) - 1, (1 << 53) - 1);
@@ -496,6 +532,7 @@ impl Model {
                             remaining,
                             reset_ms: now_ms,
                             retry_ms: now_ms,
+                            balance: None,
                         };
                         return Outcome::Checked(Decision {
                             limit_decision,
@@ -851,6 +888,7 @@ impl Model {
             true
         });
         self.ledger += done.shards;
+        (done.more, self.orphaned) = (self.orphaned > 0, self.orphaned.saturating_sub(1));
         Outcome::Ticked(done)
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 
+use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
 use tallykeep_primitives::scopes::Scopes;
@@ -63,6 +64,8 @@ enum PlannedCommand {
 pub(super) enum PlannedOperation {
     /// An operation that is sent as planned.
     Same(Operation),
+    /// An operation on an account. Its times are relative to the newest batch.
+    Billed(Operation),
     Log {
         shard: ShardRef,
         terms: Terms,
@@ -155,7 +158,12 @@ fn group() -> impl Strategy<Value = PlannedGroup> {
         2 => (settings(), prop::option::weighted(0.1, 0..3u64))
             .prop_map(|(settings, revision)| Command::Configure { settings, revision }),
     ];
+    let billed =
+        prop::collection::vec(billed().prop_map(PlannedCommand::One), 1..8).prop_map(|commands| {
+            PlannedGroup::Operations { back: 0, number: Number::Next, unacked: None, commands }
+        });
     prop_oneof![
+        12 => billed,
         7 => outside.prop_map(PlannedGroup::Outside),
         40 => operations,
         1 => any::<bool>().prop_map(|outside| PlannedGroup::Misplaced { outside }),
@@ -180,7 +188,14 @@ fn settings() -> impl Strategy<Value = Settings> {
             let quotas = quota.into_iter().map(|quota| (namespace().id(), quota)).collect();
             let url = if retention_ms == 20 { "other" } else { "archive" };
             let archive = (idempotency.retention_ms == 20).then(|| url.to_owned());
-            Settings { retention_ms, retention_locked, archive, idempotency, quotas }
+            Settings {
+                retention_ms,
+                usage_retention_ms: retention_ms,
+                retention_locked,
+                archive,
+                idempotency,
+                quotas,
+            }
         },
     )
 }
@@ -195,7 +210,12 @@ fn command() -> impl Strategy<Value = PlannedCommand> {
 /// Frequent operations of clients.
 fn often() -> impl Strategy<Value = PlannedOperation> {
     let reset = (0..4u8, 0..2u8).prop_map(|(limiter, identifier)| {
-        Operation::Reset(Reset { object: limiter_named(limiter), identifier: name(identifier) })
+        Operation::Reset(Reset {
+            object: limiter_named(limiter),
+            identifier: name(identifier),
+            type_: None,
+            limit: None,
+        })
     });
     let amount = prop_oneof![4 => 0..3u64, 1 => Just(u64::MAX)];
     let by_name = prop::option::weighted(0.3, 0..3u64);
@@ -213,7 +233,7 @@ fn often() -> impl Strategy<Value = PlannedOperation> {
     let charge =
         check().prop_map(|check| match (0..FIXED).any(|one| check.object == limiter_named(one)) {
             true => Operation::Check(check),
-            false => Operation::Charge(check),
+            false => Operation::Charge(Charge { check, at_ms: None }),
         });
     let shard = prop_oneof![
         5 => (0..3u8, any::<bool>()).prop_map(|(shard, has_name)| {
@@ -240,6 +260,91 @@ fn often() -> impl Strategy<Value = PlannedOperation> {
     ]
 }
 
+/// The type and the identifier of all operations on metered limits.
+pub(super) const BILLED: &str = "billed";
+
+/// Operations on one account. Anchors let its days end within the first seconds.
+fn billed() -> impl Strategy<Value = PlannedOperation> {
+    let (space, object) = (namespace().id(), || namespace().object(BILLED));
+    let limits = || {
+        let texts = &["a=0/day", "a=3/day", "a=3/week", "a=3/25ms", "b=2/day"][..];
+        prop::sample::select(texts)
+            .prop_map(|text| Limits::from(Limit { metered: true, ..text.parse().unwrap() }))
+    };
+    let span_ms = || prop::option::of(1..200u64);
+    let policy = (prop::option::weighted(0.9, limits()), prop::bool::weighted(0.1)).prop_map(
+        move |(limits, is_shadow)| {
+            let policy = limits.map(|limits| NewPolicy { limits, is_shadow });
+            Operation::SetPolicy(SetPolicy {
+                namespace: space,
+                type_: BILLED.into(),
+                policy,
+                revision: None,
+            })
+        },
+    );
+    let exception = prop_oneof![limits().prop_map(Exception::Limits), Just(Exception::Unlimited)];
+    let anchor =
+        (0..4u64).prop_map(|s| BillingPeriod { anchor_time: Some(s * 1000), time_zone: None });
+    let exception = (prop::option::of(exception), prop::option::weighted(0.3, anchor), span_ms())
+        .prop_map(move |(exception, billing_period, until_ms)| {
+            Operation::SetException(SetException {
+                namespace: space,
+                type_: BILLED.into(),
+                identifier: BILLED.into(),
+                exception,
+                billing_period,
+                until_ms,
+                revision: None,
+            })
+        });
+    let new = (1..9u64, span_ms()).prop_map(|(amount, expires_ms)| NewGrant {
+        limit: "a".into(),
+        amount,
+        expires_ms,
+    });
+    let grant = (0..12u8, prop::option::weighted(0.7, new)).prop_map(move |(id, new)| {
+        Operation::ChangeGrant(ChangeGrant {
+            namespace: space,
+            type_: BILLED.into(),
+            identifier: BILLED.into(),
+            id: name(id),
+            author: None,
+            new,
+        })
+    });
+    let request = (0..8u8, 0..4u64, span_ms()).prop_map(move |(kind, cost, span_ms)| {
+        let limits = CheckLimits::Policy(BILLED.into());
+        let check =
+            Check { object: object(), identifier: BILLED.into(), cost: Cost::new(cost), limits };
+        let Check { object, identifier, cost: amount, .. } = check.clone();
+        match kind {
+            0 => Operation::Reset(Reset {
+                object,
+                identifier,
+                type_: Some(BILLED.into()),
+                limit: None,
+            }),
+            1 => {
+                let scope = RefundScope::Billed { type_: BILLED.into(), author: None };
+                Operation::Refund(Refund { scope, object, identifier, amount })
+            }
+            2 => Operation::Charge(Charge { check, at_ms: span_ms }),
+            3 => {
+                Operation::Hit(GatewayChecks { checks: vec![check], mode: GatewayMode::StatedCost })
+            }
+            4 | 5 => {
+                let on_expiry = if kind == 4 { OnExpiry::Charge } else { OnExpiry::Release };
+                let reserve = span_ms.map(|ttl_ms| Reserve { client: [0; 16], ttl_ms, on_expiry });
+                Operation::CheckAll(CheckAll { checks: vec![check], reserve })
+            }
+            _ => Operation::Check(check),
+        }
+    });
+    prop_oneof![2 => policy, 1 => exception, 3 => grant, 8 => request]
+        .prop_map(PlannedOperation::Billed)
+}
+
 /// Operations of operators.
 fn seldom() -> impl Strategy<Value = PlannedOperation> {
     let ttl_ms = prop::option::of(prop::sample::select(vec![0u64, 20, 100]));
@@ -247,7 +352,7 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
     let token = (0..3u8, 0..3u8, ttl_ms, rate).prop_map(|(id, number, ttl_ms, rate)| {
         let token = Token {
             name: name(number),
-            scopes: Scopes(number),
+            scopes: Scopes(number.into()),
             bindings: Vec::new(),
             name_prefixes: vec![name(id)],
             expires_ms: None,
@@ -316,7 +421,15 @@ fn set_exception() -> impl Strategy<Value = SetException> {
         |(type_, identifier, exception)| {
             let (type_, identifier) = (name(type_), name(identifier));
             let (namespace, until_ms, revision) = (namespace().id(), None, None);
-            SetException { namespace, type_, identifier, exception, until_ms, revision }
+            SetException {
+                namespace,
+                type_,
+                identifier,
+                exception,
+                billing_period: None,
+                until_ms,
+                revision,
+            }
         },
     )
 }
@@ -472,6 +585,8 @@ fn fixed(limiter: u8) -> Option<Limit> {
 #[derive(Default)]
 pub(super) struct Sender {
     newest_ms: u64,
+    /// How far the cluster's clock is ahead of the batches' times.
+    pub(super) offset_ms: i64,
     sent: BTreeMap<(u64, u64), Arc<Vec<Command>>>,
     /// The operations that were sent with a key and a fingerprint.
     requests: BTreeMap<(u8, u8), Vec<Operation>>,
@@ -513,7 +628,8 @@ impl Sender {
             }
             PlannedGroup::Misplaced { outside: true } => {
                 let (object, identifier) = (limiter_named(0), name(0));
-                let reset = Operation::Reset(Reset { object, identifier });
+                let reset =
+                    Operation::Reset(Reset { object, identifier, type_: None, limit: None });
                 Group::outside_session(vec![Command::One(reset)])
             }
             PlannedGroup::Misplaced { outside: false } => {
@@ -569,6 +685,23 @@ impl Sender {
     fn operation(&mut self, planned: &PlannedOperation) -> Operation {
         match planned {
             PlannedOperation::Same(operation) => operation.clone(),
+            PlannedOperation::Billed(operation) => {
+                let (mut operation, now_ms) =
+                    (operation.clone(), self.newest_ms.saturating_add_signed(self.offset_ms));
+                match &mut operation {
+                    Operation::Charge(Charge { at_ms: Some(ms), .. }) => {
+                        *ms = now_ms.saturating_sub(*ms)
+                    }
+                    Operation::SetException(SetException { until_ms: Some(ms), .. }) => {
+                        *ms += now_ms
+                    }
+                    Operation::ChangeGrant(ChangeGrant { new: Some(new), .. }) => {
+                        new.expires_ms = new.expires_ms.map(|ms| now_ms + ms)
+                    }
+                    _ => {}
+                }
+                operation
+            }
             PlannedOperation::Log { shard, terms } => {
                 self.logged += 1;
                 let members = Bytes::from(format!(r#""number":{}"#, self.logged));

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::invariants::assert_sound;
 use super::memory::Memory;
 use super::model::Model;
-use super::plans::{Sender, TTL_MS, plans};
+use super::plans::{BILLED, Sender, TTL_MS, plans};
 use crate::*;
 
 /// A machine with its tables.
@@ -38,7 +38,7 @@ proptest! {
         let mut replica = Replica::new();
         for plan in &plans {
             let mut batch = sender.batch(plan, model.sessions_made);
-            batch.groups.retain(|group| !uses_reservations(group));
+            batch.groups.retain(is_modelled);
             prop_assert_eq!(replica.apply(&batch), model.apply(&batch));
             model.assert_equal(&replica.machine, &replica.rows);
         }
@@ -65,9 +65,11 @@ proptest! {
             batch.groups.retain(|group| {
                 let commands = group.commands.iter();
                 let mut operations = commands.flat_map(Command::operations);
-                // A tick refunds what expired reservations have counted.
+                // A tick refunds what expired reservations have counted, and fixes the allowance that late usage finds.
                 !matches!(group.commands[..], [Command::Configure { .. }])
-                    && !operations.any(|operation| matches!(operation, Operation::CheckAll(_)))
+                    && !operations.any(|operation| {
+                        matches!(operation, Operation::CheckAll(_) | Operation::Charge(Charge { at_ms: Some(_), .. }))
+                    })
             });
             let is_tick = |group: &Group| matches!(group.commands[..], [Command::Tick]);
             let kept = |group: &&Group| group.session > 0 || !is_tick(group);
@@ -98,7 +100,7 @@ proptest! {
             replica.apply(&Batch { at_ms, random: [0; RANDOM_BYTES], groups });
         };
         // A long gap, which leaves room to go back.
-        outside(&mut replica, Command::StartClock { at_ms: 100_000_000 });
+        outside(&mut replica, Command::StartClock { at_ms: 100_000_000, incarnation: None });
         for (plan, by) in plans.iter().zip(moves.iter().cycle()) {
             let mut batch = sender.batch(plan, replica.machine.registers.sessions);
             batch.at_ms = batch.at_ms.max(replica.machine.steady_ms());
@@ -108,7 +110,8 @@ proptest! {
                 let (session, sequence) = (replica.machine.registers.sessions, (1 << 32) + batch.at_ms);
                 batch.groups.insert(0, Group { session, sequence, acked_below: 0, commands });
             }
-            replica.apply(&batch);
+            sender.learn(&replica.apply(&batch));
+            sender.offset_ms = replica.machine.clock().offset_ms;
         }
         let is_due = |replica: &Replica| {
             let steady_ms = replica.machine.steady_ms();
@@ -124,19 +127,35 @@ proptest! {
     }
 }
 
-/// Whether a group contains an atomic check, a reservation or a settlement.
-fn uses_reservations(group: &Group) -> bool {
-    let mut operations = group.commands.iter().flat_map(Command::operations);
-    operations.any(|operation| matches!(operation, Operation::CheckAll(_) | Operation::Settle(_)))
+/// Whether a group is free of atomic checks, reservations and metered limits, which are left to the oracle.
+fn is_modelled(group: &Group) -> bool {
+    group.commands.iter().flat_map(Command::operations).all(|operation| match operation {
+        Operation::CheckAll(_)
+        | Operation::Settle(_)
+        | Operation::Hit(_)
+        | Operation::ChangeGrant(_) => false,
+        Operation::SetPolicy(set) => set.type_ != BILLED,
+        Operation::SetException(set) => set.type_ != BILLED,
+        _ => true,
+    })
 }
 
-/// The outcomes of all commands but imports and redactions.
+/// The outcomes of all commands but imports and redactions. Entry ids are cleared, because statements use up ids too.
 fn without_imports(mut groups: Vec<GroupOutcome>) -> Vec<GroupOutcome> {
     for group in &mut groups {
         if let GroupOutcome::Done(outcomes) = group {
             outcomes
                 .retain(|outcome| !matches!(outcome, Outcome::Imported(_) | Outcome::Redacted(_)));
+            outcomes.iter_mut().for_each(clear_ids);
         }
     }
     groups
+}
+
+fn clear_ids(outcome: &mut Outcome) {
+    match outcome {
+        Outcome::Logged { id } => *id = [0; 16],
+        Outcome::Several(results) => results.iter_mut().for_each(|one| clear_ids(&mut one.outcome)),
+        _ => {}
+    }
 }

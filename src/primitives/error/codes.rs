@@ -65,8 +65,7 @@ codes! {
     OtherClass = 400, "other_class", "the object belongs to another class";
     SlowBody = 400, "slow_body", "the body did not arrive in time";
     TooManyLimits = 400, "too_many_limits", "the identifier already has the maximum number of counters";
-    UnknownLimit = 400, "unknown_limit", "`cost`, or a refund's `amount`, names a limit that does not exist",
-        "cost or amount names a limit that does not exist";
+    UnknownLimit = 400, "unknown_limit", "the request names a limit that does not exist";
     UnknownMember = 400, "unknown_member", "the body contains an unknown field";
     Unauthenticated = 401, "unauthenticated", "the token is missing or invalid";
     BindingNotAllowed = 403, "binding_not_allowed", "the token does not allow this binding";
@@ -89,6 +88,8 @@ codes! {
     ClocksDisagree = 409, "clocks_disagree", "no majority of the nodes' wall clocks agrees";
     ConfirmationRequired = 409, "confirmation_required", "the change is irreversible or restarts a count, and was not confirmed";
     ExceptionsFull = 409, "exceptions_full", "the maximum number of exceptions has been reached";
+    GrantExists = 409, "grant_exists", "a grant with this id has another limit or amount";
+    GrantsFull = 409, "grants_full", "the identifier has the maximum number of grants, or of credits, for this limit";
     Held = 409, "held", "a legal hold protects the entry";
     HoldExists = 409, "hold_exists", "a legal hold with this name protects entries that the new one would not",
         "a legal hold with this name exists, and the new one would release some of its entries: use another name";
@@ -104,8 +105,8 @@ codes! {
     NotAMember = 409, "not_a_member", "the node is not a member, or is not a voter";
     NotCaughtUp = 409, "not_caught_up", "the node has not caught up yet";
     PoliciesFull = 409, "policies_full", "the maximum number of policies has been reached";
-    ReservationExpired = 409, "reservation_expired", "the reservation has expired or was reset, so it cannot be extended or replayed",
-        "the reservation has expired, or its count was reset: reserve again, with a new idempotency key";
+    ReservationExpired = 409, "reservation_expired", "the reservation has expired, so it cannot be extended or replayed",
+        "the reservation has expired: reserve again, with a new idempotency key";
     ReservationSettled = 409, "reservation_settled", "the reservation was settled differently, or before the request was retried",
         "the reservation is already settled; nothing was changed";
     RetentionLocked = 409, "retention_locked", "the retention is locked: it can only be lengthened";

@@ -5,7 +5,7 @@ use std::io;
 use tallykeep_machine::audit::archive::{ArchiveRecord, Watermark};
 use tallykeep_machine::audit::legal_hold;
 use tallykeep_machine::audit::{self, EntryRecord};
-use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::keys;
 use tallykeep_machine::{Cutoffs, ObjectRef, Settings, Shard, Table, View, parse_day, utc_day};
 
 use super::ledger::ledger_events;
@@ -50,7 +50,7 @@ pub fn archive_tasks(
     cutoffs: Cutoffs,
 ) -> io::Result<Vec<ArchiveTask>> {
     let (archive, holds) = (ArchiveRecord::load(registers)?, legal_hold::list(registers)?);
-    let (first, to) = keys::alarm_range(Alarm::Shard, 0, u64::MAX);
+    let (first, to) = keys::shard_alarm_range();
     let from = after.map_or(first, |after| [after, &[0]].concat());
     let alarms = snapshot.scan(Table::Alarm, &from, &to, limit)?;
     let tasks = alarms.iter().map(|(alarm, _)| {
@@ -77,7 +77,7 @@ pub(crate) fn resolve_alarm(
     alarm: &[u8],
 ) -> io::Result<(u64, ObjectRef, Shard)> {
     let orphan = || inconsistent("an alarm refers to a missing shard");
-    let (alarm_ms, object) = keys::split_shard_alarm(alarm).ok_or_else(orphan)?;
+    let (alarm_ms, object) = keys::split_alarm(alarm).ok_or_else(orphan)?;
     let object = keys::split_object(object).ok_or_else(orphan)?;
     let shard = load_shard(snapshot, &object)?.ok_or_else(orphan)?;
     Ok((alarm_ms, object, shard))

@@ -45,7 +45,7 @@ pub fn preview_expiry(
     let mut all = ExpiryPreview { until_ms, ..ExpiryPreview::default() };
     // A tick that had to keep a shard has postponed its alarm by this interval.
     let last_ms = until_ms.saturating_add(HOLD_RECHECK_MS);
-    let (mut from, to) = keys::shard_alarm_range(false, last_ms);
+    let (mut from, to) = keys::alarm_range(keys::Alarm::Shard, 0, last_ms);
     loop {
         let alarms = snapshot.scan(Table::Alarm, &from, &to, ALARMS_READ)?;
         let Some((last, _)) = alarms.last() else { return Ok(all) };

@@ -4,7 +4,7 @@ use std::io;
 
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::audit::{EntryRecord, index_hash};
-use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::keys;
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{Field, ObjectRef, Shard, Table, View, entry_id, parse_day};
 use tallykeep_primitives::corruption::Corruption;
@@ -165,7 +165,7 @@ pub fn find_alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<
     }
     let mut found: Vec<_> = wrong.into_iter().map(|what| ("ledger".to_owned(), what)).collect();
     // Each shard has an alarm.
-    let (from, to) = keys::alarm_range(Alarm::Shard, 0, u64::MAX - 1);
+    let (from, to) = keys::shard_alarm_range();
     let mut objects = Vec::new();
     snapshot.visit_range(Table::Alarm, (&from, &to), true, &mut |alarm, _| {
         let object = keys::split_alarm(alarm).and_then(|(_, object)| keys::split_object(object));

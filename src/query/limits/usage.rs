@@ -1,15 +1,19 @@
-//! One page of `/usage`: the periods that are open, from the meters, and then those that are closed, from the usage logs.
+//! One page of `/usage`: the periods that are open, from the accounts, and then those that are closed, from the usage logs.
 
 use std::io;
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use tallykeep_machine::limits::limiter::{Meters, Rule, type_hash};
+use tallykeep_machine::audit::index_hash;
+use tallykeep_machine::limits::billing::{Account, BillingRecord};
+use tallykeep_machine::limits::limiter::Rule;
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{Field, NamespaceId, Shard, Table, View, entry_id, keys, utc_day};
+use tallykeep_machine::{
+    Field, NamespaceId, Shard, Table, View, entry_id, keys, parse_day, utc_day,
+};
 use tallykeep_primitives::codec::{self, Format};
-use tallykeep_tlog::usage::{Action, LATE_CORRECTION, STATEMENT, UsageEntry};
+use tallykeep_primitives::usage::{Action, CORRECTION, STATEMENT, Statement, UsageEntry};
 
 use crate::audit::reader::{Match, Reader};
 use crate::audit::shards::Shards;
@@ -28,6 +32,8 @@ pub struct Query {
     /// The range that must contain a period's last millisecond, in ms since the Unix epoch. Adjacent ranges therefore
     /// never share a period.
     pub last_ms: RangeInclusive<u64>,
+    /// The range that must contain a period's last day in its own time zone, in days since the Unix epoch.
+    pub last_day: RangeInclusive<u32>,
     /// Selects only periods that are still running (`true`) or only those that have ended (`false`). `None` selects
     /// both.
     pub is_open: Option<bool>,
@@ -35,29 +41,25 @@ pub struct Query {
     pub percent_min: Option<u64>,
 }
 
-/// One period of one identifier under one limit. [`Action::Statement`] explains the fields.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(missing_docs)]
+/// One period of one identifier under one limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Period {
+    /// The policy's type.
     pub type_: String,
+    /// The identifier.
     pub identifier: String,
-    pub limit: String,
-    pub start_ms: u64,
-    pub end_ms: u64,
-    pub quota: Option<u64>,
-    pub granted: u64,
-    pub refunded: u64,
-    pub reset: u64,
-    /// The sum of the late corrections.
-    pub late: i64,
-    /// The ids of the statement and of its late corrections, up to [`USAGE_ENTRIES_MAX`]. Empty if the period is open.
+    /// The usage, including corrections.
+    pub statement: Statement,
+    /// The sum of the corrections.
+    pub late: u64,
+    /// The ids of the statement and of its corrections, up to [`USAGE_ENTRIES_MAX`]. Empty if the period is open.
     pub entries: Vec<String>,
 }
 
 /// Where a page begins.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Cursor {
-    /// Among the periods that are still running, at this key of the meter table.
+    /// Among the periods that are still running, at this key of an account.
     Open(Vec<u8>),
     /// Among the statements of ended periods: in the usage log of this day, before this sequence number.
     Closed(u32, u64),
@@ -100,7 +102,7 @@ pub fn page(
     let (snapshot, mut next) = match (from.filter(|_| query.is_open != Some(false)), query) {
         (None, _) => (source.snapshot_without_cells(), None),
         (Some(_), Query { namespace, type_: Some(type_), identifier: Some(identifier), .. }) => {
-            let key = keys::meters_key(*namespace, type_hash(type_), identifier);
+            let key = keys::account_key(*namespace, index_hash(type_), identifier);
             let snapshot = source.snapshot_with_cells(vec![key.clone()]).0;
             if let Some(row) = snapshot.get(Table::Cell, &key)? {
                 page.add_open_periods((registers, now_ms), identifier, &row)?;
@@ -138,10 +140,10 @@ impl Page<'_> {
         from: Vec<u8>,
     ) -> io::Result<Option<Cursor>> {
         let Query { namespace, type_, identifier: target, .. } = self.query;
-        let hash = type_.as_deref().map(type_hash);
+        let hash = type_.as_deref().map(index_hash);
         // No byte of a text in UTF-8 is 0xff.
-        let after_type = |hash| [keys::meters_key(*namespace, hash, ""), vec![0xff]].concat();
-        let mut from = from.max(keys::meters_key(*namespace, hash.unwrap_or(0), ""));
+        let after_type = |hash| [keys::account_key(*namespace, hash, ""), vec![0xff]].concat();
+        let mut from = from.max(keys::account_key(*namespace, hash.unwrap_or(0), ""));
         let to = after_type(hash.unwrap_or(u64::MAX));
         // For a single identifier, the scan seeks from type to type.
         let rows = if target.is_some() { 1 } else { READ_OBJECTS };
@@ -156,13 +158,13 @@ impl Page<'_> {
                 }
                 self.rows_read += 1;
                 let (_, hash, identifier) =
-                    keys::split_meters(&key).ok_or_else(|| inconsistent("invalid meter key"))?;
+                    keys::split_account(&key).ok_or_else(|| inconsistent("invalid account key"))?;
                 if target.as_ref().is_none_or(|target| target == identifier) {
                     self.add_open_periods((snapshot, now_ms), identifier, &row)?;
                 }
                 from = match target {
                     Some(target) if identifier < target.as_str() => {
-                        keys::meters_key(*namespace, hash, target)
+                        keys::account_key(*namespace, hash, target)
                     }
                     Some(_) => after_type(hash),
                     None => [&key[..], &[0]].concat(),
@@ -178,36 +180,31 @@ impl Page<'_> {
         identifier: &str,
         row: &[u8],
     ) -> io::Result<()> {
-        let Meters { type_, open } = codec::decode_stored(row)?;
+        let Account { type_, meters } = codec::decode_stored(row)?;
         let rule = Rule::load(registers, self.query.namespace, &type_, identifier, now_ms)?;
-        for meter in open {
+        let record = BillingRecord::load(registers)?;
+        for mut statement in meters.into_iter().flat_map(|meter| meter.into_statements(&record)) {
             // The plan may have changed since the last request.
-            let quota = rule.as_ref().and_then(|rule| rule.requests_per_period(&meter.limit));
-            let has_reached = |percent| {
-                quota.is_some_and(|quota| meter.total() * 100 >= quota.saturating_mul(percent))
-            };
-            if self.selects_period(meter.span.end_ms)
-                && self.query.percent_min.is_none_or(has_reached)
+            if let Some(rule) = rule.as_ref().filter(|_| now_ms < statement.end_time)
+                && let Some(limit) = rule.find_metered(&statement.limit)
             {
-                self.periods.push(Period {
-                    type_: type_.clone(),
-                    identifier: identifier.to_owned(),
-                    limit: meter.limit.name.unwrap_or_default(),
-                    start_ms: meter.span.start_ms,
-                    end_ms: meter.span.end_ms,
-                    quota,
-                    granted: meter.granted,
-                    refunded: meter.refunded,
-                    reset: meter.reset,
-                    ..Period::default()
-                });
+                statement.quota = rule.allowance(limit);
+            }
+            let Statement { quota, total, .. } = statement;
+            let has_reached =
+                |percent| quota.is_some_and(|quota| total * 100 >= quota.saturating_mul(percent));
+            if self.selects(&statement) && self.query.percent_min.is_none_or(has_reached) {
+                let (type_, identifier, entries) =
+                    (type_.clone(), identifier.to_owned(), Vec::new());
+                self.periods.push(Period { type_, identifier, statement, late: 0, entries });
             }
         }
         Ok(())
     }
 
-    fn selects_period(&self, end_ms: u64) -> bool {
-        self.query.last_ms.contains(&end_ms.saturating_sub(1))
+    fn selects(&self, statement: &Statement) -> bool {
+        self.query.last_ms.contains(&statement.end_time.saturating_sub(1))
+            && self.query.last_day.contains(&parse_day(&statement.last_date).unwrap_or_default())
     }
 
     fn scan_statements(
@@ -215,16 +212,18 @@ impl Page<'_> {
         snapshot: &dyn Snapshot,
         (from_day, before): (u32, u64),
     ) -> io::Result<Option<Cursor>> {
-        let Query { namespace, type_, identifier, last_ms, .. } = self.query;
+        let Query { type_, identifier, last_ms, last_day: days, .. } = self.query;
         let mut filter = Filter::default().with(Field::Action, STATEMENT);
         for (field, text) in [(Field::Type, type_), (Field::UserId, identifier)] {
             filter = text.iter().fold(filter, |filter, text| filter.with(field, text));
         }
         let [first_day, last_day] =
             [last_ms.start(), last_ms.end()].map(|ms| utc_day(ms.saturating_add(1)));
+        // A statement is in the log of the UTC day of its end, which differs from its last local day by at most one.
+        let first_day = first_day.max(days.start().saturating_sub(1));
+        let last_day = last_day.min(days.end().saturating_add(1));
         let scope = Scope::Namespace(usage_log::NAMESPACE);
         let mut shards = Shards::new(&scope, Order::Desc, Some(from_day.min(last_day)));
-        let namespace = hex::encode(namespace.0);
         while let Some((Some(day), _, shard)) = shards.next(snapshot, &filter)?
             && day >= first_day
         {
@@ -239,12 +238,7 @@ impl Page<'_> {
                     if self.periods.len() >= self.limit {
                         return Ok(Some(Cursor::Closed(day, found.sequence + 1)));
                     }
-                    let entry = parse_entry(&found)?;
-                    if entry.action.period().namespace == namespace
-                        && self.selects_period(entry.action.period().end_time)
-                    {
-                        self.add_statement(snapshot, &shard, &found, entry)?;
-                    }
+                    self.add_statement(snapshot, &shard, &found)?;
                     if self.rows_read >= USAGE_ROWS_MAX {
                         return Ok(Some(Cursor::Closed(day, found.sequence)));
                     }
@@ -257,23 +251,26 @@ impl Page<'_> {
         Ok(None)
     }
 
-    /// Adds a statement, with the late corrections that follow it in its log.
+    /// Adds a statement if the query selects it, with the corrections that follow it in its log.
     fn add_statement(
         &mut self,
         snapshot: &dyn Snapshot,
         shard: &Shard,
         found: &Match,
-        entry: UsageEntry,
     ) -> io::Result<()> {
-        let UsageEntry { r#type: type_, action, user_id: identifier } = entry;
-        let Action::Statement { period, quota, granted, refunded, reset, .. } = action else {
+        let UsageEntry { r#type: type_, action, user_id: identifier, namespace } =
+            parse_entry(found)?;
+        let Action::Statement(mut statement) = action else {
             return Err(inconsistent("the index lists another entry as a statement"));
         };
+        if namespace != hex::encode(self.query.namespace.0) || !self.selects(&statement) {
+            return Ok(());
+        }
         let id = |found: &Match| String::from_utf8_lossy(entry_id(&found.text)).into_owned();
-        let (mut late, mut entries) = (0_i64, vec![id(found)]);
+        let (stated, mut entries) = (statement.total, vec![id(found)]);
         let filter = Filter { order: Order::Asc, ..Filter::default() };
         let filter = filter
-            .with(Field::Action, LATE_CORRECTION)
+            .with(Field::Action, CORRECTION)
             .with(Field::Type, &type_)
             .with(Field::UserId, &identifier);
         let mut reader = Reader::new(snapshot, shard, &filter)?;
@@ -282,28 +279,19 @@ impl Page<'_> {
             reader.next(snapshot, &filter, READ_OBJECTS, &mut self.rows_read)?
         {
             for found in matches {
-                if let Action::LateCorrection { period: of, amount } = parse_entry(&found)?.action
-                    && of == period
+                let entry = parse_entry(&found)?;
+                if let Action::Correction(correction) = entry.action
+                    && entry.namespace == namespace
+                    && correction.limit == statement.limit
+                    && correction.start_time == statement.start_time
                 {
-                    late = late.saturating_add(amount);
+                    statement.add_correction(correction);
                     entries.extend((entries.len() < USAGE_ENTRIES_MAX).then(|| id(&found)));
                 }
             }
         }
-        let (limit, start_ms, end_ms) = (period.limit, period.start_time, period.end_time);
-        self.periods.push(Period {
-            type_,
-            identifier,
-            limit,
-            start_ms,
-            end_ms,
-            quota,
-            granted,
-            refunded,
-            reset,
-            late,
-            entries,
-        });
+        let late = statement.total.saturating_sub(stated);
+        self.periods.push(Period { type_, identifier, statement, late, entries });
         Ok(())
     }
 }

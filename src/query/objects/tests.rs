@@ -5,7 +5,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use tallykeep_machine::limits::limiter::{Cell, Counter, Counters, LimitCounter, Origin, Window};
+use tallykeep_machine::limits::limiter::{Cell, Counter, Counters, LimitCounter, Window};
 use tallykeep_machine::{CellSnapshot, Namespace, Row, View};
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
@@ -69,7 +69,7 @@ fn limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
         let window = Window { count, start_ms: 7, ends_ms: 100 + count, ..Window::default() };
         let (limit, counter) =
             (tallykeep_primitives::limit::Limit::new(1, 1), Counter::FixedWindow(window));
-        let counters = Counters(vec![LimitCounter { limit, origin: Origin::Guide, counter }]);
+        let counters = Counters(vec![LimitCounter { limit, is_guide: true, counter }]);
         let cell = Cell { alarm_ms: 90 + count, offset_ms: 0, counters };
         log.rows.put(Table::Cell, keys::cell(object, identifier), codec::encode(&cell));
         usage.cells += 1;

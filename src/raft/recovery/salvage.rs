@@ -12,7 +12,7 @@ use openraft::EntryPayload;
 
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::{ledger, redaction};
-use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::keys;
 use tallykeep_machine::{
     Batch, BindingKeys, Machine, ObjectRecord, ObjectRef, ObjectState, Row, SettingsRecord, Table,
     VERSION_MAX, View, Write,
@@ -153,7 +153,7 @@ impl<'a> Salvage<'a> {
     /// Adds all shards to `logs`. After an error, some may be missing or truncated.
     fn collect_shards(&self, logs: &mut Vec<SalvagedLog>) -> io::Result<()> {
         // Each log has an alarm. Without those, all objects are read, of which most may be limiters.
-        let (from, to) = keys::alarm_range(Alarm::Shard, 0, u64::MAX - 1);
+        let (from, to) = keys::shard_alarm_range();
         let mut objects = BTreeSet::new();
         let by_alarm = self.for_each_row(Table::Alarm, from, &to, |(alarm, _)| {
             objects.extend(keys::split_alarm(&alarm).map(|(_, object)| object.to_vec()));
@@ -239,8 +239,8 @@ impl View for Salvage<'_> {
         let stored = || self.base.map_or(Ok(None), |base| base.get(table, key));
         match self.changes.get(&(table, key.to_vec())) {
             Some(changed) => Ok(changed.clone()),
-            // No audit entry depends on a count, but statements do on meters.
-            None if table == Table::Cell && keys::split_meters(key).is_none() => {
+            // No audit entry depends on a count, but statements do on accounts.
+            None if table == Table::Cell && keys::split_account(key).is_none() => {
                 Ok(stored().unwrap_or_default())
             }
             None => stored(),

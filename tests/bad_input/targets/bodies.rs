@@ -36,8 +36,14 @@ pub fn check(body: &[u8]) -> Verdict {
     };
     assert_json(body);
     let Check { identifier, r#type, config, cost } = &check;
-    let names = Reset { identifier: identifier.clone(), r#type: r#type.clone() };
-    assert_eq!(reset, Ok(names), "a check's names are a reset's");
+    // A check ignores the field `limit`, which may be invalid for a reset.
+    if let Ok(reset) = &reset {
+        assert_eq!(
+            (&reset.identifier, &reset.r#type),
+            (identifier, r#type),
+            "a check's names are a reset's"
+        );
+    }
     for name in [Some(identifier), r#type.as_ref()].into_iter().flatten() {
         assert!((1..=NAME_BYTES_MAX).contains(&name.len()));
         assert!(!name.chars().any(char::is_control), "{name:?}");

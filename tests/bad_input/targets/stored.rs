@@ -9,9 +9,9 @@ use tallykeep_machine::audit::feed::{Expiries, Extent};
 use tallykeep_machine::cluster::idempotency::{KeyRecord, KeyTotals};
 use tallykeep_machine::cluster::session::SessionRecord;
 use tallykeep_machine::cluster::token::{TokenRecord, TokenTotals};
-use tallykeep_machine::limits::limiter::{Cell, Meters, MetersRecord};
+use tallykeep_machine::limits::billing::{Account, BillingRecord, PeriodUsage};
+use tallykeep_machine::limits::limiter::Cell;
 use tallykeep_machine::limits::policy::{PolicyRecord, PolicyTotals};
-use tallykeep_machine::limits::sweep::SweepRecord;
 use tallykeep_machine::{Machine, ObjectRecord, SettingsRecord, Table, keys, records};
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec::{Format, Record};
@@ -41,9 +41,9 @@ pub fn value(input: &[u8]) -> Verdict {
         16 => round_trip(TokenTotals::FORMAT, value),
         17 => round_trip(records::USAGE, value),
         18 => round_trip(SettingsRecord::FORMAT, value),
-        19 => round_trip(Meters::FORMAT, value),
-        20 => round_trip(MetersRecord::FORMAT, value),
-        21 => round_trip(SweepRecord::FORMAT, value),
+        19 => round_trip(Account::FORMAT, value),
+        20 => round_trip(BillingRecord::FORMAT, value),
+        21 => round_trip(PeriodUsage::FORMAT, value),
         22 => round_trip(Extent::FORMAT, value),
         23 => round_trip(Expiries::FORMAT, value),
         _ => Verdict::Rejected,

@@ -1,5 +1,6 @@
 //! Policies, reservations, usage and idempotency keys.
 
+mod billing;
 mod idempotency;
 mod policies;
 mod reservations;

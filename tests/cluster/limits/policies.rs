@@ -283,7 +283,7 @@ async fn a_policy_has_exceptions_and_a_revision() {
         "the policy of the type applies: 1/10m\n"
     );
     let out = cluster.command_ok("policy except wix u --unlimited --for 1h").await;
-    assert!(out.ends_with("it has no limit\n"), "{out}");
+    assert!(out.ends_with("it has no limit; afterwards: 1/10m\n"), "{out}");
     cluster.assert_equal_state().await;
 }
 
@@ -334,7 +334,7 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
     );
 
     let printed = succeeds("policy except api paid --blocked --for 1h").await;
-    assert!(printed.contains("it overrides another exception: plan=50000"), "{printed}");
+    assert!(printed.contains("afterwards: plan=50000"), "{printed}");
     assert_eq!(remaining(api, "paid", 1).await, 0);
     succeeds("policy except api paid --delete").await;
     assert_eq!(remaining(api, "paid", 0).await, 46_000);
@@ -344,14 +344,14 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
     succeeds("policy except api slowed --delete").await;
     assert_eq!(remaining(api, "slowed", 1).await, 99);
 
-    succeeds("policy except api paid other=50000/300days --confirm").await;
+    succeeds("policy except api paid plan=50000/200days --confirm").await;
     for line in [
         "policy except api paid plan=50001/300days",
-        "policy except api slowed 2000/300days",
+        "policy except api slowed plan=2000/200days",
         "policy put api 1000/300days 10/1m",
     ] {
         let (code, printed) = command(line).await;
-        assert!(code == 4 && printed.contains("would start from zero"), "{line}: {printed}");
+        assert!(code == 4 && printed.contains("would end"), "{line}: {printed}");
         let (code, printed) = command(&format!("{line} --dry-run")).await;
         assert!(code == 0 && printed.contains("would count from zero"), "{line}: {printed}");
         assert_eq!(remaining(api, "slowed", 0).await, 99, "{line}");

@@ -26,7 +26,7 @@ async fn charge(api: &Api, identifier: &str, cost: u64) {
 }
 
 /// All periods, from pages of two.
-async fn periods(api: &Api, node: u64, query: &str) -> Vec<Value> {
+pub(super) async fn periods(api: &Api, node: u64, query: &str) -> Vec<Value> {
     let (mut all, mut cursor) = (Vec::new(), String::new());
     loop {
         let response = api.get(node, &format!("/usage?limit=2&{query}{cursor}")).await;

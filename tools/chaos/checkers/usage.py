@@ -1,7 +1,7 @@
-"""Checks that the usage statements add up to what the clients were granted.
+"""Checks that the usage statements add up to what was admitted.
 
 Periods last a second, so every fault spans several. A client retries each check with its
-Idempotency-Key until it is decided, so it knows exactly what it was granted."""
+Idempotency-Key until it is decided, so it knows exactly what was admitted."""
 
 import asyncio
 import collections
@@ -25,9 +25,9 @@ class Customers:
 
     def __init__(self, network, name):
         self.network = network
-        self.granted = {f"{name}-{number}": 0 for number in range(CUSTOMERS)}
+        self.admitted = {f"{name}-{number}": 0 for number in range(CUSTOMERS)}
         self.until = None
-        self.tasks = [asyncio.create_task(self._run(*one)) for one in enumerate(self.granted)]
+        self.tasks = [asyncio.create_task(self._run(*one)) for one in enumerate(self.admitted)]
 
     def cancel(self):
         for task in self.tasks:
@@ -39,13 +39,13 @@ class Customers:
         await asyncio.gather(*self.tasks)
         found = []
         with wire.Client(self.network) as client:
-            for number, (identifier, granted) in enumerate(self.granted.items()):
+            for number, (identifier, admitted) in enumerate(self.admitted.items()):
                 periods = await self._closed_periods(client, number, identifier)
                 starts = collections.Counter(period["startTime"] for period in periods)
                 stated = sum(period["total"] for period in periods)
-                if stated != granted or len(starts) != len(periods):
+                if stated != admitted or len(starts) != len(periods):
                     found.append(
-                        f"{identifier} was granted {granted}, and has {len(periods)} statements"
+                        f"{identifier} was served {admitted}, and has {len(periods)} statements"
                         f" for {len(starts)} periods, with {stated}"
                     )
         return found
@@ -74,7 +74,7 @@ class Customers:
                 status, _ = await self._retry_until_decided(
                     client, number, "POST", "/check", body, key
                 )
-                self.granted[identifier] += cost if status == 200 else 0
+                self.admitted[identifier] += cost if status == 200 else 0
                 await asyncio.sleep(THINK_S)
 
     async def _retry_until_decided(self, client, number, method, path, body, key=None):

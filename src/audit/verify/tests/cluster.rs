@@ -53,7 +53,11 @@ impl Cluster {
         let mut cluster =
             Self { seed, now_ms: 100 * DAY_MS, logs: vec![Log::new("ledger")], witnessed };
         cluster.event(&Event::Cluster { incarnation: format!("{seed:02x}") });
-        cluster.event(&Event::Retention { retention_ms: 30 * DAY_MS, locked: false });
+        cluster.event(&Event::Retention {
+            retention_ms: 30 * DAY_MS,
+            usage_retention_ms: None,
+            locked: false,
+        });
         cluster
     }
 

@@ -203,7 +203,11 @@ fn the_witnesss_clock_bounds_the_nodes() {
 
     // Or he shortens the retention, which he may.
     let (mut cluster, _) = theft();
-    cluster.event(&Event::Retention { retention_ms: 1000, locked: false });
+    cluster.event(&Event::Retention {
+        retention_ms: 1000,
+        usage_retention_ms: None,
+        locked: false,
+    });
     assert_proven(witnessed(&cluster, &[]), "the retention was shortened from 30days to 1s");
 }
 
@@ -531,7 +535,11 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
         witnessed(&cluster, &[])
     };
     let lengthen = |cluster: &mut Cluster| {
-        cluster.event(&Event::Retention { retention_ms: 99 * DAY_MS, locked: false })
+        cluster.event(&Event::Retention {
+            retention_ms: 99 * DAY_MS,
+            usage_retention_ms: None,
+            locked: false,
+        })
     };
     for entries in [1, 2] {
         assert_rejected(
@@ -559,8 +567,16 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
     };
     assert_rejected(without_bundle(&in_the_future), "the ledger's last event is dated");
     let shorten = |cluster: &mut Cluster| {
-        cluster.event(&Event::Retention { retention_ms: DAY_MS, locked: true });
-        cluster.event(&Event::Retention { retention_ms: 1, locked: true });
+        cluster.event(&Event::Retention {
+            retention_ms: DAY_MS,
+            usage_retention_ms: None,
+            locked: true,
+        });
+        cluster.event(&Event::Retention {
+            retention_ms: 1,
+            usage_retention_ms: None,
+            locked: true,
+        });
     };
     assert_rejected(check(&shorten), "undoes a locked retention");
 }

@@ -12,8 +12,7 @@ use axum::response::Response;
 use uuid::Uuid;
 
 use tallykeep_machine::audit::ledger;
-use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{ObjectRef, Shard};
+use tallykeep_machine::{ObjectRef, Settings, Shard};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::audit::tree::{self, LocatedEntry};
 use tallykeep_query::{Filter, Scope};
@@ -162,8 +161,7 @@ pub(crate) async fn get_tile(
         found.ok_or_else(|| Error::not_found("the tree does not have this tile yet"))?;
     let mut response = file_response("application/octet-stream", bytes);
     if tile.width == TILE_WIDTH {
-        let retention_ms =
-            api.cluster.read(|view| usage_log::namespace_retention_ms(view, namespace)).await?;
+        let retention_ms = api.cluster.read(Settings::load).await?.retention_for_ms(namespace);
         let until_ms = match shard.number {
             ledger::NUMBER => u64::MAX,
             _ => shard.last_ms.saturating_add(retention_ms),

@@ -9,8 +9,7 @@ use serde_json::value::RawValue;
 
 use tallykeep_api_types::{Bindings, Object, ObjectDetails, Objects, Row};
 use tallykeep_machine::cluster::quota;
-use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{NamespaceId, Quota, Settings, View, View as StateView};
+use tallykeep_machine::{NamespaceId, Quota, Settings, View as StateView};
 use tallykeep_primitives::bounds::{OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX};
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::objects::{self, Cursor, ObjectContents, ObjectPage, ObjectSummary, Sizes};
@@ -81,11 +80,8 @@ async fn retention_and_quota(
     api: &Api,
     namespace: NamespaceId,
 ) -> Result<(u64, Option<Quota>), Error> {
-    let quota =
-        |view: &dyn View| Settings::load(view).map(|all| all.quotas.get(&namespace).copied());
-    api.cluster
-        .read(|view| Ok((usage_log::namespace_retention_ms(view, namespace)?, quota(view)?)))
-        .await
+    let settings = api.cluster.read(Settings::load).await?;
+    Ok((settings.retention_for_ms(namespace), settings.quotas.get(&namespace).copied()))
 }
 
 /// `GET /admin/objects/{binding}/…`: returns one object, with a page of its storage.

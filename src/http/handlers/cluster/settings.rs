@@ -30,8 +30,8 @@ use crate::middleware::auth::with_audit_details;
 /// `GET /admin/settings`: returns the cluster's settings.
 pub(crate) async fn show(State(api): ApiState, uri: Uri) -> HttpResult {
     let [] = parse_query(&uri, [])?;
-    let (record, usage_ms) = read_settings(&api).await?;
-    Ok(settings_response(&api, &record.settings, usage_ms, record.revision))
+    let record = read_settings(&api).await?;
+    Ok(settings_response(&api, &record.settings, record.revision))
 }
 
 /// `POST /admin/settings`: changes the cluster's settings, and returns the new settings.
@@ -61,35 +61,25 @@ async fn apply_change(
     change: &SettingsChange,
     if_match_revision: Option<u64>,
 ) -> Result<Response> {
-    let (before, usage_before_ms) = read_settings(api).await?;
+    let before = read_settings(api).await?;
     if if_match_revision.is_some_and(|if_match_revision| if_match_revision != before.revision) {
         return Err(Code::RevisionChanged.into());
     }
     let after = merge_change(api, before.settings.clone(), change)?;
-    let usage_ms = change.usage_retention_ms.map_or(usage_before_ms, Integer::get);
-    if before.settings.lock_forbids_change(&after)
-        || (before.settings.retention_locked && usage_ms < usage_before_ms)
-    {
+    if before.settings.lock_forbids_change(&after) {
         return Err(Code::RetentionLocked.into());
     }
     let is_confirmed = change.confirm && if_match_revision.is_some();
     if !is_confirmed
-        && let Some(what) = describe_irreversible_effects(
-            api,
-            client_budget,
-            &before,
-            &after,
-            [usage_before_ms, usage_ms],
-        )
-        .await?
+        && let Some(what) =
+            describe_irreversible_effects(api, client_budget, &before, &after).await?
     {
         let how = format!("send it with \"confirm\":true and If-Match: \"{}\".", before.revision);
         let message = format!("{what}{HOW_TO_CONFIRM}{how}");
         return Err(Error::new(Code::ConfirmationRequired, message));
     }
-    let new_usage_ms = (usage_ms != usage_before_ms).then_some(usage_ms);
-    match api.proposer.replace_settings(after.clone(), new_usage_ms, before.revision).await? {
-        Outcome::Configured { revision } => Ok(settings_response(api, &after, usage_ms, revision)),
+    match api.proposer.replace_settings(after.clone(), before.revision).await? {
+        Outcome::Configured { revision } => Ok(settings_response(api, &after, revision)),
         Outcome::Rejected(Rejection::RevisionChanged) => {
             let message = "the settings were changed in the meantime; nothing was changed";
             Err(Error::new(Code::RevisionChanged, message))
@@ -98,16 +88,18 @@ async fn apply_change(
     }
 }
 
-/// Reads the current settings, and the retention of the usage logs in ms. First initializes missing settings from this
+/// Reads the current settings. First initializes missing settings from this
 /// node's configuration, so that every configured binding has a quota.
-async fn read_settings(api: &Api) -> Result<(SettingsRecord, u64)> {
+async fn read_settings(api: &Api) -> Result<SettingsRecord> {
     api.proposer.seed_settings().await?;
-    api.cluster.read(|view| Ok((SettingsRecord::load(view)?, usage_log::retention_ms(view)?))).await
+    api.cluster.read(SettingsRecord::load).await
 }
 
 /// Returns `settings` with `change` applied.
 fn merge_change(api: &Api, mut settings: Settings, change: &SettingsChange) -> Result<Settings> {
     settings.retention_ms = change.retention_ms.map_or(settings.retention_ms, Integer::get);
+    settings.usage_retention_ms =
+        change.usage_retention_ms.map_or(settings.usage_retention_ms, Integer::get);
     settings.retention_locked = change.retention_locked.unwrap_or(settings.retention_locked);
     if let Some(url) = &change.archive_url {
         settings.archive = url.clone().map(String::from);
@@ -137,7 +129,6 @@ async fn describe_irreversible_effects(
     client_budget: &ClientBudget,
     before: &SettingsRecord,
     after: &Settings,
-    [usage_before_ms, usage_ms]: [u64; 2],
 ) -> Result<Option<String>> {
     let retention = format_ms(after.retention_ms);
     let mut effects = Vec::new();
@@ -164,29 +155,22 @@ async fn describe_irreversible_effects(
             (held > 0).then(|| format!("Legal holds keep {held} more entries of that time.")),
         );
     }
-    let lock = |of: &Settings| of.retention_locked.then_some(of.retention_ms);
+    let lock =
+        |of: &Settings| of.retention_locked.then_some((of.retention_ms, of.usage_retention_ms));
+    let usage_retention = format_ms(after.usage_retention_ms);
     if lock(after) != lock(&before.settings) {
         effects.push(format!("The retention can never again be shorter than {retention}."));
-    }
-    let usage_retention = format_ms(usage_ms);
-    if usage_ms < usage_before_ms {
-        effects
-            .push(format!("Usage statements will be deleted when they are {usage_retention} old."));
-    }
-    if after.retention_locked && (usage_ms != usage_before_ms || !before.settings.retention_locked)
-    {
         effects
             .push(format!("Usage statements can never be kept for less than {usage_retention}."));
+    }
+    if after.usage_retention_ms < before.settings.usage_retention_ms {
+        effects
+            .push(format!("Usage statements will be deleted when they are {usage_retention} old."));
     }
     Ok((!effects.is_empty()).then(|| effects.join(" ")))
 }
 
-fn settings_response(
-    api: &Api,
-    settings: &Settings,
-    usage_retention_ms: u64,
-    revision: u64,
-) -> Response {
+fn settings_response(api: &Api, settings: &Settings, revision: u64) -> Response {
     let quotas = api.bindings.iter().map(|binding| {
         let tallykeep_machine::Quota { object_bytes_max, objects_max, .. } =
             settings.quotas.get(&binding.namespace.id()).copied().unwrap_or_default();
@@ -195,7 +179,7 @@ fn settings_response(
     let response = json_response(&api::Settings {
         revision,
         retention_ms: settings.retention_ms,
-        usage_retention_ms,
+        usage_retention_ms: settings.usage_retention_ms,
         retention_locked: settings.retention_locked,
         archive_url: settings.archive.clone(),
         idempotency_retention_ms: settings.idempotency.retention_ms,

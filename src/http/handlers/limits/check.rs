@@ -6,14 +6,17 @@ use axum::extract::State;
 use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use serde::de::DeserializeOwned;
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::SuccessResponse;
-use tallykeep_machine::limits::policy::{self, Exception};
+use tallykeep_machine::limits::limiter::Rule;
+use tallykeep_machine::limits::policy::{self, Exceptions};
 use tallykeep_machine::{
-    Check, CheckLimits, Decision, LimitDecision, Operation, OperationResult, Outcome, Refund,
-    RefundScope, Rejection, Reset,
+    Charge, Check, CheckLimits, Decision, LimitDecision, Operation, OperationResult, Outcome,
+    Refund, RefundScope, Rejection, Reset,
 };
+use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::TIME_MS_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::Limit;
@@ -47,7 +50,7 @@ pub(crate) async fn check(
     body: Payload,
 ) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
-    let check = build_check(&scope, body.parse_lenient()?)?;
+    let check = build_check(&scope, body.parse(parse_check)?)?;
     let subject = api.tail.capture_subject(&check.object, &check.identifier);
     let type_ = policy_type(&check);
     let result = api.proposer.check(key, check).await;
@@ -62,10 +65,9 @@ pub(crate) async fn charge(
     body: Payload,
 ) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
-    let charge = build_check(&scope, body.parse_strict()?)?;
-    let charge = Check { cost: charge.cost.zero_unnamed_limits(), ..charge };
-    let subject = api.tail.capture_subject(&charge.object, &charge.identifier);
-    let type_ = policy_type(&charge);
+    let charge = build_charge(&scope, body.parse_strict()?)?;
+    let subject = api.tail.capture_subject(&charge.check.object, &charge.check.identifier);
+    let type_ = policy_type(&charge.check);
     let result = api.proposer.execute(key, Operation::Charge(charge)).await;
     Ok(tail::attach_subjects(subject, to_check_response(&api, result, type_).into_response()))
 }
@@ -83,12 +85,14 @@ pub(crate) async fn refund(
     // The response to a refund reveals the policy's limit names.
     r#type.as_ref().map_or(Ok(()), |type_| scope.authorize_policy(type_, &identifier))?;
     let subject = api.tail.capture_subject(&object, &identifier);
-    let refund = Refund {
-        scope: RefundScope::All(r#type.map(Into::into)),
-        object,
-        identifier: identifier.into(),
-        amount: amount.zero_unnamed_limits(),
+    let scope = match r#type.map(Into::into).or_else(|| object.policy_type(&identifier)) {
+        Some(type_) if scope.restrictions.allows_billing() => {
+            RefundScope::Billed { type_, author: scope.restrictions.token_name() }
+        }
+        type_ => RefundScope::All(type_),
     };
+    let amount = amount.zero_unnamed_limits();
+    let refund = Refund { scope, object, identifier: identifier.into(), amount };
     let result = api.proposer.execute(key, Operation::Refund(refund)).await;
     Ok(tail::attach_subjects(subject, to_refund_response(result).into_response()))
 }
@@ -101,10 +105,19 @@ pub(crate) async fn reset(
     body: Payload,
 ) -> HttpResult {
     let key = header.to_key(|| scope.key_scope(), &body);
-    let api::Reset { identifier, r#type } = body.parse_lenient()?;
+    let is_guide = |reset: &api::Reset| {
+        reset.config.is_some() || (reset.r#type.is_none() && reset.limit.is_none())
+    };
+    let api::Reset { identifier, r#type, limit, .. } =
+        body.parse(|body| parse_request(body, is_guide))?;
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     let subject = api.tail.capture_subject(&object, &identifier);
-    let reset = Reset { object, identifier: identifier.into() };
+    let type_ = r#type.filter(|type_| scope.authorize_policy(type_, &identifier).is_ok());
+    let type_ = type_.map(Into::into).or_else(|| object.policy_type(&identifier));
+    // A new allowance saves the customer credits or overage.
+    let type_ = type_.filter(|_| scope.restrictions.allows_billing());
+    let reset =
+        Reset { object, identifier: identifier.into(), type_, limit: limit.map(Into::into) };
     let result = api.proposer.execute(key, Operation::Reset(reset)).await;
     let response = to_reset_response(result, scope.object.is_none());
     Ok(tail::attach_subjects(subject, response.into_response()))
@@ -139,7 +152,31 @@ fn to_refund_response(result: Result<OperationResult>) -> HttpResult {
     }
 }
 
-/// Validates the body of a check or a charge, and builds its command.
+/// Parses a request. A misspelt field could bill the wrong cost, so unknown fields are rejected, unless `is_guide`
+/// recognizes a request of the Durable Objects guide.
+fn parse_request<T: DeserializeOwned>(body: &[u8], is_guide: impl Fn(&T) -> bool) -> Result<T> {
+    api::parse_strict(body)
+        .or_else(|error| api::parse_object(body).ok().filter(is_guide).ok_or(error))
+}
+
+/// Parses the body of a check. Unknown fields are ignored only if it has a `config`.
+pub(crate) fn parse_check(body: &[u8]) -> Result<api::Check> {
+    parse_request(body, |check: &api::Check| check.config.is_some())
+}
+
+/// Validates the body of a charge, and builds its command.
+pub(crate) fn build_charge(scope: &ObjectScope, body: api::Charge) -> Result<Charge> {
+    let api::Charge { identifier, r#type, config, cost, time } = body;
+    if time.is_some() && config.is_some() {
+        return Err(Error::invalid_field(
+            "time: not allowed with a config, which is never metered",
+        ));
+    }
+    let check = build_check(scope, api::Check { identifier, r#type, config, cost })?;
+    Ok(Charge { check, at_ms: time.map(TimeMs::get) })
+}
+
+/// Validates the body of a check, and builds its command.
 pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check> {
     let api::Check { identifier, r#type, config, cost } = body;
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
@@ -206,23 +243,25 @@ fn local_policy_limits(api: &Api, checks: &[&Check]) -> Result<PolicyLimits> {
             is_complete = false;
             continue;
         };
-        has_exceptions.insert(type_, policy.exceptions > 0 && !policy.is_shadow);
-        let element =
-            |identifier: Option<&String>, limits: &[Limit], expires_time| api::AppliedLimits {
-                r#type: type_.clone(),
-                identifier: identifier.cloned(),
-                limits: if policy.is_shadow { Vec::new() } else { limits.to_vec() },
-                expires_time,
-            };
-        applied.entry((type_, None)).or_insert_with(|| vec![element(None, &policy.limits, None)]);
-        if !policy.is_shadow && !exceptions.layers.is_empty() {
-            let layers = exceptions.layers.iter().map(|layer| match &layer.exception {
-                Exception::Blocked { .. } => {
-                    element(Some(identifier), &[Limit::new(0, 1000)], layer.until_ms)
-                }
-                other => element(Some(identifier), other.limits(), layer.until_ms),
-            });
-            applied.entry((type_, Some(identifier))).or_insert_with(|| layers.collect());
+        has_exceptions.insert(type_, policy.exceptions > 0);
+        let element = |identifier: Option<&String>, rule: &Rule| api::AppliedLimits {
+            r#type: type_.clone(),
+            identifier: identifier.cloned(),
+            limits: match rule {
+                Rule { is_shadow: true, .. } => Vec::new(),
+                Rule { is_blocked: true, .. } => vec![Limit::new(0, 1000)],
+                _ => rule.active_limits().to_vec(),
+            },
+            metered: rule.is_metered(),
+            expires_time: rule.next.as_ref().map(|next| next.changed_ms),
+        };
+        let plan = || vec![element(None, &Rule::new(policy.clone(), &Exceptions::default()))];
+        applied.entry((type_, None)).or_insert_with(plan);
+        if !exceptions.is_empty() {
+            let rule = Rule::new(policy, &exceptions);
+            let next = rule.next.as_deref().filter(|_| exceptions.has_permanent());
+            let rules = [&rule].into_iter().chain(next).map(|rule| element(Some(identifier), rule));
+            applied.insert((type_, Some(identifier)), rules.collect());
         }
     }
     Ok(PolicyLimits { applied: applied.into_values().flatten().collect(), is_complete })
@@ -290,14 +329,14 @@ pub(crate) fn to_check_result(decision: &Decision, replayed: bool) -> api::Check
 /// Converts a decision of the state machine to its API representation.
 pub(crate) fn to_api_decision(decision: &Decision) -> api::Decision {
     let shown = |limit_decision: &LimitDecision| {
-        let LimitDecision { allowed, remaining, reset_ms, retry_ms, .. } = *limit_decision;
+        let LimitDecision { allowed, remaining, reset_ms, retry_ms, balance, .. } = *limit_decision;
         // Rounded up, and at least one second.
         let seconds =
             || retry_ms.min(TIME_MS_MAX).saturating_sub(decision.now_ms).div_ceil(1000).max(1);
         let retry_after = (!allowed).then(seconds);
         // After a large charge, the reset time may exceed the largest representable date.
         let reset_time = reset_ms.min(TIME_MS_MAX);
-        api::LimitDecision { allowed, remaining, reset_time, retry_after }
+        api::LimitDecision { allowed, remaining, reset_time, retry_after, balance }
     };
     let named = decision.limits.iter().map(|(name, limit_decision)| api::NamedLimitDecision {
         name: name.clone(),
@@ -325,6 +364,7 @@ mod tests {
             remaining: 95,
             reset_ms: 1_634_567_890_000,
             retry_ms: 1_634_567_845_001,
+            balance: None,
         },
         limits: Vec::new(),
         would_deny: false,

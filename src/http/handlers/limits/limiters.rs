@@ -4,7 +4,9 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use tallykeep_api_types::{LimitCount, Limiter, TopLimiter, TopLimiters};
-use tallykeep_machine::limits::limiter::{CountMode, Counters, LimitCounter, Origin, Rule};
+use tallykeep_machine::ObjectRef;
+use tallykeep_machine::limits::billing::Account;
+use tallykeep_machine::limits::limiter::{Counters, LimitCounter, Rule};
 use tallykeep_primitives::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
 use tallykeep_primitives::error::Error;
 use tallykeep_primitives::limit::Limit;
@@ -42,25 +44,37 @@ pub(crate) async fn show(
             Ok((now_ms, status(source, &asked, identifier.as_deref())?))
         })
         .await?;
-    let LimiterStatus { name, identifier, cell } = status;
-    let type_ = type_.or_else(|| type_from_name(name.as_deref()?, identifier.as_deref()?));
-    let rule = match &type_ {
+    let LimiterStatus { name, mut identifier, cell } = status;
+    let (state, namespace) = (api.cluster.state(), object.namespace);
+    let load_account = |type_: &str, identifier: &str| {
+        Account::load(state, namespace, type_, identifier).map_err(Error::read_failed)
+    };
+    // An identifier that has only metered limits has no cell.
+    if let (None, Some((type_, rest))) =
+        (&identifier, name.as_ref().and_then(|name| name.split_once(':')))
+        && !load_account(type_, rest)?.meters.is_empty()
+    {
+        identifier = Some(rest.to_owned());
+    }
+    let object = ObjectRef { name, ..object };
+    let type_ = type_.or_else(|| object.policy_type(identifier.as_deref()?));
+    let (rule, account) = match &type_ {
         Some(type_) => {
-            let (state, identifier) = (api.cluster.state(), identifier.as_deref().unwrap_or(""));
-            Rule::load(state, binding.namespace.id(), type_, identifier, now_ms)
-                .map_err(Error::read_failed)?
+            let identifier = identifier.as_deref().unwrap_or("");
+            let rule = Rule::load(state, namespace, type_, identifier, now_ms);
+            (rule.map_err(Error::read_failed)?, load_account(type_, identifier)?)
         }
-        None => None,
+        None => Default::default(),
     };
     let mut cell = cell.unwrap_or_default();
     cell.correct_times(&api.cluster.progress().borrow().clock);
-    let mut limits = limit_counts(&cell.counters, rule.as_ref(), now_ms);
-    if rule.as_ref().is_some_and(Rule::is_blocked) {
+    let mut limits = limit_counts(&cell.counters, &account, rule.as_ref(), now_ms);
+    if rule.as_ref().is_some_and(|rule| rule.is_blocked) {
         limits.iter_mut().for_each(|limit| limit.remaining = Some(0));
     }
     Ok(json_response(&Limiter {
         binding: binding.name.clone(),
-        name,
+        name: object.name,
         id: binding.namespace.format_id(object.id),
         identifier,
         r#type: type_,
@@ -94,13 +108,13 @@ pub(crate) async fn list_most_denied(State(api): ApiState, uri: Uri) -> HttpResu
     Ok(json_response(&TopLimiters { node, since_time: since_ms, limiters }))
 }
 
-/// Extracts the type from an object name of the form `type:identifier`.
-fn type_from_name(name: &str, identifier: &str) -> Option<String> {
-    Some(name.strip_suffix(identifier)?.strip_suffix(':')?.to_owned())
-}
-
 /// Returns the count of each limit of `rule`, followed by the active counts of other limits.
-fn limit_counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCount> {
+fn limit_counts(
+    counters: &Counters,
+    account: &Account,
+    rule: Option<&Rule>,
+    now_ms: u64,
+) -> Vec<LimitCount> {
     let shown = |limit: &Limit, tally: Option<&LimitCounter>| LimitCount {
         name: limit.name.clone(),
         algorithm: limit.algorithm,
@@ -109,19 +123,22 @@ fn limit_counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<Li
         reset_time: tally.map(|tally| tally.counter.ends_ms()),
         limit: None,
         remaining: None,
+        balance: None,
     };
-    let policy = rule.map_or_else(Vec::new, |rule| rule.peek(counters, now_ms));
-    let origin = rule.map_or(Origin::Config, |rule| rule.limit_origin(CountMode::Checked));
+    let policy = rule.map_or_else(Vec::new, |rule| rule.peek(counters, account, now_ms));
     let of_policy = policy.iter().map(|(limit, limit_decision)| {
-        let shown = shown(limit, counters.get(limit, origin, now_ms));
-        let count = if limit_decision.remaining > 0 {
+        let shown = shown(limit, counters.get(limit, false, now_ms));
+        let count = if limit.metered {
+            account.count_at(limit, now_ms)
+        } else if limit_decision.remaining > 0 {
             limit_decision.limit - limit_decision.remaining
         } else {
             shown.count
         };
         LimitCount {
             count,
-            reset_time: shown.reset_time.filter(|_| count > 0).map(|_| limit_decision.reset_ms),
+            reset_time: (count > 0).then_some(limit_decision.reset_ms),
+            balance: limit_decision.balance,
             limit: Some(limit_decision.limit),
             remaining: Some(limit_decision.remaining),
             ..shown
@@ -129,7 +146,7 @@ fn limit_counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<Li
     });
     let others = counters.0.iter().filter(|tally| {
         now_ms < tally.counter.ends_ms()
-            && !policy.iter().any(|(one, _)| tally.belongs_to(one, origin))
+            && !policy.iter().any(|(one, _)| tally.limit.shares_counter(one))
     });
     of_policy.chain(others.map(|tally| shown(&tally.limit, Some(tally)))).collect()
 }
@@ -144,10 +161,15 @@ mod tests {
     fn a_policy_says_when_the_window_ends_and_what_is_left() {
         let window = Window { count: 3, start_ms: 1_000, ends_ms: 2_000, ..Window::default() };
         let (limit, counter) = (Limit::new(5, 1_000), Counter::FixedWindow(window));
-        let counters = Counters(vec![LimitCounter { limit, origin: Origin::Config, counter }]);
+        let counters = Counters(vec![LimitCounter { limit, is_guide: false, counter }]);
         let numbers = |limits: &[Limit], now_ms| -> Vec<_> {
             let limits = tallykeep_primitives::limit::Limits::new(limits.to_vec()).ok();
-            let counts = limit_counts(&counters, limits.as_ref().map(Rule::Own).as_ref(), now_ms);
+            let counts = limit_counts(
+                &counters,
+                &Account::default(),
+                limits.as_deref().map(Rule::from_config).as_ref(),
+                now_ms,
+            );
             counts.iter().map(|one| (one.count, one.reset_time, one.remaining)).collect()
         };
         let other = (3, Some(2_000), None);
@@ -161,6 +183,8 @@ mod tests {
 
     #[test]
     fn a_type_is_what_stands_before_the_identifier() {
+        let namespace = tallykeep_machine::Namespace::new("n");
+        let type_from_name = |name, identifier| namespace.object(name).policy_type(identifier);
         assert_eq!(type_from_name("wix:u", "u").as_deref(), Some("wix"));
         assert_eq!(type_from_name("a:b:::1", "::1").as_deref(), Some("a:b"));
         assert_eq!(type_from_name("u", "u"), None);

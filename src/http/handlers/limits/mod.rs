@@ -3,6 +3,7 @@
 pub(crate) mod check;
 pub(crate) mod domains;
 pub(crate) mod envoy;
+pub(crate) mod grants;
 pub(crate) mod limiters;
 pub(crate) mod policies;
 pub(crate) mod reserve;

@@ -12,12 +12,14 @@ use tallykeep_api_types::{
     DeleteResponse, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy, Rule,
     RuleSource,
 };
-use tallykeep_machine::limits::policy::{self, ExceptionRecord, StoredPolicy};
+use tallykeep_machine::limits::limiter;
+use tallykeep_machine::limits::policy::{self, PolicyRecord, StoredPolicy};
 use tallykeep_machine::{Operation, Outcome, Rejection, SetException, SetPolicy, View};
 use tallykeep_primitives::bounded::TimeMs;
+use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::descriptor;
 use tallykeep_primitives::error::{Error, Result};
-use tallykeep_primitives::limit::Limit;
+use tallykeep_primitives::limit::{Limit, validate_anchor_time};
 
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult, Problem};
@@ -32,7 +34,7 @@ use crate::handlers::limits::restarts;
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::with_audit_details;
 
-/// The query parameters of the policy routes. All but `binding` are only for `PUT`.
+/// The query parameters of the policy routes. All but `binding` are only for changes of limits.
 const PARAMETERS: [&str; 3] = ["binding", "dryRun", "confirm"];
 
 /// `GET /admin/policies`: lists the policies of all bindings, or of one.
@@ -71,7 +73,7 @@ pub(crate) async fn put(
     let policy = tallykeep_machine::NewPolicy { limits: policy.limits, is_shadow: policy.shadow };
     let limits = policy.limits.clone();
     let set = set_policy(&api, &uri, &headers, Some(policy), &mut what);
-    let response = store_limits(&api, &uri, &headers, &limits, set).await;
+    let response = store_limits(&api, &uri, &headers, &limits, None, set).await;
     Ok(with_audit_details(response, what))
 }
 
@@ -83,13 +85,14 @@ pub(crate) async fn delete(State(api): ApiState, uri: Uri, headers: HeaderMap) -
     Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
 }
 
-/// Validates a change to `limits`, and then awaits `write`, which stores them. Skips the write in a dry run, or if the
-/// change needs a confirmation: see [`restarts`].
+/// Validates a change to `limits`, which are those of the policy or of `exception`, and then awaits `write`, which stores
+/// them. Skips the write in a dry run, or if the change needs a confirmation: see [`restarts`].
 async fn store_limits(
     api: &Api,
     uri: &Uri,
     headers: &HeaderMap,
     limits: &[Limit],
+    exception: Option<&SetException>,
     write: impl Future<Output = Result<bool>>,
 ) -> Result<Response> {
     let (binding, type_, identifier) = parse_target(api, uri)?;
@@ -102,35 +105,55 @@ async fn store_limits(
     let read = |view: &dyn View| {
         policy::find_with_exceptions(view, namespace, &type_, &identifier, now_ms)
     };
-    let before: Option<Vec<Limit>> = match api.cluster.read(read).await? {
-        Some((policy, policy::Exceptions { layers, .. })) => {
-            let excepted = layers.iter().flat_map(|layer| layer.exception.limits());
-            // Nothing is counted under the policy while a permanent exception overrides its limits.
-            let is_hidden = layers
-                .last()
-                .is_some_and(|last| last.until_ms.is_none() && !last.exception.limits().is_empty());
-            Some(excepted.chain(policy.limits.iter().filter(|_| !is_hidden)).cloned().collect())
-        }
-        None if identifier.is_empty() => None,
-        None => return Err(policy_not_found(&type_, binding)),
-    };
+    let found = api.cluster.read(read).await?;
     if identifier.is_empty() {
         descriptor::check_type(&type_)
             .map_err(|why| Error::invalid_field(format!("type: {why}")))?;
     } else if let Some(mismatch) =
         envoy::find_identifier_mismatch(api, namespace, &type_, &identifier).await?
         && mismatch.is_certain
+        && !exception.is_some_and(SetException::is_deletion)
     {
         return Err(Error::invalid_field(mismatch.reason));
     }
-    let stored = match before {
-        Some(before) => restarts::check_limits_change(&before, limits, is_confirmed || is_dry_run)?,
-        None => restarts::first_policy_response(&type_, limits),
+    let is_confirmed = is_confirmed || is_dry_run;
+    let stored = match (found, exception) {
+        (None, None) => restarts::first_policy_response(&type_, limits),
+        (None, Some(_)) => return Err(policy_not_found(&type_, binding)),
+        (Some((policy, _)), None) => {
+            restarts::check_limits_change(&policy.limits, limits, is_confirmed)?
+        }
+        (Some((policy, exceptions)), Some(set)) => {
+            let mut before = resolve_limits(policy.clone(), &exceptions, &[])?;
+            // Whoever deletes an exception means to drop its limits, but may not mean to end a billing period.
+            before.retain(|limit| limit.metered || !set.is_deletion());
+            let after = resolve_limits(policy, &exceptions.with_change(set), limits)?;
+            restarts::check_limits_change(&before, &after, is_confirmed)?
+        }
     };
     if !is_dry_run {
         write.await?;
     }
     Ok(json_response(&stored))
+}
+
+/// Returns the limits that apply to an identifier now or after its timed exception. Fails if one of the `new` limits would
+/// be ignored.
+fn resolve_limits(
+    policy: PolicyRecord,
+    exceptions: &policy::Exceptions,
+    new: &[Limit],
+) -> Result<Vec<Limit>> {
+    let rule = limiter::Rule::new(policy, exceptions);
+    if let Some(limit) = new.iter().find(|limit| rule.ignored.contains(limit)) {
+        return Err(Error::invalid_field(format!(
+            "limits: {limit} changes the window of a metered limit. Only a permanent exception can do that, and only \
+             from one calendar period to another"
+        )));
+    }
+    let later = rule.next.iter().flat_map(|next| next.limits.iter());
+    let later = later.filter(|limit| !rule.limits.contains(limit));
+    Ok(rule.limits.iter().chain(later).cloned().collect())
 }
 
 /// Stores or removes a policy. Returns true if one existed before. Adds the policy's name and previous value to
@@ -166,9 +189,12 @@ pub(crate) async fn list_exceptions(State(api): ApiState, uri: Uri) -> HttpResul
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| policy::list_exceptions(view, namespace, &type_, range, now_ms);
     let page = api.cluster.read(read).await?.ok_or_else(|| policy_not_found(&type_, binding))?;
-    let exceptions = page.exceptions.into_iter().map(|(identifier, record)| {
-        let revision = record.revision;
-        ExceptedIdentifier { identifier, revision, exception: to_api_record(record) }
+    let exceptions = page.exceptions.iter().flat_map(|(identifier, row)| {
+        to_api_exceptions(row).map(|exception| ExceptedIdentifier {
+            identifier: identifier.clone(),
+            revision: row.revision,
+            exception,
+        })
     });
     Ok(json_response(&Exceptions { exceptions: exceptions.collect(), cursor: page.next }))
 }
@@ -181,32 +207,33 @@ pub(crate) async fn explain_limits(State(api): ApiState, uri: Uri) -> HttpResult
     let read = |view: &dyn View| {
         policy::find_with_exceptions(view, namespace, &type_, &identifier, now_ms)
     };
-    let found = api.cluster.read(read).await?.map(|(record, all)| (record, all.layers));
-    let revision = found.as_ref().map_or(0, |(_, layers)| policy::active_revision(layers));
-    let beneath = found.as_ref().and_then(|(_, layers)| layers.get(1).cloned()).map(to_api_record);
-    let found = found.map(|(record, layers)| (record, layers.into_iter().next()));
-    let (source, shadow, rule) = match found {
-        None => (RuleSource::None, false, Exception::default()),
-        Some((record, None)) => {
-            let limits = Some(record.limits).filter(|limits| !limits.is_empty());
-            let rule = Exception { unlimited: limits.is_none(), limits, ..Exception::default() };
-            (RuleSource::Policy, record.is_shadow, rule)
+    let (source, revision, rule) = match api.cluster.read(read).await? {
+        None => (RuleSource::None, 0, limiter::Rule::default()),
+        Some((policy, row)) => {
+            let source = if row.is_empty() { RuleSource::Policy } else { RuleSource::Exception };
+            (source, row.active_revision(), limiter::Rule::new(policy, &row))
         }
-        Some((record, Some(top))) => (RuleSource::Exception, record.is_shadow, to_api_record(top)),
     };
-    let describe = |rule: &Exception| match rule {
-        Exception { limits: Some(limits), .. } => limits.to_string(),
-        Exception { blocked: true, .. } => "it is blocked".to_owned(),
-        _ => "it has no limit".to_owned(),
+    let join = |limits: &[Limit]| limits.iter().map(Limit::to_string).collect::<Vec<_>>().join(" ");
+    let describe = |rule: &limiter::Rule| match rule.active_limits() {
+        _ if rule.is_blocked => "it is blocked".to_owned(),
+        [] => "it has no limit".to_owned(),
+        limits => join(limits),
     };
+    let unlimited =
+        source != RuleSource::None && !rule.is_blocked && rule.active_limits().is_empty();
     let mut applies = describe(&rule);
-    if shadow && !rule.unlimited {
+    if rule.is_shadow && !unlimited {
         applies += ", as a shadow policy, which allows all checks";
     }
-    if let Some(beneath) = &beneath {
-        applies = format!("{applies}; it overrides another exception: {}", describe(beneath));
+    if let Some(next) = &rule.next {
+        applies += &format!("; afterwards: {}", describe(next));
     }
-    let until = rule.until.map(|until| iso_time(until.get())).transpose()?;
+    if !rule.ignored.is_empty() {
+        applies += &format!("; ignored, because the limit is metered: {}", join(&rule.ignored));
+    }
+    let until_ms = rule.next.as_ref().map(|next| next.changed_ms);
+    let until = until_ms.map(iso_time).transpose()?;
     let until = until.map(|until| format!(" until {until}"));
     let explanation = match source {
         RuleSource::None => "the type has no policy: a check must send its own limits".to_owned(),
@@ -221,13 +248,22 @@ pub(crate) async fn explain_limits(State(api): ApiState, uri: Uri) -> HttpResult
             Some(mismatch) => format!("{explanation}; but {}", mismatch.reason),
             None => explanation,
         };
-    let (binding, r#type) = (binding.name.clone(), type_);
-    let rule = Rule { binding, r#type, identifier, source, explanation, shadow, revision, rule };
-    Ok(json_response(&rule))
+    Ok(json_response(&Rule {
+        binding: binding.name.clone(),
+        r#type: type_,
+        identifier,
+        source,
+        explanation,
+        shadow: rule.is_shadow,
+        revision,
+        limits: rule.active_limits().to_vec(),
+        unlimited,
+        blocked: rule.is_blocked,
+        until: until_ms,
+    }))
 }
 
-/// `PUT
-/// /admin/policies/{type}/identifiers/{identifier}`: stores an exception. The body is `{"limits":…}`, `{"unlimited":true}`, or `{"blocked":true,"until":…}`.
+/// `PUT /admin/policies/{type}/identifiers/{identifier}`: stores an exception, a billing period, or both.
 pub(crate) async fn put_exception(
     State(api): ApiState,
     uri: Uri,
@@ -236,35 +272,58 @@ pub(crate) async fn put_exception(
 ) -> HttpResult {
     let new: Exception = body.parse_strict()?;
     let mut what = json!(&new);
-    let until_ms = new.until.map(TimeMs::get);
+    let (until_ms, billing_period) = (new.until.map(TimeMs::get), new.billing_period);
+    validate_anchor_time(billing_period.as_ref().and_then(|period| period.anchor_time))
+        .map_err(Error::invalid_field)?;
     let invalid = |why| Problem(Error::invalid_field(why));
     let exception = match (new.limits, new.unlimited, new.blocked, until_ms) {
         (.., Some(until_ms)) if until_ms <= api.cluster.now_ms() => {
             return Err(invalid("until: expected a time in the future"));
         }
-        (Some(limits), false, false, _) => policy::Exception::Limits(limits),
-        (None, true, false, _) => policy::Exception::Unlimited,
-        (None, false, true, Some(until_ms)) => policy::Exception::Blocked { until_ms },
+        (.., Some(_)) if billing_period.is_some() => {
+            return Err(invalid("billingPeriod: not allowed with until"));
+        }
+        (Some(limits), false, false, _) => Some(policy::Exception::Limits(limits)),
+        (None, true, false, _) => Some(policy::Exception::Unlimited),
+        (None, false, true, Some(_)) => Some(policy::Exception::Blocked),
         (None, false, true, None) => return Err(invalid("until: required with blocked")),
-        _ => return Err(invalid("expected one of limits, unlimited and blocked")),
+        (None, false, false, _) if billing_period.is_some() => None,
+        _ => {
+            return Err(invalid("expected one of limits, unlimited and blocked, or billingPeriod"));
+        }
     };
-    let limits = exception.limits().to_vec();
-    let set = set_exception(&api, &uri, &headers, Some(exception), until_ms, &mut what);
-    let response = store_limits(&api, &uri, &headers, &limits, set).await;
+    let set = SetException {
+        exception,
+        until_ms,
+        billing_period,
+        ..build_deletion(&api, &uri, &headers)?
+    };
+    let limits = set.exception.as_ref().map_or(&[][..], policy::Exception::limits);
+    let write = set_exception(&api, &uri, set.clone(), &mut what);
+    let response = store_limits(&api, &uri, &headers, limits, Some(&set), write).await;
     Ok(with_audit_details(response, what))
 }
 
-/// `DELETE /admin/policies/{type}/identifiers/{identifier}`: deletes the active exception. If that exception was
-/// overriding another one, the other one applies again.
+/// `DELETE /admin/policies/{type}/identifiers/{identifier}`: see [`SetException::is_deletion`].
 pub(crate) async fn delete_exception(
     State(api): ApiState,
     uri: Uri,
     headers: HeaderMap,
 ) -> HttpResult {
-    reject_put_parameters(&uri)?;
-    let mut what = json!({});
-    let existed = set_exception(&api, &uri, &headers, None, None, &mut what).await?;
+    parse_query(&uri, ["binding", "confirm"])?;
+    let (mut what, set) = (json!({}), build_deletion(&api, &uri, &headers)?);
+    let write = set_exception(&api, &uri, set.clone(), &mut what);
+    store_limits(&api, &uri, &headers, &[], Some(&set), write).await?;
+    let existed = !what["before"].is_null();
     Ok(with_audit_details(Ok(json_response(&DeleteResponse { success: true, existed })), what))
+}
+
+/// Builds the command that deletes an exception of the identifier in the path.
+fn build_deletion(api: &Api, uri: &Uri, headers: &HeaderMap) -> Result<SetException> {
+    let (binding, type_, identifier) = parse_target(api, uri)?;
+    let (namespace, revision) = (binding.namespace.id(), expected_revision(headers)?);
+    let (exception, until_ms, billing_period) = (None, None, None);
+    Ok(SetException { namespace, type_, identifier, exception, until_ms, billing_period, revision })
 }
 
 /// Stores or removes an exception. Returns true if one existed before. Adds its name and previous value to `details`,
@@ -272,22 +331,19 @@ pub(crate) async fn delete_exception(
 async fn set_exception(
     api: &Api,
     uri: &Uri,
-    headers: &HeaderMap,
-    exception: Option<policy::Exception>,
-    until_ms: Option<u64>,
+    set: SetException,
     details: &mut Value,
 ) -> Result<bool> {
     let (binding, type_, identifier) = parse_target(api, uri)?;
     let missing = policy_not_found(&type_, binding);
     let changed = json!({"kind": "exception", "binding": binding.name, "type": type_, "identifier": identifier});
-    let (namespace, revision) = (binding.namespace.id(), expected_revision(headers)?);
-    let set = SetException { namespace, type_, identifier, exception, until_ms, revision };
+    let is_permanent = set.until_ms.is_none() && !set.is_deletion();
     let before = match api.proposer.execute(None, Operation::SetException(set)).await?.outcome {
         Outcome::ExceptionSet { before } => before,
         Outcome::Rejected(Rejection::NoPolicy) => return Err(missing),
         other => return Err(error::from_outcome(&other)),
     };
-    let before = before.map(|(exception, until_ms)| to_api_exception(exception, until_ms));
+    let before = to_api_exceptions(&before).find(|old| !is_permanent || old.until.is_none());
     details["before"] = json!(before);
     details["changed"] = changed;
     Ok(before.is_some())
@@ -349,18 +405,25 @@ fn to_api_policy(api: &Api, StoredPolicy { namespace, type_, record }: StoredPol
     }
 }
 
-fn to_api_record(ExceptionRecord { exception, until_ms, .. }: ExceptionRecord) -> Exception {
-    to_api_exception(exception, until_ms)
-}
-
-fn to_api_exception(exception: policy::Exception, until_ms: Option<u64>) -> Exception {
-    let until = until_ms.and_then(|until_ms| TimeMs::new(until_ms).ok());
-    let shown = Exception { until, ..Exception::default() };
-    match exception {
-        policy::Exception::Limits(limits) => Exception { limits: Some(limits), ..shown },
-        policy::Exception::Unlimited => Exception { unlimited: true, ..shown },
-        policy::Exception::Blocked { .. } => Exception { blocked: true, ..shown },
-    }
+/// Converts an identifier's exceptions to their API representation, the timed one first.
+fn to_api_exceptions(row: &policy::Exceptions) -> impl Iterator<Item = Exception> {
+    let convert = |exception: Option<&policy::Exception>, until, billing_period| Exception {
+        limits: match exception {
+            Some(policy::Exception::Limits(limits)) => Some(limits.clone()),
+            _ => None,
+        },
+        unlimited: exception == Some(&policy::Exception::Unlimited),
+        blocked: exception == Some(&policy::Exception::Blocked),
+        until,
+        billing_period,
+    };
+    let timed = row
+        .timed
+        .as_ref()
+        .map(|(timed, until_ms)| convert(Some(timed), TimeMs::new(*until_ms).ok(), None));
+    let period = Some(row.billing_period.clone()).filter(|it| *it != BillingPeriod::default());
+    let permanent = row.has_permanent().then(|| convert(row.permanent.as_ref(), None, period));
+    timed.into_iter().chain(permanent)
 }
 
 #[cfg(test)]

@@ -141,11 +141,10 @@ pub(crate) async fn check_atomically(
 pub(crate) async fn show(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
     let (id, namespace) = (authorize_reservation(&api, &scope, &uri).await?, scope.namespace.id());
     let object = scope.object.map(|object| object.id);
-    let read = |view: &dyn View| {
-        let clock = api.cluster.progress().borrow().clock;
-        reservation::read_status(view, namespace, object, &id, api.cluster.steady_ms(), &clock)
-    };
-    let found = api.cluster.read(read).await?.ok_or_else(unknown_reservation)?;
+    let read = |view: &dyn View| reservation::find(view, namespace, object, &id);
+    let record = api.cluster.read(read).await?.ok_or_else(unknown_reservation)?;
+    let clock = api.cluster.progress().borrow().clock;
+    let found = record.status(api.cluster.steady_ms(), &clock);
     Ok(json_response(&to_api_reservation(id, found)))
 }
 

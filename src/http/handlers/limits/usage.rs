@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 
 use tallykeep_api_types::{UsagePage, UsagePeriod, UsageStatus};
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{Namespace, daily_shard};
+use tallykeep_machine::{Namespace, daily_shard, parse_day};
 use tallykeep_primitives::bounds::{ALERT_PERCENT_MAX, QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::limits::usage::{self, Cursor, Period, Query};
@@ -21,7 +21,7 @@ use crate::base::error::HttpResult;
 use crate::base::parameters::{
     check_name, invalid_parameter, parse_limit, parse_query, parse_time_ms,
 };
-use crate::base::response::{iso_time, json_response};
+use crate::base::response::json_response;
 use crate::base::stream::DetectsTruncation;
 use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
@@ -35,9 +35,20 @@ pub(crate) async fn list_usage(
 ) -> HttpResult {
     let (mut parts, _) = request.into_parts();
     #[rustfmt::skip]
-    let names = ["type", "identifier", "status", "minPercent", "startTime", "endTime", "format", "limit", "cursor"];
-    let [type_, identifier, status, percent, start, end, format, most, cursor] =
-        parse_query(&parts.uri, names)?;
+    let names = ["type", "identifier", "status", "minPercent", "startTime", "endTime", "startDate", "endDate", "format", "limit", "cursor"];
+    let [
+        type_,
+        identifier,
+        status,
+        percent,
+        start,
+        end,
+        start_date,
+        end_date,
+        format,
+        most,
+        cursor,
+    ] = parse_query(&parts.uri, names)?;
     for (name, value) in [("type", &type_), ("identifier", &identifier)] {
         value.as_ref().map_or(Ok(()), |value| check_name(name, value))?;
     }
@@ -67,14 +78,19 @@ pub(crate) async fn list_usage(
     });
     let start_ms = start.map_or(Ok(0), |text| parse_time_ms("startTime", &text))?;
     let last_ms = start_ms..=end.map_or(Ok(u64::MAX), |text| parse_time_ms("endTime", &text))?;
-    if last_ms.is_empty() {
-        return Err(Error::new(Code::InvalidRange, "startTime is after endTime").into());
+    let parse_date = |text: String| {
+        parse_day(&text).ok_or_else(|| invalid_parameter("expected a date such as 2027-01-31"))
+    };
+    let last_day =
+        start_date.map_or(Ok(0), parse_date)?..=end_date.map_or(Ok(u32::MAX), parse_date)?;
+    if last_ms.is_empty() || last_day.is_empty() {
+        return Err(Error::new(Code::InvalidRange, "the range starts after its end").into());
     }
     let (namespace, percent_min) = (scope.namespace.id(), percent_min.transpose()?);
     let pages = UsageReader {
         api,
         client_budget,
-        query: Query { namespace, type_, identifier, last_ms, is_open, percent_min },
+        query: Query { namespace, type_, identifier, last_ms, last_day, is_open, percent_min },
     };
     match format.as_deref() {
         None | Some("json") => {
@@ -132,35 +148,23 @@ impl UsageReader {
     }
 }
 
-fn to_csv(header: Option<[&str; 12]>, periods: &[UsagePeriod]) -> Vec<u8> {
+fn to_csv(header: Option<&str>, periods: &[UsagePeriod]) -> Vec<u8> {
     let mut writer =
         csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(Vec::new());
-    let rows = periods.iter().map(|period| period.to_row(|ms| iso_time(ms).unwrap_or_default()));
-    for row in header.map(|names| names.map(str::to_owned)).into_iter().chain(rows) {
+    let header = header.map(|names| names.split(',').map(str::to_owned).collect());
+    for row in header.into_iter().chain(periods.iter().map(UsagePeriod::to_row)) {
         writer.write_record(row).expect("writing to a Vec cannot fail");
     }
     writer.into_inner().expect("writing to a Vec cannot fail")
 }
 
 fn to_api_period(period: Period) -> UsagePeriod {
-    let Period { start_ms, end_ms, granted, refunded, reset, late, entries, .. } = period;
+    let Period { type_, identifier, statement, late, entries } = period;
+    let end_ms = statement.end_time;
     let receipts = entries.iter().map(|id| {
         let day = daily_shard(&Namespace::new(usage_log::NAME), end_ms).0.name.unwrap_or_default();
         format!("/do/{}/name/{day}/proof?id={id}", usage_log::NAME)
     });
-    UsagePeriod {
-        r#type: period.type_,
-        identifier: period.identifier,
-        limit: period.limit,
-        start_time: start_ms,
-        end_time: end_ms,
-        status: if entries.is_empty() { UsageStatus::Open } else { UsageStatus::Closed },
-        quota: period.quota,
-        granted,
-        refunded,
-        reset,
-        late,
-        total: granted.saturating_sub(refunded + reset).cast_signed().saturating_add(late).max(0),
-        receipts: receipts.collect(),
-    }
+    let status = if entries.is_empty() { UsageStatus::Open } else { UsageStatus::Closed };
+    UsagePeriod { r#type: type_, identifier, status, statement, late, receipts: receipts.collect() }
 }

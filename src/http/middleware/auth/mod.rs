@@ -31,6 +31,7 @@ use tokio::time::sleep;
 use tallykeep_machine::cluster::token;
 use tallykeep_machine::{ObjectRef, Token, TokenId, TokenPurpose, parse_day};
 use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::scopes::Scopes;
 use tallykeep_propose::Proposer;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::deadline;
@@ -67,16 +68,25 @@ pub(crate) struct Admitted {
     pub(crate) bearer: Option<Arc<Bearer>>,
 }
 
-/// The restrictions of a request's token that handlers enforce: name prefixes and a tenant. The default has none.
+/// The restrictions of a request's token that handlers enforce: name prefixes, a tenant, and the right to lower
+/// bills. The default has none.
 #[derive(Clone, Default)]
 pub(crate) struct Restrictions(Option<Arc<Bearer>>);
 
 impl Restrictions {
-    /// Returns the restrictions of a token, or `None` if it is unrestricted.
-    pub(crate) fn from_bearer(bearer: &Arc<Bearer>) -> Option<Self> {
-        let is_restricted =
-            !bearer.token.name_prefixes.is_empty() || bearer.token.tenant().is_some();
-        is_restricted.then(|| Self(Some(bearer.clone())))
+    /// Returns the restrictions of a token.
+    pub(crate) fn from_bearer(bearer: &Arc<Bearer>) -> Self {
+        Self(Some(bearer.clone()))
+    }
+
+    /// Returns true if the request may lower bills.
+    pub(crate) fn allows_billing(&self) -> bool {
+        self.0.as_ref().is_none_or(|bearer| bearer.token.scopes.intersects(Scopes::BILLING))
+    }
+
+    /// Returns the name of the request's token, if clients need tokens.
+    pub(crate) fn token_name(&self) -> Option<String> {
+        Some(self.0.as_ref()?.token.name.clone())
     }
 
     /// Returns the client that owns the token, if the token is restricted to object names with certain prefixes.
@@ -457,7 +467,6 @@ mod tests {
     use tallykeep_api_types::cluster::secret::{OPERATOR, Secret};
     use tallykeep_machine::StoredToken;
     use tallykeep_machine::cluster::token::TokenRecord;
-    use tallykeep_primitives::scopes::Scopes;
 
     use super::*;
     use crate::routes::{ROUTER, routes};

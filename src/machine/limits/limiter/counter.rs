@@ -68,18 +68,6 @@ impl Counter {
         }
     }
 
-    /// Returns true if the counter still tracks this open reservation.
-    pub(super) fn tracks_reservation(&self, ReservationRef { number, .. }: ReservationRef) -> bool {
-        match self {
-            Self::FixedWindow(window) => window.pending.contains(number),
-            Self::SlidingWindow(window) => {
-                window.pending.contains(number) || window.previous_pending.contains(number)
-            }
-            Self::TokenBucket(bucket) => bucket.pending.contains(number),
-            Self::Concurrency(state) => state.first <= number,
-        }
-    }
-
     /// Subtracts at most `amount` requests, and returns the number subtracted. A refund does not affect
     /// [`Algorithm::Concurrency`], whose reservations must be settled or expire.
     pub(super) fn refund(&mut self, amount: u64, now_ms: u64) -> u64 {

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::limit::Limit;
 
 use super::reserved::OpenReservations;
-use super::{CountMode, Request, calendar};
+use super::{CountMode, Request};
+use crate::limits::calendar;
 use crate::outcome::LimitDecision;
 
 /// The stored state of a window.
@@ -30,11 +31,7 @@ pub struct Window {
 impl Window {
     /// Creates an empty window for a request at `now_ms`.
     fn new(limit: &Limit, now_ms: u64) -> Self {
-        let ends_ms = match calendar::period_range_ms(limit, now_ms) {
-            Some((_, ends_ms)) => ends_ms,
-            // Limits in the Raft log are not validated again, so the window may be 0.
-            None => now_ms.saturating_add(limit.window_ms.max(1)),
-        };
+        let (_, ends_ms) = calendar::window_range_ms(limit, now_ms);
         Self { start_ms: now_ms, ends_ms, ..Self::default() }
     }
 
@@ -97,7 +94,13 @@ pub(super) fn acquire(
     }
     let remaining = limit.requests.saturating_sub(window.count);
     let retry_ms = if allowed { now_ms } else { reset_ms };
-    let limit_decision =
-        LimitDecision { allowed, limit: limit.requests, remaining, reset_ms, retry_ms };
+    let limit_decision = LimitDecision {
+        allowed,
+        limit: limit.requests,
+        remaining,
+        reset_ms,
+        retry_ms,
+        balance: None,
+    };
     (limit_decision, (is_counted || is_longer).then_some(window))
 }

@@ -2,8 +2,8 @@
 //!
 //! A cell contains the counters of one identifier. `rule.rs` determines which limits apply to a check, and
 //! `counters.rs` which counter belongs to a limit. Each algorithm has its own file, and computes a counter's new state.
-//! This file stores the cells, and removes them when they expire. `meter.rs` sums the usage that metered limits have
-//! granted.
+//! This file stores the cells, and removes them when they expire. Metered limits are counted in
+//! [`billing`] instead.
 //!
 //! Invariants:
 //! - A cell exists exactly while one alarm row names it, at [`Cell::alarm_ms`].
@@ -11,13 +11,10 @@
 //!   depends on when ticks run.
 //! - An object has a row exactly while it has cells. The row contains their size in bytes.
 
-mod calendar;
 mod concurrency;
 mod counter;
 mod counters;
 mod fixed_window;
-pub(crate) mod meter;
-mod rates;
 mod reserved;
 mod rule;
 mod sliding_window;
@@ -32,6 +29,7 @@ use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit};
 
 use self::rule::RuleDecision;
+use super::billing::{self, Account, LoadedAccount, MeteredClaim};
 use super::reservation::ReservedCounts;
 use crate::Transaction;
 use crate::cluster::clock::Clock;
@@ -44,10 +42,8 @@ use crate::table::{Table, View, corrupt, read};
 
 pub use concurrency::Concurrency;
 pub use counter::Counter;
-pub use counters::{Counters, LimitCounter, Origin};
+pub use counters::{Counters, LimitCounter};
 pub use fixed_window::Window;
-pub use meter::{Meter, Meters, MetersRecord, TimeSpan, type_hash};
-pub use rates::{RateSource, Rates};
 pub use reserved::OpenReservations;
 pub use rule::Rule;
 pub use sliding_window::SlidingWindow;
@@ -83,8 +79,7 @@ impl CountMode {
 pub struct ReservationRef {
     /// The reservation's number. Later reservations have greater numbers.
     pub number: u64,
-    /// When the reservation expires, in ms since the Unix epoch. For a window or a token bucket, this is instead when
-    /// the last reserved request leaves the counter, unless a reset or refund removes it earlier.
+    /// When the reservation expires, in ms since the Unix epoch.
     pub until_ms: u64,
 }
 
@@ -98,14 +93,29 @@ struct Request<'a> {
     rule: Option<&'a Rule<'a>>,
 }
 
-/// The requests that a reservation has counted in one limit or meter.
+/// What a reservation holds of one identifier's limits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claims {
+    /// The unmetered limits. Empty if the identifier is unlimited, or was admitted only by shadow mode.
+    pub unmetered: Vec<LimitClaim>,
+    /// The metered limits that the reservation has consulted.
+    pub metered: Vec<MeteredClaim>,
+}
+
+impl Claims {
+    pub(super) fn has_limit(&self, name: &str) -> bool {
+        let unmetered = self.unmetered.iter().map(|claim| &claim.limit);
+        let mut limits = unmetered.chain(self.metered.iter().map(|claim| &claim.limit));
+        limits.any(|limit| limit.name.as_deref() == Some(name))
+    }
+}
+
+/// The requests that a reservation has counted in one unmetered limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitClaim {
     /// The limit, as it was when the reservation was created.
     #[serde(with = "tallykeep_primitives::limit::stored")]
     pub limit: Limit,
-    /// The source of the limit.
-    pub origin: Origin,
     /// Number of reserved requests.
     pub reserved: u64,
     /// Number of requests that are currently counted, that is, not refunded.
@@ -155,7 +165,7 @@ impl Cell {
 
 /// The decision on a request and, for a reservation, what it has counted in each limit; or the reason why the request
 /// was rejected.
-type CheckResult = Result<(Decision, Vec<LimitClaim>), Rejection>;
+type CheckResult = Result<(Decision, Claims), Rejection>;
 
 /// Decides a request, and counts it if all its limits allow it. A charge is always counted.
 ///
@@ -167,13 +177,12 @@ pub(crate) fn check(
     count: CountMode,
 ) -> io::Result<CheckResult> {
     let is_peek = matches!(count, CountMode::Checked | CountMode::Hit) && check.cost.is_zero();
-    decide(tx, check, count, if is_peek { Access::Probe } else { Access::Grant })
+    decide(tx, check, count, if is_peek { Access::Probe } else { Access::Count })
 }
 
 /// Returns the decision that the next request would get, ignoring storage quotas. Changes nothing.
 pub(crate) fn peek(tx: &mut Transaction, check: &Check) -> io::Result<Result<Decision, Rejection>> {
-    let next = Check { cost: Cost::new(0), ..check.clone() };
-    Ok(decide(tx, &next, CountMode::Checked, Access::Read)?.map(|(decision, _)| decision))
+    Ok(decide(tx, check, CountMode::Checked, Access::Read)?.map(|(decision, _)| decision))
 }
 
 /// Returns the decision that the next request would get, and applies the side effect of a denied `check`: a single
@@ -183,19 +192,27 @@ pub(crate) fn peek_after_denial(
     check: &Check,
     count: CountMode,
 ) -> io::Result<Result<Decision, Rejection>> {
-    let next = Check { cost: Cost::new(0), ..check.clone() };
-    Ok(decide(tx, &next, count, Access::Write)?.map(|(decision, _)| decision))
+    Ok(decide(tx, check, count, Access::Write)?.map(|(decision, _)| decision))
 }
 
-/// How a decision accesses its cell.
-#[derive(Clone, Copy)]
+/// Charges the unmetered limits for a gateway's request that was denied. Nothing is billed.
+pub(crate) fn charge_denied(tx: &mut Transaction, check: &Check) -> io::Result<CheckResult> {
+    decide(tx, check, CountMode::Charged, Access::CountDenied)
+}
+
+/// What a decision may change.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
+    /// Ignores the cost, and changes nothing.
     Read,
-    /// Reads the cell, and rejects the check if a request could not be stored.
+    /// Like `Read`, but rejects the check if a request could not be stored.
     Probe,
+    /// Ignores the cost, but stores a window that was extended.
     Write,
-    /// Writes the cell, and meters the request if it is allowed.
-    Grant,
+    /// Counts and bills the request if it is allowed.
+    Count,
+    /// Counts the request, but does not bill it.
+    CountDenied,
 }
 
 fn decide(
@@ -204,100 +221,95 @@ fn decide(
     count: CountMode,
     access: Access,
 ) -> io::Result<CheckResult> {
-    let now_ms = tx.now_ms();
-    let Some(rule) = Rule::for_check(&tx.rows, check, now_ms)? else {
-        return Ok(Err(Rejection::NoPolicy));
+    let (now_ms, nothing) = (tx.now_ms(), Cost::new(0));
+    let rule = match Rule::for_check(&tx.rows, check, now_ms)? {
+        Ok(rule) => rule,
+        Err(rejection) => return Ok(Err(rejection)),
     };
+    let cost = if matches!(access, Access::Read | Access::Write) { &nothing } else { &check.cost };
     let mut loaded = LoadedCell::read(tx, &check.object, &check.identifier)?;
-    let RuleDecision { decision, is_changed, mut claims } =
-        match rule.decide(&mut loaded.cell.counters, &check.cost, count, now_ms) {
+    let billed = LoadedAccount::for_check(tx, check, &rule)?;
+    let account = billed.as_ref().map_or(&billing::NO_ACCOUNT, |billed| &billed.account);
+    let RuleDecision { decision, is_changed } =
+        match rule.decide(&mut loaded.cell.counters, account, cost, count, now_ms) {
             Ok(decided) => decided,
             Err(rejection) => return Ok(Err(rejection)),
         };
-    // If a shadow policy would deny a gateway's check, the caller decides how it is metered.
-    let is_granted = matches!(access, Access::Grant)
-        && decision.limit_decision.allowed
-        && !(count == CountMode::Hit && decision.would_deny);
-    let prepared = if is_granted { meter::Grant::prepare(tx, check, &rule)? } else { Ok(None) };
-    let grant = match prepared {
-        Ok(grant) => grant,
-        Err(rejection) => return Ok(Err(rejection)),
-    };
+
+    let is_admitted =
+        decision.limit_decision.allowed && !matches!(access, Access::Read | Access::Write);
+    if let Some(billed) = billed.as_ref().filter(|_| is_admitted)
+        && let Some(rejection) = billed.check_quota(tx)?
+    {
+        return Ok(Err(rejection));
+    }
     let rejection = match access {
-        Access::Write | Access::Grant if is_changed => loaded.write(tx)?,
-        Access::Write | Access::Grant | Access::Read => None,
-        Access::Probe
-            if decision.limit_decision.allowed
-                && meter::exceeds_quota(&tx.rows, &tx.settings.quotas, check, &rule)? =>
-        {
-            Some(Rejection::ObjectsFull)
-        }
-        Access::Probe => match loaded.predict_growth_bytes(&rule, now_ms) {
+        Access::Probe => match loaded.predict_growth_bytes(&rule, account, now_ms) {
             Ok(Some(bytes)) => check_quota(tx, &check.object, bytes)?.err(),
             other => other.err(),
         },
+        _ if is_changed && access != Access::Read => loaded.write(tx)?,
+        _ => None,
     };
-    if let Some(grant) = grant.filter(|_| rejection.is_none()) {
-        claims.extend(grant.apply(tx, count)?);
+    let mut claims = Claims::default();
+    if rejection.is_some() || !is_admitted || access == Access::Probe {
+        return Ok(rejection.map_or(Ok((decision, claims)), Err));
     }
-    Ok(rejection.map_or(Ok((decision, claims)), Err))
+
+    let is_held = !decision.would_deny && !rule.is_unlimited;
+    if let (CountMode::Reserved(mark), true) = (count, is_held) {
+        for limit in rule.limits.iter().filter(|limit| !limit.metered).cloned() {
+            let reserved = cost.for_limit(&limit);
+            let mark = (reserved > 0).then_some(mark);
+            claims.unmetered.push(LimitClaim { limit, reserved, requests: reserved, mark });
+        }
+    }
+    if let Some(mut billed) = billed {
+        for limit in rule.metered_limits() {
+            let (mut meter, cost) = (billed.meter(&tx.rows, &rule, limit), cost.for_limit(limit));
+            match count {
+                CountMode::Reserved(_) => claims.metered.push(meter.reserve(cost, is_held)?),
+                _ if access == Access::CountDenied => meter.record_denial(cost)?,
+                _ => meter.bill(cost, now_ms, Default::default())?,
+            }
+        }
+        billed.write(tx)?;
+    }
+    Ok(Ok((decision, claims)))
 }
 
-/// Records usage for an Envoy request that was over the limit, but allowed by shadow mode.
-pub(crate) fn meter_shadow_request(tx: &mut Transaction, check: &Check) -> io::Result<()> {
-    if let Some(rule) = Rule::for_check(&tx.rows, check, tx.now_ms())?
-        && let Ok(Some(grant)) = meter::Grant::prepare(tx, check, &rule)?
-    {
-        grant.apply(tx, CountMode::Hit)?;
+/// Returns the actual cost for one limit of a reservation, given the cost in the commit.
+pub(super) fn actual_cost(limit: &Limit, reserved: u64, cost: Option<&Cost>) -> u64 {
+    match cost {
+        // The request has finished, so it no longer counts as concurrent.
+        _ if limit.algorithm == Algorithm::Concurrency => 0,
+        Some(cost) if cost.applies_to(limit) => cost.for_limit(limit),
+        _ => reserved,
     }
-    Ok(())
 }
 
-/// Settles what a reservation has counted for one identifier. `cost` returns the actual cost for each limit. If more
-/// was reserved, the surplus is refunded, unless it has already left the counter. If less was reserved, the difference
-/// is charged. Returns the rejection if that fails.
+/// Settles what a reservation has counted in the unmetered limits of one identifier. If more than `cost` was reserved, the
+/// surplus is refunded, unless it has already left the counter. If less was reserved, the difference is charged. Returns
+/// the rejection if that fails.
 pub(crate) fn settle_reserved(
     tx: &mut Transaction,
-    reserved: &mut ReservedCounts,
-    cost: impl Fn(&LimitClaim) -> u64,
-) -> io::Result<Option<Rejection>> {
-    let corrected = meter::find_corrected_limits(tx, reserved)?;
-    let rejection = settle_counters(tx, reserved, &cost)?;
-    if rejection.is_none() {
-        meter::settle(tx, reserved, &corrected, cost)?;
-    }
-    Ok(rejection)
-}
-
-fn settle_counters(
-    tx: &mut Transaction,
-    ReservedCounts { object, identifier, policy, claims }: &mut ReservedCounts,
-    cost: impl Fn(&LimitClaim) -> u64,
+    part: &mut ReservedCounts,
+    cost: Option<&Cost>,
 ) -> io::Result<Option<Rejection>> {
     let now_ms = tx.now_ms();
-    let mut loaded = LoadedCell::read(tx, object, identifier)?;
-    let claims = claims.iter_mut().filter(|claim| !matches!(claim.origin, Origin::Meter(_)));
-    let claims: Vec<_> = claims.collect();
-    let has_more = claims.iter().any(|claim| cost(claim) > claim.requests);
-    let rule = match policy.as_ref().filter(|_| has_more) {
-        Some(type_) => Rule::load(&tx.rows, object.namespace, type_, identifier, now_ms)?,
-        None => None,
-    };
+    let cost = |claim: &LimitClaim| actual_cost(&claim.limit, claim.reserved, cost);
+    let has_more = part.claims.unmetered.iter().any(|claim| cost(claim) > claim.requests);
+    let rule = if has_more { part.load_rule(tx)? } else { None };
+    let mut loaded = LoadedCell::read(tx, &part.object, &part.identifier)?;
     let counters = &mut loaded.cell.counters;
     // Otherwise the outcome would depend on when ticks run.
     counters.remove_expired(now_ms);
     let before = counters.clone();
-    for claim in claims {
+    for claim in &mut part.claims.unmetered {
         let cost = cost(claim);
         if let (Some(mark), Some(counter)) = (claim.mark, counters.find_for_claim(claim, now_ms)) {
             let surplus = claim.requests.saturating_sub(cost);
             claim.requests -= counter.settle(mark, claim.requests, surplus, now_ms);
-            if let (Counter::TokenBucket(bucket), Origin::Config, 1..) =
-                (counter, claim.origin, cost)
-            {
-                // From now on the reservation counts like any other request, see `token_bucket::acquire`.
-                bucket.requests = claim.limit.requests.max(1);
-            }
         }
         claim.mark = None;
         if cost > claim.requests
@@ -312,26 +324,6 @@ fn settle_counters(
     }
     counters.remove_expired(now_ms);
     loaded.write(tx)
-}
-
-/// Returns true if an identifier's counters have dropped a reservation early, because of a reset or a refund that
-/// emptied them.
-pub(crate) fn has_lost_reservation(
-    view: &dyn View,
-    clock: &Clock,
-    ReservedCounts { object, identifier, claims, .. }: &ReservedCounts,
-    now_ms: u64,
-) -> io::Result<bool> {
-    if !claims.iter().filter_map(|claim| claim.mark).any(|mark| now_ms < mark.until_ms) {
-        return Ok(false);
-    }
-    let mut cell = LoadedCell::read_uncorrected(view, object, identifier)?.cell;
-    cell.correct_times(clock);
-    let has = |claim: &LimitClaim| {
-        let tally = cell.counters.get(&claim.limit, claim.origin, now_ms);
-        claim.mark.zip(tally).is_some_and(|(mark, tally)| tally.counter.tracks_reservation(mark))
-    };
-    Ok(!claims.iter().any(has))
 }
 
 /// Moves a reservation's expiry to `until_ms` in each concurrency limit in which it is counted.
@@ -370,28 +362,24 @@ struct LoadedCell<'a> {
 
 impl<'a> LoadedCell<'a> {
     fn read(tx: &Transaction, object: &'a ObjectRef, identifier: &'a str) -> io::Result<Self> {
-        let mut loaded = Self::read_uncorrected(&tx.rows, object, identifier)?;
-        loaded.cell.correct_times(tx.clock());
-        Ok(loaded)
-    }
-
-    /// Reads a cell without adjusting for clock changes. The caller must call [`Cell::correct_times`].
-    fn read_uncorrected(
-        view: &dyn View,
-        object: &'a ObjectRef,
-        identifier: &'a str,
-    ) -> io::Result<Self> {
         let key = keys::cell(object, identifier);
-        let cell: Option<Cell> = read(view, Table::Cell, &key)?;
+        let cell: Option<Cell> = read(&tx.rows, Table::Cell, &key)?;
         let stored = cell.as_ref().map(|cell| (cell.alarm_ms, cell.quota_bytes(identifier)));
-        Ok(Self { object, identifier, key, stored, cell: cell.unwrap_or_default() })
+        let mut cell = cell.unwrap_or_default();
+        cell.correct_times(tx.clock());
+        Ok(Self { object, identifier, key, stored, cell })
     }
 
     /// Returns the number of bytes by which one more request would grow the cell, if any, or the reason why the request
     /// could not be counted.
-    fn predict_growth_bytes(mut self, rule: &Rule, now_ms: u64) -> Result<Option<u64>, Rejection> {
-        let RuleDecision { decision, is_changed, .. } =
-            rule.decide(&mut self.cell.counters, &Cost::new(1), CountMode::Hit, now_ms)?;
+    fn predict_growth_bytes(
+        mut self,
+        rule: &Rule,
+        account: &Account,
+        now_ms: u64,
+    ) -> Result<Option<u64>, Rejection> {
+        let RuleDecision { decision, is_changed } =
+            rule.decide(&mut self.cell.counters, account, &Cost::new(1), CountMode::Hit, now_ms)?;
         let before = self.stored.map_or(0, |(_, bytes)| bytes);
         let growth = self.cell.quota_bytes(self.identifier).saturating_sub(before);
         Ok((decision.limit_decision.allowed && is_changed && growth > 0).then_some(growth))
@@ -403,7 +391,9 @@ impl<'a> LoadedCell<'a> {
         let bytes_before = stored.map(|(_, bytes)| bytes);
         if cell.counters == Counters::default() {
             if let Some((alarm_ms, bytes)) = stored {
-                remove_cell(tx, key, alarm_ms, bytes)?;
+                tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Window, alarm_ms, &key));
+                shrink_object(tx, &key, bytes, None)?;
+                tx.rows.delete(Table::Cell, key);
             }
             return Ok(None);
         }
@@ -441,22 +431,29 @@ fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Opti
     tx.rows.write(Table::Cell, key, &cell);
 }
 
-/// Removes all counters of an identifier, under all limits.
+/// Clears the counts of an identifier, under all limits or under one.
 pub(crate) fn reset(tx: &mut Transaction, reset: &Reset) -> io::Result<Outcome> {
-    let LoadedCell { key, stored, cell, .. } =
-        LoadedCell::read(tx, &reset.object, &reset.identifier)?;
-    if let Some((alarm_ms, bytes)) = stored {
-        remove_cell(tx, key, alarm_ms, bytes)?;
+    let Reset { object, identifier, type_, limit: name } = reset;
+    let is_reset = |limit: &Limit| name.is_none() || limit.name == *name;
+    let mut loaded = LoadedCell::read(tx, object, identifier)?;
+    let counters = &mut loaded.cell.counters;
+    counters.remove_expired(tx.now_ms());
+    let mut existed = counters.0.extract_if(.., |one| is_reset(&one.limit)).count() > 0;
+    if let Some(type_) = type_
+        && let Some(rule) = Rule::load(&tx.rows, object.namespace, type_, identifier, tx.now_ms())?
+    {
+        if !existed && name.as_ref().is_some_and(|name| !rule.has_limit(name)) {
+            return Ok(Outcome::Rejected(Rejection::UnknownLimit));
+        }
+        let mut billed = LoadedAccount::read(tx, object.namespace, type_, identifier)?;
+        for limit in rule.metered_limits().filter(|limit| is_reset(limit)) {
+            existed |= billed.meter(&tx.rows, &rule, limit).reset()?;
+        }
+        billed.write(tx)?;
     }
-    meter::reset(tx, reset, &cell.counters)?;
-    Ok(Outcome::Reset { existed: cell.counters.ends_ms() > Some(tx.now_ms()) })
-}
-
-fn remove_cell(tx: &mut Transaction, key: Vec<u8>, alarm_ms: u64, bytes: u64) -> io::Result<()> {
-    tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Window, alarm_ms, &key));
-    shrink_object(tx, &key, bytes, None)?;
-    tx.rows.delete(Table::Cell, key);
-    Ok(())
+    // The cell only shrinks, so no quota can reject it.
+    loaded.write(tx)?;
+    Ok(Outcome::Reset { existed })
 }
 
 /// Subtracts requests from an identifier's counters. The counts stop at 0.
@@ -475,8 +472,10 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
         amount.by_name.keys().filter(|name| !has_count(name)).cloned().collect();
     let stored = |type_| Rule::load(&tx.rows, object.namespace, type_, identifier, now_ms);
     let rule = match scope {
-        RefundScope::Charged(CheckLimits::Own(limits)) => Some(Rule::Own(limits)),
-        RefundScope::Charged(CheckLimits::Policy(type_)) => stored(type_)?,
+        RefundScope::Charged(CheckLimits::Own(limits)) => Some(Rule::from_config(limits)),
+        RefundScope::Charged(CheckLimits::Policy(type_)) | RefundScope::Billed { type_, .. } => {
+            stored(type_)?
+        }
         RefundScope::All(Some(type_)) if !unmatched.is_empty() => stored(type_)?,
         RefundScope::All(_) => None,
     };
@@ -485,10 +484,12 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
     }
     let before = counters.clone();
     let in_scope = |tally: &LimitCounter| match scope {
-        RefundScope::All(_) => true,
-        RefundScope::Charged(_) => rule.as_ref().is_some_and(|rule| rule.charges_counter(tally)),
+        RefundScope::All(_) | RefundScope::Billed { .. } => true,
+        RefundScope::Charged(_) => rule.as_ref().is_some_and(|rule| {
+            !rule.is_unlimited && rule.limits.iter().any(|one| one.shares_counter(&tally.limit))
+        }),
     };
-    let requests = counters.refund(amount, in_scope, now_ms);
+    let mut requests = counters.refund(amount, in_scope, now_ms);
     if *counters != before {
         // A sliding window or a bucket may have ended now.
         counters.remove_expired(now_ms);
@@ -496,10 +497,17 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
             return Ok(Outcome::Rejected(rejection));
         }
     }
-    // Requests of an unlimited identifier, or over a shadow policy's limit, were counted only in the meter.
-    let metered = meter::refund(tx, refund, &before)?;
-    unmatched.retain(|name| !metered.contains_key(name));
-    Ok(Outcome::Refunded { requests: metered.into_values().fold(requests, u64::max), unmatched })
+    if let (RefundScope::Billed { type_, author }, Some(rule)) = (scope, &rule) {
+        let mut billed = LoadedAccount::read(tx, object.namespace, type_, identifier)?;
+        for limit in rule.metered_limits().filter(|limit| amount.applies_to(limit)) {
+            let refunded =
+                billed.meter(&tx.rows, rule, limit).refund(amount.for_limit(limit), author)?;
+            requests = requests.max(refunded);
+            unmatched.retain(|name| refunded == 0 || limit.name.as_ref() != Some(name));
+        }
+        billed.write(tx)?;
+    }
+    Ok(Outcome::Refunded { requests, unmatched })
 }
 
 /// Removes expired counters from at most `max` cells that are due, and records the result in `stats`.

@@ -1,75 +1,68 @@
-//! The rule for a check: either its own limits, or a policy overridden by the identifier's exceptions.
+//! The rule for a check: either its own limits, or a policy as changed by the identifier's exceptions. The numbers in
+//! comments refer to `docs/reference/counting.md`.
 
+use std::borrow::Cow;
 use std::io;
 
 use tallykeep_primitives::bounds::REQUESTS_MAX;
+use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::limit::{Algorithm, Limit, Limits};
+use tallykeep_primitives::limit::{Algorithm, Limit};
 
-use super::counters::{Counters, LimitCounter, Origin};
-use super::rates::{Rate, RateSource};
-use super::{CountMode, LimitClaim};
+use super::{CountMode, Counter, Counters};
 use crate::command::{Check, CheckLimits};
+use crate::limits::billing::Account;
 use crate::limits::policy::{self, Exception, Exceptions, PolicyRecord};
 use crate::object::NamespaceId;
 use crate::outcome::{Decision, LimitDecision, Rejection};
 use crate::table::View;
 
-/// The limits that govern a check: its own, or a policy with the identifier's exceptions.
-#[derive(Debug)]
-pub enum Rule<'a> {
-    /// The limits that the check itself specifies in its `config` field.
-    Own(&'a Limits),
-    /// The policy of the check's type, the identifier's exceptions, and the [`Origin`] that marks this policy's
-    /// counters.
-    Policy(Box<PolicyRecord>, Exceptions, Origin),
+/// The limits that govern an identifier's requests.
+#[derive(Clone, Debug, Default)]
+pub struct Rule<'a> {
+    /// The limits, even if the identifier is unlimited or blocked.
+    pub limits: Cow<'a, [Limit]>,
+    /// The limits of exceptions that do not apply, because they would change the window of a metered limit.
+    pub ignored: Vec<Limit>,
+    /// Whether the limits are the request's own `config`.
+    pub is_config: bool,
+    /// Whether requests are only billed, and not counted.
+    pub is_unlimited: bool,
+    /// Whether checks and reservations are denied until [`Self::next`] applies.
+    pub is_blocked: bool,
+    /// Whether requests that the rule would deny are admitted.
+    pub is_shadow: bool,
+    /// Since when the policy and the exceptions are unchanged, in ms since the Unix epoch; 0 for a `config`.
+    pub changed_ms: u64,
+    /// The rule that follows a timed exception. It applies from its `changed_ms` on.
+    pub next: Option<Box<Rule<'static>>>,
 }
 
-/// An exception or policy that applies until `until_ms` (ms since the Unix epoch), unless an exception with higher
-/// precedence overrides it.
-#[derive(Clone, Copy)]
-struct Layer<'a> {
-    effect: Effect<'a>,
-    until_ms: u64,
+/// A decision, and whether it has changed a counter.
+pub(crate) struct RuleDecision {
+    pub(crate) decision: Decision,
+    pub(crate) is_changed: bool,
 }
 
-#[derive(Clone, Copy)]
-enum Effect<'a> {
-    Limits(&'a Limits),
-    Unlimited,
-    Blocked,
-}
-
-impl<'a> Effect<'a> {
-    fn from_limits(limits: &'a Limits) -> Self {
-        if limits.is_empty() { Self::Unlimited } else { Self::Limits(limits) }
-    }
-}
-
-/// A decision, with its effect on the counters.
-pub(super) struct RuleDecision {
-    pub(super) decision: Decision,
-    pub(super) is_changed: bool,
-    /// What the request has counted in each limit, if it is a reservation.
-    pub(super) claims: Vec<LimitClaim>,
-}
-
-impl<'a> Rule<'a> {
-    /// Resolves the rule for a check. Returns `None` if the check refers to a policy that does not exist.
-    pub(super) fn for_check(
-        view: &dyn View,
-        check: &'a Check,
-        now_ms: u64,
-    ) -> io::Result<Option<Self>> {
-        let type_ = match &check.limits {
-            CheckLimits::Own(limits) => return Ok(Some(Self::Own(limits))),
-            CheckLimits::Policy(type_) => type_,
-        };
-        Self::load(view, check.object.namespace, type_, &check.identifier, now_ms)
+impl Rule<'static> {
+    /// Applies an identifier's unexpired exceptions to a policy (rules 2 to 6).
+    pub fn new(policy: PolicyRecord, exceptions: &Exceptions) -> Self {
+        let Exceptions { permanent, billing_period, timed, updated_ms, .. } = exceptions;
+        let mut limits = Vec::from(policy.limits);
+        limits.iter_mut().for_each(|limit| apply_billing_period(limit, billing_period));
+        let (is_shadow, changed_ms) = (policy.is_shadow, policy.updated_ms.max(*updated_ms));
+        let mut rule = Self { limits: limits.into(), is_shadow, changed_ms, ..Self::default() };
+        if let Some(permanent) = permanent {
+            rule.apply_exception(permanent, billing_period, true);
+        }
+        if let Some((timed, until_ms)) = timed {
+            rule.next = Some(Box::new(Self { changed_ms: *until_ms, ..rule.clone() }));
+            rule.apply_exception(timed, billing_period, false);
+        }
+        rule
     }
 
-    /// Loads the rule for an identifier from the type's policy and exceptions. Returns `None` if the type has no
-    /// policy.
+    /// Loads the rule for an identifier at `now_ms`. Returns `None` if the type has no policy.
     ///
     /// # Errors
     /// If the view cannot be read or is corrupt.
@@ -81,238 +74,273 @@ impl<'a> Rule<'a> {
         now_ms: u64,
     ) -> io::Result<Option<Self>> {
         let found = policy::find_with_exceptions(view, namespace, type_, identifier, now_ms)?;
-        Ok(found.map(|(record, all)| Self::Policy(Box::new(record), all, Origin::policy(type_))))
+        Ok(found.map(|(policy, exceptions)| Self::new(policy, &exceptions)))
     }
 
-    /// Returns the identifier's exceptions and then the base limits, in order of precedence. The last item never blocks
-    /// the identifier, and never expires.
-    fn layers(&self) -> impl Iterator<Item = Layer<'_>> {
-        let (exceptions, limits) = match self {
-            Self::Own(limits) => (&[][..], *limits),
-            Self::Policy(record, all, _) => (&all.layers[..], &record.limits),
-        };
-        let exceptions = exceptions.iter().map(|record| match &record.exception {
-            Exception::Blocked { until_ms } => {
-                Layer { effect: Effect::Blocked, until_ms: *until_ms }
+    fn apply_exception(
+        &mut self,
+        exception: &Exception,
+        billing_period: &BillingPeriod,
+        is_permanent: bool,
+    ) {
+        match exception {
+            Exception::Blocked => self.is_blocked = true,
+            other => self.is_unlimited = *other == Exception::Unlimited,
+        }
+        let limits = self.limits.to_mut();
+        for change in exception.limits() {
+            let mut stated = change.clone();
+            apply_billing_period(&mut stated, billing_period);
+            let is_replaced = |old: &&mut Limit| {
+                old.name == stated.name
+                    && (old.name.is_some() || inherit(&stated, old).shares_counter(old))
+            };
+            let Some(old) = limits.iter_mut().find(is_replaced) else {
+                limits.push(stated);
+                continue;
+            };
+            let new = inherit(&stated, old);
+            let is_new_period = is_permanent && old.period.and(new.period).is_some();
+            match !old.metered || new.shares_counter(old) || is_new_period {
+                true => *old = new,
+                false => self.ignored.push(change.clone()),
             }
-            Exception::Unlimited => Layer { effect: Effect::Unlimited, until_ms: record.ends_ms() },
-            Exception::Limits(limits) => {
-                Layer { effect: Effect::from_limits(limits), until_ms: record.ends_ms() }
-            }
-        });
-        exceptions.chain([Layer { effect: Effect::from_limits(limits), until_ms: u64::MAX }])
-    }
-
-    /// Returns the limits of the policy and of all exceptions, or the check's own limits.
-    pub(super) fn limits(&self) -> impl Iterator<Item = &Limit> {
-        self.layers().flat_map(|layer| match layer.effect {
-            Effect::Limits(limits) => &limits[..],
-            Effect::Unlimited | Effect::Blocked => &[],
-        })
-    }
-
-    /// Returns true if the base limits or any exception include a limit with this name. An exception may omit limits
-    /// that it overrides.
-    pub(super) fn has_limit(&self, name: &str) -> bool {
-        self.limits().any(|limit| limit.name.as_deref() == Some(name))
-    }
-
-    /// Returns where a request's limits were defined. For a reservation this is never [`Origin::Guide`]: such a request
-    /// may replace the current window, and releasing the reservation could not restore that window.
-    pub fn limit_origin(&self, count: CountMode) -> Origin {
-        let is_plain =
-            |limits: &[Limit]| matches!(limits, [limit] if limit.is_basic_fixed_window());
-        match self {
-            Self::Own(limits) if is_plain(limits) && count.reservation_number().is_none() => {
-                Origin::Guide
-            }
-            Self::Own(_) => Origin::Config,
-            Self::Policy(.., origin) => *origin,
         }
     }
+}
 
-    /// Returns the current and past refill rates of the rule's token buckets, or `None` if the check specifies its own
-    /// limits, which have no history.
-    pub(super) fn rates(&self) -> Option<impl Iterator<Item = Rate<&Limit>> + Clone> {
-        let Self::Policy(policy, Exceptions { layers, past }, _) = self else { return None };
-        let own = (&policy.limits[..], policy.updated_ms..u64::MAX, RateSource::Policy);
-        let layers = layers.iter().map(|layer| {
-            (layer.exception.limits(), layer.updated_ms..layer.ends_ms(), layer.rate_source())
+fn apply_billing_period(limit: &mut Limit, period: &BillingPeriod) {
+    if limit.period.is_some() {
+        limit.time_zone = period.time_zone.clone().or(limit.time_zone.take());
+        if period.anchor_time.is_some() {
+            (limit.anchor_day, limit.anchor_time) = (None, period.anchor_time);
+        }
+    }
+}
+
+/// Completes an exception's limit from the limit `old` that it replaces.
+fn inherit(stated: &Limit, old: &Limit) -> Limit {
+    let mut new = Limit { metered: stated.metered || old.metered, ..stated.clone() };
+    if new.alert_percents.is_empty() {
+        new.alert_percents.clone_from(&old.alert_percents);
+    }
+    if new.period == old.period {
+        new.time_zone = new.time_zone.or_else(|| old.time_zone.clone());
+        if (new.anchor_day, new.anchor_time) == (None, None) {
+            (new.anchor_day, new.anchor_time) = (old.anchor_day, old.anchor_time);
+        }
+    }
+    new
+}
+
+impl<'a> Rule<'a> {
+    /// Creates the rule of a request that specifies its own limits.
+    pub fn from_config(limits: &'a [Limit]) -> Self {
+        Self { limits: limits.into(), is_config: true, ..Self::default() }
+    }
+
+    /// Resolves the rule for a check, with only the limits that its cost consults (rules 7 and 8).
+    pub(crate) fn for_check(
+        view: &dyn View,
+        check: &'a Check,
+        now_ms: u64,
+    ) -> io::Result<Result<Self, Rejection>> {
+        let Check { object, identifier, cost, limits } = check;
+        let rule = match limits {
+            CheckLimits::Own(limits) => Some(Self::from_config(limits)),
+            CheckLimits::Policy(type_) => {
+                Rule::load(view, object.namespace, type_, identifier, now_ms)?
+            }
+        };
+        let Some(mut rule) = rule else { return Ok(Err(Rejection::NoPolicy)) };
+        if !cost.by_name.keys().all(|name| rule.has_limit(name)) {
+            return Ok(Err(Rejection::UnknownLimit));
+        }
+        let is_free = rule.metered_limits().all(|limit| cost.for_limit(limit) == 0);
+        rule.retain_limits(&|limit| {
+            !limit.metered || cost.for_limit(limit) > 0 || (is_free && cost.applies_to(limit))
         });
-        let present = layers.chain([own]).flat_map(|(limits, during_ms, source)| {
-            limits.iter().map(move |limit| Rate { limit, during_ms: during_ms.clone(), source })
-        });
-        Some(policy.past.iter().chain(past.iter()).chain(present))
+        Ok(Ok(rule))
+    }
+
+    /// Removes the limits for which `keep` returns false.
+    pub(crate) fn retain_limits(&mut self, keep: &dyn Fn(&Limit) -> bool) {
+        if !self.limits.iter().all(keep) {
+            self.limits.to_mut().retain(keep);
+        }
+        self.next.iter_mut().for_each(|next| next.retain_limits(keep));
+    }
+
+    pub(crate) fn has_limit(&self, name: &str) -> bool {
+        self.limits.iter().any(|limit| limit.name.as_deref() == Some(name))
+    }
+
+    /// Returns the limits that decide a check, which are none if the identifier is blocked or unlimited.
+    pub fn active_limits(&self) -> &[Limit] {
+        if self.is_blocked || self.is_unlimited { &[] } else { &self.limits }
+    }
+
+    /// Returns the limits that are billed.
+    pub fn metered_limits(&self) -> impl Iterator<Item = &Limit> {
+        self.limits.iter().filter(|limit| limit.metered)
+    }
+
+    /// Returns true if any limit is billed.
+    pub fn is_metered(&self) -> bool {
+        self.metered_limits().next().is_some()
+    }
+
+    /// Returns the metered limit with this name.
+    pub fn find_metered(&self, name: &str) -> Option<&Limit> {
+        self.metered_limits().find(|limit| limit.name.as_deref() == Some(name))
+    }
+
+    /// Returns the number of requests that `limit` allows in a period, or `None` if the identifier is unlimited.
+    pub fn allowance(&self, limit: &Limit) -> Option<u64> {
+        (!self.is_unlimited).then_some(limit.requests)
+    }
+
+    /// Returns true if the request has the form of the Durable Objects guide. A reservation never has: such a request may
+    /// replace the current window, and a release could not restore that window.
+    pub(super) fn is_guide(&self, count: CountMode) -> bool {
+        let is_basic = matches!(&*self.limits, [limit] if limit.is_basic_fixed_window());
+        self.is_config && is_basic && count.reservation_number().is_none()
     }
 
     /// Returns the limits that apply to the identifier when it is not blocked, each with its decision for the next
     /// request at `now_ms`.
-    pub fn peek(&self, counters: &Counters, now_ms: u64) -> Vec<(&Limit, LimitDecision)> {
-        let Effect::Limits(limits) = self.first_unblocked_layer().effect else { return Vec::new() };
-        let decide = |limit| counters.evaluate(self, limit, (0, CountMode::Checked), now_ms).0;
-        limits.iter().map(|limit| (limit, decide(limit))).collect()
+    pub fn peek(
+        &self,
+        counters: &Counters,
+        account: &Account,
+        now_ms: u64,
+    ) -> Vec<(&Limit, LimitDecision)> {
+        let peek =
+            |limit| self.evaluate((counters, account), limit, (0, CountMode::Checked), now_ms);
+        let limits = self.limits.iter().filter(|_| !self.is_unlimited);
+        limits.map(|limit| (limit, peek(limit).0)).collect()
     }
 
-    /// Returns the limits that currently apply, or `None` if the identifier is blocked or unlimited.
-    pub fn active_limits(&self) -> Option<&Limits> {
-        match self.active_layer().effect {
-            Effect::Limits(limits) => Some(limits),
-            Effect::Unlimited | Effect::Blocked => None,
+    /// Evaluates a cost against one limit. Returns the decision, and the new counter if it changes.
+    fn evaluate(
+        &self,
+        (counters, account): (&Counters, &Account),
+        limit: &Limit,
+        request: (u64, CountMode),
+        now_ms: u64,
+    ) -> (LimitDecision, Option<Counter>) {
+        match limit.metered {
+            true => (account.evaluate(limit, request, now_ms), None),
+            false => counters.evaluate(self, limit, request, now_ms),
         }
     }
 
-    /// Returns the limits that define the metering periods: one for each limit name that the policy or an exception
-    /// marks as metered. Among the limits of that name that have a period, the one with the highest precedence is used.
-    /// A customer's exception can therefore start its period on a different day.
-    pub(super) fn metered_limits(&self) -> Vec<&Limit> {
-        let mut found = Vec::<&Limit>::new();
-        for Limit { name, .. } in self.limits().filter(|limit| limit.metered) {
-            if found.iter().all(|limit| limit.name != *name) {
-                found.extend(
-                    self.limits()
-                        .find(|one| one.name == *name && (one.metered || one.period.is_some())),
-                );
-            }
-        }
-        found
-    }
-
-    /// Returns the number of requests allowed per period of `limit`, or `None` if no such limit applies.
-    pub fn requests_per_period(&self, limit: &Limit) -> Option<u64> {
-        let Effect::Limits(limits) = self.first_unblocked_layer().effect else { return None };
-        limits.iter().find(|one| one.shares_counter(limit)).map(|one| one.requests)
-    }
-
-    /// Returns true if a charge under this rule would be counted in `counter`.
-    pub(super) fn charges_counter(&self, counter: &LimitCounter) -> bool {
-        let Effect::Limits(limits) = self.first_unblocked_layer().effect else { return false };
-        limits.iter().any(|limit| counter.belongs_to(limit, self.limit_origin(CountMode::Charged)))
-    }
-
-    /// Returns true if the identifier is currently blocked.
-    pub fn is_blocked(&self) -> bool {
-        matches!(self.active_layer().effect, Effect::Blocked)
-    }
-
-    fn active_layer(&self) -> Layer<'_> {
-        self.layers().next().expect("there is a last layer")
-    }
-
-    fn first_unblocked_layer(&self) -> Layer<'_> {
-        let mut layers = self.layers();
-        layers
-            .find(|one| !matches!(one.effect, Effect::Blocked))
-            .expect("the last layer is not a block")
-    }
-
-    fn is_shadow(&self) -> bool {
-        matches!(self, Self::Policy(record, ..) if record.is_shadow)
-    }
-
-    /// Decides a request at `now_ms`, and counts it in `counters` if it is allowed.
-    pub(super) fn decide(
+    /// Decides a request at `now_ms`, and counts it in `counters` if it is allowed. The caller bills it.
+    pub(crate) fn decide(
         &self,
         counters: &mut Counters,
+        account: &Account,
         cost: &Cost,
         count: CountMode,
         now_ms: u64,
     ) -> Result<RuleDecision, Rejection> {
-        // A charge records usage that has already happened, so it ignores blocks.
-        let top = if count == CountMode::Charged {
-            self.first_unblocked_layer()
-        } else {
-            self.active_layer()
-        };
+        let until_ms = self.next.as_ref().map_or(u64::MAX, |next| next.changed_ms);
         let fixed = |allowed, limit, at_ms| {
-            let limit_decision = LimitDecision {
-                allowed,
-                limit,
-                remaining: limit,
-                reset_ms: at_ms,
-                retry_ms: at_ms,
-            };
-            (Decision { limit_decision, limits: Vec::new(), would_deny: false, now_ms }, false)
+            let (remaining, reset_ms, retry_ms) = (limit, at_ms, at_ms);
+            let decision =
+                LimitDecision { allowed, limit, remaining, reset_ms, retry_ms, balance: None };
+            (vec![(None, decision)], false)
         };
-        let mut claims = Vec::new();
-        let (mut decision, is_changed) = match top.effect {
-            Effect::Unlimited => fixed(true, REQUESTS_MAX, now_ms),
-            Effect::Blocked => fixed(false, 0, top.until_ms),
-            Effect::Limits(limits) => {
-                self.validate(limits, cost, count)?;
-                let taken = counters.acquire(self, limits, cost, count, now_ms)?;
-                if let (CountMode::Reserved(mark), true) = (count, taken.0.limit_decision.allowed) {
-                    let origin = self.limit_origin(count);
-                    let claim = |limit| {
-                        counters.new_claim((limit, origin), cost.for_limit(limit), mark, now_ms)
-                    };
-                    claims.extend(limits.iter().map(claim));
-                }
-                taken
-            }
+        // A charge records usage that has already happened, so it ignores blocks.
+        let (mut limits, is_changed) = if self.is_blocked && count != CountMode::Charged {
+            fixed(false, 0, until_ms)
+        } else if self.is_unlimited || self.limits.is_empty() {
+            fixed(true, REQUESTS_MAX, now_ms)
+        } else {
+            self.validate(cost, count)?;
+            self.acquire(counters, account, cost, count, now_ms)?
         };
-        let Decision { limit_decision, would_deny, .. } = &mut decision;
-        if !limit_decision.allowed && self.is_shadow() {
-            (limit_decision.allowed, limit_decision.retry_ms, *would_deny) = (true, now_ms, true);
-        } else if !limit_decision.allowed
-            && round_retry_ms(limit_decision.retry_ms, now_ms) >= top.until_ms
+        let mut limit_decision = LimitDecision::strictest(&limits, |(_, one)| one).1;
+        limit_decision.balance = limits.iter().filter_map(|(_, one)| one.balance).min();
+        if limits.len() == 1 {
+            limits = Vec::new();
+        }
+
+        let LimitDecision { allowed, retry_ms, .. } = &mut limit_decision;
+        let would_deny = !*allowed && self.is_shadow;
+        if would_deny {
+            (*allowed, *retry_ms) = (true, now_ms);
+        } else if let Some(next) = &self.next
+            && !*allowed
+            && round_retry_ms(*retry_ms, now_ms) >= until_ms
         {
-            limit_decision.retry_ms =
-                self.earliest_retry_ms(counters, (cost, count), top.until_ms, now_ms);
+            // Waiting does not help a cost that can never fit. The retry gets an error instead.
+            let later = next.active_limits().iter().filter(|_| can_ever_allow(&next.limits, cost));
+            let later = later.map(|limit| {
+                next.evaluate((counters, account), limit, (cost.for_limit(limit), count), until_ms)
+            });
+            *retry_ms = later.map(|(one, _)| one.retry_ms).fold(until_ms, u64::max);
         }
-        Ok(RuleDecision { decision, is_changed, claims })
+        let decision = Decision { limit_decision, limits, would_deny, now_ms };
+        Ok(RuleDecision { decision, is_changed })
     }
 
-    /// Returns the earliest time from `from_ms` on at which a request that was denied at `now_ms` is allowed, if no
-    /// other requests arrive.
-    fn earliest_retry_ms(
+    /// Counts a request in all limits or in none. Returns the decision of each limit, and whether a counter has changed.
+    fn acquire(
         &self,
-        counters: &Counters,
-        (cost, count): (&Cost, CountMode),
-        mut from_ms: u64,
+        counters: &mut Counters,
+        account: &Account,
+        cost: &Cost,
+        count: CountMode,
         now_ms: u64,
-    ) -> u64 {
-        for Layer { effect, until_ms } in self.layers() {
-            let retry_ms = match effect {
-                _ if until_ms <= from_ms => continue,
-                Effect::Unlimited => from_ms,
-                Effect::Blocked => until_ms,
-                // Waiting does not help a cost that can never fit. The retry gets an error instead.
-                Effect::Limits(limits) if !can_ever_allow(limits, cost) => from_ms,
-                Effect::Limits(limits) => {
-                    let rule = |limit| {
-                        counters.evaluate(self, limit, (cost.for_limit(limit), count), from_ms)
-                    };
-                    limits.iter().map(|limit| rule(limit).0.retry_ms).fold(from_ms, u64::max)
-                }
-            };
-            if round_retry_ms(retry_ms, now_ms) < until_ms {
-                return retry_ms;
+    ) -> Result<(NamedDecisions, bool), Rejection> {
+        let evaluate = |limit, request| self.evaluate((counters, account), limit, request, now_ms);
+        let mut all: Vec<_> = self
+            .limits
+            .iter()
+            .map(|limit| evaluate(limit, (cost.for_limit(limit), count)))
+            .collect();
+        if all.iter().any(|(one, _)| !one.allowed) {
+            // Each limit reports what remains after the denial, or after the charge that a shadow policy makes of it.
+            let is_charged = self.is_shadow && count.reservation_number().is_none();
+            for (limit, (one, counter)) in self.limits.iter().zip(&mut all) {
+                let cost = if is_charged && limit.metered { cost.for_limit(limit) } else { 0 };
+                let (after, changed) =
+                    evaluate(limit, (cost, if cost > 0 { CountMode::Charged } else { count }));
+                *one = LimitDecision { allowed: one.allowed, retry_ms: one.retry_ms, ..after };
+                *counter = changed;
             }
-            from_ms = until_ms;
         }
-        from_ms
+        let (mut decisions, mut is_changed) = (Vec::with_capacity(all.len()), false);
+        for (limit, (one, counter)) in self.limits.iter().zip(all) {
+            decisions.push((limit.name.clone(), one));
+            if let Some(counter) = counter {
+                counters.set(limit, self.is_guide(count), counter, now_ms)?;
+                is_changed = true;
+            }
+        }
+        Ok((decisions, is_changed))
     }
 
-    /// Validates that `limits` can decide a request with this cost and mode. A shadow policy accepts any cost with
-    /// known limit names.
-    fn validate(&self, limits: &[Limit], cost: &Cost, count: CountMode) -> Result<(), Rejection> {
-        if !cost.by_name.keys().all(|name| self.has_limit(name)) {
-            return Err(Rejection::UnknownLimit);
-        }
+    /// Validates that the limits can decide a request with this cost and mode. A shadow policy accepts any cost.
+    fn validate(&self, cost: &Cost, count: CountMode) -> Result<(), Rejection> {
         // A plain check is never released, so it may only peek at a concurrency limit.
         let needs_end =
             |one: &Limit| one.algorithm == Algorithm::Concurrency && cost.for_limit(one) > 0;
         match count {
-            _ if self.is_shadow() => Ok(()),
-            CountMode::Checked if limits.iter().any(needs_end) => Err(Rejection::OnlyReserved),
+            _ if self.is_shadow => Ok(()),
+            CountMode::Checked if self.limits.iter().any(needs_end) => Err(Rejection::OnlyReserved),
             // The other limits count it.
-            CountMode::Charged if limits.iter().all(needs_end) => Err(Rejection::OnlyReserved),
+            CountMode::Charged if self.limits.iter().all(needs_end) => Err(Rejection::OnlyReserved),
             CountMode::Charged => Ok(()),
-            _ if can_ever_allow(limits, cost) => Ok(()),
+            _ if can_ever_allow(&self.limits, cost) => Ok(()),
             _ => Err(Rejection::CostExceedsLimit),
         }
     }
 }
+
+/// The name and the decision of each limit.
+type NamedDecisions = Vec<(Option<String>, LimitDecision)>;
 
 /// Returns the time at which a client retries: `now_ms` plus `Retry-After`, which is the wait until `retry_ms` rounded
 /// up to seconds.

@@ -3,6 +3,8 @@
 //! The longest individual wait is not enough: checks of one identifier compete for capacity, and an exception can
 //! expire in the meantime. So the checks are simulated on copies of their counters, at each retry time that a denial
 //! reports.
+//!
+//! Metered limits are left out, because they deny until their period ends, which the individual wait already includes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,6 +13,7 @@ use super::rule::round_retry_ms;
 use super::{CountMode, Counter, Counters, LoadedCell, Rule};
 use crate::Transaction;
 use crate::command::Check;
+use crate::limits::billing::Account;
 use crate::object::ObjectId;
 use crate::outcome::Decision;
 use crate::table::View;
@@ -95,21 +98,22 @@ fn simulate_checks<'a>(
     count: CountMode,
     at_ms: u64,
 ) -> io::Result<Vec<Wait>> {
-    let mut waits = Vec::new();
+    let (mut waits, account) = (Vec::new(), Account::default());
     for (position, check) in (0..).zip(checks) {
-        let Some(rule) = Rule::for_check(view, check, at_ms)? else { return Ok(Vec::new()) };
+        let Ok(mut rule) = Rule::for_check(view, check, at_ms)? else { return Ok(Vec::new()) };
+        rule.retain_limits(&|limit| !limit.metered);
         let counters = cells.entry(cell_key(check)).or_default();
-        let Ok(decided) = rule.decide(counters, &check.cost, count, at_ms) else {
+        let Ok(decided) = rule.decide(counters, &account, &check.cost, count, at_ms) else {
             return Ok(Vec::new());
         };
-        let (limit_decision, is_blocked) = (decided.decision.limit_decision, rule.is_blocked());
+        let (limit_decision, is_blocked) = (decided.decision.limit_decision, rule.is_blocked);
         if limit_decision.allowed || (limit_decision.limit == 0 && !is_blocked) {
             continue;
         }
         waits.push(Wait { position, retry_ms: limit_decision.retry_ms, is_blocked });
         // Later checks must also wait for this check's cost. If the charge fails, the next simulation detects that.
         if !is_blocked {
-            drop(rule.decide(counters, &check.cost, CountMode::Charged, at_ms));
+            drop(rule.decide(counters, &account, &check.cost, CountMode::Charged, at_ms));
         }
     }
     Ok(waits)

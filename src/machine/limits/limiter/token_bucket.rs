@@ -4,18 +4,16 @@
 //! integer in units of 1/`windowMs` request. Each ms refills `requests` units, so nothing is ever rounded.
 //!
 //! A request that is over the limit consumes nothing. Only a counted request applies the refill, because only its rule
-//! has the rates. A refund needs no rate: the result is the same before or after a refill.
+//! has the current rate. A refund needs no rate: the result is the same before or after a refill.
 
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::limit::Limit;
 
 use super::reserved::OpenReservations;
-use super::{CountMode, Request, Rule, rates};
+use super::{CountMode, Request};
+use crate::format::RATE_KEPT_MS;
 use crate::outcome::LimitDecision;
-
-/// Maximum time for which a refilled bucket is kept in case its rate is lowered, in ms. See [`TokenBucket::is_kept`].
-const KEPT_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
 /// The stored state of a token bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +41,8 @@ impl TokenBucket {
         if self.used == 0 {
             return 0;
         }
-        let slowest_ms = if self.is_kept { ms_to_refill(self.used, 1).min(KEPT_MS_MAX) } else { 0 };
+        let slowest_ms =
+            if self.is_kept { ms_to_refill(self.used, 1).min(RATE_KEPT_MS) } else { 0 };
         let kept_ms = ms_to_refill(self.used, self.requests).max(self.window_ms).max(slowest_ms);
         self.at_ms.saturating_add(kept_ms)
     }
@@ -52,11 +51,6 @@ impl TokenBucket {
     pub fn count_at(&self, now_ms: u64) -> u64 {
         let used = self.used.saturating_sub(refill_units(self.at_ms, now_ms, self.requests));
         u64::try_from(used.div_ceil(self.window_ms.into())).unwrap_or(u64::MAX)
-    }
-
-    /// Returns how long it takes to refill `requests` at the stored rate, in ms.
-    pub(super) fn time_to_refill_ms(&self, requests: u64) -> u64 {
-        ms_to_refill(self.to_units(requests), self.requests)
     }
 
     fn to_units(&self, requests: u64) -> u128 {
@@ -108,26 +102,13 @@ pub(super) fn acquire(
     let mut bucket = state.unwrap_or_default();
     let ends_ms = bucket.ends_ms().max(now_ms);
     // Limits in the Raft log are not validated again, so these values may be 0.
-    let (window_ms, mut requests) = (limit.window_ms.max(1), limit.requests.max(1));
-    let rates = rule.and_then(Rule::rates);
-    let is_policy = rates.is_some();
-    // A `config` applies its rate retroactively. A release could not undo that, so a reservation cannot raise the rate
-    // before its commit. Neither can a late charge without a rule, whose limit may be outdated.
-    let is_tentative = !is_policy && (count.reservation_number().is_some() || rule.is_none());
-    if is_tentative && bucket.used > refill_units(bucket.at_ms, now_ms, bucket.requests) {
-        requests = requests.min(bucket.requests);
-    }
-    let refill = match rates {
-        Some(rates) if bucket.used > 0 => rates::total_refill(
-            rates,
-            limit,
-            &(bucket.at_ms..now_ms),
-            bucket.requests.min(requests),
-        ),
-        _ => refill_units(bucket.at_ms, now_ms, requests),
-    };
-    let before = bucket.used.saturating_sub(refill);
-    bucket.is_kept |= is_policy || limit.burst.is_some();
+    let (window_ms, requests) = (limit.window_ms.max(1), limit.requests.max(1));
+    // A policy cannot update all its buckets, so each is settled at its old rate when it is next used.
+    let changed_ms = rule.map_or(0, |rule| rule.changed_ms).min(now_ms).max(bucket.at_ms);
+    let settled =
+        bucket.used.saturating_sub(refill_units(bucket.at_ms, changed_ms, bucket.requests));
+    let before = settled.saturating_sub(refill_units(changed_ms, now_ms, requests));
+    bucket.is_kept |= rule.is_some_and(|rule| !rule.is_config) || limit.burst.is_some();
     (bucket.at_ms, bucket.window_ms, bucket.requests) = (now_ms, window_ms, requests);
 
     let capacity = bucket.to_units(limit.capacity());
@@ -145,8 +126,14 @@ pub(super) fn acquire(
     let reset_ms = if is_counted { refilled_ms(after) } else { refilled_ms(before).min(ends_ms) };
     let remaining = capacity.saturating_sub(bucket.used) / u128::from(window_ms);
     let remaining = u64::try_from(remaining).expect("at most the capacity");
-    let limit_decision =
-        LimitDecision { allowed, limit: limit.capacity(), remaining, reset_ms, retry_ms };
+    let limit_decision = LimitDecision {
+        allowed,
+        limit: limit.capacity(),
+        remaining,
+        reset_ms,
+        retry_ms,
+        balance: None,
+    };
     if is_counted {
         bucket.pending.add(before, after - before, count.reservation_number());
     }

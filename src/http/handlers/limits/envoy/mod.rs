@@ -17,8 +17,8 @@ use uuid::Uuid;
 
 use tallykeep_machine::limits::policy;
 use tallykeep_machine::{
-    Check, CheckAll, Decision, GatewayChecks, IdempotencyKey, NamespaceId, Operation, Outcome,
-    Rejection, Reserve, Settle, Settlement, View,
+    Check, CheckAll, Decision, GatewayChecks, GatewayMode, IdempotencyKey, NamespaceId, Operation,
+    Outcome, Rejection, Reserve, Settle, Settlement, View,
 };
 use tallykeep_primitives::bounds::{REQUESTS_MAX, RESERVATION_TTL_MS_MAX};
 use tallykeep_primitives::cost::Cost;
@@ -43,9 +43,7 @@ use crate::context::scope::ObjectScope;
 /// Maximum number of attempts to match a request's policies, in case one is removed before the request is decided.
 const ATTEMPTS: usize = 3;
 
-/// `envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit`. A request is counted in all its limits or in none. A
-/// request with an explicit cost is counted even if it exceeds its limits, because gateways send such requests to
-/// report the cost of a response that they have already served.
+/// `envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit`. [`GatewayMode`] explains how a request is counted.
 pub(crate) async fn should_rate_limit(
     State(api): ApiState,
     scope: ObjectScope,
@@ -56,8 +54,9 @@ pub(crate) async fn should_rate_limit(
     let key = call.body.as_ref().ok().and_then(|body| header.to_key(|| scope.key_scope(), body));
     grpc::serve_unary(call, |request: RateLimitRequest| async move {
         let states_cost = |one: &Descriptor| !one.is_negative_hits && one.hits_addend > Some(0);
-        let is_charged = request.hits_addend > 1 || request.descriptors.iter().any(states_cost);
-        count_request(api, scope, key, &request, is_charged).await
+        let has_cost = request.hits_addend > 1 || request.descriptors.iter().any(states_cost);
+        let mode = if has_cost { GatewayMode::StatedCost } else { GatewayMode::Check };
+        count_request(api, scope, key, &request, mode).await
     })
     .await
 }
@@ -68,7 +67,7 @@ pub(crate) async fn check(State(api): ApiState, scope: ObjectScope, call: Call) 
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request: RateLimitRequest| async move {
         let request = request_with_cost(request.domain, request.descriptors, 0);
-        count_request(api, scope, None, &request, false).await
+        count_request(api, scope, None, &request, GatewayMode::Check).await
     })
     .await
 }
@@ -77,7 +76,7 @@ pub(crate) async fn check(State(api): ApiState, scope: ObjectScope, call: Call) 
 pub(crate) async fn report_cost(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
     let (api, scope) = (&*api, &scope);
     grpc::serve_unary(call, |request| async move {
-        let mut response = count_request(api, scope, None, &request, true).await?;
+        let mut response = count_request(api, scope, None, &request, GatewayMode::Report).await?;
         response.set_overall_code(messages::Code::Ok);
         response.statuses.iter_mut().for_each(|status| status.set_code(messages::Code::Ok));
         Ok(response)
@@ -146,7 +145,7 @@ pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call)
             }
         }
         let request = request_with_cost(domain, descriptors, actual_amount);
-        count_request(api, scope, None, &request, true).await?;
+        count_request(api, scope, None, &request, GatewayMode::Report).await?;
         Ok(CommitResponse { reservation_released: false })
     })
     .await
@@ -199,14 +198,13 @@ fn request_with_cost(
     RateLimitRequest { domain, descriptors, hits_addend: 0 }
 }
 
-/// Applies the request's refunds, then counts and decides it. If `is_charged`, the cost is counted even beyond the
-/// limits.
+/// Applies the request's refunds, then counts and decides it.
 async fn count_request(
     api: &Api,
     scope: &ObjectScope,
     key: Option<IdempotencyKey>,
     request: &RateLimitRequest,
-    is_charged: bool,
+    mode: GatewayMode,
 ) -> Result<RateLimitResponse> {
     if request.descriptors.iter().any(|one| one.is_negative_hits) {
         let refunds = find_rules(api, scope, request, HITS_MAX, true).await?.to_refunds();
@@ -218,9 +216,9 @@ async fn count_request(
             }
         }
     }
-    let decide = |checks| execute_checks(api, key, GatewayChecks { checks, is_charged });
+    let decide = |checks| execute_checks(api, key, GatewayChecks { checks, mode });
     let decided = decide_with_retry(api, scope, request, HITS_MAX, decide).await;
-    if let (Err(error), true) = (&decided, is_charged) {
+    if let (Err(error), true) = (&decided, mode != GatewayMode::Check) {
         log_uncounted_cost(None, error);
     }
     let (rules, decisions) = decided?;
@@ -247,11 +245,9 @@ fn log_uncounted_cost(limiter: Option<&str>, error: &Error) {
 async fn execute_checks(
     api: &Api,
     key: Option<IdempotencyKey>,
-    mut hits: GatewayChecks,
+    hits: GatewayChecks,
 ) -> Result<Option<Vec<Decision>>> {
-    // A charge of nothing must not open a meter.
-    hits.is_charged &= hits.checks.iter().any(|check| !check.cost.is_zero());
-    let charged = hits.checks.iter().filter(|_| hits.is_charged);
+    let charged = hits.checks.iter().filter(|_| hits.mode != GatewayMode::Check);
     let names: Vec<_> = charged.map(|check| check.object.name.clone()).collect();
     match api.proposer.execute(key, Operation::Hit(hits)).await?.outcome {
         Outcome::Hit { decisions, uncounted, .. } => {

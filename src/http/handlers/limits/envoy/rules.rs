@@ -9,7 +9,7 @@ use tallykeep_machine::{
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::descriptor::{self, DescriptorType, PolicyMatch, Unit};
-use tallykeep_primitives::limit::Limits;
+use tallykeep_primitives::limit::{self, Limits};
 
 use super::messages::{
     Code, Descriptor, DescriptorStatus, Duration, Limit, RateLimitRequest, RateLimitResponse,
@@ -29,7 +29,7 @@ struct Rule {
     /// The number of requests that the descriptor refunds.
     refund: u64,
     /// The effective limits, which the response reports.
-    limits: Limits,
+    limits: Vec<limit::Limit>,
 }
 
 impl Rules {
@@ -65,7 +65,12 @@ impl Rules {
                     .fold(DescriptorType::from_domain(domain), DescriptorType::with_key);
                 let type_ = descriptor::name_or_hash(type_.to_string().as_bytes());
                 let source = CheckLimits::Own(limits.clone());
-                rules.push(rule(&type_, descriptor::to_identifier(&values), source, limits));
+                rules.push(rule(
+                    &type_,
+                    descriptor::to_identifier(&values),
+                    source,
+                    limits.to_vec(),
+                ));
             } else {
                 for found in tree.find(domain, &entries) {
                     if let Some(limits) = effective_limits(view, namespace, &found, now_ms)? {
@@ -135,20 +140,18 @@ fn limit_override(descriptor: &Descriptor) -> Option<Limits> {
     Some(limit.into())
 }
 
-/// Returns the effective limits of a policy for an identifier, or `None` if it has neither limits nor exceptions.
+/// Returns the effective limits of a policy for an identifier, or `None` if it has neither limits nor a block.
 fn effective_limits(
     view: &dyn View,
     namespace: NamespaceId,
     PolicyMatch { type_, identifier }: &PolicyMatch,
     now_ms: u64,
-) -> io::Result<Option<Limits>> {
+) -> io::Result<Option<Vec<limit::Limit>>> {
     let Some(rule) = limiter::Rule::load(view, namespace, type_, identifier, now_ms)? else {
         // The policy has just been removed. The state machine will report this, and the request is matched again.
-        return Ok(Some(Limits::NONE));
+        return Ok(Some(Vec::new()));
     };
-    let is_void = matches!(&rule, limiter::Rule::Policy(policy, exceptions, _)
-        if policy.limits.is_empty() && exceptions.layers.is_empty());
-    Ok((!is_void).then(|| rule.active_limits().cloned().unwrap_or(Limits::NONE)))
+    Ok((rule.is_blocked || !rule.limits.is_empty()).then(|| rule.active_limits().to_vec()))
 }
 
 fn response_code(is_allowed: bool) -> i32 {
@@ -158,7 +161,7 @@ fn response_code(is_allowed: bool) -> i32 {
 /// Builds the status of one descriptor. If the request is denied, `wait_ms` is the time until all its descriptors would
 /// be allowed.
 fn descriptor_status(
-    limits: &Limits,
+    limits: &[limit::Limit],
     decision: &Decision,
     wait_ms: Option<u64>,
 ) -> DescriptorStatus {

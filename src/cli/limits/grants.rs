@@ -1,0 +1,107 @@
+//! `tallykeep grants`: creates, lists and revokes prepaid credits.
+
+use std::process::ExitCode;
+
+use serde_json::json;
+
+use tallykeep_api_types::Grants;
+use tallykeep_client::Request;
+
+use crate::bounds::COMMAND_TIMEOUT;
+use crate::terminal::{format_table, print_response, sanitize};
+use crate::{Endpoints, Error, time};
+
+/// Arguments of `tallykeep grants`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+    /// The binding of the policy; by default that of `/check`.
+    #[arg(long, global = true, value_name = "NAME")]
+    binding: Option<String>,
+    /// Print the node's response as JSON.
+    #[arg(long, global = true)]
+    json: bool,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Command {
+    /// Give an identifier credits. Repeating the command with the same id changes nothing.
+    Create {
+        /// The policy's type.
+        r#type: String,
+        /// The identifier that gets the credits.
+        identifier: String,
+        /// The name of a metered limit with a calendar period.
+        limit: String,
+        /// The number of credits.
+        amount: u64,
+        /// An id for the grant, such as that of the payment.
+        #[arg(long)]
+        id: String,
+        /// When unused credits expire: the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
+        #[arg(long, value_name = "TIME", value_parser = time::parse_instant)]
+        expires: Option<u64>,
+    },
+    /// List an identifier's grants that have credits left, in the order of their use.
+    List {
+        /// The policy's type.
+        r#type: String,
+        /// The identifier.
+        identifier: String,
+    },
+    /// Remove the balance of a grant.
+    Revoke {
+        /// The policy's type.
+        r#type: String,
+        /// The identifier that has the grant.
+        identifier: String,
+        /// The grant's id.
+        #[arg(long)]
+        id: String,
+    },
+}
+
+/// Runs the command, and prints the grants that it concerns.
+///
+/// # Errors
+/// If the cluster rejects the request, or no node responds in time.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let request = match &args.command {
+        Command::Create { r#type, identifier, limit, amount, id, expires } => {
+            let body = json!({"type": r#type, "identifier": identifier, "id": id, "limit": limit, "amount": amount,
+                "expiresTime": expires});
+            Request::post(["grants"], body.to_string()).repeatable()
+        }
+        Command::List { r#type, identifier } => {
+            Request::get(["grants"]).parameter("type", r#type).parameter("identifier", identifier)
+        }
+        Command::Revoke { r#type, identifier, id } => {
+            let body = json!({"type": r#type, "identifier": identifier, "id": id});
+            Request::post(["grants", "revoke"], body.to_string()).repeatable()
+        }
+    };
+    let request = request.parameters([("binding", args.binding)]);
+    let response = args.endpoints.client(COMMAND_TIMEOUT)?.call(&request).await?;
+    let grants = match args.command {
+        Command::List { .. } => response.json::<Grants>()?.grants,
+        _ => vec![response.json()?],
+    };
+    let header = ["ID", "LIMIT", "STATE", "AMOUNT", "BALANCE", "RESERVED", "EXPIRES"];
+    let mut rows = vec![header.map(String::from)];
+    rows.extend(grants.iter().map(|grant| {
+        [
+            sanitize(&grant.id).into_owned(),
+            sanitize(&grant.limit).into_owned(),
+            format!("{:?}", grant.state).to_lowercase(),
+            grant.amount.to_string(),
+            grant.balance.to_string(),
+            grant.reserved.to_string(),
+            grant.expires_time.map_or("-".to_owned(), time::format_millis),
+        ]
+    }));
+    print_response(&response, args.json, || format_table(&rows))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,65 @@
+//! `/grants`: prepaid credits. A change needs no `Idempotency-Key`, because the grant's id makes it safe to repeat.
+
+use axum::extract::State;
+use axum::http::Uri;
+
+use tallykeep_api_types as api;
+use tallykeep_machine::limits::billing::Account;
+use tallykeep_machine::{ChangeGrant, NewGrant, Operation, Outcome, View};
+use tallykeep_primitives::bounded::TimeMs;
+
+use crate::base::body::Payload;
+use crate::base::error::{self, HttpResult};
+use crate::base::parameters::{check_name, parse_query};
+use crate::base::response::json_response;
+use crate::context::api::{Api, ApiState};
+use crate::context::idempotency::mark_replayed;
+use crate::context::scope::ObjectScope;
+
+/// `GET /grants`: lists an identifier's grants that have available or reserved credits.
+pub(crate) async fn list(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
+    let [type_, identifier] =
+        parse_query(&uri, ["type", "identifier"])?.map(Option::unwrap_or_default);
+    check_name("type", &type_)?;
+    check_name("identifier", &identifier)?;
+    let namespace = scope.allowed_limiter(Some(&type_), &identifier)?.namespace;
+    let read = |view: &dyn View| Account::load(view, namespace, &type_, &identifier);
+    let meters = api.cluster.read(read).await?.meters;
+    let mut grants: Vec<_> = meters.into_iter().flat_map(|meter| meter.grants).collect();
+    // No tick may have removed an expired balance yet.
+    grants.retain_mut(|grant| {
+        grant.balance = grant.balance_at(api.cluster.now_ms());
+        grant.balance + grant.reserved > 0
+    });
+    Ok(json_response(&api::Grants { grants }))
+}
+
+/// `POST /grants`: creates a grant, or returns the one with the same id.
+pub(crate) async fn create(State(api): ApiState, scope: ObjectScope, body: Payload) -> HttpResult {
+    let api::NewGrant { r#type, identifier, id, limit, amount, expires_time } =
+        body.parse_strict()?;
+    let expires_ms = expires_time.map(TimeMs::get);
+    let new = NewGrant { limit: limit.into(), amount: amount.get(), expires_ms };
+    change_grant(&api, &scope, [r#type, identifier, id].map(Into::into), Some(new)).await
+}
+
+/// `POST /grants/revoke`: removes the balance of a grant.
+pub(crate) async fn revoke(State(api): ApiState, scope: ObjectScope, body: Payload) -> HttpResult {
+    let api::Revocation { r#type, identifier, id } = body.parse_strict()?;
+    change_grant(&api, &scope, [r#type, identifier, id].map(Into::into), None).await
+}
+
+async fn change_grant(
+    api: &Api,
+    scope: &ObjectScope,
+    [type_, identifier, id]: [String; 3],
+    new: Option<NewGrant>,
+) -> HttpResult {
+    let namespace = scope.allowed_limiter(Some(&type_), &identifier)?.namespace;
+    let author = scope.restrictions.token_name();
+    let change = ChangeGrant { namespace, type_, identifier, id, author, new };
+    match api.proposer.execute(None, Operation::ChangeGrant(change)).await?.outcome {
+        Outcome::Grant { grant, is_replay } => Ok(mark_replayed(json_response(&grant), is_replay)),
+        other => Err(error::from_outcome(&other).into()),
+    }
+}

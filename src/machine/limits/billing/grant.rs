@@ -1,0 +1,129 @@
+//! Creates and revokes grants of prepaid credits. A grant is part of its meter while it has credits. Afterwards it is a row of
+//! its own for the usage retention, so that a replayed request finds its id.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use tallykeep_primitives::bounds::REQUESTS_MAX;
+use tallykeep_primitives::usage::{Action, Grant, GrantState};
+
+use super::LoadedAccount;
+use crate::command::{ChangeGrant, NewGrant};
+use crate::format::GRANTS_MAX;
+use crate::limits::limiter::Rule;
+use crate::limits::schedule::Task;
+use crate::outcome::{Outcome, Rejection};
+use crate::table::{Table, corrupt, read};
+use crate::{Transaction, keys};
+
+/// The row of a grant that has no credits left.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinishedGrant {
+    /// The grant.
+    pub grant: Grant,
+    /// When the row was written, in ms since the Unix epoch.
+    pub finished_ms: u64,
+}
+
+/// Creates or revokes a grant. Repeating either changes nothing.
+pub(crate) fn change_grant(tx: &mut Transaction, change: &ChangeGrant) -> io::Result<Outcome> {
+    let ChangeGrant { namespace, type_, identifier, id, author, new } = change;
+    let mut billed = LoadedAccount::read(tx, *namespace, type_, identifier)?;
+    let mut finished: Option<FinishedGrant> =
+        read(&tx.rows, Table::Billing, &keys::grant_key(&billed.key, id))?;
+    let mut grants = billed.account.meters.iter_mut().flat_map(|meter| &mut meter.grants);
+    let known = grants.find(|grant| grant.id == *id).or(finished.as_mut().map(|it| &mut it.grant));
+    Ok(match (known, new) {
+        (None, Some(new)) => create(tx, billed, change, new)?,
+        (None, None) => Outcome::Rejected(Rejection::UnknownGrant),
+        // The expiry is not compared, because a webhook's handler often computes it from the current time.
+        (Some(grant), Some(new)) if (&grant.limit, grant.amount) != (&new.limit, new.amount) => {
+            Outcome::Rejected(Rejection::GrantExists)
+        }
+        (Some(grant), None) if grant.state == GrantState::Active => {
+            grant.state = GrantState::Revoked;
+            let revoked = Grant { balance: 0, ..grant.clone() };
+            billed
+                .actions
+                .push(Action::Revocation { grant: grant.clone(), author: author.clone() });
+            billed.write(tx)?;
+            Outcome::Grant { grant: revoked.into(), is_replay: false }
+        }
+        (Some(grant), _) => Outcome::Grant { grant: grant.clone().into(), is_replay: true },
+    })
+}
+
+fn create(
+    tx: &mut Transaction,
+    mut billed: LoadedAccount,
+    change: &ChangeGrant,
+    new: &NewGrant,
+) -> io::Result<Outcome> {
+    let ChangeGrant { namespace, type_, identifier, id, author, .. } = change;
+    let (NewGrant { amount, expires_ms, .. }, now_ms) = (new, tx.now_ms());
+    let Some(rule) = Rule::load(&tx.rows, *namespace, type_, identifier, now_ms)? else {
+        return Ok(Outcome::Rejected(Rejection::NoPolicy));
+    };
+    let Some(limit) = rule.find_metered(&new.limit).filter(|limit| limit.period.is_some()) else {
+        return Ok(Outcome::Rejected(Rejection::NotGrantable));
+    };
+    if expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms) {
+        return Ok(Outcome::Rejected(Rejection::GrantExpired));
+    }
+    let mut loaded = billed.meter(&tx.rows, &rule, limit);
+    // This bounds all sums of credits, so that every statement reconciles exactly.
+    let granted: u64 = loaded.meter.periods.iter().map(|period| period.sums.credits.granted).sum();
+    let credits = amount.saturating_add(loaded.meter.stated_balance + granted);
+    let live = loaded.meter.grants.iter().filter(|grant| grant.balance + grant.reserved > 0);
+    if credits > REQUESTS_MAX || live.count() >= GRANTS_MAX {
+        return Ok(Outcome::Rejected(Rejection::GrantsFull));
+    }
+    let period = loaded.current_period()?;
+    period.sums.credits.granted += amount;
+    period.is_exhausted = false;
+    let grant = Grant {
+        id: id.clone(),
+        limit: new.limit.clone(),
+        state: GrantState::Active,
+        amount: *amount,
+        balance: *amount,
+        reserved: 0,
+        created_time: now_ms,
+        expires_time: *expires_ms,
+    };
+    loaded.meter.grants.push(grant.clone());
+    loaded.meter.grants.sort_by_key(|grant| grant.expires_time.unwrap_or(u64::MAX));
+    loaded.actions.push(Action::Grant { grant: grant.clone(), author: author.clone() });
+    if let Some(rejection) = billed.check_quota(tx)? {
+        return Ok(Outcome::Rejected(rejection));
+    }
+    billed.write(tx)?;
+    Ok(Outcome::Grant { grant: grant.into(), is_replay: false })
+}
+
+/// Stores a grant that has no credits left, and schedules its removal.
+pub(super) fn store_finished(
+    tx: &mut Transaction,
+    account_key: &[u8],
+    mut grant: Grant,
+) -> io::Result<()> {
+    if grant.state == GrantState::Active {
+        grant.state = GrantState::Used;
+    }
+    let (key, finished_ms) = (keys::grant_key(account_key, &grant.id), tx.now_ms());
+    tx.rows.write(Table::Billing, key.clone(), &FinishedGrant { grant, finished_ms });
+    remove_finished_grant(tx, &key)
+}
+
+/// Removes a finished grant if the usage retention has passed, and otherwise schedules its removal for that time.
+pub(crate) fn remove_finished_grant(tx: &mut Transaction, key: &[u8]) -> io::Result<()> {
+    let row: Option<FinishedGrant> = read(&tx.rows, Table::Billing, key)?;
+    let row = row.ok_or_else(|| corrupt("an alarm refers to a missing grant"))?;
+    let due_ms = row.finished_ms.saturating_add(tx.settings.usage_retention_ms);
+    if tx.confirmed_ms() < due_ms {
+        return Task::RemoveGrant.schedule(tx, due_ms, key, &[]);
+    }
+    tx.rows.delete(Table::Billing, key.to_vec());
+    Ok(())
+}

@@ -1,0 +1,107 @@
+//! Work on accounts and exceptions that is due at a date. Ticks run it by the confirmed date, because it cannot be undone if
+//! the clock turns out to be wrong.
+//!
+//! The row [`keys::SCHEDULE`] contains a lower bound for the keys of all tasks. It is a key rather than a time because many
+//! tasks are due together: at the end of a month, each tick would step over all rows that earlier ticks have deleted.
+
+use std::io;
+
+use super::{billing, policy};
+use crate::Transaction;
+use crate::keys::{self, Alarm};
+use crate::table::{Row, Table, View, corrupt};
+
+/// What to do with the row that a task names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Task {
+    /// Expires an account's grants, and writes its statements.
+    UpdateAccount,
+    /// Removes a closed period, which can get no more late usage.
+    RemovePeriod,
+    /// Removes a finished grant after the usage retention.
+    RemoveGrant,
+    /// Removes an identifier's exceptions after they have ended. The task's value is the key of the policy.
+    RemoveExceptions,
+    /// Removes some exceptions of a deleted policy.
+    RemoveOrphans,
+}
+
+impl Task {
+    /// All tasks, in the order of their numbers.
+    const ALL: [Self; 5] = [
+        Self::UpdateAccount,
+        Self::RemovePeriod,
+        Self::RemoveGrant,
+        Self::RemoveExceptions,
+        Self::RemoveOrphans,
+    ];
+
+    /// Returns the key of the alarm that runs this task on `row` at `at_ms`, in ms since the Unix epoch.
+    pub fn alarm_key(self, at_ms: u64, row: &[u8]) -> Vec<u8> {
+        keys::alarm(Alarm::Task, at_ms, &[&[self as u8], row].concat())
+    }
+
+    /// Splits a key of [`Self::alarm_key`] into the task and the key of its row.
+    pub fn parse(alarm: &[u8]) -> Option<(Self, &[u8])> {
+        let (number, row) = keys::split_alarm(alarm)?.1.split_first()?;
+        Some((*Self::ALL.get(usize::from(*number))?, row))
+    }
+
+    /// Schedules this task for `row`.
+    pub(super) fn schedule(
+        self,
+        tx: &mut Transaction,
+        at_ms: u64,
+        row: &[u8],
+        value: &[u8],
+    ) -> io::Result<()> {
+        let alarm = self.alarm_key(at_ms, row);
+        if tx.rows.get(Table::Register, keys::SCHEDULE)?.is_none_or(|from| alarm < from) {
+            tx.rows.put(Table::Register, keys::SCHEDULE.to_vec(), alarm.clone());
+        }
+        tx.rows.put(Table::Alarm, alarm, value.to_vec());
+        Ok(())
+    }
+
+    /// Cancels this task for `row`, if it was scheduled.
+    pub(super) fn cancel(self, tx: &mut Transaction, at_ms: Option<u64>, row: &[u8]) {
+        if let Some(at_ms) = at_ms {
+            tx.rows.delete(Table::Alarm, self.alarm_key(at_ms, row));
+        }
+    }
+}
+
+fn scan_due(view: &dyn View, until_ms: u64, limit: usize) -> io::Result<Vec<Row>> {
+    let (_, to) = keys::alarm_range(Alarm::Task, 0, until_ms);
+    match view.get(Table::Register, keys::SCHEDULE)? {
+        Some(from) if from < to => view.scan(Table::Alarm, &from, &to, limit),
+        _ => Ok(Vec::new()),
+    }
+}
+
+/// Returns when the first task is due, or `None` if that is after `until_ms`. Both are in ms since the Unix epoch.
+pub(crate) fn next_due_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
+    let due = scan_due(view, until_ms, 1)?;
+    Ok(due.first().and_then(|(alarm, _)| Some(keys::split_alarm(alarm)?.0)))
+}
+
+/// Runs at most `max` tasks. Returns whether more may be due.
+pub(crate) fn run_due(tx: &mut Transaction, max: usize) -> io::Result<bool> {
+    let due = scan_due(&tx.rows, tx.confirmed_ms(), max)?;
+    if let Some((first, _)) = due.first() {
+        tx.rows.put(Table::Register, keys::SCHEDULE.to_vec(), first.clone());
+    }
+    for (alarm, value) in &due {
+        let (task, row) = Task::parse(alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
+        tx.rows.delete(Table::Alarm, alarm.clone());
+        match task {
+            Task::UpdateAccount => billing::update_account(tx, row)?,
+            Task::RemovePeriod => tx.rows.delete(Table::Billing, row.to_vec()),
+            Task::RemoveGrant => billing::remove_finished_grant(tx, row)?,
+            Task::RemoveExceptions => policy::remove_ended_exceptions(tx, row, value)?,
+            // This is a whole tick's work, and may cancel other tasks in `due`.
+            Task::RemoveOrphans => return policy::remove_orphans(tx, row).map(|()| true),
+        }
+    }
+    Ok(due.len() == max)
+}

@@ -1,0 +1,206 @@
+//! Statements, grants, and the entries of the usage logs that record them. The state machine and the API share these types.
+//!
+//! A usage log entry is an audit entry whose `type` is the policy's type, whose `userId` is the identifier, and whose
+//! `action` and `details` are a variant of [`Action`].
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::bounds::REQUESTS_MAX;
+
+/// The binding under which clients read the usage logs.
+pub const BINDING: &str = "tallykeep.usage";
+/// The `action` of an [`Action::Statement`].
+pub const STATEMENT: &str = "statement";
+/// The `action` of an [`Action::Correction`].
+pub const CORRECTION: &str = "correction";
+
+/// The JSON fields of a usage log entry, except for `id` and `timestamp`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct UsageEntry {
+    /// The policy's type.
+    pub r#type: String,
+    /// The event that the entry records.
+    #[serde(flatten)]
+    pub action: Action,
+    /// The identifier.
+    pub user_id: String,
+    /// The namespace of the policy's binding, in hexadecimal digits.
+    pub namespace: String,
+}
+
+/// The event that a usage log entry records. An `author` is the name of a token, or `None` in a cluster without tokens.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "action", content = "details", rename_all = "snake_case")]
+#[expect(missing_docs, reason = "the variants describe their fields")]
+pub enum Action {
+    /// A period has ended.
+    Statement(Statement),
+    /// Usage was recorded in a period that already has a statement. The amounts add to those of the statement.
+    Correction(Statement),
+    /// The total of an open period was lowered by `amount`. The period's statement includes the refund.
+    Refund { limit: String, amount: u64, author: Option<String> },
+    /// The `total` of an open period has reached `percent` of its `quota`.
+    Threshold { limit: String, percent: u16, quota: u64, total: u64 },
+    /// A grant was created.
+    Grant { grant: Grant, author: Option<String> },
+    /// A grant was revoked. `grant` contains the balance that it lost.
+    Revocation { grant: Grant, author: Option<String> },
+}
+
+/// The usage of one metered limit in one period.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Statement {
+    /// The limit's name.
+    pub limit: String,
+    /// When the period begins, in ms since the Unix epoch.
+    pub start_time: u64,
+    /// When the next period begins, in ms since the Unix epoch.
+    pub end_time: u64,
+    /// The time zone of `lastDate` and `days`.
+    pub time_zone: String,
+    /// The period's last day, such as `2027-01-31`.
+    pub last_date: String,
+    /// The period's allowance: now, or when the period ended. Null if the identifier is unlimited.
+    pub quota: Option<u64>,
+    /// The cost of all admitted checks, charges and final reservations.
+    pub admitted: u64,
+    /// The sum of the refunds.
+    pub refunded: u64,
+    /// `admitted - refunded`.
+    pub total: u64,
+    /// The part of `total` that neither the allowance nor credits covered.
+    pub overage: u64,
+    /// The `total` by date. A refund counts on the day on which it was made, so a day can be negative.
+    pub days: BTreeMap<String, i64>,
+    /// How the balance of prepaid credits changed; omitted if there were none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credits: Option<Credits>,
+    /// Whether a restore may have lost usage or grants of this period.
+    pub incomplete: bool,
+}
+
+/// The balance of a period, including reserved credits: `opening + granted - used - expired - revoked = closing`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Credits {
+    /// The balance when the period began.
+    pub opening: u64,
+    /// The amounts of new grants.
+    pub granted: u64,
+    /// The credits that requests used.
+    pub used: u64,
+    /// The credits that expired.
+    pub expired: u64,
+    /// The credits that were revoked.
+    pub revoked: u64,
+    /// The balance when the period ended, or now if it is open.
+    pub closing: u64,
+}
+
+/// Prepaid credits of one identifier for one metered limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = serde_json::json!({"id": "pi_3Nx", "limit": "tokens", "state": "active", "amount": 5000,
+    "balance": 3200, "reserved": 0, "createdTime": 1_798_761_600_000_u64, "expiresTime": null}))]
+pub struct Grant {
+    /// The id that the grant's creator chose.
+    pub id: String,
+    /// The limit's name.
+    pub limit: String,
+    /// Whether the grant can still be used.
+    pub state: GrantState,
+    /// The credits that were granted.
+    pub amount: u64,
+    /// The credits that are available.
+    pub balance: u64,
+    /// The credits that open reservations hold.
+    pub reserved: u64,
+    /// When the grant was created, in ms since the Unix epoch.
+    pub created_time: u64,
+    /// When the balance expires, in ms since the Unix epoch; null if it never does.
+    pub expires_time: Option<u64>,
+}
+
+/// The state of a grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum GrantState {
+    /// The grant has available or reserved credits.
+    Active,
+    /// All credits were used.
+    Used,
+    /// The grant has expired.
+    Expired,
+    /// The grant was revoked.
+    Revoked,
+}
+
+impl Grant {
+    /// Returns the credits that a request can draw at `now_ms`, in ms since the Unix epoch.
+    pub fn balance_at(&self, now_ms: u64) -> u64 {
+        let is_valid = self.expires_time.is_none_or(|expires_ms| now_ms < expires_ms);
+        if is_valid && self.state == GrantState::Active { self.balance } else { 0 }
+    }
+}
+
+impl Credits {
+    /// Adds the changes in `other`, and recomputes the closing balance.
+    pub fn add_changes(&mut self, other: Self) {
+        self.granted += other.granted;
+        self.used += other.used;
+        self.expired += other.expired;
+        self.revoked += other.revoked;
+        let removed = self.used + self.expired + self.revoked;
+        self.closing = (self.opening + self.granted).saturating_sub(removed);
+    }
+}
+
+impl Statement {
+    /// Adds a correction of the same period. Sums stop at [`REQUESTS_MAX`].
+    pub fn add_correction(&mut self, correction: Self) {
+        self.admitted = REQUESTS_MAX.min(self.admitted + correction.admitted);
+        self.refunded = REQUESTS_MAX.min(self.refunded + correction.refunded);
+        self.overage = REQUESTS_MAX.min(self.overage + correction.overage);
+        self.total = self.admitted - self.refunded;
+        for (date, amount) in correction.days {
+            let total = self.days.entry(date).or_default();
+            *total = total.saturating_add(amount);
+        }
+        match (&mut self.credits, correction.credits) {
+            (Some(credits), changes) => credits.add_changes(changes.unwrap_or_default()),
+            (None, credits) => self.credits = credits,
+        }
+        self.incomplete |= correction.incomplete;
+    }
+}
+
+impl Action {
+    /// Returns the value of the entry's `action` field.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Statement(_) => STATEMENT,
+            Self::Correction(_) => CORRECTION,
+            Self::Refund { .. } => "refund",
+            Self::Threshold { .. } => "threshold",
+            Self::Grant { .. } => "grant",
+            Self::Revocation { .. } => "revocation",
+        }
+    }
+}
+
+impl UsageEntry {
+    /// Serializes the entry's JSON fields, without braces.
+    pub fn json_fields(&self) -> String {
+        let object = serde_json::to_string(self).expect("an entry has only numbers and strings");
+        object[1..object.len() - 1].to_owned()
+    }
+
+    /// Parses the text of an entry. Returns `None` if it is not a usage entry, for example because it is redacted.
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        serde_json::from_slice(text).ok()
+    }
+}
