@@ -99,6 +99,15 @@ export function batchItem(batch: Reply, index: number): Reply {
   return item ? { status: item.status, body: item } : batch;
 }
 
+/**
+ * Returns the body of a successful reply.
+ * @throws {TallykeepError} for any other status, or if the body lacks `field`, as that of another server would.
+ */
+export function expectField<Body>(operation: string, reply: Reply, field: string): Body {
+  if (reply.status !== 200 || !(field in Object(reply.body))) throw replyError(operation, reply);
+  return reply.body as Body;
+}
+
 /** Creates the error for a reply that does not contain the expected result. */
 export function replyError(operation: string, { status, body }: Reply): TallykeepError {
   const { code, detail, error } = Object(body) as { code?: string; detail?: string; error?: string };

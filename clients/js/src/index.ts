@@ -17,36 +17,12 @@ export type {
   DurableObjectsOptions,
 } from "./options.js";
 export type { DurableObjectStub } from "./durable-objects/stub.js";
-export { type AuditEntry, type AuditResult, flushAudit, logAudit } from "./audit/log.js";
-export {
-  type AuditFilter,
-  type AuditPage,
-  type AuditQuery,
-  exportAudit,
-  type ExportFormat,
-  type LoggedEntry,
-  queryAudit,
-  readAudit,
-} from "./audit/reader.js";
+export * from "./audit/log.js";
+export * from "./audit/reader.js";
 export type { AuditLoggerEnv, FetchNamespace, RateLimiterEnv, WaitUntil } from "./env.js";
 export type { LimitResult, RateLimitConfig, RateLimitResult } from "./limits/check.js";
 export { chargeRateLimit, checkRateLimit, refundRateLimit, resetRateLimit } from "./limits/rate-limit.js";
-export {
-  rateLimitHeaders,
-  type RateLimitHeadersOptions,
-  type StandardHeaders,
-} from "./limits/headers.js";
-export {
-  checkRateLimits,
-  type RateLimitCheck,
-  Reservation,
-  type ReservationOptions,
-  type ReservationResult,
-  reserveRateLimit,
-} from "./limits/reservation.js";
-export {
-  type RateLimit,
-  rateLimitBinding,
-  type RateLimitBindingOptions,
-  type RateLimitOptions,
-} from "./limits/binding.js";
+export * from "./limits/usage.js";
+export { rateLimitHeaders, type RateLimitHeadersOptions, type StandardHeaders } from "./limits/headers.js";
+export * from "./limits/reservation.js";
+export * from "./limits/binding.js";

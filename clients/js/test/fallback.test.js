@@ -258,6 +258,9 @@ test("a flood of identifiers takes bounded memory, evicts no count, and gets nob
   const flood = async (name, count, config) => {
     for (let index = 0; index < count; index++) await checkRateLimit(env, `${name}${index}`, "flood", config);
     collect();
+    // The test runner tracks each promise until the turn of the event loop after its collection.
+    await new Promise(setImmediate);
+    collect();
     return process.memoryUsage().heapUsed;
   };
   assert.equal(await passed("early"), 2);
@@ -278,7 +281,7 @@ test("a cost with a name that no limit has is refused", async (t) => {
   const tokens = { ...CONFIG, name: "tokens" };
   const policies = [
     { type: "llm", limits: [tokens] },
-    { type: "llm", identifier: "vip", limits: [CONFIG] },
+    { type: "llm", identifier: "vip", limits: [tokens, CONFIG] },
     { type: "shadow", limits: [] },
   ];
   let isDown = false;

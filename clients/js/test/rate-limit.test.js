@@ -213,7 +213,7 @@ test("a config or a type out of bounds is the program's fault and thrown", async
     [{ requests: 1, windowMs: 0 }, /windowMs/],
     [{ requests: 1, windowMs: 34_560_000_001 }, /windowMs/],
     [{ requests: 1, window: "1s" }, /windowMs/],
-    [{ requests: 1, period: "year" }, /period must be one of day, week, month/],
+    [{ requests: 1, period: "decade" }, /period must be one of day, week, month/],
     [{ requests: 1, period: "week", anchorDay: 8 }, /anchorDay must be an integer from 1 to 7/],
     [{ requests: 1, period: "day", anchorDay: 1 }, /anchorDay is only for a week or a month/],
     [{ ...CONFIG, algorithm: "leaky-bucket" }, /algorithm/],

@@ -1,12 +1,27 @@
-/** Checks together, and reservations. */
+/** Checks together, reservations, and their bills. */
 
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import { checkRateLimit, checkRateLimits, durableObjects, Reservation, reserveRateLimit } from "tallykeep-client";
+import {
+  chargeRateLimit,
+  checkRateLimit,
+  checkRateLimits,
+  durableObjects,
+  flushUsage,
+  grantCredits,
+  listGrants,
+  queryUsage,
+  Reservation,
+  reserveRateLimit,
+  resetRateLimit,
+  revokeGrant,
+} from "tallykeep-client";
 
 import { ALLOWED, deadEndpoint, fakeNode, json } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
+import { errorLines } from "./support/console.js";
+import { waitFor } from "./support/wait.js";
 
 const cluster = await installCluster(test);
 
@@ -175,4 +190,83 @@ test("arguments out of bounds are the program's fault and thrown", async () => {
   ]) {
     await assert.rejects(call(), { name: "TypeError", message });
   }
+});
+
+/** Returns the billed total of each limit. It reads pages of one period, so that it needs the cursor. */
+async function readTotals(env, identifier, type) {
+  const totals = {};
+  let cursor;
+  do {
+    const page = await queryUsage(env, { type, identifier, limit: 1, cursor });
+    for (const { limit, total } of page.periods) totals[limit] = (totals[limit] ?? 0) + total;
+    cursor = page.cursor;
+  } while (cursor !== undefined);
+  return totals;
+}
+
+test("credits are granted once, used, listed and revoked, and a reset keeps the bill", async () => {
+  await cluster.run("policy", "put", "prepaid", "tokens=0/year,metered", "burst=1/1h");
+  const url = await cluster.createToken(["check", "billing"], "--connection-string");
+  const env = durableObjects({ url, timeoutMs: 60_000 });
+  const customer = [env, "a +&\n", "prepaid"];
+  const use = (tokens) => checkRateLimit(...customer, undefined, { tokens });
+  const grant = { id: "payment", limit: "tokens", amount: 100 };
+  assert.deepEqual(await grantCredits(...customer, grant), await grantCredits(...customer, grant));
+  await assert.rejects(grantCredits(...customer, { ...grant, amount: 1 }), { code: "grant_exists" });
+  assert.equal((await use(30)).balance, 70);
+  await resetRateLimit(...customer, "tokens");
+  assert.equal((await use(30)).allowed, false);
+  await resetRateLimit(...customer, "burst");
+  await chargeRateLimit(...customer, undefined, { tokens: 5 }, Date.now());
+  assert.equal((await use(30)).balance, 35);
+  assert.equal((await listGrants(...customer))[0].balance, 35);
+  assert.equal((await revokeGrant(...customer, "payment")).state, "revoked");
+  assert.deepEqual(await listGrants(...customer), []);
+  assert.deepEqual(await readTotals(...customer), { tokens: 65 });
+  const anchorTime = (Math.floor(Date.now() / 1000) + 3_600) * 1000;
+  assert.equal((await checkRateLimit(...customer, { requests: 1, period: "year", anchorTime })).resetTime, anchorTime);
+});
+
+test("the statement includes what the fallback served while all nodes were down", async (t) => {
+  errorLines(t);
+  await cluster.run("policy", "put", "plan", "small=20/year,metered", "large=100/year,metered");
+  const env = durableObjects({ url: cluster.url, timeoutMs: 60_000 });
+  const use = async (cost) => (await checkRateLimit(env, "a", "plan", undefined, cost)).allowed;
+  const reserve = async (cost, from = env) =>
+    (await reserveRateLimit(from, { identifier: "a", type: "plan", cost })).reservation;
+  await use(1);
+  const { id } = await reserve({ large: 30 });
+  await cluster.signal(1, "SIGKILL");
+  const running = new Reservation(durableObjects({ url: cluster.url, timeoutMs: 1_000 }), id);
+  await assert.rejects(running.commit({ large: 1_000 }));
+  // The first check may be written to a connection that is already closed.
+  await use(0);
+  const repeated = await reserve(4);
+  await repeated.commit({ large: 2 });
+  await repeated.commit({ large: 2 });
+  await (await reserve({ large: 50 })).commit(7);
+  await (await reserve(3)).release();
+  const admitted = [];
+  for (const cost of [
+    { small: 8 },
+    { small: 8 },
+    { small: 1 },
+    { small: 0 },
+    { large: 5 },
+    { small: 0, large: 5 },
+    101,
+  ]) {
+    admitted.push(await use(cost));
+  }
+  assert.deepEqual(admitted, [true, true, false, false, true, true, false]);
+  await checkRateLimit(env, "a", "plan", CONFIG);
+  await reserve({ large: 9 });
+  // This client has never seen the policy.
+  const fresh = durableObjects({ url: cluster.url, timeoutMs: 60_000, fallback: "allow" });
+  await (await reserve(undefined, fresh)).commit({ large: 300 });
+  await cluster.start(1);
+  await waitFor("reports arrive without further checks", async () => (await readTotals(env, "a", "plan")).small > 2);
+  await waitFor("the commit is resent", async () => (await readTotals(env, "a", "plan")).large > 1_000);
+  await Promise.all([flushUsage(env), flushUsage(fresh)]);
+  assert.deepEqual(await readTotals(env, "a", "plan"), { small: 1 + 4 + 16 + 1, large: 1 + 2 + 7 + 10 + 300 + 1_000 });
 });

@@ -129,6 +129,27 @@ test("in a Worker: bindings made outside of requests, entries shared by a reques
   assert.match(worker.output(), /"action":"dead"/);
 });
 
+test("a Worker reports usage only with ctx", async (t) => {
+  const node = await fakeNode(t, ({ url }, response) => {
+    if (url.startsWith("/check/batch")) return problem(response, 503, "no_leader", { "Retry-After": "600" });
+    json(response, 200, { results: [{ status: 200 }] });
+  });
+  const source = `
+    import { checkRateLimit, durableObjects } from "tallykeep-client";
+    const env = durableObjects({ endpoints: ["${node.endpoint}"], fallback: "allow", timeoutMs: 60_000 });
+    export default {
+      async fetch(request, _, ctx) {
+        await checkRateLimit(env, "without", "t");
+        return Response.json(await checkRateLimit(env, "with", "t", undefined, 3, ctx));
+      },
+    };`;
+  // This sends one request.
+  const worker = await startWorker(t, { "worker.js": source });
+  const { body } = await waitFor("the report", () => node.requests.find(({ path }) => path.startsWith("/charge")));
+  assert.match(body, /^{"charges":\[{"type":"t","identifier":"with","cost":3,"time":\d+}]}$/);
+  assert.match(worker.output(), /"identifier":"without"/);
+});
+
 test("a Worker resends only with ctx, and writes the entry of an ended request to the console", async (t) => {
   let isBack = false;
   const node = await fakeNode(t, (_, response, body) => {

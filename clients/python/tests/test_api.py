@@ -110,12 +110,12 @@ def test_limits_may_differ_only_in_their_anchor_day() -> None:
 
 def test_a_charge_sends_and_gives_what_a_check_does() -> None:
     check = valid("i", "login", 5, 1, None, 1800)
-    charge = _api.charge(check, None)
+    charge = _api.charge(check, None, None)
     assert (charge.request.path, charge.request.body) == ("/charge", check.json)
     charged = answer({"allowed": True, "remaining": 0, "resetTime": 7})
     assert charge.read(charged) == Decision(True, 0, 7)
     with pytest.raises(ValueError, match="cost must be a number from 0"):
-        _api.charge(valid("i", "login", cost=-1), None)
+        _api.charge(valid("i", "login", cost=-1), None, None)
 
 
 def test_a_refund_names_its_limiter_and_its_amount() -> None:
@@ -135,11 +135,11 @@ def test_a_refund_names_its_limiter_and_its_amount() -> None:
 
 
 def test_a_callers_key_is_sent_in_quotes() -> None:
-    request = _api.reset("i", None, "order-17,a;b").request
+    request = _api.reset("i", None, None, "order-17,a;b").request
     assert request.key == '"order-17,a;b"'
     for key in ("", " ", 'a"', "a\\", "é", "a\n"):
         with pytest.raises(ValueError, match="idempotency_key must be"):
-            _api.reset("i", None, key)
+            _api.reset("i", None, None, key)
 
 
 @pytest.mark.parametrize(
@@ -215,7 +215,7 @@ PENDING = Pending()
             "algorithm must be one of fixed-window, sliding-window, token-bucket, concurrency",
         ),
         (
-            ("i", "t", None, None, [Limit(1, period="year")]),  # type: ignore[arg-type]
+            ("i", "t", None, None, [Limit(1, period="decade")]),  # type: ignore[arg-type]
             ValueError,
             "period must be one of day, week, month",
         ),
@@ -429,7 +429,7 @@ def test_answers_of_log_and_reset_are_read() -> None:
     log = _api.log_batch([b"{}", b"{}"], None)
     logged, other = log.read(answer({"results": [{"status": 200, "id": "x"}, {"status": 200}]}))
     assert (logged, type(other)) == ("x", ProtocolError)
-    reset = _api.reset("i", None, None)
+    reset = _api.reset("i", None, None, None)
     reset.read(answer({"success": True}))
     with pytest.raises(ProtocolError, match="has no success"):
         reset.read(answer({}))

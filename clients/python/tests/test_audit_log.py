@@ -23,7 +23,7 @@ from support.fake import Asked, Reply
 from support.installed import InstalledCluster
 from support.ports import dead_endpoint
 from support.wait import wait_for
-from tallykeep import AuditLog, Client, _audit_log, _loop
+from tallykeep import AuditLog, Client, _loop, _reports
 
 
 def answer(reply: Reply, asked: Asked) -> None:
@@ -145,8 +145,8 @@ def test_a_batch_is_resent_with_its_key_and_token(nodes: Nodes) -> None:
 def test_every_expired_entry_has_a_line_and_the_reason_has_one(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_audit_log, "RESEND_S", 0.05)
-    monkeypatch.setattr(_audit_log, "RESEND_PAUSE_S", 0.01)
+    monkeypatch.setattr(_reports, "RESEND_S", 0.05)
+    monkeypatch.setattr(_reports, "RESEND_PAUSE_S", 0.01)
     with audit_log(dead_endpoint()) as audit:
         for action in "abc":
             assert audit.log("t", action).result(30) is None

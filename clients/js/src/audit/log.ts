@@ -7,7 +7,7 @@ import { batchItem, replyError, type Reply, parseReply, TallykeepError, timeoutE
 import { FailureLog } from "../util/failure-log.js";
 import { ObjectNamespace } from "../durable-objects/namespace.js";
 import { DEFAULT_TIMEOUT_MS } from "../options.js";
-import { HAS_NODE_APIS, IS_WORKERS } from "../util/platform.js";
+import { IS_WORKERS, runAtExit } from "../util/platform.js";
 import { Backlog, RESEND_MS, RESEND_PAUSE_MS } from "../transport/backlog.js";
 import { BATCHES, Queue, tooManyCalls } from "../transport/queue.js";
 
@@ -96,7 +96,6 @@ interface PendingEntry {
 const inFlight = new Set<PendingEntry>();
 const logs = new WeakMap<FetchNamespace, AuditLog>();
 let backlogBytes = 0;
-let isExitHooked = false;
 
 function getAuditLog(env: AuditLoggerEnv): AuditLog {
   const namespace = requireNamespace(env, "AUDIT_LOGGER");
@@ -121,7 +120,7 @@ class AuditLog {
     this.#namespace = namespace;
     this.timeoutMs = route?.cluster.settings.timeoutMs ?? DEFAULT_TIMEOUT_MS;
     this.#queue = route && new Queue(BATCHES, this.timeoutMs, (...batch) => this.#sendBatch(route, ...batch));
-    installExitHook();
+    runAtExit(abandonAtExit);
   }
 
   add(entry: AuditEntry, resolve: PendingEntry["resolve"], ctx?: WaitUntil): void {
@@ -222,13 +221,9 @@ function abandonLost(): void {
 }
 
 /**
- * Registers an exit handler that writes pending entries to the console, because nothing can be sent after
- * `process.exit`. A call in flight keeps a program alive, but entries that wait to be resent do not.
+ * Writes pending entries to the console, because nothing can be sent after `process.exit`. A call in flight keeps a
+ * program alive, but entries that wait to be resent do not.
  */
-function installExitHook(): void {
-  if (isExitHooked || !HAS_NODE_APIS) return;
-  isExitHooked = true;
-  globalThis.process?.on?.("exit", () => {
-    for (const pending of inFlight) pending.log.abandon(pending, "the program exited before the audit log responded");
-  });
+function abandonAtExit(): void {
+  for (const pending of inFlight) pending.log.abandon(pending, "the program exited before the audit log responded");
 }

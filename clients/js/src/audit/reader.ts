@@ -118,9 +118,7 @@ export async function exportAudit(
     // A URL cannot contain an unpaired surrogate. The log stores such names in their normalized form.
     for (const one of values) parameters.append(name, name === "details" ? one : normalizeName(String(one)));
   }
-  const route = requireRoute(env);
-  const path = `/export${route.query}&${parameters}`;
-  const reply = await route.cluster.send({ method: "GET", path, headers: route.buildHeaders(), needsResponse: true });
+  const reply = await requireRoute(env).get("/export", parameters, true);
   if (reply.status !== 200 || !reply.response?.body) throw replyError("export", parseReply(reply));
   return reply.response.body;
 }

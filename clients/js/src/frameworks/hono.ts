@@ -2,7 +2,8 @@
 
 import type { Context, Env, MiddlewareHandler } from "hono";
 
-import { requireNamespace, type RateLimiterEnv } from "../env.js";
+import { requireNamespace, type RateLimiterEnv, type WaitUntil } from "../env.js";
+import { IS_WORKERS } from "../util/platform.js";
 import { type Identifier, type LimitOptions, createChecker } from "./middleware.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
@@ -33,7 +34,7 @@ export function rateLimit<E extends Env = any>(options: HonoRateLimitOptions<E>)
   if (env !== undefined) requireNamespace(env, "RATE_LIMITER");
   return async (context, next) => {
     const bindings = env ?? (context.env as RateLimiterEnv);
-    const { headers, denial } = await check(context, bindings);
+    const { headers, denial } = await check(context, bindings, IS_WORKERS ? findCtx(context) : undefined);
     if (denial !== undefined) {
       const { message } = denial;
       return typeof message === "string" ? context.text(message, 429, headers) : context.json(message, 429, headers);
@@ -42,4 +43,13 @@ export function rateLimit<E extends Env = any>(options: HonoRateLimitOptions<E>)
     // Set the headers only now, because the handler may have created its own response.
     for (const [name, value] of Object.entries(headers)) context.header(name, value);
   };
+}
+
+function findCtx(context: Context): WaitUntil | undefined {
+  try {
+    return context.executionCtx;
+  } catch {
+    // The Worker has not passed its `ctx` to the application.
+    return undefined;
+  }
 }

@@ -1,7 +1,7 @@
 /** The framework-independent part of the Express and Hono middleware. */
 
 import { validateConfig, validateName, type Cost, type Limits, type RateLimitResult } from "../limits/check.js";
-import type { RateLimiterEnv } from "../env.js";
+import type { RateLimiterEnv, WaitUntil } from "../env.js";
 import { throwWithoutStatus } from "../error.js";
 import { rejectUnknownOptions } from "../options.js";
 import { checkRateLimit } from "../limits/rate-limit.js";
@@ -69,10 +69,10 @@ export function createChecker<Request>(
     throw new TypeError("message must be a string, an object or a function");
   }
   validateRevision(standardHeaders);
-  return async (request: Request, env: RateLimiterEnv): Promise<Verdict> => {
+  return async (request: Request, env: RateLimiterEnv, ctx?: WaitUntil): Promise<Verdict> => {
     if (await skip?.(request)) return { headers: {} };
     const limit = typeof config === "function" ? await config(request) : config;
-    const checked = checkRateLimit(env, (await identifier(request)) ?? "", type, limit, await cost?.(request));
+    const checked = checkRateLimit(env, (await identifier(request)) ?? "", type, limit, await cost?.(request), ctx);
     const result = await checked.catch(throwWithoutStatus);
     const headers = rateLimitHeaders(result, limit, { standardHeaders, type });
     if (result.allowed) return { headers };

@@ -4,6 +4,8 @@ import { isLongerThan } from "../util/bytes.js";
 import { replyError, type Reply } from "../error.js";
 import { isPrintable, NAME_BYTES_MAX, normalizeName } from "../util/name.js";
 
+type Period = "day" | "week" | "month" | "year";
+
 /** The fields of a limit. */
 interface LimitFields {
   /** Number of requests allowed per window, or at the same time for a `concurrency` limit: 0 to 2^53-1. */
@@ -12,12 +14,14 @@ interface LimitFields {
   windowMs?: number | undefined;
   /** An alias of `windowMs`, used by the guide's `RATE_LIMITS`. */
   window?: number | undefined;
-  /** A calendar day, week or month, as an alternative to `windowMs`. */
-  period?: "day" | "week" | "month" | undefined;
+  /** A calendar day, week, month or year, as an alternative to `windowMs`. */
+  period?: Period | undefined;
   /** The time zone of the `period`, such as `Europe/Berlin`: `UTC` by default. */
   timeZone?: string | undefined;
   /** The day on which the `period` starts: 1 to 31 for a month, or 1 (Monday) to 7 for a week. The default is 1. */
   anchorDay?: number | undefined;
+  /** Instead of `anchorDay`: a whole second, in milliseconds since the Unix epoch, at which one `period` starts. */
+  anchorTime?: number | undefined;
   /**
    * How requests are counted: `fixed-window` by default. `concurrency` limits simultaneous requests. It requires
    * `reserveRateLimit`, because a request counts until its reservation ends.
@@ -31,7 +35,7 @@ interface LimitFields {
 
 /** A rate limit: the number of requests allowed per window, per calendar period, or at the same time. */
 export type RateLimitConfig = LimitFields &
-  ({ windowMs: number } | { window: number } | { period: "day" | "week" | "month" } | { algorithm: "concurrency" });
+  ({ windowMs: number } | { window: number } | { period: Period } | { algorithm: "concurrency" });
 
 /** A single limit, or 1 to 8 limits with different names or windows. */
 export type Limits = RateLimitConfig | readonly RateLimitConfig[];
@@ -50,6 +54,8 @@ export interface RateLimitResult {
   retryAfter?: number;
   /** Maximum number of requests allowed at once. Absent if the response does not include it. */
   limit?: number;
+  /** The unused prepaid credits of a metered calendar limit, or the smallest balance of several. */
+  balance?: number;
   /**
    * The result of each limit, if the check has several. The top-level fields then describe the limit with the longest
    * wait or, if the request is allowed, the limit with the fewest remaining requests.
@@ -77,10 +83,12 @@ export interface LimitResult extends Pick<RateLimitResult, "allowed" | "remainin
   name: string | null;
   /** Maximum number of requests allowed at once. */
   limit: number;
+  /** The unused prepaid credits, if this is a metered calendar limit. */
+  balance?: number;
 }
 
-/** A validated limit. */
-export type Limit = Omit<LimitFields, "window">;
+/** A validated limit. Only the limits of a policy can be `metered`. */
+export type Limit = Omit<LimitFields, "window"> & { metered?: boolean };
 
 /** A validated check, in the format that the cluster accepts. */
 export interface Check {
@@ -92,8 +100,13 @@ export interface Check {
   readonly cost: Cost | undefined | null;
 }
 
+/**
+ * The limit and cost of a probe. They are valid even if those of the check that triggers the probe are not, so a
+ * working cluster always returns a decision.
+ */
+export const PROBE = { config: { requests: 1, windowMs: 1_000, name: "probe" }, cost: 0 };
 const ALGORITHMS = ["fixed-window", "sliding-window", "token-bucket", "concurrency"];
-const PERIODS = ["day", "week", "month"];
+const PERIODS = ["day", "week", "month", "year"];
 export const WINDOW_MS_MAX = 400 * 24 * 60 * 60 * 1000;
 /** Maximum number of limits in one check. */
 const LIMITS_MAX = 8;
@@ -111,7 +124,7 @@ export function buildCheck(identifier: unknown, type: string, config?: Limits, c
   return { type, identifier: normalizeIdentifier(identifier), config: limits, cost: normalizeCost(cost, limits) };
 }
 
-function normalizeIdentifier(identifier: unknown): string {
+export function normalizeIdentifier(identifier: unknown): string {
   if (typeof identifier === "string") return normalizeName(identifier) || "-";
   rejectUnresolved("identifier", identifier);
   try {
@@ -156,9 +169,25 @@ export function validateCost(field: string, cost: Cost | undefined): Cost | unde
 }
 
 /** Returns the cost that applies to one limit, or `defaultCost` if `cost` does not specify one. */
-export function costForLimit({ name }: Limit, cost: Check["cost"], defaultCost: number): number {
+export function costForLimit({ name }: Pick<Limit, "name">, cost: Check["cost"], defaultCost: number): number {
   if (typeof cost === "number") return cost;
   return cost && name !== undefined && Object.hasOwn(cost, name) ? cost[name]! : defaultCost;
+}
+
+/** Returns the limits that a request consults (docs/reference/counting.md, rules 7 and 8). */
+export function selectConsulted(limits: readonly Limit[], cost: Check["cost"] = 1): Limit[] {
+  const costMin = limits.some((limit) => limit.metered && costForLimit(limit, cost, 0) > 0) ? 1 : 0;
+  return limits.filter((limit) => !limit.metered || costForLimit(limit, cost, -1) >= costMin);
+}
+
+export function listAmounts(cost: Cost): number[] {
+  return typeof cost === "number" ? [cost] : Object.values(cost);
+}
+
+/** Returns a cost of the same shape, with each amount converted. */
+export function mapCost(cost: Cost, convert: (amount: number, name?: string) => number): Cost {
+  if (typeof cost === "number") return convert(cost);
+  return Object.fromEntries(Object.entries(cost).map(([name, amount]) => [name, convert(amount, name)]));
 }
 
 /**
@@ -198,19 +227,20 @@ function validateLimit(limit: RateLimitConfig): Limit {
     if (period !== "week" && period !== "month") throw new TypeError("config.anchorDay is only for a week or a month");
     validateInteger("config.anchorDay", anchorDay, 1, period === "week" ? 7 : 31);
   }
+  if (limit.anchorTime !== undefined) validateInteger("config.anchorTime", limit.anchorTime, 0);
   if (algorithm !== undefined) validateChoice("config.algorithm", algorithm, ALGORITHMS);
   if (burst !== undefined) validateInteger("config.burst", burst, 1);
   if (burst !== undefined && algorithm !== "token-bucket") {
     throw new TypeError("config.burst is only for a token-bucket");
   }
   if (name !== undefined) validateName("config.name", name, LIMIT_NAME_BYTES_MAX);
-  return { requests, windowMs, period, timeZone, anchorDay, algorithm, burst, name };
+  return { requests, windowMs, period, timeZone, anchorDay, anchorTime: limit.anchorTime, algorithm, burst, name };
 }
 
 /** Returns a key for a limit's algorithm and window. Limits with the same key and name share a counter. */
 export function windowKey(limit: Limit): string {
-  const { algorithm = "fixed-window", windowMs, period, timeZone = "UTC", anchorDay = 1 } = limit;
-  return [algorithm, windowMs, period, timeZone, anchorDay].join();
+  const { algorithm = "fixed-window", windowMs, period, timeZone = "UTC", anchorDay = 1, anchorTime } = limit;
+  return [algorithm, windowMs, period, timeZone, anchorDay, anchorTime].join();
 }
 
 export function validateChoice(name: string, value: string, choices: readonly string[]): void {
@@ -248,6 +278,7 @@ export function parseResult(operation: "check" | "charge", reply: Reply): RateLi
   const result: RateLimitResult = { allowed, remaining, resetTime };
   if (!allowed) result.retryAfter = body.retryAfter ?? 60;
   if (body.limit !== undefined) result.limit = body.limit;
+  if (body.balance !== undefined) result.balance = body.balance;
   if (body.limits !== undefined) result.limits = body.limits;
   if (body.results !== undefined) result.results = body.results;
   if (body.wouldRefuse) result.wouldRefuse = true;

@@ -1,49 +1,60 @@
 /** Decides checks locally when the cluster returns no decision (docs/guide/clients.md, "If no decision arrives"). */
 
-import {
-  type Check,
-  costForLimit,
-  hasUnknownName,
-  type Limit,
-  type LimitResult,
-  type RateLimitResult,
-  uncountedDenial,
-} from "./check.js";
+import type { Check, Cost, Limit, LimitResult, RateLimitResult } from "./check.js";
+import { costForLimit, hasUnknownName, listAmounts, mapCost, selectConsulted, uncountedDenial } from "./check.js";
+import type { WaitUntil } from "../env.js";
 import { batchItem, type Reply } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
 import { capacityOf, LocalCounts, type Settle } from "./local-counts.js";
 import type { Settings } from "../options.js";
+import { UsageReports } from "./reports.js";
+import type { BindingRoute } from "../transport/cluster.js";
 
 /** Maximum number of cached policies, and of cached identifiers with exceptions. */
 const CACHED_MAX = 10_000;
-const DEFAULT_TTL_MS = 60_000;
+export const DEFAULT_TTL_MS = 60_000;
 
-/** An element of a response's `policies` field: the limits of a type, or the exception for one identifier. */
+/** An element of a response's `policies` field: the limits of a type, or those that result for an identifier. */
 interface Policy {
   type: string;
   identifier?: string | undefined;
   limits: Limit[];
+  /** Whether requests are billed, which is possible even without `limits`. */
+  metered?: boolean;
   expiresTime?: number | undefined;
+}
+
+interface DecideOptions {
+  listsResults?: boolean;
+  /** Set for a reservation, which is reported only when it is settled. */
+  ttlMs?: number | undefined;
+  /** Whether the cluster may bill the request although no decision arrived. It is then not reported. */
+  mayBeBilled?: boolean | undefined;
+  ctx?: WaitUntil | undefined;
 }
 
 export interface Decision {
   readonly result: RateLimitResult;
-  /** Corrects the local counters to the real cost. Set only if the checks were counted locally. */
+  /** The id of the reservation, if the cluster has made one. */
+  readonly id?: string | undefined;
+  /** Corrects the local counters to the real cost, and reports it. Set only if the checks were counted locally. */
   readonly settle?: Settle;
 }
 
 export class Fallback {
   readonly counts = new LocalCounts();
   readonly failures = new FailureLog("a check got no decision", "checks got no decision");
+  readonly reports: UsageReports | undefined;
   readonly #settings: Settings | undefined;
   /** The cached policies, keyed by type. */
   readonly #policies = new Map<string, Policy>();
   /** The cached exceptions, keyed by {@link toKey}. The first unexpired exception applies. */
   readonly #exceptions = new Map<string, Policy[]>();
 
-  /** @param settings Undefined for a namespace that this package did not create. The defaults apply then. */
-  constructor(settings: Settings | undefined) {
-    this.#settings = settings;
+  /** @param route Undefined for a namespace that this package did not create. The defaults apply then. */
+  constructor(route: BindingRoute | undefined) {
+    this.#settings = route?.cluster.settings;
+    this.reports = route && new UsageReports(route);
   }
 
   /** Caches the policies and exceptions that the cluster applied to these checks. */
@@ -68,45 +79,79 @@ export class Fallback {
    * Decides checks atomically: either all are counted, or none.
    * @param error The reason why the cluster returned no decision.
    */
-  decide(
-    checks: readonly Check[],
-    error: unknown,
-    { listsResults = false, ttlMs = DEFAULT_TTL_MS }: { listsResults?: boolean; ttlMs?: number | undefined } = {},
-  ): Decision {
+  decide(checks: readonly Check[], error: unknown, { listsResults, ttlMs, mayBeBilled, ctx }: DecideOptions): Decision {
     this.failures.recordFailure(error);
     const nowMs = Date.now();
     const mode = this.#settings?.fallback ?? "local";
-    const known = checks.map((check) => this.#findLimits(check, nowMs));
-    const isNeverAllowed = checks.some((check, index) => this.#isNeverAllowed(check, known[index] ?? []));
+    const policies = checks.map((check) => this.#findPolicy(check, nowMs));
+    const known = checks.map((check, index) => this.#findLimits(check, policies[index]));
+    const isNeverAllowed = checks.some((check, index) => isCostInvalid(check, known[index] ?? []));
     if (mode === "refuse" || isNeverAllowed || (mode === "local" && known.includes(undefined))) {
       return { result: uncountedDenial() };
     }
-    const limited = checks.map((check, index) => ({ check, limits: mode === "allow" ? [] : known[index]! }));
-    const { results: byLimit, settle } = this.counts.take(limited, nowMs, ttlMs);
+    const limited = checks.map((check, index) => {
+      return { check, limits: mode === "allow" ? [] : selectConsulted(known[index]!, check.cost) };
+    });
+    const { results: byLimit, settle: correctCounts } = this.counts.take(limited, nowMs, ttlMs ?? DEFAULT_TTL_MS);
     const results = byLimit.map((limits) => combineLimitResults(limits, nowMs));
     const { limits, ...summary } = strictest(results);
     const details = listsResults ? { results } : limits && { limits };
+    const report = (actual?: Cost) => {
+      for (const [index, check] of checks.entries()) {
+        const policy = policies[index];
+        if (mayBeBilled || check.config !== undefined || (policy && !policy.metered)) continue;
+        // No limits are listed for an unlimited identifier, which is billed in those of its type.
+        const billed = (policy?.limits.length ? policy : this.#policies.get(check.type))?.limits ?? [];
+        for (const cost of computeCharges(check.cost ?? 1, actual, billed)) this.reports?.add(check, cost, nowMs, ctx);
+      }
+    };
+    if (summary.allowed && ttlMs === undefined) report();
+    const settle: Settle = (cost, atMs) => {
+      correctCounts(cost, atMs);
+      report(cost);
+    };
     return { result: { ...summary, ...details, counted: false }, settle };
   }
 
-  /**
-   * Returns true if the cluster would deny the cost regardless of its counters. The limit names of a shadow policy are
-   * unknown, so they are not compared.
-   */
-  #isNeverAllowed({ type, cost }: Check, limits: Limit[]): boolean {
-    // An exception may omit a limit name that its policy defines.
-    const named = [...limits, ...(this.#policies.get(type)?.limits ?? [])];
-    return limits.some((limit) => exceedsCapacity(cost, limit)) || (limits.length > 0 && hasUnknownName(cost, named));
+  #findPolicy(check: Check, nowMs: number): Policy | undefined {
+    const exception = this.#exceptions.get(toKey(check))?.find(({ expiresTime }) => nowMs < (expiresTime ?? Infinity));
+    return exception ?? this.#policies.get(check.type);
   }
 
   /** Returns the limits that apply to a check, or undefined if they are unknown. */
-  #findLimits(check: Check, nowMs: number): Limit[] | undefined {
-    if (check.config !== undefined) return [check.config].flat();
-    const exception = this.#exceptions.get(toKey(check))?.find(({ expiresTime }) => nowMs < (expiresTime ?? Infinity));
-    const policy = exception ?? this.#policies.get(check.type);
-    const limits = policy?.limits.map(withoutNulls) ?? this.#settings?.fallbackLimit;
+  #findLimits(check: Check, policy: Policy | undefined): Limit[] | undefined {
+    const limits = check.config ?? policy?.limits.map(withoutNulls) ?? this.#settings?.fallbackLimit;
     return limits && [limits].flat();
   }
+}
+
+/**
+ * Returns true if the cluster would deny the cost regardless of its counters. The limit names of a shadow policy are
+ * unknown, so they are not compared.
+ */
+function isCostInvalid({ cost }: Check, limits: Limit[]): boolean {
+  return limits.some((limit) => exceedsCapacity(cost, limit)) || (limits.length > 0 && hasUnknownName(cost, limits));
+}
+
+/**
+ * Returns the charges that together bill a settled request (docs/reference/counting.md, rule 16).
+ * @param limits Empty if the client does not know them.
+ */
+function computeCharges(reserved: Cost, actual: Cost | undefined, limits: Limit[]): Cost[] {
+  if (actual === undefined) return [reserved];
+  const metered = limits.filter((limit) => limit.metered);
+  const consulted = selectConsulted(metered, reserved);
+  const computeCost = (limit: Limit) => {
+    if (typeof actual === "number") return consulted.includes(limit) ? actual : 0;
+    return costForLimit(limit, actual, costForLimit(limit, reserved, 0));
+  };
+  if (metered.length > 0) return metered.map((limit) => ({ [limit.name!]: computeCost(limit) }));
+  const hasCost = listAmounts(reserved).some((amount) => amount > 0);
+  if (typeof actual === "number") return [mapCost(reserved, (amount) => (amount > 0 || !hasCost ? actual : 0))];
+  if (typeof reserved === "object") return [{ ...reserved, ...actual }];
+  // Only a number reaches limits with unknown names. It must not exceed the cost in any named limit.
+  const common = Math.min(reserved, ...listAmounts(actual));
+  return [common, mapCost(actual, (amount) => amount - common)];
 }
 
 function putBounded<Value>(cache: Map<string, Value>, key: string, value: Value): void {
@@ -124,6 +169,8 @@ function withoutNulls(limit: Limit): Limit {
 
 /** Returns true if the limit could never allow this cost. A plain number does not apply to a `concurrency` limit. */
 function exceedsCapacity(cost: Check["cost"], limit: Limit): boolean {
+  // Credits may cover a cost above the allowance.
+  if (limit.metered && limit.period !== undefined) return false;
   if (limit.algorithm === "concurrency" && typeof cost === "number") return false;
   return costForLimit(limit, cost, 1) > Math.max(1, capacityOf(limit));
 }

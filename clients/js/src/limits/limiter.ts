@@ -1,24 +1,20 @@
 /** Decides the checks of one binding in the cluster or, if that fails, with the fallback (docs/guide/clients.md). */
 
-import { type Check, type RateLimitResult, uncountedDenial, parseResult } from "./check.js";
+import { type Check, PROBE, type RateLimitResult, uncountedDenial, parseResult } from "./check.js";
 import type { BindingRoute } from "../transport/cluster.js";
-import { type FetchNamespace, requireNamespace, postToObject, type RateLimiterEnv } from "../env.js";
+import { type FetchNamespace, requireNamespace, postToObject, type RateLimiterEnv, type WaitUntil } from "../env.js";
 import { isUndecided, batchItem, type Reply, parseReply, TallykeepError, timeoutError } from "../error.js";
-import { type Decision, Fallback } from "./fallback.js";
+import { type Decision, DEFAULT_TTL_MS, Fallback } from "./fallback.js";
 import { ObjectNamespace } from "../durable-objects/namespace.js";
 import { DEFAULT_TIMEOUT_MS } from "../options.js";
 import { IS_WORKERS } from "../util/platform.js";
 import { BATCHES, Queue, tooManyCalls } from "../transport/queue.js";
+import type { WireRequest } from "../transport/transport.js";
 
 /** How long checks bypass the cluster after a request got no decision. */
 const OUTAGE_MS = 5_000;
 /** Minimum interval between two probes, which test whether an outage has ended. */
 const PROBE_PAUSE_MS = 100;
-/**
- * The limit and cost of a probe. They are valid even if those of the check that triggers the probe are not, so a
- * working cluster always returns a decision.
- */
-const PROBE = { config: { requests: 1, windowMs: 1_000, name: "probe" }, cost: 0 };
 /** Created once, so that a flood of calls does not pay for a stack trace each. */
 const TOO_MANY_CALLS = tooManyCalls();
 
@@ -26,6 +22,7 @@ const TOO_MANY_CALLS = tooManyCalls();
 interface PendingCheck {
   readonly check: Check;
   readonly json: string;
+  readonly ctx: WaitUntil | undefined;
   readonly resolve: (result: RateLimitResult) => void;
   readonly reject: (error: unknown) => void;
 }
@@ -64,7 +61,7 @@ export class Limiter {
     this.#route = ObjectNamespace.getRoute(namespace);
     this.#timeoutMs = this.#route?.cluster.settings.timeoutMs ?? DEFAULT_TIMEOUT_MS;
     this.#queue = new Queue(BATCHES, this.#timeoutMs, (batch, deadlineMs) => this.#sendBatch(batch, deadlineMs));
-    this.fallback = new Fallback(this.#route?.cluster.settings);
+    this.fallback = new Fallback(this.#route);
   }
 
   /** @throws {TypeError} if this package did not create the namespace. */
@@ -74,11 +71,11 @@ export class Limiter {
   }
 
   /** Decides one check. The promise is rejected only for programming or configuration errors. */
-  check(check: Check): Promise<RateLimitResult> {
+  check(check: Check, ctx?: WaitUntil): Promise<RateLimitResult> {
     return new Promise((resolve, reject) => {
       if (check.cost === null) return resolve(uncountedDenial());
-      if (this.#shouldBypassCluster(check)) return resolve(this.fallback.decide([check], this.#outage?.error).result);
-      const pending = { check, json: JSON.stringify(check), resolve, reject };
+      const pending = { check, json: JSON.stringify(check), ctx, resolve, reject };
+      if (this.#shouldBypassCluster(check, ctx)) return this.#fail(pending, this.#outage?.error);
       if (this.#route === undefined) {
         // The failure of one Cloudflare object implies nothing about other objects, so it does not start an outage.
         this.post("check", check).then(
@@ -95,14 +92,16 @@ export class Limiter {
    * Decides an atomic batch of checks, or a reservation. The promise is rejected only for programming or configuration
    * errors.
    */
-  async checkAll(path: "/check/batch" | "/reserve", body: AtomicBody): Promise<Decision & { id?: string | undefined }> {
+  async checkAll(path: "/check/batch" | "/reserve", body: AtomicBody, ctx?: WaitUntil): Promise<Decision> {
     const { route } = this;
     const checks = "checks" in body ? body.checks : [body];
-    const options = { listsResults: "checks" in body, ttlMs: body.ttlMs };
+    const ttlMs = path === "/reserve" ? (body.ttlMs ?? DEFAULT_TTL_MS) : undefined;
+    const options = { listsResults: "checks" in body, ttlMs, ctx };
     if (checks.some(({ cost }) => cost === null)) return { result: uncountedDenial() };
-    if (this.#shouldBypassCluster(checks[0]!)) return this.fallback.decide(checks, this.#outage?.error, options);
+    if (this.#shouldBypassCluster(checks[0]!, ctx)) return this.fallback.decide(checks, this.#outage?.error, options);
+    const request = route.buildPost(path, JSON.stringify(body));
     try {
-      const reply = await this.#observe(route.post(path, JSON.stringify(body)));
+      const reply = await this.#observe(route.cluster.send(request));
       const result = parseResult("check", reply);
       this.fallback.cachePolicies(checks, reply);
       return { result, id: (reply.body as { reservation?: string }).reservation };
@@ -110,7 +109,9 @@ export class Limiter {
       // The first response was lost, and its reservation ended before the retry.
       const isLost = error instanceof TallykeepError && error.code === "reservation_expired";
       if (!isLost && !isUndecided(error)) throw error;
-      return this.fallback.decide(checks, error, options);
+      // Nobody can commit a reservation whose response was lost, so the cluster bills it only through its expiry.
+      const mayBeBilled = request.mayBeApplied && (path !== "/reserve" || body.onExpiry === "charge");
+      return this.fallback.decide(checks, error, { ...options, mayBeBilled });
     }
   }
 
@@ -124,40 +125,38 @@ export class Limiter {
   }
 
   async #sendBatch(batch: PendingCheck[], deadlineMs: number): Promise<void> {
+    const request = this.#buildBatch(batch.map(({ json }) => json).join(","));
     try {
       // The batch expired in the queue, perhaps because the process was busy. This does not indicate an outage.
       if (performance.now() >= deadlineMs) throw timeoutError();
       // An outage may have started while the batch was queued. In a Worker, batches never wait, and this batch is the
       // probe.
       if (this.#isInOutage() && !IS_WORKERS) throw this.#outage?.error;
-      const reply = await this.#postChecks(batch.map(({ json }) => json).join(","), deadlineMs);
-      this.fallback.cachePolicies(
-        batch.map(({ check }) => check),
-        reply,
-      );
-      batch.forEach((pending, index) => this.#settle(pending, batchItem(reply, index)));
+      const reply = await this.#observe(this.route.cluster.sendNow(request, deadlineMs));
+      const checks = batch.map(({ check }) => check);
+      this.fallback.cachePolicies(checks, reply);
+      batch.forEach((pending, index) => this.#settle(pending, batchItem(reply, index), request));
     } catch (error) {
-      for (const pending of batch) this.#fail(pending, error);
+      for (const pending of batch) this.#fail(pending, error, request);
     }
   }
 
-  #postChecks(checks: string, deadlineMs: number): Promise<Reply> {
-    const request = this.route.buildPost("/check/batch", `{"checks":[${checks}]}`);
-    return this.#observe(this.route.cluster.sendNow(request, deadlineMs));
+  #buildBatch(checks: string): WireRequest {
+    return this.route.buildPost("/check/batch", `{"checks":[${checks}]}`);
   }
 
-  #settle(pending: PendingCheck, reply: Reply): void {
+  #settle(pending: PendingCheck, reply: Reply, request?: WireRequest): void {
     try {
       pending.resolve(parseResult("check", reply));
       this.fallback.failures.recordSuccess();
     } catch (error) {
-      this.#fail(pending, error);
+      this.#fail(pending, error, request);
     }
   }
 
-  #fail({ check, resolve, reject }: PendingCheck, error: unknown): void {
-    if (isUndecided(error)) resolve(this.fallback.decide([check], error).result);
-    else reject(error);
+  #fail({ check, ctx, resolve, reject }: PendingCheck, error: unknown, request?: WireRequest): void {
+    if (!isUndecided(error)) reject(error);
+    else resolve(this.fallback.decide([check], error, { ctx, mayBeBilled: request?.mayBeApplied }).result);
   }
 
   /** Awaits a response, and records whether the request starts or ends an outage. */
@@ -180,7 +179,7 @@ export class Limiter {
   }
 
   /** Returns true if the check should go directly to the fallback. Starts a probe if one is due. */
-  #shouldBypassCluster({ type, identifier }: Check): boolean {
+  #shouldBypassCluster({ type, identifier }: Check, ctx: WaitUntil | undefined): boolean {
     if (!this.#isInOutage()) return false;
     const nowMs = performance.now();
     if (nowMs < this.#nextProbeMs) return true;
@@ -188,12 +187,14 @@ export class Limiter {
     const deadlineMs = nowMs + this.#timeoutMs;
     this.#nextProbeMs = deadlineMs + PROBE_PAUSE_MS;
     this.#outage!.untilMs = Math.max(this.#outage!.untilMs, this.#nextProbeMs);
-    // A Worker drops background work as soon as it has responded, so there the check itself serves as the probe.
-    if (IS_WORKERS) return false;
+    // Without `ctx`, a Worker drops background work once it has responded, so the check itself serves as the probe.
+    if (IS_WORKERS && ctx === undefined) return false;
     const pause = () => {
       this.#nextProbeMs = performance.now() + PROBE_PAUSE_MS;
     };
-    this.#postChecks(JSON.stringify({ type, identifier, ...PROBE }), deadlineMs).then(pause, pause);
+    const probe = this.#buildBatch(JSON.stringify({ type, identifier, ...PROBE }));
+    const probed = this.#observe(this.route.cluster.sendNow(probe, deadlineMs)).then(pause, pause);
+    ctx?.waitUntil(probed);
     return true;
   }
 }

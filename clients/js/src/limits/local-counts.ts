@@ -9,7 +9,7 @@ const SHARED_COUNTS = 16_384;
 /** Minimum interval between two sweeps for expired counters. */
 const SWEEP_MS = 1_000;
 const DAY_MS = 24 * 60 * 60 * 1000;
-const PERIODS_MS = { day: DAY_MS, week: 7 * DAY_MS, month: 31 * DAY_MS };
+const PERIODS_MS = { day: DAY_MS, week: 7 * DAY_MS, month: 31 * DAY_MS, year: 366 * DAY_MS };
 
 /** Corrects what {@link LocalCounts.take} counted to the real cost. An undefined cost keeps the counted amount. */
 export type Settle = (cost: Cost | undefined, nowMs: number) => void;
@@ -18,6 +18,7 @@ export type Settle = (cost: Cost | undefined, nowMs: number) => void;
 interface Counter {
   /** The hash of the limit's name, algorithm and window. */
   readonly limitId: number;
+  readonly name: string | undefined;
   /** Number of requests used. A token bucket stores requests times `windowMs`, so that refills are integers. */
   used: number;
   /** When a token bucket was last refilled. */
@@ -120,9 +121,11 @@ export class LocalCounts {
     return count !== undefined;
   }
 
-  /** Deletes an identifier's own counters. */
-  reset(check: Check): void {
-    this.#own.prune(this.#hashIdentifier(check), Infinity);
+  /** Deletes an identifier's own counters, or only those of the limits with this name. */
+  reset(check: Check, name?: string): void {
+    const hash = this.#hashIdentifier(check);
+    for (const count of this.#own.get(hash)) if (name === undefined || count.name === name) count.endMs = 0;
+    this.#own.prune(hash, 0);
   }
 
   /** Finds or creates the counter of a check for one limit, and advances it to `nowMs`. */
@@ -139,7 +142,7 @@ export class LocalCounts {
       const slot = hash % SHARED_COUNTS;
       const shared = this.#shared.find(slot, limitId);
       // The identifier may have used the shared counter, so its own counter starts as a copy of it.
-      const start = { limitId, used: 0, refilledMs: nowMs, endMs: nowMs, ...shared };
+      const start = { limitId, name: limit.name, used: 0, refilledMs: nowMs, endMs: nowMs, ...shared };
       count = this.#own.add(hash, start) ?? shared ?? this.#shared.add(slot, start);
     }
     const claim = { check, limit, windowMs, cost, claimedMs: nowMs, count };

@@ -1,7 +1,8 @@
 /** The guide's `checkRateLimit`, and the functions for charges, refunds and resets. */
 
-import { validateCost, buildCheck, type Cost, type Limits, type RateLimitResult, parseResult } from "./check.js";
-import type { RateLimiterEnv } from "../env.js";
+import { validateCost, validateInteger, buildCheck, parseResult } from "./check.js";
+import type { Cost, Limits, RateLimitResult } from "./check.js";
+import type { RateLimiterEnv, WaitUntil } from "../env.js";
 import { replyError } from "../error.js";
 import { getLimiter } from "./limiter.js";
 
@@ -12,11 +13,12 @@ import { getLimiter } from "./limiter.js";
  * the cluster applies its stored policy for `type` (`tallykeep policy`).
  *
  * `cost` is the number of requests to count: 1 by default. It is a number, or an object with a number for each limit
- * name, such as `{ tokens: 1800 }`. Limits that the object omits count 1. With 0, nothing is counted, and the result
- * only shows whether a request would be allowed.
+ * name, such as `{ tokens: 1800 }`. Limits that the object omits count 1, unless they are metered: those are skipped.
+ * With 0, nothing is counted, and the result only shows whether a request would be allowed.
  *
  * If the cluster returns no decision, the `fallback` option decides, and the result has `counted: false`. By default
- * the request is then counted in this process, against the same limit.
+ * the request is then counted in this process, against the same limit. Metered usage is reported to the cluster later;
+ * a Worker must pass `ctx` for that.
  *
  * The identifier and the cost may be untrusted input. An identifier that is not a valid name (over 512 bytes, or with
  * control characters) is counted under a name derived from it, and an empty identifier as `-`. A fractional cost is
@@ -33,9 +35,10 @@ export function checkRateLimit(
   type: string,
   config?: Limits,
   cost?: Cost,
+  ctx?: WaitUntil,
 ): Promise<RateLimitResult> {
   try {
-    return getLimiter(env).check(buildCheck(identifier, type, config, cost));
+    return getLimiter(env).check(buildCheck(identifier, type, config, cost), ctx);
   } catch (error) {
     // This function is not async, because that would allocate a second promise for each check.
     return Promise.reject(error);
@@ -44,8 +47,10 @@ export function checkRateLimit(
 
 /**
  * Like {@link checkRateLimit}, but always counts the whole `cost`, even beyond the limit: `allowed` is always true. Use
- * it for a cost that is known only afterwards. Checks are then denied until capacity is available again. Limits that an
- * object `cost` does not name count nothing, because the check has counted the request already.
+ * it for a cost that is known only afterwards. Checks are then denied until capacity is available again.
+ *
+ * With a `time`, in milliseconds since the Unix epoch and up to 35 days back, the charge counts only in the metered
+ * limits of the policy, in the period of that time.
  *
  * A charge has no fallback: it throws during an outage, because the cost may not have been counted. The cluster may
  * still have counted it, so a retry may count it twice.
@@ -59,8 +64,12 @@ export async function chargeRateLimit(
   type: string,
   config?: Limits,
   cost?: Cost,
+  time?: number,
 ): Promise<RateLimitResult> {
-  const check = { ...buildCheck(identifier, type, config), cost: validateCost("cost", cost) };
+  // The cluster would ignore the time, like any unknown field of a request with a `config`.
+  if (time !== undefined && config !== undefined) throw new TypeError("a charge with a time must not have a config");
+  if (time !== undefined) validateInteger("time", time, 0);
+  const check = { ...buildCheck(identifier, type, config), cost: validateCost("cost", cost), time };
   return parseResult("charge", await getLimiter(env).post("charge", check));
 }
 
@@ -70,7 +79,7 @@ export async function chargeRateLimit(
  * change.
  *
  * `amount` is a number for all limits, or an object with a number for each limit name, such as `{ tokens: 300 }`.
- * Limits that the object omits get no refund.
+ * Limits that the object omits get no refund. Metered limits are refunded only with the scope `billing`.
  *
  * A refund has no fallback: it throws during an outage. The cluster may still have applied it, so a retry may refund
  * twice.
@@ -92,15 +101,16 @@ export async function refundRateLimit(
 }
 
 /**
- * Resets the counters of an identifier, both in this process and in the cluster.
+ * Resets the counters of an identifier, or only those of the limit named `limit`, both in this process and in the
+ * cluster. A reset never changes a bill or a balance.
  *
  * @throws {TypeError} if `env` lacks `RATE_LIMITER`, or `type` is invalid.
  * @throws {TallykeepError} in the same cases as {@link checkRateLimit}, and during an outage.
  */
-export async function resetRateLimit(env: RateLimiterEnv, identifier: string, type: string): Promise<void> {
+export async function resetRateLimit(env: RateLimiterEnv, identifier: string, type: string, limit?: string) {
   const limiter = getLimiter(env);
-  const check = buildCheck(identifier, type);
-  limiter.fallback.counts.reset(check);
+  const check = { ...buildCheck(identifier, type), limit };
+  limiter.fallback.counts.reset(check, limit);
   const reply = await limiter.post("reset", check);
   const { success } = (reply.body ?? {}) as { success?: unknown };
   if (reply.status !== 200 || success !== true) throw replyError("reset", reply);

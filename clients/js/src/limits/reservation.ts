@@ -10,9 +10,11 @@ import {
   type Limits,
   type RateLimitResult,
 } from "./check.js";
+import { Backlog, RESEND_MS } from "../transport/backlog.js";
+import { IS_WORKERS } from "../util/platform.js";
 import type { BindingRoute } from "../transport/cluster.js";
-import type { RateLimiterEnv } from "../env.js";
-import { replyError, parseReply } from "../error.js";
+import type { RateLimiterEnv, WaitUntil } from "../env.js";
+import { expectField, isUndecided, parseReply } from "../error.js";
 import { getLimiter } from "./limiter.js";
 import type { Settle } from "./local-counts.js";
 import { rejectUnknownOptions } from "../options.js";
@@ -45,6 +47,9 @@ const TTL_MS_MAX = 24 * 60 * 60 * 1000;
 /** The id of every reservation that the fallback allowed. These reservations do not exist in the cluster. */
 const LOCAL_ID = "local";
 
+/** The commits that got no decision. */
+const commits = new Backlog();
+
 /** The settle functions of the reservations that were counted in this process and are still open. */
 const unsettled = new WeakMap<Reservation, Settle>();
 
@@ -58,9 +63,10 @@ const unsettled = new WeakMap<Reservation, Settle>();
 export async function checkRateLimits(
   env: RateLimiterEnv,
   checks: readonly RateLimitCheck[],
+  ctx?: WaitUntil,
 ): Promise<RateLimitResult> {
   const all = validateChecks(checks);
-  return (await getLimiter(env).checkAll("/check/batch", { checks: all, atomic: true })).result;
+  return (await getLimiter(env).checkAll("/check/batch", { checks: all, atomic: true }, ctx)).result;
 }
 
 /**
@@ -69,7 +75,7 @@ export async function checkRateLimits(
  * and share one reservation.
  *
  * If the cluster returns no decision, the `fallback` option decides. The reservation then has the id `local`, and
- * settling it corrects the counters in this process.
+ * settling it corrects the counters in this process, and reports its metered usage. A Worker must pass `ctx` for that.
  *
  * @throws {TypeError} in the same cases as {@link checkRateLimits}, and if an option is invalid.
  * @throws {TallykeepError} in the same cases as `checkRateLimit`.
@@ -78,15 +84,16 @@ export async function reserveRateLimit(
   env: RateLimiterEnv,
   check: RateLimitCheck | readonly RateLimitCheck[],
   options: ReservationOptions = {},
+  ctx?: WaitUntil,
 ): Promise<ReservationResult> {
   rejectUnknownOptions(options, ["ttlMs", "onExpiry"]);
   const { ttlMs, onExpiry } = options;
   if (ttlMs !== undefined) validateInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
   if (onExpiry !== undefined) validateChoice("onExpiry", onExpiry, ["release", "charge"]);
   const checks = Array.isArray(check) ? { checks: validateChecks(check) } : validateCheck(check as RateLimitCheck);
-  const { result, id = LOCAL_ID, settle } = await getLimiter(env).checkAll("/reserve", { ...checks, ttlMs, onExpiry });
+  const { result, id, settle } = await getLimiter(env).checkAll("/reserve", { ...checks, ttlMs, onExpiry }, ctx);
   if (!result.allowed) return result;
-  const reservation = new Reservation(env, id);
+  const reservation = new Reservation(env, id ?? LOCAL_ID);
   if (settle !== undefined) unsettled.set(reservation, settle);
   return { ...result, reservation };
 }
@@ -101,6 +108,7 @@ export async function reserveRateLimit(
 export class Reservation {
   readonly id: string;
   readonly #route: BindingRoute;
+  #isResending = false;
 
   /** @throws {TypeError} if `env` was not created by `durableObjects`. */
   constructor(env: RateLimiterEnv, id: string) {
@@ -115,6 +123,8 @@ export class Reservation {
    * `cost` is a number for all limits, or an object with a number for each limit name. Limits that the object omits
    * keep their reserved cost, as do all limits if `cost` is omitted.
    *
+   * After an outage error, the commit is also resent in the background for five minutes, except in a Worker.
+   *
    * @throws {TypeError} if `cost` is invalid.
    * @throws {TallykeepError} during an outage, or if the cluster rejects the commit: 409 `reservation_settled` after a
    * release or a commit with a different cost, or 404 `unknown_reservation`.
@@ -122,7 +132,21 @@ export class Reservation {
   async commit(cost?: Cost): Promise<void> {
     const whole = validateCost("cost", cost);
     this.#settleLocally(whole);
-    await this.#post("commit", { cost: whole });
+    await this.#post("commit", { cost: whole }).catch((error) => {
+      if (isUndecided(error) && !IS_WORKERS && !this.#isResending) this.#resendCommit(whole);
+      throw error;
+    });
+  }
+
+  #resendCommit(cost: Cost | undefined): void {
+    const endMs = performance.now() + RESEND_MS;
+    const isFinal = (error: unknown) => {
+      if (isUndecided(error) && performance.now() < endMs) return false;
+      console.log(JSON.stringify({ reservation: this.id, cost }));
+      return true;
+    };
+    this.#isResending = true;
+    commits.add(() => this.#post("commit", { cost }).then(() => true, isFinal));
   }
 
   /**
@@ -153,8 +177,7 @@ export class Reservation {
     if (this.id === LOCAL_ID) return;
     const path = `/reservations/${encodeURIComponent(this.id)}/${endpoint}`;
     const reply = parseReply(await this.#route.post(path, JSON.stringify(body)));
-    const { state } = (reply.body ?? {}) as { state?: unknown };
-    if (reply.status !== 200 || typeof state !== "string") throw replyError(`request to ${endpoint}`, reply);
+    expectField(`request to ${endpoint}`, reply, "state");
   }
 }
 

@@ -11,6 +11,18 @@ const IN_FLIGHT_MAX = 16;
 /** Sends a request once more. Resolves to true if it needs no further attempt. Never rejects. */
 type Resend = () => Promise<boolean>;
 
+/** Resolves when the rounds that have been started in this process have ended. */
+let rounds: Promise<unknown> = Promise.resolve();
+/** All backlogs pause together. Otherwise their overlapping attempts could keep the process alive. */
+let sharedPause: Promise<unknown> | undefined;
+
+function pause(): Promise<unknown> {
+  const sleep = () => new Promise((resolve) => setTimeout(resolve, RESEND_PAUSE_MS).unref?.());
+  if (IS_WORKERS) return sleep();
+  sharedPause ??= rounds.then(sleep).then(() => (sharedPause = undefined));
+  return sharedPause;
+}
+
 /** A queue of requests to resend, oldest first. Its user bounds its size. */
 export class Backlog {
   readonly #waiting: Resend[] = [];
@@ -21,10 +33,11 @@ export class Backlog {
 
   async #drain(): Promise<void> {
     for (let hasFailed = true; this.#waiting.length > 0; ) {
-      // The pause does not keep the process alive.
-      if (hasFailed) await new Promise((resolve) => setTimeout(resolve, RESEND_PAUSE_MS).unref?.());
+      if (hasFailed) await pause();
       const round = this.#waiting.slice(0, IN_FLIGHT_MAX);
-      const areDone = await Promise.all(round.map((resend) => resend()));
+      const attempts = Promise.all(round.map((resend) => resend()));
+      if (!IS_WORKERS) rounds = rounds.then(() => attempts);
+      const areDone = await attempts;
       this.#waiting.splice(0, round.length, ...round.filter((_, index) => !areDone[index]));
       hasFailed = areDone.includes(false);
     }

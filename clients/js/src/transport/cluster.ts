@@ -151,6 +151,12 @@ export class BindingRoute {
     return { method: "POST", path: path + this.query, headers: this.buildHeaders(own), body };
   }
 
+  /** Sends a single GET request. See {@link Cluster.send}. */
+  get(route: string, parameters: URLSearchParams, needsResponse = false): Promise<WireResponse> {
+    const path = `${route}${this.query}&${parameters}`;
+    return this.cluster.send({ method: "GET", path, headers: this.buildHeaders(), needsResponse });
+  }
+
   /** Sends a single POST request. See {@link Cluster.send}. */
   post(path: string, body: string): Promise<WireResponse> {
     return this.cluster.send(this.buildPost(path, body));

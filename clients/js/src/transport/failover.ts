@@ -29,6 +29,8 @@ const AVOID_MS = 5_000;
 const NOT_TALLYKEEP_CODES = /^(ERR_SSL|HPE)_(?!.*EOF)|(?<!UNKNOWN_)CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|^PATH_LEN/;
 /** The same errors in Deno and workerd, which report no codes. */
 const NOT_TALLYKEEP_MESSAGES = /invalid peer certificate|received corrupt message/;
+/** After any other 5xx, including that of a proxy, the request may have been applied. */
+const NOT_APPLIED_CODES = /^(no_leader|overloaded|not_yet_supported|insufficient_storage|\w+_full)$/;
 /** Older versions of workerd report only an "internal error", and write the cause to their own log. */
 const HIDDEN_CAUSE = "; the likely cause is that workerd's trustedCertificates lack the cluster's CA (see its log)";
 /** The error for a truncated response. Its code distinguishes it from a refused connection. */
@@ -135,8 +137,8 @@ export class Call {
 
   #onResponse(candidate: Candidate, response: WireResponse): void {
     if (isTruncated(this.#request, response)) return this.#onTransportError(candidate, TRUNCATED);
-    candidate.attempt = undefined;
     const error = response.status < 400 ? undefined : toNodeError(candidate.node, response);
+    this.#endAttempt(candidate, response.status >= 500 && !NOT_APPLIED_CODES.test(String(error?.code)));
     if (error?.retryable)
       return this.#retry(candidate, error, retryAfterMs(response.header("retry-after"), Date.now()));
     for (const { node, attempt, sentAtMs } of this.#candidates) {
@@ -149,7 +151,7 @@ export class Call {
   }
 
   #onTransportError(candidate: Candidate, cause: unknown): void {
-    candidate.attempt = undefined;
+    this.#endAttempt(candidate);
     const { endpoint, isConfigured } = candidate.node;
     // In Node.js, the `fetch failed` error carries the real reason in its `cause`.
     const { name, message, code } = Object((cause as Error | undefined)?.cause ?? cause) as NodeJS.ErrnoException;
@@ -166,6 +168,11 @@ export class Call {
     const hint = endpoint.startsWith("https:") && /^internal error/.test(message) ? HIDDEN_CAUSE : "";
     const text = `tallykeep at ${endpoint} cannot be reached: ${message || code}${hint}`;
     this.#retry(candidate, new TallykeepError(text, { retryable: true, cause }));
+  }
+
+  #endAttempt(candidate: Candidate, isUnknown = candidate.attempt?.isUnsent() === false): void {
+    if (isUnknown) this.#request.mayBeApplied = true;
+    candidate.attempt = undefined;
   }
 
   #retry(candidate: Candidate, error: TallykeepError, afterMs = 0): void {
@@ -203,7 +210,7 @@ export class Call {
     this.#request.signal?.removeEventListener("abort", this.#abort);
     for (const candidate of this.#candidates) {
       candidate.attempt?.cancel();
-      candidate.attempt = undefined;
+      this.#endAttempt(candidate);
     }
   }
 }

@@ -6,6 +6,9 @@ import type { Settings } from "../options.js";
 import { readBounded } from "../util/bytes.js";
 import { RESPONSE_BYTES_MAX, type WireResponse, type Transport, type WireRequest } from "./transport.js";
 
+/** How Node.js, Bun and Deno report that no connection was established. Other platforms hide the cause. */
+const NOT_CONNECTED = /ECONNREFUSED|ConnectionRefused|ENOTFOUND|EAI_AGAIN|CONNECT_TIMEOUT|client error \(Connect\)/;
+
 declare const Deno: { createHttpClient(options: { caCerts: string[] }): unknown } | undefined;
 
 /**
@@ -21,7 +24,10 @@ export function createFetch(ca: string): typeof fetch {
 export function connect(endpoint: string, { fetch: send }: Settings): Transport {
   return (request) => {
     const controller = new AbortController();
-    return { result: exchange(endpoint, request, controller, send ?? fetch), cancel: () => controller.abort() };
+    const result = exchange(endpoint, request, controller, send ?? fetch);
+    let failure = "";
+    result.catch((error) => (failure = `${(error?.cause ?? error)?.code ?? error?.cause ?? error}`));
+    return { result, cancel: () => controller.abort(), isUnsent: () => NOT_CONNECTED.test(failure) };
   };
 }
 

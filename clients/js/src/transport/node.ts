@@ -97,7 +97,7 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
       abort?.();
       end();
     };
-    return { result, cancel };
+    return { result, cancel, isUnsent: () => abort === undefined };
   };
 }
 

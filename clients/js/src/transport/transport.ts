@@ -15,6 +15,8 @@ export interface WireRequest {
   readonly needsResponse?: boolean;
   /** Aborts the call, including a streamed response body. */
   readonly signal?: AbortSignal | undefined;
+  /** Set once any attempt has ended without showing whether the cluster has applied the request. */
+  mayBeApplied?: true;
 }
 
 /** A node's HTTP response, with any status. */
@@ -32,6 +34,8 @@ export interface WireResponse {
 export interface Attempt {
   readonly result: Promise<WireResponse>;
   cancel(): void;
+  /** Returns true if the request has certainly not left this process, because no connection was established. */
+  isUnsent(): boolean;
 }
 
 /** Sends requests to one node. */

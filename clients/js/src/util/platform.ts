@@ -9,6 +9,17 @@ export const IS_WORKERS = globalThis.navigator?.userAgent === "Cloudflare-Worker
 /** Whether the APIs of Node.js work. The edge runtime of Next.js defines some of them as functions that throw. */
 export const HAS_NODE_APIS = !IS_WORKERS && !("EdgeRuntime" in globalThis) && typeof setImmediate === "function";
 
+const exitHooks = new Set<() => void>();
+const runExitHooks = () => exitHooks.forEach((hook) => hook());
+
+/** Calls `hook` once when the process exits, where the platform allows it. Returns a function that cancels this. */
+export function runAtExit(hook: () => void): () => void {
+  if (!HAS_NODE_APIS) return () => {};
+  globalThis.process?.off?.("exit", runExitHooks)?.on("exit", runExitHooks);
+  exitHooks.add(hook);
+  return () => exitHooks.delete(hook);
+}
+
 /**
  * Calls `callback` after the work that is currently ready. Node.js first reads all readable sockets, so concurrent
  * incoming requests are handled before the callback.

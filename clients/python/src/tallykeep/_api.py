@@ -17,6 +17,7 @@ from ._checks import (
     ValidCheck,
     round_cost,
     type_error,
+    validate_check,
     validate_choice,
     validate_int,
     validate_name,
@@ -35,9 +36,11 @@ _RETRYABLE_STATUSES = {408, 429, *range(500, 600)} - {507}
 # The program stalled while sending the body, or the body was truncated in transit.
 _BODY_CODES = ("slow_body", "broken_body")
 _FILTERS = {"start_time_ms": "startTime", "end_time_ms": "endTime", "user_id": "userId"}
+_FILTERS |= {"start_date": "startDate", "end_date": "endDate", "min_percent": "minPercent"}
 _INVALID_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of them by limit name"
 
 Format = Literal["json", "csv", "ndjson"]
+Json = dict[str, Any]
 Policies = list[Mapping[str, Any]] | None
 Result = TypeVar("Result")
 
@@ -57,6 +60,9 @@ class Request:
     """Whether the request is read-only, and so needs no idempotency key."""
     settles: bool = False
     """Whether to retry until the deadline, even if all nodes refuse the connection."""
+    stream: bool = False
+    in_doubt: bool = False
+    """Whether an attempt may have been applied, although it returned no result."""
     resend_s: float = 0.0
     """How long the request may be sent again, in addition to the client's timeout."""
     tail: bytes = b""
@@ -121,11 +127,34 @@ def parse_single(response: Response, *, is_reserved: bool) -> tuple[Decision, st
     return decision, id, fields.get("policies")
 
 
-def charge(check: ValidCheck, key: str | None) -> Operation[Decision]:
+def probe(identifier: str, type: str | None) -> Operation[object]:
+    """Builds a check that counts nothing, and succeeds if the cluster makes decisions."""
+    # Reuse a check's name, which the token allows, but not its limit, which might be missing or
+    # need a reservation.
+    check = validate_check(identifier, type, 1, 1, None, 0)
+    return Operation(check_batch([check], None), _parse_success)
+
+
+def charge_batch(charges: Sequence[object]) -> Operation[list[TallykeepError | None]]:
+    """Builds a ``POST /charge/batch``. Its result is the error of each charge, if any."""
+
+    def read(response: Response) -> list[TallykeepError | None]:
+        items = _batch_results(response, _parse_success(response), len(charges))
+        return [None if one.get("status") == 200 else _item_error(response, one) for one in items]
+
+    return Operation(Request("/charge/batch", to_json({"charges": charges})), read)
+
+
+def charge(check: ValidCheck, time_ms: int | None, key: str | None) -> Operation[Decision]:
     """Builds a ``POST /charge``."""
     if check.cost is None:
         raise ValueError(_INVALID_COST)
-    request = Request("/charge", check.json, _encode_key(key))
+    body = check.json
+    if time_ms is not None:
+        if check.config is not None:
+            raise ValueError("time_ms requires a policy")
+        body = b'%s,"time":%d}' % (body[:-1], validate_int("time_ms", time_ms, 0, REQUESTS_MAX))
+    request = Request("/charge", body, _encode_key(key))
     return Operation(request, lambda response: parse_single(response, is_reserved=False)[0])
 
 
@@ -167,10 +196,32 @@ def refund(
     return Operation(request, _read_field("refunded", int))
 
 
-def reset(identifier: object, type: str | None, key: str | None) -> Operation[bool]:
+def reset(
+    identifier: object, type: str | None, limit: str | None, key: str | None
+) -> Operation[bool]:
     """Builds a ``POST /reset``."""
-    body = to_json(_limiter_fields(identifier, type))
+    body = to_json(_limiter_fields(identifier, type, limit=limit))
     return Operation(Request("/reset", body, _encode_key(key)), _read_field("success", bool))
+
+
+def change_grant(path: str, identifier: object, type: str, **fields: object) -> Operation[Json]:
+    """Builds a ``POST /grants`` or ``POST /grants/revoke``."""
+    body = to_json(_limiter_fields(identifier, type, **fields))
+    return Operation(Request(path, body), _parse_success)
+
+
+def list_grants(identifier: object, type: str) -> Operation[list[Json]]:
+    """Builds a ``GET /grants``."""
+    path = f"/grants?{urlencode(_limiter_fields(identifier, type), quote_via=quote)}"
+    return Operation(Request(path, method="GET", is_read=True), _read_field("grants", list))
+
+
+def usage(identifier: object, type: str | None, filters: Mapping[str, object]) -> Operation[Json]:
+    """Builds a ``GET /usage``."""
+    fields = {_FILTERS.get(name, name): value for name, value in filters.items()} | {"type": type}
+    fields["identifier"] = None if identifier is None else normalize_identifier(identifier)
+    path = f"/usage?{urlencode(_drop_none(fields), quote_via=quote)}"
+    return Operation(Request(path, method="GET", is_read=True), _parse_success)
 
 
 def log_batch(bodies: Sequence[bytes], key: str | None) -> Operation[list[str | TallykeepError]]:
@@ -216,7 +267,7 @@ def export(filters: Filters, format: Format, csv_escape: bool) -> Operation[Conn
             raise parse_error(response)
         return response.stream
 
-    return Operation(Request(path, method="GET", is_audit=True, is_read=True), read)
+    return Operation(Request(path, method="GET", is_audit=True, is_read=True, stream=True), read)
 
 
 def parse_error(response: Response) -> TallykeepError:
@@ -242,9 +293,9 @@ def _encode_key(key: str | None) -> str | None:
     return f'"{key}"'
 
 
-def _limiter_fields(identifier: object, type: str | None) -> dict[str, Any]:
+def _limiter_fields(identifier: object, type: str | None, **more: object) -> Json:
     own = None if type is None else validate_name("type", type)
-    return _drop_none({"identifier": normalize_identifier(identifier), "type": own})
+    return _drop_none({"identifier": normalize_identifier(identifier), "type": own, **more})
 
 
 def _filter_fields(filters: Filters) -> dict[str, Any]:
@@ -346,8 +397,9 @@ def _parse_decision(fields: Mapping[str, Any]) -> Decision | None:
     ):
         return None
     would_refuse = fields.get("wouldRefuse") is True
+    state, balance = (allowed, remaining, reset_time_ms, retry_after_s), fields.get("balance")
     if "limits" not in fields and "results" not in fields:
-        return Decision(allowed, remaining, reset_time_ms, retry_after_s, (), would_refuse)
+        return Decision(*state, (), would_refuse, balance=balance)
     try:
         limits = tuple(_parse_limit_decision(one) for one in fields.get("limits", ()))
         each = [_parse_decision(one) for one in fields.get("results", ())]
@@ -356,7 +408,7 @@ def _parse_decision(fields: Mapping[str, Any]) -> Decision | None:
     results = tuple(one for one in each if one is not None)
     if len(results) < len(each):
         return None
-    return Decision(allowed, remaining, reset_time_ms, retry_after_s, limits, would_refuse, results)
+    return Decision(*state, limits, would_refuse, results, balance=balance)
 
 
 def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:
@@ -367,6 +419,7 @@ def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:
         remaining=fields["remaining"],
         reset_time_ms=fields["resetTime"],
         retry_after_s=fields.get("retryAfter"),
+        balance=fields.get("balance"),
     )
 
 

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any, Unpack
 
 from . import _api, _settings
-from ._api import Format
+from ._api import Format, Json
 from ._checks import validate_check, validate_checks, validate_choice, validate_limits
 from ._entry import serialize_entry
 from ._names import normalize_identifier
@@ -78,7 +78,7 @@ class AsyncClient:
         self._session.settings.token = _settings.validate_token(token)
 
     async def close(self) -> None:
-        """Closes the connections. The client cannot be used afterwards."""
+        """Sends unreported usage, and closes the connections. The client cannot be used again."""
         await self._session.close()
 
     async def __aenter__(self) -> AsyncClient:
@@ -113,10 +113,10 @@ class AsyncClient:
             limits: 1 to 8 limits with different names or windows, instead of ``requests`` and
                 ``window_ms``. The request is counted in all of them, or in none.
             cost: number of requests to count: 0 to 2^53-1, or a number for each limit name, such as
-                ``{"tokens": 1800}``. Omitted limits count 1. With 0, nothing is counted, and the
+                ``{"tokens": 1800}``. Omitted limits count 1, unless they are metered. With 0, the
                 decision only shows whether a request would be allowed. A fraction is rounded up.
-                The check is denied if the cost is negative, not a number, higher than its limit, or
-                names an unknown limit.
+                The check is denied if the cost is negative, not a number, higher than its limit and
+                credits, or names an unknown limit.
             idempotency_key: calls with the same key and the same arguments are applied once. By
                 default, each call generates its own key for all of its attempts.
 
@@ -142,7 +142,7 @@ class AsyncClient:
         """
         validated = validate_checks(checks)
         request = _api.check_all(validated, idempotency_key)
-        return (await self._session.check_atomically(request, validated, None))[0]
+        return (await self._session.check_atomically(request, validated, None, ""))[0]
 
     async def charge(
         self,
@@ -153,14 +153,14 @@ class AsyncClient:
         window_ms: int | None = None,
         limits: Sequence[Limit] | None = None,
         cost: float | Mapping[str, float] = 1,
+        time_ms: int | None = None,
         idempotency_key: str | None = None,
     ) -> Decision:
         """Like :meth:`check`, but always counts the whole ``cost``, even beyond the limit:
         ``allowed`` is always true. Use it for a cost that is known only afterwards. Checks are then
         denied until capacity is available again.
 
-        Limits that a mapping ``cost`` does not name count nothing, because the check has counted
-        the request already.
+        With ``time_ms``, up to 35 days back, it counts only in metered limits, at that time.
 
         After an OutageError the cost may or may not have been counted. To retry safely, pass the
         same ``idempotency_key``. Arguments as for :meth:`check`.
@@ -171,7 +171,7 @@ class AsyncClient:
             ValueError: the cost is negative or not a number, or names an unknown limit.
         """
         check = validate_check(identifier, type, requests, window_ms, limits, cost)
-        return await self._session.execute(_api.charge(check, idempotency_key))
+        return await self._session.execute(_api.charge(check, time_ms, idempotency_key))
 
     async def refund(
         self,
@@ -183,7 +183,7 @@ class AsyncClient:
     ) -> int:
         """Refunds requests that :meth:`check` or :meth:`charge` counted, but never more than were
         counted. Returns the number of refunded requests, or the largest such number if there are
-        several limits. Windows do not change.
+        several limits. Windows do not change. Metered limits need the scope ``billing``.
 
         Args:
             identifier: see :meth:`check`.
@@ -232,8 +232,8 @@ class AsyncClient:
         """
         check = validate_check(identifier, type, requests, window_ms, limits, cost)
         request = _api.reserve(check, ttl_ms, on_expiry, idempotency_key)
-        decision, reserved = await self._session.check_atomically(request, [check], ttl_ms)
-        reservation = None if reserved is None else AsyncReservation(self._session, reserved)
+        decision, held = await self._session.check_atomically(request, [check], ttl_ms, on_expiry)
+        reservation = None if held is None else AsyncReservation(self._session, held)
         return (decision.results or [decision])[0], reservation
 
     async def reserve_all(
@@ -249,22 +249,56 @@ class AsyncClient:
         """
         validated = validate_checks(checks)
         request = _api.reserve(validated, ttl_ms, on_expiry, idempotency_key)
-        decision, reserved = await self._session.check_atomically(request, validated, ttl_ms)
-        return decision, None if reserved is None else AsyncReservation(self._session, reserved)
+        decision, held = await self._session.check_atomically(request, validated, ttl_ms, on_expiry)
+        return decision, None if held is None else AsyncReservation(self._session, held)
 
     def reservation(self, id: str) -> AsyncReservation:
         """Returns a handle to an existing reservation, such as another process's. Does no I/O."""
         return AsyncReservation(self._session, id)
 
     async def reset(
-        self, identifier: object, type: str | None = None, *, idempotency_key: str | None = None
+        self,
+        identifier: object,
+        type: str | None = None,
+        *,
+        limit: str | None = None,
+        idempotency_key: str | None = None,
     ) -> None:
-        """Resets a limiter's counters, both in the cluster and in this process. Arguments as for
-        :meth:`check`, errors as for :meth:`charge`.
+        """Resets a limiter's counters, or those named ``limit``, in the cluster and in this
+        process. No bill changes. Arguments as for :meth:`check`, errors as for :meth:`charge`.
         """
-        operation = _api.reset(identifier, type, idempotency_key)
-        self._session.fallback.reset(type, normalize_identifier(identifier))
+        operation = _api.reset(identifier, type, limit, idempotency_key)
+        self._session.fallback.reset(type, normalize_identifier(identifier), limit)
         await self._session.execute(operation)
+
+    async def usage(
+        self, /, identifier: object = None, type: str | None = None, **query: Any
+    ) -> Json:
+        """Returns one page of ``GET /usage``. The README lists the names in ``query``."""
+        return await self._session.execute(_api.usage(identifier, type, query))
+
+    async def grant(
+        self,
+        identifier: object,
+        type: str,
+        *,
+        limit: str,
+        id: str,
+        amount: int,
+        expires_time_ms: int | None = None,
+    ) -> Json:
+        """Grants credits for a metered limit, once for each ``id``, and returns the grant."""
+        fields = {"limit": limit, "id": id, "amount": amount, "expiresTime": expires_time_ms}
+        return await self._session.execute(_api.change_grant("/grants", identifier, type, **fields))
+
+    async def revoke_grant(self, identifier: object, type: str, *, id: str) -> Json:
+        """Removes the balance of a grant, and returns the grant."""
+        operation = _api.change_grant("/grants/revoke", identifier, type, id=id)
+        return await self._session.execute(operation)
+
+    async def list_grants(self, identifier: object, type: str) -> list[Json]:
+        """Returns the grants that have a balance or reserved credits, in the order of use."""
+        return await self._session.execute(_api.list_grants(identifier, type))
 
     async def log(
         self,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
 import time
@@ -18,14 +17,11 @@ from ._batches import BYTES_MAX, ITEMS_MAX
 from ._checks import validate_int
 from ._client import Client
 from ._entry import serialize_entry
+from ._reports import resend
 from ._throttled_log import ThrottledLog
 from .errors import OutageError, TallykeepError
 
 logger = logging.getLogger("tallykeep.audit")
-
-# How long an unacknowledged batch is resent, from the time at which its first entry was logged.
-RESEND_S = 300.0
-RESEND_PAUSE_S = 1.0
 
 
 @dataclass(frozen=True)
@@ -53,7 +49,7 @@ class AuditLog:
             client: sends the entries. Flush this log before you close the client.
             queue_bytes_max: maximum total size of the queued entries' JSON: 1 to 2^40.
         """
-        self._client = client
+        self._execute = client._session.execute
         self._queue_bytes_max = validate_int("queue_bytes_max", queue_bytes_max, 1, 2**40)
         self._reset_state()
         _loop.reset_after_fork(self)
@@ -139,8 +135,9 @@ class AuditLog:
     def _drain(self) -> None:
         # Send one batch at a time, to preserve the order.
         while batch := self._next_batch():
+            operation = _api.log_batch([one.json for one in batch], None)
             try:
-                results = list(_loop.run(self._send(batch)))
+                results = _loop.run(resend(self._execute, operation, batch[0].added_s, self._retry))
             except (RuntimeError, TallykeepError) as error:
                 results = [error] * len(batch)
             if self._is_urgent() and isinstance(results[-1], OutageError):
@@ -160,19 +157,11 @@ class AuditLog:
             with self._lock:
                 self._queue_bytes -= len(self._queue.popleft().json)
 
-    async def _send(self, batch: list[_PendingEntry]) -> Sequence[str | Exception]:
-        """Sends a batch until it gets a response, and returns the id or the error of each entry."""
-        operation = _api.log_batch([one.json for one in batch], None)
-        operation.request.resend_s = RESEND_S
-        while time.monotonic() < batch[0].added_s + RESEND_S:
-            try:
-                return await self._client._session.execute(operation)
-            except OutageError as error:
-                if not error.retryable or self._is_urgent():
-                    raise
-                self._delays.add(str(error))
-            await asyncio.sleep(RESEND_PAUSE_S)
-        raise OutageError(f"no acknowledgement within {RESEND_S:g} s")
+    def _retry(self, error: Exception) -> bool:
+        if self._is_urgent():
+            return False
+        self._delays.add(str(error))
+        return True
 
     def _is_urgent(self) -> bool:
         """Returns true if a flush, or the exit of the program, is waiting for the queue."""

@@ -74,14 +74,16 @@ def validate_checks(checks: Sequence[Check]) -> list[ValidCheck]:
 def validate_limits(limits: Sequence[Limit]) -> Config:
     """Validates the limits of one check."""
     config = [_limit_fields(one) for one in _to_tuple("limits", limits, Limit, LIMITS_MAX)]
-    keys = {
-        one.name
-        or (one.algorithm, one.window_ms, one.period, one.time_zone or "UTC", one.anchor_day or 1)
-        for one in limits
-    }
-    if len(keys) < len(limits):
+    if len({one.get("name") or identify_window(one) for one in config}) < len(limits):
         raise ValueError("limits must have different names, or without names different windows")
     return config
+
+
+def identify_window(limit: Mapping[str, Any]) -> tuple[object, ...]:
+    """Returns what distinguishes the counts of limits with the same name."""
+    start = limit.get("timeZone") or "UTC", limit.get("anchorDay") or 1, limit.get("anchorTime")
+    algorithm = limit.get("algorithm") or "fixed-window"
+    return algorithm, limit.get("windowMs"), limit.get("period"), start
 
 
 def round_cost(cost: object) -> Cost | None:
@@ -158,6 +160,8 @@ def _limit_fields(limit: Limit) -> dict[str, Any]:
             raise ValueError("anchor_day requires the period week or month")
         last_day = 7 if limit.period == "week" else 31
         fields["anchorDay"] = validate_int("anchor_day", limit.anchor_day, 1, last_day)
+    if limit.anchor_time_ms is not None:
+        fields["anchorTime"] = validate_int("anchor_time_ms", limit.anchor_time_ms, 0, REQUESTS_MAX)
     if validate_choice("algorithm", limit.algorithm, Algorithm) != "fixed-window":
         fields["algorithm"] = limit.algorithm
     if limit.burst is not None:

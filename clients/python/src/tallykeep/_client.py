@@ -79,6 +79,10 @@ class Client:
     reserve = _blocking_reserve(AsyncClient.reserve)
     reserve_all = _blocking_reserve(AsyncClient.reserve_all)
     reset = _blocking(AsyncClient.reset)
+    usage = _blocking(AsyncClient.usage)
+    grant = _blocking(AsyncClient.grant)
+    revoke_grant = _blocking(AsyncClient.revoke_grant)
+    list_grants = _blocking(AsyncClient.list_grants)
     query = _blocking(AsyncClient.query)
 
     def __enter__(self) -> Client:

@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ._checks import Cost
+from ._checks import Cost, identify_window
 from .results import LimitDecision
 
 OWN_MAX = 100_000
@@ -17,7 +17,7 @@ SHARED_PER_LIMIT = 16_384
 SHARED_MAX = 100_000
 # Minimum interval between two sweeps of a full table for expired counters.
 SWEEP_MS = 1_000
-_PERIOD_MS = {"day": 86_400_000, "week": 7 * 86_400_000, "month": 31 * 86_400_000}
+_PERIOD_DAYS = {"day": 1, "week": 7, "month": 31, "year": 366}
 
 
 class _Count(NamedTuple):
@@ -31,11 +31,13 @@ class Rule:
     """The counting rule for one limit of one type."""
 
     def __init__(self, type: str | None, limit: Mapping[str, Any], ttl_ms: int) -> None:
-        algorithm = limit.get("algorithm") or "fixed-window"
-        window_ms = limit.get("windowMs") or _PERIOD_MS.get(limit.get("period") or "")
+        algorithm = limit.get("algorithm")
+        window_ms = (
+            limit.get("windowMs") or _PERIOD_DAYS.get(limit.get("period", ""), 0) * 86_400_000
+        )
         self.name: str | None = limit.get("name")
-        period = (limit.get("period"), limit.get("timeZone") or "UTC", limit.get("anchorDay") or 1)
-        self.key = (type, self.name, algorithm, window_ms, period)
+        self.is_metered = bool(limit.get("metered"))
+        self.key = (type, self.name, self.is_metered, identify_window(limit))
         self.is_bucket = algorithm == "token-bucket"
         self.is_concurrency = algorithm == "concurrency"
         self.window_ms: int = window_ms or ttl_ms
@@ -154,11 +156,11 @@ class Counts:
         if count is not None and (rule.is_bucket or count.end_ms == counted.end_ms):
             self._put(rule.key, counted.slot, rule.refund(count, -more, counted.at_ms, now_ms))
 
-    def reset(self, type: str | None, identifier: str) -> None:
-        """Deletes the identifier's own counters."""
+    def reset(self, type: str | None, identifier: str, name: str | None) -> None:
+        """Deletes the identifier's own counters, or only those of the limit ``name``."""
         slot = self._hash(identifier)
         for key, table in self._tables.items():
-            if key[0] == type and table.pop(slot, None):
+            if key[0] == type and name in (None, key[1]) and table.pop(slot, None):
                 self._own -= 1
 
     def _hash(self, identifier: str) -> int:

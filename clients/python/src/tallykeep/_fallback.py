@@ -7,11 +7,12 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from . import _loop
 from ._checks import REQUESTS_MAX, Config, Cost, ValidCheck, has_unknown_name
 from ._counts import Claim, CountedClaim, Counts, Rule
+from ._reports import Reports
 from ._settings import Settings
 from ._throttled_log import ThrottledLog
 from .errors import RequestError
@@ -22,6 +23,18 @@ CACHED_MAX = 10_000
 
 T = TypeVar("T")
 Decided = TypeVar("Decided", Decision, LimitDecision)
+
+
+class Usage(NamedTuple):
+    """An admitted check to bill, and the names of its metered limits if they are known."""
+
+    check: ValidCheck
+    names: list[str]
+    time_ms: int
+
+
+# What a local reservation holds until it is settled.
+Held = list[CountedClaim | Usage]
 
 
 def read_clock() -> tuple[int, int]:
@@ -39,9 +52,10 @@ def permanent_denial(count: int = 0) -> Decision:
 class Fallback:
     """The fallback of one client. Thread-safe."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, reports: Reports) -> None:
+        self._reports = reports
         self._settings = settings
-        self._policies: dict[str | None, Config] = {}
+        self._policies: dict[str | None, Mapping[str, Any]] = {}
         self._exceptions: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
         self._reset_state()
         _loop.reset_after_fork(self)
@@ -63,15 +77,15 @@ class Fallback:
             listed: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
             for one in policies:
                 if one.get("identifier") is None:
-                    _put_bounded(self._policies, one["type"], one["limits"])
+                    _put_bounded(self._policies, one["type"], one)
                 else:
                     listed.setdefault((one["type"], one["identifier"]), []).append(one)
             for key, exceptions in listed.items():
                 _put_bounded(self._exceptions, key, exceptions)
 
     def decide(
-        self, checks: Sequence[ValidCheck], ttl_ms: int | None, reason: Exception
-    ) -> tuple[Decision, list[CountedClaim] | None]:
+        self, checks: Sequence[ValidCheck], ttl_ms: int | None, reason: Exception, *, report: bool
+    ) -> tuple[Decision, Held | None]:
         """Decides checks atomically. ``results`` contains the decision for each. If ``ttl_ms`` is
         set and the checks are allowed, also returns the claims to pass to :meth:`settle`.
 
@@ -81,10 +95,13 @@ class Fallback:
         self._log.add(f"{reason} (the fallback is {self._settings.fallback!r})")
         with self._lock:
             now_ms, epoch_ms = read_clock()
-            configs = [one.config or self._find_limits(one, now_ms + epoch_ms) for one in checks]
+            terms = [self._find_terms(one, now_ms + epoch_ms) for one in checks]
+            configs = [one["limits"] for one in terms]
             claims = [_build_claims(*one, ttl_ms or 0) for one in zip(checks, configs, strict=True)]
             flat = [claim for each in claims for claim in each or ()]
-            is_too_costly = any(claim.cost > claim.rule.capacity > 0 for claim in flat)
+            # Credits may cover a cost above a metered limit, so that denial is not permanent.
+            unmetered = [claim for claim in flat if not claim.rule.is_metered]
+            is_too_costly = any(claim.cost > claim.rule.capacity > 0 for claim in unmetered)
             if is_too_costly or any(map(self._has_bad_name, checks, configs)):
                 return permanent_denial(len(checks)), None
             if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
@@ -100,43 +117,88 @@ class Fallback:
             else:
                 denial = Decision(False, 0, now_ms + epoch_ms + 1000, 1, counted=False)
                 results, claimed = [denial] * len(checks), []
-            decision = replace(_strictest(results), limits=(), results=tuple(results))
-            return decision, claimed if ttl_ms is not None and decision.allowed else None
+        decision = replace(_strictest(results), limits=(), results=tuple(results))
+        if not decision.allowed:
+            return decision, None
+        usage: Held = [
+            Usage(check, _list_metered(one["limits"] or self._get_limits(check)), now_ms + epoch_ms)
+            for check, one in zip(checks, terms, strict=True)
+            if report and one.get("metered")
+        ]
+        if ttl_ms is not None:
+            return decision, [*claimed, *usage]
+        self.settle(usage, None)
+        return decision, None
 
-    def settle(self, unsettled: list[CountedClaim], cost: Cost | None) -> None:
+    def settle(self, unsettled: Held, cost: Cost | None) -> None:
         """Records the real cost of a local reservation, once. None keeps the reserved cost."""
-        with self._lock:
-            while unsettled:
-                entry = unsettled.pop()
-                rule, reserved = entry.claim.rule, entry.claim.cost
-                used = reserved if cost is None else rule.cost_for_limit(cost, reserved)
+        while unsettled:
+            entry = unsettled.pop()
+            if isinstance(entry, Usage):
+                check, billed = entry.check, _find_billed_cost(entry, cost)
+                self._reports.charge(check.type, check.identifier, billed, entry.time_ms)
+                continue
+            rule, reserved = entry.claim.rule, entry.claim.cost
+            used = reserved if cost is None else rule.cost_for_limit(cost, reserved)
+            with self._lock:
                 self._counts.settle(entry, 0 if rule.is_concurrency else used, read_clock()[0])
 
-    def reset(self, type: str | None, identifier: str) -> None:
-        """Deletes the counters of an identifier."""
+    def reset(self, type: str | None, identifier: str, name: str | None) -> None:
+        """Deletes the counters of an identifier, or only those of the limit ``name``."""
         with self._lock:
-            self._counts.reset(type, identifier)
+            self._counts.reset(type, identifier, name)
 
     def _has_bad_name(self, check: ValidCheck, limits: Config | None) -> bool:
         """Returns true if the cost names a limit that neither the exception nor the policy has."""
         # The limit names of a shadow policy are unknown, so they are not compared.
-        policy = self._policies.get(check.type, ())
+        policy = self._get_limits(check)
         return has_unknown_name(check.cost, [*limits, *policy]) if limits else False
 
-    def _find_limits(self, check: ValidCheck, wall_ms: int) -> Config | None:
+    def _get_limits(self, check: ValidCheck) -> Config:
+        return self._policies.get(check.type, {}).get("limits") or ()
+
+    def _find_terms(self, check: ValidCheck, wall_ms: int) -> Mapping[str, Any]:
+        if check.config is not None:
+            return {"limits": check.config}
         for exception in self._exceptions.get((check.type, check.identifier), ()):
             if wall_ms < (exception.get("expiresTime") or wall_ms + 1):
-                limits: Config = exception["limits"]
-                return limits
-        return self._policies.get(check.type, self._settings.fallback_limits)
+                return exception
+        unknown = {"limits": self._settings.fallback_limits, "metered": True}
+        return self._policies.get(check.type, unknown)
 
 
 def _build_claims(check: ValidCheck, config: Config | None, ttl_ms: int) -> list[Claim] | None:
-    """Returns a check's claim for each of its limits, or None if the limits are unknown."""
+    """Returns a check's claim for each consulted limit, or None if the limits are unknown."""
     if config is None or check.cost is None:
         return None
     rules = [Rule(check.type, limit, ttl_ms) for limit in config]
+    if isinstance(check.cost, dict):
+        consulted = _list_consulted(check.cost, _list_metered(config))
+        rules = [rule for rule in rules if not rule.is_metered or rule.name in consulted]
     return [Claim(rule, check.identifier, rule.cost_for_limit(check.cost)) for rule in rules]
+
+
+def _list_metered(config: Config) -> list[str]:
+    return [limit["name"] for limit in config if limit.get("metered")]
+
+
+# Rules 7 and 8 of docs/reference/counting.md.
+def _list_consulted(cost: dict[str, int], metered: list[str]) -> list[str]:
+    named = [name for name in metered if name in cost]
+    return [name for name in named if cost[name]] or named
+
+
+# Rule 16 of docs/reference/counting.md.
+def _find_billed_cost(usage: Usage, cost: Cost | None) -> Cost:
+    reserved, names = usage.check.cost or 0, usage.names
+    cost = reserved if cost is None else cost
+    if isinstance(cost, dict):
+        each = (reserved if isinstance(reserved, dict) else dict.fromkeys(names, reserved)) | cost
+        # A commit of several checks may also name the limits of the other checks.
+        return {name: each[name] for name in names or each if name in each}
+    if isinstance(reserved, dict):
+        return dict.fromkeys(_list_consulted(reserved, names or [*reserved]), cost)
+    return cost
 
 
 def _put_bounded(cache: dict[T, Any], key: T, value: object) -> None:

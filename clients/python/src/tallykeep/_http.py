@@ -73,12 +73,12 @@ class Pool:
         with suppress(ValueError):
             self.address = str(ip_address(self.url.hostname or ""))
 
-    def send(self, method: str, path: str, tail: bytes, report: Report) -> Connection:
+    def send(self, method: str, path: str, tail: bytes, report: Report, stream: bool) -> Connection:
         """Sends a request. ``tail`` is everything after the ``Host`` header. ``report`` receives
-        the response or error, unless the connection is aborted first. A GET's 200 is streamed.
+        the response or error, unless the connection is aborted first. ``stream`` applies to a 200.
         """
         connection = self._take_idle() or Connection(self)
-        connection.send(self._build_head(method, path) + tail, report, is_streamed=method == "GET")
+        connection.send(self._build_head(method, path) + tail, report, is_streamed=stream)
         return connection
 
     def post(self, address: str, path: str, tail: bytes, end_s: float) -> Response | TallykeepError:
@@ -86,7 +86,9 @@ class Pool:
         either this method or :meth:`send` on a pool, not both.
         """
         outcomes: list[Response | TallykeepError] = []
-        connection = self._take_idle() or Connection(self)
+        while (connection := self._take_idle()) and _is_closed(connection.transport.own):
+            connection.abort()
+        connection = connection or Connection(self)
         try:
             if connection.transport is None:
                 plain = socket.create_connection((address, self.port), end_s - time.monotonic())
@@ -95,6 +97,7 @@ class Pool:
                 own = self.tls.wrap_socket(plain, server_hostname=host) if self.tls else plain
                 connection.transport = SimpleNamespace(write=own.sendall, abort=own.close, own=own)
             own, data = connection.transport.own, self._build_head("POST", path) + tail
+            own.settimeout(end_s - time.monotonic())
             connection.send(data, lambda _, outcome: outcomes.append(outcome), is_streamed=False)
             while not outcomes:
                 own.settimeout(end_s - time.monotonic())  # Raises ValueError after the deadline.
@@ -102,7 +105,9 @@ class Pool:
                     raise ConnectionError("it closed the connection")
                 connection.data_received(data)
         except (OSError, ValueError) as error:
-            return NoAnswerError(f"no response from {self.endpoint}: {error}", retryable=True)
+            failure = NoAnswerError(f"no response from {self.endpoint}: {error}", retryable=True)
+            failure._in_doubt = connection.is_sent()
+            return failure
         finally:
             if not outcomes:
                 connection.abort()
@@ -126,6 +131,17 @@ class Pool:
                     return connection
                 connection.abort()
         return None
+
+
+# No event loop watches a blocking socket. A check that is written after the node has closed it
+# would appear to have lost its response, and would never be billed.
+def _is_closed(idle: socket.socket) -> bool:
+    idle.settimeout(0)
+    try:
+        idle.recv(1)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError | ssl.SSLWantReadError)
+    return True
 
 
 class Connection(asyncio.Protocol):
@@ -153,6 +169,9 @@ class Connection(asyncio.Protocol):
             self._connecting = asyncio.Task(self._connect(data))
         else:
             self.transport.write(data)
+
+    def is_sent(self) -> bool:
+        return self.transport is not None and self._connecting is None
 
     def abort(self) -> None:
         """Closes the connection without reporting an outcome."""
@@ -258,7 +277,7 @@ class Connection(asyncio.Protocol):
             error = kind(f"the server at {endpoint} is not tallykeep: {reason}")
         else:
             error = kind(f"tallykeep at {endpoint} cannot be reached: {reason}", retryable=True)
-        error.__cause__ = cause
+        error.__cause__, error._in_doubt = cause, self.is_sent()
         self._finish(error)
         self.abort()
 

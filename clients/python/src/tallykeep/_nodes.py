@@ -130,7 +130,10 @@ class Nodes:
                     if error is None:
                         assert isinstance(outcome, Response)
                         self._record_success(target.node, outcome, overtaken)
+                        if outcome.status == 507 and request.in_doubt:
+                            raise parse_error(outcome)
                         return outcome
+                    request.in_doubt |= _may_have_applied(outcome, error)
                     _record_failure(target, outcome, error)
                     last = error if isinstance(error, OutageError) else last
                     next_s = 0.0
@@ -143,7 +146,8 @@ class Nodes:
                     error = _config_error(targets, self._configured) or last
                     raise error or NoAnswerError(late, retryable=True)
                 if start_s <= now_s:
-                    in_flight[target.node.pool.send(request.method, path, tail, report)] = target
+                    sent = target.node.pool.send(request.method, path, tail, report, request.stream)
+                    in_flight[sent] = target
                     target.not_before_s, target.error = math.inf, None
                     start_s = next_s = now_s + hedge_s
                 wait = self._loop.create_future()
@@ -157,8 +161,10 @@ class Nodes:
             raise RuntimeError("the client was closed")
         finally:
             for connection in in_flight:
+                request.in_doubt |= connection.is_sent()
                 connection.abort()
             for _, outcome, _ in ended:
+                request.in_doubt = True
                 if isinstance(outcome, Response) and outcome.stream is not None:
                     outcome.stream.abort()
 
@@ -252,6 +258,13 @@ def _retryable_error(response: Response) -> OutageError | None:
                 f"the response of {response.endpoint} was truncated", retryable=True
             )
     return None
+
+
+def _may_have_applied(outcome: Response | TallykeepError, error: TallykeepError) -> bool:
+    if not isinstance(outcome, Response):
+        return error._in_doubt
+    # A response without a code was truncated, or is from a proxy.
+    return outcome.status // 100 != 4 and error.code in (None, "unknown_outcome", "internal")
 
 
 def _record_failure(

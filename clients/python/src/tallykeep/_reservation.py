@@ -6,10 +6,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from . import _api
+from ._api import Operation
 from ._checks import Cost
-from ._counts import CountedClaim
+from ._fallback import Held
 from ._session import Session
-from .errors import TallykeepError
+from .errors import OutageError, TallykeepError
 
 # The id of every reservation that the fallback allowed. They do not exist in the cluster.
 LOCAL = "local"
@@ -28,7 +29,7 @@ class AsyncReservation:
     through this object.
     """
 
-    def __init__(self, session: Session, reserved: str | list[CountedClaim]) -> None:
+    def __init__(self, session: Session, reserved: str | Held) -> None:
         """Internal. Use :meth:`AsyncClient.reserve` to create a reservation."""
         self.id, self._claims = (reserved, []) if isinstance(reserved, str) else (LOCAL, reserved)
         self._session = session
@@ -74,13 +75,18 @@ class AsyncReservation:
         if raised is None:
             await self.commit()
             return
-        # Do not mask the block's exception. If the release fails, the reservation expires.
+        # Do not mask the block's exception.
         with suppress(TallykeepError):
             await self.release()
 
-    async def _settle(self, operation: _api.Operation[str], cost: Cost | None) -> None:
-        self._is_settled = True
+    async def _settle(self, call: Operation[str], cost: Cost | None) -> None:
+        is_first, self._is_settled = not self._is_settled, True
         if self.id == LOCAL:
             self._session.fallback.settle(self._claims, cost)
-        else:
-            await self._session.execute(operation)
+            return
+        try:
+            await self._session.execute(call)
+        except OutageError:
+            if is_first:
+                self._session.reports.settle(call)
+            raise

@@ -13,11 +13,11 @@ from typing import TypeVar
 from . import _api, _loop
 from ._api import Operation, Request, Result
 from ._batches import Batches
-from ._checks import ValidCheck, validate_check
-from ._counts import CountedClaim
-from ._fallback import Fallback, permanent_denial
+from ._checks import ValidCheck
+from ._fallback import Fallback, Held, permanent_denial
 from ._http import Response
 from ._nodes import Nodes
+from ._reports import Reports
 from ._settings import Settings
 from .errors import OutageError, ProtocolError, RequestError, TallykeepError
 from .results import Decision
@@ -56,7 +56,8 @@ class Session:
     def __init__(self, settings: Settings) -> None:
         self.timeout_s = settings.timeout_s
         self.settings = settings
-        self.fallback = Fallback(settings)
+        self.reports = Reports(self.execute)
+        self.fallback = Fallback(settings, self.reports)
         self._states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._is_closed = False
         # The error of the last request that got no decision, unless a decision has arrived since.
@@ -66,8 +67,13 @@ class Session:
 
     async def close(self) -> None:
         """Closes the connections, and fails the calls in progress and all later calls."""
+        loop, background = asyncio.get_running_loop(), self.reports.loop
+        if background is None or background is loop:
+            await self.reports.close()
+        else:
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.close(), background))
         self._is_closed = True
-        state = self._states.get(loop := asyncio.get_running_loop())
+        state = self._states.get(loop)
         if state is not None and state.pid == os.getpid():
             del self._states[loop]
             state.nodes.close()
@@ -110,8 +116,8 @@ class Session:
         return _loop.run(self.check(check, key))
 
     async def check_atomically(
-        self, request: Request, checks: Sequence[ValidCheck], ttl_ms: int | None
-    ) -> tuple[Decision, str | list[CountedClaim] | None]:
+        self, request: Request, checks: Sequence[ValidCheck], ttl_ms: int | None, on_expiry: str
+    ) -> tuple[Decision, str | Held | None]:
         """Decides several checks atomically. If ``ttl_ms`` is set and they are allowed, also
         returns their reservation: its id, or the claims that the fallback counted.
         """
@@ -119,11 +125,13 @@ class Session:
         if any(check.cost is None for check in checks):
             return permanent_denial(len(checks)), None
         if outage := await self._current_outage(state, checks[0]):
-            return self.fallback.decide(checks, ttl_ms, outage)
+            return self.fallback.decide(checks, ttl_ms, outage, report=True)
         try:
             response = await self._try_cluster(request)
             decision, id, policies = _api.parse_single(response, is_reserved=ttl_ms is not None)
         except TallykeepError as error:
+            # If the cluster has made a reservation that expires unbilled, only the report counts.
+            error._in_doubt = request.in_doubt and on_expiry != "release"
             return self._decide_after_error(error, checks, ttl_ms)
         if policies is not None:
             self.fallback.cache_policies(checks, policies)
@@ -176,6 +184,9 @@ class Session:
             # A request that was never sent does not indicate an outage.
             if error.code != "too_many_calls":
                 self._outage, self._outage_until_s = _copy_error(error), time.monotonic() + OUTAGE_S
+                # The checks that bypass the cluster are never sent.
+                self._outage._in_doubt = False
+            error._in_doubt = request.in_doubt
             raise
         self._outage = None
         return response
@@ -218,12 +229,12 @@ class Session:
 
     def _decide_after_error(
         self, error: Exception, checks: Sequence[ValidCheck], ttl_ms: int | None
-    ) -> tuple[Decision, list[CountedClaim] | None]:
+    ) -> tuple[Decision, Held | None]:
         """Decides checks whose request failed. Raises programming and configuration errors."""
         # The first response was lost, and its reservation ended before the retry.
         is_lost = isinstance(error, RequestError) and error.code == "reservation_expired"
-        if is_lost or isinstance(error, OutageError):
-            return self.fallback.decide(checks, ttl_ms, error)
+        if isinstance(error, TallykeepError) and (is_lost or isinstance(error, OutageError)):
+            return self.fallback.decide(checks, ttl_ms, error, report=not error._in_doubt)
         if isinstance(error, RequestError) and error.code in _INVALID_COST_CODES:
             return permanent_denial(len(checks)), None
         raise _copy_error(error)
@@ -241,11 +252,9 @@ class Session:
         return outage
 
     async def _probe(self, check: ValidCheck) -> None:
-        # Reuse the check's name, which the token allows, but not its limit, which might be missing
-        # or need a reservation.
-        probe = validate_check(check.identifier, check.type, 1, 1, None, 0)
+        probe = _api.probe(check.identifier, check.type)
         try:
-            await self._send_checks([probe], time.monotonic() + self.timeout_s)
+            await self._try_cluster(probe.request, time.monotonic() + self.timeout_s)
         except (ProtocolError, RuntimeError):
             # End the outage, so that the next check encounters the error and raises it.
             self._outage = None

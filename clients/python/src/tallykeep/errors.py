@@ -21,6 +21,9 @@ class TallykeepError(Exception):
             same ``idempotency_key`` to both calls to count it once.
     """
 
+    # Internal: whether the cluster may have applied an attempt of the call.
+    _in_doubt = False
+
     def __init__(
         self,
         message: str,

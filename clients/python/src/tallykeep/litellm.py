@@ -275,10 +275,13 @@ class TokenBudget(CustomLogger):
         request.attempts.remove(attempt)
         if used and request.hides_usage:
             used = max(used, attempt.tokens)
+        reservation = attempt.reservation
         try:
-            await attempt.reservation.commit(used)
+            await reservation.commit(used)
         except TallykeepError as error:
-            _logger.warning("%d tokens stay counted as reserved: %s", attempt.tokens, error)
+            _logger.warning(
+                "a reservation of %d tokens is not settled yet: %s", attempt.tokens, error
+            )
 
     def _settle_remaining(self, request: _RequestState) -> None:
         """Settles the attempts that no hook has settled by the end of the proxy's request."""

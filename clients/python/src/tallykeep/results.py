@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypedDict
 
 Algorithm = Literal["fixed-window", "sliding-window", "token-bucket", "concurrency"]
-Period = Literal["day", "week", "month"]
+Period = Literal["day", "week", "month", "year"]
 OnExpiry = Literal["release", "charge"]
 Fallback = Literal["local", "allow", "refuse"]
 
@@ -29,11 +29,13 @@ class Limit:
     name: str | None = None
     """The limit's name: 1 to 64 bytes. Limits with different names are counted separately."""
     period: Period | None = None
-    """A calendar day, week or month as a fixed window, instead of ``window_ms``."""
+    """A calendar day, week, month or year as a fixed window, instead of ``window_ms``."""
     time_zone: str | None = None
     """The time zone of the ``period``, such as ``"Europe/Berlin"``. The default is UTC."""
     anchor_day: int | None = None
     """The ``period``'s first day: 1 to 31 of a month, or 1 (Monday) to 7 of a week; default 1."""
+    anchor_time_ms: int | None = None
+    """Instead of ``anchor_day``: a whole second at which a period begins, since the Unix epoch."""
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,7 @@ class LimitDecision:
     remaining: int
     reset_time_ms: int
     retry_after_s: int | None = None
+    balance: int | None = None
 
 
 @dataclass(frozen=True)
@@ -88,6 +91,8 @@ class Decision:
     """
     counted: bool = True
     """False if the client's ``fallback`` decided, or if no limit could ever allow the cost."""
+    balance: int | None = None
+    """The free prepaid credits of a metered limit with a period; the fewest of several limits."""
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,82 @@
+/** Reports of the fallback's usage, against nodes that fail in chosen ways. reservation.test.js checks a real bill. */
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import test from "node:test";
+import { promisify } from "node:util";
+
+import { checkRateLimit, durableObjects, flushUsage } from "tallykeep-client";
+
+import { getLimiter } from "../dist/limits/limiter.js";
+import { stopClock } from "./support/clock.js";
+import { errorLines } from "./support/console.js";
+import { deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { waitFor } from "./support/wait.js";
+
+/** Fails a request so that its call ends at once. */
+const fail = (response, code) => problem(response, 503, code, { "Retry-After": "600" });
+
+test("a report outlasts any outage, but has one key and five minutes once its outcome is unknown", async (t) => {
+  errorLines(t);
+  const lines = t.mock.method(console, "log", () => {}).mock;
+  const advance = stopClock(t);
+  const steps = [
+    ["no_leader", 3_600_000],
+    ["unknown_outcome", 0],
+    ["no_leader", 300_000],
+  ];
+  const keys = [];
+  const node = await fakeNode(t, ({ url, headers }, response) => {
+    if (url.startsWith("/check/batch")) return fail(response, "unknown_outcome");
+    if (url.startsWith("/check")) return json(response, 200, {});
+    const [code, elapsedMs] = steps[keys.push(headers["idempotency-key"]) - 1];
+    advance(elapsedMs);
+    fail(response, code);
+  });
+  const env = durableObjects({ endpoints: [node.endpoint], fallback: "allow", timeoutMs: 60_000 });
+  await checkRateLimit(env, "perhaps applied", "t");
+  await checkRateLimit(env, "never sent", "t");
+  await waitFor("the report is abandoned", () => lines.callCount() > 0);
+  assert.deepEqual(
+    lines.calls.map((call) => JSON.parse(call.arguments[0]).identifier),
+    ["never sent"],
+  );
+  assert.deepEqual(
+    keys.map((key) => keys.indexOf(key)),
+    [0, 1, 1],
+  );
+});
+
+test("charges are summed in bounded memory, and the excess and the rejected ones are logged", async (t) => {
+  errorLines(t);
+  const lines = t.mock.method(console, "log", () => {}).mock;
+  stopClock(t);
+  const node = await fakeNode(t, (_, response, body) => {
+    json(response, 200, { results: JSON.parse(body).charges?.map(({ cost }) => ({ status: cost > 1 ? 400 : 200 })) });
+  });
+  const env = durableObjects({ endpoints: [node.endpoint], fallback: "allow" });
+  // This many checks would take seconds.
+  const { reports } = getLimiter(env).fallback;
+  for (let index = 0; index <= 100_000; index++) reports.add({ type: "t", identifier: `${index}` }, 1, 5_000);
+  reports.add({ type: "t", identifier: "7" }, 2, 5_999);
+  await flushUsage(env);
+  assert.deepEqual(
+    lines.calls.map((call) => JSON.parse(call.arguments[0])),
+    [
+      { type: "t", identifier: "100000", cost: 1, time: 5_000 },
+      { type: "t", identifier: "7", cost: 3, time: 5_999 },
+    ],
+  );
+});
+
+test("waiting reports do not keep a program alive, and are logged at its exit", async () => {
+  const program = `
+    import { checkRateLimit, durableObjects } from "tallykeep-client";
+    for (const options of [{}, { fetch }]) {
+      const env = durableObjects({ endpoints: ["${await deadEndpoint()}"], fallback: "allow", ...options });
+      await checkRateLimit(env, "a", "t");
+    }`;
+  const options = { cwd: new URL(".", import.meta.url), timeout: 60_000 };
+  const { stdout } = await promisify(execFile)(process.execPath, ["--input-type=module", "-e", program], options);
+  assert.match(stdout, /^({"type":"t","identifier":"a","cost":1,"time":\d+}\n){2}$/);
+});

@@ -1,0 +1,439 @@
+"""Statements equal what was served, even if the cluster fails."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import random
+import ssl
+import subprocess
+import sys
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from signal import SIGCONT, SIGKILL, SIGSTOP
+from typing import Any
+
+import pytest
+
+from conftest import Connect, Nodes
+from support.fake import ALLOWED, Asked, FakeNode, Reply, allow
+from support.installed import InstalledCluster
+from support.ports import dead_endpoint
+from support.wait import wait_for
+from tallykeep import AsyncClient, Client, Limit, OutageError, _fallback, _nodes, _reports
+from test_cluster import HOUR_MS, some
+from test_fallback import FAULTS
+
+DAY_MS = 24 * HOUR_MS
+ALLOWANCE = 30_000
+RATE = {"name": "rate", "requests": 40, "windowMs": HOUR_MS}
+
+
+def now_ms() -> int:
+    return time.time_ns() // 10**6
+
+
+def metered(name: str, requests: int) -> dict[str, Any]:
+    return {"name": name, "requests": requests, "period": "month", "metered": True}
+
+
+def put_policy(cluster: InstalledCluster, path: str, body: object) -> None:
+    token = (cluster.folder / "operator.token").read_text().strip()
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    https = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=cluster.ca))
+    opener = urllib.request.build_opener(https, urllib.request.ProxyHandler({}))
+
+    def put() -> bool:
+        url = f"{random.choice(cluster.endpoints)}/admin/policies/{path}?confirm=true"
+        request = urllib.request.Request(url, json.dumps(body).encode(), headers, method="PUT")
+        with opener.open(request, timeout=30):
+            return True
+
+    wait_for("the policy is stored", put)
+
+
+@pytest.fixture(scope="module")
+def url(cluster: InstalledCluster) -> str:
+    return cluster.create_token("check", "billing", options=["--connection-string"])
+
+
+def test_from_a_grant_to_a_statement(connect: Connect, cluster: InstalledCluster, url: str) -> None:
+    client, plan, name = connect(url, timeout_s=30), some(), "a b+&\n"
+    start_ms = now_ms() // 1000 * 1000 - 3 * DAY_MS
+    tokens = metered("tokens", 10) | {"period": "year", "anchorTime": start_ms}
+    put_policy(cluster, plan, {"limits": [tokens, RATE]})
+    grant = {"limit": "tokens", "id": "paid", "amount": 100, "expires_time_ms": now_ms() + DAY_MS}
+    for _ in range(2):
+        assert client.grant(name, plan, **grant)["expiresTime"] == grant["expires_time_ms"]
+    decision = client.check(name, plan, cost={"tokens": 30})
+    assert [one.balance for one in (decision, *decision.limits)] == [80, 80, None]
+    client.reset(name, plan, limit="rate")
+    assert [one.remaining for one in client.check(name, plan, cost=0).limits] == [80, 40]
+    assert [one["balance"] for one in client.list_grants(name, plan)] == [80]
+    assert client.revoke_grant(name, plan, id="paid")["state"] == "revoked"
+    client.charge(name, plan, cost=5, time_ms=start_ms)
+    (period,) = client.usage(name, plan, start_date="2020-01-01", min_percent=50)["periods"]
+    assert (period["total"], period["overage"], [*period["days"].values()]) == (35, 5, [5, 30])
+    client.check("other", plan)
+    first = client.usage(type=plan, limit=1)
+    rest = client.usage(type=plan, cursor=first["cursor"])
+    assert sorted(one["total"] for one in first["periods"] + rest["periods"]) == [1, 35]
+    own = client.check(name, limits=[Limit(1, period="year", anchor_time_ms=start_ms)])
+    assert own.reset_time_ms == period["endTime"]
+
+
+def serve(reply: Reply, asked: Asked) -> None:
+    """Admits everything. Only the type `pro` is metered."""
+    policies = [
+        {"type": "pro", "limits": [metered("a", 100), metered("b", 10), RATE], "metered": True},
+        {"type": "free", "limits": [RATE]},
+    ]
+    (items,) = json.loads(asked.body).values()
+    reply.json(200, {"results": [{"status": 200, **ALLOWED} for _ in items], "policies": policies})
+
+
+def list_charges(node: FakeNode) -> list[Any]:
+    return [one for asked in node.requests for one in json.loads(asked.body).get("charges", ())]
+
+
+@pytest.fixture
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shortens the pause between attempts, and stops the fallback's clock."""
+    monkeypatch.setattr(_reports, "RESEND_PAUSE_S", 0.01)
+    monkeypatch.setattr(_fallback, "read_clock", lambda: (7_500, 0))
+
+
+@pytest.mark.usefixtures("quick")
+def test_the_fallback_reports_sums_of_metered_costs(connect: Connect, nodes: Nodes) -> None:
+    (node,) = nodes(serve)
+    client = connect([node.endpoint])
+    client.check("x", "pro")
+    node.answer = FAULTS["overloaded"]
+    costs = [{"b": 11}, {"b": 10}, {"b": 0}, 1, {"a": 1}, {"a": 2}, {"a": 4, "b": 0}]
+    assert [client.check("x", "pro", cost=one).allowed for one in costs] == [0, 1, 0, 0, 1, 1, 1]
+    client.check("x", "free")
+    client.check("x", "pro", requests=1, window_ms=1)
+    client.reserve("released", "pro")[1].release()
+    client.reserve("y", "pro", cost=3)[1].commit({"a": 5})
+    _, reservation = client.reserve("z", "pro", cost={"a": 3, "b": 0})
+    for _ in range(2):
+        reservation.commit(6)
+    node.answer = serve
+    wait_for("the last charge", lambda: list_charges(node)[-1]["identifier"] == "z")
+    sums = [{"b": 10}, {"a": 3}, {"a": 4, "b": 0}, {"a": 5, "b": 3}, {"a": 6}]
+    assert list_charges(node) == [
+        {"type": "pro", "identifier": name, "cost": cost, "time": 7_000}
+        for name, cost in zip("xxxyz", sums, strict=True)
+    ]
+
+
+@pytest.mark.usefixtures("quick")
+@pytest.mark.parametrize("fault", ["broken", "proxy", "unknown_outcome", "no_leader"])
+@pytest.mark.parametrize("then", ["overloaded", "disk"])
+def test_what_may_have_been_billed_is_not_reported(nodes: Nodes, fault: str, then: str) -> None:
+    (node,) = nodes(serve)
+    calls = [Client.check, partial(Client.reserve, on_expiry="charge"), Client.reserve]
+
+    def fail(reply: Reply, asked: Asked) -> None:
+        node.answer = FAULTS[then]
+        answer: Any = FAULTS.get(fault, lambda to, _: to.problem(503, fault))
+        answer(reply, asked)
+
+    call: Any
+    for cost, call in enumerate(calls, 1):
+        with Client([node.endpoint], fallback="allow") as client:
+            node.answer = fail
+            result = call(client, "x", "pro", cost=cost)
+            node.answer = serve
+            if isinstance(result, tuple):
+                result[1].commit()
+    assert [one["cost"] for one in list_charges(node)] == (
+        [1, 2, 3] if fault == "no_leader" else [3]
+    )
+
+
+@pytest.mark.usefixtures("quick")
+def test_a_batch_keeps_its_key_once_it_may_have_been_applied(nodes: Nodes) -> None:
+    answers = [FAULTS[one] for one in ("disk", "broken", "overloaded", "overloaded")] + [serve]
+    (node,) = nodes(FAULTS["disk"])
+    with Client([node.endpoint], fallback="allow") as client:
+        client.check("x", "pro")
+        node.answer = lambda to, asked: (answers.pop(0) if "charge" in asked.path else allow)(
+            to, asked
+        )
+        wait_for("the batch is accepted", lambda: not answers)
+    assert [*Counter(one.key for one in node.requests if "charge" in one.path).values()] == [1, 4]
+
+
+@pytest.mark.usefixtures("quick")
+def test_sums_wait_until_the_memory_is_full_or_the_client_closes(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def list_logged() -> list[tuple[str, int]]:
+        charges = [json.loads(line) for line in caplog.messages if line.startswith("{")]
+        return [(one["identifier"], one["cost"]) for one in charges]
+
+    monkeypatch.setattr(_reports, "SUMS_MAX", 1)
+    monkeypatch.setattr(_reports, "RESEND_S", 0)
+    (node,) = nodes(FAULTS["disk"])
+    with Client([node.endpoint], fallback="allow") as client:
+        for name in "xyx":
+            client.check(name, "pro")
+        wait_for("several probes", lambda: len(node.requests) > 10 and list_logged())
+        assert list_logged() == [("y", 1)]
+    assert list_logged() == [("y", 1), ("x", 2)]
+
+
+def test_waiting_reports_do_not_keep_a_process_alive() -> None:
+    code = (
+        f"import tallykeep; tallykeep.Client([{dead_endpoint()!r}], fallback='allow').check(1, 't')"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+@pytest.mark.usefixtures("quick")
+def test_the_settlement_of_a_block_is_resent(connect: Connect, nodes: Nodes) -> None:
+    (node,) = nodes(FAULTS["overloaded"])
+    client, settled = connect([node.endpoint]), set()
+    with pytest.raises(ZeroDivisionError), client.reservation("a"):
+        _ = 1 / 0
+    with pytest.raises(OutageError), client.reservation("b"):
+        pass
+
+    def settle(reply: Reply, asked: Asked) -> None:
+        reply.json(200, {"state": "settled"})
+        settled.add(asked.path)
+
+    node.answer = settle
+    wait_for("both", lambda: settled == {"/reservations/a/release", "/reservations/b/commit"})
+
+
+# A cost, and the months in which it may appear: 0, 1, or None for neither.
+Booking = tuple[int, set[int | None]]
+
+
+def list_totals(bookings: list[Booking]) -> set[tuple[int, int]]:
+    """Returns the possible totals of both months."""
+    totals = {(0, 0)}
+    for cost, months in sorted(bookings, key=lambda one: len(one[1])):
+        totals = {(a + cost * (m == 0), b + cost * (m == 1)) for a, b in totals for m in months}
+    return totals
+
+
+async def repeat(call: Callable[[], Awaitable[Any]]) -> Any:
+    while True:
+        try:
+            return await call()
+        except OutageError:
+            await asyncio.sleep(0.1)
+
+
+@dataclass
+class Customer:
+    """A customer's requests, and the application's own record of them."""
+
+    client: AsyncClient
+    name: str
+    plan: str
+    end_ms: int
+    is_strict: bool
+    """Whether it only checks and reserves in the cluster, and commits no more than it reserved."""
+    is_running: bool = True
+    admitted: list[Booking] = field(default_factory=list)
+    refunded: list[Booking] = field(default_factory=list)
+    granted: int = 0
+    seen: Counter[object] = field(default_factory=Counter)
+
+    def find_months(self, since_ms: int, skew_ms: int) -> set[int | None]:
+        return {int(one >= self.end_ms) for one in (since_ms - skew_ms, now_ms() + skew_ms)}
+
+    async def use(self, reserves: bool, unanswered: set[object]) -> None:
+        async with asyncio.TaskGroup() as settlements:
+            while self.is_running:
+                await asyncio.sleep(0.15)
+                # With large random costs, an unanswered check is unlikely to hide an error.
+                cost, since_ms, held = random.randint(1_000, 9_999), now_ms(), None
+                arguments: Any = {
+                    "identifier": self.name,
+                    "type": self.plan,
+                    "cost": {"tokens": cost},
+                }
+                if reserves:
+                    decision, held = await self.client.reserve(**arguments, ttl_ms=HOUR_MS)
+                else:
+                    decision = await self.client.check(**arguments)
+                months = self.find_months(since_ms, 2)
+                if decision.counted:
+                    months = {int(decision.limits[0].reset_time_ms > self.end_ms)}
+                    self.seen["decided"] += 1
+                    self.seen["exhausted"] += not decision.limits[0].allowed
+                if held is not None:
+                    cost = random.choice([0, cost // 2, cost if self.is_strict else 2 * cost])
+                    settle = partial(held.commit, {"tokens": cost}) if cost else held.release
+                    settlements.create_task(repeat(settle))
+                is_unanswered = not reserves and (self.name, cost) in unanswered
+                if is_unanswered:
+                    unanswered.remove((self.name, cost))
+                if is_unanswered and not decision.counted:
+                    self.admitted.append((cost, {None, 1, *self.find_months(since_ms, 2_000)}))
+                    self.seen["unanswered"] += 1
+                elif decision.allowed and cost:
+                    self.admitted.append((cost, months))
+                    self.seen["local"] += not decision.counted
+                    self.seen["next month"] += months == {1}
+
+    async def support(self) -> None:
+        """Grants, replays, revokes, resets, refunds, and charges late usage."""
+
+        async def call(method: Any, **arguments: object) -> Any:
+            return await repeat(partial(method, self.name, self.plan, **arguments))
+
+        client, steps = self.client, itertools.count()
+        while self.is_running:
+            step = next(steps)
+            for id in (step, random.randint(0, step)):
+                await call(client.grant, limit="tokens", id=str(id), amount=15_000)
+            self.granted += 15_000
+            if step % 4 == 3:
+                await call(client.revoke_grant, id=str(step))
+            await call(client.reset, limit="rate" if self.is_strict or step % 4 else None)
+            since_ms = now_ms()
+            amount = await call(client.refund, amount={"tokens": 700}, idempotency_key=some())
+            self.refunded.append((amount, self.find_months(since_ms, 2_000)))
+            if not self.is_strict:
+                time_ms = self.end_ms - (1 + step % 3) * DAY_MS
+                await call(client.charge, cost=11, time_ms=time_ms, idempotency_key=some())
+                self.admitted.append((11, {0}))
+            await asyncio.sleep(1)
+
+    def verify(self, client: Client) -> bool:
+        periods = client.usage(self.name, self.plan)["periods"]
+        first, second = periods = sorted(periods, key=lambda one: one["startTime"])
+        assert first["status"] == "closed"
+        assert first["endTime"] == self.end_ms == second["startTime"]
+        assert (first["admitted"], second["admitted"]) in list_totals(self.admitted), periods
+        assert (first["refunded"], second["refunded"]) in list_totals(self.refunded), periods
+        balance, credits = 0, Counter[str]()
+        for period in periods:
+            total, own = period["total"], Counter(period.get("credits"))
+            assert total == period["admitted"] - period["refunded"] == sum(period["days"].values())
+            assert own["opening"] == balance, periods
+            balance += own["granted"] - own["used"] - own["expired"] - own["revoked"]
+            assert own["closing"] == balance >= 0, periods
+            assert not period["incomplete"]
+            credits.update(own)
+        grants = client.list_grants(self.name, self.plan)
+        assert balance == sum(one["balance"] + one["reserved"] for one in grants), periods
+        assert credits["granted"] == self.granted, periods
+        if self.is_strict:
+            assert first["overage"] == second["overage"] == 0, periods
+            beyond = sum(max(0, one["total"] - one["quota"]) for one in periods)
+            assert beyond <= credits["used"] <= self.granted, periods
+        return True
+
+
+def inject_faults(cluster: InstalledCluster, customers: list[Customer]) -> None:
+    lenient = [one for one in customers if not one.is_strict]
+    allowances = itertools.count(ALLOWANCE + 1_000, 1_000)
+
+    def wait_for_more(event: str, count: int, among: list[Customer] = customers) -> None:
+        goals = [(one, one.seen[event] + count) for one in among]
+        wait_for(event, lambda: all(one.seen[event] >= goal for one, goal in goals))
+
+    def change_plan() -> None:
+        limits = [metered("tokens", next(allowances)), RATE]
+        put_policy(cluster, customers[0].plan, {"limits": limits})
+        wait_for_more("decided", 6)
+
+    def pause_leader() -> None:
+        change_plan()
+        cluster.signal(leader := cluster.leader(), SIGSTOP)
+        try:
+            wait_for_more("decided", 4)
+        finally:
+            cluster.signal(leader, SIGCONT)
+
+    pause_leader()
+    change_plan()
+    cluster.signal(cluster.leader(), SIGKILL)
+    try:
+        try:
+            wait_for_more("decided", 10)
+        finally:
+            for id in cluster.ids:
+                cluster.signal(id, SIGKILL)
+        before = [one.seen["unanswered"] for one in customers]
+        wait_for_more("local", 20, lenient)
+        # Only the check that was in flight has an excuse.
+        assert all(
+            one.seen["unanswered"] <= n + 1 for one, n in zip(customers, before, strict=True)
+        )
+    finally:
+        cluster.start(*cluster.ids)
+    pause_leader()
+    wait_for_more("next month", 5)
+    wait_for_more("exhausted", 1, [one for one in customers if one.is_strict])
+
+
+def test_statements_equal_what_was_served_under_chaos(
+    cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The identifier and cost of each check of which an attempt was sent, and got no response.
+    unanswered: set[object] = set()
+    send = _nodes.Nodes.send
+
+    async def observe(nodes: Any, request: Any, deadline_s: float) -> Any:
+        try:
+            return await send(nodes, request, deadline_s)
+        finally:
+            if request.in_doubt and request.path == "/check/batch":
+                checks = [one for one in json.loads(request.body)["checks"] if one["cost"]]
+                unanswered.update((one["identifier"], one["cost"]["tokens"]) for one in checks)
+
+    monkeypatch.setattr(_nodes.Nodes, "send", observe)
+    plan, customers = some(), []
+    put_policy(cluster, plan, {"limits": [metered("tokens", ALLOWANCE), RATE]})
+    fallbacks: list[Any] = ["refuse", "local", "allow"]
+    clients = {one: AsyncClient(url, fallback=one) for one in fallbacks}
+    for index, fallback in enumerate(fallbacks * 2):
+        # A month ends every three seconds, so that some end during each kind of fault.
+        end_ms = (now_ms() // 1000 + 3 + 3 * index) * 1000
+        one = Customer(clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback == "refuse")
+        terms: dict[str, Any] = {"billingPeriod": {"anchorTime": end_ms}}
+        if fallback == "local":
+            # The local count must last for the whole outage.
+            terms["limits"] = [metered("tokens", 1_000 * ALLOWANCE), RATE | {"requests": 10_000}]
+        put_policy(cluster, f"{plan}/identifiers/{one.name}", terms)
+        customers.append(one)
+
+    async def run() -> None:
+        async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
+            for one in customers:
+                tasks.create_task(one.support())
+                for reserves in (False, True):
+                    tasks.create_task(one.use(reserves, unanswered))
+            await asyncio.to_thread(inject_faults, cluster, customers)
+            for one in customers:
+                one.is_running = False
+
+    with asyncio.Runner() as runner, Client(url, timeout_s=30) as reader:
+        try:
+            for one in customers:
+                # Even if the machine is too slow to start in time, the first month has a statement.
+                reader.charge(one.name, plan, time_ms=one.end_ms - DAY_MS)
+                one.admitted.append((1, {0}))
+            runner.run(run())
+            for one in customers:
+                print(one.name, len(one.admitted), dict(one.seen))
+                wait_for(f"the statements of {one.name}", partial(one.verify, reader), 30)
+            wait_for(
+                "no log is reported as altered", lambda: "altered" not in cluster.run("status")
+            )
+        finally:
+            for client in clients.values():
+                runner.run(client.close())
