@@ -1,12 +1,13 @@
 /** The confirmation dialog for changes. */
 
 import { actions, button, h } from "./dom.js";
-import { safeText } from "./format.js";
+import { escapeText, safeText, toSentence } from "./format.js";
 import { problemBox } from "./problem.js";
 
 /**
  * Asks for confirmation in a dialog, and then calls `apply`. The element `status` shows the text that `apply` returns,
- * or its error. `done` is called in both cases.
+ * or its error. `done` is called in both cases. If the node requires a confirmation, a second dialog gives its reason,
+ * and then calls `apply(true)`.
  */
 export function confirmChange(title, verb, status, done, { intro, fields, apply, isDanger = false }) {
   const submit = async (event) => {
@@ -15,6 +16,10 @@ export function confirmChange(title, verb, status, done, { intro, fields, apply,
     try {
       status.textContent = await apply();
     } catch (error) {
+      if (error.code === "confirmation_required") {
+        const again = { intro: toSentence(escapeText(error.detail)), apply: () => apply(true), isDanger: true };
+        return confirmChange(title, "Confirm", status, done, again);
+      }
       // Without a response, it is unknown whether the change was applied.
       if (error.status === 0) error.code = "unknown_outcome";
       // A retry reopens the dialog with its input, except after a 412: users must not overwrite a change that they have

@@ -114,6 +114,15 @@ export function textInput(name, value, attributes) {
   return h("input", { name, value, maxlength: 512, autocomplete: "off", spellcheck: "false", ...attributes });
 }
 
+/** Renders an input for a time in the user's time zone. Both timestamps are optional. */
+export function timeInput(name, valueMs, minMs) {
+  const local = (ms) => ms && new Date(ms - new Date(ms).getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
+  return h("input", { name, type: "datetime-local", step: 1, value: local(valueMs), min: local(minMs) });
+}
+
+/** Returns the timestamp in a `timeInput`, or undefined if it is empty. */
+export const readTime = (input) => (input.value ? Date.parse(input.value) : undefined);
+
 /** Renders a drop-down list. Each option is `[value, text]`. */
 export function select(attributes, options, chosen) {
   const each = options.map(([value, text]) => h("option", { value, selected: value === chosen }, text));

@@ -4,8 +4,10 @@
  */
 
 const ALGORITHMS = ["fixed-window", "sliding-window", "token-bucket", "concurrency"];
-const PERIODS = ["day", "week", "month"];
-const OPTIONS = ["burst=N", "timezone=ZONE", "anchor=DAY", "metered", "alert=N%", ...ALGORITHMS];
+const PERIODS = ["day", "week", "month", "year"];
+const OPTIONS = ["burst=N", "timezone=ZONE", "anchor=DAY|TIME", "metered", "alert=N%", ...ALGORITHMS];
+/** A whole second in RFC 3339. Without the offset, the browser would assume the user's time zone. */
+const TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(Z|[+-]\d\d:\d\d)$/;
 /** The units in which windows are formatted, with their lengths in milliseconds. */
 const UNITS = { day: 86_400_000, h: 3_600_000, m: 60_000, s: 1_000, ms: 1 };
 /** All units that the parser accepts. The command line prints long windows in months and years of average length. */
@@ -29,9 +31,15 @@ export function formatLimits(limits) {
 }
 
 /** Formats a policy or an exception. */
-export function formatRule({ limits = [], blocked, shadow }) {
-  return (blocked ? "blocked" : formatLimits(limits)) + (shadow ? " (shadow)" : "");
+export function formatRule({ limits, blocked, unlimited, shadow, billingPeriod: period }) {
+  const terms = blocked ? "blocked" : (limits || unlimited) && formatLimits(limits ?? []);
+  const options = period && [period.timeZone && `timezone=${period.timeZone}`, formatAnchor(period)];
+  const billing = period && `(billing period: ${options.filter(Boolean).join(",") || "that of each limit"})`;
+  return [terms, billing, shadow && "(shadow)"].filter(Boolean).join(" ");
 }
+
+const formatAnchor = ({ anchorTime: ms }) =>
+  Number.isInteger(ms) && `anchor=${new Date(ms).toISOString().replace(".000", "")}`;
 
 function parseLimit(text) {
   const [rate, ...options] = text.split(",");
@@ -48,6 +56,7 @@ function parseLimit(text) {
     if (key === "burst" && /^\d+$/.test(value)) limit.burst = Number(value);
     else if (key === "timezone" && value) limit.timeZone = value;
     else if (key === "anchor" && /^\d+$/.test(value)) limit.anchorDay = Number(value);
+    else if (key === "anchor" && TIME.test(value) && Date.parse(value) >= 0) limit.anchorTime = Date.parse(value);
     else if (key === "alert" && /^\d+%$/.test(value)) alerts.push(Number.parseInt(value, 10));
     else if (option === "metered") limit.metered = true;
     else if (ALGORITHMS.includes(option)) limit.algorithm = option;
@@ -65,6 +74,7 @@ function formatLimit(limit) {
     timeZone && `timezone=${timeZone}`,
     burst && `burst=${burst}`,
     anchorDay && `anchor=${anchorDay}`,
+    formatAnchor(limit),
     metered && "metered",
     ...(alertPercents ?? []).map((percent) => `alert=${percent}%`),
   ];
@@ -76,7 +86,7 @@ function parseWindow(text) {
   const parts = /^(\d+[a-z]+)+$/.test(text) ? [...text.matchAll(/(\d+)([a-z]+)/g)] : [];
   const ms = parts.reduce((sum, [, number, unit]) => sum + number * KNOWN_UNITS[unit], 0);
   if (!(ms > 0))
-    throw new Error(`${text}: expected a window such as 1500ms, 60s, 1h30m or 7days, or day, week or month`);
+    throw new Error(`${text}: expected a window such as 1500ms, 60s, 1h30m or 7days, or day, week, month or year`);
   return ms;
 }
 

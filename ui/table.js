@@ -13,7 +13,7 @@ export class Table {
   #rows = new Map();
 
   /**
-   * Creates an empty table. Each column is `{ title, cell(row), kind }`. `key(row)` returns a unique string, and
+   * Creates an empty table. Each column is `{ title, cell(row), kind }`. `key(row)` returns a unique value, and
    * `caption` describes the rows. If `kind` is `lines`, each row takes one line. If it is `compact`, a row takes two
    * lines on a phone: one for the first cell, and one for the others.
    */
@@ -53,4 +53,11 @@ export class Table {
     const cells = this.#columns.map(({ title, kind }) => h("td", { role: "cell", class: kind, "data-title": title }));
     return h("tr", { role: "row" }, cells);
   }
+}
+
+/** Renders a table whose rows never change. */
+export function staticTable(caption, rows, columns) {
+  const table = new Table({ caption, columns, key: (row) => row });
+  table.update(rows);
+  return table.element;
 }

@@ -20,6 +20,8 @@ const get = async (path) => (await fetch(endpoint + path)).json();
 const use = async (type, identifier, cost) =>
   assert.equal((await send(endpoint, "/check", { type, identifier, cost })).status, 200);
 
+const press = (place, name) => place.getByRole("button", { name, exact: true }).click();
+
 async function put(path, body) {
   const headers = { "Content-Type": "application/json" };
   const answer = await fetch(`${endpoint}/admin/policies/${path}`, {
@@ -87,10 +89,10 @@ test("one search shows an identifier's limits, why it is refused, and its past p
   const [api, jobs] = [0, 1].map((place) => page.locator(".card").nth(place));
   assert.equal(await api.locator(".health").textContent(), `Denied: nothing is left of ${PLAN_TEXT}.`);
   await hasRows(api.getByRole("table", { name: "Used now" }), [[PLAN_TEXT, "100 of 100", "100%"]]);
-  assert.match(await jobs.locator(".health").textContent(), /^Allowed/);
+  assert.match(await jobs.locator(".health").textContent(), /^No limit is used up/);
   await jobs.getByRole("img", { name: "runs, by period" }).waitFor();
   await jobs.getByText("as a table").click();
-  const periods = JOBS.toReversed().map((total) => ["closed", total, 0, 0, 0, total, 10]);
+  const periods = JOBS.toReversed().map((total) => ["closed", total, 0, total, 0, 0, 10]);
   await hasRows(jobs.locator("details"), periods, 2);
   await hasRows(page.getByRole("table", { name: "nothing is counted" }), [["login", "RATE_LIMITER", "5/1m"]]);
   await inspect(page, "customer");
@@ -142,6 +144,109 @@ test("the editor keeps what a limit is billed by, and a policy shows its history
   await page.goBack();
   await hasRows(page.getByRole("table", { name: "Exceptions" }), [["globex", excepted]]);
   await inspect(page, "policy");
+});
+
+test("a customer whose reservations are denied is not shown in green", async () => {
+  await put("model", { limits: [{ name: "tokens", requests: 100, windowMs: 86_400_000 }] });
+  const reserve = async () =>
+    (await send(endpoint, "/reserve", { type: "model", identifier: "stark", cost: 60, ttlMs: 600_000 })).status;
+  assert.deepEqual([await reserve(), await reserve()], [200, 429]);
+  const page = await openPage(browser, endpoint, "#/identifier?identifier=stark");
+  assert.equal(await page.locator(".health").getAttribute("data-state"), "warn");
+  assert.match(await page.locator(".health").textContent(), /^Denied if .* on this node: 1\.$/);
+  await page.context().close();
+});
+
+test("credits are granted, revoked and reconciled, and only a refund lowers the bill", async () => {
+  // The period starts now, so that it cannot end during the test.
+  const limit = { requests: 10, period: "year", anchorTime: Math.floor(Date.now() / 1000 - 60) * 1000, metered: true };
+  await put("llm", { limits: ["images", "tokens"].map((name) => ({ ...limit, name })) });
+  const page = await openPage(browser, endpoint, "#/identifier?identifier=wayne&type=llm");
+  const dialog = page.getByRole("dialog");
+  const table = (name) => page.getByRole("table", { name });
+  async function grant(id, amount, expires = "") {
+    await press(page, "Grant credits…");
+    await dialog.getByLabel("Limit").selectOption("tokens");
+    await dialog.getByLabel("Amount").fill(amount);
+    await dialog.getByLabel("Id").fill(id);
+    await dialog.getByLabel("Expires").fill(expires);
+    await picture(page, "grant");
+    await press(dialog, "Grant");
+  }
+  await grant("pi_1", "50");
+  await hasRows(table("Grants"), [["pi_1", "tokens", 50, 50]]);
+  await use("llm", "wayne", { images: 2, tokens: 30 });
+  await grant("pi_1", "50");
+  await page.getByText("This grant exists already.").waitFor();
+  await hasRows(
+    table("Used now"),
+    [
+      [0, 8],
+      [30, 30],
+    ],
+    3,
+  );
+  await press(page, "Revoke…");
+  await press(dialog, "Revoke");
+  await table("Grants").waitFor({ state: "detached" });
+  await send(endpoint, "/charge", { type: "llm", identifier: "wayne", cost: { tokens: 5 } });
+  await grant("pi_2", "7", "2100-01-01T00:00");
+  await table("Grants").locator("time").waitFor();
+  await press(page, "Refund…");
+  await dialog.getByLabel("Limit").selectOption("tokens");
+  await press(dialog, "Refund");
+  await page.getByText("1 refunded.").waitFor();
+
+  // Only a restore sets this flag, which the server's tests cover.
+  await page.route("**/usage?*", async (route) => {
+    const { periods } = await (await route.fetch()).json();
+    await route.fulfill({ json: { periods: periods.map((period) => ({ ...period, incomplete: true })) } });
+  });
+  await press(page, "Reset…");
+  await dialog.getByLabel("Limit").selectOption("tokens");
+  await press(dialog, "Reset");
+  await hasRows(
+    table("Used now"),
+    [
+      [0, 8],
+      [7, 17],
+    ],
+    3,
+  );
+  await page.getByText("tokens as a table (incomplete after a restore)").click();
+  await hasRows(table("Total ="), [["open, incomplete", 35, 1, 34, 4, 0, 10]], 2);
+  await hasRows(table("Credits:"), [[0, 57, 20, 0, 30, 7]], 2);
+  await table("Total =").getByText("Days in UTC").click();
+  const { days } = (await get("/usage?type=llm")).periods.find(({ limit }) => limit === "tokens");
+  assert.deepEqual(await table("Total =").locator("dt, dd").allTextContents(), Object.entries(days).flat().map(String));
+  await inspect(page, "credits");
+});
+
+test("an exception stores only its changes, and the loss of a count needs a confirmation", async () => {
+  const calls = { name: "calls", requests: 5, period: "month" };
+  await put("plan", { limits: [calls, { requests: 9, windowMs: 60_000 }] });
+  await put("plan/identifiers/aaa", { unlimited: true });
+  await put("plan/identifiers/wonka", { limits: [{ ...calls, requests: 8 }] });
+  const page = await openPage(browser, endpoint, "#/identifier?identifier=wonka", { timezoneId: "Europe/Berlin" });
+  const dialog = page.getByRole("dialog");
+  await press(page, "Change the exception…");
+  assert.equal(await dialog.getByRole("textbox", { name: "Limits" }).inputValue(), "calls=8/month");
+  await dialog.getByLabel("Exception").selectOption("billingPeriod");
+  await dialog.getByLabel("Start").fill("2027-01-15T11:30");
+  await dialog.getByLabel("Time zone").fill("Asia/Tokyo");
+  await picture(page, "billing-period");
+  await press(dialog, "Set");
+  await dialog.getByText("would be lost").waitFor();
+  await picture(page, "confirmation");
+  await press(dialog, "Confirm");
+  const period = "timezone=Asia/Tokyo,anchor=2027-01-15T10:30:00Z";
+  await hasRows(page.getByRole("table", { name: "Used now" }), [[`calls=8/month,${period}`], ["9/1m"]]);
+  await put("plan/identifiers/wonka", { blocked: true, until: Date.now() + 3_600_000 });
+  await page.getByRole("link", { name: "plan" }).click();
+  const changes = [["unlimited"], ["blocked"], [`calls=8/month (billing period: ${period})`]];
+  await hasRows(page.getByRole("table", { name: "Exceptions that" }), changes, 1);
+  assert.deepEqual(page.faults, []);
+  await page.context().close();
 });
 
 test("a policy's history has imports of Envoy's domains, and outlasts the policy", async () => {

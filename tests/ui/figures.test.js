@@ -149,7 +149,7 @@ test("objects are found by binding and name, looked into, and a limiter is given
   await page.locator(".live", { hasText: /Counted3/ }).waitFor();
   await page.getByRole("button", { name: "Reset…" }).click();
   await page.locator("dialog").getByRole("button", { name: "Reset" }).click();
-  await page.getByText("Reset: the next check starts a new window.").waitFor();
+  await page.getByText("The count is reset.").waitFor();
   const again = await send(endpoint, "/check", {
     identifier: "user-7",
     type: "wix",

@@ -57,8 +57,10 @@ test("limits are read and shown as the command line has them", async () => {
       "3/month m=3/day,timezone=Asia/Tokyo",
       "1/1month13h26m24s",
       "calls=1000/month,anchor=31,metered,alert=80%,alert=100% 5/week",
+      "1/year,anchor=2027-01-15T11:30:00+01:00",
     ];
     const wrong = ["", "100", "-1/60s", "=1/60s", "1/0s", "1/60", "1/60s,leaky", "1/60s,burst=x", "1/day,timezone="];
+    wrong.push("1/year,anchor=2027-01-15T10:30:00", "1/year,anchor=2027-13-15T10:30:00Z");
     const isRead = (text) => {
       try {
         return parseLimits(text).length > 0;
@@ -84,6 +86,7 @@ test("limits are read and shown as the command line has them", async () => {
       "3/month m=3/day,timezone=Asia/Tokyo",
       "1/31days",
       "calls=1000/month,anchor=31,metered,alert=80%,alert=100% 5/week",
+      "1/year,anchor=2027-01-15T10:30:00Z",
     ],
     wronglyRead: [],
   });
@@ -145,7 +148,7 @@ test("what applies to an identifier is explained, and an exception from it is se
   await press(page, "Search");
   await page.getByRole("link", { name: "api" }).click();
   const rule = page.locator(".card");
-  await rule.filter({ hasText: /Allowed.*The policy of the type applies: 1\/1h/s }).waitFor();
+  await rule.filter({ hasText: /No limit is used up.*The policy of the type applies: 1\/1h/s }).waitFor();
   await waitFor("the second check is refused", async () => (await check("user/2")).status === 429);
 
   const except = async (kind, fill) => {
@@ -203,6 +206,7 @@ test("an exception that somebody else has changed is not overwritten, and is exp
   await rule.filter({ hasText: "The policy of the type applies" }).waitFor();
   await put({ unlimited: true }, "user-5");
   await press(rule, "Set an exception…");
+  await limitsIn(dialog(page)).fill("3/1h");
   await press(dialog(page), "Set");
   await page.getByText(/Another user has changed/).waitFor();
   await rule.filter({ hasText: "it has no limit" }).waitFor();

@@ -1,7 +1,7 @@
-/** The card for one identifier under one type: whether it is denied, its counts, and its usage periods. */
+/** The card for one identifier under one type: whether it is denied, its counts, grants and usage periods. */
 
 import { Chart } from "../chart.js";
-import { actions, button, h } from "../dom.js";
+import { actions, button, factList, h } from "../dom.js";
 import {
   NONE,
   utcTime,
@@ -14,8 +14,8 @@ import {
   escapeText,
 } from "../format.js";
 import { link } from "../router.js";
-import { Table } from "../table.js";
-import { confirmRefund, confirmReset } from "./limiter-change.js";
+import { staticTable } from "../table.js";
+import { confirmGrant, confirmRefund, confirmReset, confirmRevoke } from "./limiter-change.js";
 import { editException, removeException } from "./policy-change.js";
 
 /**
@@ -23,6 +23,10 @@ import { editException, removeException } from "./policy-change.js";
  * `rule`.
  */
 const maxRequests = ({ limit, rule }) => limit ?? Number(/^(?:[^=/,]+=)?(\d+)/.exec(rule)[1]);
+
+function numberColumn(title, key = title.toLowerCase()) {
+  return { title, kind: "number", cell: (row) => formatCount(row[key]) };
+}
 
 export function isDenied({ rule, limiter }) {
   return Boolean(rule.blocked) || limiter.limits.some(({ remaining }) => remaining === 0);
@@ -32,12 +36,15 @@ export function isDenied({ rule, limiter }) {
  * Renders the card. `status` shows the result of a change, `done` is called after a change, and `signal` destroys the
  * charts.
  */
-export function identifierCard({ rule, limiter, periods }, status, done, signal) {
+export function identifierCard({ rule, limiter, periods, grants, exceptions, denials }, status, done, signal) {
   const { binding, type, identifier, source } = rule;
   const isCounted = limiter.limits.some((limit) => limit.count > 0);
+  // A bill can exist without a count: after a reset, or if credits paid for it.
+  const isBilled = periods.some((period) => period.status === "open" && period.total > 0);
+  const grantable = rule.limits?.filter(({ metered, period }) => metered && period) ?? [];
   const names = [...new Set(periods.map(({ limit }) => limit))];
   const periodsOf = (name) => periods.filter(({ limit }) => limit === name);
-  const [state, text] = describeNextCheck(rule, limiter);
+  const [state, text] = describeNextCheck(rule, limiter, denials);
   const title = safeText(type, 512);
   const heading = source === "none" ? title : h("a", { href: link(["policies", binding, type]) }, title);
   return h(
@@ -47,21 +54,23 @@ export function identifierCard({ rule, limiter, periods }, status, done, signal)
     h("p", { class: "health", "data-state": state }, text),
     h("p", { class: "muted" }, h("bdi", {}, toSentence(escapeText(rule.explanation)))),
     limiter.limits.length > 0 && countsTable(limiter.limits),
+    grants.length > 0 && grantsTable(grants, (grant) => confirmRevoke(rule, grant, status, done)),
     actions(
       source !== "none" &&
         button(source === "exception" ? "Change the exception…" : "Set an exception…", () =>
-          editException(rule, status, done),
+          editException(rule, exceptions, status, done),
         ),
       source === "exception" && button("Remove the exception…", () => removeException(rule, status, done), "danger"),
-      isCounted && button("Refund…", () => confirmRefund(limiter, identifier, status, done)),
+      grantable.length > 0 && button("Grant credits…", () => confirmGrant(rule, grantable, status, done)),
+      (isCounted || isBilled) && button("Refund…", () => confirmRefund(limiter, identifier, status, done)),
       isCounted && button("Reset…", () => confirmReset(limiter, identifier, status, done), "danger"),
     ),
-    names.flatMap((name) => [periodsChart(name, periodsOf(name), rule, signal), periodsTable(name, periodsOf(name))]),
+    names.flatMap((name) => [periodsChart(name, periodsOf(name), signal), periodsTable(name, periodsOf(name))]),
   );
 }
 
 /** Returns `[state, text]`, which describes how the next check would be decided, and why. */
-function describeNextCheck(rule, { limits }) {
+function describeNextCheck(rule, { limits }, denials) {
   const strong = (text) => h("strong", {}, text);
   const named = (some) => h("code", {}, safeText(some.map((limit) => limit.rule).join(" "), 4096));
   const [state, denied] = rule.shadow ? ["warn", "Allowed, but the shadow policy would deny"] : ["bad", "Denied"];
@@ -70,38 +79,47 @@ function describeNextCheck(rule, { limits }) {
   if (full.length > 0) return [state, [strong(denied), ": nothing is left of ", named(full), "."]];
   const others = limits.filter((limit) => limit.limit === null && limit.count >= maxRequests(limit));
   if (others.length > 0) return ["warn", [strong("Denied"), " if a check sends the limit ", named(others), "."]];
-  return ["ok", [strong("Allowed"), rule.unlimited ? ": it has no limit." : ": no limit is used up."]];
+  if (rule.unlimited) return ["ok", [strong("Allowed"), ": it has no limit."]];
+  // The next cost is unknown, and so are the denials of other nodes. An identifier with limits is therefore never green.
+  const condition = "if a check or reservation costs more than what remains.";
+  if (denials === 0) return ["neutral", [strong("No limit is used up."), ` ${denied} only ${condition}`]];
+  return ["warn", [strong(denied), ` ${condition} Recent denials on this node: ${formatCount(denials)}.`]];
 }
 
 function countsTable(limits) {
   const used = (limit) => `${formatCount(limit.count)} of ${formatCount(maxRequests(limit))}`;
   const other = ({ limit }) => limit === null && h("span", { class: "muted" }, " (of a check, or no longer in force)");
-  const table = new Table({
-    caption: "Used now",
-    key: (limit) => limits.indexOf(limit),
-    columns: [
-      { title: "Limit", cell: (limit) => h("span", {}, h("code", {}, safeText(limit.rule, 512)), other(limit)) },
-      { title: "Used", kind: "number", cell: used },
-      { title: "Share", cell: (limit) => usageBar(limit.count, maxRequests(limit)) },
-      { title: "Resets", kind: "brief", cell: ({ resetTime }) => (resetTime === null ? NONE : timeTag(resetTime)) },
-    ],
-  });
-  table.update(limits);
-  return table.element;
+  return staticTable("Used now", limits, [
+    { title: "Limit", cell: (limit) => h("span", {}, h("code", {}, safeText(limit.rule, 512)), other(limit)) },
+    { title: "Used", kind: "number", cell: used },
+    { title: "Share", cell: (limit) => usageBar(limit.count, maxRequests(limit)) },
+    numberColumn("Credits", "balance"),
+    numberColumn("Remaining"),
+    { title: "Resets", kind: "brief", cell: ({ resetTime }) => (resetTime === null ? NONE : timeTag(resetTime)) },
+  ]);
 }
 
-function periodsChart(name, periods, rule, signal) {
+function grantsTable(grants, revoke) {
+  return staticTable("Grants, in the order of use", grants, [
+    { title: "Id", cell: ({ id }) => safeText(id) },
+    { title: "Limit", cell: ({ limit }) => safeText(limit) },
+    ...["Amount", "Balance", "Reserved"].map((title) => numberColumn(title)),
+    { title: "Expires", kind: "brief", cell: ({ expiresTime }) => (expiresTime ? timeTag(expiresTime) : NONE) },
+    { title: "Actions", cell: (row) => row.state !== "revoked" && button("Revoke…", () => revoke(row), "danger") },
+  ]);
+}
+
+function periodsChart(name, periods, signal) {
   if (periods.every(({ status }) => status === "open")) return undefined;
-  const timeZone = rule.limits?.find((limit) => limit.name === name)?.timeZone ?? undefined;
   const chart = new Chart(signal, {
     title: `${escapeText(name)}, by period`,
     note: "Periods without usage are left out.",
     format: formatCount,
     lines: [
       { label: "total", value: ({ total }) => total },
-      { label: "limit", value: ({ quota }) => quota },
+      { label: "allowance", value: ({ quota }) => quota },
     ],
-    barLabel: ({ startTime, endTime }) => dateLabel(startTime, endTime - startTime, timeZone),
+    barLabel: ({ startTime, endTime, timeZone }) => dateLabel(startTime, endTime - startTime, timeZone),
   });
   chart.update(periods.toSorted((one, other) => one.startTime - other.startTime));
   return chart.element;
@@ -109,22 +127,24 @@ function periodsChart(name, periods, rule, signal) {
 
 function periodsTable(name, periods) {
   const moment = (ms) => utcTime(ms).replace(/\.\d+/, "");
-  const numberColumn = (title, key = title.toLowerCase()) => ({
-    title,
-    kind: "number",
-    cell: (row) => formatCount(row[key]),
-  });
-  const table = new Table({
-    caption: "Total = granted − refunded − reset + late",
-    key: (period) => periods.indexOf(period),
-    columns: [
-      { title: "From", cell: ({ startTime }) => moment(startTime) },
-      { title: "To", cell: ({ endTime }) => moment(endTime) },
-      { title: "Status", cell: ({ status }) => status },
-      ...["Granted", "Refunded", "Reset", "Late", "Total"].map((title) => numberColumn(title)),
-      numberColumn("Limit", "quota"),
-    ],
-  });
-  table.update(periods);
-  return h("details", {}, h("summary", {}, "The periods of ", safeText(name), " as a table"), table.element);
+  const dates = [
+    { title: "From", cell: ({ startTime }) => moment(startTime) },
+    { title: "To", cell: ({ endTime }) => moment(endTime) },
+  ];
+  const dayList = ({ days }) => factList(Object.entries(days).map(([date, total]) => [date, formatCount(total)]));
+  const usage = staticTable("Total = admitted − refunded. It includes overage and late usage", periods, [
+    ...dates,
+    { title: "Status", cell: ({ status, incomplete }) => (incomplete ? `${status}, incomplete` : status) },
+    ...["Admitted", "Refunded", "Total", "Overage", "Late"].map((title) => numberColumn(title)),
+    numberColumn("Allowance", "quota"),
+    { title: "By day", cell: (row) => h("details", {}, h("summary", {}, `Days in ${row.timeZone}`), dayList(row)) },
+  ]);
+  const balances = periods.filter(({ credits }) => credits).map((period) => ({ ...period, ...period.credits }));
+  const credits = staticTable("Credits: opening + granted − used − expired − revoked = closing", balances, [
+    ...dates,
+    ...["Opening", "Granted", "Used", "Expired", "Revoked", "Closing"].map((title) => numberColumn(title)),
+  ]);
+  const warning = periods.some(({ incomplete }) => incomplete) && h("strong", {}, " (incomplete after a restore)");
+  const summary = h("summary", {}, "The periods of ", safeText(name), " as a table", warning);
+  return h("details", {}, summary, usage, balances.length > 0 && credits);
 }

@@ -6,7 +6,7 @@ import { safeText } from "../format.js";
 import { formatRule } from "../limits.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { navigate, link } from "../router.js";
-import { Table } from "../table.js";
+import { staticTable } from "../table.js";
 import { identifierCard, isDenied } from "./identifier-card.js";
 import { policyPath } from "./policy-change.js";
 import { exceptionHistory } from "./policy-history.js";
@@ -42,11 +42,11 @@ export function mount(container, { query: { identifier, type } }, viewSignal) {
     try {
       const { found, isTruncated } = await lookUpIdentifier(identifier, type, signal);
       // If the user entered a type, show its policy even if it is unused, so that an exception can be set.
-      const isShown = ({ rule, limiter, periods }) =>
+      const isShown = ({ rule, limiter, periods, grants, denials }) =>
         rule.source === "exception" ||
         (type && rule.source === "policy") ||
         limiter.limits.some(({ count, remaining }) => count > 0 || remaining === 0) ||
-        periods.length > 0;
+        periods.length + grants.length + denials > 0;
       const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
       const unused = found.filter((one) => !isShown(one) && one.rule.source === "policy");
       const none = "Nothing is counted. For checks that send their own limits, enter their type.";
@@ -70,14 +70,15 @@ export function mount(container, { query: { identifier, type } }, viewSignal) {
 }
 
 /**
- * Looks up an identifier. `found` contains `{ rule, limiter, periods }` for `type` or, without one, for each type that
- * has a policy or usage periods. `isTruncated` is true if older periods were not fetched.
+ * Looks up an identifier. `found` contains the data of a card for `type` or, without one, for each type that has a
+ * policy or usage periods. `isTruncated` is true if older periods were not fetched.
  */
 async function lookUpIdentifier(identifier, type, signal) {
   const get = (path, parameters = {}) => getJson(withQuery(path, parameters), { signal });
   const usage = (binding) =>
     readPages("periods", undefined, (cursor) => get("usage", { binding, type, identifier, cursor }), Infinity);
   const [{ policies }, bindings] = await Promise.all([get("admin/policies"), listBindings("RateLimiter", signal)]);
+  const top = await get("admin/limiters/top", { limit: 100 });
   const used = await Promise.all(bindings.map(usage));
   const periods = bindings.flatMap((binding, index) => used[index].periods.map((one) => ({ ...one, binding })));
   const types = type ? bindings.map((binding) => ({ binding, type })) : [...policies, ...periods];
@@ -86,11 +87,16 @@ async function lookUpIdentifier(identifier, type, signal) {
 
   async function lookUpType(key) {
     const [binding, type] = JSON.parse(key);
-    const [rule, limiter] = await Promise.all([
+    const [rule, limiter, { grants }] = await Promise.all([
       get(policyPath({ binding, type, identifier })),
       get(`admin/limiters/${encodePath(binding, "name", `${type}:${identifier}`)}`, { identifier, type }),
+      get("grants", { binding, type, identifier }),
     ]);
-    return { rule, limiter, periods: periods.filter((one) => policyKey(one) === key) };
+    // Only the list has the stored changes. Its cursor is the first identifier of a page.
+    const list = () => get(`admin/policies/${encodePath(type)}/identifiers`, { binding, cursor: identifier, limit: 1 });
+    const { exceptions = [] } = rule.source === "exception" ? await list() : {};
+    const denials = top.limiters.find(({ id }) => id === limiter.id)?.refusedMin ?? 0;
+    return { rule, limiter, grants, exceptions, denials, periods: periods.filter((one) => policyKey(one) === key) };
   }
   const found = [];
   while (waiting.length > 0) found.push(...(await Promise.all(waiting.splice(0, CONCURRENCY).map(lookUpType))));
@@ -99,15 +105,9 @@ async function lookUpIdentifier(identifier, type, signal) {
 
 function unusedTable(rules) {
   const page = ({ identifier, type }) => link(["identifier"], { identifier, type });
-  const table = new Table({
-    caption: "Policies under which nothing is counted",
-    key: policyKey,
-    columns: [
-      { title: "Type", cell: (rule) => h("a", { href: page(rule) }, safeText(rule.type, 512)) },
-      { title: "Binding", kind: "code", cell: (rule) => rule.binding },
-      { title: "Limits", kind: "code", cell: (rule) => safeText(formatRule(rule), 4096) },
-    ],
-  });
-  table.update(rules);
-  return table.element;
+  return staticTable("Policies under which nothing is counted", rules, [
+    { title: "Type", cell: (rule) => h("a", { href: page(rule) }, safeText(rule.type, 512)) },
+    { title: "Binding", kind: "code", cell: (rule) => rule.binding },
+    { title: "Limits", kind: "code", cell: (rule) => safeText(formatRule(rule), 4096) },
+  ]);
 }

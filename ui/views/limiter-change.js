@@ -1,56 +1,80 @@
-/** The dialogs that refund or reset a limiter's count. */
+/** The dialogs that refund or reset a limiter's count, and those that grant or revoke credits. */
 
-import { encodePath, postJson } from "../api.js";
+import { encodePath, postJson, request, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
-import { field, h } from "../dom.js";
-import { formatCount } from "../format.js";
+import { field, h, readTime, select, textInput, timeInput } from "../dom.js";
+import { escapeText, formatCount } from "../format.js";
 
-/** Returns the path segments that identify an object. */
-export function objectPath({ binding, by, name }) {
-  return encodePath(binding, by, name);
+const amountInput = (value) =>
+  h("input", { type: "number", name: "amount", min: 1, max: Number.MAX_SAFE_INTEGER, value, required: true });
+
+/** Renders a choice among the names of `limits`, after the options `first`. */
+function limitSelect(limits = [], ...first) {
+  const names = [...new Set(limits.map(({ name }) => name).filter(Boolean))];
+  return select({ name: "limit" }, [...first, ...names.map((name) => [name, escapeText(name)])]);
 }
 
-/** Asks the user for an amount, and refunds it. */
-export function confirmRefund(object, identifier, status, done) {
-  const amount = h("input", {
-    type: "number",
-    name: "amount",
-    min: 1,
-    max: Number.MAX_SAFE_INTEGER,
-    step: 1,
-    value: 1,
-    required: true,
-  });
+/** Asks the user for an amount, and refunds it. Without `type`, the node cannot find metered counts. */
+export function confirmRefund({ binding, id, type, limits }, identifier, status, done) {
+  const amount = amountInput(1);
+  const limit = limitSelect(limits, ["", "all limits"]);
   // The idempotency key makes a retry after a lost response safe. `randomUUID` is unavailable without HTTPS.
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
   confirmChange("Refund to this limiter?", "Refund", status, done, {
-    intro: [
-      "The count of ",
-      subject(identifier),
-      " is reduced by this amount on all nodes. Its window does not change.",
-    ],
-    fields: field("Requests", amount),
+    intro: ["The count of ", subject(identifier), " is reduced.", type && " With the scope billing, so is its bill."],
+    fields: [limits && field("Limit", limit), field("Requests", amount)],
     async apply() {
-      const path = `do/${objectPath({ binding: object.binding, by: "id", name: object.id })}/refund`;
-      const body = { identifier, amount: amount.valueAsNumber };
-      const { refunded } = await postJson(path, body, { key: `${key}-${body.amount}` });
+      const path = `do/${encodePath(binding, "id", id)}/refund`;
+      const number = amount.valueAsNumber;
+      const body = { type, identifier, amount: limit.value ? { [limit.value]: number } : number };
+      const { refunded } = await postJson(path, body, { key: `${key}-${limit.selectedIndex}-${number}` });
       return refunded === 0 ? "Nothing was left to refund." : `${formatCount(refunded)} refunded.`;
     },
   });
 }
 
-/** Asks the user for confirmation, and resets the count. */
-export function confirmReset(object, identifier, status, done) {
+/** Asks the user for confirmation, and resets all counts or those of one limit. */
+export function confirmReset({ binding, id, type, limits }, identifier, status, done) {
+  const limit = limitSelect(limits, ["", "all limits"]);
   confirmChange("Reset this limiter?", "Reset", status, done, {
     isDanger: true,
-    intro: [
-      "The count of ",
-      subject(identifier),
-      " is reset on all nodes, and the next check starts a new window. This cannot be undone.",
-    ],
+    intro: ["The count of ", subject(identifier), " is cleared irreversibly. Its bill and its credits do not change."],
+    fields: limits && field("Limit", limit),
     async apply() {
-      await postJson(`do/${objectPath({ binding: object.binding, by: "id", name: object.id })}/reset`, { identifier });
-      return "Reset: the next check starts a new window.";
+      await postJson(`do/${encodePath(binding, "id", id)}/reset`, {
+        type,
+        identifier,
+        limit: limit.value || undefined,
+      });
+      return "The count is reset.";
+    },
+  });
+}
+
+/** Asks the user for a grant to one of `limits`, and creates it. Its id makes a retry safe. */
+export function confirmGrant({ binding, type, identifier }, limits, status, done) {
+  const [limit, amount] = [limitSelect(limits), amountInput()];
+  const id = textInput("grant", "", { required: true, placeholder: "such as the id of the payment" });
+  const expires = timeInput("expires", undefined, Date.now());
+  confirmChange("Grant credits?", "Grant", status, done, {
+    intro: [subject(identifier), " draws from them once a period's allowance is used. This needs the scope billing."],
+    fields: [field("Limit", limit), field("Amount", amount), field("Id", id), field("Expires (optional)", expires)],
+    async apply() {
+      const grant = { limit: limit.value, id: id.value, amount: amount.valueAsNumber, expiresTime: readTime(expires) };
+      const body = { type, identifier, ...grant };
+      const { headers } = await request(withQuery("grants", { binding }), { method: "POST", body });
+      return headers.has("Idempotency-Replayed") ? "This grant exists already." : "The credits are granted.";
+    },
+  });
+}
+
+export function confirmRevoke({ binding, type, identifier }, { id }, status, done) {
+  confirmChange("Revoke this grant?", "Revoke", status, done, {
+    isDanger: true,
+    intro: [subject(identifier), " loses the balance of the grant ", subject(id), ". This needs the scope billing."],
+    async apply() {
+      await postJson(withQuery("grants/revoke", { binding }), { type, identifier, id });
+      return "The grant is revoked.";
     },
   });
 }

@@ -1,13 +1,13 @@
 /** The view of one object: its storage and, for a limiter, its live state. */
 
-import { getExactJson, getJson, withQuery } from "../api.js";
+import { encodePath, getExactJson, getJson, withQuery } from "../api.js";
 import { actions, button, factList, fill, h, section } from "../dom.js";
 import { NONE, formatBytes, formatCount, safeText, formatDuration, timeTag, escapeText } from "../format.js";
 import { poll } from "../poll.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { link } from "../router.js";
 import { jsonBlock } from "./audit-entry.js";
-import { confirmRefund, confirmReset, objectPath } from "./limiter-change.js";
+import { confirmRefund, confirmReset } from "./limiter-change.js";
 
 const PAGE_KEYS = 100;
 const LIVE_MS = 1_000;
@@ -24,16 +24,18 @@ export function mountObject(container, target, signal) {
   const body = h("div", { class: "stack" }, loadingBox());
   fill(container, h("p", {}, back), body);
 
-  const fetchPage = (cursor) =>
-    getExactJson(withQuery(`admin/objects/${objectPath(target)}`, { limit: PAGE_KEYS, cursor }), { signal });
+  function fetchPage(cursor) {
+    const path = `admin/objects/${encodePath(target.binding, target.by, target.name)}`;
+    return getExactJson(withQuery(path, { limit: PAGE_KEYS, cursor }), { signal });
+  }
 
   async function load() {
     try {
       render(await fetchPage());
     } catch (error) {
       if (signal.aborted) return;
-      if (error.status === 404)
-        fill(body, emptyBox("This object is empty. A limiter is removed when its windows end."), reloadButton());
+      const empty = "This object is empty. A limiter is removed when its windows end, and holds no metered counts.";
+      if (error.status === 404) fill(body, emptyBox(empty), reloadButton());
       else fill(body, problemBox(error, load));
     }
   }
@@ -119,7 +121,7 @@ function entryItem({ key, value }) {
 /** Polls and shows the state of a limiter, without counting anything. */
 function pollLimiter({ binding, id }, identifier, element, viewSignal) {
   async function load(signal) {
-    const path = withQuery(`admin/limiters/${objectPath({ binding, by: "id", name: id })}`, { identifier });
+    const path = withQuery(`admin/limiters/${encodePath(binding, "id", id)}`, { identifier });
     try {
       const { limits, now } = await getJson(path, { signal });
       fill(element, limits.length ? limits.map((one) => limitState(one, now)) : emptyBox("No requests are counted."));

@@ -1,11 +1,11 @@
 /** The objects view: lists objects by binding and name, or shows the details of one object. */
 
-import { getJson, nextPage, withQuery } from "../api.js";
-import { actions, button, field, fill, h, searchForm, select } from "../dom.js";
+import { getJson, withQuery } from "../api.js";
+import { field, fill, h, searchForm, select } from "../dom.js";
 import { NONE, formatBytes, formatCount, safeText, timeTag } from "../format.js";
+import { pagedList } from "../list.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { navigate, link } from "../router.js";
-import { Table } from "../table.js";
 import { mountObject } from "./object.js";
 
 export const title = "Objects";
@@ -42,7 +42,14 @@ async function showList(container, bindingName, { prefix = "" }, signal) {
   const search = ({ prefix }) => navigate(link(["objects", binding.name], { prefix }));
   const input = h("input", { name: "prefix", value: prefix, autocomplete: "off", spellcheck: "false" });
   const form = searchForm("Objects", "Show", search, field("Binding", chooser), field("Name starts with", input));
-  const table = new Table({
+  const list = pagedList({
+    signal,
+    async read(cursor) {
+      const path = withQuery("admin/objects", { binding: binding.name, prefix, limit: PAGE_OBJECTS, cursor });
+      const found = await getJson(path, { signal });
+      return { rows: found.objects, cursor: found.cursor };
+    },
+    none: prefix ? "No object has a name with this prefix." : "This binding has no objects yet.",
     caption: "Objects",
     key: (row) => row.id,
     kind: "compact",
@@ -53,32 +60,7 @@ async function showList(container, bindingName, { prefix = "" }, signal) {
       { title: "Alarm", cell: (row) => (row.alarmTime === null ? NONE : timeTag(row.alarmTime)) },
     ],
   });
-  const results = h("div", {}, loadingBox());
-  const more = button("More objects", () => load());
-  more.hidden = true;
-  fill(container, form, results, actions(more));
-
-  let objects = [];
-  let cursor;
-  async function load() {
-    more.disabled = true;
-    try {
-      const page = await nextPage("objects", cursor, (cursor) =>
-        getJson(withQuery("admin/objects", { binding: binding.name, prefix, limit: PAGE_OBJECTS, cursor }), { signal }),
-      );
-      objects = [...objects, ...page.objects];
-      cursor = page.cursor;
-      more.hidden = !cursor;
-      table.update(objects);
-      const none = prefix ? "No object has a name with this prefix." : "This binding has no objects yet.";
-      fill(results, objects.length ? table.element : emptyBox(none));
-    } catch (error) {
-      if (!signal.aborted) fill(results, problemBox(error, load));
-    } finally {
-      more.disabled = false;
-    }
-  }
-  await load();
+  fill(container, form, list);
 }
 
 function objectLink({ binding, id, name }) {

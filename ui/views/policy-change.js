@@ -2,7 +2,7 @@
 
 import { encodePath, request, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
-import { field, h, select, textInput } from "../dom.js";
+import { field, h, readTime, select, textInput, timeInput } from "../dom.js";
 import { formatCount } from "../format.js";
 import { formatLimits, parseLimits } from "../limits.js";
 
@@ -12,15 +12,16 @@ const SHADOW = [
   ["yes", "yes: allow all checks, and only report them"],
 ];
 const EXCEPTIONS = [
-  ["limits", "other limits"],
+  ["limits", "replace or add limits; the others stay in force"],
   ["unlimited", "no limit"],
   ["blocked", "blocked: every check is denied"],
+  ["billingPeriod", "billing period of all calendar limits"],
 ];
 
 /** Returns the API path of a policy or, if `identifier` is set, of that identifier's exception. */
-export function policyPath({ binding, type, identifier }) {
+export function policyPath({ binding, type, identifier }, confirm) {
   const names = identifier === undefined ? [type] : [type, "identifiers", identifier];
-  return withQuery(`admin/policies/${encodePath(...names)}`, { binding });
+  return withQuery(`admin/policies/${encodePath(...names)}`, { binding, confirm });
 }
 
 /**
@@ -45,9 +46,9 @@ export function editPolicy(policy, bindings, status, done) {
       field(LIMITS, limits),
       field("Shadow", shadow),
     ],
-    async apply() {
+    async apply(confirm) {
       const body = { limits: parseLimits(limits.value), shadow: shadow.value === "yes" };
-      const path = policyPath({ binding: binding.value, type: type.value });
+      const path = policyPath({ binding: binding.value, type: type.value }, confirm);
       await request(path, { method: "PUT", body, revision: policy.revision });
       return "The policy is stored.";
     },
@@ -69,58 +70,62 @@ export function deletePolicy(policy, status, done) {
   });
 }
 
-/** Opens the dialog that sets an exception for one identifier. `rule` is the policy or exception that applies now. */
-export function editException(rule, status, done) {
-  const currentKind = EXCEPTIONS.map(([name]) => name).find((name) => rule[name]);
+/**
+ * Opens the dialog that sets an exception for one identifier. It starts from the stored `exceptions`, the timed one
+ * first, because saving the resulting limits of `rule` would shield the identifier from later changes of the policy.
+ */
+export function editException(rule, exceptions, status, done) {
+  const currentKind = EXCEPTIONS.map(([name]) => name).find((name) => exceptions[0]?.[name]);
   const kind = select({ name: "kind", onchange: choose }, EXCEPTIONS, currentKind);
-  const limits = limitsInput(rule.limits);
-  const limitsField = field(LIMITS, limits);
-  const until = h("input", {
-    name: "until",
-    type: "datetime-local",
-    step: 1,
-    min: toLocalInput(Date.now()),
-    value: rule.until && toLocalInput(rule.until),
-  });
+  const limits = limitsInput(exceptions[0]?.limits);
+  const until = timeInput("until", rule.until, Date.now());
+  const anchor = timeInput("anchor", exceptions.at(-1)?.billingPeriod?.anchorTime);
+  const zone = textInput("zone", exceptions.at(-1)?.billingPeriod?.timeZone);
+  const fields = [
+    field("Exception", kind),
+    field(LIMITS, limits),
+    field("Until (required for a block)", until),
+    field("Start of one period, in your local time (optional)", anchor),
+    field("Time zone, such as Europe/Berlin (optional)", zone),
+  ];
   function choose() {
-    limitsField.hidden = limits.disabled = kind.value !== "limits";
+    limits.disabled = kind.value !== "limits";
     until.required = kind.value === "blocked";
+    until.disabled = kind.value === "billingPeriod";
+    anchor.disabled = zone.disabled = !until.disabled;
   }
   choose();
   confirmChange("Set an exception?", "Set", status, done, {
     intro: [
-      "It applies to ",
+      "It replaces the permanent exception of ",
       subject(rule.identifier),
-      " instead of the policy, until a given time or permanently. A block needs an end time.",
+      " or, with an end time, the timed one. A billing period is set independently of both.",
     ],
-    fields: [field("Exception", kind), limitsField, field("Until", until)],
-    async apply() {
+    fields,
+    async apply(confirm) {
       const what = kind.value === "limits" ? { limits: parseLimits(limits.value) } : { [kind.value]: true };
-      const body = { ...what, until: until.value ? Date.parse(until.value) : undefined };
-      await request(policyPath(rule), { method: "PUT", body, revision: rule.revision });
+      const billingPeriod = { anchorTime: readTime(anchor), timeZone: zone.value || undefined };
+      const body = kind.value === "billingPeriod" ? { billingPeriod } : { ...what, until: readTime(until) };
+      await request(policyPath(rule, confirm), { method: "PUT", body, revision: rule.revision });
       return "The exception is stored.";
     },
   });
 }
 
 export function removeException(rule, status, done) {
+  const what = rule.until ? "timed exception" : "permanent exception, or else the billing period,";
   confirmChange("Remove this exception?", "Remove", status, done, {
     isDanger: true,
-    intro: ["The exception that it overrides, or else the policy, will apply to ", subject(rule.identifier), " again."],
-    async apply() {
-      await request(policyPath(rule), { method: "DELETE", revision: rule.revision });
+    intro: [`This removes the ${what} of `, subject(rule.identifier), "."],
+    async apply(confirm) {
+      await request(policyPath(rule, confirm), { method: "DELETE", revision: rule.revision });
       return "The exception is removed.";
     },
   });
 }
 
-/** Formats a timestamp for a `datetime-local` input, in the user's time zone. */
-function toLocalInput(ms) {
-  return new Date(ms - new Date(ms).getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
-}
-
 /** Renders the input for limits. The browser shows syntax errors as validation messages. */
-function limitsInput(limits = []) {
+function limitsInput(limits) {
   const check = () => {
     let message = "";
     try {
@@ -133,7 +138,7 @@ function limitsInput(limits = []) {
   const input = h(
     "textarea",
     { name: "limits", rows: 2, required: true, spellcheck: "false", oninput: check },
-    formatLimits(limits),
+    limits && formatLimits(limits),
   );
   return input;
 }

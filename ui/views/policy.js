@@ -45,12 +45,12 @@ export function mountPolicy(container, { binding, type }, signal) {
         const found = await getJson(withQuery(path, { binding, limit: PAGE_EXCEPTIONS, cursor }), { signal });
         return { rows: found.exceptions, cursor: found.cursor };
       },
-      none: "No exception applies now. The list of policies also counts expired exceptions.",
+      none: "No exception applies now.",
       caption: "Exceptions that apply now",
-      key: ({ identifier, revision }) => JSON.stringify([identifier, revision]),
+      key: ({ identifier, until }) => JSON.stringify([identifier, until]),
       columns: [
         { title: "Identifier", cell: (row) => h("a", { href: page(row.identifier) }, safeText(row.identifier)) },
-        { title: "Applies", cell: (row) => h("code", {}, safeText(formatRule(row), 4096)) },
+        { title: "Change to the policy", cell: (row) => h("code", {}, safeText(formatRule(row), 4096)) },
         { title: "Ends", cell: (row) => (row.until ? timeTag(row.until) : NONE) },
       ],
     });

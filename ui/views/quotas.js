@@ -54,6 +54,7 @@ export function mount(container, { query }, signal) {
         { title: "Limit", cell: (row) => safeText(row.limit) },
         { title: "Used", kind: "number", cell: (row) => `${formatCount(row.total)} of ${formatCount(row.quota)}` },
         { title: "Share", cell: (row) => usageBar(row.total, row.quota) },
+        { title: "Credits", kind: "number", cell: (row) => formatCount(row.credits?.closing) },
         { title: "Period ends", cell: (row) => timeTag(row.endTime) },
       ],
     });
