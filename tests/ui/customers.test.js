@@ -236,7 +236,7 @@ test("an exception stores only its changes, and the loss of a count needs a conf
   await dialog.getByLabel("Time zone").fill("Asia/Tokyo");
   await picture(page, "billing-period");
   await press(dialog, "Set");
-  await dialog.getByText("would be lost").waitFor();
+  await dialog.getByText("would end").waitFor();
   await picture(page, "confirmation");
   await press(dialog, "Confirm");
   const period = "timezone=Asia/Tokyo,anchor=2027-01-15T10:30:00Z";
