@@ -139,7 +139,7 @@ pub enum Outcome {
     },
     /// A grant was created or revoked.
     Grant {
-        /// The grant as it is now.
+        /// The grant's current state.
         grant: Box<Grant>,
         /// Whether nothing changed, because the grant already existed or had already ended.
         is_replay: bool,

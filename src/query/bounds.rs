@@ -38,5 +38,5 @@ pub const OBJECT_BYTES_SHOWN_MAX: usize = 1024 * 1024;
 pub const DAY_OVER_MS: u64 = 10 * 60 * 1000;
 /// A page of `/usage` ends, with a cursor, once about this many rows were read.
 pub const USAGE_ROWS_MAX: usize = 100_000;
-/// Maximum number of entry ids listed for one period: its statement, and its first late corrections.
+/// Maximum number of entry ids listed for one period: its statement, and its first corrections.
 pub const USAGE_ENTRIES_MAX: usize = 1000;

@@ -455,7 +455,7 @@ pub struct Exception {
     /// When the exception expires, in ms since the Unix epoch. Required for `blocked`; by default it is permanent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<TimeMs>,
-    /// When the periods of all calendar limits begin. Not allowed with `until`. If omitted, it stays as it is.
+    /// When the periods of all calendar limits begin. Not allowed with `until`. If omitted, it is unchanged.
     #[serde(default, rename = "billingPeriod", skip_serializing_if = "Option::is_none")]
     pub billing_period: Option<BillingPeriod>,
 }

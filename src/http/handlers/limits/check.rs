@@ -114,7 +114,7 @@ pub(crate) async fn reset(
     let subject = api.tail.capture_subject(&object, &identifier);
     let type_ = r#type.filter(|type_| scope.authorize_policy(type_, &identifier).is_ok());
     let type_ = type_.map(Into::into).or_else(|| object.policy_type(&identifier));
-    // A new allowance saves the customer credits or overage.
+    // Resetting a metered limit restores its allowance, so it needs the same scope as a refund.
     let type_ = type_.filter(|_| scope.restrictions.allows_billing());
     let reset =
         Reset { object, identifier: identifier.into(), type_, limit: limit.map(Into::into) };

@@ -281,7 +281,7 @@ impl<'a> LoadedAccount<'a> {
     fn close_periods(&mut self, tx: &mut Transaction, index: usize) -> io::Result<()> {
         let meter = &mut self.account.meters[index];
         meter.periods.retain(|period| !period.is_unused());
-        // If nobody confirms the clock, the oldest periods close anyway, so that the row stays bounded.
+        // If the clock remains unconfirmed, the oldest periods close anyway, so that the row stays bounded.
         while meter.periods.len() > COUNTS_MAX
             || meter.periods.first().is_some_and(|period| period.end_ms <= tx.confirmed_ms())
         {
