@@ -13,7 +13,7 @@
 source "$(dirname "$0")/lib.sh"
 
 version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
-compiled=$tools/rocksdb-$version-${CARGO_BUILD_TARGET:-source}
+compiled=$tools/rocksdb-$version-zstd-${CARGO_BUILD_TARGET:-source}
 
 # bindgen reads RocksDB's header with libclang. The PyPI wheel needs no root.
 find_libclang() {

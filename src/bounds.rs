@@ -12,7 +12,7 @@ use tallykeep_primitives::bounds::{CLIENT_CONNECTIONS_MAX, FRAME_BYTES_MAX};
 use tallykeep_propose::bounds::{
     BATCH_BYTES_MAX, FORWARD_BYTES_MAX, IN_FLIGHT_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
 };
-use tallykeep_query::bounds::READ_BYTES_MAX;
+use tallykeep_query::bounds::{BYTES_PER_ROW, STEP_ROWS};
 use tallykeep_raft::bounds::APPEND_BYTES_MAX;
 
 /// Maximum number of connections waiting to be accepted. The system may impose a lower limit (`net.core.somaxconn`).
@@ -49,6 +49,8 @@ pub const MEMORY_BYTES_FIXED: usize = INSPECTIONS_MAX * QUERY_BYTES
     + 80 * 1024 * 1024;
 /// Memory used by one client connection.
 pub const CONNECTION_BYTES: usize = CLIENT_HEAD_BYTES_MAX as usize + RESPONSE_BYTES_FREE;
+/// About the most that a reader of entries returns at once: the work of one step, and one large entry.
+const READ_BYTES_MAX: usize = 2 * STEP_ROWS * BYTES_PER_ROW;
 /// Memory used by one running query, excluding its response.
 pub const QUERY_BYTES: usize = 2 * READ_BYTES_MAX;
 /// Memory used by one running export.

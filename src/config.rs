@@ -262,7 +262,7 @@ pub struct StorageSettings {
     #[schemars(range(min = 1024 * 1024))]
     pub limiter_cache_bytes: Option<usize>,
     /// Disk space that is reserved for the node itself. While no majority of the nodes has this much free space,
-    /// clients' writes are rejected with status 507. 0 means no reserve.
+    /// logging is rejected with status 507. Checks are rejected below half of it. 0 means no reserve.
     #[serde_inline_default(1024 * 1024 * 1024)]
     pub disk_reserve_bytes: u64,
 }

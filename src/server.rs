@@ -178,11 +178,15 @@ async fn run_node(
     let archiving =
         tallykeep_archive::run(cosign.clone(), proposer.clone(), open, archive_error.clone());
     background.spawn("archive", archiving);
+    let reloadable: Vec<Arc<dyn Reloadable>> =
+        certificates.watched.iter().map(|(one, _)| one.clone()).collect();
+    let monitored = Monitored { certificates: reloadable, backups: backups.clone(), archive_error };
     let mut router = Router::default();
     let signer = cosign.clone();
     tallykeep_raft::calls::add_routes(&mut router, &node, move || signer.persist_log_roots());
     tallykeep_propose::calls::add_routes(&mut router, &proposals.leader);
     tallykeep_cosign::calls::route(&mut router, &cosign);
+    tallykeep_http::calls::add_routes(&mut router, &node, &monitored);
     let identity = node.identity();
     match certificates.peers.clone() {
         Some(tls) => {
@@ -193,8 +197,6 @@ async fn run_node(
             background.spawn("listener for peers", tallykeep_peer::listen(peers, identity, router))
         }
     }
-    let reloadable: Vec<Arc<dyn Reloadable>> =
-        certificates.watched.iter().map(|(one, _)| one.clone()).collect();
     if !certificates.watched.is_empty() {
         background.spawn("certificates", tallykeep_tls::watch(certificates.watched, clock));
     }
@@ -224,7 +226,6 @@ async fn run_node(
     let hosts =
         HostNames { nodes: settings.client_hosts(), allowed: settings.allowed_hosts.clone() };
     let headers = settings.standard_headers;
-    let monitored = Monitored { certificates: reloadable, backups: backups.clone(), archive_error };
     let budgets = memory::plan(settings).budgets;
     let api = Api::new(proposer, cosign, bindings, monitored, auth, hosts, headers, budgets);
     if let Some(backups) = backups {

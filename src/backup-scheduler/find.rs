@@ -1,7 +1,7 @@
 //! Finds the backup to restore.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufReader, ErrorKind};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use url::Url;
@@ -9,8 +9,9 @@ use url::Url;
 use tallykeep_api_types::cluster::backup;
 use tallykeep_runtime::background::blocking;
 
+use crate::file::BackupFile;
 use crate::name::{Name, sanitize_cluster};
-use crate::store::{BackupFile, Store, with_context};
+use crate::store::{Store, with_context};
 
 /// Resolves `source`, a path or a URL as in `[backups]`, to a backup file. If `source` names a file, returns that file
 /// without reading it. If it names a directory or a bucket, returns the newest intact scheduled backup there,
@@ -30,12 +31,12 @@ async fn locate_backup(source: &Path, cluster: Option<&str>) -> io::Result<Backu
         None if source.is_dir() => Url::from_file_path(source.canonicalize()?)
             .map_err(|()| ErrorKind::InvalidInput)?
             .into(),
-        None => return Ok(BackupFile::from_path(source)),
+        None => return Ok(BackupFile::Path(source.to_owned())),
     };
     let store =
         Store::from_url(&url).map_err(|why| io::Error::new(ErrorKind::InvalidInput, why))?;
     if store.dir().map_or(url.ends_with(".tar"), |path| !path.is_dir()) {
-        return store.into_file().await;
+        return Ok(store.into_file());
     }
     let target = cluster.map(sanitize_cluster);
     let is_match = |name: &Name| target.as_ref().is_none_or(|target| *target == name.cluster);
@@ -43,9 +44,10 @@ async fn locate_backup(source: &Path, cluster: Option<&str>) -> io::Result<Backu
     while let Some(name) =
         newest_or_candidates(&names).map_err(|all| ambiguity_error(&store, &all))?.cloned()
     {
-        let file = store.file(&name).await?;
+        let file = store.file(&name);
         let read = file.clone();
-        match blocking(move || backup::verify(BufReader::new(read.open()?.0))).await {
+        let verify = move || read.read_all(backup::Reader::open(read.open()?)?, |_, _, _| Ok(()));
+        match blocking(verify).await {
             Ok(_) => return Ok(file),
             Err(error) if backup::CorruptBackup::is_cause_of(&error) => {
                 tracing::warn!(%file, %error, "skipping a corrupt backup");

@@ -9,11 +9,13 @@
 //! of its predecessor.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+mod file;
 mod find;
 mod name;
 mod schedule;
 mod store;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
@@ -21,18 +23,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use tallykeep_api_types::cluster::backup::{BackupManifest, File};
 use tallykeep_machine::audit::signers::load_signers;
-use tallykeep_raft::{Leadership, Node};
-use tallykeep_runtime::background;
+use tallykeep_raft::Node;
+use tallykeep_runtime::background::{self, blocking};
 use tallykeep_runtime::metrics::metrics;
+use tallykeep_storage::{DiskSpace, disk_space};
 
+pub use file::BackupFile;
 pub use find::find;
 use name::{Name, sanitize_cluster};
 use schedule::Listing;
 pub use schedule::Schedule;
-pub use store::BackupFile;
 use store::{Source, Store};
 
 /// How often a newly started node checks whether it is ready.
@@ -40,6 +44,10 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of [turns](Schedule::stagger_interval) (the time that each node gets to start a due backup) that a node waits
 /// after a failed backup.
 const RETRY_TURNS: u32 = 3;
+/// How often a node checks between backups whether the disk is short of space.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a request waits for the list of backups.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The scheduled backups of a node.
 pub struct Backups {
@@ -51,11 +59,16 @@ pub struct Backups {
     status: Mutex<Status>,
 }
 
-/// The time of the newest backup and the last error, as reported in [`tallykeep_api_types::Backups`].
+/// What the node knows about its backups. Most of it is reported in [`tallykeep_api_types::Backups`].
 #[derive(Clone, Default)]
 struct Status {
     newest_ms: Option<u64>,
     error: Option<String>,
+    deleted_for_space: bool,
+    /// The size of the state when this node last began a backup.
+    state_bytes: u64,
+    /// The backups that existed when garbage was last collected, unless this node has begun one since.
+    collected: Option<Listing>,
 }
 
 impl Backups {
@@ -83,9 +96,15 @@ impl Backups {
 
     /// Returns the backup status that is shown to operators.
     pub fn status_report(&self) -> tallykeep_api_types::Backups {
-        let Status { newest_ms, error } = self.lock_status().clone();
+        let Status { newest_ms, error, deleted_for_space, .. } = self.lock_status().clone();
         let (url, interval_ms) = (self.store.url().to_owned(), self.schedule.interval_ms);
-        tallykeep_api_types::Backups { url, newest_time: newest_ms, interval_ms, error }
+        tallykeep_api_types::Backups {
+            url,
+            newest_time: newest_ms,
+            interval_ms,
+            error,
+            deleted_for_space,
+        }
     }
 
     /// Returns the age of the newest backup, or the node's uptime if no backup was found. `now_ms` is the time on the
@@ -94,6 +113,25 @@ impl Backups {
         let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         // A backup from the future must not hide that later ones fail.
         self.lock_status().newest_ms.map_or(uptime_ms, |ms| ms.abs_diff(now_ms))
+    }
+
+    /// Returns the URL of each backup of the cluster, with the time at which its rotation is due, in ms since the Unix
+    /// epoch. Backups of other incarnations have no such time. If the listing fails, returns the location's URL.
+    pub async fn list_rotations(&self, node: &Node) -> BTreeMap<String, Option<u64>> {
+        let cluster = sanitize_cluster(node.cluster());
+        let listed = timeout(LIST_TIMEOUT, self.store.list(|name| name.cluster == cluster)).await;
+        let Ok(Ok(mut own)) = listed else { return [(self.store.url().to_owned(), None)].into() };
+        let others = own.verified.extract_if(.., |it| Some(it.incarnation) != incarnation(node));
+        // No node removes the shared files of another incarnation, and the texts are in those.
+        let url = self.store.url().trim_end_matches('/');
+        let others = others.flat_map(|name| {
+            [self.store.url_of(&name), format!("{url}/files/{:032x}_*", name.incarnation)]
+        });
+        let others: Vec<_> = others.map(|url| (url, None)).collect();
+        let rotations = own.verified.iter().rev().enumerate().map(|(newer, name)| {
+            (self.store.url_of(name), Some(self.schedule.rotation_ms(&own, newer, node.now_ms())))
+        });
+        rotations.chain(others).collect()
     }
 
     /// Runs the schedule forever. After each backup, calls `record_audit` with an entry for the admin audit log.
@@ -117,15 +155,25 @@ impl Backups {
                     if let Some(entry) = entry {
                         record_audit(entry).await;
                     }
-                    sleep(turn / 2).await;
+                    self.pause(node, turn / 2).await;
                 }
                 Err(error) => {
                     metrics().backup_failures.inc();
                     tracing::warn!(url = self.store.url(), %error, "a scheduled backup failed");
                     self.lock_status().error = Some(error.to_string());
-                    sleep(turn * RETRY_TURNS).await;
+                    self.pause(node, turn * RETRY_TURNS).await;
                 }
             }
+        }
+    }
+
+    /// Waits for `duration`. Meanwhile, old backups give way to a state that grows on the same disk.
+    async fn pause(&self, node: &Node, duration: Duration) {
+        let end = Instant::now() + duration;
+        while Instant::now() < end {
+            // The next backup reports an error that persists.
+            let _ = self.make_room(node, 0, &[]).await;
+            sleep_until(end.min(Instant::now() + SPACE_POLL_INTERVAL)).await;
         }
     }
 
@@ -145,11 +193,14 @@ impl Backups {
             return Ok(None);
         }
         // A file that cannot be removed must not stop the backups.
-        let removed = self.remove_obsolete(node, &own).await;
+        let removed = self.remove_obsolete(node, incarnation).await;
         if !self.is_due(node, &own) {
             *due_since = None;
         } else if due_since.get_or_insert_with(Instant::now).elapsed() >= self.stagger_delay(node) {
-            let entry = self.back_up(node, incarnation, own.verified.last()).await?;
+            let entry = self.back_up(node, incarnation, own.verified.last()).await;
+            // The marker of a failed backup would keep the other nodes from stepping in.
+            let _ = self.remove_obsolete(node, incarnation).await;
+            let entry = entry?;
             *due_since = None;
             return Ok(entry);
         } else {
@@ -170,22 +221,18 @@ impl Backups {
             && !self.schedule.is_peer_writing(listing, node.id(), now_ms)
     }
 
-    /// Returns how long this node waits for other nodes to create a due backup. The leader waits longest, because it is
-    /// the busiest.
+    /// Returns how long this node waits for other nodes to create a due backup. The order is fixed, because only the
+    /// backups of one node share files. The highest id comes first, because the lowest is usually the first leader.
     fn stagger_delay(&self, node: &Node) -> Duration {
-        let leader = match node.leadership() {
-            Leadership::Local { .. } => Some(node.id()),
-            Leadership::Remote(id) => Some(id),
-            Leadership::Unknown => None,
-        };
-        let order = |id: u64| (Some(id) == leader, id);
-        let before = node.members().into_iter().filter(|id| order(*id) < order(node.id()));
+        let before = node.members().into_iter().filter(|id| *id > node.id());
         before.map(|_| self.schedule.stagger_interval()).sum()
     }
 
-    async fn remove_obsolete(&self, node: &Node, listing: &Listing) -> io::Result<()> {
+    async fn remove_obsolete(&self, node: &Node, incarnation: u128) -> io::Result<()> {
+        let listing = self.list(incarnation).await?;
+        self.lock_status().deleted_for_space &= listing.verified.len() < self.schedule.keep;
         let mut result = Ok(());
-        for name in self.schedule.obsolete_files(listing, node.id(), node.now_ms()) {
+        for name in self.schedule.obsolete_files(&listing, node.id(), node.now_ms()) {
             match self.store.remove(name).await {
                 Ok(()) => tracing::info!(file = %name, "removed an old or unfinished backup"),
                 Err(error) => {
@@ -193,7 +240,84 @@ impl Backups {
                 }
             }
         }
+        if self.lock_status().collected.as_ref() != Some(&listing) {
+            let collected = self.store.collect_garbage(incarnation, node.id(), &[]).await;
+            collected.map_err(|error| store::with_context("cannot remove unused files", &error))?;
+            self.lock_status().collected = Some(listing);
+        }
         result
+    }
+
+    /// Returns the space on the disk of the backup directory, or `None` for a bucket.
+    async fn measure_space(&self) -> io::Result<Option<DiskSpace>> {
+        let dir = self.dir().map(Path::to_owned);
+        blocking(move || dir.as_deref().map(disk_space).transpose()).await
+    }
+
+    /// Removes the oldest backups until the disk has room for `bytes` more. Never removes the newest one, or the copies
+    /// of the `pending` files.
+    async fn make_room(&self, node: &Node, bytes: u64, pending: &[File]) -> io::Result<()> {
+        let Some(incarnation) = incarnation(node) else { return Ok(()) };
+        while let Some(DiskSpace { free, size }) = self.measure_space().await? {
+            // Compactions can rewrite the state faster than backups are removed, while a snapshot and a backup's
+            // checkpoint each keep older files.
+            let headroom = (2 * self.lock_status().state_bytes).min(size / 3);
+            if free >= self.free_bytes_min.saturating_add(bytes + headroom) {
+                break;
+            }
+            let [oldest, _, ..] = &self.list(incarnation).await?.verified[..] else { break };
+            self.store.remove(oldest).await?;
+            tracing::warn!(file = %oldest, free, "removed the oldest backup to free disk space");
+            self.lock_status().deleted_for_space = true;
+            self.store.collect_garbage(incarnation, node.id(), pending).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless enough space remains after `bytes` more are written.
+    async fn check_space(&self, bytes: u64) -> io::Result<()> {
+        let free = self.measure_space().await?.map_or(u64::MAX, |space| space.free);
+        if free >= bytes.saturating_add(self.free_bytes_min) {
+            return Ok(());
+        }
+        let [bytes, free_min, free] =
+            [bytes, self.free_bytes_min, free].map(|it| it.div_ceil(1 << 20));
+        let message = format!(
+            "not enough disk space: the backup needs at least {bytes} MiB and must leave {free_min} MiB, but {free} MiB \
+             are free"
+        );
+        Err(io::Error::new(io::ErrorKind::StorageFull, message))
+    }
+
+    /// Writes the copies that are missing or corrupt, and then the backup that refers to them. Returns the backup's id
+    /// and the number of bytes written. An error leaves a partial backup behind.
+    async fn write(
+        &self,
+        node: &Node,
+        name: &Name,
+        mut contents: BackupManifest,
+        source: Source,
+    ) -> io::Result<(String, u64)> {
+        self.lock_status().collected = None;
+        self.lock_status().state_bytes = contents.state_size();
+        let new_bytes = self.store.begin(name, &mut contents, &source).await?;
+        let mut written = 0;
+        for (file, copy) in contents.shared_files() {
+            let left = new_bytes.saturating_sub(written);
+            // A backup that cannot be removed matters only if the new one does not fit.
+            let _ = self.make_room(node, left, &contents.files).await;
+            let target = self.store.file(name).locate(copy);
+            let (stored, sha256) = (target.clone(), copy.sha256.clone());
+            let verify = move || stored.verify(&sha256, |_, _| Ok(()));
+            // A corrupt copy keeps its name, which repairs the older backups too.
+            if background::run("backup", verify).await.is_err() {
+                self.check_space(left.max(file.bytes)).await?;
+                store::write_file(target, source.open(file)?, file.bytes, copy.sha256.clone())
+                    .await?;
+                written += file.bytes;
+            }
+        }
+        Ok((self.store.finish(name, &contents).await?, written + contents.tar_size()))
     }
 
     /// Creates a backup, and returns its admin audit log entry. `newest` is the latest existing backup. Returns `None`
@@ -204,6 +328,9 @@ impl Backups {
         incarnation: u128,
         newest: Option<&Name>,
     ) -> io::Result<Option<Value>> {
+        // On a low disk, the checkpoint of a hopeless attempt would keep the files of expired entries.
+        let _ = self.make_room(node, 0, &[]).await;
+        self.check_space(1).await?;
         let time_ms = node.now_ms();
         // This contacts the leader first, so a partitioned or lagging node never writes an old state under a new name.
         let backup = Arc::new(node.backup().await.map_err(io::Error::other)?);
@@ -220,13 +347,12 @@ impl Backups {
         }
         let cluster = sanitize_cluster(node.cluster());
         let name = Name { cluster, time_ms, incarnation, applied, node: node.id() };
-        let source = Source { contents, backup: Arc::downgrade(&backup) };
-        let mut written = pin!(self.store.write(&name, source, self.free_bytes_min));
+        let mut written = pin!(self.write(node, &name, contents, Source(Arc::downgrade(&backup))));
         let limit = self.schedule.write_timeout();
         let in_time = timeout(limit, &mut written).await;
         // The checkpoint pins disk space, and prevents redacted texts from being erased.
         background::spawn("backup", move || drop(backup));
-        let id = match in_time {
+        let (id, written) = match in_time {
             Ok(written) => written?,
             Err(_) => {
                 let limit = humantime::format_duration(limit);
@@ -236,10 +362,11 @@ impl Backups {
             }
         };
         metrics().backups.inc();
-        *self.lock_status() = Status { newest_ms: Some(time_ms), error: None };
+        self.lock_status().newest_ms = Some(time_ms);
+        self.lock_status().error = None;
         let file = self.store.url_of(&name);
-        tracing::info!(file, bytes, "created a scheduled backup");
-        let details = json!({"node": node.id(), "file": file, "id": id, "bytes": bytes});
+        tracing::info!(file, bytes, written, "created a scheduled backup");
+        let details = json!({"node": node.id(), "file": file, "id": id, "bytes": bytes, "bytesWritten": written});
         Ok(Some(json!({"type": "admin", "action": "backup.scheduled", "details": details})))
     }
 

@@ -46,6 +46,11 @@ impl Name {
         (name.to_string() == text).then_some(name)
     }
 
+    /// Returns the prefix of the names of all shared copies that this backup's node writes in its incarnation.
+    pub fn copy_prefix(&self) -> String {
+        format!("{:032x}_node{}_", self.incarnation, self.node)
+    }
+
     /// Returns the sort key among the backups of one incarnation. The log index comes first, because a clock can be
     /// wrong.
     pub fn sort_key(&self) -> (u64, u64) {

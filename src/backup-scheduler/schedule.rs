@@ -19,7 +19,7 @@ pub struct Schedule {
 }
 
 /// The backups in a directory or a bucket. Each list is sorted by [`Name::sort_key`].
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Listing {
     pub verified: Vec<Name>,
     /// Backups that a node is still writing, or was writing when it crashed.
@@ -51,6 +51,13 @@ impl Schedule {
     pub(crate) fn is_peer_writing(self, listing: &Listing, node: u64, now_ms: u64) -> bool {
         let is_recent = |name: &Name| name.time_ms.abs_diff(now_ms) < self.interval_ms / 2;
         listing.partial.iter().any(|name| name.node != node && is_recent(name))
+    }
+
+    /// Returns when the backup is due that displaces one with `newer` backups after it.
+    pub(crate) fn rotation_ms(self, listing: &Listing, newer: usize, now_ms: u64) -> u64 {
+        let overdue = usize::from(!self.has_current_backup(listing, now_ms));
+        let periods = self.keep.saturating_sub(newer + overdue) as u64;
+        (now_ms / self.interval_ms + periods).saturating_mul(self.interval_ms).max(now_ms)
     }
 
     /// Returns the files that `node` may remove while it is not writing: old backups, and abandoned partial ones.

@@ -1,34 +1,39 @@
 //! Lists, writes, reads and removes the backups in a directory or a bucket.
 //!
-//! A backup `NAME` is valid only while there is no `NAME.partial`. In a directory, `NAME.partial` is the file itself,
-//! until it is verified and renamed. A bucket cannot rename objects, so there it is an empty marker object that is
-//! written first and removed last.
+//! A backup is a small tar file `NAME`, which refers to shared copies in `files/`. It is valid only while there is no
+//! `NAME.partial`, a marker that is written first and removed last. The nodes do not coordinate, so these rules keep one
+//! node from removing a copy that another needs:
+//!
+//! 1. A node reuses only the copies of a backup of its own, which it finds after it has written the marker.
+//! 2. Every other copy gets a new name. So a copy that was garbage once is never needed again, however late its removal
+//!    arrives.
+//! 3. The copies of a node are not garbage to the others while it has a marker.
 
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::fs::{DirBuilder, File};
-use std::io::{self, BufReader, ErrorKind, Read, Write};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::io::{self, BufReader, Cursor, ErrorKind, Read};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::Weak;
 
-use object_store::buffered::{self, BufWriter};
+use object_store::buffered::BufWriter;
 use object_store::path::Path as Key;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
-use tokio::runtime::Handle;
+use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
 use tokio_util::io::SyncIoBridge;
 
-use tallykeep_api_types::cluster::backup::{self, BackupManifest};
+use tallykeep_api_types::bounds::BACKUP_CHUNK_BYTES;
+use tallykeep_api_types::cluster::backup::{self, BackupManifest, CorruptBackup, SharedCopy};
 use tallykeep_archive::Location;
 use tallykeep_raft::Backup;
 use tallykeep_runtime::background::{self, blocking};
 use tallykeep_runtime::partial::{self, PartialFile};
-use tallykeep_storage::disk_space;
+use tallykeep_storage::VerifyingReader;
 
+use crate::file::{BackupFile, Object, REQUEST_BYTES, SHARED_DIR, hash};
 use crate::name::Name;
 use crate::schedule::Listing;
 
-/// Size of one read request to a bucket, and minimum size of one upload part.
-const REQUEST_BYTES: usize = 8 << 20;
 /// Maximum number of parts of an upload. S3 allows 10,000.
 const PARTS_MAX: u64 = 9000;
 /// Maximum number of parts that are buffered and uploaded concurrently.
@@ -58,7 +63,7 @@ impl Store {
 
     /// Creates the directory, accessible only to its owner. Does nothing if it exists, or for a bucket.
     pub async fn create_dir(&self) -> io::Result<()> {
-        let Some(dir) = self.location.dir.clone() else { return Ok(()) };
+        let Some(dir) = self.dir().map(|dir| dir.join(SHARED_DIR)) else { return Ok(()) };
         blocking(move || {
             let missing = dir.ancestors().take_while(|one| !one.is_dir()).count();
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
@@ -86,55 +91,125 @@ impl Store {
         Ok(Listing { verified, partial })
     }
 
-    /// Removes a verified or partial backup. Succeeds if another node has already removed it.
+    /// Removes a verified or partial backup, but not its shared copies. Succeeds if another node has already removed it.
     pub async fn remove(&self, name: &Name) -> io::Result<()> {
-        for key in [self.object_key(name), self.partial_key(name)] {
-            match self.location.store.delete(&key).await {
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(error.into()),
+        self.delete(&self.object_key(name)).await?;
+        self.delete(&self.partial_key(name)).await
+    }
+
+    async fn delete(&self, key: &Key) -> io::Result<()> {
+        match self.location.store.delete(key).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Removes the shared copies of an incarnation that no backup needs. `node` is the caller, and `pending` are the
+    /// files of its unfinished backup. Does nothing if another node changes the backups meanwhile.
+    pub async fn collect_garbage(
+        &self,
+        incarnation: u128,
+        node: u64,
+        pending: &[backup::File],
+    ) -> io::Result<()> {
+        let Location { store, prefix, .. } = &self.location;
+        // The copies are listed first, so that the marker or the backup of each is in the second listing.
+        let copies = store.list_with_delimiter(Some(&prefix.clone().join(SHARED_DIR))).await?;
+        let is_own = |name: &Name| name.incarnation == incarnation;
+        let listing = self.list(is_own).await?;
+        let pending = pending.iter().filter_map(|file| file.shared.as_ref());
+        let mut needed: HashSet<_> = pending.map(|copy| copy.name.clone()).collect();
+        for name in &listing.verified {
+            needed.extend(self.read_copies(name).await?.into_iter().map(|copy| copy.name));
+        }
+        // A listing is not atomic, and a backup may have been replaced before it was read.
+        if self.list(is_own).await? != listing {
+            return Ok(());
+        }
+        let writers = listing.partial.iter().filter(|name| name.node != node);
+        let writers: Vec<_> = writers.map(Name::copy_prefix).collect();
+        for copy in copies.objects {
+            let name = copy.location.filename().unwrap_or_default();
+            let is_needed = needed.contains(name) || writers.iter().any(|it| name.starts_with(it));
+            if !is_needed && name.starts_with(&format!("{incarnation:032x}_")) {
+                self.delete(&copy.location).await?;
             }
         }
         Ok(())
     }
 
-    /// Writes a backup and verifies it by reading it back, on a low-priority thread. Returns the backup's id. In a
-    /// directory, fails unless `min_free` bytes remain free. An error may leave a partial backup behind.
-    pub async fn write(&self, name: &Name, source: Source, min_free: u64) -> io::Result<String> {
-        if let Some(dir) = self.location.dir.clone() {
-            let path = dir.join(name.to_string());
-            let write = move || write_backup_file(&dir, &path, source, min_free);
-            return background::run("backup", write).await;
+    /// Returns the shared copies that a backup needs. A backup that is corrupt or was removed needs none.
+    async fn read_copies(&self, name: &Name) -> io::Result<Vec<SharedCopy>> {
+        let file = self.file(name);
+        match blocking(move || backup::verify(file.open()?)).await {
+            Ok((contents, _)) => {
+                Ok(contents.files.into_iter().filter_map(|it| it.shared).collect())
+            }
+            Err(error) if CorruptBackup::is_cause_of(&error) => Ok(Vec::new()),
+            // A flipped bit can also look like another format.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unsupported) => {
+                Ok(Vec::new())
+            }
+            Err(error) => Err(with_context(name, &error)),
         }
-        let (store, contents) = (&self.location.store, source.contents.clone());
-        store.put(&self.partial_key(name), PutPayload::new()).await?;
-        let part_bytes = usize::try_from(contents.tar_size() / PARTS_MAX);
-        let part_bytes = part_bytes.map_err(io::Error::other)?.max(REQUEST_BYTES);
-        let upload = BufWriter::with_capacity(store.clone(), self.object_key(name), part_bytes);
-        let upload = SyncIoBridge::new(upload.with_max_concurrency(UPLOADS_MAX));
-        let runtime = Handle::current();
-        background::run("backup", move || upload_backup(upload, source, &runtime)).await?;
-        let file = self.file(name).await?;
-        let id =
-            background::run("backup", move || verify_written(file.open()?.0, &contents)).await?;
-        store.delete(&self.partial_key(name)).await?;
+    }
+
+    /// Writes the marker of a new backup, and assigns a shared copy to each file of `contents`. Returns the size of the
+    /// new copies, in bytes.
+    pub async fn begin(
+        &self,
+        name: &Name,
+        contents: &mut BackupManifest,
+        source: &Source,
+    ) -> io::Result<u64> {
+        if let Some(path) = self.dir().map(|dir| dir.join(format!("{name}{}", partial::SUFFIX))) {
+            blocking(|| File::options().write(true).create_new(true).mode(0o600).open(path))
+                .await?;
+        } else {
+            self.location.store.put(&self.partial_key(name), PutPayload::new()).await?;
+        }
+        let prefix = name.copy_prefix();
+        let mut known = HashMap::new();
+        if let Some(last) = self.list(|it| it.copy_prefix() == prefix).await?.verified.last() {
+            // A backup that cannot be read must not prevent its own replacement.
+            let copies = self.read_copies(last).await.unwrap_or_default();
+            known.extend(copies.into_iter().map(|it| (it.sha256, it.name)));
+        }
+        let mut new_bytes = 0;
+        for file in &mut contents.files {
+            let reader = source.open(file)?;
+            let sha256 = background::run("backup", || hash(reader, |_, _| Ok(()))).await?;
+            let name = known.get(&sha256).cloned().unwrap_or_else(|| {
+                new_bytes += file.bytes;
+                format!("{prefix}{}_{sha256}", name.time_ms)
+            });
+            file.shared = Some(SharedCopy { name, sha256 });
+        }
+        Ok(new_bytes)
+    }
+
+    /// Writes the tar file of a backup whose copies are complete, and removes its marker. Returns the backup's id.
+    pub async fn finish(&self, name: &Name, contents: &BackupManifest) -> io::Result<String> {
+        let mut tar = Vec::new();
+        backup::write(contents, |_| Ok(io::empty()), &mut tar)?;
+        let (id, sha256) = (backup::verify(&tar[..])?.1, hash(&tar[..], |_, _| Ok(()))?);
+        // If another node has considered the backup abandoned, its copies may be gone.
+        self.location.store.head(&self.partial_key(name)).await?;
+        write_file(self.file(name), Cursor::new(tar), contents.tar_size(), sha256).await?;
+        self.delete(&self.partial_key(name)).await?;
         Ok(id)
     }
 
     /// Returns a handle to the backup `name` in this store.
-    pub async fn file(&self, name: &Name) -> io::Result<BackupFile> {
-        Self::from_url(&self.url_of(name)).map_err(io::Error::other)?.into_file().await
+    pub fn file(&self, name: &Name) -> BackupFile {
+        let dir = self.dir().map(|dir| dir.join(name.to_string()));
+        let location = Location { prefix: self.object_key(name), dir, ..self.location.clone() };
+        BackupFile::at(self.url_of(name), location)
     }
 
     /// Treats the store's URL as the address of a single backup file, and returns a handle to that file.
-    pub async fn into_file(self) -> io::Result<BackupFile> {
-        let Self { url, location: Location { store, prefix, dir } } = self;
-        Ok(BackupFile(match dir {
-            Some(path) => Address::Path(path),
-            None => {
-                let meta = store.head(&prefix).await?;
-                Address::Object { url, store, meta, runtime: Handle::current() }
-            }
-        }))
+    pub fn into_file(self) -> BackupFile {
+        BackupFile::at(self.url, self.location)
     }
 
     pub fn url_of(&self, name: &Name) -> String {
@@ -150,126 +225,55 @@ impl Store {
     }
 }
 
-/// A backup that is to be written.
-pub(crate) struct Source {
-    pub contents: BackupManifest,
-    /// A weak reference, so that a hanging write does not keep the checkpoint alive.
-    pub backup: Weak<Backup>,
-}
+/// The checkpoint that is being backed up. The reference is weak, so that a hanging write does not keep it alive.
+pub(crate) struct Source(pub Weak<Backup>);
 
 impl Source {
-    /// Writes the backup as a tar file, and calls `before_file` before each file in it.
-    fn write(
-        &self,
-        writer: impl Write,
-        mut before_file: impl FnMut(&backup::File) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let open = |file: &backup::File| {
-            before_file(file)?;
-            self.backup.upgrade().ok_or(ErrorKind::TimedOut)?.open(file)
-        };
-        backup::write(&self.contents, open, writer)
+    pub fn open(&self, file: &backup::File) -> io::Result<VerifyingReader> {
+        self.0.upgrade().ok_or(ErrorKind::TimedOut)?.open(file)
     }
 }
 
-fn write_backup_file(dir: &Path, path: &Path, source: Source, min_free: u64) -> io::Result<String> {
-    let mut left = source.contents.tar_size();
-    check_disk_space(dir, left, min_free)?;
-    let partial = PartialFile::create_private(path)?;
-    source.write(&partial.file, |next| {
-        // One large fsync at the end would delay those of the Raft log, on the same disk.
-        partial.file.sync_data()?;
-        check_disk_space(dir, left, min_free)?;
-        left = left.saturating_sub(next.bytes);
-        Ok(())
-    })?;
-    partial.file.sync_all()?;
-    // Drops the cached pages, so that the bytes are read back from the disk and do not displace the state's pages.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::fs::fadvise(&partial.file, 0, None, rustix::fs::Advice::DontNeed);
-    let id = verify_written(File::open(partial.path())?, &source.contents)?;
-    partial.finish()?;
-    Ok(id)
-}
-
-fn check_disk_space(dir: &Path, bytes: u64, free_min: u64) -> io::Result<()> {
-    let free = disk_space(dir)?.free;
-    if free >= bytes.saturating_add(free_min) {
-        return Ok(());
-    }
-    let [bytes, free_min, free] = [bytes, free_min, free].map(|bytes| bytes.div_ceil(1 << 20));
-    let message = format!(
-        "not enough disk space: the backup needs {bytes} MiB and must leave {free_min} MiB, but {free} MiB are free"
-    );
-    Err(io::Error::new(ErrorKind::StorageFull, message))
-}
-
-fn upload_backup(
-    mut upload: SyncIoBridge<BufWriter>,
-    source: Source,
-    runtime: &Handle,
+/// Atomically replaces `target` with the `bytes` bytes of `reader`, and verifies them by reading them back, on a
+/// low-priority thread.
+pub(crate) async fn write_file(
+    target: BackupFile,
+    reader: impl Read + Send + 'static,
+    bytes: u64,
+    sha256: String,
 ) -> io::Result<()> {
-    let Err(error) = source.write(&mut upload, |_| Ok(())) else { return upload.shutdown() };
-    if let Err(error) = runtime.block_on(upload.into_inner().abort()) {
-        tracing::warn!(%error, "cannot remove the parts of an unfinished backup from the bucket");
-    }
-    Err(error)
-}
-
-/// Verifies that `reader` yields a backup whose manifest equals `expected`, and returns the backup's id.
-fn verify_written(reader: impl Read, expected: &BackupManifest) -> io::Result<String> {
-    match backup::verify(BufReader::new(reader)) {
-        Ok((contents, id)) if contents == *expected => Ok(id),
-        Ok(_) => Err(io::Error::other("another backup was read back")),
-        Err(error) => Err(with_context("cannot read the backup back", &error)),
-    }
+    let mut reader = BufReader::with_capacity(BACKUP_CHUNK_BYTES, reader);
+    let read_back = move |file: &BackupFile| {
+        let read = file.verify(&sha256, |_, _| Ok(()));
+        read.map_err(|error| with_context("cannot read the backup back", &error))
+    };
+    let write = move || match &target {
+        BackupFile::Path(path) => {
+            let mut partial = PartialFile::create_private(path)?;
+            io::copy(&mut reader, &mut partial.file)?;
+            partial.file.sync_all()?;
+            read_back(&BackupFile::Path(partial.path().to_owned()))?;
+            partial.finish()
+        }
+        BackupFile::Object(Object { store, key, runtime, .. }) => {
+            let part_bytes = usize::try_from(bytes / PARTS_MAX).map_err(io::Error::other)?;
+            let upload =
+                BufWriter::with_capacity(store.clone(), key.clone(), part_bytes.max(REQUEST_BYTES));
+            let upload = upload.with_max_concurrency(UPLOADS_MAX);
+            let mut upload = SyncIoBridge::new_with_handle(upload, runtime.clone());
+            let Err(error) = io::copy(&mut reader, &mut upload) else {
+                return upload.shutdown().and_then(|()| read_back(&target));
+            };
+            if let Err(error) = runtime.block_on(upload.into_inner().abort()) {
+                tracing::warn!(%error, "cannot remove the parts of an unfinished backup from the bucket");
+            }
+            Err(error)
+        }
+    };
+    background::run("backup", write).await
 }
 
 /// Prefixes the message of `error` with `context`.
 pub(crate) fn with_context(context: impl fmt::Display, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{context}: {error}"))
-}
-
-/// A backup on this machine or in a bucket. It is displayed as its path or its URL.
-#[derive(Clone)]
-pub struct BackupFile(Address);
-
-#[derive(Clone)]
-enum Address {
-    Path(PathBuf),
-    Object { url: String, store: Arc<dyn ObjectStore>, meta: ObjectMeta, runtime: Handle },
-}
-
-impl BackupFile {
-    pub(crate) fn from_path(path: &Path) -> Self {
-        Self(Address::Path(path.to_owned()))
-    }
-
-    /// Opens the backup, and returns a blocking reader and the size in bytes. Do not use the reader on a thread of the
-    /// async runtime.
-    ///
-    /// # Errors
-    /// If the file cannot be opened.
-    pub fn open(&self) -> io::Result<(Box<dyn Read + Send>, u64)> {
-        match &self.0 {
-            Address::Path(path) => {
-                let file = File::open(path)?;
-                let bytes = file.metadata()?.len();
-                Ok((Box::new(file), bytes))
-            }
-            Address::Object { store, meta, runtime, .. } => {
-                let bytes = buffered::BufReader::with_capacity(store.clone(), meta, REQUEST_BYTES);
-                Ok((Box::new(SyncIoBridge::new_with_handle(bytes, runtime.clone())), meta.size))
-            }
-        }
-    }
-}
-
-impl fmt::Display for BackupFile {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Address::Path(path) => path.display().fmt(to),
-            Address::Object { url, .. } => url.fmt(to),
-        }
-    }
 }

@@ -178,3 +178,5 @@ const _: () = assert!(
         < 256,
     "the runtime's 512 threads for work that blocks must suffice for more than clients' work"
 );
+/// After this time, a redaction stops searching the archive, and returns a cursor.
+pub(crate) const ARCHIVE_SEARCH_TIME_MAX: Duration = Duration::from_secs(60);

@@ -174,6 +174,8 @@ pub enum Operation {
     ClaimToken(TokenClaim),
     /// Creates or revokes a grant of prepaid credits.
     ChangeGrant(ChangeGrant),
+    /// Redacts entries that only the archive has, given the shard number of their log.
+    RedactArchived(u64, Vec<ArchivedEntry>),
 }
 
 /// A client's idempotency key, with the fingerprint of its request.
@@ -354,6 +356,17 @@ pub struct Redact {
     pub object: ObjectRef,
     /// The entries to redact. An entry is found only if both its sequence number and its id match.
     pub entries: Vec<tallykeep_tlog::RedactedEntry>,
+}
+
+/// An audit entry that a node has found in the archive, but not in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ArchivedEntry {
+    /// The entry's sequence number.
+    pub index: u64,
+    /// The entry's id.
+    pub id: String,
+    /// The entry's time, in ms since the Unix epoch.
+    pub at_ms: u64,
 }
 
 /// Checks that are evaluated atomically (`POST /reserve`, and `POST /check/batch` with `atomic`).

@@ -18,10 +18,13 @@ struct Description<'a> {
 }
 
 /// What happens to an operation while too many nodes have less free disk space than their configured reserve.
-#[derive(PartialEq, Eq)]
-enum LowDisk {
+/// The strictest variant comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LowDisk {
     /// The operation is rejected, and changes nothing.
     Reject,
+    /// The operation may use half of the reserved disk space, so that a full audit log does not stop it.
+    Ration,
     /// The operation may use the reserved disk space. Only for small writes that free space, or that cannot wait until
     /// there is space.
     Allow,
@@ -41,26 +44,25 @@ enum Target<'a> {
 
 impl Operation {
     fn describe(&self) -> Description<'_> {
-        use LowDisk::{Allow, Reject};
+        use LowDisk::{Allow, Ration, Reject};
         use Target::{Cell, Checks, Entries, Other};
 
         let (version, low_disk, target) = match self {
             Self::Check(check) | Self::Charge(Charge { check, .. }) => {
-                (1, Reject, Checks(slice::from_ref(check)))
+                (1, Ration, Checks(slice::from_ref(check)))
             }
-            Self::CheckAll(all) => (1, Reject, Checks(&all.checks)),
-            Self::Hit(hits) => (1, Reject, Checks(&hits.checks)),
-            Self::Reset(reset) => (1, Reject, Cell(&reset.object, &reset.identifier)),
-            Self::Refund(refund) => (1, Reject, Cell(&refund.object, &refund.identifier)),
+            Self::CheckAll(all) => (1, Ration, Checks(&all.checks)),
+            Self::Hit(hits) => (1, Ration, Checks(&hits.checks)),
+            Self::Reset(reset) => (1, Ration, Cell(&reset.object, &reset.identifier)),
+            Self::Refund(refund) => (1, Ration, Cell(&refund.object, &refund.identifier)),
             Self::Log(_) => (1, Reject, Entries(1)),
             Self::Import(import) => (1, Reject, Entries(import.entries.len())),
-            // No check is admitted on a low disk, so changes of limits can wait too.
-            Self::SetPolicy(_) | Self::SetException(_) | Self::SetDomains(_) => (1, Reject, Other),
-            Self::ChangeGrant(_) => (1, Reject, Other),
+            Self::SetPolicy(_) | Self::SetException(_) | Self::SetDomains(_) => (1, Ration, Other),
+            Self::ChangeGrant(_) => (1, Ration, Other),
             // An erasure rewrites table files, which could use up the reserve.
-            Self::Redact(_) | Self::Erase => (1, Reject, Other),
+            Self::Redact(_) | Self::RedactArchived(..) | Self::Erase => (1, Reject, Other),
             // The nodes retry these automatically.
-            Self::Enroll(_) | Self::Witnessed(_) => (1, Reject, Other),
+            Self::Enroll(_) | Self::Witnessed(_) => (1, Ration, Other),
             // Entries still expire on a low disk, so a new hold cannot wait. Ending a hold frees space.
             Self::SetLegalHold(_) => (1, Allow, Other),
             // Reservations still expire, so the cost of finished work would be missing from the bill.
@@ -81,7 +83,7 @@ impl Operation {
     }
 
     /// Returns the number of audit entries whose texts this operation contains.
-    pub(super) fn entry_count(&self) -> usize {
+    pub fn entry_count(&self) -> usize {
         match self.describe().target {
             Target::Entries(count) => count,
             Target::Checks(_) | Target::Cell(..) | Target::Other => 0,
@@ -117,11 +119,12 @@ impl Command {
         operations.iter().map(|operation| operation.describe().version).fold(version, u8::max)
     }
 
-    /// Returns true if this command must be rejected while too many nodes have less free disk space than their
+    /// Returns what happens to this command while too many nodes have less free disk space than their
     /// configured reserve. Commands without operations are never rejected, because ticks and a shorter retention free
     /// space.
-    pub fn needs_disk_space(&self) -> bool {
-        self.operations().iter().any(|operation| operation.describe().low_disk == LowDisk::Reject)
+    pub fn on_low_disk(&self) -> LowDisk {
+        let rules = self.operations().iter().map(|operation| operation.describe().low_disk);
+        rules.min().unwrap_or(LowDisk::Allow)
     }
 
     /// Returns how much this command counts towards the size limit of a group: its number of checks, entries and other

@@ -5,16 +5,25 @@
 
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
+/// Number of audit entries in a [block](crate::audit::store). It is also the width of a Merkle tile, and the most that
+/// the one-byte codes of a summary allow.
+pub const BLOCK_ENTRIES: u64 = 256;
+/// Number of audit entries in a segment of the [block index](crate::audit::index).
+pub const SEGMENT_ENTRIES: u64 = u64::BITS as u64 * BLOCK_ENTRIES;
+/// Maximum size of an entry's body inside a block. The bodies of a block therefore have at most 1 MiB.
+pub const INLINE_BYTES_MAX: usize = 4096;
+
 /// Maximum number of entries that one command redacts. Checks wait while the command is applied.
 pub const REDACT_ENTRIES_MAX: usize = 100;
-/// A redaction command stops reading entries after this many bytes.
+/// A redaction command stops after it has read this many bytes of blocks and entries.
 pub const REDACT_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of witnesses whose latest cosigned checkpoint is stored.
 pub const WITNESS_NOTES_MAX: usize = 16;
 /// A session is removed if it was not used for this long, by the cluster's clock.
 pub const SESSION_TTL_MS: u64 = 60 * 60 * 1000;
-/// Maximum number of groups per session whose outcomes are stored for a retry.
-pub const SESSION_OUTCOMES_MAX: usize = 64;
+/// Maximum number of groups per session whose outcomes are stored for a retry. Many groups of checks may overtake a
+/// bulk group, and their outcomes stay until it is applied.
+pub const SESSION_OUTCOMES_MAX: usize = 256;
 /// Maximum number of times that a tick's work limit is doubled while there is a backlog of expired data. The longest
 /// tick then takes about 30 ms.
 pub const TICK_DOUBLINGS_MAX: u32 = 4;
@@ -24,8 +33,6 @@ pub const TICK_WINDOWS_MAX: usize = 256;
 /// Maximum number of individual audit entries that a tick removes. A backlog raises this limit; see
 /// [`TICK_DOUBLINGS_MAX`].
 pub const TICK_ENTRIES_MAX: usize = 256;
-/// Number of audit entries that a tick reads at a time, until it finds one that is not due.
-pub const TICK_READ_ENTRIES: usize = 16;
 /// Maximum number of individual archived entries that one command removes: as many as the longest tick.
 pub const EXPIRE_ENTRIES_MAX: u64 = (TICK_ENTRIES_MAX as u64) << TICK_DOUBLINGS_MAX;
 /// Maximum number of audit shards that one tick inspects.

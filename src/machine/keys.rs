@@ -24,9 +24,11 @@
 //! | key | idempotency key | 16 |
 //! | reservation | id, which begins with when it expires | 16 |
 //! | entry | shard ‖ sequence | 8 + 8 |
+//! | summary, text | shard ‖ first sequence of the block | 8 + 8 |
+//! | text (overflow) | shard ‖ sequence ‖ `0` | 8 + 8 + 1 |
 //! | tree | shard ‖ level ‖ number | 8 + 1 + 8 |
 //! | tree (a head in the ledger) | shard ‖ `255` ‖ size | 8 + 1 + 8 |
-//! | index | shard ‖ field ‖ term ‖ sequence | 8 + 1 + 8 + 8 |
+//! | index | shard ‖ `0` ‖ bucket ‖ segment | 8 + 1 + 1 + 8 |
 //! | index (extent, by sequence) | shard ‖ `255` ‖ sequence after it | 8 + 1 + 8 |
 //! | index (feed) | 2^64 - 1 ‖ namespace ‖ `0` for the tip, `1` for the expiries | 8 + 8 + 1 |
 //! | index (extent, by offset) | 2^64 - 1 ‖ namespace ‖ `2` ‖ offset after it | 8 + 8 + 1 + 8 |
@@ -34,7 +36,8 @@
 //! | session | session | 8 |
 //! | answer | session ‖ sequence | 8 + 8 |
 
-use super::audit::terms::{Field, Terms};
+use sha2::{Digest, Sha256};
+
 use super::cluster::token::TokenId;
 use super::limits::usage_log;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
@@ -137,6 +140,11 @@ pub fn split_cell(key: &[u8]) -> Option<(&[u8], NamespaceId, &str)> {
     let (object, identifier) = key.split_at_checked(OBJECT_BYTES)?;
     let namespace = NamespaceId(*object.first_chunk()?);
     Some((object, namespace, std::str::from_utf8(identifier).ok()?))
+}
+
+/// Returns the hash of a policy's type in the keys of its accounts: the first 8 bytes of its SHA-256.
+pub fn type_hash(type_: &str) -> u64 {
+    u64::from_be_bytes(*Sha256::digest(type_).first_chunk().expect("32 bytes"))
 }
 
 /// Returns the key of an account: `"accounts" ‖ namespace ‖ hash of the type ‖ identifier`.
@@ -313,21 +321,19 @@ pub fn head_key(shard: u64, size: u64) -> Vec<u8> {
     tree_node_key(shard, u8::MAX, size)
 }
 
-/// Returns the sequence number at the end of the key of an entry or an index row.
+/// Returns the sequence number at the end of the key of an entry or a block.
 pub fn parse_sequence(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(*key.last_chunk::<8>()?))
 }
 
-/// Returns the key of an index row: `shard ‖ field ‖ term ‖ sequence`. `term` is the hash of the field's value.
-pub fn index_key(shard: u64, field: Field, term: u64, sequence: u64) -> Vec<u8> {
-    [&shard.to_be_bytes()[..], &[field as u8], &term.to_be_bytes(), &sequence.to_be_bytes()]
-        .concat()
+/// Returns the key of an entry that is too large for its block: `shard ‖ sequence ‖ 0`.
+pub fn overflow_key(shard: u64, sequence: u64) -> Vec<u8> {
+    [&entry(shard, sequence)[..], &[0]].concat()
 }
 
-/// Returns the keys of all index rows of an entry.
-pub fn index_keys(shard: u64, sequence: u64, terms: Terms) -> impl Iterator<Item = Vec<u8>> {
-    let terms = Field::ALL.into_iter().zip(terms);
-    terms.filter_map(move |(field, term)| Some(index_key(shard, field, term?, sequence)))
+/// Returns the key of a row of the block index: `shard ‖ 0 ‖ bucket ‖ segment`.
+pub fn index_key(shard: u64, bucket: u8, segment: u64) -> Vec<u8> {
+    [&shard.to_be_bytes()[..], &[0, bucket], &segment.to_be_bytes()].concat()
 }
 
 /// Returns the key prefix of a feed's rows in [`super::Table::Index`]. It starts with a number that no shard has.
@@ -351,7 +357,7 @@ pub fn extent_by_offset(namespace: NamespaceId, next_offset: u64) -> Vec<u8> {
     [&feed_prefix(namespace, 2)[..], &next_offset.to_be_bytes()].concat()
 }
 
-/// Returns the key of the extent that ends before `next_sequence`. It uses field number 255, which no field has.
+/// Returns the key of the extent that ends before `next_sequence`.
 pub fn extent_by_sequence(shard: u64, next_sequence: u64) -> Vec<u8> {
     [&shard.to_be_bytes()[..], &[u8::MAX], &next_sequence.to_be_bytes()].concat()
 }

@@ -55,11 +55,12 @@ pub use cluster::settings::{
 pub use cluster::token::{NewToken, StoredToken, Token, TokenId, TokenPurpose};
 pub use cluster::version::{VERSION_MAX, VERSION_MIN, check_state_version, check_version};
 pub use command::{
-    Batch, ChangeGrant, Charge, Check, CheckAll, CheckLimits, Command, CosignedNotes, Enroll,
-    Group, IdempotencyKey, Import, ImportedEntry, NO_SESSION, NewEntry, NewGrant, NewPolicy,
-    Operation, RANDOM_BYTES, Redact, Refund, RefundScope, Reserve, Reset, SetException,
-    SetLegalHold, SetPolicy, Settle, Settlement, ShardRef,
+    ArchivedEntry, Batch, ChangeGrant, Charge, Check, CheckAll, CheckLimits, Command,
+    CosignedNotes, Enroll, Group, IdempotencyKey, Import, ImportedEntry, NO_SESSION, NewEntry,
+    NewGrant, NewPolicy, Operation, RANDOM_BYTES, Redact, Refund, RefundScope, Reserve, Reset,
+    SetException, SetLegalHold, SetPolicy, Settle, Settlement, ShardRef,
 };
+pub use description::LowDisk;
 pub use limits::domain::{DomainPolicy, SetDomains};
 pub use limits::gateway::{GatewayChecks, GatewayMode};
 pub use object::{
@@ -70,7 +71,9 @@ pub use outcome::{
     Decision, Effects, Event, GroupOutcome, ImportStatus, LimitDecision, NearQuota, NewReservation,
     OperationResult, Outcome, RedactStatus, Rejection, Reservation, ReservationState, TickStats,
 };
-pub use table::{CellSnapshot, Row, Snapshot, SnapshotSource, Table, View, Write, read, read_as};
+pub use table::{
+    CellSnapshot, Overlay, Row, Snapshot, SnapshotSource, Table, View, Write, read, read_as,
+};
 
 use tallykeep_primitives::codec;
 use tallykeep_tlog::Salt;
@@ -88,7 +91,6 @@ use cluster::{clock, settings, token, version};
 use limits::limiter::{Claims, CountMode};
 use limits::reservation::Reservations;
 use limits::{billing, domain, gateway, limiter, policy, reservation, schedule};
-use table::Overlay;
 
 /// The replicated state machine. This struct is its in-memory state; the rest is in its tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -256,6 +258,7 @@ impl Operation {
             Self::SetDomains(set) => domain::set(tx, set),
             Self::SetLegalHold(set) => legal_hold::set(tx, set),
             Self::Redact(redact) => redaction::redact(tx, redact),
+            Self::RedactArchived(shard, entries) => archive::redact(tx, *shard, entries),
             Self::Erase => Ok(redaction::ensure_erasure(tx)),
             Self::CreateToken(new) => token::create(tx, new),
             Self::ClaimToken(claim) => token::claim_join_token(tx, claim),

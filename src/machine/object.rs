@@ -4,6 +4,8 @@
 //! the id of `name` is `b ‖ HMAC-SHA256(k, b)[0..16]` where `b = HMAC-SHA256(k, name)[0..16]`. So the first 16 bytes
 //! identify an object, and the last 16 authenticate them.
 
+use std::ops::Range;
+
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -225,6 +227,11 @@ impl Shard {
             first_ms,
             last_ms,
         })
+    }
+
+    /// Returns the sequence numbers of the unexpired entries.
+    pub fn sequences(&self) -> Range<u64> {
+        self.first_sequence..self.next_sequence
     }
 
     /// Returns the number of unexpired entries.

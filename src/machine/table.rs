@@ -32,12 +32,12 @@ pub enum Table {
     Key,
     /// Reservations: `id` → [`super::limits::reservation::ReservationRecord`].
     Reservation,
-    /// Audit entries: `shard ‖ sequence` → [`super::audit::EntryRecord`].
+    /// Audit entries that are not packed: `shard ‖ sequence` → [`super::audit::EntryRecord`].
     Entry,
     /// The Merkle trees of audit shards: `shard ‖ level ‖ number` → the root of a complete subtree with `256^level`
     /// entries. At level 0, the leaf of an entry that has expired.
     Tree,
-    /// Audit index: `shard ‖ field ‖ term ‖ sequence` → nothing. Also the rows of [`super::audit::feed`].
+    /// The rows of [`super::audit::index`] and of [`super::audit::feed`].
     Index,
     /// Audit shards by date: `namespace ‖ day` → the object's id.
     Day,
@@ -47,11 +47,15 @@ pub enum Table {
     Outcome,
     /// Closed periods and finished grants, while late usage or a replay may refer to them: see [`super::limits::billing`].
     Billing,
+    /// The times and the indexed fields of each block of audit entries: see [`super::audit::store`].
+    Summary,
+    /// The bodies and the salts of each block of audit entries, and the entries that are too large for a block.
+    Text,
 }
 
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 13] = [
+    pub const ALL: [Table; 15] = [
         Table::Register,
         Table::Object,
         Table::Cell,
@@ -65,6 +69,8 @@ impl Table {
         Table::Session,
         Table::Outcome,
         Table::Billing,
+        Table::Summary,
+        Table::Text,
     ];
 
     /// Returns the table's stable name on disk.
@@ -83,6 +89,8 @@ impl Table {
             Table::Session => "session",
             Table::Outcome => "answer",
             Table::Billing => "billing",
+            Table::Summary => "summary",
+            Table::Text => "text",
         }
     }
 }
@@ -223,7 +231,7 @@ pub trait SnapshotSource: Send + Sync + 'static {
 type TableWrites = IndexMap<Vec<u8>, Option<Vec<u8>>, RandomState>;
 
 /// A [`View`] with the writes of the current batch on top.
-pub(super) struct Overlay<'a> {
+pub struct Overlay<'a> {
     view: &'a dyn View,
     rows: [TableWrites; Table::ALL.len()],
     /// The number of rows to allocate for a table on its first write.
@@ -271,7 +279,7 @@ pub(super) fn corrupt(message: &str) -> io::Error {
 
 impl<'a> Overlay<'a> {
     /// Creates an overlay for a batch that will write about `capacity` rows per table.
-    pub(super) fn new(view: &'a dyn View, capacity: usize) -> Self {
+    pub fn new(view: &'a dyn View, capacity: usize) -> Self {
         Self { view, rows: Default::default(), capacity, ranges: Vec::new(), undo: None }
     }
 
@@ -330,7 +338,7 @@ impl<'a> Overlay<'a> {
 
     /// Returns the batch's writes: range deletions first, then the rows by table, each in the order of their first
     /// writes.
-    pub(super) fn into_writes(self) -> Vec<Write> {
+    pub fn into_writes(self) -> Vec<Write> {
         let rows = self.rows.iter().map(IndexMap::len).sum::<usize>();
         // The machine adds its own registers.
         let mut writes = Vec::with_capacity(self.ranges.len() + rows + 1);

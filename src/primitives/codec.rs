@@ -8,14 +8,14 @@ use std::cmp::Ordering;
 use std::io;
 use std::marker::PhantomData;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::bounds::FRAME_BYTES_MAX;
 use crate::corruption::Corruption;
 
 /// The format version of data directories and backups as a whole. tallykeep 0.1.0 used format 1.
-pub const DATA_FORMAT: u32 = 3;
+pub const DATA_FORMAT: u32 = 4;
 /// The version byte of every [`Format`].
 const VERSION: u8 = 1;
 
@@ -147,6 +147,13 @@ pub fn encode_versioned<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
 pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) {
     bincode::serde::encode_into_std_write(value, bytes, CONFIG)
         .expect("encoding our own types cannot fail");
+}
+
+/// Decodes the output of [`encode_into`], or returns `None` if `bytes` are not exactly one value. Allocations are not
+/// limited, so `T` must borrow all of its strings.
+pub fn decode_borrowed<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    let (value, read) = bincode::serde::borrow_decode_from_slice(bytes, CONFIG).ok()?;
+    (read == bytes.len()).then_some(value)
 }
 
 /// Returns the length of the output of [`encode_versioned`], without allocating it.

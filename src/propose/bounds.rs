@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use tallykeep_primitives::bounds::{
-    ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, BODY_BYTES_MAX, FRAME_BYTES_MAX, OBJECT_NAME_BYTES_MAX,
+    ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, BODY_BYTES_MAX, FRAME_BYTES_MAX, NAME_BYTES_MAX,
+    OBJECT_NAME_BYTES_MAX,
 };
 
 /// Maximum number of limiters whose denials a node counts for the `tallykeep objects top` command.
@@ -27,8 +28,15 @@ pub const PROPOSAL_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub const GROUP_COMMANDS_MAX: usize = 1024;
 /// Maximum total size of the commands in one group. A single command may exceed it.
 pub const GROUP_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// A single audit entry counts as bulk work above this size, and the leader admits smaller bulk groups without delay.
+pub const BULK_BYTES_MIN: usize = 16 * 1024;
+/// Maximum total size of the bulk commands in one group. A single command may exceed it.
+pub const BULK_GROUP_BYTES_MAX: usize = 256 * 1024;
+/// The leader admits one bulk group at a time, and one more for each such interval in the round trip to its followers. It
+/// is about the time that a node needs to apply a full bulk group.
+pub const BULK_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum size of a forwarded group that the leader accepts. The limit is larger than any group that a node sends.
-pub const FORWARD_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub const FORWARD_BYTES_MAX: usize = 12 * 1024 * 1024;
 /// Maximum size of one command. The limit is chosen so that a full group plus one such command can still be forwarded
 /// to the leader. It leaves space for object names, which do not count towards a group's size.
 pub const COMMAND_BYTES_MAX: usize =
@@ -51,7 +59,9 @@ const _: () = assert!(
 );
 const _: () = assert!(
     // They may need more than twice the bytes of their body because of escapes, and a list of changes for each entry.
-    9 * BODY_BYTES_MAX / 4 + BATCH_ITEMS_MAX * ALTERED_BYTES_MAX < COMMAND_BYTES_MAX,
+    // The values of the indexed fields are sent twice.
+    9 * BODY_BYTES_MAX / 4 + BATCH_ITEMS_MAX * (ALTERED_BYTES_MAX + 6 * NAME_BYTES_MAX)
+        < COMMAND_BYTES_MAX,
     "a batch of entries must fit into a command, unless a mapping makes them longer"
 );
 const _: () = assert!(

@@ -124,6 +124,11 @@ impl Callers {
     }
 }
 
+/// Returns the error for a request that has spent all of its time waiting behind other requests.
+pub(super) fn queue_timeout_error() -> Error {
+    Error::overloaded("the request timed out in this node's queue")
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

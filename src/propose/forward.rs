@@ -17,7 +17,7 @@ use tallykeep_peer::CallError;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_raft::{Leadership, Node};
 
-use super::callers::Callers;
+use super::callers::{Callers, queue_timeout_error};
 use super::calls::FORWARD;
 use super::file::NodeFile;
 use super::leader::{LeaderQueue, SubmitError};
@@ -89,9 +89,11 @@ impl Forwarder {
         let mut group_id = self.next_group_id(callers, None).await?;
         // Whether an earlier attempt may have been applied.
         let mut unknown = false;
+        // The error for a caller whose deadline passes while no attempt is in flight.
+        let mut on_timeout: fn() -> Error = queue_timeout_error;
         loop {
             if !unknown {
-                callers.drop_abandoned(no_leader_error)?;
+                callers.drop_abandoned(on_timeout)?;
             }
             let group = group_id.to_group(callers.commands());
             let was = self.node.leadership();
@@ -110,17 +112,19 @@ impl Forwarder {
                     return Err(Error::unknown_outcome());
                 }
                 Ok(GroupOutcome::Stale) => continue,
-                Ok(GroupOutcome::SessionFull) => {}
+                Ok(GroupOutcome::SessionFull) => on_timeout = queue_timeout_error,
                 Err(SubmitError::Overloaded) if !unknown => {
                     return Err(Error::overloaded("the leader's queue is full"));
                 }
-                Err(SubmitError::Overloaded | SubmitError::NotLeader) => {}
+                Err(SubmitError::Overloaded | SubmitError::NotLeader) => {
+                    on_timeout = no_leader_error
+                }
                 Err(SubmitError::Unknown) => unknown = true,
             }
             if let Err(error) = self.node.check_quorum() {
                 return Err(if unknown { Error::unknown_outcome() } else { error });
             }
-            let late = if unknown { Error::unknown_outcome } else { no_leader_error };
+            let late = if unknown { Error::unknown_outcome } else { on_timeout };
             callers.wait_with_deadlines(self.wait_to_retry(was), late).await?;
         }
     }

@@ -15,7 +15,7 @@ use tallykeep_raft::Node;
 use tallykeep_runtime::metrics::metrics;
 
 use super::Pending;
-use super::callers::Callers;
+use super::callers::{Callers, queue_timeout_error};
 use super::forward::Forwarder;
 use super::window::Window;
 use crate::bounds::{
@@ -27,14 +27,14 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The number and total size of the requests in this node's proposal queue.
 #[derive(Default)]
-pub(super) struct Backlog {
+struct Backlog {
     requests: AtomicUsize,
     bytes: AtomicUsize,
 }
 
 impl Backlog {
     /// Reserves space for one request of `bytes` bytes. Returns `false` if the queue is full.
-    pub(super) fn try_reserve(&self, bytes: usize) -> bool {
+    fn try_reserve(&self, bytes: usize) -> bool {
         let requests = self.requests.fetch_add(1, Ordering::Relaxed);
         let waiting = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let fits = requests < PROPOSAL_QUEUE_MAX && waiting + bytes <= PROPOSAL_QUEUE_BYTES_MAX;
@@ -49,10 +49,33 @@ impl Backlog {
         self.requests.fetch_sub(requests, Ordering::Relaxed);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
+}
 
-    /// Returns the number of queued requests, and their total size in bytes.
-    pub(super) fn requests_and_bytes(&self) -> (usize, usize) {
-        (self.requests.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
+/// The sending side of a [`Queue`].
+#[derive(Clone)]
+pub(super) struct QueueSender {
+    sender: mpsc::UnboundedSender<Pending>,
+    backlog: Arc<Backlog>,
+}
+
+impl QueueSender {
+    /// Queues a request. Fails if the queue is full, or this node is stopping.
+    pub(super) fn try_send(&self, pending: Pending) -> Result<(), Error> {
+        if !self.backlog.try_reserve(pending.bytes) {
+            return Err(Error::overloaded("this node's queue is full"));
+        }
+        self.sender.send(pending).map_err(|_| Error::unavailable("this node is stopping"))
+    }
+
+    pub(super) fn request_count(&self) -> usize {
+        self.backlog.requests.load(Ordering::Relaxed)
+    }
+
+    /// Returns how full the queue is, in percent of its request limit or its byte limit, whichever is higher.
+    pub(super) fn fill_percent(&self) -> usize {
+        let bytes = self.backlog.bytes.load(Ordering::Relaxed);
+        (self.request_count() * 100 / PROPOSAL_QUEUE_MAX)
+            .max(bytes * 100 / PROPOSAL_QUEUE_BYTES_MAX)
     }
 }
 
@@ -63,11 +86,12 @@ pub(super) struct Queue {
     /// Requests that were received, but are not in a group yet.
     waiting: VecDeque<Pending>,
     backlog: Arc<Backlog>,
+    group_bytes_max: usize,
 }
 
 /// Collects queued requests into groups, and sends them to the leader. Requests that arrive while the limit of groups
 /// in flight is reached form the next group. Runs until the queue is closed.
-pub(super) async fn send_groups(node: Node, forwarder: Forwarder, mut queue: Queue) {
+pub(super) async fn send_groups(node: Node, forwarder: Arc<Forwarder>, mut queue: Queue) {
     let mut window = Window::new(GROUP_BYTES_MAX);
     while let Some(group) = window.drive_until(queue.next_group()).await {
         if group.is_empty() {
@@ -85,8 +109,11 @@ pub(super) async fn send_groups(node: Node, forwarder: Forwarder, mut queue: Que
 }
 
 impl Queue {
-    pub(super) fn new(arriving: mpsc::UnboundedReceiver<Pending>, backlog: Arc<Backlog>) -> Self {
-        Self { arriving, waiting: VecDeque::new(), backlog }
+    /// Creates a queue whose groups have at most `group_bytes_max` bytes, unless they contain only one command.
+    pub(super) fn new(group_bytes_max: usize) -> (QueueSender, Self) {
+        let ((sender, arriving), backlog) = (mpsc::unbounded_channel(), Arc::default());
+        let sender = QueueSender { sender, backlog: Arc::clone(&backlog) };
+        (sender, Self { arriving, waiting: VecDeque::new(), backlog, group_bytes_max })
     }
 
     /// Waits for a request, and groups it with the other queued requests, up to the size limits. Omits requests whose
@@ -103,7 +130,7 @@ impl Queue {
             let next = self.waiting.pop_front().or_else(|| self.arriving.try_recv().ok());
             let Some(next) = next else { break };
             let more = next.command.weight();
-            if bytes + next.bytes > GROUP_BYTES_MAX || operations + more > GROUP_COMMANDS_MAX {
+            if bytes + next.bytes > self.group_bytes_max || operations + more > GROUP_COMMANDS_MAX {
                 self.waiting.push_front(next);
                 break;
             }
@@ -151,8 +178,7 @@ fn keep_if_awaited(pending: Pending, now: Instant) -> Option<Pending> {
         return Some(pending);
     }
     // The receiver is gone if the client has disconnected.
-    let _ =
-        pending.reply.send(Err(Error::overloaded("the request timed out in this node's queue")));
+    let _ = pending.reply.send(Err(queue_timeout_error()));
     None
 }
 
@@ -164,11 +190,13 @@ mod tests {
 
     use super::*;
 
+    fn size(backlog: &Backlog) -> (usize, usize) {
+        (backlog.requests.load(Ordering::Relaxed), backlog.bytes.load(Ordering::Relaxed))
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_request_times_out_in_the_queue_while_a_group_is_in_flight() {
-        let (sender, arriving) = mpsc::unbounded_channel();
-        let backlog = Arc::new(Backlog::default());
-        let mut queue = Queue::new(arriving, backlog.clone());
+        let (sender, mut queue) = Queue::new(GROUP_BYTES_MAX);
         let since = Instant::now();
         let mut receivers = Vec::new();
         // The second request has the earlier deadline, like one that has already waited elsewhere.
@@ -176,9 +204,8 @@ mod tests {
             let (reply, receiver) = oneshot::channel();
             let deadline = since + Duration::from_secs(seconds);
             let command = Command::Raise { version: 1 };
-            assert!(backlog.try_reserve(10));
             let pending = Pending { command, bytes: 10, reply, since, deadline, traced: None };
-            sender.send(pending).map_err(|_| "the queue is there").unwrap();
+            sender.try_send(pending).unwrap();
             receivers.push(receiver);
         }
         let second = receivers.pop().unwrap();
@@ -187,10 +214,10 @@ mod tests {
             result = second => assert_eq!(result.unwrap().unwrap_err().code.as_str(), "overloaded"),
         }
         assert!(since.elapsed() <= Duration::from_secs(1) + EXPIRY_INTERVAL);
-        assert_eq!(backlog.requests_and_bytes(), (1, 10));
+        assert_eq!(size(&sender.backlog), (1, 10));
         assert!(receivers[0].try_recv().is_err(), "it has time left");
         let group = queue.next_group().await.unwrap();
-        assert_eq!((group.len(), backlog.requests_and_bytes()), (1, (0, 0)));
+        assert_eq!((group.len(), size(&sender.backlog)), (1, (0, 0)));
         assert!(queue.next_group().now_or_never().is_none());
     }
 
@@ -203,6 +230,6 @@ mod tests {
         backlog.release(1, PROPOSAL_QUEUE_BYTES_MAX);
         assert!((0..PROPOSAL_QUEUE_MAX).all(|_| backlog.try_reserve(1)));
         assert!(!backlog.try_reserve(1));
-        assert_eq!(backlog.requests_and_bytes(), (PROPOSAL_QUEUE_MAX, PROPOSAL_QUEUE_MAX));
+        assert_eq!(size(&backlog), (PROPOSAL_QUEUE_MAX, PROPOSAL_QUEUE_MAX));
     }
 }

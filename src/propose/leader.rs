@@ -2,10 +2,11 @@
 //! log entry.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use rand::Rng;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use tallykeep_machine::{Batch, Command, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES};
@@ -15,7 +16,10 @@ use tallykeep_runtime::metrics::metrics;
 use tallykeep_runtime::task_monitor::Tasks;
 
 use super::window::Window;
-use crate::bounds::{BATCH_BYTES_MAX, BATCH_GROUPS_MAX, GATHER_TIMEOUT, LEADER_QUEUE_MAX};
+use crate::bounds::{
+    BATCH_BYTES_MAX, BATCH_GROUPS_MAX, BULK_BYTES_MIN, BULK_INTERVAL, GATHER_TIMEOUT,
+    IN_FLIGHT_MAX, LEADER_QUEUE_MAX,
+};
 
 /// The reason why a group has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,20 +36,24 @@ pub enum SubmitError {
 struct QueuedGroup {
     group: Group,
     bytes: usize,
+    is_bulk: bool,
     reply: oneshot::Sender<Result<GroupOutcome, SubmitError>>,
 }
 
 /// A handle to the leader's queue, which receives the groups of all nodes.
 #[derive(Clone)]
 pub struct LeaderQueue {
+    node: Node,
     queue: mpsc::Sender<QueuedGroup>,
+    /// Admits bulk groups to the queue in the order of their arrival. The nodes' windows bound the number that wait.
+    bulk_permits: Arc<Semaphore>,
 }
 
 impl LeaderQueue {
     pub(super) fn start(node: Node, tasks: &mut Tasks) -> Self {
         let (queue, waiting) = mpsc::channel(LEADER_QUEUE_MAX);
-        tasks.spawn("log entries", propose_batches(node, waiting));
-        Self { queue }
+        tasks.spawn("log entries", propose_batches(node.clone(), waiting));
+        Self { node, queue, bulk_permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX.into())) }
     }
 
     /// Queues a group and waits until it is applied.
@@ -54,8 +62,16 @@ impl LeaderQueue {
     /// See [`SubmitError`].
     pub async fn submit(&self, group: Group) -> Result<GroupOutcome, SubmitError> {
         let bytes = codec::encoded_len(&group);
+        let is_bulk = bytes > BULK_BYTES_MIN && group.commands.first().is_some_and(super::is_bulk);
+        let _permit = match is_bulk {
+            true => {
+                let groups = 1 + self.node.round_trip().div_duration_f32(BULK_INTERVAL) as u32;
+                self.bulk_permits.acquire_many(u32::from(IN_FLIGHT_MAX).div_ceil(groups)).await.ok()
+            }
+            false => None,
+        };
         let (reply, outcome) = oneshot::channel();
-        let queued = QueuedGroup { group, bytes, reply };
+        let queued = QueuedGroup { group, bytes, is_bulk, reply };
         self.queue.try_send(queued).map_err(|_| SubmitError::Overloaded)?;
         outcome.await.unwrap_or(Err(SubmitError::Unknown))
     }
@@ -65,8 +81,20 @@ impl LeaderQueue {
 /// form the next batch.
 async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
     let (mut window, mut expected) = (Window::new(BATCH_BYTES_MAX), ExpectedGroups::default());
-    while let Some(first) = window.drive_until(waiting.recv()).await {
+    let mut deferred = None;
+    loop {
+        let next = async {
+            match deferred.take() {
+                Some(bulk) => Some(bulk),
+                None => waiting.recv().await,
+            }
+        };
+        let Some(first) = window.drive_until(next).await else { return };
         let mut submitted = collect_batch(first, &mut waiting, std::mem::take(&mut expected)).await;
+        // All groups of a batch get their outcomes together, so the others would wait until the bulk group is applied.
+        if submitted.len() > 1 {
+            deferred = submitted.pop_if(|last| last.is_bulk);
+        }
         // Drops groups whose nodes have given up.
         submitted.retain(|submitted| !submitted.reply.is_closed());
         if submitted.is_empty() {
@@ -84,6 +112,7 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
         let appended = window.drive_until(append_batch(&node, groups)).await;
         let starts_clock = appended.as_ref().is_ok_and(|(stamp, _)| stamp.start_at_ms.is_some());
         let bytes = submitted.iter().map(|submitted| submitted.bytes).sum();
+        let is_lone_bulk = submitted[0].is_bulk && window.is_empty();
         window.push(bytes, async move {
             let outcome = async { appended?.1.await }.await;
             record_metrics(submitted.len(), began, &outcome);
@@ -92,6 +121,9 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
         });
         if is_alone || starts_clock {
             window.drain().await;
+        } else if is_lone_bulk {
+            // The next batch is replicated while this one is applied, so its checks wait for nothing else.
+            continue;
         }
         window.wait_for_capacity(node.round_trip()).await;
         if window.is_empty() {
@@ -118,7 +150,8 @@ struct ExpectedGroups {
     deadline: Option<Instant>,
 }
 
-/// Collects the next batch: all waiting groups, and the expected groups if they arrive in time.
+/// Collects the next batch: all waiting groups, and the expected groups if they arrive in time. A bulk group ends
+/// the batch.
 async fn collect_batch(
     first: QueuedGroup,
     waiting: &mut mpsc::Receiver<QueuedGroup>,
@@ -127,7 +160,10 @@ async fn collect_batch(
     let mut bytes = first.bytes;
     expected.sessions.remove(&first.group.session);
     let mut submitted = vec![first];
-    while submitted.len() < BATCH_GROUPS_MAX && bytes < BATCH_BYTES_MAX {
+    while submitted.len() < BATCH_GROUPS_MAX
+        && bytes < BATCH_BYTES_MAX
+        && submitted.last().is_some_and(|last| !last.is_bulk)
+    {
         let next = match (waiting.try_recv(), expected.deadline) {
             (Ok(next), _) => next,
             (Err(_), Some(deadline)) if !expected.sessions.is_empty() => {

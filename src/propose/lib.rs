@@ -10,6 +10,9 @@
 //! becomes one log entry. While one group or batch is in flight, the next fills, and `window.rs` decides when it is
 //! sent. Every queue is bounded, and rejects requests when it is full.
 //!
+//! Batches of audit entries are *bulk*. They have their own queue on each node, and the leader admits one group of
+//! them at a time, so a check waits for at most one.
+//!
 //! A group with an unknown outcome is retried under the same session and sequence number, as long as any caller waits.
 //! The state machine applies it only once. Each caller gets a result by its own deadline.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
@@ -33,7 +36,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 pub use file::NodeFile;
@@ -53,9 +56,9 @@ use tallykeep_runtime::task_monitor::Tasks;
 use tallykeep_trace::{self, RequestSpan};
 
 use crate::bounds::{
-    COMMAND_BYTES_MAX, DEADLINE_MARGIN, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
+    BULK_BYTES_MIN, BULK_GROUP_BYTES_MAX, COMMAND_BYTES_MAX, DEADLINE_MARGIN, GROUP_BYTES_MAX,
 };
-use groups::{Backlog, Queue};
+use groups::{Queue, QueueSender};
 use quota_warnings::QuotaWarnings;
 use top_k::TopK;
 
@@ -89,9 +92,8 @@ pub struct Proposer {
     /// The limiters with the most denials.
     top: Arc<TopK>,
     quota_warnings: Arc<QuotaWarnings>,
-    queue: mpsc::UnboundedSender<Pending>,
-    /// The number and total size of the queued commands, used to enforce the queue's limits.
-    backlog: Arc<Backlog>,
+    queue: QueueSender,
+    bulk_queue: QueueSender,
 }
 
 impl Proposer {
@@ -226,9 +228,7 @@ impl Proposer {
     /// As [`Proposer::execute`]; `NotYetSupported` if a node does not support the command's version.
     pub async fn propose(&self, command: Command) -> Result<Outcome> {
         self.node.check_quorum()?;
-        if command.needs_disk_space() {
-            self.node.check_disk_space()?;
-        }
+        self.node.check_disk_space(command.on_low_disk())?;
         self.submit(command).await
     }
 
@@ -240,25 +240,20 @@ impl Proposer {
             let message = "the request is too large for the log: send fewer entries at once";
             return Err(Error::new(Code::BodyTooLarge, message));
         }
-        if !self.backlog.try_reserve(bytes) {
-            return Err(Error::overloaded("this node's queue is full"));
-        }
+        let queue = if is_bulk(&command) { &self.bulk_queue } else { &self.queue };
         let (reply, outcome) = oneshot::channel();
         let (since, traced) = (Instant::now(), tallykeep_trace::current());
         let deadline = deadline::current() - DEADLINE_MARGIN;
-        let pending = Pending { command, bytes, reply, since, deadline, traced };
-        // Fails only if this node is stopping.
-        self.queue.send(pending).map_err(|_| Error::unavailable("this node is stopping"))?;
+        queue.try_send(Pending { command, bytes, reply, since, deadline, traced })?;
         // No timer is needed here, because the queue or the group replies by the deadline.
         let outcome = outcome.await.unwrap_or_else(|_| Err(Error::unknown_outcome()))?;
         observe::count_checks(&outcome);
         Ok(outcome)
     }
 
-    /// Returns how full this node's queue is, in percent of its request limit or its byte limit, whichever is higher.
+    /// Returns how full this node's fuller queue is, in percent of its request limit or its byte limit, whichever is higher.
     pub fn queue_fill_percent(&self) -> usize {
-        let (requests, bytes) = self.backlog.requests_and_bytes();
-        (requests * 100 / PROPOSAL_QUEUE_MAX).max(bytes * 100 / PROPOSAL_QUEUE_BYTES_MAX)
+        self.queue.fill_percent().max(self.bulk_queue.fill_percent())
     }
 
     /// Returns how long the oldest expired data has waited for removal, and updates the gauge for it. Returns 0 unless
@@ -272,11 +267,16 @@ impl Proposer {
 
     /// Updates the gauges for this node's queue and for open reservations.
     pub fn update_gauges(&self) {
-        gauges()
-            .queue_requests
-            .set(i64::try_from(self.backlog.requests_and_bytes().0).unwrap_or(i64::MAX));
+        let requests = self.queue.request_count() + self.bulk_queue.request_count();
+        gauges().queue_requests.set(i64::try_from(requests).unwrap_or(i64::MAX));
         observe::update_reservation_gauge(&self.node);
     }
+}
+
+/// Returns true if a command contains several audit entries, or a large one.
+fn is_bulk(command: &Command) -> bool {
+    let entries: usize = command.operations().iter().map(Operation::entry_count).sum();
+    entries > 1 || entries == 1 && codec::encoded_len(command) > BULK_BYTES_MIN
 }
 
 /// Fails with `NotYetSupported` if a command needs a newer format version than the cluster has enabled.
@@ -300,13 +300,14 @@ pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
     let file = Arc::new(file);
     let mut tasks = node.essential_tasks().new_task_set();
     let leader = LeaderQueue::start(node.clone(), &mut tasks);
-    let (queue, arriving) = mpsc::unbounded_channel();
-    let backlog = Arc::new(Backlog::default());
-    let waiting = Queue::new(arriving, backlog.clone());
+    let (queue, waiting) = Queue::new(GROUP_BYTES_MAX);
+    let (bulk_queue, bulk) = Queue::new(BULK_GROUP_BYTES_MAX);
     let top = Arc::new(TopK::default());
     let forwarder =
         forward::Forwarder::new(node.clone(), leader.clone(), file.clone(), top.clone());
-    tasks.spawn("proposals", groups::send_groups(node.clone(), forwarder, waiting));
+    let forwarder = Arc::new(forwarder);
+    tasks.spawn("proposals", groups::send_groups(node.clone(), forwarder.clone(), waiting));
+    tasks.spawn("bulk proposals", groups::send_groups(node.clone(), forwarder, bulk));
     tasks.spawn("clock", ticker::keep_clock_started(node.clone(), leader.clone()));
     tasks.spawn("alarms", ticker::propose_ticks(node.clone(), leader.clone()));
     tasks.spawn("version", version::upgrade_command_version(node.clone(), leader.clone()));
@@ -317,7 +318,7 @@ pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
         warnings.record_events(now_ms, events);
     });
     let (node, bindings_agree) = (node.clone(), Arc::default());
-    let proposer = Proposer { node, file, bindings_agree, top, quota_warnings, queue, backlog };
+    let proposer = Proposer { node, file, bindings_agree, top, quota_warnings, queue, bulk_queue };
     tasks.spawn("settings", file::sync_settings(proposer.clone()));
     Proposals { proposer, leader, tasks }
 }

@@ -2,25 +2,23 @@
 
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 
-/// A page of `/query`, `/count` or `/feed` ends, with a cursor, once this many index or entry rows were read.
+/// A page of `/query`, `/count` or `/feed` ends, with a cursor, once its work equals that of reading this many small rows.
 pub const QUERY_ROWS_MAX: usize = 1_000_000;
-/// Parsing this many bytes of an entry costs as much as reading one row.
-pub const PARSED_BYTES_PER_ROW: usize = 256;
-/// The cost in rows of searching a log for a time, or the ledger for a log. A search reads about 15 entries, each with
-/// a seek.
-pub const SEARCH_ROWS: usize = 100;
+/// A reader returns to its caller after the work of this many rows. It has then read about 512 KiB, plus one block or entry.
+pub const STEP_ROWS: usize = 1024;
+/// Reading or parsing this many bytes costs as much as reading one row.
+pub const BYTES_PER_ROW: usize = 512;
+/// Filtering and counting this many entries in a summary costs as much as reading one row.
+pub const SUMMARIZED_ENTRIES_PER_ROW: usize = 8;
 /// A page of `/count` ends, with a cursor, once it has this many groups.
-pub const COUNT_GROUPS_MAX: usize = 10_000;
+pub const COUNT_GROUPS_MAX: usize = 100_000;
 /// A page of `/count` ends, with a cursor, once the values of its groups have this many bytes.
-pub const COUNT_BYTES_MAX: usize = 1024 * 1024;
+pub const COUNT_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of extents that one page of `/feed` reads.
 pub const FEED_EXTENTS_MAX: usize = 4096;
 /// Maximum number of logs that a redaction's response lists, and that one step of its search inspects.
 pub const REDACT_LOGS_MAX: usize = 1000;
-/// Maximum number of entry rows that a query or an export reads at once, subject to [`READ_BYTES_MAX`].
-pub const READ_ROWS_MAX: usize = 2048;
-/// Maximum total size of the entries that a query or an export reads at once. A single entry may exceed it.
-pub const READ_BYTES_MAX: usize = 1024 * 1024;
+
 /// A page of objects ends, with a cursor, once about this many rows were read: some 20 ms of work.
 pub const OBJECT_ROWS_MAX: usize = 20_000;
 /// Number of object rows read per scan.

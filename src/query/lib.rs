@@ -4,11 +4,12 @@
 //! Everything here is a pure function of a [`Snapshot`]: no async, no clock, no store. A query runs over *shards* in
 //! the order of their days, and in each shard over *sequence numbers*. Inside a shard, times grow with the
 //! sequence number, so a time range is a range of sequence numbers (`span.rs`), or one more for each time that the clock
-//! was set back. Equality filters are intersections of
-//! index streams, which list sequence numbers too (`index.rs`). So a position in the log is a sequence number and never
+//! was set back. An index and the summaries of blocks narrow that range
+//! (`reader.rs`). So a position in the log is a sequence number and never
 //! a time. A cursor neither skips nor repeats an entry, even within one millisecond and while the log grows.
 //!
-//! Memory use is constant: rows are read in chunks (`chunk.rs`), bounded in bytes and adapted to the rows' size.
+//! Memory use is constant: entries are read one block at a time.
+
 #![deny(clippy::disallowed_methods, clippy::disallowed_types, clippy::float_arithmetic)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 

@@ -7,13 +7,16 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use tallykeep_machine::Field;
-use tallykeep_machine::audit::index_hash;
+use tallykeep_machine::format::SEGMENT_ENTRIES;
 
 use super::audit::count;
 use super::audit::log::{Log, NAMESPACE, Texts};
 use super::audit::page::{Budget, page_with_budget};
 use super::*;
-use crate::bounds::{PARSED_BYTES_PER_ROW, READ_BYTES_MAX, READ_ROWS_MAX};
+use crate::bounds::{BYTES_PER_ROW, STEP_ROWS};
+
+/// The most that one step returns, if no entry is larger than half of this.
+const READ_BYTES_MAX: usize = 2 * STEP_ROWS * BYTES_PER_ROW;
 
 /// A budget that no test exceeds.
 const ALL: Budget = Budget { bytes: usize::MAX, rows: usize::MAX };
@@ -75,7 +78,9 @@ fn logs() -> impl Strategy<Value = Log> {
         texts(&[None, Some("u1"), Some("u2")]),
         texts(&[None, Some(""), Some("::1")]),
     );
-    let shard = (prop::collection::vec(entry, 0..150), 0u64..40);
+    // Some shards have a packed block between two unpacked ones.
+    let entries = prop_oneof![5 => prop::collection::vec(entry.clone(), 0..100), 1 => prop::collection::vec(entry, 500..560)];
+    let shard = (entries, 0u64..40);
     prop::collection::vec(shard, 3).prop_map(|shards| {
         let mut log = Log::default();
         for (day, (entries, expired)) in (0u32..).zip(shards) {
@@ -105,13 +110,15 @@ fn filter() -> impl Strategy<Value = Filter> {
     ];
     let time = || prop::option::of(0u64..200);
     let details = prop::option::of(prop::sample::subsequence(&["0", "1", r#""2""#], 1..=3));
-    (time(), time(), texts, details, prop::bool::ANY).prop_map(
-        |(start_ms, end_ms, texts, details, ascending)| {
+    let contains = prop::option::weighted(0.2, prop::sample::select(&["1", "\"", "r", "type"][..]));
+    (time(), time(), texts, details, contains, prop::bool::ANY).prop_map(
+        |(start_ms, end_ms, texts, details, contains, ascending)| {
+            let contains = contains.map(str::to_owned);
             let scalars = |all: Vec<&str>| all.into_iter().filter_map(Scalar::parse).collect();
             let details = details.map(|all| (DetailsPath::parse("n").unwrap(), scalars(all)));
             let details = details.into_iter().collect();
             let order = if ascending { Order::Asc } else { Order::Desc };
-            let filter = Filter { start_ms, end_ms, details, order, ..Filter::default() };
+            let filter = Filter { start_ms, end_ms, details, contains, order, ..Filter::default() };
             texts.into_iter().fold(filter, |filter, (field, texts)| {
                 texts.into_iter().fold(filter, |filter, text| filter.with(field, text))
             })
@@ -278,10 +285,7 @@ fn entries_of_any_size_are_read_a_few_at_a_time() {
             }
             assert_eq!(all, model(&log, None, &filter));
             let bytes = all.iter().map(Bytes::len).sum::<usize>();
-            assert!(
-                walk.rows_read() >= bytes / PARSED_BYTES_PER_ROW,
-                "large entries are more work"
-            );
+            assert!(walk.rows_read() >= bytes / BYTES_PER_ROW, "large entries are more work");
         }
     }
 }
@@ -341,42 +345,30 @@ fn a_time_range_finds_entries_outside_their_shards_day() {
 }
 
 #[test]
-fn an_entry_under_a_colliding_term_is_not_taken_for_a_match() {
+fn the_index_skips_blocks_without_losing_a_match() {
     let mut log = Log::default();
-    let right = log.append(0, 1, TEXTS);
-    log.append_with_terms(
-        0,
-        2,
-        [Some("other"), None, None, None],
-        [Some(index_hash("t")), None, None, None, None],
-    );
-    let filter = Filter::default().with(Field::Type, "t");
-    assert_eq!(first_page(&log, &filter, 10).entries, [right]);
-}
-
-/// With a few rare entries among many, the streams skip rows, and the result is still complete.
-#[test]
-fn a_rare_term_is_found_among_many_common_ones() {
-    let mut log = Log::default();
-    let mut expected = Vec::new();
-    for number in 0..20_000u64 {
-        let action = if number % 6_000 == 17 { "rare" } else { "common" };
-        let body = log.append(0, number / 100, [Some("t"), Some(action), None, None]);
-        if action == "rare" {
-            expected.push(body);
-        }
+    for number in 0..3 * SEGMENT_ENTRIES + 300 {
+        // The second segment has none, and the others have one at each end.
+        let is_rare =
+            number / SEGMENT_ENTRIES != 1 && (number % SEGMENT_ENTRIES).is_multiple_of(5461);
+        let action = if is_rare { "rare" } else { "common" };
+        log.append(0, number / 100, [Some("t"), Some(action), None, None]);
     }
-    for order in [Order::Asc, Order::Desc] {
-        let filter = Filter { order, ..Filter::default() };
-        let filter = filter.with(Field::Type, "t").with(Field::Action, "rare");
-        assert_eq!(walk_all(&log, &namespace(), &filter), expected);
-        // The budget is far below the number of rows, but it suffices.
+    log.expire(0, 5400);
+    for (order, end_ms, count) in
+        [(Order::Asc, None, 8), (Order::Desc, None, 8), (Order::Desc, Some(400), 5)]
+    {
+        let filter = Filter { order, end_ms, ..Filter::default() }.with(Field::Type, "t");
+        let filter = filter.with(Field::Action, "rare").with(Field::Action, "absent");
+        let expected = model(&log, None, &filter);
+        assert_eq!(expected.len(), count);
+        assert_eq!(pages(&mut log, &namespace(), &filter, 1, ALL, |_| {}), expected);
+        // The budget does not suffice to read every summary.
         let budget = Budget { rows: 2_000, ..ALL };
-        let page =
-            page_with_budget(&log.rows, &namespace(), &filter, 100, None, budget, &mut |_| true)
-                .unwrap();
-        assert_eq!((page.entries.len(), page.cursor), (4, None));
-        expected.reverse();
+        assert_eq!(
+            pages(&mut log, &namespace(), &filter, 100, budget, |_| panic!("a second page")),
+            expected
+        );
     }
 }
 
@@ -400,7 +392,8 @@ fn a_histogram_reads_few_entries_and_a_search_in_details_is_bounded() {
 #[test]
 fn where_a_tenants_page_ends_does_not_depend_on_the_fields_of_others() {
     let mut log = Log::default();
-    (0..100).for_each(|at_ms| drop(log.append(0, at_ms, [Some("t"), Some("a"), Some("u"), None])));
+    (0..SEGMENT_ENTRIES + 300)
+        .for_each(|at_ms| drop(log.append(0, at_ms, [Some("t"), Some("a"), Some("u"), None])));
     let rows_read = |user: &str| {
         let filter = Filter { is_confined: true, ..Filter::default() };
         let filter = filter.with(Field::Tenant, "acme").with(Field::UserId, user);
@@ -411,7 +404,7 @@ fn where_a_tenants_page_ends_does_not_depend_on_the_fields_of_others() {
     assert_eq!(rows_read("u"), rows_read("nobody"));
 }
 
-/// Each step of a selection starts anew, and reads from every stream before it can find an entry.
+/// Each step of a selection starts anew.
 #[test]
 fn a_selection_with_many_texts_advances() {
     let users = Vec::from_iter((0..100).map(|user| &*user.to_string().leak()));
@@ -434,28 +427,6 @@ fn a_lost_entry_is_an_error_and_never_a_gap() {
         let error = page(&log.rows, &namespace(), &filter, 100, None, &mut |_| true).unwrap_err();
         assert!(tallykeep_primitives::corruption::Corruption::from_io(&error).is_some(), "{error}");
     }
-}
-
-#[test]
-fn chunks_follow_the_size_of_the_entries() {
-    let mut log = Log::default();
-    let large: &'static str = "x".repeat(READ_BYTES_MAX / 4).leak();
-    for at_ms in 0..200 {
-        log.append(0, at_ms, TEXTS);
-    }
-    for at_ms in 200..300 {
-        log.append(0, at_ms, [Some("t"), Some(large), None, None]);
-    }
-    let filter = Filter { order: Order::Asc, ..Filter::default() };
-    let mut walk = Walk::new(&namespace(), filter);
-    let mut sizes = Vec::new();
-    while let Some(chunk) = walk.next_chunk(&log.rows).unwrap() {
-        sizes.push(chunk.len());
-    }
-    assert_eq!(sizes.iter().sum::<usize>(), 300);
-    assert_eq!(sizes[..2], [32, 64]);
-    assert_eq!(*sizes.last().unwrap(), 1);
-    assert!(sizes.iter().all(|size| *size <= READ_ROWS_MAX));
 }
 
 #[test]

@@ -8,12 +8,14 @@
 //! |---|---|---|
 //! | ample | at least a fifth of the disk, and four times the reserve | |
 //! | filling | less | a warning in the log, in `/admin/cluster` and in the metrics |
-//! | low | less than the reserve | the node does not lead while another can |
+//! | low | less than the reserve | too little for logging. The node frees what it can, and does not lead while one with more space can |
+//! | critical | less than half of the reserve | too little for checks |
 //! | full | less than a quarter of the reserve | it accepts no entries from the leader either, and no snapshots |
 //!
-//! Client writes need a majority of nodes whose disks are not low. Otherwise every node rejects them before anything is
+//! A write needs a majority of nodes that have enough space for it. Otherwise every node rejects it before anything is
 //! changed. Reads still work. This module measures the level, and the supervisor acts on it.
 
+use std::io;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -25,19 +27,26 @@ use tallykeep_storage::{DiskSpace, disk_space};
 use super::node::Inner;
 
 /// Maximum extra free space that a disk needs before it stops counting as low or full. Below this cap, the extra space
-/// is an eighth of the configured reserve.
+/// is 1/32 of the configured reserve.
 const HYSTERESIS_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Interval between measurements of free disk space.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between attempts to free space on a low disk.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(2);
+/// On a low disk, a snapshot is replaced if that frees this much, or 1/64 of the reserve. Each snapshot purges the log,
+/// and a node that was down meanwhile may have no space to receive a snapshot. So it must be worth it.
+const RECLAIM_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Classifies a disk's free space as ample, low or full. To avoid flapping, the disk needs extra free space to improve
 /// on its `previous` classification.
 fn disk_level(DiskSpace { free, size }: DiskSpace, reserve: u64, previous: Disk) -> Disk {
-    let hysteresis = (reserve / 8).min(HYSTERESIS_BYTES_MAX);
+    let hysteresis = (reserve / 32).min(HYSTERESIS_BYTES_MAX);
     let threshold =
         |is: Disk, bytes: u64| if previous < is { bytes } else { bytes.saturating_add(hysteresis) };
     if free < threshold(Disk::Full, reserve / 4) {
         Disk::Full
+    } else if free < threshold(Disk::Critical, reserve / 2) {
+        Disk::Critical
     } else if free < threshold(Disk::Low, reserve) {
         Disk::Low
     } else if free < threshold(Disk::Filling, (size / 5).max(reserve.saturating_mul(4))) {
@@ -69,6 +78,41 @@ impl Inner {
         }
     }
 
+    /// Frees the space of expired rows while the disk is low. Normally, later writes cause the compactions and the
+    /// snapshot that do so, but a low disk rejects those writes. Runs until dropped.
+    pub(super) async fn reclaim_disk_space(&self) {
+        loop {
+            sleep(RECLAIM_INTERVAL).await;
+            if !self.disk_status().has_enough_space()
+                && let Err(error) = self.reclaim_once().await
+            {
+                tracing::warn!(%error, "cannot free the disk space of expired entries");
+            }
+        }
+    }
+
+    async fn reclaim_once(&self) -> io::Result<()> {
+        let (dir, reserve) = (self.settings.dir.clone(), self.settings.disk_reserve_bytes);
+        let (state, snapshot) = (self.state.clone(), self.snapshots.newest());
+        let needs_snapshot = blocking(move || {
+            let (free, live) = (disk_space(&dir)?.free, state.table_files()?.files);
+            let pinned = snapshot.map_or(0, |it| it.manifest().table_bytes_except(&live));
+            // The snapshot comes first, because a compaction only takes space while the snapshot keeps its input.
+            if pinned >= RECLAIM_BYTES.min(reserve / 64) {
+                // Its flush needs some space, but it is the only way in which a full disk can recover by itself.
+                return Ok(free >= reserve / 8);
+            }
+            if free >= reserve / 4 {
+                state.compact_deleted()?;
+            }
+            Ok(false)
+        });
+        if needs_snapshot.await? && !self.is_snapshot_ahead_of_follower() {
+            self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
     fn update_disk_status(&self, space: DiskSpace) {
         let (DiskSpace { free, size }, reserve) = (space, self.settings.disk_reserve_bytes);
         let level = disk_level(space, reserve, self.disk_status());
@@ -83,7 +127,9 @@ impl Inner {
             (_, Disk::Ample | Disk::Filling) => {
                 tracing::info!(free, size, reserve, "the disk has space again");
             }
-            (_, Disk::Low) => tracing::warn!(free, reserve, "the disk is nearly full"),
+            (_, Disk::Low | Disk::Critical) => {
+                tracing::warn!(free, reserve, "the disk is nearly full")
+            }
             (_, Disk::Full) => {
                 tracing::error!(free, reserve, "the disk is full: this node stores no more entries")
             }
@@ -100,13 +146,15 @@ mod tests {
         let of = |free, was| disk_level(DiskSpace { free, size: 100_000 }, 800, was);
         assert_eq!(of(800, Disk::Filling), Disk::Filling);
         assert_eq!(of(799, Disk::Filling), Disk::Low);
-        assert_eq!(of(200, Disk::Ample), Disk::Low);
+        assert_eq!(of(400, Disk::Ample), Disk::Low);
+        assert_eq!(of(399, Disk::Ample), Disk::Critical);
+        assert_eq!(of(200, Disk::Ample), Disk::Critical);
         assert_eq!(of(199, Disk::Ample), Disk::Full);
-        assert_eq!(of(299, Disk::Full), Disk::Full, "not before there is an eighth more");
-        assert_eq!(of(300, Disk::Full), Disk::Low);
-        assert_eq!(of(899, Disk::Low), Disk::Low, "the same");
-        assert_eq!(of(900, Disk::Low), Disk::Filling);
-        assert_eq!(of(900, Disk::Full), Disk::Filling);
+        assert_eq!(of(224, Disk::Full), Disk::Full, "not before there is 1/32 more");
+        assert_eq!(of(225, Disk::Full), Disk::Critical);
+        assert_eq!(of(824, Disk::Low), Disk::Low, "the same");
+        assert_eq!(of(825, Disk::Low), Disk::Filling);
+        assert_eq!(of(825, Disk::Full), Disk::Filling);
         let none = DiskSpace { free: 0, size: 0 };
         assert_eq!(disk_level(none, 0, Disk::Ample), Disk::Ample, "no reserve, no refusal");
     }
@@ -116,8 +164,8 @@ mod tests {
         let of = |free, size, was| disk_level(DiskSpace { free, size }, 800, was);
         assert_eq!(of(20_000, 100_000, Disk::Ample), Disk::Ample);
         assert_eq!(of(19_999, 100_000, Disk::Ample), Disk::Filling);
-        assert_eq!(of(20_099, 100_000, Disk::Filling), Disk::Filling);
-        assert_eq!(of(20_100, 100_000, Disk::Filling), Disk::Ample);
+        assert_eq!(of(20_024, 100_000, Disk::Filling), Disk::Filling);
+        assert_eq!(of(20_025, 100_000, Disk::Filling), Disk::Ample);
         assert_eq!(of(3_199, 5_000, Disk::Ample), Disk::Filling, "a small disk by its reserve");
         assert!(Disk::Filling.has_enough_space() && !Disk::Low.has_enough_space());
     }

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use tallykeep_api_types::Disk;
-use tallykeep_machine::{Event, GroupOutcome, View};
+use tallykeep_machine::{Event, GroupOutcome, LowDisk, View};
 use tallykeep_peer::{Call, CallError, Dial, Identity, Message};
 use tallykeep_primitives::codec::Record;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -235,6 +235,7 @@ impl Node {
             tokio::join!(
                 self.inner.supervise(),
                 self.inner.monitor_disk_space(),
+                self.inner.reclaim_disk_space(),
                 self.inner.peers.monitor_peers(|| self.inner.nodes_to_poll()),
                 self.reads.run_readiness_probe(),
                 self.inner.synchronize_time(),
@@ -380,12 +381,17 @@ impl Node {
         self.inner.check_quorum()
     }
 
-    /// Checks that enough nodes have free disk space to accept client writes.
+    /// Checks that enough nodes have free disk space for a command with this `rule`.
     ///
     /// # Errors
     /// `InsufficientStorage` if no majority of the nodes has enough disk space.
-    pub fn check_disk_space(&self) -> Result<()> {
-        if self.inner.supervisor_verdict().lacks_space {
+    pub fn check_disk_space(&self, rule: LowDisk) -> Result<()> {
+        let lacks_space = match rule {
+            LowDisk::Reject => self.inner.supervisor_verdict().lacks_space,
+            LowDisk::Ration => self.inner.supervisor_verdict().lacks_space_for_checks,
+            LowDisk::Allow => false,
+        };
+        if lacks_space {
             let message = "too many nodes are low on disk space; nothing was changed, and writes resume once \
                 there is space";
             return Err(Error::new(Code::InsufficientStorage, message));

@@ -1,11 +1,11 @@
 //! `tallykeep restore`: initializes new nodes with the state in a backup file.
 
-use std::io::{self, BufReader, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
 use indicatif::HumanBytes;
 
-use tallykeep_api_types::cluster::backup::{BackupManifest, Reader, verify};
+use tallykeep_api_types::cluster::backup::{BackupManifest, File, Reader};
 use tallykeep_backup_scheduler::{BackupFile, find};
 use tallykeep_cli::transfer_progress_bar;
 use tallykeep_machine::check_version;
@@ -32,7 +32,10 @@ pub(crate) const RESTORE_NOTICE: &str = "Texts that were redacted after this bac
 /// If the backup cannot be read; `InvalidData`, with the location, if it is incomplete or corrupt.
 pub async fn verify_backup(source: &Path) -> io::Result<()> {
     let file = find(source, None).await?;
-    let (contents, id) = read_backup(&file, verify).await?;
+    let reader = open_backup(&file).await?;
+    let (contents, from) = (reader.manifest().clone(), file.clone());
+    let id = blocking(move || read_backup(&from, reader, |_, _, _| Ok(()))).await;
+    let id = id.map_err(|error| with_file_name(&file, &error))?;
     println!("file        {file}");
     println!("cluster     {}", contents.cluster);
     println!("entry       {} of term {}", contents.applied, contents.term);
@@ -83,7 +86,7 @@ pub(crate) async fn restore(
     file: &BackupFile,
     any_cluster: bool,
 ) -> io::Result<(BackupManifest, String, [u8; 32])> {
-    let reader = read_backup(file, Reader::open).await?;
+    let reader = open_backup(file).await?;
     let contents = reader.manifest().clone();
     check_compatible(settings, &contents, any_cluster)?;
     let restoring = RestoreGuard::begin(&settings.data)?;
@@ -98,8 +101,9 @@ pub(crate) async fn restore(
         return Err(io::Error::new(ErrorKind::StorageFull, message));
     }
     let stores = open_stores_unchecked(settings).await?;
+    let from = file.clone();
     let unpacked = tokio::task::spawn_blocking(move || {
-        let id = unpack(reader, &stores)?;
+        let id = unpack(&from, reader, &stores)?;
         Ok::<_, io::Error>((id, stores))
     });
     let unpacked = unpacked.await.map_err(io::Error::other)?;
@@ -121,7 +125,7 @@ pub(crate) async fn restore(
 
 /// Returns the name of the cluster that created a backup file.
 pub(crate) async fn read_cluster_name(file: &BackupFile) -> io::Result<String> {
-    Ok(read_backup(file, Reader::open).await?.manifest().cluster.clone())
+    Ok(open_backup(file).await?.manifest().cluster.clone())
 }
 
 /// Checks that a backup's cluster name and version are compatible with the settings.
@@ -142,14 +146,18 @@ fn check_compatible(
 }
 
 /// Loads the backup into the empty state store of a new node, and returns the backup's id.
-fn unpack(reader: Reader<impl Read>, (_, state, snapshots): &Stores) -> io::Result<String> {
+fn unpack(
+    from: &BackupFile,
+    reader: Reader<impl Read>,
+    (_, state, snapshots): &Stores,
+) -> io::Result<String> {
     let files = reader.manifest().files.iter();
     let files =
         files.map(|file| FileEntry { name: file.name.clone(), bytes: file.bytes, crc32c: 0 });
     let manifest = Manifest { meta: Vec::new(), files: files.collect() };
     let mut incoming = snapshots.receive(manifest)?;
     let mut crc = Crc32c::default();
-    let id = reader.read_all(|file, offset, piece| {
+    let id = read_backup(from, reader, |file, offset, piece| {
         incoming.write(&file.name, offset, piece)?;
         crc.update(piece);
         if offset + piece.len() as u64 == file.bytes {
@@ -163,17 +171,24 @@ fn unpack(reader: Reader<impl Read>, (_, state, snapshots): &Stores) -> io::Resu
     Ok(id)
 }
 
-/// Opens a backup file and passes it to `consume` on a blocking thread. Progress goes to stderr.
-async fn read_backup<T: Send + 'static>(
-    file: &BackupFile,
-    consume: fn(Box<dyn Read + Send>) -> io::Result<T>,
-) -> io::Result<T> {
+/// Opens a backup file, and reads its manifest.
+async fn open_backup(file: &BackupFile) -> io::Result<Reader<Box<dyn Read + Send>>> {
     let opened = file.clone();
-    let read = blocking(move || {
-        let (from, bytes) = opened.open()?;
-        consume(Box::new(BufReader::new(transfer_progress_bar(bytes).wrap_read(from))))
-    });
+    let read = blocking(move || Reader::open(opened.open()?));
     read.await.map_err(|error| with_file_name(file, &error))
+}
+
+/// Like [`BackupFile::read_all`]. Progress goes to stderr.
+fn read_backup(
+    from: &BackupFile,
+    reader: Reader<impl Read>,
+    mut on_chunk: impl FnMut(&File, u64, &[u8]) -> io::Result<()>,
+) -> io::Result<String> {
+    let bar = transfer_progress_bar(reader.manifest().state_size());
+    from.read_all(reader, |file, offset, chunk| {
+        bar.inc(chunk.len() as u64);
+        on_chunk(file, offset, chunk)
+    })
 }
 
 /// Prefixes an error message with the name of the backup file.

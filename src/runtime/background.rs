@@ -66,6 +66,11 @@ pub fn run_blocking<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
     if is_single_threaded() { work() } else { block_in_place(|| run_and_join(name, work)) }
 }
 
+/// Runs urgent `work` of several milliseconds on the current thread, and moves the runtime's other tasks to another one.
+pub fn run_in_place<T>(work: impl FnOnce() -> T) -> T {
+    if is_single_threaded() { work() } else { block_in_place(work) }
+}
+
 /// Runs `work` on a new low-priority thread, and blocks until it finishes.
 ///
 /// # Panics
@@ -82,7 +87,7 @@ pub fn run_and_join<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
 }
 
 fn is_single_threaded() -> bool {
-    Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
+    Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::CurrentThread)
 }
 
 /// Lowers the priority of the calling thread.
@@ -98,6 +103,12 @@ mod tests {
     use rustix::process::nice;
 
     use super::*;
+
+    /// A node that catches up applies large batches on a thread without a runtime.
+    #[test]
+    fn work_runs_in_place_on_a_background_thread() {
+        assert_eq!(run_and_join("test", || run_in_place(|| 7)), 7);
+    }
 
     #[test]
     fn awaited_work_has_a_lower_priority_than_its_caller() {

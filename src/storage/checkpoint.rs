@@ -1,5 +1,6 @@
 //! A checkpoint's manifest, which lists its files so that they can be sent and verified.
 
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -46,6 +47,13 @@ impl Manifest {
     /// Returns the total size of all files, in bytes.
     pub fn total_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the total size of the table files that are not among `others`, in bytes.
+    pub fn table_bytes_except(&self, others: &[FileEntry]) -> u64 {
+        let others: HashSet<_> = others.iter().map(|file| &file.name).collect();
+        let tables = self.files.iter().filter(|file| file.name.ends_with(".sst"));
+        tables.filter(|file| !others.contains(&file.name)).map(|file| file.bytes).sum()
     }
 
     /// Returns the entry of the file called `name`, if the manifest lists it.

@@ -100,7 +100,8 @@ pub(super) fn open_read_only(options: &Options, dir: &Path) -> io::Result<DB> {
     check_record_types(dir)?;
     let failed = |error| to_io_error("open", dir, &error);
     let families = DB::list_cf(options, dir).map_err(failed)?;
-    DB::open_cf_for_read_only(options, dir, families, false).map_err(failed)
+    let families = families.into_iter().map(|name| (name, options.clone()));
+    DB::open_cf_with_opts_for_read_only(options, dir, families, false).map_err(failed)
 }
 
 /// Returns the column family `name`, which must have been opened with the database.

@@ -170,6 +170,10 @@ impl View for SalvagedState {
 fn salvage_options() -> Options {
     let mut options = rocks::read_only_options();
     options.set_paranoid_checks(false);
+    // Without the files' Bloom filters, a lookup may fail at a corrupt block that does not contain its key.
+    let mut tables = crate::format::table_options();
+    tables.set_bloom_filter(10.0, false);
+    options.set_block_based_table_factory(&tables);
     options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
     options
 }

@@ -225,6 +225,15 @@ pub trait StateStorage: View + SnapshotSource {
         Ok(())
     }
 
+    /// Compacts some of the files that contain deleted rows, if that frees a significant amount of space. Blocks until
+    /// then. Call it repeatedly to free more. Does nothing for an in-memory state.
+    ///
+    /// # Errors
+    /// If the state cannot be read or written.
+    fn compact_deleted(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Returns the state's live table files with their original checksums. An in-memory state has no files.
     ///
     /// # Errors

@@ -149,8 +149,8 @@ fn frequent_operation() -> BoxedStrategy<Operation> {
             amount: Cost::new(amount),
         })
     });
-    let term = || prop::option::of(prop::sample::select(vec![0, 1, u64::MAX]));
-    let terms = [term(), term(), term(), term(), term()];
+    let term = || prop::option::of(prop::sample::select(vec!["", "a", "é"]).prop_map(Box::from));
+    let terms = [term(), term(), term(), term(), term(), term()];
     let members = prop::collection::vec(any::<u8>(), 0..20);
     let log = (object(), any::<bool>(), 0..2u8, terms, members).prop_map(
         |(object, by_day, key, terms, members)| {
@@ -223,7 +223,8 @@ fn import() -> BoxedStrategy<Operation> {
         1 => prop::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from),
     ];
     let at_ms = prop_oneof![8 => 0..20u64, 2 => number()];
-    let terms = prop::option::of(Just(1u64)).prop_map(|term| [term, None, None, term, None]);
+    let terms = prop::option::of(Just(Box::from("a")))
+        .prop_map(|term| [term.clone(), None, None, term, None, None]);
     let entry =
         (object(), 0..3u32, at_ms, terms, body).prop_map(|(object, day, at_ms, terms, body)| {
             ImportedEntry { object, day, at_ms, terms, body }

@@ -78,8 +78,12 @@ fn is_accepted(target: &str, bytes: &[u8]) -> bool {
 #[test]
 fn every_request_and_reply_with_content_has_a_valid_seed() {
     let seeds = all_seeds();
-    let services =
-        [calls::DECODERS, tallykeep_propose::calls::DECODERS, tallykeep_cosign::calls::DECODERS];
+    let services = [
+        calls::DECODERS,
+        tallykeep_propose::calls::DECODERS,
+        tallykeep_cosign::calls::DECODERS,
+        tallykeep_http::calls::DECODERS,
+    ];
     for call in services.into_iter().flatten() {
         for (kind, decode) in [(call.kind, call.request), (call.kind | 0x80, call.reply)] {
             let is_seed = |(target, _, bytes): &Seed| {
@@ -310,6 +314,8 @@ fn messages() -> Vec<Seed> {
     let head_request = (Namespace::new("n").object("log"), 7u64, 300u64, true, Some(9u64));
     add("head", HEAD.kind(), encoded(&head_request));
     add("headed", reply(HEAD.kind()), encoded(&"a checkpoint"));
+    let copies = encoded(&tallykeep_api_types::Erasure::default());
+    add("copies", reply(tallykeep_http::calls::COPIES.kind()), copies);
     add("cosign", COSIGN.kind(), encoded(&head_request));
     add("cosigned", reply(COSIGN.kind()), encoded(&(Some([1u8; 32]), Some(vec![2u8; 76]))));
     add("log-key", LOG_KEY.kind(), encoded(&vec![[3u8; 32]]));
@@ -348,10 +354,11 @@ fn manifests() -> Vec<Seed> {
 fn archives() -> Vec<Seed> {
     const BODIES: [&[u8]; 3] = [b"MANIFEST-000005\n", b"", &[7; 600]];
     let names = ["CURRENT", "000012.log", "000013.sst"];
-    let files = names
-        .into_iter()
-        .zip(BODIES)
-        .map(|(name, body)| backup::File { name: name.to_owned(), bytes: body.len() as u64 });
+    let files = names.into_iter().zip(BODIES).map(|(name, body)| backup::File {
+        name: name.to_owned(),
+        bytes: body.len() as u64,
+        shared: None,
+    });
     let contents = backup::BackupManifest {
         format: backup::FORMAT,
         tallykeep: "0.1.0".to_owned(),
@@ -473,7 +480,7 @@ fn values() -> Vec<Seed> {
     add("shard", 1, encoded(&record(ObjectState::Shard(shard))));
     add("session", 2, encoded(&SessionRecord { node: 1, used_ms: 1_000, acked_below: 7 }));
     add("answer", 3, encoded(&outcomes()));
-    let terms = [Some(1), None, Some(u64::MAX), None, None];
+    let terms = [Some("t"), None, Some("é"), None, None, None];
     add("entry", 4, EntryRecord::new(258, terms, [5; 16], br#"{"id":"a"}"#).encode());
     add("short-entry", 4, vec![0; 10]);
     let store = sessions();
@@ -577,7 +584,11 @@ fn log_to(name: &str) -> Operation {
 
 fn entry(shard: ShardRef) -> Operation {
     let members = Bytes::from_static(br#""type":"t","action":"a","details":{}"#);
-    Operation::Log(NewEntry { shard, terms: [Some(1), Some(2), None, None, None], fields: members })
+    Operation::Log(NewEntry {
+        shard,
+        terms: [Some("t".into()), Some("a".into()), None, None, None, None],
+        fields: members,
+    })
 }
 
 fn import(keep_expired: bool, entries: &[(u64, &str)]) -> Operation {
@@ -585,7 +596,7 @@ fn import(keep_expired: bool, entries: &[(u64, &str)]) -> Operation {
         object: Namespace::new("script-AuditLogger").object("1970-01-01"),
         day: 0,
         at_ms: *at_ms,
-        terms: [Some(1), Some(2), None, None, None],
+        terms: [Some("t".into()), Some("a".into()), None, None, None, None],
         body: format!(r#"{{"id":"{id}","timestamp":{at_ms},"type":"t","action":"a"}}"#).into(),
     });
     Operation::Import(Import { keep_expired, entries: entries.collect() })

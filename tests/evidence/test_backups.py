@@ -29,7 +29,7 @@ def test_backups_are_rotated_and_the_newest_is_restored(bucket, tmp_path: Path) 
 
     with running_cluster(3, SETTINGS) as cluster:
         node = cluster.endpoints[0]
-        # So much that a backup is uploaded in parts.
+        # Much more than a backup's tar file contains.
         for _ in range(50):
             details = {"text": os.urandom(100_000).hex()}
             send("POST", f"{node}/log", {"type": "t", "action": "a", "details": details})
@@ -37,7 +37,8 @@ def test_backups_are_rotated_and_the_newest_is_restored(bucket, tmp_path: Path) 
         wait_for("older backups are rotated away", lambda: min(finished(), default=0) > logged)
 
     newest = finished()[max(finished())]
-    assert bucket.Object(newest).content_length > 8 << 20
+    assert bucket.Object(newest).content_length < 1 << 20
+    assert sum(one.size for one in bucket.objects.filter(Prefix="backups/files/")) > 5_000_000
     (tmp_path / "node.toml").write_text(NEW_NODE)
     restore = [BINARY, "restore", "s3://audit/backups", "--config", tmp_path / "node.toml"]
     restored = subprocess.run(restore, capture_output=True, text=True, timeout=120)

@@ -179,14 +179,15 @@ def test_a_scheduled_backup_restores_into_another_namespace(release: Release) ->
         # The next backup may have begun before the policy.
         earlier = backups()
         wait_for(lambda: len(backups() - earlier) >= 2)
-    backup = max(backups()).read_bytes()
+    copied = pod.volumes["data"] / "backups"
 
     new = Release(f"{release.namespace}-restored", release.folder)
     create_ca(new)
     new.helm("install", REQUIRED | {"maintenance": True})
     for pod in (Pod(new, pod) for pod in new.pods()):
         assert pod.command == ["sleep", "infinity"]
-        pod.exec("tallykeep restore /dev/stdin --config /etc/tallykeep/node.toml", backup)
+        run("cp", "-a", str(copied), str(pod.volumes["data"] / "restore"))
+        pod.exec("tallykeep restore /var/lib/tallykeep/restore --config /etc/tallykeep/node.toml")
     new.helm("upgrade", REQUIRED)
     new.kubectl("delete", "pods", "--all")
     with running(new):

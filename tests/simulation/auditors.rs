@@ -18,7 +18,8 @@ use uuid::Uuid;
 
 use tallykeep_cosign::Cosign;
 use tallykeep_machine::audit::archive::ArchiveRecord;
-use tallykeep_machine::audit::{self, ledger};
+use tallykeep_machine::audit::ledger;
+use tallykeep_machine::format::BLOCK_ENTRIES;
 use tallykeep_machine::{
     Field, IdempotencyKey, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact,
     RedactStatus, Shard, ShardRef, Terms,
@@ -271,14 +272,23 @@ impl Auditor<'_> {
         let (object, key) = (named_log(), *namespace().key());
         let shard = if is_named { ShardRef::Object { object, key } } else { ShardRef::Day { key } };
         let mut terms = Terms::default();
-        terms[Field::Type as usize] = Some(audit::index_hash("secret"));
-        terms[Field::Action as usize] = Some(audit::index_hash("told"));
+        terms[Field::Type as usize] = Some("secret".into());
+        terms[Field::Action as usize] = Some("told".into());
         let members =
             format!(r#""type":"secret","action":"told","details":{{"text":"{}"}}"#, text(number));
-        let log = Operation::Log(NewEntry { shard, terms, fields: Bytes::from(members) });
+        let entry = NewEntry { shard, terms, fields: Bytes::from(members) };
+        // Now and then, further entries complete a block, so that secrets are also proven, redacted and expired in blocks.
+        let filler =
+            NewEntry { fields: r#""type":"secret","action":"told""#.into(), ..entry.clone() };
+        let fillers = vec![filler; if number % 32 == 4 { BLOCK_ENTRIES as usize } else { 0 }];
+        let operations = [entry].into_iter().chain(fillers).map(Operation::Log).collect();
         let id = u128::from(number).to_be_bytes();
         let key = IdempotencyKey { id, client: [1; 16], fingerprint: [0; 16], ttl_ms: None };
-        match self.process.proposer.execute(Some(key), log).await?.outcome {
+        let outcome = match self.process.proposer.execute_all(Some(key), operations).await? {
+            Outcome::Several(mut results) => results.swap_remove(0).outcome,
+            rejection => rejection,
+        };
+        match outcome {
             Outcome::Logged { id } => Ok(Secret { number, id: Uuid::from_bytes(id), is_named }),
             other => Err(Error::internal(format!("a secret came to {other:?}"))),
         }

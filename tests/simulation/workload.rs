@@ -5,7 +5,7 @@ use bytes::Bytes;
 use tallykeep_machine::limits::reservation::ReservationRecord;
 use tallykeep_machine::{
     Check, CheckAll, CheckLimits, Field, Namespace, NewEntry, ObjectRef, Operation, Refund,
-    RefundScope, Reserve, Reset, Settle, Settlement, ShardRef, Terms, audit,
+    RefundScope, Reserve, Reset, Settle, Settlement, ShardRef, Terms,
 };
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limit, OnExpiry};
@@ -127,8 +127,8 @@ pub fn entry_number(body: &[u8]) -> Option<u64> {
 pub fn log(number: u64) -> Operation {
     let namespace = audit_namespace();
     let mut terms = Terms::default();
-    terms[Field::Type as usize] = Some(audit::index_hash("simulated"));
-    terms[Field::Action as usize] = Some(audit::index_hash(&action(number)));
+    terms[Field::Type as usize] = Some("simulated".into());
+    terms[Field::Action as usize] = Some(action(number).into());
     // Some entries need more than one packet.
     let text = "x".repeat(if number.is_multiple_of(8) { 2_000 } else { 0 });
     let members =

@@ -90,7 +90,10 @@ function nodeCard(node, report) {
   const isLost = node.role === "unreachable";
   const newest = Math.max(...report.nodes.map(({ lastLog }) => lastLog ?? 0));
   const lag = node.lastLog === null ? undefined : newest - node.lastLog;
-  const disk = { ample: "enough space", filling: "filling up", low: "low", full: "nearly full" }[node.disk] ?? NONE;
+  const disk =
+    { ample: "enough space", filling: "filling up", low: "low", critical: "very low", full: "nearly full" }[
+      node.disk
+    ] ?? NONE;
   const state = isLost ? "bad" : node.ready ? "ok" : "warn";
   const healthy = isLost ? "unreachable" : node.ready ? "ready" : "not ready";
   const role = h("span", { class: "pill", "data-role": node.role }, node.role);

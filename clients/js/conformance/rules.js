@@ -242,7 +242,7 @@ export const RULES = [
 
   // /log.
   odd(
-    at(LOG, "client's own `id`, `timestamp`, `altered`"),
+    at(LOG, "client's own `id`, `timestamp`, `altered`, `writtenBy`"),
     "client's id and time",
     /^body\.entries\[0\]\.(timestamp|altered|client\w+)$/,
     (_, { original, ours }) => {
@@ -256,7 +256,7 @@ export const RULES = [
     },
   ),
   odd(
-    at(LOG, "client's own `id`, `timestamp`, `altered`"),
+    at(LOG, "client's own `id`, `timestamp`, `altered`, `writtenBy`"),
     "client's id and time",
     /^body\.id$/,
     ({ original, ours }) => original === '"mine"' && ours === "<UUIDv7>",

@@ -33,7 +33,7 @@ test("entries are read with every filter, in pages and all at once", async (t) =
   const rest = await queryAudit(env, { limit: 4, cursor: newest.cursor });
   assert.deepEqual([rest.entries.map(({ id }) => id), rest.cursor], [ids.slice(0, 2).reverse(), undefined]);
 
-  const [{ timestamp }] = rest.entries.slice(-1);
+  const [{ timestamp, writtenBy }] = rest.entries.slice(-1);
   for (const [name, value] of Object.entries(common)) {
     const indexes = (await all(readAudit(env, { [name]: value, order: "asc" }))).map(({ details }) => details.index);
     assert.deepEqual(
@@ -44,8 +44,8 @@ test("entries are read with every filter, in pages and all at once", async (t) =
   }
   const filter = { ...common, startTime: timestamp, endTime: Date.now() + 60_000 };
   assert.deepEqual(await all(readAudit(env, filter)), [
-    { id: ids[5], timestamp: newest.entries[0].timestamp, ...common, details: { index: 5 } },
-    { id: ids[0], timestamp, ...common, details: { index: 0 } },
+    { id: ids[5], timestamp: newest.entries[0].timestamp, writtenBy, ...common, details: { index: 5 } },
+    { id: ids[0], timestamp, writtenBy, ...common, details: { index: 0 } },
   ]);
   assert.deepEqual(await all(readAudit(env, { endTime: timestamp - 1 })), []);
 
@@ -64,13 +64,15 @@ test("entries are read with every filter, in pages and all at once", async (t) =
 test("a filter may have several values, and look into details", async (t) => {
   const env = durableObjects({ url: cluster.url });
   for (const type of ["a", "b", "c"]) {
-    for (const id of [1, 2]) await logAudit(env, { type, action: "x", details: { order: { id } } });
+    for (const id of [1, 2]) await logAudit(env, { type, action: "x", details: { order: { id }, note: `${type}\n` } });
   }
   const filter = { type: ["a", "c"], details: { "order.id": 2 } };
   const { entries } = await queryAudit(env, filter);
   assert.equal(entries.map(({ type }) => type).join(), "c,a");
   assert.deepEqual(JSON.parse(await textOf(await exportAudit(env, "json", filter))).entries, entries);
   assert.equal((await queryAudit(env, { type: ["b"] })).entries.length, 2);
+  const exported = await exportAudit(env, "json", { contains: "b\n", writtenBy: entries[0].writtenBy });
+  assert.equal(JSON.parse(await textOf(exported)).count, 2);
   for (const type of [[], null]) await assert.rejects(exportAudit(env, "json", { type }), TypeError);
 });
 

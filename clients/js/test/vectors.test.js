@@ -64,7 +64,7 @@ test("stored entries", async (t) => {
   const results = await Promise.all(cases.map(({ sent }) => logAudit(env, sent)));
   const { entries } = await queryAudit(env);
   for (const [index, { name, stored }] of cases.entries()) {
-    const { id, timestamp, ...found } = entries.find(({ id }) => id === results[index].id);
+    const { id, timestamp, writtenBy, ...found } = entries.find(({ id }) => id === results[index].id);
     assert.deepEqual(found, stored, name);
   }
 });

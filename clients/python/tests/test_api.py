@@ -464,6 +464,8 @@ def test_what_is_no_page_is_none(value: object) -> None:
 def test_an_export_has_every_value_of_a_filter() -> None:
     export = _api.export({"type": ["a", "b"], "details": {"n": 1}}, "csv", True)
     assert export.request.path == "/export?format=csv&type=a&type=b&details=%7B%22n%22%3A1%7D"
+    export = _api.export({"written_by": ["a", "b"], "contains": "c\n"}, "csv", True)
+    assert export.request.path == "/export?format=csv&writtenBy=a&writtenBy=b&contains=c%0A"
     with pytest.raises(ValueError, match="non-empty"):
         _api.export({"type": []}, "csv", True)
 

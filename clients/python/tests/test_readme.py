@@ -19,6 +19,7 @@ SAMPLES = re.findall(r"```python\n([^`]*)```\n```text\n(.*?)```\n", README, re.D
 PLACEHOLDERS = {
     "id": "[0-9a-f-]{36}",
     "time": r"\d{4}-\d\d-\d\dT[\d:.]{12}Z",
+    "token": "[0-9a-f]{16}",
 }
 # For the text in a sample: the command that ends its section, and a pattern for what that prints.
 COUNTED = {

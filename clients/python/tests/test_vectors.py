@@ -85,6 +85,7 @@ def test_stored_entries(connect: Connect, cluster: InstalledCluster, case: Any) 
     with client.export("ndjson", type=case["stored"]["type"]) as parts:
         stored = [json.loads(line) for line in b"".join(parts).splitlines()]
     (found,) = [one for one in stored if one["id"] == id]
+    del found["writtenBy"]
     assert found == {**case["stored"], "id": id, "timestamp": found["timestamp"]}
 
 

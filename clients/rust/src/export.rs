@@ -66,6 +66,7 @@ impl Request {
             ("userId", &filter.user_id),
             ("ip", &filter.ip),
             ("tenant", &filter.tenant),
+            ("writtenBy", &filter.written_by),
         ];
         if let Some((name, _)) =
             texts.iter().find(|(_, all)| all.as_ref().is_some_and(Vec::is_empty))
@@ -86,6 +87,7 @@ impl Request {
                 ("csvEscape", escape),
                 ("startTime", number(filter.start_time_ms)),
                 ("endTime", number(filter.end_time_ms)),
+                ("contains", filter.contains.clone()),
             ])
             .parameters(texts)
             .parameters([("details", details), ("order", Some(order.to_owned()))]))

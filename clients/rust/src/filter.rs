@@ -44,7 +44,13 @@ pub struct Filter {
     /// The tenant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<Vec<String>>,
-    /// Strings, numbers or booleans, by their paths in `details`, such as `order.id`.
+    /// The ids of the tokens that logged the entries.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub written_by: Option<Vec<String>>,
+    /// A text that one of the entry's string values must contain. Case matters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub contains: Option<String>,
+    /// Strings, numbers or booleans, by their paths in `details` or in further fields, such as `order.id`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, Vec<Value>>,
     /// Newest first by default.
@@ -84,6 +90,8 @@ mod tests {
         let text = |text: &str| Some(vec![text.to_owned()]);
         let whole = Query {
             filter: Filter {
+                written_by: None,
+                contains: None,
                 start_time_ms: Some(1),
                 end_time_ms: Some(2),
                 type_: text("t"),

@@ -8,7 +8,8 @@ use tallykeep_primitives::bounded::TimeMs;
 
 /// An entry for the audit log. The server rejects it only if `type` or `action` is missing, empty or not a string.
 /// Values that cannot be stored verbatim are altered, and the entry lists the changes in `altered`. The server sets
-/// `id` and `timestamp`, and stores the client's values as `clientId` and `clientTime`. All other fields are preserved.
+/// `id`, `timestamp` and `writtenBy`, and stores the client's values as `clientId`, `clientTime` and `clientWrittenBy`.
+/// All other fields are preserved.
 #[derive(Debug, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"type": "wix_request", "action": "api_call", "userId": "user-123", "ip": "1.2.3.4",
@@ -78,6 +79,9 @@ pub struct Entry {
     /// The customer that owns the entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
+    /// The id of the token that logged the entry, if the cluster requires tokens.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub written_by: Option<String>,
     /// The changes that the server made to the client's values in order to store the entry.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub altered: Vec<Alteration>,

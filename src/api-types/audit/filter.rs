@@ -15,10 +15,12 @@ pub struct RawFilter<'a> {
     pub start_time: Option<TimeMs>,
     /// The inclusive upper bound on timestamps (`endTime`).
     pub end_time: Option<TimeMs>,
-    /// The filters on the indexed fields: `type`, `action`, `userId`, `ip` and `tenant`, in this order.
-    pub texts: [Option<&'a RawValue>; 5],
+    /// The filters on the indexed fields: `type`, `action`, `userId`, `ip`, `tenant` and `writtenBy`, in this order.
+    pub texts: [Option<&'a RawValue>; 6],
     /// The filter on values inside `details`.
     pub details: Option<&'a RawValue>,
+    /// The substring to search for.
+    pub contains: Option<&'a RawValue>,
 }
 
 /// Declares a request body with the filter fields, followed by its own fields. `#[serde(flatten)]` would hide unknown
@@ -57,7 +59,16 @@ macro_rules! with_filter {
             #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
             #[schemars(schema_with = "crate::audit::filter::names_schema")]
             pub tenant: Option<&$a serde_json::value::RawValue>,
-            /// Only entries whose `details` have, at each of these paths, this value or one of these values. For example:
+            /// Only entries that were logged with the token that has this id, or with one of these.
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[schemars(schema_with = "crate::audit::filter::strings_schema")]
+            pub written_by: Option<&$a serde_json::value::RawValue>,
+            /// Only entries with a string value that contains this text, of 1 to 512 bytes. Case matters.
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[schemars(with = "String", length(min = 1, max = 512))]
+            pub contains: Option<&$a serde_json::value::RawValue>,
+            /// Only entries that have, at each of these paths, this value or one of these values. A path starts in `details`
+            /// or in a further field of the entry, and leads through every element of an array. For example:
             /// `{"order.id":17,"status":["paid","sent"]}`.
             #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
             #[schemars(schema_with = "crate::audit::filter::details_schema")]
@@ -71,8 +82,9 @@ macro_rules! with_filter {
                 crate::RawFilter {
                     start_time: self.start_time,
                     end_time: self.end_time,
-                    texts: [self.r#type, self.action, self.user_id, self.ip, self.tenant],
+                    texts: [self.r#type, self.action, self.user_id, self.ip, self.tenant, self.written_by],
                     details: self.details,
+                    contains: self.contains,
                 }
             }
         }

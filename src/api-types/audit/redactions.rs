@@ -1,5 +1,7 @@
 //! Request and response bodies of `/admin/redactions`.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -25,7 +27,7 @@ pub struct NewRedaction {
 /// A redacted entry. The API no longer returns its text, but the files of some nodes may still contain it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[schemars(example = json!({"ledger": 17, "erasure": 4, "pendingNodes": [3], "pendingArchive": false}))]
+#[schemars(example = json!({"ledger": 17, "erasure": 4, "pendingNodes": [3], "pendingArchive": false, "archiveErrors": []}))]
 pub struct Redaction {
     /// The zero-based index of the ledger event that records the redaction.
     pub ledger: u64,
@@ -35,6 +37,9 @@ pub struct Redaction {
     pub pending_nodes: Vec<u64>,
     /// Whether the archive may still contain redacted text.
     pub pending_archive: bool,
+    /// One message for each file of the archive that may keep a text, for example because it cannot be read, or because
+    /// the bucket keeps its earlier versions.
+    pub archive_errors: Vec<String>,
 }
 
 with_filter! {
@@ -59,6 +64,9 @@ with_filter! {
         /// Only count the entries, and change nothing.
         #[serde(default)]
         pub dry_run: bool,
+        /// The `cursor` of the previous response to the same request.
+        #[schemars(pattern("^[0-9]{1,19}-[0-9]{1,19}$"))]
+        pub cursor: Option<String>,
     }
 }
 
@@ -93,7 +101,7 @@ pub struct RedactedEntry {
 /// The result of a bulk redaction, or of its dry run. Entries that were already redacted are not counted.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[schemars(example = json!({"redacted": 12, "held": 1, "logCount": 1, "erasure": 4,
+#[schemars(example = json!({"redacted": 12, "held": 1, "logCount": 1, "erasure": 4, "archiveErrors": [],
     "logs": [{"log": "2026-12-21", "redacted": 12, "held": 1}]}))]
 pub struct Redactions {
     /// The number of entries that were redacted.
@@ -107,10 +115,12 @@ pub struct Redactions {
     /// The number of the erasure that removes the texts from the nodes' files. Missing in a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub erasure: Option<u64>,
-    /// Entries up to this time, in ms since the Unix epoch, may be only in the archive, which the filter does not
-    /// search. Missing unless the filter's time range includes such entries.
+    /// One message for each file of the archive that may keep a text, for example because it cannot be read, or because
+    /// the bucket keeps its earlier versions.
+    pub archive_errors: Vec<String>,
+    /// Present if the search of the archive is incomplete: send the request again with this `cursor`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub archived_until: Option<u64>,
+    pub cursor: Option<String>,
 }
 
 /// The counts of a bulk redaction for one log.
@@ -125,9 +135,9 @@ pub struct RedactedLog {
 }
 
 /// The progress of erasing redacted text from the nodes' files.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[schemars(example = json!({"erasure": 4, "pendingNodes": [3], "pendingArchive": false}))]
+#[schemars(example = json!({"erasure": 4, "pendingNodes": [3], "pendingArchive": false, "archiveErrors": [], "backups": {}}))]
 pub struct Erasure {
     /// The sequence number of the erasure.
     pub erasure: u64,
@@ -135,4 +145,12 @@ pub struct Erasure {
     pub pending_nodes: Vec<u64>,
     /// Whether the archive may still contain redacted text.
     pub pending_archive: bool,
+    /// Why the leader's last attempt to erase the archive has failed. The leader keeps trying.
+    pub archive_errors: Vec<String>,
+    /// The time since that attempt began, in ms. Null unless there are errors.
+    pub attempt_age_ms: Option<u64>,
+    /// The URLs of the scheduled backups that may contain redacted text, each with the time at which it is due to be
+    /// rotated out, in ms since the Unix epoch. The time is null for a backup from before a restore, which is never
+    /// rotated out, and for a location that cannot be listed. Complete only if no node is pending.
+    pub backups: BTreeMap<String, Option<u64>>,
 }

@@ -9,6 +9,8 @@
 //! So `tar tvf` lists a backup, and `tar xf` and `sha256sum -c` verify it without tallykeep. [`Reader`] is stricter:
 //! `backup.json` determines every byte outside of the files, and any other byte is an error. A backup contains neither
 //! the Raft log nor a vote.
+//!
+//! The tar file of a scheduled backup omits the state's files: its manifest refers to [shared copies](SharedCopy).
 
 use std::io::{self, ErrorKind, Read, Write};
 
@@ -71,16 +73,28 @@ pub struct File {
     pub name: String,
     /// The file's length in bytes.
     pub bytes: u64,
+    /// Where the file is stored, if it is not in the tar file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared: Option<SharedCopy>,
+}
+
+/// A copy of a database file that several scheduled backups can refer to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedCopy {
+    /// The copy's name, in the directory `files` beside the tar file.
+    pub name: String,
+    /// The SHA-256 of the file, in hexadecimal.
+    pub sha256: String,
 }
 
 impl BackupManifest {
     /// Returns the size of the whole tar file, in bytes.
     pub fn tar_size(&self) -> u64 {
         let contents = self.to_json().len() as u64;
-        let files = self.files.iter().map(|file| padded_len(file.bytes));
+        let files = self.inline_files().map(|file| padded_len(file.bytes));
         let paths = self.checksummed_paths();
         let sums = paths.map(|name| SUM_CHARS + "  \n".len() as u64 + name.len() as u64);
-        let headers = self.files.len() as u64 + 2;
+        let headers = self.inline_files().count() as u64 + 2;
         let blocks = (headers + END_BLOCKS) * BLOCK as u64;
         blocks + padded_len(contents) + files.sum::<u64>() + padded_len(sums.sum())
     }
@@ -90,9 +104,19 @@ impl BackupManifest {
         self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
     }
 
+    /// Returns the files that the tar file itself contains.
+    fn inline_files(&self) -> impl Iterator<Item = &File> {
+        self.files.iter().filter(|file| file.shared.is_none())
+    }
+
+    /// Returns the shared copies that the backup refers to, each with its file.
+    pub fn shared_files(&self) -> impl Iterator<Item = (&File, &SharedCopy)> {
+        self.files.iter().filter_map(|file| Some((file, file.shared.as_ref()?)))
+    }
+
     /// Returns the paths of the files that `SHA256SUMS` lists.
     fn checksummed_paths(&self) -> impl Iterator<Item = String> {
-        let files = self.files.iter().map(|file| format!("{STATE_DIR}{}", file.name));
+        let files = self.inline_files().map(|file| format!("{STATE_DIR}{}", file.name));
         std::iter::once(MANIFEST.to_owned()).chain(files)
     }
 
@@ -166,7 +190,7 @@ pub fn write<R: Read>(
     let json = manifest.to_json();
     let sum = write_file(manifest, MANIFEST, json.len() as u64, &json[..], &mut writer)?;
     sums.add(MANIFEST.to_owned(), 0, sum);
-    for file in &manifest.files {
+    for file in manifest.inline_files() {
         let name = format!("{STATE_DIR}{}", file.name);
         let sum = write_file(manifest, &name, file.bytes, open(file)?, &mut writer)?;
         sums.add(name, 0, sum);
@@ -227,7 +251,7 @@ impl Sums {
     }
 }
 
-/// Reads and verifies a whole backup file. Returns its manifest and its id.
+/// Reads and verifies a whole backup file. Returns its manifest and its id. Does not read shared copies.
 ///
 /// # Errors
 /// As [`Reader::open`].
@@ -281,7 +305,7 @@ impl<R: Read> Reader<R> {
         &self.contents
     }
 
-    /// Reads and verifies the whole backup. Calls `on_chunk` with each chunk of each file, and the chunk's offset in
+    /// Reads and verifies the whole tar file. Calls `on_chunk` with each chunk of each file in it, and its offset in
     /// the file. The chunks are unverified until this function returns `Ok`. Returns the id of the backup: the SHA-256
     /// of its `SHA256SUMS` file.
     ///
@@ -293,7 +317,7 @@ impl<R: Read> Reader<R> {
     ) -> io::Result<String> {
         let Self { mut blocks, contents, mut sums } = self;
         let mut piece = vec![0; BACKUP_CHUNK_BYTES];
-        for file in &contents.files {
+        for file in contents.inline_files() {
             let name = format!("{STATE_DIR}{}", file.name);
             blocks.expect_bytes(contents.tar_header(&name, file.bytes)?.as_bytes(), &name)?;
             let position = blocks.position;
@@ -376,7 +400,7 @@ impl<R: Read> OffsetReader<R> {
 /// The input is not an intact backup. This error is wrapped in an [`io::Error`], and its message includes the offset.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct CorruptBackup(String);
+pub struct CorruptBackup(pub String);
 
 impl CorruptBackup {
     /// Returns true if `error` wraps a [`CorruptBackup`], and false for other I/O errors.
@@ -405,6 +429,7 @@ mod tests {
         let files = BODIES.iter().enumerate().map(|(number, body)| File {
             name: format!("{number:06}.sst"),
             bytes: body.len() as u64,
+            shared: None,
         });
         BackupManifest {
             format: FORMAT,

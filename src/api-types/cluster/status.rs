@@ -45,6 +45,9 @@ pub struct Backups {
     pub interval_ms: u64,
     /// Why the last attempt failed. Null if it succeeded, or if another node has created the backup since.
     pub error: Option<String>,
+    /// Whether there are fewer backups than configured, because the node has deleted the oldest to free disk space.
+    #[serde(default)]
+    pub deleted_for_space: bool,
 }
 
 /// The Raft state of the cluster, as seen by the responding node.
@@ -166,8 +169,10 @@ pub enum Disk {
     Ample,
     /// Less than a fifth of the disk is free, or less than four times the reserve. It is time to add or free space.
     Filling,
-    /// Less than the reserve is free.
+    /// Less than the reserve is free, which is too little for logging.
     Low,
+    /// Less than half of the reserve is free, which is too little for checks as well.
+    Critical,
     /// Less than a quarter of the reserve is free.
     Full,
 }
@@ -184,6 +189,7 @@ impl Disk {
             Disk::Ample => "ample",
             Disk::Filling => "filling",
             Disk::Low => "low",
+            Disk::Critical => "critical",
             Disk::Full => "full",
         }
     }

@@ -15,7 +15,7 @@ use tallykeep_tlog::bundle::{Item, Line};
 use tallykeep_tlog::{Entry, Event, NO_SALT, REDACTED, RedactedEntry, redacted_text};
 
 use super::store::{Download, File, ReadError, Upload, log_dir};
-use super::{Archiver, ClusterView};
+use super::{Archiver, ClusterView, ERRORS_MAX};
 
 /// Maximum number of redaction events processed per pass.
 const PASS_EVENTS_MAX: usize = 256;
@@ -29,9 +29,13 @@ impl Archiver {
     pub(super) async fn apply_redactions(&mut self) -> io::Result<()> {
         let ClusterView { snapshot, record, .. } = ClusterView::read(self.node()).await?;
         let from = std::mem::take(&mut self.erase_from).max(record.erased);
+        let is_contiguous = from == record.erased;
+        if is_contiguous {
+            self.erase_errors.clear();
+        }
         let events = ledger_events(&*snapshot, REDACTED, from, PASS_EVENTS_MAX)?;
         let Some(end) = events.last().map(|(sequence, _)| sequence + 1) else { return Ok(()) };
-        let (mut until, has_more) = (end, events.len() == PASS_EVENTS_MAX);
+        let (mut until, has_more) = (end, !ledger_events(&*snapshot, REDACTED, end, 1)?.is_empty());
         let mut logs = BTreeMap::<u64, Redactions>::new();
         for (sequence, event) in events {
             let Event::Redacted { shard, entries } = event else { continue };
@@ -45,27 +49,25 @@ impl Archiver {
         // Write the ledger first, so that a restored cluster finds the events in any case. This also fails if the
         // directory is not mounted, which would otherwise look like an archive without the texts.
         self.write_ledger().await?;
-        let mut result = Ok(());
         for log in opened {
-            let redactions = &logs[&log.shard];
-            if let Err(error) = self.erase_log(&log, redactions).await {
+            let (redactions, known) = (&logs[&log.shard], self.erase_errors.len());
+            let listed = self.erase_log(&log, redactions).await;
+            self.erase_errors.extend(listed.err().map(|error| format!("{}: {error}", log.title)));
+            if self.erase_errors.len() > known {
                 until = redactions.values().map(|(_, event)| *event).fold(until, u64::min);
-                result = result.and(Err(error));
+                self.erase_errors.truncate(ERRORS_MAX);
             }
         }
         self.sync_ledger().await?;
-        let is_contiguous = from == record.erased;
         if is_contiguous {
             self.propose_progress(ArchiveStep::Erased { until, rewinds: record.rewinds }).await?;
         }
-        if has_more && (until < end || !is_contiguous) {
-            self.erase_from = end;
-        }
-        result
+        self.erase_from = if has_more { end } else { 0 };
+        self.erase_errors.first().map_or(Ok(()), |error| Err(io::Error::other(error.clone())))
     }
 
+    /// Edits the files of one log, and adds those that fail to `erase_errors`.
     async fn erase_log(&mut self, log: &OpenedLog, redactions: &Redactions) -> io::Result<()> {
-        let mut result = Ok(());
         for incarnation in self.archive.list_incarnations(&self.home).await? {
             let dir = log_dir(&incarnation, &log.title, log.shard)?;
             self.archive.remove_unfinished(&dir)?;
@@ -76,12 +78,13 @@ impl Archiver {
                 let Err(error) = self.redact_file(&file, redactions).await else { continue };
                 if matches!(error, ReadError::Corrupt(_)) && incarnation == self.home {
                     // If that succeeds, the next pass finds an intact file instead.
-                    result = result.and(self.replace_corrupt(log, &file).await);
+                    let replaced = self.replace_corrupt(log, &file).await;
+                    self.erase_errors.extend(replaced.err().map(|error| error.to_string()));
                 }
-                result = result.and(Err(error.into_io(&file)));
+                self.erase_errors.push(error.into_io(&file).to_string());
             }
         }
-        result
+        Ok(())
     }
 
     /// Rewrites a corrupt file, if the cluster still has all of its entries.

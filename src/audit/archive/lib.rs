@@ -19,6 +19,7 @@ mod erase;
 mod expire;
 mod location;
 mod replay;
+mod search;
 mod store;
 mod write;
 
@@ -41,11 +42,11 @@ use tallykeep_query::{ArchiveTask, Snapshot};
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::background::run_blocking;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_tlog::Origin;
 
 use expire::VerdictCache;
 pub use location::Location;
 use replay::Replay;
+pub use search::{Criteria, Search};
 pub use store::Archive;
 
 /// How often the leader checks for new redactions, and archives the next batch of logs.
@@ -59,6 +60,17 @@ const PASS_LOGS_MAX: usize = 256;
 /// Maximum time that one pass of the archiver spends on writing files, and again on expiring entries. Remaining logs
 /// wait for the next pass, so that redactions are not delayed for long.
 const PHASE_TIME_MAX: Duration = Duration::from_secs(10);
+/// Number of messages about files at which a list of them is full.
+pub const ERRORS_MAX: usize = 1000;
+
+/// The result of a pass of the archiver that has failed.
+#[derive(Clone)]
+pub struct Failure {
+    /// At least one message. Those about files that cannot be erased come first.
+    pub errors: Vec<String>,
+    /// The archiver has tried to erase all redactions from before this time. `None` while it has a backlog.
+    pub attempted: Option<Instant>,
+}
 
 /// Maintains the archive while this node is the leader. `open` opens the archive at a URL. Never returns.
 ///
@@ -68,12 +80,12 @@ pub async fn run(
     cosign: Cosign,
     proposer: Proposer,
     open: impl Fn(&str) -> Result<Archive, String> + Sync,
-    failure: watch::Sender<Option<String>>,
+    failure: watch::Sender<Option<Failure>>,
 ) {
     let (mut archiver, mut has_failed) = (None, false);
     loop {
         sleep(POLL_INTERVAL).await;
-        let leadership = cosign.node().leadership();
+        let (leadership, started) = (cosign.node().leadership(), Instant::now());
         if !matches!(leadership, Leadership::Local { .. }) {
             archiver = None;
         } else if let Err(error) = run_as_leader(&mut archiver, &cosign, &proposer, &open).await
@@ -81,7 +93,11 @@ pub async fn run(
         {
             metrics().archive_failures.inc();
             tracing::warn!(%error, "the audit log is not archived yet");
-            failure.send_replace(has_failed.then(|| error.to_string()));
+            let files = archiver.iter().flat_map(|it| it.erase_errors.clone());
+            let errors = files.chain([error.to_string()]).collect();
+            let attempted =
+                archiver.as_ref().is_none_or(|it| it.erase_from == 0).then_some(started);
+            failure.send_replace(has_failed.then_some(Failure { errors, attempted }));
             has_failed = true;
             sleep(RETRY_INTERVAL - POLL_INTERVAL).await;
             continue;
@@ -122,11 +138,10 @@ async fn run_as_leader(
         Some(known) => known,
         None => {
             let archive = open(url.as_str()).map_err(io::Error::other)?;
-            let origin = Origin::parse(&origin).ok_or_else(|| io::Error::other(origin.clone()))?;
             archiver.insert(Archiver {
                 cosign: cosign.clone(),
                 proposer: proposer.clone(),
-                home: archive.incarnation_dir(&origin),
+                home: archive.incarnation_dir(&origin)?,
                 archive,
                 leadership,
                 generation,
@@ -137,6 +152,7 @@ async fn run_as_leader(
                 needs_ledger: false,
                 renew_ledger: None,
                 erase_from: 0,
+                erase_errors: Vec::new(),
                 replay: Replay::Due,
                 ledger_files: VerdictCache::default(),
             })
@@ -190,9 +206,10 @@ struct Archiver {
     needs_ledger: bool,
     /// When to archive the ledger again, because outside witnesses had not cosigned its last segment.
     renew_ledger: Option<Instant>,
-    /// The index of the ledger event at which the archiver resumes applying redactions, after it skipped one that
-    /// failed. Otherwise 0.
+    /// The index of the ledger event at which the archiver resumes applying redactions, or 0 if it has tried all.
     erase_from: u64,
+    /// The errors since the archiver last began at the first redaction that is not erased.
+    erase_errors: Vec<String>,
     replay: Replay,
     ledger_files: VerdictCache,
 }

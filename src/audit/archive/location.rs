@@ -38,7 +38,9 @@ impl Location {
         tallykeep_tls::install_provider();
         let environment = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
         let environment = environment.map(|(name, value)| (name.to_ascii_lowercase(), value));
-        let (store, prefix) = parse_url_opts(&parsed, environment)
+        // AWS rejects an upload without a checksum if the bucket has Object Lock.
+        let checksum = [("aws_checksum_algorithm".to_owned(), "sha256".to_owned())];
+        let (store, prefix) = parse_url_opts(&parsed, checksum.into_iter().chain(environment))
             .map_err(|error| format!("{url:?} cannot be used: {error}"))?;
         let store: Arc<dyn ObjectStore> = match parsed.scheme() {
             // The cluster may delete an entry once it is archived, so the file must survive a power failure.

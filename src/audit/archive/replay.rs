@@ -98,7 +98,8 @@ impl Archiver {
                         continue;
                     };
                     for entry in entries {
-                        if tallykeep_query::is_unredacted(self.node().state(), shard, &entry)? {
+                        let snapshot = self.node().state().snapshot_without_cells();
+                        if tallykeep_query::is_unredacted(&*snapshot, shard, &entry)? {
                             found.entry(shard).or_default().insert(entry.index, entry.id);
                         }
                     }

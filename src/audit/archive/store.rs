@@ -1,6 +1,6 @@
 //! The files of an archive: how they are listed, read and written. [`tallykeep_tlog::archive`] has their names.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use async_compression::tokio::write::GzipEncoder;
 use object_store::buffered::{self, BufWriter};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 use tallykeep_runtime::background::run_blocking;
@@ -80,13 +80,12 @@ impl ReadError {
         Self::Corrupt(reason.to_string())
     }
 
-    /// Converts this error to an I/O error. The message of a corruption includes the file's path.
+    /// Converts this error to an I/O error whose message includes the file's path.
     pub fn into_io(self, file: &File) -> io::Error {
+        let path = &file.meta.location;
         match self {
-            Self::Corrupt(why) => {
-                io::Error::other(format!("{} is corrupt: {why}", file.meta.location))
-            }
-            Self::Io(error) => error,
+            Self::Corrupt(why) => io::Error::other(format!("/{path} is corrupt: {why}")),
+            Self::Io(error) => io::Error::other(format!("/{path}: {error}")),
         }
     }
 }
@@ -135,14 +134,48 @@ impl Archive {
         }
     }
 
-    /// Returns the directory of the incarnation to which a log belongs.
-    pub(super) fn incarnation_dir(&self, origin: &Origin<'_>) -> Path {
-        self.prefix.clone().join(origin.cluster).join(origin.incarnation)
+    /// Returns the directory of the incarnation to which the log with this [`Origin`] belongs.
+    pub(super) fn incarnation_dir(&self, origin: &str) -> io::Result<Path> {
+        let origin = Origin::parse(origin).ok_or_else(|| io::Error::other(origin))?;
+        Ok(self.prefix.clone().join(origin.cluster).join(origin.incarnation))
     }
 
     /// Lists the directories of all incarnations of a cluster, given the directory of one of them.
     pub(super) async fn list_incarnations(&self, sibling: &Path) -> io::Result<Vec<Path>> {
         Ok(self.store.list_with_delimiter(sibling.parent().as_ref()).await?.common_prefixes)
+    }
+
+    /// Lists the directories of the logs of all incarnations by shard number, given the directory of one incarnation.
+    pub(super) async fn list_logs(&self, home: &Path) -> io::Result<BTreeMap<u64, Vec<Path>>> {
+        let mut logs = BTreeMap::<_, Vec<_>>::new();
+        for incarnation in self.list_incarnations(home).await? {
+            for dir in self.store.list_with_delimiter(Some(&incarnation)).await?.common_prefixes {
+                let shard = dir.extension().and_then(|digits| digits.parse().ok());
+                // A search could not advance past `u64::MAX`.
+                if let Some(shard) = shard.filter(|shard: &u64| *shard < u64::MAX) {
+                    logs.entry(shard).or_default().push(dir);
+                }
+            }
+        }
+        Ok(logs)
+    }
+
+    /// Returns true if a write to `dir` creates a version. Files from before versioning was enabled do not show that.
+    pub(super) async fn probe_versioning(&self, dir: &Path) -> bool {
+        if self.dir.is_some() {
+            return false;
+        }
+        let path = dir.clone().join("versioning-probe");
+        // The leader reports a bucket that rejects writes.
+        let written = self.store.put(&path, PutPayload::new()).await;
+        let _ = self.store.delete(&path).await;
+        written.is_ok_and(|written| written.version.is_some())
+    }
+
+    /// Reads a file's metadata again, including the version, which listings omit. Returns true if it has changed.
+    pub(super) async fn refresh(&self, file: &mut File) -> io::Result<bool> {
+        let meta = self.store.head(&file.meta.location).await?;
+        Ok(std::mem::replace(&mut file.meta, meta) != file.meta)
     }
 
     /// Lists the files in a log's directory, sorted by first entry, and then longest first.

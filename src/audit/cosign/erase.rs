@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use tallykeep_machine::audit::{ledger, redaction};
+use tallykeep_machine::audit::{ledger, redaction, store};
 use tallykeep_machine::{Table, keys};
 use tallykeep_primitives::codec::Format;
 use tallykeep_query::Redaction;
@@ -75,9 +75,8 @@ pub(super) fn load_progress(node: &Node) -> io::Result<ErasureProgress> {
     Ok(erased.filter(|erased| erased.state == node.state().generation()).unwrap_or_default())
 }
 
-/// Returns the key ranges to compact in order to erase redacted texts: two per shard. One spans all of the shard's
-/// redacted entries, because each range costs a separate compaction. The other is the shard's whole index, because the
-/// index keys of a redacted entry are no longer known.
+/// Returns the key ranges to compact in order to erase redacted texts: one for each shard and table, because
+/// each range costs a separate compaction. The index is compacted for the whole shard, because it is not in entry order.
 fn ranges_to_compact(redactions: &[Redaction]) -> Vec<KeyRange> {
     let mut spans = BTreeMap::new();
     for &Redaction { shard, index } in redactions {
@@ -86,8 +85,10 @@ fn ranges_to_compact(redactions: &[Redaction]) -> Vec<KeyRange> {
     }
     let ranges = spans.into_iter().flat_map(|(shard, (first, last))| {
         let (from, to) = keys::entry_range(shard);
-        let entries = (Table::Entry, keys::entry(shard, first), keys::entry(shard, last + 1));
-        [entries, (Table::Index, from, to)]
+        let start = keys::entry(shard, store::block_range(first).start);
+        let blocks =
+            store::TABLES.map(|table| (table, start.clone(), keys::entry(shard, last + 1)));
+        blocks.into_iter().chain([(Table::Index, from, to)])
     });
     ranges.collect()
 }

@@ -65,9 +65,12 @@ impl LedgerState {
             | Event::Imported(Head { shard, .. })
             | Event::Sealed(Head { shard, .. })
             | Event::Archived { shard, .. }
-            | Event::Redacted { shard, .. }
                 if !self.open_logs.contains_key(&shard) =>
             {
+                return Err(not_open(shard));
+            }
+            // The archive keeps the texts of a log that has expired.
+            Event::Redacted { shard, .. } if !(1..=self.last_shard).contains(&shard) => {
                 return Err(not_open(shard));
             }
             Event::Retention { retention_ms, usage_retention_ms, locked } => {

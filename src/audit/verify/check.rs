@@ -331,9 +331,9 @@ impl<'a> Checker<'a> {
                         .max(recorded.map_or(0, |head| head.at_ms).saturating_sub(leaf.added_ms()));
                     records.check_expiry(log, index, leaf.at_ms..=leaf.at_ms)
                 });
-                counts.unerased += u64::from(
-                    item.entry.is_some() && redaction.is_none() && log.redacted.contains(&index),
-                );
+                let is_named = log.redacted.contains(&(index, leaf.id.clone()));
+                counts.unerased +=
+                    u64::from(is_named && item.entry.is_some() && redaction.is_none());
             }
             if index >= counted {
                 counts.imported += u64::from(leaf.imported_ms.is_some());

@@ -41,8 +41,8 @@ pub(super) struct Log {
     pub heads: Vec<(EventTime, Head)>,
     /// The entries before this index are archived.
     pub archived: u64,
-    /// The indexes of the redacted entries.
-    pub redacted: BTreeSet<u64>,
+    /// The indexes and ids of the redacted entries.
+    pub redacted: BTreeSet<(u64, String)>,
     /// The index of the event that expired the whole log.
     expired: Option<u64>,
 }
@@ -132,7 +132,8 @@ impl Records {
                 log.archived = log.archived.max(size);
             }
             Event::Redacted { shard, entries } => {
-                self.log_mut(shard).redacted.extend(entries.iter().map(|entry| entry.index));
+                let log = self.logs.get_mut(&shard).ok_or("its log was never opened")?;
+                log.redacted.extend(entries.iter().map(|entry| (entry.index, entry.id.clone())));
                 for entry in &entries {
                     self.check_entry_not_held(&self.logs[&shard], entry.index, now.event)?;
                 }

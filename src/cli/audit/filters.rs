@@ -27,7 +27,13 @@ pub(crate) struct Conditions {
     /// Only entries of this tenant.
     #[arg(long, value_name = "TENANT", allow_hyphen_values = true)]
     tenant: Vec<String>,
-    /// Only entries with this value in their details, such as `order.status=paid`.
+    /// Only entries that were logged with the token that has this id.
+    #[arg(long, value_name = "TOKEN_ID")]
+    written_by: Vec<String>,
+    /// Only entries with a string value that contains this text. Case matters.
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    contains: Option<String>,
+    /// Only entries with this value in their details or further fields, such as `order.status=paid`.
     ///
     /// `17` and `true` match the number or the boolean, and also the string.
     #[arg(long, value_name = "PATH=VALUE", value_parser = parse_detail, allow_hyphen_values = true)]
@@ -99,6 +105,8 @@ impl Conditions {
             user_id: given(&self.user),
             ip: given(&self.ip),
             tenant: given(&self.tenant),
+            written_by: given(&self.written_by),
+            contains: self.contains.clone(),
             details,
             ..Filter::default()
         }

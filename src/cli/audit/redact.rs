@@ -1,6 +1,6 @@
 //! `tallykeep redact`: removes the texts of audit entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use tallykeep_api_types::{
     Erasure, NewRedaction, RedactedEntry, Redaction, Redactions, RepeatedRedactions,
@@ -21,7 +21,7 @@ use tallykeep_tlog::bundle::{Header, Line};
 
 use super::filters::Conditions;
 use crate::bounds::COMMAND_TIMEOUT_MAX;
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, build_client};
 use crate::target::parse_segment;
 use crate::terminal::{ask_confirmation, format_table, sanitize, to_json};
 use crate::{Error, exit, time};
@@ -64,6 +64,9 @@ pub struct Args {
     /// Redact the entries that match the filters without counting them and asking first.
     #[arg(long, conflicts_with = "dry_run")]
     yes: bool,
+    /// Continue an interrupted command with the same filters at the position that it printed last.
+    #[arg(long, value_name = "POSITION", conflicts_with_all = ["entry", "from_ledger"])]
+    resume: Option<String>,
     #[command(flatten)]
     nodes: Nodes,
     #[command(flatten)]
@@ -71,43 +74,58 @@ pub struct Args {
 }
 
 /// Redacts entries and waits until all nodes have erased their text. The exit code is 1 if a legal hold protects some
-/// of the entries.
+/// of the entries, or if a file of the archive may keep a text.
 ///
 /// # Errors
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let client = args.nodes.client()?;
+    let connection = args.nodes.endpoints.resolve()?;
+    let client = build_client(connection.clone(), args.nodes.timeout)?;
+    // A redaction may take minutes, and must not be sent to a second node in the meantime.
+    let patient = build_client(connection, COMMAND_TIMEOUT_MAX)?;
+    // Probe with the normal timeout first, so that the command fails promptly if no node is available.
+    client.call(&Request::get(PATH)).await?;
     if let Some(entry) = &args.entry {
-        wait_for_erasure(&client, redact_one(&client, &args, entry).await?).await?;
+        let done = redact_one(&patient, &args, entry).await?;
+        let is_searched = report_archive_errors(&done.archive_errors);
+        let is_erased = wait_for_erasure(&client, done.erasure).await?;
         println!("The entry is redacted, and no node has its text any more.");
-        return Ok(ExitCode::SUCCESS);
+        return Ok(exit::from_success(is_searched && is_erased));
     }
     let done = match &args.from_ledger {
         Some(file) => reapply_redactions(&client, file, &args.reason).await?,
-        None => redact_matching(&args).await?,
+        None => redact_matching(&patient, &args).await?,
     };
     print!("{}", format_summary(&done));
+    let mut is_complete = done.held == 0 && done.archive_errors.is_empty();
     if let Some(erasure) = done.erasure {
-        wait_for_erasure(&client, erasure).await?;
+        is_complete &= wait_for_erasure(&client, erasure).await?;
         println!("No node has the text of a redacted entry any more.");
     }
-    Ok(exit::from_success(done.held == 0))
+    Ok(exit::from_success(is_complete))
 }
 
-/// Redacts a single entry. Returns the sequence number of the erasure that will remove the entry's text from the files.
-async fn redact_one(client: &Client, args: &Args, entry: &Name) -> Result<u64, Error> {
-    let timestamp = validate_time_ms(args.at)?;
+/// Prints the errors. Returns true if there are none.
+fn report_archive_errors(errors: &[String]) -> bool {
+    for error in BTreeSet::from_iter(errors) {
+        eprintln!("The archive may keep the text: {}", sanitize(error));
+    }
+    errors.is_empty()
+}
+
+async fn redact_one(client: &Client, args: &Args, entry: &Name) -> Result<Redaction, Error> {
+    let timestamp = args.at.map(TimeMs::new).transpose().map_err(Error::Rejected)?;
     let new = NewRedaction { id: entry.clone(), timestamp, reason: args.reason.clone() };
     let (binding, by, log) = match (&args.binding, &args.name, &args.id) {
         (Some(binding), Some(name), _) => (binding, "name", name),
         (Some(binding), _, Some(id)) => (binding, "id", id),
         _ => unreachable!("clap asks for the entry's log"),
     };
-    let redact = Request::post([PATH[0], PATH[1], binding, by, log], to_json(&new)).repeatable();
-    Ok(client.call(&redact).await?.json::<Redaction>()?.erasure)
+    let redact = Request::post([PATH[0], PATH[1], binding, by, log], to_json(&new)).once();
+    Ok(client.call(&redact).await?.json()?)
 }
 
-async fn redact_matching(args: &Args) -> Result<Redactions, Error> {
+async fn redact_matching(client: &Client, args: &Args) -> Result<Redactions, Error> {
     let mut new = args.conditions.to_json();
     new["reason"] = json!(args.reason);
     for (name, value) in [("binding", &args.binding), ("log", &args.name)] {
@@ -115,17 +133,22 @@ async fn redact_matching(args: &Args) -> Result<Redactions, Error> {
             new[name] = json!(value);
         }
     }
-    // A single request redacts all entries, which may take minutes. It must not be sent to a second node in the
-    // meantime.
-    let client = args.nodes.endpoints.client(COMMAND_TIMEOUT_MAX)?;
     let send = async |dry_run: bool| -> Result<Redactions, Error> {
-        let mut new = new.clone();
-        new["dryRun"] = json!(dry_run);
-        let request = Request::post(PATH, to_json(&new));
-        Ok(client.call(&request.once()).await?.json()?)
+        let (mut new, mut total) = (new.clone(), Redactions::default());
+        (new["dryRun"], new["cursor"]) = (json!(dry_run), json!(args.resume));
+        loop {
+            let request = Request::post(PATH, to_json(&new)).once();
+            let page: Redactions = client.call(&request).await?.json()?;
+            report_archive_errors(&page.archive_errors);
+            total = add_page(total, page);
+            let Some(cursor) = &total.cursor else { return Ok(total) };
+            new["cursor"] = json!(cursor);
+            // Resuming at the position of a dry run would skip entries.
+            if !dry_run {
+                eprintln!("Searching the archive. To continue from here: --resume {cursor}");
+            }
+        }
     };
-    // Probe with the normal timeout first, so that the command fails promptly if no node is available.
-    args.nodes.client()?.call(&Request::get(PATH)).await?;
     if !args.dry_run && !args.yes {
         eprint!("{}", format_summary(&send(true).await?));
         if !ask_confirmation() {
@@ -133,6 +156,15 @@ async fn redact_matching(args: &Args) -> Result<Redactions, Error> {
         }
     }
     send(args.dry_run).await
+}
+
+/// Adds the next response to the total of the earlier ones.
+fn add_page(total: Redactions, mut page: Redactions) -> Redactions {
+    (page.redacted, page.held) = (page.redacted + total.redacted, page.held + total.held);
+    page.log_count += total.log_count;
+    page.logs.extend(total.logs);
+    page.archive_errors.extend(total.archive_errors);
+    page
 }
 
 /// Reapplies the redactions that are recorded in a copy of the ledger.
@@ -147,9 +179,9 @@ async fn reapply_redactions(
     for entries in entries.chunks(BATCH_ITEMS_MAX) {
         let new = RepeatedRedactions { entries: entries.to_vec(), reason: reason.clone() };
         let request = Request::post([PATH[0], PATH[1], "repeat"], to_json(&new)).repeatable();
-        let Redactions { redacted, held, erasure, .. } = client.call(&request).await?.json()?;
-        let (redacted, held) = (total.redacted + redacted, total.held + held);
-        total = Redactions { redacted, held, erasure, ..total };
+        let page = client.call(&request).await?.json()?;
+        // The request has no names of logs to show.
+        total = add_page(total, Redactions { logs: Vec::new(), log_count: 0, ..page });
     }
     Ok(total)
 }
@@ -191,27 +223,37 @@ fn read_redactions(file: &Path) -> io::Result<Vec<RedactedEntry>> {
     Ok(redacted)
 }
 
-/// Waits until all nodes and the archive have completed the erasure with the sequence number `erasure`.
-async fn wait_for_erasure(client: &Client, erasure: u64) -> Result<(), Error> {
-    let mut shown = String::new();
-    loop {
-        let request = Request::get(PATH).parameter("erasure", erasure);
-        let Erasure { pending_nodes, pending_archive, .. } = client.call(&request).await?.json()?;
-        let pending = match (pending_nodes.is_empty(), pending_archive) {
-            (true, false) => return Ok(()),
-            (true, true) => "The archive still has the text.".to_owned(),
-            (false, _) => format!("These nodes still have to erase the text: {pending_nodes:?}"),
+/// Waits until all nodes and the archive have completed the erasure with the sequence number `erasure`, and prints
+/// the copies that remain. Returns false if the leader cannot erase all files of the archive.
+async fn wait_for_erasure(client: &Client, erasure: u64) -> Result<bool, Error> {
+    let (mut shown, started) = (String::new(), Instant::now());
+    let status = loop {
+        let (request, waited) =
+            (Request::get(PATH).parameter("erasure", erasure), started.elapsed());
+        let status: Erasure = client.call(&request).await?.json()?;
+        // An earlier attempt did not include this redaction.
+        let has_failed = status.attempt_age_ms.is_some_and(|ms| Duration::from_millis(ms) < waited);
+        let pending = match (&status.pending_nodes[..], status.pending_archive && !has_failed) {
+            ([], false) => break status,
+            ([], true) => "The archive still has the text.".to_owned(),
+            (nodes, _) => format!("These nodes still have to erase the text: {nodes:?}"),
         };
         if pending != shown {
             eprintln!("Redacted. {pending}");
             shown = pending;
         }
         sleep(POLL_INTERVAL).await;
+    };
+    for (url, rotation_ms) in &status.backups {
+        let end = rotation_ms.map(|ms| format!("it is rotated out at {}", time::format_millis(ms)));
+        let end = end.as_deref().unwrap_or("you delete it");
+        println!("The backup {} may contain the text until {end}.", sanitize(url));
     }
+    Ok(report_archive_errors(&status.archive_errors))
 }
 
 fn format_summary(done: &Redactions) -> String {
-    let Redactions { redacted, held, log_count, logs, erasure, archived_until } = done;
+    let Redactions { redacted, held, log_count, logs, erasure, .. } = done;
     let mut rows: Vec<_> = logs
         .iter()
         .map(|log| {
@@ -228,14 +270,5 @@ fn format_summary(done: &Redactions) -> String {
         text += &format!("and {more} more logs\n");
     }
     let verb = if erasure.is_some() { "were" } else { "would be" };
-    text += &format!("{redacted} entries {verb} redacted. Legal holds keep {held} more.\n");
-    if let Some(until) = archived_until.map(time::format_millis) {
-        text +=
-            &format!("Entries up to {until} may be only in the archive. These are NOT redacted.\n");
-    }
-    text
-}
-
-fn validate_time_ms(ms: Option<u64>) -> Result<Option<TimeMs>, Error> {
-    ms.map(TimeMs::new).transpose().map_err(Error::Rejected)
+    text + &format!("{redacted} entries {verb} redacted. Legal holds keep {held} more.\n")
 }

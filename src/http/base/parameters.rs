@@ -38,10 +38,11 @@ pub(crate) struct ExportParameters {
 /// Otherwise an auditor who mistypes a filter could mistake the whole log for the filtered result.
 pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
     let mut filter = Filter::default();
-    let names = ["format", "csvEscape", "csvBom", "order", "startTime", "endTime", "details"];
+    let names =
+        ["format", "csvEscape", "csvBom", "order", "startTime", "endTime", "details", "contains"];
     let fields = Field::ALL.map(Field::name);
     let mut counts = fields.map(|_| 0);
-    let [format, csv_escape, csv_bom, order, start_ms, end_ms, details] =
+    let [format, csv_escape, csv_bom, order, start_ms, end_ms, details, contains] =
         parse_with_repeated(text, names, &fields, |index, value| {
             let field = Field::ALL[index];
             counts[index] += 1;
@@ -88,6 +89,7 @@ pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
     if let Some(details) = details {
         filter.details = json::parse_details_filter(details.as_bytes())?;
     }
+    filter.contains = contains;
     filter.validate()?;
     Ok(ExportParameters { format, filter })
 }

@@ -62,14 +62,14 @@ pub struct Api {
 }
 
 /// The components of a node that the API does not control, but whose status it reports.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Monitored {
     /// The certificates that this node uses.
     pub certificates: Vec<Arc<dyn Reloadable>>,
     /// The node's scheduled backups, if configured.
     pub backups: Option<Arc<Backups>>,
     /// The archive's current error. Only set while this node is the leader and archiving fails.
-    pub archive_error: watch::Sender<Option<String>>,
+    pub archive_error: watch::Sender<Option<tallykeep_archive::Failure>>,
 }
 
 /// The sizes of the resource budgets that all clients share. They are smaller on a node with a memory limit;

@@ -131,8 +131,8 @@ pub(crate) async fn append_batch(
             return Err(too_large(BODY_BYTES_MAX));
         }
         let log = |item: &[u8]| {
-            let entry =
-                mapping.map_event(item, tenants).map(|entry| entry.into_command(shard.clone()));
+            let entry = mapping.map_event(item, tenants, scope.restrictions.token_id());
+            let entry = entry.map(|entry| entry.into_command(shard.clone()));
             // A mapping can expand a short event into a long entry.
             let bytes = entry.as_ref().map_or(0, codec::encoded_len);
             client_budget.memory.grow(bytes.saturating_sub(item.len()))?;

@@ -11,15 +11,15 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use tallykeep_tlog::Event;
+use tallykeep_tlog::{Event, RedactedEntry};
 
 use crate::audit::{self, ledger, legal_hold};
 use crate::cluster::settings::Cutoffs;
-use crate::format::EXPIRE_ENTRIES_MAX;
+use crate::format::{EXPIRE_ENTRIES_MAX, REDACT_ENTRIES_MAX};
 use crate::object::{NamespaceId, ObjectRef, ObjectState, Shard};
-use crate::outcome::{self, Outcome, TickStats};
+use crate::outcome::{self, Outcome, RedactStatus, Rejection, TickStats};
 use crate::table::{Table, View, read};
-use crate::{Transaction, keys};
+use crate::{ArchivedEntry, Registers, Transaction, keys};
 
 /// The stored state of the archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +136,37 @@ impl Watermark {
     pub fn load(view: &dyn View, namespace: NamespaceId) -> io::Result<Self> {
         Ok(read(view, Table::Register, &keys::watermark_key(namespace))?.unwrap_or_default())
     }
+}
+
+/// Returns the highest shard number that the ledger has opened.
+///
+/// # Errors
+/// If the view cannot be read or is corrupt.
+pub fn newest_shard(view: &dyn View) -> io::Result<u64> {
+    Ok(Registers::load(view)?.shards)
+}
+
+/// Records the redaction of the entries that no legal hold covers in one ledger event. See [`Outcome::Redacted`].
+pub(crate) fn redact(
+    tx: &mut Transaction,
+    shard: u64,
+    all: &[ArchivedEntry],
+) -> io::Result<Outcome> {
+    if !(1..=tx.registers.shards).contains(&shard) || all.len() > REDACT_ENTRIES_MAX {
+        return Ok(Outcome::Rejected(Rejection::UnknownEntry));
+    }
+    let holds = legal_hold::list(&tx.rows)?;
+    let is_free = |it: &&ArchivedEntry| !legal_hold::overlaps_hold(&holds, it.at_ms, it.at_ms);
+    let name = |it: &ArchivedEntry| RedactedEntry { index: it.index, id: it.id.clone() };
+    let entries: Vec<_> = all.iter().filter(is_free).map(name).collect();
+    let held = RedactStatus::Rejected(Rejection::UnderLegalHold);
+    if entries.is_empty() {
+        return Ok(Outcome::Redacted(vec![held; all.len()]));
+    }
+    let done = RedactStatus::Now { ledger: ledger::log(tx, &Event::Redacted { shard, entries })? };
+    // The nodes' files keep an expired entry until they are compacted.
+    tx.registers.erasures.begin();
+    Ok(Outcome::Redacted(all.iter().map(|it| if is_free(&it) { done } else { held }).collect()))
 }
 
 /// Starts a new archive generation, in which nothing is archived yet.

@@ -4,7 +4,6 @@
 
 use std::io::Write;
 
-use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
 use tallykeep_primitives::duration::DAY_MS;
@@ -26,8 +25,8 @@ pub(crate) fn build_uuid_v7(at_ms: u64, counter: u32, random: [u8; 6]) -> [u8; 1
 
 /// Derives an entry's salt from the id in its body and the random bytes of its batch.
 pub(crate) fn derive_salt(random: &[u8; SALT_BYTES], body: &[u8]) -> Salt {
-    let hash = Sha256::new_with_prefix(random).chain_update(entry_id(body)).finalize();
-    *hash.first_chunk().expect("32 bytes")
+    let hash = blake3::hash(&[random, entry_id(body)].concat());
+    *hash.as_bytes().first_chunk().expect("32 bytes")
 }
 
 /// Returns the id at the start of an entry's body (`{"id":"…"`), or an empty slice if there is none.

@@ -17,32 +17,29 @@ use std::io;
 
 use tallykeep_tlog::Event;
 
-use super::EntryRecord;
 use super::entry::entry_id;
+use super::store::SortKey;
+use super::{EntryReader, EntryRecord};
 use crate::audit::{self, head, redaction};
 use crate::command::{Import, ImportedEntry};
-use crate::object::{ObjectState, Run, Shard};
+use crate::object::{ObjectState, Shard};
 use crate::outcome::{ImportStatus, Rejection};
-use crate::table::{Overlay, Table, View, corrupt};
+use crate::table::View;
 use crate::{Transaction, keys};
 
-/// The sort key of entries in a shard: the time in ms, and the id as text.
-type SortKey<'a> = (u64, &'a [u8]);
-
-/// The position of a sort key among a shard's entries.
-pub(crate) enum EntryPosition {
-    /// The key sorts after the shard's last entry.
-    After,
-    /// The key sorts before the shard's last entry, and no entry has this time and id.
-    Between,
-    /// The key belongs to an existing entry. Contains that entry's encoded row.
-    At(Vec<u8>),
+/// Looks up the entries of one import in a shard.
+struct Lookup {
+    shard: u64,
+    entries: EntryReader,
+    /// The sequence number after the last match. A client that repeats entries sends them in order, so the next entry is
+    /// probably there.
+    expected: Option<u64>,
 }
 
 /// Imports entries in order, and returns the status of each.
 pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<ImportStatus>> {
     let (now_ms, retention_ms) = (tx.now_ms(), tx.settings.retention_ms);
-    let mut expected = None;
+    let mut lookup = None::<Lookup>;
     let (mut full, mut grown) = (BTreeMap::new(), BTreeSet::new());
     let placed = import.entries.iter().map(|entry| {
         let known = audit::find_object(&tx.rows, &entry.object)?;
@@ -51,14 +48,17 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
                 return Ok(ImportStatus::Rejected(Rejection::OtherClass));
             };
             let key = (entry.at_ms, entry_id(&entry.body));
-            match locate_entry(&tx.rows, shard, key, &mut expected)? {
-                EntryPosition::After => {}
-                EntryPosition::Between => {
+            lookup.take_if(|lookup| lookup.shard != shard.number);
+            let lookup = lookup.get_or_insert_with(|| Lookup::new(shard.number));
+            match lookup.locate(&tx.rows, shard, key)? {
+                Ok(sequence) => {
+                    let stored = lookup.entries.get(&tx.rows, sequence)?;
+                    return compare_duplicate(tx, &stored, entry);
+                }
+                Err(sequence) if sequence < shard.next_sequence => {
                     return Ok(ImportStatus::Rejected(Rejection::ImportOrder));
                 }
-                EntryPosition::At(row) => {
-                    return compare_duplicate(tx, &EntryRecord::decode(&row)?, entry);
-                }
+                Err(_) => {}
             }
         }
         let rejection = check_timestamp(now_ms, retention_ms, import.keep_expired, entry.at_ms);
@@ -85,8 +85,9 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
             audit::move_expiry_alarm(&mut tx.rows, &entry.object, shard, now_ms)?;
         }
         let ImportedEntry { object, day, at_ms, terms, body } = entry;
-        let entry = EntryRecord::new(*at_ms, *terms, tx.entry_salt(body), body)
-            .with_import_time(Some(now_ms));
+        let terms = terms.each_ref().map(Option::as_deref);
+        let entry = EntryRecord::new(*at_ms, terms, tx.entry_salt(body), body);
+        let entry = EntryRecord { imported_ms: Some(now_ms), ..entry };
         let is_shard = audit::append(tx, &mut record, object, Some(*day), entry)?;
         assert!(is_shard, "the object must be a shard");
         grown.insert(keys::object(object));
@@ -136,75 +137,34 @@ fn compare_duplicate(
     Ok(ImportStatus::Present)
 }
 
-/// Finds the position of a sort key among a shard's entries.
-///
-/// `hint` is the shard number and the sequence number after the last match. A client that repeats entries sends them in
-/// shard order, so the next entry is probably there.
-pub(crate) fn locate_entry(
-    rows: &Overlay,
-    shard: &Shard,
-    key: SortKey<'_>,
-    hint: &mut Option<(u64, u64)>,
-) -> io::Result<EntryPosition> {
-    let mut position = EntryPosition::After;
-    for run in shard.sorted_runs() {
-        position = locate_in_run(rows, shard.number, run, key, hint)?;
-        if matches!(position, EntryPosition::At(_)) {
-            break;
-        }
-    }
-    Ok(position)
-}
-
-/// Finds where a sort key belongs within one run (consecutive entries whose timestamps never decrease). See
-/// [`locate_entry`].
-fn locate_in_run(
-    rows: &Overlay,
-    shard: u64,
-    run: Run,
-    key: SortKey<'_>,
-    hint: &mut Option<(u64, u64)>,
-) -> io::Result<EntryPosition> {
-    if key.0 > run.last_ms {
-        return Ok(EntryPosition::After);
-    }
-    let read = |sequence| {
-        let value = rows.get(Table::Entry, &keys::entry(shard, sequence))?;
-        value.ok_or_else(|| corrupt("an entry of a shard is missing"))
-    };
-    if sort_key(&read(run.next_sequence - 1)?)? < key {
-        return Ok(EntryPosition::After);
-    }
-    let is_within = |sequence: &u64| (run.first_sequence..run.next_sequence).contains(sequence);
-    let guess = hint.filter(|(number, _)| *number == shard).map(|(_, at)| at);
-    if let Some(sequence) = guess.filter(is_within) {
-        let value = read(sequence)?;
-        if sort_key(&value)? == key {
-            *hint = Some((shard, sequence + 1));
-            return Ok(EntryPosition::At(value));
-        }
+impl Lookup {
+    fn new(shard: u64) -> Self {
+        Self { shard, entries: EntryReader::new(shard), expected: None }
     }
 
-    // The last entry does not sort before `key`, so the search finds the first entry at or after `key`.
-    let (mut low, mut high) = (run.first_sequence, run.next_sequence - 1);
-    while low < high {
-        let middle = low + (high - low) / 2;
-        if sort_key(&read(middle)?)? < key {
-            low = middle + 1;
-        } else {
-            high = middle;
+    /// Returns the sequence number of the entry with this key, or else the position of the key in the shard's last run.
+    fn locate(
+        &mut self,
+        view: &dyn View,
+        shard: &Shard,
+        key: SortKey<'_>,
+    ) -> io::Result<Result<u64, u64>> {
+        let mut search = |sequences| self.entries.binary_search(view, sequences, key);
+        let expected = self.expected.filter(|next| *next < shard.next_sequence);
+        let mut position = search(expected.map_or(0..0, |next| next..next + 1))?;
+        for run in shard.sorted_runs() {
+            let last = run.next_sequence - 1;
+            // Most entries are new, and sort after the last one.
+            position = match position {
+                Ok(_) => break,
+                Err(_) if key.0 > run.last_ms => Err(run.next_sequence),
+                Err(_) => search(last..run.next_sequence)?,
+            };
+            if position == Err(last) {
+                position = search(run.first_sequence..last)?;
+            }
         }
+        self.expected = position.ok().map(|sequence| sequence + 1);
+        Ok(position)
     }
-    let value = read(low)?;
-    if sort_key(&value)? != key {
-        return Ok(EntryPosition::Between);
-    }
-    *hint = Some((shard, low + 1));
-    Ok(EntryPosition::At(value))
-}
-
-/// Returns the sort key of an encoded entry.
-fn sort_key(value: &[u8]) -> io::Result<SortKey<'_>> {
-    let EntryRecord { at_ms, body, .. } = EntryRecord::decode(value)?;
-    Ok((at_ms, entry_id(body)))
 }

@@ -14,169 +14,40 @@
 //!   shard has expired. So the proofs of later entries stay valid.
 
 pub mod archive;
+mod block;
 pub mod dry_run;
 pub(crate) mod entry;
 pub mod feed;
 pub mod head;
 pub(crate) mod import;
+pub mod index;
 pub mod ledger;
 pub mod legal_hold;
+mod record;
 pub mod redaction;
 pub mod signers;
+pub mod store;
 pub(crate) mod terms;
 pub mod witnesses;
 
 use std::io;
 
-use sha2::{Digest, Sha256};
+use tallykeep_tlog::Event;
 
-use tallykeep_tlog::{Event, SALT_BYTES, Salt};
-
-use self::entry::{entry_id, utc_day};
+use self::entry::utc_day;
 use self::legal_hold::LegalHolds;
-use self::terms::Terms;
+pub use self::record::EntryRecord;
+pub use self::store::EntryReader;
 use crate::cluster::quota::KEY_BYTES;
 use crate::cluster::settings::Cutoffs;
 use crate::command::{NewEntry, ShardRef};
-use crate::format::{HOLD_RECHECK_MS, TICK_READ_ENTRIES, TICK_SHARDS_MAX};
+use crate::format::{HOLD_RECHECK_MS, TICK_SHARDS_MAX};
 use crate::object::{
     NamespaceId, ObjectRecord, ObjectRef, ObjectState, Run, Shard, TimeRegression,
 };
 use crate::outcome::{Outcome, Rejection, TickStats};
 use crate::table::{Overlay, Table, View, corrupt, read};
 use crate::{Transaction, keys};
-
-/// Returns the hash under which a field's value is indexed: the first 8 bytes of its SHA-256.
-pub fn index_hash(value: &str) -> u64 {
-    u64::from_be_bytes(*Sha256::digest(value.as_bytes()).first_chunk().expect("32 bytes"))
-}
-
-/// The bit in an [`EntryRecord`]'s `fields` byte that marks an imported entry.
-const IMPORTED: u8 = 0x80;
-
-/// The version of an [`EntryRecord`]'s layout.
-const ENTRY_VERSION: u8 = 1;
-
-/// A row of [`Table::Entry`]: `version (1) ‖ ms (8, big-endian) ‖ salt (16) ‖ checksum (4) ‖ fields (1) ‖ terms (8
-/// each) ‖ body`, with sizes in bytes. A term is the hash of an indexed field's value. Bit n of `fields` is set if the
-/// entry has the indexed field n. If the highest bit is set, the time of the import (8) follows `fields`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EntryRecord<'a> {
-    /// The entry's timestamp, in ms since the Unix epoch.
-    pub at_ms: u64,
-    /// When the entry was imported, in ms since the Unix epoch; `None` if it was logged live.
-    pub imported_ms: Option<u64>,
-    /// The hashes of the entry's indexed fields.
-    pub terms: Terms,
-    /// The salt that is hashed with the body, see [`tallykeep_tlog::payload_hash`].
-    pub salt: Salt,
-    /// The CRC-32 of the times, the salt and the body. It detects corruption and naive tampering. Only the Merkle tree
-    /// detects deliberate changes that also update the checksum.
-    pub checksum: u32,
-    /// The entry's JSON object.
-    pub body: &'a [u8],
-}
-
-impl<'a> EntryRecord<'a> {
-    /// Creates the record of a new entry, and computes its checksum.
-    pub fn new(at_ms: u64, terms: Terms, salt: Salt, body: &'a [u8]) -> Self {
-        let new = Self { at_ms, imported_ms: None, terms, salt, checksum: 0, body };
-        Self { checksum: new.compute_checksum(), ..new }
-    }
-
-    /// Returns the record with the given import time, and an updated checksum.
-    #[must_use]
-    pub fn with_import_time(self, imported_ms: Option<u64>) -> Self {
-        let new = Self { imported_ms, ..self };
-        Self { checksum: new.compute_checksum(), ..new }
-    }
-
-    /// Returns the entry's leaf in the shard's Merkle tree.
-    pub fn leaf(&self) -> Vec<u8> {
-        let payload = tallykeep_tlog::payload_hash(&self.salt, self.body);
-        let id = String::from_utf8_lossy(entry_id(self.body));
-        tallykeep_tlog::format_leaf(&id, self.at_ms, &payload, self.imported_ms).into()
-    }
-
-    /// Converts the record to the form used in receipts and bundles.
-    pub fn to_entry(&self) -> tallykeep_tlog::Entry {
-        let text = self.body.to_vec();
-        tallykeep_tlog::Entry { salt: self.salt, text, imported_ms: self.imported_ms }
-    }
-
-    /// Verifies the entry's checksum.
-    ///
-    /// # Errors
-    /// `Corruption` if the checksum does not match, which means that this node's files were modified.
-    pub fn verify_checksum(&self) -> io::Result<()> {
-        match self.compute_checksum() == self.checksum {
-            true => Ok(()),
-            false => Err(corrupt("an audit entry was changed after it was logged")),
-        }
-    }
-
-    fn compute_checksum(&self) -> u32 {
-        let mut checksum = crc32fast::Hasher::new();
-        checksum.update(&self.at_ms.to_be_bytes());
-        if let Some(imported_ms) = self.imported_ms {
-            checksum.update(&imported_ms.to_be_bytes());
-        }
-        checksum.update(&self.salt);
-        checksum.update(self.body);
-        checksum.finalize()
-    }
-
-    /// Encodes the record as a row value.
-    pub fn encode(&self) -> Vec<u8> {
-        let header =
-            1 + 8 + SALT_BYTES + size_of::<u32>() + 1 + size_of::<u64>() * self.terms.len();
-        let mut value = Vec::with_capacity(header + self.body.len());
-        value.push(ENTRY_VERSION);
-        value.extend_from_slice(&self.at_ms.to_be_bytes());
-        value.extend_from_slice(&self.salt);
-        value.extend_from_slice(&self.checksum.to_be_bytes());
-        let fields =
-            self.terms.iter().rev().fold(0, |bits, term| bits << 1 | u8::from(term.is_some()));
-        value.push(if self.imported_ms.is_some() { fields | IMPORTED } else { fields });
-        for number in self.imported_ms.into_iter().chain(self.terms.into_iter().flatten()) {
-            value.extend_from_slice(&number.to_be_bytes());
-        }
-        value.extend_from_slice(self.body);
-        value
-    }
-
-    /// Decodes a row value.
-    ///
-    /// # Errors
-    /// `Corruption` if the value is shorter than its header, or has an unknown version or field.
-    pub fn decode(value: &'a [u8]) -> io::Result<Self> {
-        Self::parse(value).ok_or_else(|| corrupt("invalid entry header"))
-    }
-
-    fn parse(value: &'a [u8]) -> Option<Self> {
-        let (ms, value) = value.strip_prefix(&[ENTRY_VERSION])?.split_first_chunk()?;
-        let (salt, value) = value.split_first_chunk()?;
-        let (checksum, value) = value.split_first_chunk()?;
-        let (fields, mut body) = value.split_first()?;
-        let mut terms = Terms::default();
-        if (fields & !IMPORTED) >> terms.len() != 0 {
-            return None;
-        }
-        let mut imported_ms = None;
-        if fields & IMPORTED != 0 {
-            let (ms, rest) = body.split_first_chunk()?;
-            (imported_ms, body) = (Some(u64::from_be_bytes(*ms)), rest);
-        }
-        for (number, term) in terms.iter_mut().enumerate() {
-            if fields >> number & 1 == 1 {
-                let (hash, rest) = body.split_first_chunk()?;
-                (*term, body) = (Some(u64::from_be_bytes(*hash)), rest);
-            }
-        }
-        let (at_ms, checksum) = (u64::from_be_bytes(*ms), u32::from_be_bytes(*checksum));
-        Some(Self { at_ms, imported_ms, terms, salt: *salt, checksum, body })
-    }
-}
 
 /// Appends a client's entry with the batch's timestamp and a new id. The default shard is that of the current day.
 pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> io::Result<Outcome> {
@@ -192,7 +63,8 @@ pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> io::Result<Outcome> {
         Some(record) => record,
         None => create_shard(tx, now_ms, &object)?,
     };
-    let entry = EntryRecord::new(now_ms, new.terms, tx.entry_salt(&body), &body);
+    let terms = new.terms.each_ref().map(Option::as_deref);
+    let entry = EntryRecord::new(now_ms, terms, tx.entry_salt(&body), &body);
     if !append(tx, &mut record, &object, day, entry)? {
         return Ok(Outcome::Rejected(Rejection::OtherClass));
     }
@@ -312,15 +184,11 @@ pub(super) fn append(
         }
     }
     feed::assign_offset(tx, object, shard)?;
-    for key in keys::index_keys(shard.number, sequence, entry.terms) {
-        tx.rows.put(Table::Index, key, Vec::new());
-    }
-    tx.rows.put(Table::Entry, keys::entry(shard.number, sequence), entry.encode());
+    store::push(&mut tx.rows, shard, entry)?;
     let number = shard.number;
     shard.tree.push(sequence, tallykeep_tlog::leaf_hash(&entry.leaf()), |level, index, root| {
         tx.rows.put(Table::Tree, keys::tree_node_key(number, level, index), root.to_vec());
     });
-    shard.next_sequence += 1;
     shard.last_ms = entry.at_ms;
     shard.bytes += entry.body.len() as u64;
     let after = shard.quota_bytes();
@@ -484,9 +352,9 @@ pub fn cutoffs_per_run(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, 
 /// Removes a shard whose entries are all due.
 fn remove_shard(rows: &mut Overlay, namespace: NamespaceId, object: &[u8], shard: &Shard) {
     let (from, to) = keys::entry_range(shard.number);
-    rows.delete_range(Table::Entry, from.clone(), to.clone());
-    rows.delete_range(Table::Tree, from.clone(), to.clone());
-    rows.delete_range(Table::Index, from, to);
+    for table in store::TABLES.into_iter().chain([Table::Tree, Table::Index]) {
+        rows.delete_range(table, from.clone(), to.clone());
+    }
     if let Some(day) = shard.day {
         rows.delete(Table::Day, keys::day_key(namespace, day));
     }
@@ -503,149 +371,19 @@ fn remove_oldest_entries(
     cutoff_ms: u64,
     entries_max: u64,
 ) -> io::Result<(u64, u64)> {
-    let (_, to) = keys::entry_range(shard.number);
+    let mut entries = EntryReader::new(shard.number);
     let (mut removed, mut newest_ms) = (0, 0);
     loop {
-        let from = keys::entry(shard.number, shard.first_sequence);
-        let next = rows.scan(Table::Entry, &from, &to, TICK_READ_ENTRIES)?;
-        if next.is_empty() {
-            return Err(corrupt("the last entry of a shard is missing"));
+        let sequence = shard.first_sequence;
+        shard.first_ms = entries.time_ms(rows, sequence)?;
+        if shard.first_ms > cutoff_ms || removed == entries_max {
+            return Ok((removed, newest_ms));
         }
-        for (key, value) in next {
-            let entry = EntryRecord::decode(&value)?;
-            shard.first_ms = entry.at_ms;
-            if entry.at_ms > cutoff_ms || removed == entries_max {
-                return Ok((removed, newest_ms));
-            }
-            newest_ms = newest_ms.max(entry.at_ms);
-            let sequence =
-                keys::parse_sequence(&key).ok_or_else(|| corrupt("invalid entry key"))?;
-            for key in keys::index_keys(shard.number, sequence, entry.terms) {
-                rows.delete(Table::Index, key);
-            }
-            shard.bytes -= entry.body.len() as u64;
-            shard.first_sequence = sequence + 1;
-            rows.put(Table::Tree, keys::tree_node_key(shard.number, 0, sequence), entry.leaf());
-            rows.delete(Table::Entry, key);
-            removed += 1;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-    use std::sync::Arc;
-
-    use super::*;
-    use crate::format::TICK_ENTRIES_MAX;
-    use crate::tests::memory::Memory;
-    use crate::*;
-
-    #[test]
-    fn an_entry_record_has_the_documented_bytes() {
-        let terms = [Some(1), None, Some(u64::MAX), None, None];
-        let record = EntryRecord::new(258, terms, [5; SALT_BYTES], br#"{"id":"a"}"#);
-        let value = record.encode();
-        assert_eq!(
-            hex::encode(&value),
-            "01\
-             0000000000000102\
-             05050505050505050505050505050505"
-                .to_owned()
-                + &hex::encode(record.checksum.to_be_bytes())
-                + "05\
-                   0000000000000001\
-                   ffffffffffffffff\
-                   7b226964223a2261227d"
-        );
-        assert!(record.leaf().starts_with(b"audit-leaf/v1\na\n258\n"));
-        assert!(record.verify_checksum().is_ok());
-        for changed in [
-            EntryRecord { at_ms: 259, ..record },
-            EntryRecord { imported_ms: Some(300), ..record },
-            EntryRecord { salt: [6; SALT_BYTES], ..record },
-            EntryRecord { body: br#"{"id":"b"}"#, ..record },
-        ] {
-            assert_eq!(changed.verify_checksum().unwrap_err().kind(), io::ErrorKind::InvalidData);
-        }
-        assert_eq!(EntryRecord::decode(&value).unwrap(), record);
-        let imported = record.with_import_time(Some(300));
-        assert_eq!(EntryRecord::decode(&imported.encode()).unwrap(), imported);
-        assert!(imported.leaf().ends_with(b"\nimported 300\n"));
-        let header = value.len() - record.body.len();
-        for length in 0..header {
-            assert!(EntryRecord::decode(&value[..length]).is_err(), "{length} bytes");
-        }
-        let of_version = |version: u8, rest: &[u8]| [&[version], rest].concat();
-        assert!(
-            EntryRecord::decode(&of_version(1, &[32; 100])).is_err(),
-            "there is no sixth field"
-        );
-        assert!(EntryRecord::decode(&of_version(2, &value[1..])).is_err(), "nor a second version");
-    }
-
-    /// A view that counts the entries that are read.
-    struct Counting<'a> {
-        rows: &'a Memory,
-        entries: Cell<usize>,
-    }
-
-    impl View for Counting<'_> {
-        fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-            self.rows.get(table, key)
-        }
-
-        fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-            let rows = self.rows.scan(table, from, to, limit)?;
-            if table == Table::Entry {
-                self.entries.set(self.entries.get() + rows.len());
-            }
-            Ok(rows)
-        }
-    }
-
-    /// A body can have hundreds of kilobytes. Once a log is as old as its retention, nearly every new entry causes a
-    /// tick.
-    #[test]
-    fn a_tick_reads_few_entries_beyond_those_that_are_due() {
-        let mut rows = Memory::default();
-        let mut machine = Machine::load(&rows).unwrap();
-        let namespace = Namespace::new("test-Object");
-        let (object, key) = (namespace.object("log"), *namespace.key());
-        let log = Command::One(Operation::Log(NewEntry {
-            shard: ShardRef::Object { object, key },
-            terms: Terms::default(),
-            fields: bytes::Bytes::from_static(br#""type":"t""#),
-        }));
-        let settings = Settings { retention_ms: 10, ..Settings::default() };
-        let configure = Command::Configure { settings, revision: None };
-        let outside = Group::outside_session;
-        let group = |sequence, commands| Group {
-            session: 1,
-            sequence,
-            acked_below: 0,
-            commands: Arc::new(commands),
-        };
-        for (at_ms, group) in [
-            (1, outside(vec![Command::OpenSession { node: 1 }, configure])),
-            (1, group(1, vec![log.clone()])),
-            (2, group(2, vec![log; TICK_ENTRIES_MAX])),
-        ] {
-            let batch = Batch { at_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
-            let (_, effects) = machine.apply(&rows, &batch).unwrap();
-            rows.apply(&effects);
-        }
-        let view = Counting { rows: &rows, entries: Cell::new(0) };
-        let groups = vec![outside(vec![Command::Tick])];
-        let batch = Batch { at_ms: 11, random: [0; RANDOM_BYTES], groups };
-        let (outcomes, _) = machine.apply(&view, &batch).unwrap();
-        let ticked = TickStats { entries: 1, ..TickStats::default() };
-        assert_eq!(outcomes, [GroupOutcome::Done(vec![Outcome::Ticked(ticked)])]);
-        assert!(
-            view.entries.get() <= TICK_READ_ENTRIES,
-            "{} entries were read",
-            view.entries.get()
-        );
+        let entry = entries.get(rows, sequence)?;
+        newest_ms = newest_ms.max(entry.at_ms);
+        shard.bytes -= entry.body.len() as u64;
+        rows.put(Table::Tree, keys::tree_node_key(shard.number, 0, sequence), entry.leaf());
+        store::remove_first(rows, shard)?;
+        removed += 1;
     }
 }

@@ -16,9 +16,9 @@ use uuid::Uuid;
 use tallykeep_tlog::{Event, NO_SALT, REDACTED, RedactedEntry, parse_redacted};
 
 use super::entry::{daily_shard, entry_id};
-use super::import::EntryPosition;
-use super::{EntryRecord, index_hash};
-use crate::audit::{self, import, ledger, legal_hold};
+use super::terms::system_terms;
+use super::{EntryReader, EntryRecord, store};
+use crate::audit::{self, ledger, legal_hold};
 use crate::command::{Command, NewEntry, Operation, Redact, ShardRef};
 use crate::format::{REDACT_BYTES_MAX, REDACT_ENTRIES_MAX};
 use crate::object::{Namespace, ObjectState, Shard};
@@ -96,17 +96,17 @@ pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
     };
     let holds = legal_hold::list(&tx.rows)?;
     // `results` has the status of each unchanged entry, and `rows` has the entries to redact, by index.
-    let (mut results, mut rows, mut bytes) = (Vec::new(), BTreeMap::new(), 0);
+    let (mut results, mut rows) = (Vec::new(), BTreeMap::new());
+    let mut stored = EntryReader::new(shard.number);
     for RedactedEntry { index, id } in entries.iter().take(REDACT_ENTRIES_MAX) {
-        if bytes >= REDACT_BYTES_MAX {
+        if stored.read_bytes >= REDACT_BYTES_MAX {
             break;
         }
-        let Some(row) = tx.rows.get(Table::Entry, &keys::entry(shard.number, *index))? else {
+        if !shard.sequences().contains(index) {
             results.push(Some(unknown));
             continue;
-        };
-        bytes += row.len();
-        let entry = EntryRecord::decode(&row)?;
+        }
+        let entry = stored.get(&tx.rows, *index)?;
         results.push(if entry_id(entry.body) != id.as_bytes() {
             Some(unknown)
         } else if let Some(ledger) = find_redaction_event(&entry)? {
@@ -114,7 +114,7 @@ pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
         } else if legal_hold::overlaps_hold(&holds, entry.at_ms, entry.at_ms) {
             Some(RedactStatus::Rejected(Rejection::UnderLegalHold))
         } else {
-            rows.insert(*index, (id, row));
+            rows.insert(*index, (id, entry.encode()));
             None
         });
     }
@@ -125,9 +125,8 @@ pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
     let ledger =
         ledger::log(tx, &Event::Redacted { shard: shard.number, entries: entries.collect() })?;
     let before = shard.quota_bytes();
-    for (index, (_, row)) in &rows {
-        write_placeholder(&mut tx.rows, shard, *index, &EntryRecord::decode(row)?, ledger);
-    }
+    let rows = rows.iter().map(|(index, (_, row))| Ok((*index, EntryRecord::decode(row)?)));
+    write_placeholders(&mut tx.rows, shard, &rows.collect::<io::Result<Vec<_>>>()?, ledger)?;
     tx.usage.resize(object.namespace, Some(before), Some(shard.quota_bytes()));
     tx.rows.write(Table::Object, keys::object(object), &record);
     tx.registers.erasures.begin();
@@ -135,29 +134,25 @@ pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
     Ok(Outcome::Redacted(results.collect()))
 }
 
-/// Replaces an entry with a placeholder that refers to the ledger event with the sequence number `ledger`.
-fn write_placeholder(
+/// Replaces entries, given with their sequence numbers, with placeholders that refer to a ledger event.
+fn write_placeholders(
     rows: &mut Overlay,
     shard: &mut Shard,
-    index: u64,
-    entry: &EntryRecord<'_>,
+    entries: &[(u64, EntryRecord<'_>)],
     event_sequence: u64,
-) {
-    let id = String::from_utf8_lossy(entry_id(entry.body));
-    let payload = tallykeep_tlog::payload_hash(&entry.salt, entry.body);
-    let body = tallykeep_tlog::redacted_text(&id, entry.at_ms, event_sequence, &payload);
-    let terms = [Some(index_hash(REDACTED)), Some(index_hash(REDACTED)), None, None, None];
-    for key in keys::index_keys(shard.number, index, entry.terms) {
-        rows.delete(Table::Index, key);
+) -> io::Result<()> {
+    let bodies = Vec::from_iter(entries.iter().map(|(_, entry)| {
+        let id = String::from_utf8_lossy(entry_id(entry.body));
+        let payload = tallykeep_tlog::payload_hash(&entry.salt, entry.body);
+        tallykeep_tlog::redacted_text(&id, entry.at_ms, event_sequence, &payload).into_bytes()
+    }));
+    let (terms, mut placeholders) = (system_terms(REDACTED, REDACTED), BTreeMap::new());
+    for (&(sequence, entry), body) in entries.iter().zip(&bodies) {
+        placeholders.insert(sequence, EntryRecord { terms, salt: NO_SALT, body, ..entry });
+        shard.bytes = shard.bytes - entry.body.len() as u64 + body.len() as u64;
+        shard.redacted += 1;
     }
-    for key in keys::index_keys(shard.number, index, terms) {
-        rows.put(Table::Index, key, Vec::new());
-    }
-    let redacted = EntryRecord::new(entry.at_ms, terms, NO_SALT, body.as_bytes());
-    let redacted = redacted.with_import_time(entry.imported_ms);
-    rows.put(Table::Entry, keys::entry(shard.number, index), redacted.encode());
-    shard.bytes = shard.bytes - entry.body.len() as u64 + body.len() as u64;
-    shard.redacted += 1;
+    store::replace(rows, shard, &placeholders)
 }
 
 /// Handles a retry of the entry that was logged with this id: starts an erasure if the entry has been redacted.
@@ -174,9 +169,9 @@ pub(crate) fn erase_if_redacted(
     let id = Uuid::from_bytes(id).to_string();
     if let Some(shard) = audit::find_shard(&tx.rows, &object)?
         && shard.redacted > 0
-        && let EntryPosition::At(row) =
-            import::locate_entry(&tx.rows, &shard, (at_ms, id.as_bytes()), &mut None)?
-        && find_redaction_event(&EntryRecord::decode(&row)?)?.is_some()
+        && let mut entries = EntryReader::new(shard.number)
+        && let Some(sequence) = entries.find(&tx.rows, &shard, (at_ms, id.as_bytes()))?
+        && find_redaction_event(&entries.get(&tx.rows, sequence)?)?.is_some()
     {
         tx.registers.erasures.begin();
     }

@@ -9,10 +9,11 @@ use std::io;
 
 use tallykeep_primitives::usage::{self, Action, UsageEntry};
 
-use crate::audit::{self, EntryRecord, entry, index_hash};
+use crate::audit::terms::system_terms;
+use crate::audit::{self, EntryRecord, entry};
 use crate::object::{Namespace, NamespaceId};
 use crate::table::corrupt;
-use crate::{Field, Terms, Transaction};
+use crate::{Field, Transaction};
 
 /// The unique key of the usage namespace, and the name under which clients read it. It cannot collide with a binding's
 /// key, which contains a `-`.
@@ -33,14 +34,8 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
         None => audit::create_shard(tx, now_ms, &object)?,
     };
     let body = entry::build_body(tx.next_entry_id(), now_ms, new.json_fields().as_bytes());
-    let mut terms = Terms::default();
-    for (field, text) in [
-        (Field::Type, &*new.r#type),
-        (Field::Action, new.action.name()),
-        (Field::UserId, &new.user_id),
-    ] {
-        terms[field as usize] = Some(index_hash(text));
-    }
+    let mut terms = system_terms(&new.r#type, new.action.name());
+    terms[Field::UserId as usize] = Some(&new.user_id);
     let entry = EntryRecord::new(now_ms, terms, tx.entry_salt(&body), &body);
     match audit::append(tx, &mut record, &object, Some(day), entry)? {
         true => Ok(()),

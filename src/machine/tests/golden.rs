@@ -118,7 +118,6 @@ struct Runner {
     names: BTreeMap<[u8; 16], String>,
     /// The ids of the reservations, in the order in which they were made.
     reservations: Vec<[u8; 16]>,
-    values: BTreeMap<u64, String>,
     /// The keys of the entries that `usage` has shown.
     shown_usage: BTreeSet<Vec<u8>>,
 }
@@ -177,7 +176,6 @@ impl Runner {
             batch: None,
             names: BTreeMap::from([([0; 16], "ledger".to_owned())]),
             reservations: Vec::new(),
-            values: BTreeMap::new(),
             shown_usage: BTreeSet::new(),
         }
     }
@@ -284,7 +282,7 @@ impl Runner {
             while let Some(argument) = args.next_pos() {
                 let (index, id) = argument.split_once('/').unwrap_or((argument, ""));
                 let index = index.parse()?;
-                let id = match self.rows.get(Table::Entry, &keys::entry(shard, index))? {
+                let id = match self.rows.entries().remove(&keys::entry(shard, index)) {
                     Some(row) if id.is_empty() => {
                         entry_id(EntryRecord::decode(&row)?.body).to_vec()
                     }
@@ -448,11 +446,7 @@ impl Runner {
     }
 
     fn append(&mut self, name: &str, options: &BTreeMap<&str, &str>) -> Result<Operation> {
-        let terms = FIELDS.map(|field| {
-            let value = options.get(field)?;
-            self.values.insert(audit::index_hash(value), (*value).to_owned());
-            Some(audit::index_hash(value))
-        });
+        let terms = FIELDS.map(|field| options.get(field).map(|value| (*value).into()));
         let key = *self.namespace.key();
         let shard = if name == "today" {
             let (today, _) = daily_shard(&self.namespace, self.at_ms);
@@ -592,12 +586,11 @@ impl Runner {
         while let Some(entry) = args.next_pos() {
             let (at_ms, id) = entry.split_once('/').ok_or("of which id?")?;
             let id = id.replacen('/', "\",\"text\":\"", 1);
-            self.values.insert(audit::index_hash("imported"), "imported".to_owned());
             entries.push(ImportedEntry {
                 object: object.clone(),
                 day: u32::try_from(day)?,
                 at_ms: at_ms.parse()?,
-                terms: [Some(audit::index_hash("imported")), None, None, None, None],
+                terms: [Some("imported".into()), None, None, None, None, None],
                 body: format!(r#"{{"id":"{id}"{padding}}}"#).into(),
             });
         }
@@ -896,7 +889,7 @@ impl Runner {
             Table::Index if key == "tip" || key.starts_with("extent ") => {
                 show_extent(&codec::decode(value)?)
             }
-            Table::Index => String::new(),
+            Table::Index | Table::Summary | Table::Text => String::new(),
         };
         Ok(format!("{} {key} {value}", table.name()).trim_end().to_owned())
     }
@@ -904,7 +897,7 @@ impl Runner {
     /// Formats the entries of the usage logs that were added since the last call.
     fn usage(&mut self) -> Result<String> {
         let mut shown = String::new();
-        for (key, value) in self.rows.table(Table::Entry) {
+        for (key, value) in &self.rows.entries() {
             let entry = UsageEntry::parse(EntryRecord::decode(value)?.body);
             if let Some(entry) = entry.filter(|_| self.shown_usage.insert(key.to_vec())) {
                 let mut text = entry.json_fields().replace('"', "");
@@ -965,7 +958,9 @@ impl Runner {
             Table::Key => text(key),
             Table::Billing => ["period", "grant"][usize::from(key[0])].to_owned(),
             Table::Reservation => self.reservation(key),
-            Table::Entry | Table::Outcome => format!("{}/{}", number(0), number(8)),
+            Table::Entry | Table::Summary | Table::Text | Table::Outcome => {
+                format!("{}/{}", number(0), number(8))
+            }
             Table::Index if number(0) == u64::MAX => match key[16] {
                 0 => "tip".to_owned(),
                 1 => "expiries".to_owned(),
@@ -975,9 +970,7 @@ impl Runner {
                 format!("extent before {}/{}", number(0), number(9))
             }
             Table::Index => {
-                let value = self.values.get(&number(9)).map_or("?", String::as_str);
-                let field = FIELDS[usize::from(key[8])];
-                format!("{}/{field}={value}/{}", number(0), number(17))
+                format!("{}/{}/{}", number(0), key[9], number(10))
             }
             Table::Tree => format!("{}/{}/{}", number(0), key[8], number(9)),
             Table::Day => u32::from_be_bytes(*key[8..].first_chunk().unwrap()).to_string(),
@@ -1009,7 +1002,7 @@ impl Runner {
 }
 
 /// The indexed fields, in the order of [`Field::ALL`].
-const FIELDS: [&str; 5] = ["type", "action", "user", "ip", "tenant"];
+const FIELDS: [&str; 6] = ["type", "action", "user", "ip", "tenant", "writer"];
 
 fn batch(at_ms: u64, groups: Vec<Group>) -> Batch {
     Batch { at_ms, random: [0; RANDOM_BYTES], groups }

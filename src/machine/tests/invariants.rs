@@ -82,7 +82,8 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
 /// Each shard has dense entries, sorted by time. Its row, its alarm, the index and the day match the entries.
 fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     let mut entries: BTreeMap<u64, Vec<(u64, EntryRecord)>> = BTreeMap::new();
-    for (key, value) in rows.table(Table::Entry) {
+    let stored = rows.entries();
+    for (key, value) in &stored {
         let shard = u64::from_be_bytes(*key.first_chunk().unwrap());
         let entry = (keys::parse_sequence(key).unwrap(), EntryRecord::decode(value).unwrap());
         entries.entry(shard).or_default().push(entry);
@@ -102,11 +103,11 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
         assert!(shard.steps_back.len() as u64 <= moves, "and only if the clock was set back");
         let bytes: usize = entries.iter().map(|(_, entry)| entry.body.len()).sum();
         assert_eq!(shard.bytes, bytes as u64);
-        for (sequence, entry) in &entries {
-            for (field, term) in Field::ALL.into_iter().zip(entry.terms) {
-                index
-                    .extend(term.map(|term| keys::index_key(shard.number, field, term, *sequence)));
-            }
+        for (sequence, _) in &entries {
+            let block = crate::audit::store::block_range(*sequence);
+            let is_full = shard.first_sequence <= block.start && block.end <= shard.next_sequence;
+            let texts = rows.get(Table::Text, &keys::entry(shard.number, block.start)).unwrap();
+            assert_eq!(texts.is_some(), is_full, "exactly the full blocks are packed");
         }
         if shard.number != ledger::NUMBER {
             oldest
@@ -127,7 +128,7 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     assert_trees(rows, shards);
     index.extend(assert_feeds(rows, shards));
     let found: BTreeSet<Vec<u8>> = rows.table(Table::Index).map(|(key, _)| key.to_vec()).collect();
-    assert_eq!(found, index, "the index is of the entries");
+    assert_eq!(found, index, "logs without a full segment have only the rows of their feed");
     let found: BTreeMap<Vec<u8>, Vec<u8>> =
         rows.table(Table::Day).map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
     assert_eq!(found, days, "the days are those of the shards");
@@ -164,10 +165,10 @@ fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
 /// Each of its heads in the ledger has a row and the right root. The last one is current, unless the shard has an alarm.
 fn assert_trees(rows: &Memory, shards: &Shards) {
     let (from, to) = keys::entry_range(ledger::NUMBER);
-    let mut heads = BTreeMap::new();
-    for (event, (_, value)) in (0..).zip(rows.scan(Table::Entry, &from, &to, usize::MAX).unwrap()) {
+    let (mut heads, entries) = (BTreeMap::new(), rows.entries());
+    for (event, (_, value)) in (0..).zip(entries.range(from..to)) {
         let (at_ms, parsed) =
-            tallykeep_tlog::Event::parse(EntryRecord::decode(&value).unwrap().body).unwrap();
+            tallykeep_tlog::Event::parse(EntryRecord::decode(value).unwrap().body).unwrap();
         if let Some(head) = parsed.head() {
             let recorded = crate::audit::head::RecordedHead { size: head.size, event, at_ms };
             heads.insert((head.shard, head.size), (*head, recorded));
@@ -181,10 +182,9 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
         changed.extend(shard.unrecorded.map(|it| keys::alarm(Alarm::Head, it.since_ms, object)));
         let mut tree = Frontier::default();
         for sequence in 0..shard.next_sequence {
-            let leaf = match rows.get(Table::Entry, &keys::entry(shard.number, sequence)).unwrap() {
+            let leaf = match entries.get(&keys::entry(shard.number, sequence)) {
                 Some(value) => {
-                    let entry = EntryRecord::decode(&value).unwrap();
-                    entry.verify_checksum().unwrap();
+                    let entry = EntryRecord::decode(value).unwrap();
                     entry.leaf()
                 }
                 None => {
@@ -399,7 +399,7 @@ fn apply_changes(balance: u64, changes: Credits) -> u64 {
 
 /// Every statement and correction adds up.
 fn assert_statements(rows: &Memory) {
-    for (_, value) in rows.table(Table::Entry) {
+    for value in rows.entries().values() {
         let entry = UsageEntry::parse(EntryRecord::decode(value).unwrap().body);
         if let Some(Action::Statement(one) | Action::Correction(one)) =
             entry.map(|entry| entry.action)

@@ -13,10 +13,10 @@ use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limit, Limits};
 
 use super::memory::Memory;
+use crate::audit::EntryRecord;
 use crate::audit::ledger;
 use crate::audit::signers::SignersRecord;
 use crate::audit::witnesses::WitnessedNote;
-use crate::audit::{EntryRecord, index_hash};
 use crate::cluster::idempotency::{KeyRecord, KeyUsage};
 use crate::cluster::quota;
 use crate::cluster::session::SessionRecord;
@@ -192,7 +192,7 @@ impl Model {
         if let Some(outcomes) = self.applied.get(&id) {
             return GroupOutcome::Done(outcomes.clone());
         }
-        if self.applied.range((group.session, below)..(group.session + 1, 0)).count() >= 64 {
+        if self.applied.range((group.session, below)..(group.session + 1, 0)).count() >= 256 {
             return GroupOutcome::SessionFull;
         }
         session.used_ms = self.now_ms;
@@ -277,7 +277,9 @@ impl Model {
             Operation::SetPolicy(set) => self.set_policy(set),
             Operation::ChangeGrant(_) => unreachable!("the oracle tests grants"),
             Operation::SetException(set) => self.set_exception(set),
-            Operation::Archive(_) => unreachable!("no plan has a leader that archives"),
+            Operation::Archive(_) | Operation::RedactArchived(..) => {
+                unreachable!("no plan has a leader that archives")
+            }
             Operation::SetLegalHold(SetLegalHold { name, hold: Some(new) })
                 if (self.holds.get(name))
                     .is_some_and(|old| old.start_ms < new.start_ms || new.end_ms < old.end_ms) =>
@@ -728,7 +730,7 @@ impl Model {
             return Outcome::Rejected(rejection);
         }
         let shard = self.shard(&object, day.map(|day| day as u32));
-        shard.entries.push((now_ms, entry.terms, body));
+        shard.entries.push((now_ms, entry.terms.clone(), body));
         Outcome::Logged { id: id.to_be_bytes() }
     }
 
@@ -800,7 +802,7 @@ impl Model {
         if is_expired {
             shard.held_ms = shard.held_ms.or(Some(now_ms));
         }
-        shard.entries.push((*at_ms, *terms, body.clone()));
+        shard.entries.push((*at_ms, terms.clone(), body.clone()));
         ImportStatus::Added
     }
 
@@ -841,7 +843,7 @@ impl Model {
         let details = format!(r#"{{"ledger":{ledger},"payload":"{payload}"}}"#);
         let members = format!(r#""type":"redacted","action":"redacted","details":{details}"#);
         *body = format!(r#"{{"id":"{id}","timestamp":{at_ms},{members}}}"#).into();
-        *terms = [Some(index_hash("redacted")), Some(index_hash("redacted")), None, None, None];
+        *terms = [Some("redacted".into()), Some("redacted".into()), None, None, None, None];
         RedactStatus::Now { ledger }
     }
 
@@ -936,9 +938,9 @@ impl Model {
             entries.map(|(entry, sequence)| ((shard.number, sequence), entry.clone()))
         });
         let (ledger, found): (Vec<_>, Vec<_>) =
-            rows.table(Table::Entry).partition(|(key, _)| number(key) == ledger::NUMBER);
+            rows.entries().into_iter().partition(|(key, _)| number(key) == ledger::NUMBER);
         assert_eq!(ledger.len() as u64, self.ledger, "the ledger");
-        let found = found.into_iter().map(|(key, value)| {
+        let found = found.iter().map(|(key, value)| {
             let EntryRecord { at_ms, terms, body, .. } = EntryRecord::decode(value).unwrap();
             let mut body = body.to_vec();
             // The model does not know salts, and so not the hashes of redacted entries.
@@ -946,7 +948,10 @@ impl Model {
                 let end = body.len() - 3;
                 body[end - 44..end].fill(b'x');
             }
-            ((number(key), number(&key[8..])), (at_ms, terms, Bytes::from(body)))
+            (
+                (number(key), number(&key[8..])),
+                (at_ms, terms.map(|term| term.map(Box::from)), Bytes::from(body)),
+            )
         });
         let entries: BTreeMap<_, _> = entries.collect();
         assert_eq!(found.collect::<BTreeMap<_, _>>(), entries, "the entries");

@@ -550,8 +550,8 @@ fn import() -> impl Strategy<Value = PlannedOperation> {
 }
 
 fn terms() -> impl Strategy<Value = Terms> {
-    let term = || prop::option::of(0..3u64);
-    [term(), term(), term(), term(), term()]
+    let term = || prop::option::of((0..3u64).prop_map(|term| term.to_string().into()));
+    [term(), term(), term(), term(), term(), term()]
 }
 
 fn key() -> impl Strategy<Value = PlannedKey> {
@@ -705,7 +705,11 @@ impl Sender {
             PlannedOperation::Log { shard, terms } => {
                 self.logged += 1;
                 let members = Bytes::from(format!(r#""number":{}"#, self.logged));
-                Operation::Log(NewEntry { shard: shard.clone(), terms: *terms, fields: members })
+                Operation::Log(NewEntry {
+                    shard: shard.clone(),
+                    terms: terms.clone(),
+                    fields: members,
+                })
             }
             PlannedOperation::CreateToken { new, ttl_ms } => {
                 let mut new = new.clone();
@@ -724,7 +728,7 @@ impl Sender {
                         object: namespace().object(&format!("shard-{shard}")),
                         day: 100 + u32::from(*shard),
                         at_ms: (self.newest_ms + 1).saturating_sub(*ago_ms),
-                        terms: *terms,
+                        terms: terms.clone(),
                         body: format!(r#"{{"id":"{id}","text":{text}}}"#).into(),
                     }
                 });

@@ -8,7 +8,7 @@ use super::{
     truncate_fields,
 };
 use crate::bounded;
-use crate::bounds::{BODY_BYTES_MAX, DETAILS_BYTES_MAX, ENTRY_BYTES_MAX};
+use crate::bounds::{BODY_BYTES_MAX, DETAILS_BYTES_MAX, ENTRY_BYTES_MAX, NAME_BYTES_MAX};
 
 /// An entry that exceeds the size of a `/log` body and contains more than about this many JSON values is stored as one
 /// truncated string.
@@ -16,7 +16,7 @@ const VALUES_MAX: usize = 100_000;
 
 /// The fields that come first in a stored entry, in order. Each pair is the name that clients send, and the name that
 /// is stored.
-const KNOWN_FIELDS: [(&str, &str); 9] = [
+const KNOWN_FIELDS: [(&str, &str); 10] = [
     ("type", "type"),
     ("action", "action"),
     ("userId", "userId"),
@@ -27,6 +27,7 @@ const KNOWN_FIELDS: [(&str, &str); 9] = [
     ("timestamp", "clientTime"),
     ("id", "clientId"),
     (ALTERED, "clientAltered"),
+    (WRITTEN_BY, "clientWrittenBy"),
 ];
 /// The fields that are stored as a [`Name`].
 const INDEXED_FIELDS: [&str; 4] = ["type", "action", "userId", "ip"];
@@ -34,9 +35,10 @@ const INDEXED_FIELDS: [&str; 4] = ["type", "action", "userId", "ip"];
 const OPTIONAL: [&str; 4] = ["userId", "ip", DETAILS, TENANT];
 /// Fields that are not truncated when an entry is too long, because their size is already bounded. `tenant` is exempt
 /// only if it is valid.
-const SHORT: [&str; 6] = ["type", "action", "userId", "ip", DETAILS, TENANT];
+const SHORT: [&str; 7] = ["type", "action", "userId", "ip", DETAILS, WRITTEN_BY, TENANT];
 const DETAILS: &str = "details";
 const TENANT: &str = "tenant";
+const WRITTEN_BY: &str = "writtenBy";
 /// The name of the field that lists what the server changed in order to store an entry.
 const ALTERED: &str = "altered";
 
@@ -67,7 +69,8 @@ pub enum EntryError {
 
 impl<'a> Entry<'a> {
     /// Parses a new entry from a client. Fields with a fixed position come first, and the others follow in their
-    /// original order. An entry without a tenant gets `default_tenant`, which must be valid.
+    /// original order. An entry without a tenant gets `default_tenant`, which must be valid. `token_id` is
+    /// added as `writtenBy`.
     ///
     /// If the entry is larger than any `/log` body and contains very many values, only `type`, `action`, `userId`, `ip`
     /// and `tenant` remain fields, and the whole entry is stored as one truncated string: converting millions of fields
@@ -75,7 +78,11 @@ impl<'a> Entry<'a> {
     ///
     /// # Errors
     /// See [`EntryError`].
-    pub fn parse(source: &'a Source<'a>, default_tenant: Option<&str>) -> Result<Self, EntryError> {
+    pub fn parse(
+        source: &'a Source<'a>,
+        default_tenant: Option<&str>,
+        token_id: Option<&str>,
+    ) -> Result<Self, EntryError> {
         let mut members = EntryBuilder::new(source);
         let mut slots: [Option<Range<usize>>; KNOWN_FIELDS.len()] =
             [const { None }; KNOWN_FIELDS.len()];
@@ -113,10 +120,13 @@ impl<'a> Entry<'a> {
         for ((_, ours), value) in KNOWN_FIELDS.into_iter().zip(slots) {
             match value {
                 Some(value) => members.add(Key::new(ours), value)?,
-                None if ours == DETAILS => members.add_empty_details(),
+                None if ours == DETAILS => members.add_json(DETAILS, "{}"),
                 None if ours == TENANT => members.add_tenant(default_tenant),
                 None => {}
             }
+        }
+        if let Some(token_id) = token_id {
+            members.add_json(WRITTEN_BY, &to_json_string(&token_id));
         }
         if is_huge {
             members.add_truncated(source.text());
@@ -137,11 +147,15 @@ impl<'a> Entry<'a> {
         source: &'a Source<'a>,
     ) -> Result<(Self, [Option<&'a str>; 2]), EntryError> {
         // The fields that the log sets itself, and the names under which clients' values are stored.
-        let given = &KNOWN_FIELDS[SHORT.len()..];
+        let given = &KNOWN_FIELDS[6..9];
         let mut own = [None; 3];
         let (mut others, mut is_tenant_altered) = (Vec::new(), false);
         for (name, value) in source.field_ranges().map_err(EntryError::Malformed)? {
-            let key = Key::read(source, name);
+            let mut key = Key::read(source, name);
+            // This field is never truncated, and a long value is not the id of a token.
+            if key.text == WRITTEN_BY && value.len() > NAME_BYTES_MAX {
+                key = Key::new("clientWrittenBy");
+            }
             let Some(index) = given.iter().position(|(name, _)| *name == key.text) else {
                 others.push((key, value));
                 continue;
@@ -206,17 +220,16 @@ impl<'a> EntryBuilder<'a> {
         Ok(())
     }
 
-    fn add_empty_details(&mut self) {
+    /// Adds a field whose value the server supplies.
+    fn add_json(&mut self, name: &'static str, json: &str) {
         self.writer.out.push(b',');
-        self.writer.write_field_name(Key::new(DETAILS), &mut self.names, None);
-        self.writer.out.extend_from_slice(b"{}");
+        self.writer.write_field_name(Key::new(name), &mut self.names, None);
+        self.writer.out.extend_from_slice(json.as_bytes());
     }
 
     fn add_tenant(&mut self, tenant: Option<&str>) {
         let Some(tenant) = tenant else { return };
-        self.writer.out.push(b',');
-        self.writer.write_field_name(Key::new(TENANT), &mut self.names, None);
-        self.writer.out.extend_from_slice(to_json_string(&tenant).as_bytes());
+        self.add_json(TENANT, &to_json_string(&tenant));
         self.tenant = Ok(Some(tenant.to_owned()));
     }
 

@@ -4,13 +4,13 @@ use std::io;
 
 use tallykeep_machine::audit::archive::{ArchiveRecord, Watermark};
 use tallykeep_machine::audit::legal_hold;
-use tallykeep_machine::audit::{self, EntryRecord};
+use tallykeep_machine::audit::{self, EntryReader};
 use tallykeep_machine::keys;
 use tallykeep_machine::{Cutoffs, ObjectRef, Settings, Shard, Table, View, parse_day, utc_day};
 
 use super::ledger::ledger_events;
 use super::shards::load_shard;
-use super::span::{SequenceRange, missing_entry_error};
+use super::span::find_time;
 use crate::bounds::DAY_OVER_MS;
 use crate::{Filter, Scope, Snapshot, inconsistent};
 
@@ -96,8 +96,8 @@ fn find_expiry_boundary(
         return Ok(shard.next_sequence);
     }
     let (run, due_ms) = runs[0];
-    SequenceRange::from_run(run)
-        .find_first(snapshot, (shard.number, run), due_ms, |it| it.at_ms > due_ms)
+    let sequences = run.first_sequence..run.next_sequence;
+    find_time(snapshot, &mut EntryReader::new(shard.number), sequences, due_ms + 1, &mut 0)
 }
 
 /// Returns true if an entry from `first` onward is dated on a past day, or on a future day because the clock was ahead.
@@ -111,24 +111,24 @@ fn has_entries_not_from_today(
     if first >= shard.next_sequence {
         return Ok(false);
     }
-    let row = view.get(Table::Entry, &keys::entry(shard.number, first))?;
-    let row = row.ok_or_else(|| missing_entry_error(shard.number, SequenceRange::single(first)))?;
+    let first_ms = EntryReader::new(shard.number).time_ms(view, first)?;
     let later_runs = shard.sorted_runs().filter(|run| run.first_sequence > first);
-    let at_ms = later_runs.map(|run| run.first_ms).fold(EntryRecord::decode(&row)?.at_ms, u64::min);
+    let at_ms = later_runs.map(|run| run.first_ms).fold(first_ms, u64::min);
     // An entry can still be logged to the day before, if the next leader's clock is behind.
     let is_past = utc_day(at_ms) < utc_day(now_ms.saturating_sub(DAY_OVER_MS));
     // `verify` goes by the corrected clock, and would miss the entry until its date has come.
     Ok(is_past || utc_day(at_ms) > utc_day(now_ms))
 }
 
-/// Returns true if the cluster has an archive to which some redactions have not been applied yet.
+/// Returns true if the cluster has an archive to which some redactions have not been applied yet. `view` must be
+/// the live state.
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn has_pending_archive_erasure(view: &dyn View) -> io::Result<bool> {
+pub fn has_pending_archive_erasure(snapshot: &dyn Snapshot, view: &dyn View) -> io::Result<bool> {
     let erased = ArchiveRecord::load(view)?.erased;
     Ok(Settings::load(view)?.archive.is_some()
-        && !ledger_events(view, tallykeep_tlog::REDACTED, erased, 1)?.is_empty())
+        && !ledger_events(snapshot, tallykeep_tlog::REDACTED, erased, 1)?.is_empty())
 }
 
 /// If the query's time range may include entries that now exist only in the archive, returns an upper bound on their

@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::io;
 use std::num::NonZeroU64;
 
+use foldhash::fast::RandomState;
+use indexmap::IndexMap;
+
 use tallykeep_machine::Field;
+use tallykeep_machine::audit::EntryReader;
 use tallykeep_primitives::error::{Error, Result};
 
-use super::cursor::{Cursor, Position};
-use super::details::{DetailsPath, Scalar};
-use super::filter::{EntryFields, Filter, Order, Scope, parsing_cost};
-use super::reader::Match;
+use super::cursor::Cursor;
+use super::details::{DetailsPath, Scalar, to_str};
+use super::filter::{Filter, Order, Scope};
 use super::walk::Walk;
 use crate::Snapshot;
 use crate::bounds::{COUNT_BYTES_MAX, COUNT_GROUPS_MAX, QUERY_ROWS_MAX};
@@ -29,7 +32,7 @@ pub struct Grouping {
 pub enum GroupBy {
     /// The text of a field.
     Field(Field),
-    /// A scalar in `details`.
+    /// The first scalar at a path.
     Details(DetailsPath),
 }
 
@@ -47,20 +50,6 @@ impl GroupBy {
             let names = Field::ALL.map(Field::name).join(", ");
             Error::invalid_field(format!("by: expected {names} or details.PATH"))
         })
-    }
-
-    /// Returns the value by which an entry is grouped, and adds the cost of parsing to `rows_read`.
-    fn extract_value(&self, entry: &Match, rows_read: &mut usize) -> io::Result<Option<Scalar>> {
-        let fields = EntryFields::parse(&entry.text)?;
-        match self {
-            // A JSON field that is not indexed does not count as that field: see `Field::Tenant`.
-            Self::Field(field) if entry.terms[*field as usize].is_none() => Ok(None),
-            Self::Field(field) => Ok(fields.get(*field).map(Scalar::from_string)),
-            Self::Details(path) => {
-                *rows_read += parsing_cost(&entry.text) * path.depth();
-                path.find(fields.details)
-            }
-        }
     }
 }
 
@@ -134,64 +123,91 @@ pub(crate) fn count_with_budget(
     cursor: Option<&Cursor>,
     budget: Budget,
 ) -> io::Result<Counts> {
-    let walk = Walk::starting_at(scope, Filter { order: Order::Asc, ..filter.clone() }, cursor);
-    let mut counter = Counter { walk, grouping, budget, groups: BTreeMap::new() };
-    let position = match grouping.by.is_none() && filter.is_indexed() {
-        true => counter.count_sequence_numbers(snapshot)?,
-        false => counter.count_entries(snapshot)?,
+    let mut walk = Walk::starting_at(scope, Filter { order: Order::Asc, ..filter.clone() }, cursor);
+    let (groups, key) = Default::default();
+    let mut counter = Counter { grouping, budget, groups, bytes: 0, key };
+    let position = loop {
+        let step = walk.advance(snapshot, |reader, filter, rows_read| {
+            if grouping.by.is_none() && filter.is_time_only() {
+                let skipped = reader.skip_interval(snapshot, grouping.interval_ms, rows_read)?;
+                return Ok(skipped.map(|(at_ms, count)| counter.add(at_ms, None, count)));
+            }
+            reader.visit(snapshot, filter, rows_read, |entries, sequence, rows_read| {
+                counter.add_entry(snapshot, entries, sequence, rows_read)?;
+                Ok(!counter.is_full())
+            })
+        })?;
+        if step.is_none() {
+            break None;
+        }
+        if counter.is_full() || walk.rows_read() >= budget.rows {
+            break walk.position();
+        }
     };
     let cursor = position.map(|at| Cursor::new(scope, filter, Some(grouping), at).to_text());
-    Ok(Counts { groups: counter.groups, cursor })
+    Ok(Counts { groups: counter.into_groups(), cursor })
 }
 
-/// Counts one page. The methods return the position of the next page, if there is one.
+/// A [`Group`] whose value is the text of a field, or the JSON of a scalar.
+type GroupKey = (Option<u64>, Option<String>);
+
+/// The counts of one page.
 struct Counter<'a> {
-    walk: Walk,
     grouping: &'a Grouping,
     budget: Budget,
-    groups: BTreeMap<Group, u64>,
+    groups: IndexMap<GroupKey, u64, RandomState>,
+    /// The total size of the groups' values.
+    bytes: usize,
+    /// A buffer, so that only a new group allocates memory.
+    key: GroupKey,
 }
 
 impl Counter<'_> {
-    /// Counts the matching entries from their sequence numbers alone, without reading them. Returns where the next page
-    /// starts.
-    fn count_sequence_numbers(&mut self, snapshot: &dyn Snapshot) -> io::Result<Option<Position>> {
-        let interval_ms = self.grouping.interval_ms;
-        while let Some((time_ms, count)) = self.walk.next_count(snapshot, interval_ms)? {
-            if count > 0 {
-                *self.groups.entry(Group { time_ms, value: None }).or_default() += count;
-            }
-            if self.groups.len() >= self.budget.groups || self.walk.rows_read() >= self.budget.rows
-            {
-                return Ok(self.walk.position());
-            }
-        }
-        Ok(None)
+    fn is_full(&self) -> bool {
+        self.groups.len() >= self.budget.groups || self.bytes >= self.budget.bytes
     }
 
-    /// Reads each entry, and counts it.
-    fn count_entries(&mut self, snapshot: &dyn Snapshot) -> io::Result<Option<Position>> {
-        let (mut bytes, mut rows_read) = (0, 0);
-        while let Some(matches) = self.walk.next_chunk(snapshot)? {
-            for found in matches {
-                if self.groups.len() >= self.budget.groups || bytes >= self.budget.bytes {
-                    return Ok(self.walk.position_before(found.sequence));
-                }
-                rows_read += parsing_cost(&found.text);
-                let value = match &self.grouping.by {
-                    Some(by) => by.extract_value(&found, &mut rows_read)?,
-                    None => None,
-                };
-                let group = Group { time_ms: self.grouping.interval_start_ms(found.at_ms), value };
-                *self.groups.entry(group).or_insert_with_key(|group| {
-                    bytes += group.value.as_ref().map_or(0, |value| value.as_json().len());
-                    0
-                }) += 1;
-            }
-            if self.walk.rows_read() + rows_read >= self.budget.rows {
-                return Ok(self.walk.position());
+    /// Counts one entry. Adds the cost of parsing it to `rows_read`.
+    fn add_entry(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        entries: &mut EntryReader,
+        sequence: u64,
+        rows_read: &mut usize,
+    ) -> io::Result<()> {
+        let at_ms = entries.time_ms(snapshot, sequence)?;
+        match &self.grouping.by {
+            None => self.add(at_ms, None, 1),
+            Some(GroupBy::Field(field)) => self.add(at_ms, entries.term(sequence, *field), 1),
+            Some(GroupBy::Details(path)) => {
+                let body = to_str(entries.body(snapshot, sequence)?)?;
+                let value = path.find(body, &|_| true, rows_read);
+                self.add(at_ms, value.as_ref().map(Scalar::as_json), 1);
             }
         }
-        Ok(None)
+        Ok(())
+    }
+
+    fn add(&mut self, at_ms: u64, value: Option<&str>, count: u64) {
+        self.key.0 = self.grouping.interval_start_ms(at_ms);
+        match value {
+            Some(value) => value.clone_into(self.key.1.get_or_insert_default()),
+            None => self.key.1 = None,
+        }
+        if let Some(total) = self.groups.get_mut(&self.key) {
+            *total += count;
+        } else {
+            self.bytes += value.map_or(0, str::len);
+            self.groups.insert(self.key.clone(), count);
+        }
+    }
+
+    fn into_groups(self) -> BTreeMap<Group, u64> {
+        let to_scalar = |value: String| match self.grouping.by {
+            Some(GroupBy::Field(_)) => Scalar::from_string(&value),
+            _ => Scalar(value),
+        };
+        let to_group = |(time_ms, value): GroupKey| Group { time_ms, value: value.map(to_scalar) };
+        self.groups.into_iter().map(|(key, count)| (to_group(key), count)).collect()
     }
 }

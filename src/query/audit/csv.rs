@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::spreadsheet;
 
-use super::filter::Text;
+use super::details::Text;
 
 /// The header row and the row terminator.
 const HEADER: &[u8] = b"id,timestamp,type,action,userId,ip,details,other\r\n";

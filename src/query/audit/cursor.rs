@@ -102,7 +102,7 @@ fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [
     let times = (filter.start_ms, filter.end_ms, filter.order);
     let bytes = codec::encode_versioned(
         1,
-        &(location, times, texts, details, grouping.map(Grouping::name)),
+        &(location, times, texts, details, &filter.contains, grouping.map(Grouping::name)),
     );
     *Sha256::digest(bytes).first_chunk().expect("a digest has 32 bytes")
 }

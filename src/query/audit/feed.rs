@@ -9,8 +9,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::feed::{Expiries, Extent, load_last_extent};
+use tallykeep_machine::audit::{EntryReader, store};
 use tallykeep_machine::{
     NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, entry_id, keys, read,
 };
@@ -145,9 +145,12 @@ fn fingerprint(
     if !(extent.offset..extent.next_offset()).contains(&offset) {
         return Ok(None);
     }
-    let key = keys::entry(extent.shard, extent.sequence + (offset - extent.offset));
-    let Some(row) = view.get(Table::Entry, &key)? else { return Ok(None) };
-    let entry = EntryRecord::decode(&row)?;
+    let sequence = extent.sequence + (offset - extent.offset);
+    if !store::contains(view, extent.shard, sequence)? {
+        return Ok(None);
+    }
+    let mut entries = EntryReader::new(extent.shard);
+    let entry = entries.get(view, sequence)?;
     Ok(Some(crc32fast::hash(&[entry_id(entry.body), &entry.at_ms.to_be_bytes()].concat())))
 }
 
@@ -208,7 +211,7 @@ struct Walk<'a> {
     sink: &'a mut dyn Sink,
     /// Prefetched extents.
     ahead: VecDeque<Extent>,
-    /// The number of entry and index rows that were read. A search counts as [`SEARCH_ROWS`](crate::bounds::SEARCH_ROWS).
+    /// The work done so far, measured in rows.
     rows_read: usize,
 }
 
@@ -263,7 +266,7 @@ impl Walk<'_> {
         loop {
             let matches = reader.next(snapshot, filter, usize::MAX, &mut self.rows_read)?;
             let Some(matches) = matches else { return Ok(None) };
-            for Match { sequence, text, .. } in matches {
+            for Match { sequence, text } in matches {
                 if !self.sink.try_push(&log, text) {
                     return Ok(Some(sequence));
                 }

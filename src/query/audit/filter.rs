@@ -1,19 +1,19 @@
 //! The filter and the scope of a query.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::value::RawValue;
+use serde::Serialize;
 
-use tallykeep_machine::audit::{EntryRecord, index_hash};
-use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run, Terms};
+use memchr::memchr;
+use memchr::memmem::Finder;
+
+use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run};
+use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
 
-use super::details::{DetailsPath, Scalar};
-use crate::bounds::PARSED_BYTES_PER_ROW;
-use crate::inconsistent;
+use super::details::{DetailsPath, Scalar, contains_text, parse_terms, to_str};
+use crate::bounds::BYTES_PER_ROW;
 
 /// The shards that a query covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,14 +45,6 @@ impl Order {
             Order::Desc => sequence.saturating_add(1),
         }
     }
-
-    /// Returns the boundary just after `sequence` when reading in this order.
-    pub(crate) fn boundary_after(self, sequence: u64) -> u64 {
-        match self {
-            Order::Asc => sequence.saturating_add(1),
-            Order::Desc => sequence,
-        }
-    }
 }
 
 /// Selects the entries that match every field that is set. Values are compared with the stored form of an entry, which
@@ -65,8 +57,10 @@ pub struct Filter {
     pub end_ms: Option<u64>,
     /// The accepted values of each field. An entry must match every field, so an empty set matches no entry.
     pub texts: BTreeMap<Field, BTreeSet<String>>,
-    /// The accepted values at each path in `details`. An entry must match every path.
+    /// The accepted values at each path. An entry must match every path.
     pub details: BTreeMap<DetailsPath, BTreeSet<Scalar>>,
+    /// A text that one of the entry's string values must contain.
+    pub contains: Option<String>,
     /// Whether the caller is restricted to the tenant that this filter selects. If so, only the tenant index is used,
     /// because with other indexes the page boundaries would leak information about other tenants' entries.
     pub is_confined: bool,
@@ -86,14 +80,20 @@ impl Filter {
     /// earlier, when the request is parsed.
     ///
     /// # Errors
-    /// `invalid_field` for an empty `type` or `action`. `invalid_range` for a range of times that ends before it starts.
+    /// `invalid_field` for an empty `type` or `action`, or an empty or long `contains`.
+    /// `invalid_range` for a range of times that ends before it starts.
     pub fn validate(&self) -> Result<()> {
         for (field, texts) in &self.texts {
             // No entry has such a value, so the client has probably left a variable unset.
-            if matches!(field, Field::Type | Field::Action) && texts.contains("") {
+            if matches!(field, Field::Type | Field::Action | Field::WrittenBy) && texts.contains("")
+            {
                 let message = format!("{}: must not be empty", field.name());
                 return Err(Error::invalid_field(message));
             }
+        }
+        if self.contains.as_ref().is_some_and(|text| !(1..=NAME_BYTES_MAX).contains(&text.len())) {
+            let message = format!("contains: expected a string of 1 to {NAME_BYTES_MAX} bytes");
+            return Err(Error::invalid_field(message));
         }
         if let (Some(start), Some(end)) = (self.start_ms, self.end_ms)
             && start > end
@@ -109,9 +109,14 @@ impl Filter {
         !self.is_confined || field == Field::Tenant
     }
 
-    /// Returns true if the indexes alone determine the matches, without reading entries.
-    pub(crate) fn is_indexed(&self) -> bool {
-        self.details.is_empty() && self.texts.keys().all(|field| self.uses_index(*field))
+    /// Returns true if the filter has a condition that the indexed fields cannot decide.
+    pub(crate) fn reads_bodies(&self) -> bool {
+        !self.details.is_empty() || self.contains.is_some()
+    }
+
+    /// Returns true if every entry in the time range matches.
+    pub fn is_time_only(&self) -> bool {
+        self.texts.is_empty() && !self.reads_bodies()
     }
 
     /// Returns true if the timestamps of `run` (consecutive entries in timestamp order) overlap the filter's time
@@ -121,92 +126,49 @@ impl Filter {
             && self.end_ms.is_none_or(|end| end >= run.first_ms)
     }
 
-    /// Returns true if the entry with this body matches the filter's string fields and `details`.
+    /// Returns true if an archived entry meets all conditions except the time range.
     ///
-    /// The indexes contain hashes, which may collide, so the values have to be compared too.
-    pub(crate) fn accepts(&self, body: &[u8]) -> io::Result<bool> {
-        if self.texts.is_empty() && self.details.is_empty() {
-            return Ok(true);
+    /// # Errors
+    /// If the entry's text is not a JSON object.
+    pub fn accepts(&self, entry: &tallykeep_tlog::Entry) -> io::Result<bool> {
+        let mut terms = parse_terms(&entry.text)?;
+        terms[Field::WrittenBy as usize].take_if(|_| entry.imported_ms.is_some());
+        Ok(self.accepts_terms(|field| terms[field as usize].as_deref())
+            && self.accepts_content(&entry.text, &self.build_needles(), &mut 0)?)
+    }
+
+    /// Returns true if an entry's indexed fields match. `term` returns the value of a field.
+    pub(crate) fn accepts_terms<'a>(&self, term: impl Fn(Field) -> Option<&'a str>) -> bool {
+        self.texts
+            .iter()
+            .all(|(field, accepted)| term(*field).is_some_and(|term| accepted.contains(term)))
+    }
+
+    /// Returns searchers for the bytes that a matching body must contain, unless it has an escape sequence. Such a search
+    /// is much faster than parsing. Numbers have too many spellings.
+    pub(crate) fn build_needles(&self) -> Vec<Finder<'static>> {
+        let single = self.details.values().filter(|accepted| accepted.len() == 1).flatten();
+        let strings = single.map(Scalar::as_json).filter(|json| json.starts_with('"'));
+        strings.chain(self.contains.as_deref()).map(|text| Finder::new(text).into_owned()).collect()
+    }
+
+    /// Returns true if an entry's body matches `details` and `contains`. Adds the cost of parsing to `rows_read`.
+    pub(crate) fn accepts_content(
+        &self,
+        body: &[u8],
+        needles: &[Finder<'_>],
+        rows_read: &mut usize,
+    ) -> io::Result<bool> {
+        *rows_read += body.len().div_ceil(BYTES_PER_ROW);
+        if needles.iter().any(|it| it.find(body).is_none()) && memchr(b'\\', body).is_none() {
+            return Ok(false);
         }
-        let fields = EntryFields::parse(body)?;
-        for (field, accepted) in &self.texts {
-            if !fields.get(*field).is_some_and(|text| accepted.contains(text)) {
-                return Ok(false);
-            }
-        }
+        let body = to_str(body)?;
         for (path, accepted) in &self.details {
-            if !path.find(fields.details)?.is_some_and(|value| accepted.contains(&value)) {
+            if path.find(body, &|value| accepted.contains(value), rows_read).is_none() {
                 return Ok(false);
             }
         }
-        Ok(true)
-    }
-
-    /// Returns the extra cost of matching an entry against this filter, measured in rows.
-    pub(crate) fn matching_cost(&self, body: &[u8]) -> usize {
-        let depths: usize = self.details.keys().map(DetailsPath::depth).sum();
-        body.len() / PARSED_BYTES_PER_ROW + parsing_cost(body) * depths
+        Ok(self.contains.as_ref().is_none_or(|text| contains_text(body, text)))
     }
 }
-
-/// Returns the cost of parsing an entry once, measured in rows.
-pub(crate) fn parsing_cost(body: &[u8]) -> usize {
-    body.len().div_ceil(PARSED_BYTES_PER_ROW)
-}
-
-/// Returns the index terms of an entry: the hashes of its field values under which it must be indexed.
-///
-/// # Errors
-/// If the body is not that of an entry.
-pub(crate) fn index_terms(entry: &EntryRecord<'_>) -> io::Result<Terms> {
-    let mut texts = EntryFields::parse(entry.body)?;
-    // The body does not show whether its `tenant` field was treated as a tenant: see `Field::Tenant`.
-    texts.tenant.take_if(|_| entry.terms[Field::Tenant as usize].is_none());
-    Ok(Field::ALL.map(|field| texts.get(field).map(index_hash)))
-}
-
-/// The fields of an entry that a filter can match.
-#[derive(Deserialize)]
-pub(crate) struct EntryFields<'a> {
-    #[serde(borrow, rename = "type")]
-    type_: Option<Text<'a>>,
-    #[serde(borrow)]
-    action: Option<Text<'a>>,
-    #[serde(borrow, rename = "userId")]
-    user_id: Option<Text<'a>>,
-    #[serde(borrow)]
-    ip: Option<Text<'a>>,
-    #[serde(borrow)]
-    pub details: Option<&'a RawValue>,
-    #[serde(borrow, default, deserialize_with = "string_or_none")]
-    tenant: Option<Text<'a>>,
-}
-
-/// Reads any value, and returns it if it is a string.
-fn string_or_none<'de: 'a, 'a, D: Deserializer<'de>>(
-    from: D,
-) -> std::result::Result<Option<Text<'a>>, D::Error> {
-    Ok(serde_json::from_str(<&RawValue>::deserialize(from)?.get()).ok())
-}
-
-impl<'a> EntryFields<'a> {
-    pub fn parse(body: &'a [u8]) -> io::Result<Self> {
-        serde_json::from_slice(body)
-            .map_err(|error| inconsistent(format!("an entry is not valid JSON: {error}")))
-    }
-
-    pub fn get(&self, field: Field) -> Option<&str> {
-        let text = match field {
-            Field::Type => &self.type_,
-            Field::Action => &self.action,
-            Field::UserId => &self.user_id,
-            Field::Ip => &self.ip,
-            Field::Tenant => &self.tenant,
-        };
-        text.as_ref().map(|text| &*text.0)
-    }
-}
-
-/// A string that is borrowed where it has no escapes. An `Option<Cow>` would always be copied.
-#[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-pub(crate) struct Text<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);

@@ -1,158 +1,90 @@
-//! Equality filters: the intersection of unions of index streams.
+//! Skips the blocks that the [block index](tallykeep_machine::audit::index) rules out for a filter.
 
-use std::collections::{BTreeSet, VecDeque};
 use std::io;
+use std::ops::Range;
 
-use tallykeep_machine::audit::index_hash;
-use tallykeep_machine::{Field, Table, keys};
-use tallykeep_primitives::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
+use tallykeep_machine::Shard;
+use tallykeep_machine::audit::index;
+use tallykeep_machine::format::{BLOCK_ENTRIES, SEGMENT_ENTRIES};
 
 use super::span::SequenceRange;
-use crate::{Filter, Order, Snapshot, inconsistent, scan};
+use crate::{Filter, Snapshot};
 
-/// Minimum number of index rows read at once for one index term. This size is used when the search skips most rows.
-const ROWS_MIN: usize = 8;
+/// Number of segments that are looked up at once: about a million entries.
+const LOOKUP_SEGMENTS: u64 = 64;
 
-/// Yields the sequence numbers in a shard that the indexes list for every field of a filter, under any accepted value.
-///
-/// This is a leapfrog join: each field in turn skips to the furthest sequence number that another one has reached.
-/// Where all fields agree, there is a match. So the rarest field determines how much is read.
-pub(crate) struct Intersection {
-    number: u64,
-    order: Order,
-    fields: Vec<Union>,
+/// The state of a search in the index of one shard.
+pub(crate) struct IndexSearch {
+    shard: u64,
+    /// The first segment that has no index yet.
+    unindexed: u64,
+    /// The segments that were looked up last.
+    segments: Range<u64>,
+    /// The blocks of each of `segments` that may contain a match.
+    bitmaps: Vec<u64>,
 }
 
-/// The sequence numbers of the entries that have any of the accepted values of one field. There is one stream per
-/// value, which is removed once exhausted.
-struct Union(Vec<Stream>);
-
-/// The sequence numbers that the index lists for one value of one field.
-struct Stream {
-    field: Field,
-    term: u64,
-    /// Prefetched sequence numbers.
-    ahead: VecDeque<u64>,
-    /// The number of rows to read at once.
-    rows: usize,
-}
-
-impl Intersection {
-    /// Creates the intersection for the shard with this number. Returns `None` if the filter uses no index.
-    pub fn new(number: u64, filter: &Filter) -> Option<Self> {
-        let union = |(&field, texts): (&Field, &BTreeSet<String>)| {
-            let stream =
-                |term| Stream { field, term, ahead: VecDeque::new(), rows: READ_ROWS_FIRST };
-            Union(texts.iter().map(|text| stream(index_hash(text))).collect())
-        };
-        let fields: Vec<_> = filter
-            .texts
-            .iter()
-            .filter(|(field, _)| filter.uses_index(**field))
-            .map(union)
-            .collect();
-        (!fields.is_empty()).then_some(Self { number, order: filter.order, fields })
+impl IndexSearch {
+    pub fn new(shard: &Shard) -> Self {
+        let unindexed = index::segment_count(shard);
+        Self { shard: shard.number, unindexed, segments: 0..0, bitmaps: Vec::new() }
     }
 
-    /// Returns the next matches, at most `limit`, and removes the searched part from `span`.
-    ///
-    /// Stops early, possibly without a match, after about [`READ_INDEX_ROWS_MAX`] rows. Adds the rows read to
-    /// `rows_read`.
-    pub fn next(
+    /// Removes the next block that may contain a match from the non-empty `span`, with all blocks before it, and
+    /// returns its entries. Returns `None` if it has only skipped blocks. Adds the rows read to `rows_read`.
+    pub fn next_block(
         &mut self,
         snapshot: &dyn Snapshot,
+        filter: &Filter,
         span: &mut SequenceRange,
-        limit: usize,
+        rows_read: &mut usize,
+    ) -> io::Result<Option<Range<u64>>> {
+        let order = filter.order;
+        let segment = span.head(order, 1).start / SEGMENT_ENTRIES;
+        if segment >= self.unindexed || span.len() <= BLOCK_ENTRIES {
+            return Ok(Some(span.take(order, BLOCK_ENTRIES)));
+        }
+        if !self.segments.contains(&segment) {
+            let ahead = span.head(order, LOOKUP_SEGMENTS * SEGMENT_ENTRIES);
+            let end = ahead.end.div_ceil(SEGMENT_ENTRIES).min(self.unindexed);
+            self.segments = ahead.start / SEGMENT_ENTRIES..end;
+            self.bitmaps = self.look_up(snapshot, filter, rows_read)?;
+        }
+        while !span.is_empty()
+            && let segment = span.head(order, 1).start / SEGMENT_ENTRIES
+            && self.segments.contains(&segment)
+        {
+            let bitmap = self.bitmaps[(segment - self.segments.start) as usize];
+            let next = span.take(order, if bitmap == 0 { SEGMENT_ENTRIES } else { BLOCK_ENTRIES });
+            if bitmap >> index::block_number(next.start) & 1 == 1 {
+                return Ok(Some(next));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the blocks of each of `segments` that are listed for every field, under any of its accepted values.
+    fn look_up(
+        &self,
+        snapshot: &dyn Snapshot,
+        filter: &Filter,
         rows_read: &mut usize,
     ) -> io::Result<Vec<u64>> {
-        // Each stream's first read is free. Otherwise a search that restarts in each step might never advance.
-        let streams: usize = self.fields.iter().map(|union| union.0.len()).sum();
-        let pause_at = *rows_read + READ_INDEX_ROWS_MAX + streams * 2 * READ_ROWS_FIRST;
-        let mut matches = Vec::new();
-        let (mut candidate, mut agreeing) = (None, 0);
-        for turn in (0..self.fields.len()).cycle() {
-            let union = &mut self.fields[turn];
-            let found = union.seek(snapshot, self.number, self.order, *span, rows_read)?;
-            let Some(found) = found else {
-                span.skip_to_end(self.order);
-                break;
-            };
-            if candidate != Some(found) {
-                (candidate, agreeing) = (Some(found), 0);
-                span.resume(self.order, self.order.boundary_before(found));
+        let mut all = vec![u64::MAX; self.segments.clone().count()];
+        for (&field, values) in filter.texts.iter().filter(|(field, _)| filter.uses_index(**field))
+        {
+            let mut any = vec![0; all.len()];
+            for value in values {
+                let segments = self.segments.clone();
+                let found = index::find_blocks(snapshot, self.shard, segments, field, value)?;
+                *rows_read += found.len();
+                any.iter_mut().zip(found).for_each(|(any, found)| *any |= found);
             }
-            agreeing += 1;
-            if agreeing == self.fields.len() {
-                matches.push(found);
-                span.resume(self.order, self.order.boundary_after(found));
-                (candidate, agreeing) = (None, 0);
-                if matches.len() == limit {
-                    break;
-                }
-            }
-            if *rows_read >= pause_at {
+            all.iter_mut().zip(any).for_each(|(all, any)| *all &= any);
+            if all.iter().all(|bitmap| *bitmap == 0) {
                 break;
             }
         }
-        Ok(matches)
-    }
-}
-
-impl Union {
-    /// Returns the first sequence number in `span` that any stream contains. Later calls must pass a subrange of
-    /// `span`.
-    fn seek(
-        &mut self,
-        snapshot: &dyn Snapshot,
-        number: u64,
-        order: Order,
-        span: SequenceRange,
-        rows_read: &mut usize,
-    ) -> io::Result<Option<u64>> {
-        for stream in &mut self.0 {
-            stream.seek(snapshot, number, order, span, rows_read)?;
-        }
-        self.0.retain(|stream| !stream.ahead.is_empty());
-        let firsts = self.0.iter().map(|stream| stream.ahead[0]);
-        Ok(match order {
-            Order::Asc => firsts.min(),
-            Order::Desc => firsts.max(),
-        })
-    }
-}
-
-impl Stream {
-    /// Advances until `ahead` begins with the stream's first sequence number in `span`, or is empty if there is none.
-    fn seek(
-        &mut self,
-        snapshot: &dyn Snapshot,
-        number: u64,
-        order: Order,
-        span: SequenceRange,
-        rows_read: &mut usize,
-    ) -> io::Result<()> {
-        let mut passed = 0;
-        while self.ahead.front().is_some_and(|sequence| !span.contains(*sequence)) {
-            self.ahead.pop_front();
-            passed += 1;
-        }
-        if self.ahead.is_empty() {
-            // Reading ahead pays if the rows are used, and costs time if they are skipped.
-            self.rows = if passed > self.rows / 2 {
-                (self.rows / 4).max(ROWS_MIN)
-            } else {
-                (self.rows * 2).min(READ_INDEX_ROWS_MAX)
-            };
-            let (from, to) = span
-                .to_key_range(|sequence| keys::index_key(number, self.field, self.term, sequence));
-            let rows = scan(snapshot, order, Table::Index, (&from, &to), self.rows)?;
-            *rows_read += rows.len().max(1);
-            for (key, _) in rows {
-                let sequence =
-                    keys::parse_sequence(&key).ok_or_else(|| inconsistent("invalid index key"))?;
-                self.ahead.push_back(sequence);
-            }
-        }
-        Ok(())
+        Ok(all)
     }
 }

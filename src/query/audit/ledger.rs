@@ -2,16 +2,17 @@
 
 use std::io;
 
-use tallykeep_machine::audit::ledger;
-use tallykeep_machine::audit::{EntryRecord, index_hash};
+use tallykeep_machine::audit::EntryReader;
+use tallykeep_machine::audit::{ledger, store};
 use tallykeep_machine::keys;
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{Field, ObjectRef, Shard, Table, View, entry_id, parse_day};
+use tallykeep_machine::{Field, ObjectRef, Shard, Table, entry_id, parse_day};
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_tlog::{Event, Leaf, LedgerState, NO_SALT, RedactedEntry};
+use tallykeep_tlog::{Event, Leaf, LedgerState, NO_SALT, REDACTED, RedactedEntry};
 
+use super::reader::Reader;
 use super::tree::{load_shard, read_leaves};
-use crate::{Snapshot, inconsistent};
+use crate::{Filter, Order, Snapshot, inconsistent};
 
 /// An entry whose text was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,18 +23,20 @@ pub struct Redaction {
     pub index: u64,
 }
 
-/// Decodes a ledger row into its timestamp (ms since the Unix epoch) and its event.
-fn decode_event(value: &[u8]) -> io::Result<(u64, Event)> {
-    let event = Event::parse(EntryRecord::decode(value)?.body);
-    event.ok_or_else(|| inconsistent("malformed ledger event"))
+/// Parses the body of a ledger entry into its timestamp (ms since the Unix epoch) and its event.
+fn parse_event(body: &[u8]) -> io::Result<(u64, Event)> {
+    Event::parse(body).ok_or_else(|| inconsistent("malformed ledger event"))
 }
 
-/// Returns the redactions that a ledger row records.
-fn decode_redactions(value: &[u8]) -> io::Result<Vec<Redaction>> {
-    let (_, Event::Redacted { shard, entries }) = decode_event(value)? else {
-        return Ok(Vec::new());
-    };
-    Ok(entries.into_iter().map(|entry| Redaction { shard, index: entry.index }).collect())
+/// Returns the redactions that a ledger event records.
+fn to_redactions(event: Event) -> Vec<Redaction> {
+    let Event::Redacted { shard, entries } = event else { return Vec::new() };
+    entries.into_iter().map(|entry| Redaction { shard, index: entry.index }).collect()
+}
+
+/// Returns the ledger's shard, which is empty before the first event.
+fn load_ledger(snapshot: &dyn Snapshot) -> io::Result<Shard> {
+    Ok(load_shard(snapshot, &ledger::object_ref())?.unwrap_or_default())
 }
 
 /// Returns the redactions that the ledger records from the sequence number `first` onward.
@@ -41,13 +44,8 @@ fn decode_redactions(value: &[u8]) -> io::Result<Vec<Redaction>> {
 /// # Errors
 /// If the state cannot be read or is corrupt.
 pub fn redactions(snapshot: &dyn Snapshot, first: u64) -> io::Result<Vec<Redaction>> {
-    let (from, (_, to)) = (keys::entry(ledger::NUMBER, first), keys::entry_range(ledger::NUMBER));
-    let mut redactions = Vec::new();
-    snapshot.visit_range(Table::Entry, (&from, &to), false, &mut |_, value| {
-        redactions.push(decode_redactions(value));
-        true
-    })?;
-    Ok(redactions.into_iter().collect::<io::Result<Vec<_>>>()?.concat())
+    let events = ledger_events(snapshot, REDACTED, first, usize::MAX)?;
+    Ok(events.into_iter().flat_map(|(_, event)| to_redactions(event)).collect())
 }
 
 /// Returns up to `limit` ledger events with this action, with their sequence numbers, starting at `first`.
@@ -55,21 +53,23 @@ pub fn redactions(snapshot: &dyn Snapshot, first: u64) -> io::Result<Vec<Redacti
 /// # Errors
 /// If the state cannot be read or is corrupt.
 pub fn ledger_events(
-    view: &dyn View,
+    snapshot: &dyn Snapshot,
     action: &str,
     first: u64,
     limit: usize,
 ) -> io::Result<Vec<(u64, Event)>> {
-    let key =
-        |sequence| keys::index_key(ledger::NUMBER, Field::Action, index_hash(action), sequence);
-    let rows = view.scan(Table::Index, &key(first), &key(u64::MAX), limit)?;
-    let events = rows.iter().map(|(key, _)| {
-        let missing = || inconsistent("an indexed ledger event is missing");
-        let sequence = keys::parse_sequence(key).ok_or_else(missing)?;
-        let row = view.get(Table::Entry, &keys::entry(ledger::NUMBER, sequence))?;
-        Ok((sequence, decode_event(&row.ok_or_else(missing)?)?.1))
-    });
-    events.collect()
+    let filter = Filter { order: Order::Asc, ..Filter::default() }.with(Field::Action, action);
+    let mut reader = Reader::new(snapshot, &load_ledger(snapshot)?, &filter)?;
+    reader.resume(first);
+    let mut events = Vec::new();
+    while events.len() < limit
+        && let Some(matches) = reader.next(snapshot, &filter, limit - events.len(), &mut 0)?
+    {
+        for found in matches {
+            events.push((found.sequence, parse_event(&found.text)?.1));
+        }
+    }
+    Ok(events)
 }
 
 /// A log's identity according to its `opened` event, which remains after the log expires.
@@ -91,8 +91,7 @@ pub fn find_opened_logs(
     snapshot: &dyn Snapshot,
     shards: impl Iterator<Item = u64>,
 ) -> io::Result<Vec<OpenedLog>> {
-    let size =
-        load_shard(snapshot, &ledger::object_ref())?.map_or(0, |ledger| ledger.next_sequence);
+    let size = load_ledger(snapshot)?.next_sequence;
     let find = |target: u64| {
         // Logs are numbered in the order of their events.
         let (mut low, mut high) = (0, size);
@@ -120,11 +119,16 @@ pub fn find_opened_logs(
 ///
 /// # Errors
 /// If the state cannot be read or is corrupt.
-pub fn is_unredacted(view: &dyn View, shard: u64, target: &RedactedEntry) -> io::Result<bool> {
-    let Some(row) = view.get(Table::Entry, &keys::entry(shard, target.index))? else {
+pub fn is_unredacted(
+    snapshot: &dyn Snapshot,
+    shard: u64,
+    target: &RedactedEntry,
+) -> io::Result<bool> {
+    if !store::contains(snapshot, shard, target.index)? {
         return Ok(false);
-    };
-    let entry = EntryRecord::decode(&row)?;
+    }
+    let mut entries = EntryReader::new(shard);
+    let entry = entries.get(snapshot, target.index)?;
     Ok(entry_id(entry.body) == target.id.as_bytes() && entry.salt != NO_SALT)
 }
 
@@ -134,20 +138,22 @@ pub(crate) fn has_redaction(
     sequence: u64,
     redaction: Redaction,
 ) -> io::Result<bool> {
-    let value = snapshot.get(Table::Entry, &keys::entry(ledger::NUMBER, sequence))?;
-    value.map_or(Ok(false), |value| Ok(decode_redactions(&value)?.contains(&redaction)))
+    if !store::contains(snapshot, ledger::NUMBER, sequence)? {
+        return Ok(false);
+    }
+    let (_, event) = parse_event(EntryReader::new(ledger::NUMBER).get(snapshot, sequence)?.body)?;
+    Ok(to_redactions(event).contains(&redaction))
 }
 
 /// Replays the whole ledger. Returns the resulting state, and a message for each invalid event.
 fn replay_ledger(snapshot: &dyn Snapshot) -> io::Result<(LedgerState, Vec<String>)> {
-    let (mut state, mut wrong, mut index) = (LedgerState::default(), Vec::new(), 0);
-    let (from, to) = keys::entry_range(ledger::NUMBER);
-    snapshot.visit_range(Table::Entry, (&from, &to), false, &mut |_, value| {
-        let event = decode_event(value).map_err(|error| error.to_string());
+    let (mut state, mut wrong) = (LedgerState::default(), Vec::new());
+    let sequences = load_ledger(snapshot)?.sequences();
+    EntryReader::new(ledger::NUMBER).for_each(snapshot, sequences, |index, entry| {
+        let event = parse_event(entry.body).map_err(|error| error.to_string());
         let applied = event.and_then(|(at_ms, event)| state.apply(index, at_ms, &event));
         wrong.extend(applied.err().map(|why| format!("event {index}: {why}")));
-        index += 1;
-        true
+        Ok(())
     })?;
     Ok((state, wrong))
 }
@@ -159,8 +165,7 @@ fn replay_ledger(snapshot: &dyn Snapshot) -> io::Result<(LedgerState, Vec<String
 /// If the state cannot be read. Corruption is returned as an alteration instead.
 pub fn find_alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(String, String)>> {
     let (mut known, mut wrong) = replay_ledger(snapshot)?;
-    if load_shard(snapshot, &ledger::object_ref())?.is_some_and(|ledger| ledger.first_sequence > 0)
-    {
+    if load_ledger(snapshot)?.first_sequence > 0 {
         wrong.push("events are marked as expired, but must never expire".to_owned());
     }
     let mut found: Vec<_> = wrong.into_iter().map(|what| ("ledger".to_owned(), what)).collect();

@@ -1,13 +1,13 @@
 //! An audit log in memory for tests, with a minimal writer.
 
-use tallykeep_machine::audit::{EntryRecord, index_hash};
+use tallykeep_machine::audit::{EntryReader, EntryRecord, store};
 use tallykeep_machine::{
-    NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, Terms,
-    TimeRegression, View, keys, read,
+    NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, TimeRegression,
+    View, keys, read,
 };
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
-use tallykeep_tlog::{Frontier, SALT_BYTES};
+use tallykeep_tlog::SALT_BYTES;
 
 use crate::Filter;
 
@@ -37,18 +37,8 @@ impl Log {
 
     /// Appends an entry as the machine does, and returns its body.
     pub fn append(&mut self, day: u32, at_ms: u64, texts: Texts) -> Vec<u8> {
-        let [type_, action, user_id, ip] = texts.map(|text| text.map(index_hash));
-        self.append_with_terms(day, at_ms, texts, [type_, action, user_id, ip, None])
-    }
-
-    /// Appends an entry that is indexed under the given terms.
-    pub fn append_with_terms(
-        &mut self,
-        day: u32,
-        at_ms: u64,
-        texts: Texts,
-        terms: Terms,
-    ) -> Vec<u8> {
+        let [type_, action, user_id, ip] = texts;
+        let terms = [type_, action, user_id, ip, None, None];
         self.entries += 1;
         let mut body = format!("{{\"id\":\"{}\",\"timestamp\":{at_ms}", self.entries);
         for (name, text) in ["type", "action", "userId", "ip"].iter().zip(texts) {
@@ -67,18 +57,9 @@ impl Log {
                 number: self.shards,
                 title: "a".to_owned(),
                 day: Some(day),
-                first_sequence: 0,
-                next_sequence: 0,
                 first_ms: at_ms,
                 last_ms: at_ms,
-                steps_back: Vec::new(),
-                bytes: 0,
-                archived: 0,
-                archive_generation: 0,
-                redacted: 0,
-                is_sealed: false,
-                unrecorded: None,
-                tree: Frontier::default(),
+                ..Shard::default()
             }
         });
         if at_ms < shard.last_ms {
@@ -87,7 +68,7 @@ impl Log {
         }
         let sequence = shard.next_sequence;
         let entry = EntryRecord::new(at_ms, terms, [3; SALT_BYTES], &body);
-        self.rows.put(Table::Entry, keys::entry(shard.number, sequence), entry.encode());
+        self.rows.update(|rows| store::push(rows, &mut shard, entry));
         shard.tree.push(
             sequence,
             tallykeep_tlog::leaf_hash(&entry.leaf()),
@@ -99,32 +80,22 @@ impl Log {
                 );
             },
         );
-        for key in keys::index_keys(shard.number, sequence, terms) {
-            self.rows.put(Table::Index, key, Vec::new());
-        }
-        shard.next_sequence += 1;
         shard.last_ms = at_ms;
         self.put_shard(day, shard);
         body
     }
 
-    /// Removes the first entries of a shard, and their index rows.
+    /// Removes the first entries of a shard.
     pub fn expire(&mut self, day: u32, entries: u64) {
         let mut shard = self.shard(day).expect("the test has made this shard");
+        let mut reader = EntryReader::new(shard.number);
         for _ in 0..entries.min(shard.next_sequence - shard.first_sequence - 1) {
             let sequence = shard.first_sequence;
-            let (_, terms) = self.first_entry(&shard);
-            for key in keys::index_keys(shard.number, sequence, terms) {
-                self.rows.delete(Table::Index, &key);
-            }
-            let key = keys::entry(shard.number, sequence);
-            let value = self.rows.get(Table::Entry, &key).unwrap().expect("an entry");
-            let leaf = EntryRecord::decode(&value).unwrap().leaf();
+            let leaf = reader.get(&self.rows, sequence).unwrap().leaf();
             self.rows.put(Table::Tree, keys::tree_node_key(shard.number, 0, sequence), leaf);
-            self.rows.delete(Table::Entry, &key);
-            shard.first_sequence += 1;
+            self.rows.update(|rows| store::remove_first(rows, &mut shard));
         }
-        (shard.first_ms, _) = self.first_entry(&shard);
+        shard.first_ms = reader.time_ms(&self.rows, shard.first_sequence).unwrap();
         self.put_shard(day, shard);
     }
 
@@ -133,9 +104,8 @@ impl Log {
         let Some(shard) = self.shard(day) else { return };
         self.rows.delete(Table::Day, &keys::day_key(NAMESPACE, day));
         self.rows.delete(Table::Object, &keys::object(&Self::object(day)));
-        // Both tables' keys begin with the shard's number.
         let (from, to) = keys::entry_range(shard.number);
-        self.rows.delete_range(Table::Entry, &from, &to);
+        store::TABLES.into_iter().for_each(|table| self.rows.delete_range(table, &from, &to));
         self.rows.delete_range(Table::Index, &from, &to);
     }
 
@@ -159,17 +129,21 @@ impl Log {
     pub fn filter_by_full_scan(&self, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
         let days = self.rows.table(Table::Day);
         let days = days.map(|(key, _)| u32::from_be_bytes(*key.last_chunk().unwrap()));
-        let mut found = Vec::new();
+        let (mut found, entries) = (Vec::new(), self.rows.entries());
         for day in days.filter(|of| day.is_none_or(|day| day == *of)) {
             let number = self.shard(day).unwrap().number;
             let (from, to) = keys::entry_range(number);
-            for (_, value) in self.rows.scan(Table::Entry, &from, &to, usize::MAX).unwrap() {
-                let entry = EntryRecord::decode(&value).unwrap();
+            for (_, value) in entries.range(from..to) {
+                let entry = EntryRecord::decode(value).unwrap();
                 let json: serde_json::Value = serde_json::from_slice(entry.body).unwrap();
                 if filter.start_ms.is_none_or(|start| entry.at_ms >= start)
                     && filter.end_ms.is_none_or(|end| entry.at_ms <= end)
                     && filter.texts.iter().all(|(field, values)| {
                         values.iter().any(|text| json[field.name()] == **text)
+                    })
+                    && filter.contains.as_ref().is_none_or(|text| {
+                        let values = json.as_object().unwrap().values();
+                        values.filter_map(|value| value.as_str()).any(|value| value.contains(text))
                     })
                     && filter.details.iter().all(|(path, values)| {
                         let found = json["details"][path.as_str()].to_string();
@@ -189,14 +163,6 @@ impl Log {
             ObjectState::Shard(shard) => Some(shard),
             ObjectState::Limiter(_) => None,
         }
-    }
-
-    /// The time and the terms of a shard's first entry.
-    fn first_entry(&self, shard: &Shard) -> (u64, Terms) {
-        let key = keys::entry(shard.number, shard.first_sequence);
-        let value = self.rows.get(Table::Entry, &key).unwrap().expect("a shard has entries");
-        let entry = EntryRecord::decode(&value).unwrap();
-        (entry.at_ms, entry.terms)
     }
 
     fn put_shard(&mut self, day: u32, shard: Shard) {

@@ -1,7 +1,6 @@
 //! Reads of the audit log: pages, counts, feeds, exports and Merkle trees.
 
 pub(crate) mod archive;
-pub(crate) mod chunk;
 pub(crate) mod count;
 pub(crate) mod csv;
 pub(crate) mod cursor;

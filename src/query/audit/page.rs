@@ -71,14 +71,10 @@ pub(crate) fn page_with_budget(
     let mut bytes = 0;
     let mut walk = Walk::starting_at(scope, filter.clone(), cursor);
     let position = 'walk: loop {
-        // One entry more than fits, so that the last page has no cursor. Without an index for each filter, any number
-        // of entries may have to be read to find that many.
-        let needed = match filter.is_indexed() {
-            true => limit.saturating_add(1) - entries.len(),
-            false => usize::MAX,
-        };
+        // One entry more than fits, so that the last page has no cursor.
+        let needed = limit.saturating_add(1) - entries.len();
         let Some(matches) = walk.next_matches(snapshot, needed)? else { break None };
-        for Match { sequence, text, .. } in matches {
+        for Match { sequence, text } in matches {
             bytes += text.len();
             let is_full = entries.len() == limit || (bytes > budget.bytes && !entries.is_empty());
             if is_full || !try_reserve(bytes) {

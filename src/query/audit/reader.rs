@@ -1,4 +1,7 @@
-//! Reads the matching entries of one shard, chunk by chunk.
+//! Reads the matching entries of one shard, in steps of bounded work.
+//!
+//! Each stage reads only what the previous one has left: the time range selects sequence numbers, the index selects
+//! blocks, their summaries select entries, and only then are texts read.
 
 use std::collections::VecDeque;
 use std::io;
@@ -6,49 +9,38 @@ use std::num::NonZeroU64;
 use std::ops::Range;
 
 use bytes::Bytes;
+use memchr::memmem::Finder;
 
-use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::{Shard, Table, Terms, keys};
-use tallykeep_primitives::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
+use tallykeep_machine::Shard;
+use tallykeep_machine::audit::EntryReader;
+use tallykeep_primitives::corruption::Corruption;
 
-use super::chunk::{Chunk, EntryRow};
-use super::index::Intersection;
-use super::span::{SequenceRange, missing_entry_error};
-use crate::bounds::{READ_BYTES_MAX, READ_ROWS_MAX, SEARCH_ROWS};
+use super::index::IndexSearch;
+use super::span::{SequenceRange, find_time};
+use crate::bounds::{BYTES_PER_ROW, STEP_ROWS, SUMMARIZED_ENTRIES_PER_ROW};
 use crate::{Filter, Order, Snapshot};
-
-/// Matches that are on average further apart than this are read individually. Closer matches are read in one scan,
-/// because one long disk read is faster than many short ones.
-const SCAN_GAP_MAX: u64 = 32;
 
 /// An entry that matches the query.
 pub struct Match {
     /// The entry's sequence number.
     pub(crate) sequence: u64,
-    /// The entry's time, in ms since the Unix epoch.
-    pub(crate) at_ms: u64,
-    /// The hashes of the entry's field values, under which it is indexed.
-    pub(crate) terms: Terms,
     /// The entry's JSON object.
     pub text: Bytes,
 }
 
 /// The state of reading one shard.
 pub(crate) struct Reader {
-    number: u64,
-    /// The time of the shard's last entry, in ms since the Unix epoch.
-    last_ms: u64,
+    entries: EntryReader,
+    index: IndexSearch,
     order: Order,
     span: SequenceRange,
     /// The ranges of sequence numbers to read after `span`, in reverse order. Empty unless the cluster's clock was set
     /// back while the shard was written.
     later: Vec<SequenceRange>,
-    /// The index search, if the filter restricts an indexed field.
-    intersection: Option<Intersection>,
-    /// Sequence numbers that the index search has returned but whose entries are not read yet, in the query's order.
-    found: VecDeque<u64>,
-    /// Number of entry rows to read at once, tuned to fill half of [`READ_BYTES_MAX`].
-    rows: usize,
+    /// The unread entries of the current block whose indexed fields match, in the query's order.
+    candidates: VecDeque<u64>,
+    /// See [`Filter::build_needles`].
+    needles: Vec<Finder<'static>>,
 }
 
 impl Reader {
@@ -65,20 +57,24 @@ impl Reader {
         sequences: &Range<u64>,
         rows_read: &mut usize,
     ) -> io::Result<Self> {
-        let (number, order) = (shard.number, filter.order);
-        let intersection = Intersection::new(number, filter);
         let mut later = SequenceRange::for_filter(snapshot, shard, filter, sequences, rows_read)?;
-        if order == Order::Asc {
+        if filter.order == Order::Asc {
             later.reverse();
         }
-        let span = later.pop().unwrap_or_default();
-        let (found, rows) = (VecDeque::new(), READ_ROWS_FIRST);
-        Ok(Self { number, last_ms: shard.last_ms, order, span, later, intersection, found, rows })
+        Ok(Self {
+            entries: EntryReader::new(shard.number),
+            index: IndexSearch::new(shard),
+            order: filter.order,
+            span: later.pop().unwrap_or_default(),
+            later,
+            candidates: VecDeque::new(),
+            needles: filter.build_needles(),
+        })
     }
 
     /// Returns the boundary between the read and the unread entries.
     pub fn boundary(&self) -> u64 {
-        match self.found.front() {
+        match self.candidates.front() {
             Some(next) => self.order.boundary_before(*next),
             None => self.span.boundary(self.order),
         }
@@ -91,7 +87,7 @@ impl Reader {
         }
     }
 
-    /// Returns up to `limit` matches (possibly none), or `None` at the end. Adds the rows read to `rows_read`.
+    /// Returns up to `limit` matches (possibly none), or `None` at the end. Adds the work done to `rows_read`.
     pub fn next(
         &mut self,
         snapshot: &dyn Snapshot,
@@ -99,174 +95,94 @@ impl Reader {
         limit: usize,
         rows_read: &mut usize,
     ) -> io::Result<Option<Vec<Match>>> {
-        if !self.has_more(filter) {
-            return Ok(None);
-        }
-        let rows = self.rows.min(limit);
-        let read = if self.search_index(snapshot, rows, rows_read)? {
-            self.read_index_matches(snapshot, rows_read)?
-        } else {
-            let read = self.read_span(snapshot, self.span.head(self.order, rows), rows_read)?;
-            if let Some(last) = read.last() {
-                self.span.resume(self.order, self.order.boundary_after(last.sequence));
-            }
-            read
-        };
-        let mut accepted = Vec::with_capacity(read.len());
-        for found in read {
-            *rows_read += filter.matching_cost(&found.text);
-            if filter.accepts(&found.text)? {
-                accepted.push(found);
-            }
-        }
-        Ok(Some(accepted))
+        let mut matches = Vec::new();
+        let step = self.visit(snapshot, filter, rows_read, |entries, sequence, _| {
+            // A slice would keep the whole block in memory.
+            let text = Bytes::copy_from_slice(entries.body(snapshot, sequence)?);
+            matches.push(Match { sequence, text });
+            Ok(matches.len() < limit)
+        });
+        Ok(step?.map(|()| matches))
     }
 
-    /// Counts the next matches that are in one interval, without reading them. Returns the start of the interval in ms
-    /// since the Unix epoch, and their number, which may be 0; `None` at the end.
-    ///
-    /// The filter must be ascending, and [indexed](Filter::is_indexed). Its texts are compared only by their hashes.
-    pub fn count(
+    /// Calls `visit` with the sequence number of each match, until it returns false or the work reaches [`STEP_ROWS`].
+    /// Both this function and `visit` add their work to `rows_read`. Returns `None` if the shard was already exhausted.
+    pub fn visit(
         &mut self,
         snapshot: &dyn Snapshot,
         filter: &Filter,
-        interval_ms: Option<NonZeroU64>,
         rows_read: &mut usize,
-    ) -> io::Result<Option<(Option<u64>, u64)>> {
-        if !self.has_more(filter) {
+        mut visit: impl FnMut(&mut EntryReader, u64, &mut usize) -> io::Result<bool>,
+    ) -> io::Result<Option<()>> {
+        if !self.has_more() {
             return Ok(None);
         }
-        let is_indexed = self.search_index(snapshot, READ_INDEX_ROWS_MAX, rows_read)?;
-        let mut counted = match SequenceRange::enclosing(self.found.make_contiguous()) {
-            Some(found) => found,
-            None if is_indexed => return Ok(Some((None, 0))),
-            None => self.span,
-        };
-        let mut time_ms = None;
+        let (pause_at, mut continues) = (*rows_read + STEP_ROWS, true);
+        while continues && *rows_read < pause_at && self.has_more() {
+            let visited = self.try_next(snapshot, filter, rows_read).and_then(|found| {
+                found.map_or(Ok(true), |sequence| visit(&mut self.entries, sequence, rows_read))
+            });
+            continues = visited.map_err(|error| match Corruption::from_io(&error) {
+                Some(_) => snapshot.report_corruption(error),
+                None => error,
+            })?;
+            *rows_read += std::mem::take(&mut self.entries.read_bytes) / BYTES_PER_ROW;
+        }
+        Ok(Some(()))
+    }
+
+    /// Skips the next entries that are in one interval, without reading them. Returns the time of the first, in ms since
+    /// the Unix epoch, and their number; `None` at the end. The filter must be ascending, and restrict only the time.
+    pub fn skip_interval(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        interval_ms: Option<NonZeroU64>,
+        rows_read: &mut usize,
+    ) -> io::Result<Option<(u64, u64)>> {
+        if !self.has_more() {
+            return Ok(None);
+        }
+        let SequenceRange { low, mut high } = self.span;
+        let first_ms = self.entries.time_ms(snapshot, low)?;
         if let Some(interval_ms) = interval_ms {
-            *rows_read += SEARCH_ROWS;
-            let shard = (self.number, self.last_ms);
-            time_ms = Some(counted.keep_first_interval(snapshot, shard, interval_ms)?);
+            let end_ms = (first_ms - first_ms % interval_ms).saturating_add(interval_ms.get());
+            high = find_time(snapshot, &mut self.entries, low + 1..high, end_ms, rows_read)?;
         }
-        if is_indexed {
-            let count = self.found.partition_point(|sequence| counted.contains(*sequence));
-            self.found.drain(..count);
-            return Ok(Some((time_ms, count as u64)));
-        }
-        self.span.resume(Order::Asc, counted.boundary(Order::Desc));
-        Ok(Some((time_ms, counted.len())))
+        self.span.resume(Order::Asc, high);
+        Ok(Some((first_ms, high - low)))
     }
 
     /// Advances to the next range of sequence numbers if the current one is exhausted. Returns true if entries remain.
-    fn has_more(&mut self, filter: &Filter) -> bool {
-        while self.span.is_empty() && self.found.is_empty() {
+    fn has_more(&mut self) -> bool {
+        while self.span.is_empty() && self.candidates.is_empty() {
             let Some(next) = self.later.pop() else { return false };
             self.span = next;
-            self.intersection = Intersection::new(self.number, filter);
         }
         true
     }
 
-    /// Refills `found` with up to `limit` sequence numbers if it is empty. Returns false if the filter uses no index.
-    fn search_index(
+    /// Advances by at least one entry, and returns the last one if it matches.
+    fn try_next(
         &mut self,
         snapshot: &dyn Snapshot,
-        limit: usize,
+        filter: &Filter,
         rows_read: &mut usize,
-    ) -> io::Result<bool> {
-        let Some(intersection) = &mut self.intersection else { return Ok(false) };
-        if self.found.is_empty() {
-            self.found = intersection.next(snapshot, &mut self.span, limit, rows_read)?.into();
+    ) -> io::Result<Option<u64>> {
+        let Self { entries, index, span, candidates, needles, .. } = self;
+        if candidates.is_empty()
+            && let Some(block) = index.next_block(snapshot, filter, span, rows_read)?
+        {
+            entries.load(snapshot, block.clone())?;
+            candidates.extend(block);
+            *rows_read += candidates.len().div_ceil(SUMMARIZED_ENTRIES_PER_ROW);
+            candidates.retain(|at| filter.accepts_terms(|field| entries.term(*at, field)));
+            if filter.order == Order::Desc {
+                candidates.make_contiguous().reverse();
+            }
         }
-        Ok(true)
-    }
-
-    /// Reads the first entries of a span: as many as fit into a [`Chunk`].
-    fn read_span(
-        &mut self,
-        snapshot: &dyn Snapshot,
-        span: SequenceRange,
-        rows_read: &mut usize,
-    ) -> io::Result<Vec<Match>> {
-        let (from, to) = span.to_key_range(|sequence| keys::entry(self.number, sequence));
-        // Reads forwards even if the newest entries come first, because disks read ahead in that direction.
-        let many = span.len() >= READ_ROWS_FIRST as u64;
-        let mut chunk = Chunk::new(self.order);
-        snapshot.visit_range(Table::Entry, (&from, &to), many, &mut |key, value| {
-            chunk.add(key, value)
-        })?;
-        let is_cut = chunk.is_truncated();
-        let matches = self.decode_rows(snapshot, chunk.into_rows()?, rows_read)?;
-        let read = matches.first().zip(matches.last());
-        let read = read
-            .and_then(|(first, last)| SequenceRange::enclosing(&[first.sequence, last.sequence]));
-        let whole = if is_cut { span.head(self.order, matches.len()) } else { span };
-        if read.unwrap_or_default() != whole || whole.len() != matches.len() as u64 {
-            return Err(missing_entry_error(self.number, span));
-        }
-        Ok(matches)
-    }
-
-    /// Reads as many of the entries in `found` as fit into a [`Chunk`].
-    fn read_index_matches(
-        &mut self,
-        snapshot: &dyn Snapshot,
-        rows_read: &mut usize,
-    ) -> io::Result<Vec<Match>> {
-        let Some(span) = SequenceRange::enclosing(self.found.make_contiguous()) else {
-            return Ok(Vec::new());
-        };
-        let mut ascending: Vec<_> = self.found.iter().copied().collect();
-        ascending.sort_unstable();
-        let mut chunk = Chunk::new(self.order);
-        let mut pending = ascending.iter().copied().peekable();
-        let mut wants_more = true;
-        if span.len() <= SCAN_GAP_MAX * ascending.len() as u64 {
-            let (from, to) = span.to_key_range(|sequence| keys::entry(self.number, sequence));
-            snapshot.visit_range(Table::Entry, (&from, &to), true, &mut |key, value| {
-                if pending.next_if(|next| keys::parse_sequence(key) == Some(*next)).is_some() {
-                    wants_more = chunk.add(key, value);
-                }
-                wants_more
-            })?;
-        } else {
-            let keys: Vec<_> =
-                ascending.iter().map(|sequence| keys::entry(self.number, *sequence)).collect();
-            let mut asked = keys.iter();
-            snapshot.visit_keys(Table::Entry, &keys, &mut |value| {
-                let (Some(key), Some(value)) = (asked.next(), value) else { return false };
-                pending.next();
-                wants_more = chunk.add(key, value);
-                wants_more
-            })?;
-        }
-        if wants_more && let Some(lost) = pending.next() {
-            return Err(missing_entry_error(self.number, SequenceRange::single(lost)));
-        }
-        let matches = self.decode_rows(snapshot, chunk.into_rows()?, rows_read)?;
-        self.found.drain(..matches.len());
-        Ok(matches)
-    }
-
-    /// Decodes entry rows and verifies their checksums. Also adapts the read size to the rows' average size.
-    fn decode_rows(
-        &mut self,
-        snapshot: &dyn Snapshot,
-        rows: Vec<EntryRow>,
-        rows_read: &mut usize,
-    ) -> io::Result<Vec<Match>> {
-        let bytes: usize = rows.iter().map(|(_, value)| value.len()).sum();
-        *rows_read += rows.len();
-        if let Some(average) = bytes.checked_div(rows.len()) {
-            let most = (self.rows * 2).min(READ_ROWS_MAX);
-            self.rows = (READ_BYTES_MAX / 2 / average.max(1)).clamp(1, most);
-        }
-        let found = |(sequence, row): EntryRow| {
-            let entry = EntryRecord::decode(&row)?;
-            entry.verify_checksum().map_err(|error| snapshot.report_corruption(error))?;
-            let text = row.slice_ref(entry.body);
-            Ok(Match { sequence, at_ms: entry.at_ms, terms: entry.terms, text })
-        };
-        rows.into_iter().map(found).collect()
+        let Some(sequence) = candidates.pop_front() else { return Ok(None) };
+        let is_match = !filter.reads_bodies()
+            || filter.accepts_content(entries.body(snapshot, sequence)?, needles, rows_read)?;
+        Ok(is_match.then_some(sequence))
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 
-use tallykeep_machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, keys, read};
+use tallykeep_machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, keys, read};
 use tallykeep_primitives::bounds::READ_ROWS_FIRST;
 
 use super::filter::{Filter, Order, Scope};
@@ -80,8 +80,8 @@ impl Shards {
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn load_shard(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<Shard>> {
-    match read(snapshot, Table::Object, &keys::object(object))? {
+pub fn load_shard(view: &dyn View, object: &ObjectRef) -> io::Result<Option<Shard>> {
+    match read(view, Table::Object, &keys::object(object))? {
         Some(ObjectRecord { state: ObjectState::Shard(shard), .. }) => Ok(Some(shard)),
         _ => Ok(None),
     }

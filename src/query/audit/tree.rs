@@ -1,21 +1,20 @@
 //! Reads the Merkle tree of an audit shard, which proves what the shard contains.
 
 use std::io;
+use std::ops::Range;
 
-use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::audit::redaction;
-use tallykeep_machine::{ObjectRef, Shard, Table, Terms, entry_id, keys};
+use tallykeep_machine::audit::{EntryReader, EntryRecord, index, redaction};
+use tallykeep_machine::{Field, ObjectRef, Shard, Table, Terms, keys};
 use tallykeep_tlog::bundle::Line;
 use tallykeep_tlog::{
     Hash, HashReader, Proof, ReceiptPayload, Salt, SignedCheckpoint, TILE_HEIGHT, TILE_WIDTH, Tile,
     Tree, leaf_hash,
 };
 
-use super::filter::index_terms;
+use super::details::parse_terms;
 use super::ledger::Redaction;
 use super::shards::Shards;
 pub use super::shards::load_shard;
-use super::span::{SequenceRange, missing_entry_error};
 use crate::audit::ledger;
 use crate::{Filter, Order, Scope, Snapshot, inconsistent};
 
@@ -36,12 +35,8 @@ pub struct LocatedEntry {
 
 impl LocatedEntry {
     /// Returns true if a query with the field values of `filter` would return this entry.
-    ///
-    /// # Errors
-    /// If the entry is corrupt.
-    pub fn matches_fields(&self, filter: &Filter) -> io::Result<bool> {
-        let is_indexed = filter.texts.keys().all(|field| self.terms[*field as usize].is_some());
-        Ok(is_indexed && filter.accepts(&self.text)?)
+    pub fn matches_fields(&self, filter: &Filter) -> bool {
+        filter.accepts_terms(|field| self.terms[field as usize].as_deref())
     }
 }
 
@@ -59,22 +54,11 @@ pub fn find(
     let filter = Filter { start_ms, end_ms, order: Order::Asc, ..Filter::default() };
     let mut shards = Shards::new(scope, filter.order, None);
     while let Some((_, object, shard)) = shards.next(snapshot, &filter)? {
-        for run in shard.sorted_runs().filter(|run| filter.overlaps(run)) {
-            // Entries are sorted by time, and those with the same time by id.
-            let (target, of) = ((at_ms, id.as_bytes()), (shard.number, run));
-            let sequence =
-                SequenceRange::from_run(run).find_first(snapshot, of, at_ms, |entry| {
-                    (entry.at_ms, entry_id(entry.body)) >= target
-                })?;
-            let value = snapshot.get(Table::Entry, &keys::entry(shard.number, sequence))?;
-            let Some(value) = value else { continue };
-            let entry = EntryRecord::decode(&value)?;
-            if (entry.at_ms, entry_id(entry.body)) == target {
-                entry.verify_checksum()?;
-                let (salt, text, terms) = (entry.salt, entry.body.to_vec(), entry.terms);
-                let shard = shard.clone();
-                return Ok(Some(LocatedEntry { object, shard, sequence, salt, text, terms }));
-            }
+        let mut entries = EntryReader::new(shard.number);
+        if let Some(sequence) = entries.find(snapshot, &shard, (at_ms, id.as_bytes()))? {
+            let EntryRecord { salt, body, terms, .. } = entries.get(snapshot, sequence)?;
+            let (text, terms) = (body.to_vec(), terms.map(|term| term.map(Box::from)));
+            return Ok(Some(LocatedEntry { object, shard, sequence, salt, text, terms }));
         }
     }
     Ok(None)
@@ -86,41 +70,41 @@ pub fn open<'a>(
     shard: &Shard,
     size: u64,
 ) -> Tree<impl HashReader + use<'a>> {
-    let (number, first_sequence) = (shard.number, shard.first_sequence);
-    Tree::new(ShardHashes { snapshot, number, first_sequence }, size)
+    Tree::new(ShardHashes { snapshot, shard: shard.clone() }, size)
 }
 
 struct ShardHashes<'a> {
     snapshot: &'a dyn Snapshot,
-    number: u64,
-    /// The sequence number of the first unexpired entry. For earlier entries, only the Merkle leaves are stored.
-    first_sequence: u64,
+    shard: Shard,
 }
 
 impl HashReader for ShardHashes<'_> {
     fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
-        let mut hashes = Vec::with_capacity(count);
+        let Self { snapshot, shard } = self;
         if level == 0 {
-            self.for_each_leaf(first, count, &mut |leaf| {
-                hashes.push(match leaf {
-                    Leaf::Expired(leaf) => leaf_hash(leaf),
-                    Leaf::Entry(entry) => leaf_hash(&entry.leaf()),
-                });
-            })?;
-        } else {
-            let end = first + count as u64;
-            let (from, to) =
-                [first, end].map(|index| keys::tree_node_key(self.number, level, index)).into();
-            for (_, root) in self.snapshot.scan(Table::Tree, &from, &to, count)? {
-                let root = root.try_into();
-                hashes.push(root.map_err(|_| inconsistent("the root of a subtree is missing"))?);
-            }
+            let leaves = read_leaves(*snapshot, shard, first, count)?;
+            return Ok(leaves.iter().map(|leaf| leaf_hash(leaf)).collect());
         }
-        if hashes.len() != count {
-            return Err(inconsistent(format!("the tree of shard {} is incomplete", self.number)));
-        }
-        Ok(hashes)
+        let roots = read_nodes(*snapshot, shard, level, first..first + count as u64)?;
+        let invalid = |_| inconsistent("the root of a subtree is missing");
+        roots.into_iter().map(|root| root.try_into().map_err(invalid)).collect()
     }
+}
+
+/// Reads stored nodes of one level of a shard's tree.
+fn read_nodes(
+    snapshot: &dyn Snapshot,
+    shard: &Shard,
+    level: u8,
+    indexes: Range<u64>,
+) -> io::Result<Vec<Vec<u8>>> {
+    let key = |index| keys::tree_node_key(shard.number, level, index);
+    let count = indexes.clone().count();
+    let rows = snapshot.scan(Table::Tree, &key(indexes.start), &key(indexes.end), count)?;
+    if rows.len() != count {
+        return Err(inconsistent(format!("part of the tree of shard {} is missing", shard.number)));
+    }
+    Ok(rows.into_iter().map(|(_, node)| node).collect())
 }
 
 /// Reads `count` leaves, starting at index `first`. Verifies each entry's checksum.
@@ -134,13 +118,13 @@ pub fn read_leaves(
     count: usize,
 ) -> io::Result<Vec<Vec<u8>>> {
     map_leaves(snapshot, shard, first, count, |leaf| match leaf {
-        Leaf::Expired(leaf) => leaf.to_vec(),
-        Leaf::Entry(entry) => entry.leaf(),
+        Leaf::Expired(leaf) => Ok(leaf),
+        Leaf::Entry(_, entry) => Ok(entry.leaf()),
     })
 }
 
 /// Verifies `count` entries, starting at index `first`, and returns their leaf hashes. Checks each entry's checksum and
-/// index rows, and that the ledger records each redaction.
+/// indexed fields, and that the ledger records each redaction.
 ///
 /// # Errors
 /// As [`find`].
@@ -150,33 +134,35 @@ pub fn verify(
     first: u64,
     count: usize,
 ) -> io::Result<Vec<Hash>> {
-    let leaves = map_leaves(snapshot, shard, first, count, |leaf| match leaf {
-        Leaf::Expired(leaf) => (leaf_hash(leaf), Ok(Terms::default()), Ok(None)),
-        Leaf::Entry(entry) => {
-            (leaf_hash(&entry.leaf()), index_terms(entry), redaction::find_redaction_event(entry))
+    map_leaves(snapshot, shard, first, count, |leaf| match leaf {
+        Leaf::Expired(leaf) => Ok(leaf_hash(&leaf)),
+        Leaf::Entry(sequence, entry) => {
+            let redaction = Redaction { shard: shard.number, index: sequence };
+            if let Some(event) = redaction::find_redaction_event(&entry)?
+                && !ledger::has_redaction(snapshot, event, redaction)?
+            {
+                return Err(inconsistent(
+                    "an entry is redacted, but the ledger has no event for it",
+                ));
+            }
+            verify_terms(&entry)?;
+            index::verify(snapshot, shard, sequence, entry.terms)?;
+            Ok(leaf_hash(&entry.leaf()))
         }
-    })?;
-    let (mut hashes, mut indexed) = (Vec::with_capacity(count), Vec::new());
-    for (sequence, (hash, terms, event)) in (first..).zip(leaves) {
-        hashes.push(hash);
-        let redaction = Redaction { shard: shard.number, index: sequence };
-        if let Some(event) = event?
-            && !ledger::has_redaction(snapshot, event, redaction)?
-        {
-            return Err(inconsistent("an entry is redacted, but the ledger has no event for it"));
-        }
-        indexed.extend(keys::index_keys(shard.number, sequence, terms?));
+    })
+}
+
+/// Verifies that the values under which an entry is indexed are those in its body.
+fn verify_terms(entry: &EntryRecord<'_>) -> io::Result<()> {
+    let invalid = |error| inconsistent(format!("an entry is not valid JSON: {error}"));
+    let mut terms = parse_terms(entry.body).map_err(invalid)?;
+    // These JSON fields are not always indexed: see `Field`.
+    terms[Field::Tenant as usize].take_if(|_| entry.terms[Field::Tenant as usize].is_none());
+    terms[Field::WrittenBy as usize].take_if(|_| entry.imported_ms.is_some());
+    if terms.each_ref().map(Option::as_deref) != entry.terms {
+        return Err(inconsistent("an entry is indexed under other values, so queries miss it"));
     }
-    indexed.sort_unstable();
-    let mut is_complete = true;
-    snapshot.visit_keys(Table::Index, &indexed, &mut |row| {
-        is_complete = row.is_some();
-        is_complete
-    })?;
-    match is_complete {
-        true => Ok(hashes),
-        false => Err(inconsistent("entries are missing from the index, so queries miss them")),
-    }
+    Ok(())
 }
 
 /// Reads `count` entries as bundle lines, starting at index `first`.
@@ -189,13 +175,13 @@ pub fn read_bundle_lines(
     first: u64,
     count: usize,
 ) -> io::Result<Vec<Line>> {
-    let lines = map_leaves(snapshot, shard, first, count, |leaf| match leaf {
+    map_leaves(snapshot, shard, first, count, |leaf| match leaf {
         Leaf::Expired(leaf) => {
-            tallykeep_tlog::Leaf::parse(&String::from_utf8_lossy(leaf)).map(Line::Expired)
+            let leaf = tallykeep_tlog::Leaf::parse(&String::from_utf8_lossy(&leaf));
+            leaf.map(Line::Expired).ok_or_else(|| inconsistent("malformed leaf"))
         }
-        Leaf::Entry(entry) => Some(Line::Entry(entry.to_entry())),
-    })?;
-    lines.into_iter().collect::<Option<_>>().ok_or_else(|| inconsistent("malformed leaf"))
+        Leaf::Entry(_, entry) => Ok(Line::Entry(entry.to_entry())),
+    })
 }
 
 /// Builds the receipt for entry `index` against a signed checkpoint. For a redacted entry, `prove_event` supplies the
@@ -231,17 +217,17 @@ fn map_leaves<T>(
     shard: &Shard,
     first: u64,
     count: usize,
-    read: impl Fn(&Leaf<'_>) -> T,
+    read: impl Fn(Leaf<'_>) -> io::Result<T>,
 ) -> io::Result<Vec<T>> {
-    let (number, first_sequence) = (shard.number, shard.first_sequence);
-    let (mut all, mut changed) = (Vec::with_capacity(count), None);
-    ShardHashes { snapshot, number, first_sequence }.for_each_leaf(first, count, &mut |leaf| {
-        if let Leaf::Entry(entry) = &leaf {
-            changed = changed.take().or(entry.verify_checksum().err());
-        }
-        all.push(read(&leaf));
+    let end = first + count as u64;
+    let border = shard.first_sequence.clamp(first, end);
+    let expired = read_nodes(snapshot, shard, 0, first..border)?.into_iter().map(Leaf::Expired);
+    let mut all = expired.map(&read).collect::<io::Result<Vec<_>>>()?;
+    EntryReader::new(shard.number).for_each(snapshot, border..end, |sequence, entry| {
+        all.push(read(Leaf::Entry(sequence, entry))?);
+        Ok(())
     })?;
-    changed.map_or(Ok(all), Err)
+    Ok(all)
 }
 
 /// Returns true if `root` is the stored hash of the complete subtree at `level` and `index`.
@@ -279,60 +265,20 @@ pub fn tile(snapshot: &dyn Snapshot, shard: &Shard, tile: Tile) -> io::Result<Op
         });
         return Ok(Some(leaves.collect::<io::Result<Vec<_>>>()?.concat()));
     };
-    let (number, first_sequence) = (shard.number, shard.first_sequence);
-    let hashes = ShardHashes { snapshot, number, first_sequence }.read(level, first, count)?;
+    let hashes = ShardHashes { snapshot, shard: shard.clone() }.read(level, first, count)?;
     Ok(Some(hashes.concat()))
 }
 
-/// Reads of more entries than this use read-ahead.
-const READ_AHEAD_THRESHOLD: u64 = 16;
-
 enum Leaf<'a> {
     /// The leaf of an entry that has expired.
-    Expired(&'a [u8]),
-    Entry(EntryRecord<'a>),
-}
-
-impl ShardHashes<'_> {
-    fn for_each_leaf(
-        &self,
-        first: u64,
-        count: usize,
-        visit: &mut dyn FnMut(Leaf<'_>),
-    ) -> io::Result<()> {
-        let end = first + count as u64;
-        let border = self.first_sequence.clamp(first, end);
-        let (from, to) =
-            [first, border].map(|index| keys::tree_node_key(self.number, 0, index)).into();
-        let mut visited = 0;
-        self.snapshot.visit_range(Table::Tree, (&from, &to), false, &mut |_, leaf| {
-            visit(Leaf::Expired(leaf));
-            visited += 1;
-            true
-        })?;
-        let (from, to) = [border, end].map(|index| keys::entry(self.number, index)).into();
-        let mut corruption = None;
-        let read_ahead = end - border > READ_AHEAD_THRESHOLD;
-        self.snapshot.visit_range(Table::Entry, (&from, &to), read_ahead, &mut |_, value| {
-            match EntryRecord::decode(value) {
-                Ok(entry) => visit(Leaf::Entry(entry)),
-                Err(error) => corruption = Some(error),
-            }
-            visited += 1;
-            corruption.is_none()
-        })?;
-        match corruption {
-            Some(error) => Err(error),
-            None if visited != count => {
-                Err(missing_entry_error(self.number, SequenceRange::single(first)))
-            }
-            None => Ok(()),
-        }
-    }
+    Expired(Vec<u8>),
+    /// An entry and its sequence number.
+    Entry(u64, EntryRecord<'a>),
 }
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_machine::entry_id;
     use tallykeep_tlog::verify_inclusion;
 
     use super::super::log::Log;
@@ -369,15 +315,15 @@ mod tests {
 
     #[test]
     fn the_index_must_have_a_tenant_only_if_the_entry_was_stored_with_one() {
-        let terms_of = |tenant: &str, term| {
+        let is_valid = |tenant: &str, term| {
             let body = format!(r#"{{"id":"a","timestamp":1,"tenant":{tenant}}}"#);
-            let terms = [None, None, None, None, term];
-            index_terms(&EntryRecord::new(1, terms, [3; 16], body.as_bytes())).unwrap()[4]
+            let terms = [None, None, None, None, term, None];
+            verify_terms(&EntryRecord::new(1, terms, [3; 16], body.as_bytes())).is_ok()
         };
-        let acme = Some(tallykeep_machine::audit::index_hash("acme"));
-        assert_eq!(terms_of(r#""acme""#, acme), acme);
-        assert_eq!(terms_of(r#""acme""#, None), None);
-        assert_eq!(terms_of(r#"{"id":7}"#, None), None);
+        assert!(is_valid(r#""acme""#, Some("acme")));
+        assert!(is_valid(r#""acme""#, None));
+        assert!(is_valid(r#"{"id":7}"#, None));
+        assert!(!is_valid(r#""acme""#, Some("other")));
     }
 
     #[test]

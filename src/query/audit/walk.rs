@@ -1,7 +1,6 @@
 //! Walks through all results of a query, from the first entry to the last.
 
 use std::io;
-use std::num::NonZeroU64;
 
 use super::cursor::{Cursor, Position};
 use super::filter::{Filter, Order, Scope};
@@ -40,7 +39,7 @@ impl Walk {
         Self { filter, shards, start, current: None, rows_read: 0 }
     }
 
-    /// Returns the next entries, usually about half of [`READ_BYTES_MAX`](crate::bounds::READ_BYTES_MAX). The list may be empty if many
+    /// Returns the next entries, as many as one [step](crate::bounds::STEP_ROWS) finds. The list may be empty if many
     /// rows were read without a match. `None` at the end.
     ///
     /// # Errors
@@ -60,22 +59,11 @@ impl Walk {
         })
     }
 
-    /// Counts the next matching entries that fall into one time interval, without reading them. See [`Reader::count`].
-    pub(crate) fn next_count(
-        &mut self,
-        snapshot: &dyn Snapshot,
-        interval_ms: Option<NonZeroU64>,
-    ) -> io::Result<Option<(Option<u64>, u64)>> {
-        self.advance(snapshot, |reader, filter, rows_read| {
-            reader.count(snapshot, filter, interval_ms, rows_read)
-        })
-    }
-
     /// Calls `step` on the current shard's reader, and moves on to the next shard whenever it returns `None`.
-    fn advance<T>(
+    pub(crate) fn advance<T>(
         &mut self,
         snapshot: &dyn Snapshot,
-        step: impl Fn(&mut Reader, &Filter, &mut usize) -> io::Result<Option<T>>,
+        mut step: impl FnMut(&mut Reader, &Filter, &mut usize) -> io::Result<Option<T>>,
     ) -> io::Result<Option<T>> {
         loop {
             if let Some(current) = &mut self.current
@@ -89,7 +77,7 @@ impl Walk {
         }
     }
 
-    /// Returns the number of entry and index rows read so far.
+    /// Returns the work done so far, measured in rows.
     pub(crate) fn rows_read(&self) -> usize {
         self.rows_read
     }

@@ -1,11 +1,11 @@
 //! One page of `/usage`: the periods that are open, from the accounts, and then those that are closed, from the usage logs.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use tallykeep_machine::audit::index_hash;
 use tallykeep_machine::limits::billing::{Account, BillingRecord};
 use tallykeep_machine::limits::limiter::Rule;
 use tallykeep_machine::limits::usage_log;
@@ -102,7 +102,7 @@ pub fn page(
     let (snapshot, mut next) = match (from.filter(|_| query.is_open != Some(false)), query) {
         (None, _) => (source.snapshot_without_cells(), None),
         (Some(_), Query { namespace, type_: Some(type_), identifier: Some(identifier), .. }) => {
-            let key = keys::account_key(*namespace, index_hash(type_), identifier);
+            let key = keys::account_key(*namespace, keys::type_hash(type_), identifier);
             let snapshot = source.snapshot_with_cells(vec![key.clone()]).0;
             if let Some(row) = snapshot.get(Table::Cell, &key)? {
                 page.add_open_periods((registers, now_ms), identifier, &row)?;
@@ -140,7 +140,7 @@ impl Page<'_> {
         from: Vec<u8>,
     ) -> io::Result<Option<Cursor>> {
         let Query { namespace, type_, identifier: target, .. } = self.query;
-        let hash = type_.as_deref().map(index_hash);
+        let hash = type_.as_deref().map(keys::type_hash);
         // No byte of a text in UTF-8 is 0xff.
         let after_type = |hash| [keys::account_key(*namespace, hash, ""), vec![0xff]].concat();
         let mut from = from.max(keys::account_key(*namespace, hash.unwrap_or(0), ""));
@@ -234,14 +234,16 @@ impl Page<'_> {
             while let Some(matches) =
                 reader.next(snapshot, &filter, self.limit, &mut self.rows_read)?
             {
-                for found in matches {
-                    if self.periods.len() >= self.limit {
-                        return Ok(Some(Cursor::Closed(day, found.sequence + 1)));
-                    }
-                    self.add_statement(snapshot, &shard, &found)?;
-                    if self.rows_read >= USAGE_ROWS_MAX {
-                        return Ok(Some(Cursor::Closed(day, found.sequence)));
-                    }
+                let first = self.periods.len();
+                let mut matches = matches.into_iter();
+                while self.periods.len() < self.limit
+                    && let Some(found) = matches.next()
+                {
+                    self.add_statement(&found)?;
+                }
+                self.add_corrections(snapshot, &shard, first)?;
+                if let Some(next) = matches.next() {
+                    return Ok(Some(Cursor::Closed(day, next.sequence + 1)));
                 }
                 if self.rows_read >= USAGE_ROWS_MAX {
                     return Ok(Some(Cursor::Closed(day, reader.boundary())));
@@ -251,49 +253,65 @@ impl Page<'_> {
         Ok(None)
     }
 
-    /// Adds a statement if the query selects it, with the corrections that follow it in its log.
-    fn add_statement(
+    /// Adds a statement if the query selects it.
+    fn add_statement(&mut self, found: &Match) -> io::Result<()> {
+        let UsageEntry { r#type: type_, action, user_id: identifier, namespace } =
+            parse_entry(found)?;
+        let Action::Statement(statement) = action else {
+            return Err(inconsistent("the index lists another entry as a statement"));
+        };
+        if namespace == hex::encode(self.query.namespace.0) && self.selects(&statement) {
+            let entries = vec![to_id(found)];
+            self.periods.push(Period { type_, identifier, statement, late: 0, entries });
+        }
+        Ok(())
+    }
+
+    /// Adds their corrections to the periods from the position `first` on, whose statements are in `shard`. One search
+    /// serves all of them, because each search reads the summaries that are not indexed yet.
+    fn add_corrections(
         &mut self,
         snapshot: &dyn Snapshot,
         shard: &Shard,
-        found: &Match,
+        first: usize,
     ) -> io::Result<()> {
-        let UsageEntry { r#type: type_, action, user_id: identifier, namespace } =
-            parse_entry(found)?;
-        let Action::Statement(mut statement) = action else {
-            return Err(inconsistent("the index lists another entry as a statement"));
-        };
-        if namespace != hex::encode(self.query.namespace.0) || !self.selects(&statement) {
-            return Ok(());
+        let mut periods = BTreeMap::<_, Vec<_>>::new();
+        for period in &mut self.periods[first..] {
+            periods.entry(period.identifier.clone()).or_default().push(period);
         }
-        let id = |found: &Match| String::from_utf8_lossy(entry_id(&found.text)).into_owned();
-        let (stated, mut entries) = (statement.total, vec![id(found)]);
-        let filter = Filter { order: Order::Asc, ..Filter::default() };
-        let filter = filter
-            .with(Field::Action, CORRECTION)
-            .with(Field::Type, &type_)
-            .with(Field::UserId, &identifier);
+        let mut filter =
+            Filter { order: Order::Asc, ..Filter::default() }.with(Field::Action, CORRECTION);
+        filter.texts.insert(Field::UserId, periods.keys().cloned().collect());
         let mut reader = Reader::new(snapshot, shard, &filter)?;
-        reader.resume(found.sequence);
         while let Some(matches) =
             reader.next(snapshot, &filter, READ_OBJECTS, &mut self.rows_read)?
         {
             for found in matches {
-                let entry = parse_entry(&found)?;
-                if let Action::Correction(correction) = entry.action
-                    && entry.namespace == namespace
-                    && correction.limit == statement.limit
-                    && correction.start_time == statement.start_time
+                let UsageEntry { r#type, action, user_id, namespace } = parse_entry(&found)?;
+                let Action::Correction(correction) = action else { continue };
+                let period = periods.get_mut(&user_id).into_iter().flatten().find(|period| {
+                    period.type_ == r#type
+                        && period.statement.limit == correction.limit
+                        && period.statement.start_time == correction.start_time
+                });
+                if let Some(period) =
+                    period.filter(|_| namespace == hex::encode(self.query.namespace.0))
                 {
-                    statement.add_correction(correction);
-                    entries.extend((entries.len() < USAGE_ENTRIES_MAX).then(|| id(&found)));
+                    let before = period.statement.total;
+                    period.statement.add_correction(correction);
+                    period.late += period.statement.total.saturating_sub(before);
+                    period
+                        .entries
+                        .extend((period.entries.len() < USAGE_ENTRIES_MAX).then(|| to_id(&found)));
                 }
             }
         }
-        let late = statement.total.saturating_sub(stated);
-        self.periods.push(Period { type_, identifier, statement, late, entries });
         Ok(())
     }
+}
+
+fn to_id(found: &Match) -> String {
+    String::from_utf8_lossy(entry_id(&found.text)).into_owned()
 }
 
 fn parse_entry(found: &Match) -> io::Result<UsageEntry> {

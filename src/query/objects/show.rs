@@ -4,15 +4,14 @@ use std::io;
 
 use bytes::Bytes;
 
-use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::{
     LimiterSize, ObjectRecord, ObjectRef, ObjectState, Shard, Table, entry_id, keys,
 };
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Error, Result};
 
-use super::super::audit::chunk::Chunk;
-use super::super::{Order, Snapshot, SnapshotSource, inconsistent};
+use super::super::audit::reader::Reader;
+use super::super::{Filter, Order, Snapshot, SnapshotSource, inconsistent};
 use super::cells::{self, Cells};
 use super::cursor::{Cursor, ListScope};
 use super::{Sizes, record, sizes};
@@ -144,29 +143,19 @@ fn read_entries(
     if let Some(last) = last.and_then(|last| last.first_chunk::<8>()) {
         next = next.max(u64::from_be_bytes(*last).saturating_add(1));
     }
-    let (_, to) = keys::entry_range(shard.number);
-    let (mut storage, mut bytes) = (Vec::new(), 0);
-    while storage.len() < limit && bytes < OBJECT_BYTES_SHOWN_MAX {
-        let (from, mut remaining) = (keys::entry(shard.number, next), limit - storage.len());
-        let mut chunk = Chunk::new(Order::Asc);
-        snapshot.visit_range(Table::Entry, (&from, &to), false, &mut |key, value| {
-            remaining -= 1;
-            chunk.add(key, value) && remaining > 0
-        })?;
-        let is_last = !chunk.is_truncated();
-        for (sequence, row) in chunk.into_rows()? {
-            next = sequence + 1;
-            let entry = EntryRecord::decode(&row)?;
-            entry.verify_checksum().map_err(|error| snapshot.report_corruption(error))?;
+    let filter = Filter { order: Order::Asc, ..Filter::default() };
+    let mut reader = Reader::new(snapshot, shard, &filter)?;
+    reader.resume(next);
+    let (mut storage, mut bytes, mut has_space) = (Vec::new(), 0, limit > 0);
+    while has_space && next < shard.next_sequence {
+        reader.visit(snapshot, &filter, &mut 0, |entries, sequence, _| {
+            let entry = entries.get(snapshot, sequence)?;
             let id = String::from_utf8_lossy(entry_id(entry.body));
-            let key = format!("log:{}:{id}", entry.at_ms);
-            let value = row.slice_ref(entry.body);
-            bytes += value.len();
-            storage.push((key, value));
-        }
-        if is_last {
-            break;
-        }
+            storage.push((format!("log:{}:{id}", entry.at_ms), Bytes::copy_from_slice(entry.body)));
+            (next, bytes) = (sequence + 1, bytes + entry.body.len());
+            has_space = storage.len() < limit && bytes < OBJECT_BYTES_SHOWN_MAX;
+            Ok(has_space)
+        })?;
     }
     let last = (next < shard.next_sequence).then(|| (next - 1).to_be_bytes().to_vec());
     Ok((storage, last))

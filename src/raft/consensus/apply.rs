@@ -11,7 +11,7 @@ use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
 use tallykeep_machine::{Batch, Effects, Event, Machine, check_state_version};
-use tallykeep_runtime::background::{blocking, run_blocking};
+use tallykeep_runtime::background::{blocking, run_blocking, run_in_place};
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{Snapshots, StateStorage};
 
@@ -24,6 +24,8 @@ use crate::types::{Applied, LogId, Snapshot, SnapshotMeta, StoredMembership, Typ
 
 /// A node with this many entries ready to apply is considered to be catching up.
 const ENTRIES_BEHIND: usize = 64;
+/// A larger batch takes milliseconds to apply, during which this node must keep forwarding and replicating checks.
+const SHORT_BATCH_BYTES_MAX: usize = 64 * 1024;
 
 /// How far this node has applied the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -146,7 +148,13 @@ impl StateMachine {
     fn apply_all(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         for entry in entries {
             let index = entry.0.index();
-            self.apply_one(entry).inspect_err(|error| {
+            let applied = match &entry.0.payload {
+                EntryPayload::Normal(batch) if batch.0.len() > SHORT_BATCH_BYTES_MAX => {
+                    run_in_place(|| self.apply_one(entry))
+                }
+                _ => self.apply_one(entry),
+            };
+            applied.inspect_err(|error| {
                 tracing::error!(index, %error, "cannot apply a log entry: this node stops");
             })?;
         }

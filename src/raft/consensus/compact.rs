@@ -21,6 +21,8 @@ use crate::types::LogId;
 
 /// Number of entries before a snapshot that stay in the log, for followers that are slightly behind.
 pub(crate) const KEEP_ENTRIES: u64 = 512;
+/// If those entries are larger than this, they stay only until the followers have them. One entry can have megabytes.
+const KEEP_BYTES: u64 = 8 * 1024 * 1024;
 /// Interval between checks of the log's size.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -33,6 +35,14 @@ impl Inner {
             sleep(POLL_INTERVAL).await;
             let snapshot = self.raft.metrics().borrow_watched().snapshot;
             let grown = self.log.bytes_since(snapshot.map_or(0, |id| id.index + 1));
+            if let Some(snapshot) = snapshot
+                && self.log.bytes_since(0).saturating_sub(grown) > KEEP_BYTES
+                && !self.is_snapshot_ahead_of_follower()
+                && self.have_peers_reached(snapshot.index)
+                && self.raft.trigger().purge_log(snapshot.index).await.is_err()
+            {
+                return;
+            }
             // An operator may have deleted the snapshot to free space. Sending it would look like corruption, on each
             // leader in turn.
             let newest = self.snapshots.newest();
@@ -73,6 +83,25 @@ impl Inner {
         let purged = self.log.last_purged_index();
         let stored = snapshot::newest_snapshot(&self.snapshots).ok().flatten();
         stored.is_some_and(|stored| stored.meta.last_log_id.map(|id| id.index) < purged)
+    }
+
+    /// Returns true if all peers that can append entries have the entry `index`. A follower checks this too, because it may
+    /// be the next leader.
+    fn have_peers_reached(&self, index: u64) -> bool {
+        let peers = self.peers.reachable_statuses();
+        peers.values().all(|peer| peer.disk == Disk::Full || peer.last_log >= Some(index))
+    }
+
+    /// Returns true if this node is the leader, and a follower lacks entries that the newest snapshot includes. On a low
+    /// disk, only the followers that can catch up now are counted.
+    pub(crate) fn is_snapshot_ahead_of_follower(&self) -> bool {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let mut matching = metrics.replication.unwrap_or_default();
+        if !self.disk_status().has_enough_space() {
+            let reachable = self.peers.reachable_statuses();
+            matching.retain(|node, _| reachable.get(node).is_some_and(|it| it.disk != Disk::Full));
+        }
+        matching.values().any(|last| *last < metrics.snapshot)
     }
 
     /// Returns a reachable follower that still needs entries that the next snapshot would purge. Returns `None` unless

@@ -71,7 +71,7 @@ impl Inner {
     /// Returns `StorageFull` if the disk is full.
     fn check_disk_not_full(&self) -> io::Result<()> {
         match self.disk_status() {
-            Disk::Ample | Disk::Filling | Disk::Low => Ok(()),
+            Disk::Ample | Disk::Filling | Disk::Low | Disk::Critical => Ok(()),
             Disk::Full => Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full")),
         }
     }

@@ -54,7 +54,7 @@ impl Node {
                 state_hash: hex::encode(machine.hash()),
                 version: machine.version(),
                 files: listed
-                    .map(|FileEntry { name, bytes, .. }| backup::File { name, bytes })
+                    .map(|FileEntry { name, bytes, .. }| backup::File { name, bytes, shared: None })
                     .collect(),
             };
             Ok(Backup { contents, checkpoint, files, corruption: inner.corruption.clone() })

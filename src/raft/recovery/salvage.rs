@@ -10,8 +10,8 @@ use std::ops::Range;
 
 use openraft::EntryPayload;
 
-use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::audit::{ledger, redaction};
+use tallykeep_machine::audit::{EntryReader, ledger, redaction};
+use tallykeep_machine::format::BLOCK_ENTRIES;
 use tallykeep_machine::keys;
 use tallykeep_machine::{
     Batch, BindingKeys, Machine, ObjectRecord, ObjectRef, ObjectState, Row, SettingsRecord, Table,
@@ -106,9 +106,10 @@ impl<'a> Salvage<'a> {
         on_loss: LossCallback<'_>,
     ) -> Vec<(u64, Vec<u8>)> {
         let (mut entries, mut missing, mut why) = (Vec::new(), 0, None);
+        let mut reader = EntryReader::new(log.shard);
         // Read one by one, so that a corrupt block loses only its own entries.
         for sequence in sequences {
-            match self.read_entry(log.shard, sequence) {
+            match self.read_entry(&mut reader, sequence) {
                 Ok(entry) => entries.extend(entry),
                 Err(error) => {
                     missing += 1;
@@ -185,34 +186,42 @@ impl<'a> Salvage<'a> {
     fn shard_from_ledger(&self, object: ObjectRef) -> Option<SalvagedLog> {
         let (needle, mut opened) =
             (format!(r#""object":"{}""#, ledger::encode_object_id(&object)), None);
-        let (from, to) = keys::entry_range(ledger::NUMBER);
-        // The caller reports an error anyway.
-        let _ = self.for_each_row(Table::Entry, from, &to, |(_, row)| {
-            let Ok(event) = EntryRecord::decode(&row) else { return };
+        let mut events = EntryReader::new(ledger::NUMBER);
+        for sequence in self.find_sequences(ledger::NUMBER)? {
+            let Ok(event) = events.get(self, sequence) else { continue };
             let text = String::from_utf8_lossy(event.body);
             if text.contains(&needle) {
                 opened = Some(text.into_owned());
             }
-        });
+        }
         let text = opened?;
         let number = text.split_once(r#""shard":"#)?.1.split_once(',')?.0.parse().ok()?;
         let title = text.split_once(r#""log":""#)?.1.split_once('"')?.0;
         let name = (title != object.title() && !title.contains('%')).then(|| title.to_owned());
-        let ((from, to), mut sequences) = (keys::entry_range(number), None::<Range<u64>>);
-        let _ = self.for_each_row(Table::Entry, from, &to, |(key, _)| {
-            let sequence = keys::parse_sequence(&key).unwrap_or_default();
-            sequences.get_or_insert(sequence..sequence).end = sequence + 1;
-        });
         let object = ObjectRef { name, ..object };
-        Some(SalvagedLog { object, sequences: sequences?, shard: number })
+        Some(SalvagedLog { object, sequences: self.find_sequences(number)?, shard: number })
+    }
+
+    /// Returns the sequence numbers of a shard according to its readable rows, if it has any.
+    fn find_sequences(&self, shard: u64) -> Option<Range<u64>> {
+        let ((from, to), mut start, mut end) = (keys::entry_range(shard), u64::MAX, 0);
+        for (table, entries) in [(Table::Entry, 1), (Table::Summary, BLOCK_ENTRIES)] {
+            // The caller reports an error anyway.
+            let _ = self.for_each_row(table, from.clone(), &to, |(key, _)| {
+                let first = keys::parse_sequence(&key).unwrap_or_default();
+                (start, end) = (start.min(first), end.max(first + entries));
+            });
+        }
+        (start < end).then_some(start..end)
     }
 
     /// Returns an entry's time and JSON, or `None` if it was redacted.
-    fn read_entry(&self, shard: u64, sequence: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let row = self.get(Table::Entry, &keys::entry(shard, sequence))?;
-        let row = row.ok_or_else(|| io::Error::other("its row is missing"))?;
-        let entry = EntryRecord::decode(&row)?;
-        entry.verify_checksum()?;
+    fn read_entry(
+        &self,
+        reader: &mut EntryReader,
+        sequence: u64,
+    ) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let entry = reader.get(self, sequence)?;
         Ok(redaction::find_redaction_event(&entry)?
             .is_none()
             .then(|| (entry.at_ms, entry.body.to_vec())))

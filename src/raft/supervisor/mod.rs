@@ -7,8 +7,8 @@
 //! |---|---|
 //! | the leader is *stalled*: its log stands still, although entries wait or it has no lease | no node is ready; it resigns |
 //! | the leader is *unreached*: no majority can call it, to forward requests or to read | it resigns |
-//! | this node's disk is low while another node could lead, or its data is not trusted | it resigns, and does not campaign |
-//! | low disks leave no majority with space | clients' writes are rejected |
+//! | this node's disk is low while a node with more space could lead, or its data is not trusted | it resigns, and does not campaign |
+//! | low disks leave no majority with space | logging is rejected, and on critical disks checks too |
 //! | a majority has another history | this node's data is no longer trusted |
 //! | a membership change is half done, or a member has moved | the leader updates the membership |
 //! | the members have changed | they are stored in a file, as a hint |
@@ -96,8 +96,10 @@ struct Observation {
 pub(crate) struct Verdict {
     /// Whether this node may stand for election.
     may_campaign: bool,
-    /// Whether clients' writes are rejected, because no majority has disk space.
+    /// Whether logging is rejected, because no majority has its reserve of disk space.
     pub(crate) lacks_space: bool,
+    /// Whether checks are rejected too, because no majority has half of its reserve.
+    pub(crate) lacks_space_for_checks: bool,
     /// Whether this node is the leader, but cannot commit.
     pub(crate) is_stalled: bool,
     /// The term in which this leader must send neither heartbeats nor entries, so that the other nodes elect a new
@@ -191,7 +193,8 @@ impl Supervisor {
         }
         let verdict = Verdict {
             may_campaign: observed.has_joined && observed.is_fit_to_lead(),
-            lacks_space: observed.quorum_lacks_space(),
+            lacks_space: observed.quorum_lacks_space(Disk::Low),
+            lacks_space_for_checks: observed.quorum_lacks_space(Disk::Critical),
             is_stalled: self.tenure.stalled.0 >= self.patience,
             silent_term: self.tenure.term.filter(|_| self.tenure.silence.is_some()),
         };
@@ -222,9 +225,12 @@ impl Tenure {
             }
             return None;
         }
-        // A low disk does not justify a transfer to a peer with a low disk, but any peer is better than a leader with
+        // A low disk justifies a transfer only to a peer with more space, but any peer is better than a leader with
         // untrusted data.
-        let better = observed.peers.values().filter(|peer| peer.can_lead() || !observed.is_trusted);
+        let better = observed
+            .peers
+            .values()
+            .filter(|peer| peer.disk < observed.disk || !observed.is_trusted);
         let successor = choose_successor(better, false).filter(|_| !observed.is_fit_to_lead());
         let is_due = self.unfit.record(successor.is_some()) % TRANSFER_TICKS == 1;
         successor.filter(|_| is_due).map(Action::TransferLeadership)
@@ -305,20 +311,22 @@ impl Observation {
     }
 
     /// Whether this node should remain the leader: its data is intact, and either it has enough disk space or no peer
-    /// could replace it.
+    /// with more space could replace it.
     fn is_fit_to_lead(&self) -> bool {
         let could_lead = |peer: &Status| {
-            peer.can_lead() && peer.ready && matches!(peer.role, Role::Follower | Role::Leader)
+            peer.disk < self.disk
+                && peer.ready
+                && matches!(peer.role, Role::Follower | Role::Leader)
         };
         self.is_trusted && (self.disk.has_enough_space() || !self.peers.values().any(could_lead))
     }
 
-    /// Returns true if the voters that are reachable and have enough disk space are not a majority. Returns false if no
-    /// voter is low on disk space, because the cause is then not disk space.
-    fn quorum_lacks_space(&self) -> bool {
+    /// Returns true if the reachable voters whose disks have not reached `level` are not a majority. Returns false if no
+    /// voter has reached it, because the cause is then not disk space.
+    fn quorum_lacks_space(&self, level: Disk) -> bool {
         let is_low = |id| match self.peers.get(&id) {
-            Some(peer) => !peer.disk.has_enough_space(),
-            None => id == self.id && !self.disk.has_enough_space(),
+            Some(peer) => peer.disk >= level,
+            None => id == self.id && self.disk >= level,
         };
         self.members.voters.iter().flatten().any(|id| is_low(*id))
             && !self.members.has_quorum(|id| !is_low(id) && !self.lost.contains(&id))

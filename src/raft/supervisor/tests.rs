@@ -57,8 +57,13 @@ impl Scenario {
     }
 }
 
-const HEALTHY: Verdict =
-    Verdict { may_campaign: true, lacks_space: false, is_stalled: false, silent_term: None };
+const HEALTHY: Verdict = Verdict {
+    may_campaign: true,
+    lacks_space: false,
+    lacks_space_for_checks: false,
+    is_stalled: false,
+    silent_term: None,
+};
 const STALLED: Verdict = Verdict { is_stalled: true, ..HEALTHY };
 
 #[test]
@@ -102,6 +107,17 @@ fn an_unfit_leader_transfers_leadership_to_a_better_node() {
     assert!(node.verdict_after(1).may_campaign, "somebody has to lead");
     node.seen.is_trusted = false;
     assert_eq!(node.actions_during(1), [Action::TransferLeadership(3)]);
+}
+
+#[test]
+fn checks_continue_on_low_disks_under_a_leader_that_has_space_for_them() {
+    let mut node = Scenario::new();
+    (node.peer(2).disk, node.peer(3).disk) = (Disk::Low, Disk::Low);
+    node.seen.disk = Disk::Critical;
+    assert!(matches!(node.actions_during(1)[..], [Action::TransferLeadership(_)]));
+    assert!(!node.verdict_after(1).lacks_space_for_checks);
+    node.peer(2).disk = Disk::Critical;
+    assert!(node.verdict_after(1).lacks_space_for_checks);
 }
 
 #[test]

@@ -169,7 +169,7 @@ metrics! {
         disk_free_bytes: IntGauge = gauge("tallykeep_disk_free_bytes",
             "Free bytes on the disk with this node's data.");
         disk_reserve_bytes: IntGauge = gauge("tallykeep_disk_reserve_bytes",
-            "Setting storage.disk_reserve_bytes: with less free space on too many nodes, clients' writes are rejected.");
+            "Setting storage.disk_reserve_bytes: with less free space on too many nodes, logging is rejected.");
         objects: IntGaugeVec = gauge_vec("tallykeep_objects",
             "Number of objects.", &["binding"]);
         objects_bytes: IntGaugeVec = gauge_vec("tallykeep_objects_bytes",

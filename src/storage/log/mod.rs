@@ -527,6 +527,8 @@ fn reclaim_purged(db: &DB, index: u64) {
     if let Err(error) = done {
         tracing::warn!(%error, "cannot free the disk space of purged entries");
     }
+    // A file that also contains later entries would otherwise stay until the log has grown, which a low disk prevents.
+    db.compact_range_cf(families[0], Some(from), Some(to));
 }
 
 /// Appends a checksum over `key` and `bytes` to `bytes`.

@@ -139,10 +139,11 @@ impl MemoryBudget {
         let mut family = Options::default();
         family.set_block_based_table_factory(&tables(8 * 1024));
         family.set_write_buffer_size(MEMTABLE_BYTES_MAX);
+        // The output of a compaction must fit into the reserve of disk space. The default is 1.6 GiB.
+        family.set_max_compaction_bytes(128 << 20);
         // RocksDB counts allocated memory, and each table allocates blocks of this size. With the default size, a few
         // rows in each table would look like full memtables and be flushed.
         family.set_arena_block_size((self.write_buffer_bytes / 256).max(4096));
-        // Real entries take a seventh more space than with Zstd, and are read faster.
         family.set_compression_type(DBCompressionType::Lz4);
         // For rows that are read one by one: small blocks.
         let mut points = family.clone();
@@ -169,8 +170,17 @@ impl MemoryBudget {
         let mut entries = family.clone();
         entries.set_block_based_table_factory(&tables(32 * 1024));
 
+        // For rows that are written once, nearly in the order of their keys. Most of their files move to the last level
+        // without being rewritten, so backups can share them. Small files and a small first level limit what is rewritten
+        // when several logs are written at once.
+        let mut packed = family.clone();
+        packed.set_compression_type(DBCompressionType::Zstd);
+        packed.set_target_file_size_base(16 << 20);
+        packed.set_max_bytes_for_level_base(32 << 20);
+
         let tables = Table::ALL.into_iter().map(|table| match table {
             Table::Entry => (table.name(), entries.clone()),
+            Table::Summary | Table::Text | Table::Tree => (table.name(), packed.clone()),
             Table::Cell => (table.name(), cells.clone()),
             Table::Object | Table::Key => (table.name(), points.clone()),
             _ => (table.name(), family.clone()),

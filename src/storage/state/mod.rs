@@ -5,6 +5,7 @@
 
 pub(crate) mod current;
 pub(crate) mod db;
+mod deleted;
 pub(crate) mod flushed;
 pub(crate) mod resident;
 pub(crate) mod snapshot;
@@ -313,6 +314,18 @@ impl StateStorage for StateStore {
         let whole = self.shared().enter_write_through()?;
         whole.run_flush(StateDb::flush)?;
         whole.db.erase(ranges)
+    }
+
+    fn compact_deleted(&self) -> io::Result<()> {
+        let db = self.shared().read().db().clone();
+        let Some(table) = deleted::find_table(db.db())? else { return Ok(()) };
+        let whole = self.shared().enter_write_through()?;
+        whole.run_flush(StateDb::flush)?;
+        // A wider range could rewrite the whole table, for which a low disk has no space.
+        if let Some(key) = deleted::find_key(whole.db.db(), table)? {
+            whole.db.compact(table, &key, &key);
+        }
+        Ok(())
     }
 
     fn update_metrics(&self) -> io::Result<()> {

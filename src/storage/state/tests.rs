@@ -389,6 +389,12 @@ fn deleted_shards_free_their_disk_space() {
     let after = on_disk();
     assert!(after < before / 10, "{after} of {before} bytes are left");
     assert_eq!(state.scan(Table::Entry, &[], &[0xFF], usize::MAX).unwrap().len(), 100);
+
+    // The part of a shard that has expired is deleted row by row, and compacted only on request.
+    let delete = |key: u64| Write::Delete { table: Table::Entry, key: key.to_be_bytes().to_vec() };
+    state.commit(effects((1900..1990).map(delete)), 3, b"".to_vec(), None).unwrap();
+    state.compact_deleted().unwrap();
+    assert!(on_disk() < after / 2, "{} of {after} bytes are left", on_disk());
 }
 
 #[test]

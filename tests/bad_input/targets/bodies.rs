@@ -6,7 +6,6 @@ use tallykeep::fuzzing::{self, LogEntry, ParsedImport, QueryBody};
 use tallykeep_api_types::{
     self as api, Change, Check, CheckBatch, NewPolicy, Refund, Reset, parse_strict,
 };
-use tallykeep_machine::audit::index_hash;
 use tallykeep_primitives::bounds::{
     ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, NAME_BYTES_MAX, QUERY_LIMIT_MAX, REQUESTS_MAX, TIME_MS_MAX,
     WINDOW_MS_MAX, WINDOW_MS_MIN,
@@ -88,14 +87,14 @@ pub fn log(body: &[u8]) -> Verdict {
     // The exported entry can be imported, and stays the same, byte for byte.
     let body = [br#"{"id":"a-1","timestamp":7,"#, &members[..], b"}"].concat();
     assert_json(&body);
-    let past = ParsedImport { at_ms: 7, terms: *terms, body: body.clone().into() };
+    let past = ParsedImport { at_ms: 7, terms: terms.clone(), body: body.clone().into() };
     assert_eq!(fuzzing::parse_import(&body), Ok(past));
 
     // serde_json rejects a number that a double cannot hold; the log accepts every number.
     if let Ok(value) = serde_json::from_slice::<Value>(&body) {
         for (name, found) in ["type", "action", "userId", "ip"].iter().zip(terms) {
             let text = value.get(name).and_then(Value::as_str);
-            assert_eq!(text.map(index_hash), *found, "{name}");
+            assert_eq!(text, found.as_deref(), "{name}");
             assert!(text.is_none_or(|text| text.len() <= NAME_BYTES_MAX));
             assert!(text.is_none_or(|text| !text.chars().any(char::is_control)));
         }

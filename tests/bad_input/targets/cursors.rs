@@ -4,11 +4,11 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 
+use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::ledger;
-use tallykeep_machine::audit::{EntryRecord, index_hash};
 use tallykeep_machine::{
     Batch, Command, Field, Group, Machine, Namespace, NewEntry, ObjectRef, Operation, RANDOM_BYTES,
-    ShardRef, Table,
+    ShardRef,
 };
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
@@ -54,7 +54,7 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
         written.push((day, kind));
         let log = Command::One(Operation::Log(NewEntry {
             shard: ShardRef::Object { object: shard(&namespace, day), key: *namespace.key() },
-            terms: [Some(index_hash(kind)), Some(index_hash("act")), None, None, None],
+            terms: [Some(kind.into()), Some("act".into()), None, None, None, None],
             fields: Bytes::from(format!(r#""type":"{kind}","action":"act","details":{{}}"#)),
         }));
         // Two entries share each millisecond. The session keeps up to 64 unconfirmed outcomes, enough for all.
@@ -63,8 +63,8 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
     }
     // Shards have the order of their days here, so the table has all entries in the order of writing.
     let is_ledger = |key: &[u8]| key.starts_with(&ledger::NUMBER.to_be_bytes());
-    let rows = store.table(Table::Entry).filter(|(key, _)| !is_ledger(key)).map(|(_, value)| {
-        Bytes::copy_from_slice(EntryRecord::decode(value).expect("an entry").body)
+    let rows = store.entries().into_iter().filter(|(key, _)| !is_ledger(key)).map(|(_, value)| {
+        Bytes::copy_from_slice(EntryRecord::decode(&value).expect("an entry").body)
     });
     let entries = written.into_iter().zip(rows).map(|((day, kind), body)| (day, kind, body));
     let entries = entries.collect();

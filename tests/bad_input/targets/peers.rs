@@ -17,6 +17,7 @@ pub fn message(input: &[u8]) -> Verdict {
         tallykeep_raft::calls::DECODERS,
         tallykeep_propose::calls::DECODERS,
         tallykeep_cosign::calls::DECODERS,
+        tallykeep_http::calls::DECODERS,
     ];
     let decoder: fn(&[u8]) -> _ =
         match (services.into_iter().flatten().find(|call| call.kind == kind), is_reply) {

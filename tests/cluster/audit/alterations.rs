@@ -5,12 +5,13 @@ use std::path::Path;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::audit::{EntryReader, EntryRecord, store};
 use tallykeep_machine::keys::{self, Alarm};
 use tallykeep_machine::{
-    Effects, Namespace, ObjectId, ObjectRecord, ObjectRef, ObjectState, Row, Shard, SnapshotSource,
-    Table, View, Write, entry_id,
+    Effects, Namespace, ObjectId, ObjectRecord, ObjectRef, ObjectState, Overlay, Shard, Table,
+    View, Write, entry_id,
 };
+use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
 use tallykeep_storage::{LogStorage, LogStore, Meta, StateOptions, StateStorage, StateStore};
 use tallykeep_tlog::{
@@ -42,82 +43,57 @@ const SIGNED: By = By::Itself("the audit log has changed since this node signed 
 const OTHERS: By = By::Itself("a majority of the nodes has different entries");
 
 const ALTERATIONS: &[Alteration] = &[
-    Alteration {
-        name: "an-entrys-text",
-        alter: |log| vec![log.put(17, |entry| entry.replace("100", "900"))],
-        by: CHANGED,
-    },
-    Alteration {
-        name: "an-entrys-time",
-        alter: |log| {
-            let (key, mut value) = log.entries[17].clone();
-            value[8] ^= 1;
-            vec![put(Table::Entry, key, value)]
-        },
-        by: CHANGED,
-    },
+    Alteration { name: "a-packed-text", alter: |log| log.flip(Table::Text, 0), by: CHANGED },
+    Alteration { name: "a-summary", alter: |log| log.flip(Table::Summary, 0), by: CHANGED },
+    Alteration { name: "an-unpacked-entry", alter: |log| log.flip(Table::Entry, 270), by: CHANGED },
     Alteration {
         name: "an-entry-with-its-checksum",
         alter: |log| {
             log.rewrite(17);
-            vec![put_row(Table::Entry, &log.entries[17])]
+            log.store()
         },
         by: OTHER_TREE,
     },
     Alteration {
         name: "two-entries-swapped",
         alter: |log| {
-            let [(one, first), (other, second)] = [17, 18].map(|at| log.entries[at].clone());
-            vec![put(Table::Entry, one, second), put(Table::Entry, other, first)]
+            log.entries.swap(17, 18);
+            log.store()
         },
         by: OTHER_TREE,
     },
     Alteration {
-        name: "an-entry-dropped",
-        alter: |log| vec![delete(Table::Entry, &log.entries[17].0)],
+        name: "a-block-dropped",
+        alter: |log| vec![delete(Table::Text, &log.key(0))],
         by: By::Itself("missing"),
     },
     Alteration {
         name: "an-entry-hidden-from-queries",
         alter: |log| {
-            let terms = EntryRecord::decode(&log.entries[17].1).unwrap().terms;
-            keys::index_keys(log.shard().number, 17, terms)
-                .map(|key| delete(Table::Index, &key))
-                .collect()
+            log.entries[17] = EntryRecord { terms: [None; 6], ..log.entry(17) }.encode();
+            log.store()
         },
-        by: By::Itself("entries are missing from the index"),
+        by: By::Itself("indexed under other values"),
     },
     Alteration {
         name: "an-entry-hidden-as-redacted",
         alter: |log| {
-            let (key, value) = &log.entries[17];
-            let entry = EntryRecord::decode(value).unwrap();
+            let entry = log.entry(17);
             let (id, at_ms) = (String::from_utf8_lossy(entry_id(entry.body)), entry.at_ms);
             let body = redacted_text(&id, at_ms, 0, &payload_hash(&entry.salt, entry.body));
-            let redacted = EntryRecord::new(at_ms, entry.terms, NO_SALT, body.as_bytes());
-            vec![put(Table::Entry, key.clone(), redacted.encode())]
+            log.entries[17] =
+                EntryRecord::new(at_ms, entry.terms, NO_SALT, body.as_bytes()).encode();
+            log.store()
         },
         by: By::Itself("the ledger has no event for it"),
     },
     Alteration {
         name: "entries-hidden-as-expired",
         alter: |log| {
-            const HIDDEN: u64 = 17;
-            let (number, mut writes) = (log.shard().number, Vec::new());
-            for (sequence, (key, value)) in (0..HIDDEN).zip(&log.entries) {
-                let entry = EntryRecord::decode(value).unwrap();
-                writes.push(put(
-                    Table::Tree,
-                    keys::tree_node_key(number, 0, sequence),
-                    entry.leaf(),
-                ));
-                writes.push(delete(Table::Entry, key));
-                let index = keys::index_keys(number, sequence, entry.terms);
-                writes.extend(index.map(|key| delete(Table::Index, &key)));
-            }
-            log.shard_mut().first_sequence = HIDDEN;
-            writes.push(log.record());
-            writes
+            log.shard_mut().first_sequence = 17;
+            let key = |at| keys::tree_node_key(log.shard().number, 0, at as u64);
+            let leaves = (0..17).map(|at| put(Table::Tree, key(at), log.entry(at).leaf()));
+            leaves.chain([log.record()]).collect()
         },
         by: By::Itself("entries are marked as expired"),
     },
@@ -175,8 +151,8 @@ const ALTERATIONS: &[Alteration] = &[
     Alteration {
         name: "the-last-entry-and-all-hashes",
         alter: |log| {
-            let (last, _) = log.entries.pop().unwrap();
-            [log.rebuild(), vec![delete(Table::Entry, &last)]].concat()
+            log.entries.pop();
+            [log.rebuild(), vec![delete(Table::Entry, &log.key(299))]].concat()
         },
         by: SIGNED,
     },
@@ -200,18 +176,16 @@ const ALTERATIONS: &[Alteration] = &[
     Alteration {
         name: "the-last-entry-all-hashes-and-what-was-signed",
         alter: |log| {
-            let (last, _) = log.entries.pop().unwrap();
+            log.entries.pop();
             log.is_signed = true;
-            [log.rebuild(), vec![delete(Table::Entry, &last)]].concat()
+            [log.rebuild(), vec![delete(Table::Entry, &log.key(299))]].concat()
         },
         by: By::Histories,
     },
     Alteration {
         name: "an-entry-added-with-all-hashes",
         alter: |log| {
-            let mut forged = log.entries.last().unwrap().clone();
-            forged.0 = keys::entry(log.shard().number, log.entries.len() as u64);
-            log.entries.push(forged);
+            log.entries.push(log.entries[299].clone());
             log.rebuild()
         },
         by: OTHERS,
@@ -232,10 +206,6 @@ fn put(table: Table, key: Vec<u8>, value: Vec<u8>) -> Write {
     Write::Put { table, key, value }
 }
 
-fn put_row(table: Table, (key, value): &Row) -> Write {
-    put(table, key.clone(), value.clone())
-}
-
 fn delete(table: Table, key: &[u8]) -> Write {
     Write::Delete { table, key: key.to_vec() }
 }
@@ -244,7 +214,8 @@ fn delete(table: Table, key: &[u8]) -> Write {
 struct Log {
     object: ObjectRef,
     record: ObjectRecord,
-    entries: Vec<Row>,
+    /// The encoded record of each entry.
+    entries: Vec<Vec<u8>>,
     /// Whether the node's note of what it has signed is altered alike.
     is_signed: bool,
 }
@@ -255,10 +226,18 @@ impl Log {
         let record = state.get(Table::Object, &keys::object(&object)).unwrap().expect("the log");
         let record: ObjectRecord = codec::decode(&record).unwrap();
         let mut log = Self { object, record, entries: Vec::new(), is_signed: false };
-        let (from, to) = keys::entry_range(log.shard().number);
+        let mut reader = EntryReader::new(log.shard().number);
         log.entries =
-            state.full_snapshot().unwrap().scan(Table::Entry, &from, &to, usize::MAX).unwrap();
+            log.shard().sequences().map(|at| reader.get(state, at).unwrap().encode()).collect();
         log
+    }
+
+    fn key(&self, sequence: u64) -> Vec<u8> {
+        keys::entry(self.shard().number, sequence)
+    }
+
+    fn entry(&self, at: usize) -> EntryRecord<'_> {
+        EntryRecord::decode(&self.entries[at]).unwrap()
     }
 
     fn shard(&self) -> &Shard {
@@ -287,30 +266,39 @@ impl Log {
         vec![delete(Table::Alarm, &alarm), delete(Table::Object, &object)]
     }
 
-    /// Changes the text of an entry, and nothing else in its row.
-    fn put(&self, at: usize, change: impl Fn(&str) -> String) -> Write {
-        let (key, value) = &self.entries[at];
-        let entry = EntryRecord::decode(value).unwrap();
-        let body = change(std::str::from_utf8(entry.body).unwrap());
-        assert_ne!(body.as_bytes(), entry.body);
-        let value = EntryRecord { body: body.as_bytes(), ..entry }.encode();
-        put(Table::Entry, key.clone(), value)
+    /// Returns the rows that store the entries, with valid checksums.
+    fn store(&self) -> Vec<Write> {
+        let empty = Memory::default();
+        let mut rows = Overlay::new(&empty, 0);
+        let mut shard = Shard { number: self.shard().number, ..Shard::default() };
+        for at in 0..self.entries.len() {
+            store::push(&mut rows, &mut shard, self.entry(at)).unwrap();
+        }
+        rows.into_writes()
+    }
+
+    /// Flips a bit in a row, without updating its checksum.
+    fn flip(&self, table: Table, sequence: u64) -> Vec<Write> {
+        let mut rows = Memory::default();
+        rows.apply(&Effects { writes: self.store(), events: Vec::new() });
+        let mut value = rows.get(table, &self.key(sequence)).unwrap().unwrap();
+        value[50] ^= 1;
+        vec![put(table, self.key(sequence), value)]
     }
 
     /// Changes the amount in an entry, and its checksum.
     fn rewrite(&mut self, at: usize) {
-        let entry = EntryRecord::decode(&self.entries[at].1).unwrap();
+        let entry = self.entry(at);
         let body = std::str::from_utf8(entry.body).unwrap().replace("100", "900");
         let new = EntryRecord::new(entry.at_ms, entry.terms, entry.salt, body.as_bytes()).encode();
-        self.entries[at].1 = new;
+        self.entries[at] = new;
     }
 
     /// All rows of a log with these entries, as if it had never had others.
     fn rebuild(&mut self) -> Vec<Write> {
         let (number, mut tree) = (self.shard().number, Frontier::default());
-        let mut writes: Vec<_> =
-            self.entries.iter().map(|entry| put_row(Table::Entry, entry)).collect();
-        for (index, (_, value)) in (0..).zip(&self.entries) {
+        let mut writes = self.store();
+        for (index, value) in (0..).zip(&self.entries) {
             let entry = EntryRecord::decode(value).unwrap();
             tree.push(index, leaf_hash(&entry.leaf()), |level, index, root| {
                 writes.push(put(
@@ -319,8 +307,6 @@ impl Log {
                     root.to_vec(),
                 ));
             });
-            let rows = keys::index_keys(number, index, entry.terms);
-            writes.extend(rows.map(|key| put(Table::Index, key, Vec::new())));
         }
         let size = self.entries.len() as u64;
         let shard = self.shard_mut();

@@ -11,6 +11,7 @@ use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::audit::evidence::contains;
 use crate::resilience::crash_points::{Traces, borrowed};
 use crate::resilience::directories::copy;
 use crate::support::{Api, Setup, Shim, TestCluster, iso, now_ms, run, wait_until};
@@ -77,6 +78,16 @@ async fn redact(api: &Api, id: &str, at_ms: u64) {
     command(api, &line).await;
 }
 
+/// Redacts by filters, and checks the exit code and parts of the output.
+async fn erase(cluster: &TestCluster, filters: &str, code: i32, expected: &[&str]) {
+    let (found, out, err) = cluster.command(&format!("redact --reason r {filters}")).await;
+    let said = out + &err;
+    assert!(
+        found == Some(code) && expected.iter().all(|it| said.contains(it)),
+        "{filters}: {said}"
+    );
+}
+
 /// Waits until a query of all time finds no entry of this type, and returns the response.
 async fn wait_expired(api: &Api, log: &str, type_: &str) -> Value {
     wait_until(&format!("the entries of {log:?} have expired"), async || {
@@ -122,7 +133,18 @@ impl Archive {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_log_expires_into_the_archive_and_queries_say_so() {
     let archive = Archive::new();
-    let cluster = TestCluster::start_as(archive.setup(3, "retention = \"2s\"")).await;
+    // Random letters, so that compression leaves them as they are.
+    let user = "gX8vQpL2mZr7TkWd";
+    let backups = archive.0.path().join("backups");
+    let mut cluster = TestCluster::prepare(archive.setup(3, "retention = \"2s\""));
+    let url = format!("file://{}", backups.display());
+    let more =
+        format!("backups = {{ url = \"{url}\", interval = \"30d\", keep = 2 }}\narchive.url");
+    cluster.reconfigure(3, "archive.url", &more);
+    for id in cluster.ids() {
+        cluster.restart(id);
+    }
+    cluster.wait_ready().await;
     let api = cluster.api();
     assert_eq!(api.query(2, &json!({"startTime": 0})).await, json!({"entries": [], "count": 0}));
     let named = |name: &str| format!("/do/AUDIT_LOGGER/name/{name}");
@@ -131,6 +153,8 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
     let mut ids = Vec::new();
     for log in &logs {
         ids.push(api.log_at(1, &format!("{log}/log"), r#"{"type":"t","action":"a"}"#).await);
+        let entry = json!({"type": "t", "action": "a", "userId": user});
+        api.log_at(1, &format!("{log}/log"), entry.to_string()).await;
     }
     command(api, "hold put by-an-admin --reason r --since 1 --until 2").await;
 
@@ -150,14 +174,36 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
     for line in ["query --since 1d", "export --binding AUDIT_LOGGER --object acme"] {
         assert!(command(api, line).await.contains("may be only in the archive"), "{line}");
     }
-    let preview = json!({"type": "t", "reason": "r", "dryRun": true}).to_string();
-    assert!(api.post(2, "/admin/redactions", preview).await.json()["archivedUntil"].is_u64());
     wait_until("the admin audit log is archived", async || {
         let found = having(&archive.folder(), "by-an-admin");
         let is_there = found.iter().any(|path| path.to_str().unwrap().contains("tallykeep.system"));
         if is_there { Ok(()) } else { Err(format!("{found:?}")) }
     })
     .await;
+
+    // Erasure reaches the expired entries, but not the admin audit log.
+    for (filters, count) in [
+        ("--type t", 8),
+        ("acme --type t", 2),
+        ("--type t --until 1d", 0),
+        ("--type t --resume 99-0", 0),
+        ("--type admin", 0),
+    ] {
+        erase(&cluster, &format!("{filters} --dry-run"), 0, &[&format!("{count} entries would")])
+            .await;
+    }
+    let backup = wait_until("node 3 has a backup", async || {
+        let status = cluster.report(3).await?;
+        status["backups"]["newestTime"].as_u64().ok_or_else(|| status.to_string())
+    });
+    let rotation_ms = (backup.await / (30 * DAY_MS) + 2) * 30 * DAY_MS;
+    let rotation =
+        format!("node3.tar may contain the text until it is rotated out at {}", iso(rotation_ms));
+    erase(&cluster, &format!("--user {user} --yes"), 0, &["4 entries were", &url, &rotation]).await;
+    assert!(api.get(1, "/admin/redactions").await.text().contains(&url));
+    assert_eq!(having(&archive.folder(), user), [] as [PathBuf; 0]);
+    assert!((1..=3).all(|node| !contains(&cluster.data(node), user)));
+    erase(&cluster, "--type t --dry-run", 0, &["4 entries would"]).await;
     archive.verify(api).await;
     cluster.assert_equal_state().await;
 }
@@ -200,6 +246,23 @@ async fn missing_and_corrupt_files_are_written_again_before_entries_expire() {
         assert!(!having(&folder, text).is_empty(), "{text}");
     }
     assert!(files(&folder).values().all(|text| !text.is_empty() && !text.contains("public-")));
+
+    // Erasure continues past a legal hold and an unreadable file, and a second run completes it.
+    let cut = having(&folder, "secret-cut").remove(0);
+    let bytes = fs::read(&cut).unwrap();
+    fs::write(&cut, &bytes[..bytes.len() - 1]).unwrap();
+    erase(&cluster, "--type none --dry-run", 1, &[cut.to_str().unwrap()]).await;
+    command(&api, &format!("hold put case --reason r --since {first_ms} --until {first_ms}")).await;
+    let expected = ["4 entries were redacted. Legal holds keep 1 more", cut.to_str().unwrap()];
+    erase(&cluster, "--type old --yes", 1, &expected).await;
+    assert_eq!(having(&folder, "secret-"), wait_having(&folder, "secret-lost", 1).await);
+    fs::write(&cut, bytes).unwrap();
+    assert_eq!(api.delete(1, "/admin/holds/case").await.status, 200);
+    for _ in 0..2 {
+        redact(&api, "lost", first_ms).await;
+    }
+    erase(&cluster, "--type old --yes", 0, &["1 entries were"]).await;
+    assert_eq!(having(&folder, "secret-"), [] as [PathBuf; 0]);
     archive.verify(&api).await;
 }
 
@@ -215,7 +278,10 @@ async fn erasure_reaches_earlier_segments_and_incarnations_and_survives_a_restor
     let backup = archive.0.path().join("backup.tar").display().to_string();
     command(old.api(), &format!("backup {backup}")).await;
     import(old.api(), "late", at_ms + 1, 0).await;
-    wait_having(&folder, "secret-late", 1).await;
+    import(old.api(), "lost", at_ms + 2, 0).await;
+    import(old.api(), "day", at_ms + DAY_MS, 0).await;
+    wait_having(&folder, "secret-lost", 1).await;
+    let lost_day = wait_having(&folder, "secret-day", 1).await;
     for (id, at_ms) in [("a", at_ms), ("late", at_ms + 1)] {
         redact(old.api(), id, at_ms).await;
         assert_eq!(having(&folder, &format!("secret-{id}")), [] as [PathBuf; 0]);
@@ -236,8 +302,10 @@ async fn erasure_reaches_earlier_segments_and_incarnations_and_survives_a_restor
     let all = api.query(1, &json!({"startTime": 0})).await.to_string();
     assert!(!all.contains("secret-a") && all.contains("secret-other"), "{all}");
 
-    redact(api, "b", at_ms).await;
-    assert_eq!(having(&folder, "secret-b"), [] as [PathBuf; 0]);
+    // `b` counts once. `lost` is only in the old incarnation, and the ledger cannot name the log of `day`.
+    erase(&restored, "--type old --yes", 1, &["3 entries were", lost_day[0].to_str().unwrap()])
+        .await;
+    assert_eq!(having(&folder, "secret-"), lost_day);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

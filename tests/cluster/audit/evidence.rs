@@ -1,9 +1,12 @@
 //! What the log contains can be proved, by the signatures of the nodes and without them.
 
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::path::Path;
 use std::{fs, io};
 
+use memchr::memmem;
+use ruzstd::decoding::StreamingDecoder;
 use serde_json::json;
 
 use tallykeep_tlog::{
@@ -227,9 +230,20 @@ pub fn contains(folder: &Path, text: &str) -> bool {
     entries.map(|entry| entry.path()).any(|path| match path.is_dir() {
         true => contains(&path, text),
         // The database deletes old files in the background.
-        false => fs::read(&path)
-            .is_ok_and(|file| file.windows(text.len()).any(|at| at == text.as_bytes())),
+        false => fs::read(&path).is_ok_and(|file| file_contains(&file, text)),
     })
+}
+
+/// Searches a file, and every zstd frame in it. Unlike LZ4, zstd leaves no text readable.
+fn file_contains(file: &[u8], text: &str) -> bool {
+    const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+    let mut frames = memmem::find_iter(file, ZSTD_MAGIC).filter_map(|at| {
+        let mut data = Vec::new();
+        StreamingDecoder::new(&file[at..]).ok()?.read_to_end(&mut data).ok()?;
+        Some(data)
+    });
+    let has_text = |data: &[u8]| memmem::find(data, text.as_bytes()).is_some();
+    has_text(file) || frames.any(|data| has_text(&data))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

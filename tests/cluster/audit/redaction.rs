@@ -47,6 +47,9 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
     let entries: Vec<_> = (0..500).map(|number| entry([USER, "bob"][number % 2])).collect();
     let batch = json!({"entries": entries}).to_string();
     assert_eq!(api.post(1, &format!("{TENANT}/log/batch"), batch).await.status, 200);
+    // A backup flushes the packed block to a compressed file.
+    assert_eq!(api.get(1, "/admin/backup").await.status, 200);
+    assert!(contains(&cluster.data(1).join("state"), USER));
     api.log(2, entry(USER).to_string()).await;
     let held_ms = now_ms() - 3 * DAY_MS;
     import(api, "held", held_ms).await;
@@ -57,6 +60,7 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
         json!({}),
         json!({"startTime": 0}),
         json!({"userId": ""}),
+        json!({"contains": "48213"}),
         json!({"details": {"email": ["a", ""]}}),
         json!({"userId": null, "type": "login"}),
         json!({"userId": USER, "log": null}),

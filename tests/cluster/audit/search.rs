@@ -116,7 +116,7 @@ async fn entries_are_counted_by_time_and_by_field() {
     assert_eq!(command(&cluster, "count --by type").await, "VALUE COUNT login 3 order 1 other 1");
 
     // These values do not fit into one page, and the first comes again on the second.
-    for letter in "abcdefga".chars() {
+    for letter in "abcdefghijkla".chars() {
         let details = json!({"text": letter.to_string().repeat(200_000)});
         api.log(1, json!({"type": "long", "action": "a", "details": details}).to_string()).await;
     }
@@ -127,7 +127,7 @@ async fn entries_are_counted_by_time_and_by_field() {
     api.post(1, "/count", body.to_string()).await.problem(400, "bad_cursor");
     let all = command(&cluster, "count --type long --by details.text --json").await;
     let all: Value = serde_json::from_str(&all).unwrap();
-    assert_eq!((&all["total"], &all["counts"][0]["count"]), (&json!(8), &json!(2)));
+    assert_eq!((&all["total"], &all["counts"][0]["count"]), (&json!(13), &json!(2)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

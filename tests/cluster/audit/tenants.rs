@@ -211,3 +211,38 @@ async fn an_invalid_tenant_is_no_tenant() {
     let counts = api.post(1, "/count", r#"{"by":"tenant"}"#).await.json();
     assert_eq!(counts["counts"], json!([{"count": 2 * invalid.len()}]));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_search_reaches_the_whole_entry_and_its_writer() {
+    let cluster = start().await;
+    let (operator, acme) = (cluster.api(), client_of(&cluster, "acme").await);
+    let forged = r#"{"type":"t","action":"forged","writtenBy":"operator","writt\u0065nBy":"operator",
+        "request":{"path":"secr\u0065t/db"},"details":{"targets":[{"id":"d6"},{"id":"d7"}]}}"#;
+    acme.log(1, forged.to_owned()).await;
+    let stored = operator.query(1, &json!({})).await["entries"][0].take();
+    assert_eq!(stored["clientWrittenBy"], "operator");
+    let token_id = stored["writtenBy"].as_str().unwrap();
+    assert!(token_id != "operator" && cluster.command_ok("tokens list").await.contains(token_id));
+    let claimed = json!({"type": "t", "action": "imported", "writtenBy": token_id});
+    import(operator, "old", now_ms() - DAY_MS, claimed).await;
+
+    // The first round reads a row, and the second a block.
+    for _ in 0..2 {
+        for filter in [
+            json!({"writtenBy": token_id}),
+            json!({"contains": "cret/d"}),
+            json!({"details": {"request.path": "secret/db", "targets.id": "d7"}}),
+        ] {
+            assert_eq!(actions(operator, filter.clone()).await, ["forged"], "{filter}");
+        }
+        let others = json!(vec![entry("Secret/DB", "rival"); 300]).to_string();
+        assert_eq!(operator.post(1, "/log/batch", others).await.status, 200);
+    }
+    assert_eq!(actions(&acme, json!({"contains": "Secret"})).await, [""; 0]);
+    let export = "export --format ndjson --written-by operator --contains DB";
+    assert_eq!(cluster.command_ok(export).await.lines().count(), 600);
+    for contains in [json!(""), json!(null), json!(["a"]), json!("a".repeat(513))] {
+        let body = json!({"contains": contains}).to_string();
+        operator.post(1, "/query", body).await.problem(400, "invalid_field");
+    }
+}

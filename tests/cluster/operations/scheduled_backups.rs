@@ -46,6 +46,23 @@ fn backups(folder: &Path) -> Vec<Backup> {
     backups.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
+/// The shared copies that a backup refers to. There are none if it was rotated out meanwhile.
+fn copies(backup: &Backup) -> BTreeSet<PathBuf> {
+    let Ok(file) = fs::File::open(&backup.path) else { return BTreeSet::new() };
+    let (contents, _) = tallykeep_api_types::cluster::backup::verify(file).unwrap();
+    let dir = backup.path.with_file_name("files");
+    contents.shared_files().map(|(_, copy)| dir.join(&copy.name)).collect()
+}
+
+/// Waits until the directory has exactly the shared copies that its backups need.
+async fn wait_collected(folder: &Path) {
+    wait_for(folder, "unused copies are removed", |all| {
+        let stored = fs::read_dir(folder.join("files")).unwrap().map(|it| it.unwrap().path());
+        stored.collect::<BTreeSet<_>>() == all.iter().flat_map(copies).collect()
+    })
+    .await;
+}
+
 async fn wait_for(folder: &Path, what: &str, holds: impl Fn(&[Backup]) -> bool) -> Vec<Backup> {
     wait_until(what, async || {
         let found = backups(folder);
@@ -106,7 +123,9 @@ async fn the_newest_backup_in_a_shared_directory_outlives_all_three_machines() {
     assert_eq!(intact.path.metadata().unwrap().mode() & 0o777, 0o600);
     let (code, told, _) = run(&["restore".as_ref(), &*folder, "--check".as_ref()]).output().await;
     assert!(code == Some(0) && told.contains(damaged.path.to_str().unwrap()), "{told}");
-    fs::File::options().write(true).open(&damaged.path).unwrap().set_len(2000).unwrap();
+    let own = (&copies(damaged) - &copies(intact)).pop_first().unwrap();
+    assert_eq!(own.metadata().unwrap().mode() & 0o777, 0o600);
+    fs::write(own, "corrupt").unwrap();
 
     let mut new = TestCluster::prepare(setup(3, &folder, 0));
     let url = PathBuf::from(format!("file://{}", folder.display()));
@@ -137,6 +156,7 @@ async fn each_own_directory_gets_backups_but_none_of_a_node_that_is_cut_off() {
     let name = newest.path.to_str().unwrap().replace(&format!("_{}_", newest.applied), "_999999_");
     let partial = PathBuf::from(name + ".partial");
     fs::write(&partial, "cut").unwrap();
+    fs::write(copies(newest).first().unwrap().with_extension("partial"), "cut").unwrap();
     cluster.restart(1);
     wait_until("node 1 has run alone for two intervals", async || {
         let findings = cluster.report(1).await?["findings"].to_string();
@@ -147,6 +167,7 @@ async fn each_own_directory_gets_backups_but_none_of_a_node_that_is_cut_off() {
     cluster.restart(2);
     wait_for(&folder(1), "backups go on", |all| all.last() > before.last() && !partial.exists())
         .await;
+    wait_collected(&folder(1)).await;
 }
 
 #[tokio::test]
@@ -171,6 +192,7 @@ async fn an_empty_cluster_neither_removes_nor_hides_the_backups_of_the_lost_one(
     wait_for(folder, "it is rotated away", |_| !first.path.exists()).await;
     cluster.kill(1);
     assert!(lost.iter().all(|one| one.path.exists()), "{:#?}", backups(folder));
+    assert!(lost.iter().flat_map(copies).all(|copy| copy.exists()));
 
     let (code, _, said) = run(&["restore".as_ref(), folder, "--check".as_ref()]).output().await;
     assert_eq!(code, Some(1), "{said}");
@@ -178,7 +200,7 @@ async fn an_empty_cluster_neither_removes_nor_hides_the_backups_of_the_lost_one(
 }
 
 #[tokio::test]
-async fn backups_that_fail_are_reported_and_cost_neither_the_node_nor_older_backups() {
+async fn backups_that_fail_are_reported_and_cost_neither_the_node_nor_the_newest_backup() {
     let files = TempDir::new().unwrap();
     let folder = files.path().join("backups");
     fs::write(&folder, "not a folder").unwrap();
@@ -195,12 +217,22 @@ async fn backups_that_fail_are_reported_and_cost_neither_the_node_nor_older_back
     })
     .await;
 
+    // Backups share files, and the next one that needs a corrupt file writes it again.
+    let all = backups(&folder);
+    let shared = &copies(&all[all.len() - 1]) & &copies(&all[all.len() - 2]);
+    let is_current = |path: &&PathBuf| fs::read(path).is_ok_and(|it| it.starts_with(b"MANIFEST-"));
+    let current = shared.iter().find(is_current).expect("RocksDB's file CURRENT is shared");
+    fs::write(current, "corrupt").unwrap();
+    wait_for(&folder, "the file is repaired", |_| is_current(&current)).await;
+
     // The disk has the reserve, but not twice.
     cluster.kill(1);
     let before = backups(&folder);
     let reserve = tallykeep_storage::disk_space(&folder).unwrap().free / 4 * 3;
     cluster.reconfigure(1, "reserve_bytes = 0", &format!("reserve_bytes = {reserve}"));
     cluster.restart(1);
-    wait_error(&cluster, 1, "not enough disk space: the backup needs").await;
-    assert_eq!(backups(&folder), before[before.len() - KEEP..]);
+    let status = wait_error(&cluster, 1, "not enough disk space: the backup needs").await;
+    assert_eq!(status["deletedForSpace"], true);
+    assert_eq!(backups(&folder), before[before.len() - 1..]);
+    wait_collected(&folder).await;
 }

@@ -164,9 +164,9 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
 }
 
 #[tokio::test]
-async fn an_operator_can_act_while_the_disk_is_low() {
+async fn an_operator_can_act_while_the_disk_is_too_low_for_checks() {
     let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;
-    let low = format!("storage.disk_reserve_bytes = {}", 2 * free);
+    let low = format!("storage.disk_reserve_bytes = {}", free / 4 * 11);
     let mut cluster = TestCluster::prepare(Setup { tokens: true, ..Setup::single(&low) });
     cluster.start_node(1).await;
     wait_until("writes are refused", async || {

@@ -2,6 +2,8 @@
 //! cluster hides from them.
 
 use std::fs::File;
+use std::ops::Range;
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
@@ -10,8 +12,8 @@ use tokio::time::timeout;
 
 use crate::support::{Api, Load, Response, Setup, TestCluster, wait_until};
 
-/// While a majority of disks is nearly full, writes are rejected and reads continue. Writes continue when there is
-/// space again, without a restart.
+/// While a majority of disks is nearly full, logging is rejected, and checks and reads continue. Logging resumes when
+/// there is space again, without a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disks_fill_up_and_have_space_again() {
     let (ballast, much, free) = Ballast::prepare();
@@ -35,12 +37,14 @@ async fn disks_fill_up_and_have_space_again() {
             Ok(())
         })
         .await;
-        // Even a check that would be denied needs a log entry.
-        api.check(id, "once", 1, 3_600_000).await.problem(507, "insufficient_storage");
+        api.check(id, "once", 1, 3_600_000).await.assert_denied(1);
+        api.check(id, &format!("new at {id}"), 1, 1000).await.assert_allowed(1, 0);
         assert_eq!(entries(api, id).await, acknowledged);
         assert_eq!(api.get(id, "/readyz").await.status, 200);
         assert_eq!(api.get(id, "/admin/cluster").await.json()["nodes"][0]["disk"], "low");
     }
+
+    cluster.command_ok("policy put login 5/1m").await;
 
     ballast.remove();
     for id in cluster.ids() {
@@ -57,6 +61,42 @@ async fn disks_fill_up_and_have_space_again() {
         assert_eq!(entries(api, id).await, acknowledged);
     }
     cluster.assert_equal_state().await;
+}
+
+/// Nothing is logged on a low disk, so the node must compact its state and replace its snapshot by itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shorter_retention_frees_the_state_the_snapshot_and_the_log_of_a_low_disk() {
+    let settings = "snapshot_log_bytes = 1048576\nstorage.disk_reserve_bytes = 0";
+    let mut cluster = TestCluster::start_as(Setup::single(settings)).await;
+    let mut random = vec![0; 100_000];
+    for _ in 0..200 {
+        rand::fill(&mut random[..]);
+        let entry = json!({"type": "t", "action": "a", "details": {"x": hex::encode(&random)}});
+        cluster.api().log(1, entry.to_string()).await;
+    }
+    let data = cluster.data(1);
+    let wait_size = async |dir: &str, bytes: Range<u64>| {
+        wait_until(&format!("{dir} has {bytes:?} bytes"), async || {
+            let found = measure_tables(&data.join(dir));
+            if bytes.contains(&found) { Ok(()) } else { Err(found.to_string()) }
+        })
+        .await;
+    };
+    wait_size("snapshots", 18 << 20..u64::MAX).await;
+    cluster.terminate(1).await;
+    let reserve = tallykeep_storage::disk_space(&data).unwrap().free / 2 * 3;
+    cluster.reconfigure(1, "reserve_bytes = 0", &format!("reserve_bytes = {reserve}"));
+    cluster.start_node(1).await;
+    cluster.command_ok("settings set --retention 1s --yes").await;
+    wait_size("", 0..12 << 20).await;
+}
+
+/// Returns the size of the table files below `path`, in bytes.
+fn measure_tables(path: &Path) -> u64 {
+    if path.extension().is_some_and(|it| it == "sst") {
+        return path.metadata().map_or(0, |found| found.len());
+    }
+    path.read_dir().into_iter().flatten().flatten().map(|it| measure_tables(&it.path())).sum()
 }
 
 /// A node with a full disk stores no more log entries, so it does not know what has been revoked. Checks still work.

@@ -112,7 +112,7 @@ async fn excess_requests_are_rejected_at_once_and_the_rest_are_applied() {
                 match response.json()["code"].as_str() {
                     Some("overloaded") => refused += 1,
                     Some("unknown_outcome") => unknown += 1,
-                    other => panic!("{other:?}"),
+                    _ => panic!("{}", response.text()),
                 }
             }
             other => panic!("{other}: {}", response.text()),

@@ -12,7 +12,8 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use tallykeep_machine::{Effects, Row, Table, View, Write};
+use tallykeep_machine::audit::store;
+use tallykeep_machine::{Effects, Row, View, Write};
 use tallykeep_memory::Memory;
 use tallykeep_storage::{StatePosition, SyncCallback};
 
@@ -110,7 +111,7 @@ pub(crate) struct StateImage {
     pub(crate) rows: Memory,
     pub(crate) marks: StatePosition,
     /// Overwritten audit entries that remain in the files.
-    pub(crate) remains: Arc<Vec<Row>>,
+    pub(crate) remains: Arc<Vec<(u8, Row)>>,
     /// The number that `StateStorage` reports for this state. It increases with each installed checkpoint.
     pub(crate) number: u64,
 }
@@ -127,10 +128,11 @@ pub(crate) struct Commit {
 impl StateImage {
     pub(crate) fn apply(&mut self, commit: &Commit) {
         for write in &commit.effects.writes {
-            if let Write::Put { table: Table::Entry, key, .. } = write
-                && let Ok(Some(old)) = self.rows.get(Table::Entry, key)
+            if let Write::Put { table, key, .. } | Write::Delete { table, key } = write
+                && store::TABLES.contains(table)
+                && let Ok(Some(old)) = self.rows.get(*table, key)
             {
-                Arc::make_mut(&mut self.remains).push((key.clone(), old));
+                Arc::make_mut(&mut self.remains).push((*table as u8, (key.clone(), old)));
             }
         }
         self.rows.apply(&commit.effects);

@@ -36,7 +36,7 @@ const FILE: &str = "rows";
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
     rows: Memory,
-    remains: Arc<Vec<Row>>,
+    remains: Arc<Vec<(u8, Row)>>,
     index: Option<u64>,
     applied: Option<Vec<u8>>,
     membership: Option<Vec<u8>>,
@@ -194,12 +194,12 @@ impl StateStorage for ProcessState {
             return Err(EraseError::Busy("a planted bug".to_owned()));
         }
         self.flush()?;
-        let is_in = |key: &Vec<u8>| {
-            let mut entries = ranges.iter().filter(|(table, ..)| *table == Table::Entry);
+        let is_in = |number: u8, key: &Vec<u8>| {
+            let mut entries = ranges.iter().filter(|(table, ..)| *table as u8 == number);
             entries.any(|(_, from, to)| (from..to).contains(&key))
         };
         let mut state = lock(&self.disk.state);
-        Arc::make_mut(&mut state.durable.remains).retain(|(key, _)| !is_in(key));
+        Arc::make_mut(&mut state.durable.remains).retain(|(table, (key, _))| !is_in(*table, key));
         state.read.remains = state.durable.remains.clone();
         Ok(())
     }

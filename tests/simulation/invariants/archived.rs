@@ -8,8 +8,9 @@ use std::time::Duration;
 use flate2::read::MultiGzDecoder;
 use tokio::time::{Instant, sleep};
 
+use tallykeep_machine::Snapshot;
 use tallykeep_machine::audit::ledger;
-use tallykeep_machine::{Snapshot, Table, keys};
+use tallykeep_machine::audit::store;
 
 use crate::environment::host::Host;
 use crate::environment::world::{World, lock};
@@ -58,9 +59,7 @@ async fn entries(world: &World, hosts: &[Host]) -> Result<Vec<((u64, u64), u64, 
     let all: Vec<_> = lock(&world.trees).entries().iter().map(|it| (it.place, it.at_ms)).collect();
     let snapshot: Box<dyn Snapshot> =
         process.node.reads().snapshot().await.map_err(|error| error.message)?;
-    let has = |(shard, index)| {
-        snapshot.get(Table::Entry, &keys::entry(shard, index)).expect("memory").is_some()
-    };
+    let has = |(shard, index)| store::contains(&*snapshot, shard, index).expect("memory");
     let all = all.into_iter().filter(|((shard, _), _)| *shard != ledger::NUMBER);
     Ok(all.map(|(place, at_ms)| (place, at_ms, has(place))).collect())
 }

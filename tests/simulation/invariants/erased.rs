@@ -38,7 +38,7 @@ pub fn check(host: &Host, texts: &[String]) -> Result<(), String> {
     let state = lock(&host.disk.state);
     let StateImage { rows, remains, .. } = &state.durable;
     search("its state", &codec::encode_versioned(1, rows))?;
-    remains.iter().try_for_each(|(_, row)| search("the files of its state", row))?;
+    remains.iter().try_for_each(|(_, (_, row))| search("the files of its state", row))?;
     for write in state.written.iter().flat_map(|commit| &commit.effects.writes) {
         if let Write::Put { value, .. } = write {
             search("its state", value)?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::ledger;
-use tallykeep_machine::{Table, Write};
+use tallykeep_memory::Memory;
 use tallykeep_tlog::bundle::{Header, Item, Reader};
 use tallykeep_tlog::{Checkpoint, Frontier, Hash, Proof, from_base64, leaf_hash};
 
@@ -47,8 +47,10 @@ impl Trees {
     /// If an entry is a ledger event whose head contradicts its log.
     pub(crate) fn record(&mut self, commit: &Commit) -> Result<(), String> {
         let mut events = Vec::new();
-        for write in &commit.effects.writes {
-            let Write::Put { table: Table::Entry, key, value } = write else { continue };
+        let mut written = Memory::default();
+        written.apply(&commit.effects);
+        let entries = written.entries();
+        for (key, value) in &entries {
             let key = u128::from_be_bytes(key[..].try_into().expect("a shard and a position"));
             let (shard, index) = ((key >> 64) as u64, key as u64);
             let entry = EntryRecord::decode(value).map_err(|error| error.to_string())?;

@@ -1,7 +1,7 @@
 //! Nodes with high latency between them: several groups and batches are in flight, and each command is still applied
-//! once.
+//! once. Also the opposite case: between close nodes, only one bulk group is in flight.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -15,6 +15,7 @@ use crate::faults::planted::Planted;
 use crate::history::{Request, Response};
 use crate::invariants::{liveness, once};
 use crate::scenarios::health::{Cluster, run_scenario_with, wait_for_readiness};
+use crate::workload;
 
 /// Far more than the network's jitter and a sync of a disk.
 const ROUND_TRIP: Duration = Duration::from_millis(100);
@@ -97,4 +98,35 @@ fn a_group_in_flight_that_is_applied_twice_is_found() {
     run_scenario_with(Planted::named("no-sessions"), add_latency, async |cluster: Cluster| {
         assert!(check_counted_once(&cluster).await.is_err());
     });
+}
+
+#[test]
+fn a_check_overtakes_queued_batches_of_entries() {
+    run_scenario_with(
+        Planted::default(),
+        |_| (),
+        async |cluster: Cluster| {
+            for host in &*cluster.hosts {
+                wait_for_readiness(host, true).await;
+            }
+            let logged = Cell::new(0);
+            let log = async |number: usize| {
+                let process = cluster.hosts[number % 3].process().expect("the node runs");
+                // Two such batches exceed a bulk group.
+                process.proposer.execute_all(None, vec![workload::log(0); 70]).await.unwrap();
+                logged.set(logged.get() + 1);
+            };
+            let check = async {
+                while logged.get() == 0 {
+                    sleep(Duration::from_millis(1)).await;
+                }
+                let response =
+                    send_request(&cluster.world, &cluster.hosts[0], 0, Request::Count { key: 0 })
+                        .await;
+                assert!(matches!(response, Some(Response::Decided(_))));
+                assert!(logged.get() <= 4, "the check has waited for {} batches", logged.get());
+            };
+            tokio::join!(join_all((0..12).map(log)), check);
+        },
+    );
 }

@@ -22,6 +22,10 @@ export interface AuditFilter {
   userId?: AnyOf<string> | undefined;
   ip?: AnyOf<string> | undefined;
   tenant?: AnyOf<string> | undefined;
+  /** The id of the token that wrote the entry. */
+  writtenBy?: AnyOf<string> | undefined;
+  /** A case-sensitive substring of any string value in the entry: 1 to 512 bytes. */
+  contains?: string | undefined;
   /** Required values, keyed by their path in `details`, such as `{ "order.id": 17 }`. */
   details?: Readonly<Record<string, AnyOf<string | number | boolean>>> | undefined;
   /** The sort order. The default, `desc`, returns the newest entries first. */
@@ -41,6 +45,8 @@ export interface LoggedEntry extends AuditEntry {
   id: string;
   /** When the entry was logged, on the cluster's clock, in milliseconds since the Unix epoch. */
   timestamp: number;
+  /** The id of the token that wrote the entry, if the cluster requires tokens. */
+  writtenBy?: string;
   details: Record<string, unknown>;
 }
 
@@ -116,7 +122,8 @@ export async function exportAudit(
       throw new TypeError(`${name} must be a value, or a non-empty array of values`);
     }
     // A URL cannot contain an unpaired surrogate. The log stores such names in their normalized form.
-    for (const one of values) parameters.append(name, name === "details" ? one : normalizeName(String(one)));
+    const isName = name !== "details" && name !== "contains";
+    for (const one of values) parameters.append(name, isName ? normalizeName(String(one)) : one);
   }
   const reply = await requireRoute(env).get("/export", parameters, true);
   if (reply.status !== 200 || !reply.response?.body) throw replyError("export", parseReply(reply));

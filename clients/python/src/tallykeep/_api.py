@@ -35,7 +35,12 @@ _INT_DIGITS_MAX = 4300
 _RETRYABLE_STATUSES = {408, 429, *range(500, 600)} - {507}
 # The program stalled while sending the body, or the body was truncated in transit.
 _BODY_CODES = ("slow_body", "broken_body")
-_FILTERS = {"start_time_ms": "startTime", "end_time_ms": "endTime", "user_id": "userId"}
+_FILTERS = {
+    "start_time_ms": "startTime",
+    "end_time_ms": "endTime",
+    "user_id": "userId",
+    "written_by": "writtenBy",
+}
 _FILTERS |= {"start_date": "startDate", "end_date": "endDate", "min_percent": "minPercent"}
 _INVALID_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of them by limit name"
 
@@ -251,8 +256,8 @@ def export(filters: Filters, format: Format, csv_escape: bool) -> Operation[Conn
     parameters = _drop_none({"format": format, "csvEscape": escape, **_filter_fields(filters)})
     pairs: list[tuple[str, object]] = []
     for key, value in parameters.items():
-        if key == "details":
-            pairs.append((key, lossy_json(value)))
+        if key in ("details", "contains"):
+            pairs.append((key, lossy_json(value) if key == "details" else value))
             continue
         values = value if isinstance(value, (list, tuple)) else [value]
         if not values or None in values:
@@ -446,5 +451,6 @@ def _parse_entry(fields: dict[str, Any]) -> Entry:
         ip=fields.pop("ip", None),
         client_time=fields.pop("clientTime", None),
         client_id=fields.pop("clientId", None),
+        written_by=fields.pop("writtenBy", None),
         members=fields,
     )

@@ -119,6 +119,8 @@ class Entry:
     """The ``id`` field that the client submitted, which never replaces the log's own."""
     members: Mapping[str, Any] = field(default_factory=dict)
     """The additional top-level fields, in the order in which the client sent them."""
+    written_by: str | None = None
+    """The id of the token that wrote the entry, if the cluster requires tokens."""
 
 
 class Filters(TypedDict, total=False):
@@ -134,6 +136,10 @@ class Filters(TypedDict, total=False):
     user_id: str | list[str] | None
     ip: str | list[str] | None
     tenant: str | list[str] | None
+    written_by: str | list[str] | None
+    """The id of the token that wrote the entry."""
+    contains: str | None
+    """A case-sensitive substring of any string value in the entry: 1 to 512 bytes."""
     details: Mapping[str, str | float | bool | Sequence[str | float | bool]] | None
     """Required values, keyed by their path in ``details``, such as ``{"order.id": 17}``."""
     order: Literal["desc", "asc"] | None

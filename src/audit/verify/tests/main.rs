@@ -555,10 +555,16 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
             "the retention",
         );
     }
-    assert_rejected(
+    assert_proven(
         without_bundle(&|it| (age(it), it.expire(1, 2), it.redact(1, 0)).0),
-        "not open",
+        "the ledger",
     );
+    assert_rejected(
+        without_bundle(&|it| (age(it), it.expire(1, 2), it.hold(0), it.redact(1, 0)).0),
+        "legal hold",
+    );
+    let unopened = Event::Redacted { shard: 9, entries: Vec::new() };
+    assert_rejected(without_bundle(&|it| _ = it.event(&unopened)), "not open");
     let old = |head| Event::Expired(Head { last_time: 0, ..head });
     assert_rejected(without_bundle(&|it| it.head(1, old)), "fork");
     let in_the_future = |cluster: &mut Cluster| {

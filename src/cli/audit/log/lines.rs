@@ -122,7 +122,7 @@ fn validate_json(text: &[u8]) -> Result<Vec<u8>, String> {
     if value.len() <= IMPORT_ROW_BYTES_MAX {
         return Ok(value.to_owned());
     }
-    let entry = Entry::parse(&source, None).map_err(|mistake| mistake.to_string())?;
+    let entry = Entry::parse(&source, None, None).map_err(|mistake| mistake.to_string())?;
     entry.tenant.map_err(|why| format!("tenant: {why}"))?;
     Ok([b"{", &entry.members[..], b"}"].concat())
 }

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use tallykeep_machine::audit::index_hash;
 use tallykeep_machine::{NewEntry, ShardRef, Terms};
 use tallykeep_primitives::altered::{Entry, EntryError, Source};
 use tallykeep_primitives::error::{Error, Result};
@@ -12,7 +11,7 @@ use crate::base::error;
 /// The client-supplied part of an audit entry, in its stored form: JSON on one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// The values by which the entry is indexed: `type`, `action`, `userId`, `ip` and `tenant`.
+    /// The values by which the entry is indexed.
     pub terms: Terms,
     /// The fields of the entry's JSON object after `id` and `timestamp`, without braces:
     /// `"type":…,"action":…[,"userId":…][,"ip":…],"details":{…}[,"tenant":…][,"clientTime":…][,"clientId":…]`, then the
@@ -43,7 +42,7 @@ impl TenantRule<'_> {
     ///
     /// # Errors
     /// `invalid_field`, `tenant_not_allowed`.
-    pub(super) fn index_terms(self, entry: &Entry<'_>) -> Result<Terms> {
+    pub(super) fn index_terms(self, entry: &Entry<'_>, token_id: Option<&str>) -> Result<Terms> {
         let tenant = match (self, &entry.tenant) {
             (Self::Any, Err(_)) => None,
             (_, Err(why)) => return Err(Error::invalid_field(format!("tenant: {why}"))),
@@ -53,7 +52,7 @@ impl TenantRule<'_> {
             (_, Ok(tenant)) => tenant.as_deref(),
         };
         let [type_, action, user_id, ip] = entry.texts.each_ref().map(Option::as_deref);
-        Ok([type_, action, user_id, ip, tenant].map(|text| text.map(index_hash)))
+        Ok([type_, action, user_id, ip, tenant, token_id].map(|text| text.map(Box::from)))
     }
 }
 
@@ -63,15 +62,20 @@ impl TenantRule<'_> {
 /// `malformed_json` if the body is not a JSON object; `invalid_field` if `type` or `action` is not a string, or is
 /// empty. Values that an attacker may control never cause an error: see [`tallykeep_primitives::altered`].
 pub fn parse_log_body(body: &[u8]) -> Result<LogEntry> {
-    parse_entry(body, TenantRule::Any)
+    parse_entry(body, TenantRule::Any, None)
 }
 
-/// Parses an entry like [`parse_log_body`], and validates its tenant against `tenants`.
-pub(super) fn parse_entry(body: &[u8], tenants: TenantRule<'_>) -> Result<LogEntry> {
+/// Parses an entry like [`parse_log_body`], and validates its tenant against `tenants`. `token_id` is recorded as
+/// its writer.
+pub(super) fn parse_entry(
+    body: &[u8],
+    tenants: TenantRule<'_>,
+    token_id: Option<&str>,
+) -> Result<LogEntry> {
     let source = Source::new(body);
     let own = if let TenantRule::Only(own) = tenants { Some(own) } else { None };
-    let entry = Entry::parse(&source, own).map_err(invalid_entry)?;
-    Ok(LogEntry { terms: tenants.index_terms(&entry)?, members: entry.members.into() })
+    let entry = Entry::parse(&source, own, token_id).map_err(invalid_entry)?;
+    Ok(LogEntry { terms: tenants.index_terms(&entry, token_id)?, members: entry.members.into() })
 }
 
 /// Converts the reason why an entry is invalid into an API error.
@@ -112,7 +116,7 @@ mod tests {
             r#""type":"wix","action":"a\/b","userId":"","ip":"::1","details":{"n":9007199254740993,"t":"\n \u0007","f":1.0},"clientTime":17.50,"clientId":{"a":1},"z":[1,{"é":2}],"\u0061":null,"err":{"stack":"TypeError\n  at"}"#
         );
         let terms = parse_log_body(body.as_bytes()).unwrap().terms;
-        assert_eq!(terms[..4], ["wix", "a/b", "", "::1"].map(|text| Some(index_hash(text))));
+        assert_eq!(terms[..4], ["wix", "a/b", "", "::1"].map(|text| Some(text.into())));
     }
 
     #[test]
@@ -132,7 +136,7 @@ mod tests {
         ] {
             assert_eq!(members(body.as_bytes()), expected);
             let terms = parse_log_body(body.as_bytes()).unwrap().terms;
-            assert_eq!(terms, [Some(index_hash("t")), Some(index_hash("a")), None, None, None]);
+            assert_eq!(terms, [Some("t".into()), Some("a".into()), None, None, None, None]);
         }
     }
 
@@ -244,7 +248,7 @@ mod tests {
                 serde_json::from_slice(&[b"{", &entry.members[..], b"}"].concat()).unwrap();
             let kept = format!("{short}...sha256:{sha256}");
             assert_eq!(members[name], kept);
-            assert!(entry.terms.contains(&Some(index_hash(&kept))));
+            assert!(entry.terms.contains(&Some(kept.as_str().into())));
             let path = format!("/{name}");
             let cut =
                 serde_json::json!([{"path": path, "how": "cut", "bytes": 600, "sha256": sha256}]);
@@ -378,9 +382,9 @@ mod tests {
             prop_assert!(is_object);
 
             for (name, value, term, kept) in
-                [("userId", &user_id, terms[2], texts.user_id), ("ip", &ip, terms[3], texts.ip)]
+                [("userId", &user_id, &terms[2], texts.user_id), ("ip", &ip, &terms[3], texts.ip)]
             {
-                prop_assert_eq!(kept.as_deref().map(self::index_hash), term);
+                prop_assert_eq!(kept.as_deref(), term.as_deref());
                 let Some(kept) = kept else { continue };
                 // Filters take only strings and numbers. Other values are found by their stored text.
                 let stored = serde_json::to_vec(&kept).unwrap();

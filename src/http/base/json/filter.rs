@@ -28,7 +28,7 @@ pub(crate) fn build_filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Fi
     for (field, json) in Field::ALL.into_iter().zip(texts) {
         let Some(json) = json else { continue };
         let expected = match field {
-            Field::Type | Field::Action => "a string",
+            Field::Type | Field::Action | Field::WrittenBy => "a string",
             Field::UserId | Field::Ip => "a string or a number",
             Field::Tenant => {
                 &format!("a string of 1 to {NAME_BYTES_MAX} bytes without control characters")
@@ -41,6 +41,11 @@ pub(crate) fn build_filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Fi
     }
     if let Some(json) = raw.details {
         filter.details = parse_details_filter(source.original_bytes(json.get()))?;
+    }
+    if let Some(json) = raw.contains {
+        let text = serde_json::from_slice(source.original_bytes(json.get()));
+        let invalid = |_| Error::invalid_field("contains: expected a string of valid Unicode");
+        filter.contains = Some(text.map_err(invalid)?);
     }
     filter.validate()?;
     Ok(filter)

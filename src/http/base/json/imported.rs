@@ -14,7 +14,7 @@ use super::entry::{TenantRule, invalid_entry};
 pub struct ParsedImport {
     /// The entry's `timestamp`, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// The values by which the entry is indexed: `type`, `action`, `userId`, `ip` and `tenant`.
+    /// The values by which the entry is indexed.
     pub terms: Terms,
     /// The entry's JSON: `{"id":…,"timestamp":…,`, the other fields in their original order and, if anything was ever
     /// altered, `"altered":[…]`.
@@ -41,7 +41,9 @@ pub fn parse_import(body: &[u8]) -> Result<ParsedImport> {
     })?;
     let head = format!(r#"{{"id":"{id}","timestamp":{at_ms},"#);
     let body = [head.as_bytes(), &entry.members, b"}"].concat();
-    Ok(ParsedImport { at_ms, terms: TenantRule::Any.index_terms(&entry)?, body: body.into() })
+    // Only the importer vouches for the entry's `writtenBy`, so it must not be found among the entries of that token.
+    let terms = TenantRule::Any.index_terms(&entry, None)?;
+    Ok(ParsedImport { at_ms, terms, body: body.into() })
 }
 
 fn parse_id(value: &str) -> Option<String> {
@@ -57,7 +59,6 @@ fn parse_timestamp(value: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_machine::audit::index_hash;
 
     use super::*;
 
@@ -79,7 +80,7 @@ mod tests {
         let entry = parse_import(spaced.as_bytes()).unwrap();
         assert_eq!(entry.body, r#"{"id":"a","timestamp":5,"ty\u0070e":"t","action":"a"}"#);
         assert_eq!(entry.at_ms, 5);
-        assert_eq!(entry.terms, [Some(index_hash("t")), Some(index_hash("a")), None, None, None]);
+        assert_eq!(entry.terms, [Some("t".into()), Some("a".into()), None, None, None, None]);
     }
 
     /// An entry that this log has altered stays as it is. An entry of another log is altered now.

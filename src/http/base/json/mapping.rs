@@ -91,7 +91,13 @@ impl Mapping {
     ///
     /// # Errors
     /// See [`parse_entry`].
-    pub(crate) fn map_event(&self, event: &[u8], tenants: TenantRule<'_>) -> Result<LogEntry> {
+    pub(crate) fn map_event(
+        &self,
+        event: &[u8],
+        tenants: TenantRule<'_>,
+        token_id: Option<&str>,
+    ) -> Result<LogEntry> {
+        let parse_entry = |event: &[u8], tenants| parse_entry(event, tenants, token_id);
         let event = self.add_missing_fields(event);
         let Some(rule) = &self.tenant else { return parse_entry(&event, tenants) };
         // Among duplicate fields, the first keeps its name.
@@ -184,7 +190,7 @@ mod tests {
     fn mapped(query: &str, event: &str) -> String {
         let entry = Mapping::parse_for_batch(query)
             .unwrap()
-            .map_event(event.as_bytes(), TenantRule::Any)
+            .map_event(event.as_bytes(), TenantRule::Any, None)
             .unwrap();
         String::from_utf8(entry.members.to_vec()).unwrap()
     }
@@ -211,7 +217,7 @@ mod tests {
         );
         let latin1 = Mapping::parse_for_batch("type=t&action=/a")
             .unwrap()
-            .map_event(b"{\"a\":\"\xfc\"}", TenantRule::Any)
+            .map_event(b"{\"a\":\"\xfc\"}", TenantRule::Any, None)
             .unwrap();
         assert!(latin1.members.starts_with("\"type\":\"t\",\"action\":\"ü\"".as_bytes()));
     }
@@ -223,8 +229,11 @@ mod tests {
             assert!(mapped(query, event).contains(r#""tenant":"acme","tenant#2":"rival""#));
         }
         assert!(!mapped("tenant=/tenant", event).contains("tenant#2"));
-        let entry =
-            Mapping::parse("tenant=/none").unwrap().map_event(event.as_bytes(), TenantRule::Any);
+        let entry = Mapping::parse("tenant=/none").unwrap().map_event(
+            event.as_bytes(),
+            TenantRule::Any,
+            None,
+        );
         assert_eq!(entry.unwrap().terms[Field::Tenant as usize], None);
         assert!(mapped("tenant=/none", event).contains(r#""tenant":"","tenant#2":"rival""#));
         assert!(!mapped("tenant=/none", r#"{"type":"t","action":"a"}"#).contains("tenant"));
@@ -288,13 +297,16 @@ mod tests {
             assert!(Mapping::parse_for_batch(query).is_err(), "{query}");
         }
         assert!(
-            Mapping::parse_for_batch("type=a").unwrap().map_event(b"{}", TenantRule::Any).is_err(),
+            Mapping::parse_for_batch("type=a")
+                .unwrap()
+                .map_event(b"{}", TenantRule::Any, None)
+                .is_err(),
             "there is no action"
         );
         assert!(
             Mapping::parse_for_batch("type=a&action=b")
                 .unwrap()
-                .map_event(b"7", TenantRule::Any)
+                .map_event(b"7", TenantRule::Any, None)
                 .is_err()
         );
     }

@@ -48,7 +48,7 @@ pub(crate) async fn append_entry(
     let key = header.to_key(|| scope.key_scope(), &body);
     let mapping = json::Mapping::parse(uri.query().unwrap_or_default())?;
     let tenants = scope.tenant_rule();
-    let read = |body: &[u8]| mapping.map_event(body, tenants);
+    let read = |body: &[u8]| mapping.map_event(body, tenants, scope.restrictions.token_id());
     let entry = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
     let operation = Operation::Log(entry.into_command(scope.shard()));
     let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;

@@ -83,7 +83,7 @@ pub(crate) async fn find_entry(
         let snapshot = source.snapshot_without_cells();
         let found = tree::find(&*snapshot, &scope, at_ms, &id).map_err(Error::read_failed)?;
         if let Some(found) = found
-            && found.matches_fields(&filter).map_err(Error::read_failed)?
+            && found.matches_fields(&filter)
         {
             return Ok(found);
         }

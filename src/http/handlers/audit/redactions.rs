@@ -1,22 +1,26 @@
 //! `/admin/redactions`: removes the texts of audit entries, and leaves the proofs of all entries valid.
 //!
-//! One request redacts any number of entries, so that the admin audit log records it as one action. The request
-//! proposes small commands, so that checks are served in between. The nodes then erase the text from their files, and
-//! clients poll for completion with a request that is not recorded.
+//! One request redacts any number of entries, so that the admin audit log records it as one action. Only a long search
+//! of the archive needs several requests. A request proposes small commands, so that checks are served in between. The
+//! nodes then erase the text from their files, and clients poll for completion with a request that is not recorded.
 
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
+use futures_util::future::join_all;
 use serde_json::json;
+use tokio::time::Instant;
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
     Erasure, FilteredRedaction, NewRedaction, RedactedLog, Redactions, RepeatedRedactions,
 };
+use tallykeep_archive::{Criteria, ERRORS_MAX, Search};
 use tallykeep_machine::audit::{legal_hold, redaction};
 use tallykeep_machine::format::REDACT_ENTRIES_MAX;
 use tallykeep_machine::{
-    Field, ObjectRef, Operation, Outcome, Redact, RedactStatus, Rejection, keys,
+    Field, NamespaceId, ObjectRef, Operation, Outcome, Redact, RedactStatus, Rejection, Settings,
+    keys,
 };
 use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::bounded::TimeMs;
@@ -35,7 +39,9 @@ use crate::base::json;
 use crate::base::parameters::{invalid_parameter, parse_query};
 use crate::base::response::json_response;
 use crate::bindings::Class;
+use crate::bounds::ARCHIVE_SEARCH_TIME_MAX;
 use crate::context::api::{Api, ApiState};
+use crate::context::calls::{COPIES, report_copies};
 use crate::middleware::auth::{describe_filter, with_audit_details};
 
 /// `POST /admin/redactions/{object}`: redacts one entry. If the entry is already redacted, the request starts another
@@ -53,18 +59,36 @@ pub(crate) async fn redact(
     let what = json!(&new);
     let redaction = async {
         let at_ms = new.timestamp.map(TimeMs::get);
-        let (scope, filter) = (Scope::Object(object), Filter::default());
-        let found = find_entry(&api, &client_budget, scope, filter, &new.id, at_ms).await?;
-        let entry = RedactedEntry { index: found.sequence, id: new.id.to_string() };
-        let ledger = match redact_batch(&api, &found.object, vec![entry]).await?[0] {
+        let (scope, filter) = (Scope::Object(object.clone()), Filter::default());
+        let (namespace, mut tally) = (object.namespace, Summary::default());
+        let found = find_entry(&api, &client_budget, scope, filter, &new.id, at_ms).await;
+        let index = match found {
+            Err(error) if error.code == Code::UnknownEntry => None,
+            found => Some(found?.sequence),
+        };
+        let entry = index.map(|index| RedactedEntry { index, id: new.id.to_string() });
+        redact_entries(&api, &object, entry.as_slice(), &mut tally).await?;
+        let filter = Filter { start_ms: at_ms, end_ms: at_ms, ..Filter::default() };
+        let id = Some(new.id.to_string());
+        let criteria = Criteria { filter, log: Some(object), id, index, is_dry_run: false };
+        let done = redact_archived(&api, &client_budget, namespace, criteria, None, &mut tally);
+        done.await.map_err(partial_redaction_error)?;
+        let archive_errors = tally.total.archive_errors;
+        let ledger = match tally.status.unwrap_or(RedactStatus::Rejected(Rejection::UnknownEntry)) {
             RedactStatus::Now { ledger } | RedactStatus::Earlier { ledger } => ledger,
-            RedactStatus::Rejected(rejection) => return Err(error::from_rejection(rejection)),
+            RedactStatus::Rejected(rejection) => {
+                let mut error = error::from_rejection(rejection);
+                error.message.extend(archive_errors.iter().map(|file| format!("; {file}")));
+                return Err(error);
+            }
         };
         let erasure = start_erasure(&api).await.map_err(partial_redaction_error)?;
-        let is_erasing = api.cluster.read(tallykeep_query::has_pending_archive_erasure).await;
+        let is_erasing = deadline::scope(is_archive_pending(&api)).await;
         let pending_archive = is_erasing.map_err(partial_redaction_error)?;
         let pending_nodes = api.cosign.nodes_pending_erasure(erasure).await.into_iter().collect();
-        Ok(json_response(&api::Redaction { ledger, erasure, pending_nodes, pending_archive }))
+        let done =
+            api::Redaction { ledger, erasure, pending_nodes, pending_archive, archive_errors };
+        Ok(json_response(&done))
     };
     Ok(with_audit_details(redaction.await, what))
 }
@@ -95,16 +119,27 @@ pub(crate) async fn redact_matching(
         }
         None => Selection::in_namespace(binding.namespace.id(), filter.clone()),
     };
-    // An object without a name may be a day or another log.
-    let any_log = ObjectRef { name: None, ..binding.namespace.object("") };
-    let scope = Scope::Object(log.unwrap_or(any_log));
-    let mut tally = Summary::default();
-    tally.total.archived_until = api
-        .cluster
-        .read(move |view| tallykeep_query::archived_until(view, &scope, &filter))
-        .await?;
-    let done = redact_selected(&api, &client_budget, selection, new.dry_run, &mut tally).await;
-    Ok(tally.into_response(done, new.dry_run, what))
+    let from = new.cursor.as_deref().map(parse_cursor).transpose()?;
+    let mut tally = Summary { is_dry_run: new.dry_run, ..Summary::default() };
+    let redaction = async {
+        // The cluster comes first, so that an entry that expires meanwhile is found in the archive.
+        if from.is_none() {
+            redact_selected(&api, &client_budget, selection, &mut tally).await?;
+        }
+        let criteria = Criteria { filter, log, is_dry_run: new.dry_run, ..Criteria::default() };
+        let (namespace, from) = (binding.namespace.id(), from.or(Some((0, 0))));
+        redact_archived(&api, &client_budget, namespace, criteria, from, &mut tally).await?;
+        if new.dry_run { Ok(None) } else { start_erasure(&api).await.map(Some) }
+    };
+    let done = redaction.await;
+    Ok(tally.into_response(done, what))
+}
+
+/// Parses the shard number and the index at which the search of the archive resumes.
+fn parse_cursor(text: &str) -> Result<(u64, u64)> {
+    let (shard, index) = text.split_once('-').unwrap_or_default();
+    let position = shard.parse().ok().zip(index.parse().ok());
+    position.ok_or_else(|| Error::invalid_field("cursor: expected that of an earlier response"))
 }
 
 /// `POST /admin/redactions/repeat`: repeats redactions that were undone by restoring a backup.
@@ -135,10 +170,11 @@ pub(crate) async fn repeat_redactions(State(api): ApiState, uri: Uri, body: Payl
         start_erasure(&api).await.map(Some)
     };
     let done = redaction.await;
-    Ok(tally.into_response(done, false, json!({"reason": reason})))
+    Ok(tally.into_response(done, json!({"reason": reason})))
 }
 
-/// `GET /admin/redactions[?erasure=N]`: lists the nodes that have not completed an erasure, by default the latest.
+/// `GET /admin/redactions[?erasure=N]`: lists the nodes that have not completed an erasure, by default the latest, and
+/// the copies that it does not reach.
 pub(crate) async fn erasure_status(State(api): ApiState, uri: Uri) -> HttpResult {
     let [erasure] = parse_query(&uri, ["erasure"])?;
     let erasure = match erasure {
@@ -146,18 +182,48 @@ pub(crate) async fn erasure_status(State(api): ApiState, uri: Uri) -> HttpResult
             .ok_or_else(|| invalid_parameter("erasure must be a whole number"))?,
         None => api.cluster.read(redaction::newest_erasure).await?,
     };
-    let pending_archive = api.cluster.read(tallykeep_query::has_pending_archive_erasure).await?;
+    let pending_archive = is_archive_pending(&api).await?;
     let pending_nodes = api.cosign.nodes_pending_erasure(erasure).await.into_iter().collect();
-    Ok(json_response(&Erasure { erasure, pending_nodes, pending_archive }))
+    let mut status = Erasure { erasure, pending_nodes, pending_archive, ..Erasure::default() };
+    // Until a node has completed the erasure, its new backups may contain the text too.
+    let done = api.cluster.members().into_iter().filter(|id| !status.pending_nodes.contains(id));
+    let ask = async |id: u64| match id == api.cluster.id() {
+        true => Ok(report_copies(&api.cluster, &api.monitored).await),
+        false => api.cluster.call(id, COPIES, &()).await.map_err(|_| id),
+    };
+    for reply in join_all(done.map(ask)).await {
+        let Ok(report) = reply.map_err(|id| status.pending_nodes.push(id)) else { continue };
+        status.backups.extend(report.backups);
+        if pending_archive {
+            status.archive_errors.extend(report.archive_errors);
+            status.attempt_age_ms = status.attempt_age_ms.max(report.attempt_age_ms);
+        }
+    }
+    Ok(json_response(&status))
+}
+
+/// Returns true if the archive may still contain the text of a redacted entry.
+async fn is_archive_pending(api: &Api) -> Result<bool> {
+    let snapshot = api.cluster.reads().snapshot().await?;
+    tallykeep_query::has_pending_archive_erasure(&*snapshot, api.cluster.state())
+        .map_err(Error::read_failed)
 }
 
 /// Rejects a filter that is likely to match more entries than intended.
 fn validate_filter(filter: &Filter) -> Result<()> {
     let has_times = filter.start_ms.and(filter.end_ms).is_some();
-    if filter.texts.is_empty() && filter.details.is_empty() && !has_times {
+    if filter.is_time_only() && !has_times {
         let fields = Field::ALL.map(Field::name).join(", ");
-        let why =
-            format!("a redaction needs a filter: {fields}, details, or startTime and endTime");
+        let why = format!(
+            "a redaction needs a filter: {fields}, details, contains, or startTime and endTime"
+        );
+        return Err(Error::invalid_field(why));
+    }
+    let is_id_part = |text: &str| {
+        text.len() < 20 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'))
+    };
+    if filter.contains.as_deref().is_some_and(is_id_part) {
+        let why = "contains: this text would also match the ids of unrelated entries; use details";
         return Err(Error::invalid_field(why));
     }
     let empty = |name: &str| Err(Error::invalid_field(format!("{name}: must not be empty")));
@@ -172,16 +238,13 @@ fn validate_filter(filter: &Filter) -> Result<()> {
     Ok(())
 }
 
-/// Redacts all selected entries, and returns the sequence number of the erasure that it starts. A dry run only counts
-/// the entries, and returns `None`.
+/// Redacts the selected entries of the cluster. A dry run only counts them.
 async fn redact_selected(
     api: &Api,
     client_budget: &ClientBudget,
     mut selection: Selection,
-    is_dry_run: bool,
     tally: &mut Summary,
-) -> Result<Option<u64>> {
-    let holds = api.cluster.read(legal_hold::list).await?;
+) -> Result<()> {
     while !selection.is_done() {
         let step = api.run_inspection(client_budget, move |source, _| {
             let selected = selection.step(&*source.snapshot_without_cells());
@@ -194,16 +257,58 @@ async fn redact_selected(
         if api.guard.record.check_writable(None, Some(&object)).is_err() {
             continue;
         }
-        if is_dry_run {
-            for (_, at_ms) in entries {
-                tally.add_entry(&object, legal_hold::overlaps_hold(&holds, at_ms, at_ms));
-            }
+        if tally.is_dry_run {
+            tally.preview(api, &object.title(), entries.iter().map(|(_, at_ms)| *at_ms))?;
         } else {
             let entries: Vec<_> = entries.into_iter().map(|(entry, _)| entry).collect();
             redact_entries(api, &object, &entries, tally).await?;
         }
     }
-    if is_dry_run { Ok(None) } else { start_erasure(api).await.map(Some) }
+    Ok(())
+}
+
+/// Redacts the matching entries that only the archive has. A dry run only counts them. If `from` is given, the search
+/// begins at that position, and may end with a cursor.
+async fn redact_archived(
+    api: &Api,
+    client_budget: &ClientBudget,
+    namespace: NamespaceId,
+    criteria: Criteria,
+    from: Option<(u64, u64)>,
+    tally: &mut Summary,
+) -> Result<()> {
+    let settings = deadline::scope(api.cluster.read(Settings::load)).await?;
+    let Some(url) = settings.archive else { return Ok(()) };
+    let _slot = deadline::scope(api.work.exports.acquire(client_budget.client)).await?;
+    let opened = Search::open(&api.cosign, &url, criteria).await;
+    let report = |error| tally.total.archive_errors.push(format!("cannot search {url}: {error}"));
+    let Ok(mut search) = opened.map_err(report) else { return Ok(()) };
+    search.position = from.unwrap_or_default();
+    let is_included = |log: &ObjectRef| {
+        log.namespace == namespace && api.guard.record.check_writable(None, Some(log)).is_ok()
+    };
+    let end = Instant::now() + ARCHIVE_SEARCH_TIME_MAX;
+    let failed = |error| Error::unavailable(format!("cannot search the archive: {error}"));
+    while let Some((shard, title, found)) = search.step(is_included).await.map_err(failed)? {
+        let earlier = found.values().flatten().map(|&ledger| RedactStatus::Earlier { ledger });
+        tally.add(&title, earlier);
+        let new: Vec<_> = found.into_iter().filter(|it| it.1.is_none()).map(|it| it.0).collect();
+        for entries in new.chunks(REDACT_ENTRIES_MAX) {
+            if tally.is_dry_run {
+                tally.preview(api, &title, entries.iter().map(|entry| entry.at_ms))?;
+            } else {
+                let redact = Operation::RedactArchived(shard, entries.to_vec());
+                tally.add(&title, redact_batch(api, redact, entries.len()).await?);
+            }
+        }
+        if from.is_some() && (Instant::now() > end || search.errors.len() >= ERRORS_MAX) {
+            tally.total.cursor = Some(format!("{}-{}", search.position.0, search.position.1));
+            break;
+        }
+        search.errors.truncate(ERRORS_MAX);
+    }
+    tally.total.archive_errors = search.errors;
+    Ok(())
 }
 
 /// Redacts entries of one log, using as many commands as necessary.
@@ -215,28 +320,17 @@ async fn redact_entries(
 ) -> Result<()> {
     while !entries.is_empty() {
         let next = entries.iter().take(REDACT_ENTRIES_MAX).cloned().collect();
-        let results = redact_batch(api, object, next).await?;
+        let redact = Operation::Redact(Redact { object: object.clone(), entries: next });
+        let results = redact_batch(api, redact, entries.len()).await?;
         entries = &entries[results.len()..];
-        for result in results {
-            match result {
-                RedactStatus::Now { .. } => tally.add_entry(object, false),
-                RedactStatus::Rejected(Rejection::UnderLegalHold) => tally.add_entry(object, true),
-                RedactStatus::Earlier { .. } | RedactStatus::Rejected(_) => {}
-            }
-        }
+        tally.add(&object.title(), results);
     }
     Ok(())
 }
 
 /// Proposes one redaction command. Returns the results for the entries that it processed: a non-empty prefix of
-/// `entries`.
-async fn redact_batch(
-    api: &Api,
-    object: &ObjectRef,
-    entries: Vec<RedactedEntry>,
-) -> Result<Vec<RedactStatus>> {
-    let sent = entries.len();
-    let redact = Operation::Redact(Redact { object: object.clone(), entries });
+/// the `sent` entries.
+async fn redact_batch(api: &Api, redact: Operation, sent: usize) -> Result<Vec<RedactStatus>> {
     match deadline::scope(api.proposer.execute(None, redact)).await?.outcome {
         Outcome::Redacted(results) if (1..=sent).contains(&results.len()) => Ok(results),
         other => Err(error::from_outcome(&other)),
@@ -263,25 +357,43 @@ fn partial_redaction_error(error: Error) -> Error {
 #[derive(Default)]
 struct Summary {
     total: Redactions,
-    /// The log of the most recently counted entry.
-    log: Option<ObjectRef>,
+    is_dry_run: bool,
+    /// The title of the log that was last added to `total.log_count`.
+    log: Option<String>,
+    /// The result for the most recent entry.
+    status: Option<RedactStatus>,
 }
 
 impl Summary {
-    fn add_entry(&mut self, object: &ObjectRef, is_under_legal_hold: bool) {
-        let total = &mut self.total;
-        if self.log.as_ref().is_none_or(|log| log.id != object.id) {
-            self.log = Some(object.clone());
-            total.log_count += 1;
-            if total.logs.len() < REDACT_LOGS_MAX {
-                total.logs.push(RedactedLog { log: object.title(), redacted: 0, held: 0 });
+    fn add(&mut self, title: &str, results: impl IntoIterator<Item = RedactStatus>) {
+        for result in results {
+            self.status = Some(result);
+            match result {
+                RedactStatus::Now { .. } => self.add_entry(title, false),
+                RedactStatus::Rejected(Rejection::UnderLegalHold) => self.add_entry(title, true),
+                RedactStatus::Earlier { .. } | RedactStatus::Rejected(_) => {}
             }
         }
+    }
+
+    /// Counts entries as a redaction would, given their times in ms since the Unix epoch.
+    fn preview(&mut self, api: &Api, title: &str, all_ms: impl Iterator<Item = u64>) -> Result<()> {
+        let holds = legal_hold::list(api.cluster.state()).map_err(Error::read_failed)?;
+        all_ms.for_each(|ms| self.add_entry(title, legal_hold::overlaps_hold(&holds, ms, ms)));
+        Ok(())
+    }
+
+    fn add_entry(&mut self, title: &str, is_under_legal_hold: bool) {
+        let total = &mut self.total;
         let (redacted, held) = (u64::from(!is_under_legal_hold), u64::from(is_under_legal_hold));
         (total.redacted, total.held) = (total.redacted + redacted, total.held + held);
-        let is_listed = total.logs.len() as u64 == total.log_count;
-        if let Some(log) = total.logs.last_mut().filter(|_| is_listed) {
+        if let Some(log) = total.logs.iter_mut().rfind(|it| it.log == title) {
             (log.redacted, log.held) = (log.redacted + redacted, log.held + held);
+        } else if self.log.as_deref() != Some(title) {
+            self.log = Some(title.to_owned());
+            total.log_count += 1;
+            total.logs.push(RedactedLog { log: title.to_owned(), redacted, held });
+            total.logs.truncate(REDACT_LOGS_MAX);
         }
     }
 
@@ -290,10 +402,9 @@ impl Summary {
     fn into_response(
         self,
         result: Result<Option<u64>>,
-        is_dry_run: bool,
         mut details: serde_json::Value,
     ) -> Response {
-        let total = self.total;
+        let Self { total, is_dry_run, .. } = self;
         details["redacted"] = json!(total.redacted);
         details["held"] = json!(total.held);
         let response = match result {

@@ -54,7 +54,8 @@ pub(crate) fn describe_filter(filter: &Filter) -> Value {
     let times = [("startTime", filter.start_ms), ("endTime", filter.end_ms)];
     let times = times.into_iter().filter_map(|(name, ms)| Some((name, json!(ms?))));
     let details = (!filter.details.is_empty()).then_some("details");
-    let others = filter.texts.keys().map(|field| field.name()).chain(details);
+    let contains = filter.contains.as_ref().map(|_| "contains");
+    let others = filter.texts.keys().map(|field| field.name()).chain(details).chain(contains);
     times.chain(others.map(|name| (name, json!(HIDDEN)))).collect()
 }
 

@@ -84,6 +84,11 @@ impl Restrictions {
         self.0.as_ref().is_none_or(|bearer| bearer.token.scopes.intersects(Scopes::BILLING))
     }
 
+    /// Returns the id of the request's token, if clients need tokens.
+    pub(crate) fn token_id(&self) -> Option<&str> {
+        Some(&self.0.as_ref()?.id)
+    }
+
     /// Returns the name of the request's token, if clients need tokens.
     pub(crate) fn token_name(&self) -> Option<String> {
         Some(self.0.as_ref()?.token.name.clone())

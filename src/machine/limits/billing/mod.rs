@@ -28,7 +28,6 @@ use super::limiter::{self, CountMode, Counters, Rule};
 use super::reservation::ReservedCounts;
 use super::schedule::Task;
 use super::{calendar, usage_log};
-use crate::audit::index_hash;
 use crate::command::{Check, CheckLimits};
 use crate::format::{COUNTS_MAX, EARLY_USAGE_MS_MAX, LATE_USAGE_MS_MAX, RESTORES_MAX};
 use crate::object::NamespaceId;
@@ -82,7 +81,7 @@ impl Account {
         type_: &str,
         identifier: &str,
     ) -> io::Result<Self> {
-        let key = keys::account_key(namespace, index_hash(type_), identifier);
+        let key = keys::account_key(namespace, keys::type_hash(type_), identifier);
         Ok(read(view, Table::Cell, &key)?.unwrap_or_default())
     }
 
@@ -152,7 +151,7 @@ impl<'a> LoadedAccount<'a> {
         type_: &str,
         identifier: &'a str,
     ) -> io::Result<Self> {
-        let key = keys::account_key(namespace, index_hash(type_), identifier);
+        let key = keys::account_key(namespace, keys::type_hash(type_), identifier);
         let stored: Option<Account> = read(&tx.rows, Table::Cell, &key)?;
         let (was_stored, now_ms, actions) = (stored.is_some(), tx.now_ms(), Vec::new());
         let account = stored.unwrap_or_else(|| Account { type_: type_.into(), meters: Vec::new() });

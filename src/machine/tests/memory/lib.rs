@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use tallykeep_machine::{Effects, Row, Snapshot, Table, View, Write};
+use tallykeep_machine::audit::EntryReader;
+use tallykeep_machine::format::BLOCK_ENTRIES;
+use tallykeep_machine::{Effects, Overlay, Row, Snapshot, Table, View, Write, keys};
 
 /// One map for each table. A clone is a snapshot: the two share a table until one of them writes to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +26,32 @@ impl Memory {
                 Write::DeleteRange { table, from, to } => self.delete_range(table, &from, &to),
             }
         }
+    }
+
+    /// Applies the writes of `change`, which must succeed.
+    pub fn update(&mut self, change: impl FnOnce(&mut Overlay) -> io::Result<()>) {
+        let mut rows = Overlay::new(self, 0);
+        change(&mut rows).unwrap();
+        self.apply(&Effects { writes: rows.into_writes(), events: Vec::new() });
+    }
+
+    /// Returns the encoded record of every audit entry, packed or not, by its [`keys::entry`].
+    pub fn entries(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
+        let mut all = BTreeMap::new();
+        for (table, count) in [(Table::Entry, 1), (Table::Summary, BLOCK_ENTRIES)] {
+            for (key, _) in self.table(table) {
+                let shard = u64::from_be_bytes(*key.first_chunk().unwrap());
+                let first = keys::parse_sequence(key).unwrap();
+                let read =
+                    EntryReader::new(shard).for_each(self, first..first + count, |at, entry| {
+                        let previous = all.insert(keys::entry(shard, at), entry.encode());
+                        assert_eq!(previous, None, "an entry is stored twice");
+                        Ok(())
+                    });
+                read.unwrap();
+            }
+        }
+        all
     }
 
     /// Sets a row.

@@ -496,7 +496,7 @@ impl Oracle {
             .map(|(period, _)| period.during.end);
         self.wait_until(ends.fold(self.server.now_ms, u64::max) + HOUR_MS);
         let mut logged = BTreeMap::<_, (Option<u64>, Figures)>::new();
-        for (_, row) in self.server.rows.table(Table::Entry) {
+        for row in self.server.rows.entries().values() {
             let entry: Value =
                 serde_json::from_slice(EntryRecord::decode(row).unwrap().body).unwrap();
             let (details, is_statement) = (&entry["details"], entry["action"] == "statement");

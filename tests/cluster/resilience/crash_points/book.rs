@@ -116,10 +116,13 @@ impl Book {
         let number = self.entries.len();
         let details = json!({"number": number, "filling": filling(number)});
         let body = json!({"type": self.name, "action": "entry", "details": details});
-        let fate = post(api, "/log", body.to_string()).await;
+        // Further entries complete a block after every 32 requests, so that crashes hit packed entries and their packing.
+        let mut entries = vec![json!({"type": "filler", "action": "entry"}); 8];
+        entries[0] = body;
+        let fate = post(api, "/log/batch", json!({"entries": entries}).to_string()).await;
         if let Fate::Answered(response) = &fate {
             assert_eq!(response.status, 200, "{}", response.text());
-            let id = response.json()["id"].as_str().expect("an id").to_owned();
+            let id = response.json()["results"][0]["id"].as_str().expect("an id").to_owned();
             self.entries.push(Some(id));
             return true;
         }

@@ -54,7 +54,7 @@ pub(crate) async fn cluster_status(api: &Arc<Api>) -> Cluster {
         quotas: quotas.collect(),
         audit_differences: api.cosign.count_unresolved_alterations(),
         witnesses: api.cosign.witness_reports(),
-        archive_error: monitored.archive_error.borrow().clone(),
+        archive_error: monitored.archive_error.borrow().as_ref().map(|it| it.errors[0].clone()),
         backup_age_ms: monitored.backups.as_ref().map_or(0, |it| it.newest_age_ms(node.now_ms())),
         disk: stored.map_err(|error| error.to_string()),
     };

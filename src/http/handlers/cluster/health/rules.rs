@@ -118,7 +118,9 @@ impl Findings {
                 None | Some(Disk::Ample) => {}
                 Some(Disk::Filling) => self.add(DiskFilling, id, "the disk is filling up"),
                 Some(Disk::Low) => self.add(DiskReserveReached, id, "the disk is nearly full"),
-                Some(Disk::Full) => self.add(DiskReserveReached, id, "the disk is full"),
+                Some(Disk::Critical | Disk::Full) => {
+                    self.add(DiskReserveReached, id, "the disk is full")
+                }
             }
             let newest = view.nodes.iter().filter_map(|node| node.version_max).max();
             if let Some((own, newest)) = node.version_max.zip(newest).filter(|(a, b)| a < b) {
@@ -213,7 +215,13 @@ impl Findings {
     }
 
     fn check_backups(&mut self, id: u64, backups: &Backups, age_ms: u64) {
-        let Backups { url, newest_time, interval_ms, error } = backups;
+        let Backups { url, newest_time, interval_ms, error, deleted_for_space } = backups;
+        if *deleted_for_space {
+            let message = format!(
+                "the oldest backups in {url} were deleted, because the disk is short of space"
+            );
+            self.add(DiskFilling, id, message);
+        }
         if let Some(error) = error {
             self.add(BackupFails, id, format!("the last backup has failed ({error})"));
         }

@@ -125,6 +125,7 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.stored().settings_warnings = vec!["x".into()], SettingsDiffer, Some(1), "x"),
     (|it| it.own.clock.time += 1, TokenExpires, None, "\"shop\" expires at 2027-01-15T00:00:00Z"),
     (|it| it.backups().error = Some("why".into()), BackupFails, Some(1), "(why)"),
+    (|it| it.backups().deleted_for_space = true, DiskFilling, Some(1), "in b were deleted"),
     (|it| it.own.backup_age_ms += 1, BackupOld, Some(1), "in b is overdue"),
     (|it| it.own.witnesses[0].1 *= 2, WitnessSilent, None, "witness w"),
     (|it| it.fail_witness(WitnessFailure::Rejected), WitnessRejects, None, "(why)"),

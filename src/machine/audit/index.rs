@@ -1,0 +1,113 @@
+//! The block index, which finds the blocks that may contain a value of an indexed field. Without it, a search for a rare
+//! user would read every summary.
+//!
+//! A *segment* is 64 consecutive blocks. When it is full, it gets a hash table with one row for each of 256 buckets. A row
+//! is a sorted list of three-byte *postings*: two further bytes of a value's hash, and the number of a block in the
+//! segment. Keys sort by bucket before segment, so one scan searches many segments. A collision costs only the read of a
+//! summary.
+
+use std::io;
+use std::ops::Range;
+
+use super::store::{EntryReader, block_range};
+use super::terms::{Field, Terms};
+use crate::format::{BLOCK_ENTRIES, SEGMENT_ENTRIES};
+use crate::keys;
+use crate::object::Shard;
+use crate::table::{Overlay, Table, View, corrupt};
+
+/// Returns the number of a shard's segments that have been indexed, including those that have expired since.
+pub fn segment_count(shard: &Shard) -> u64 {
+    shard.next_sequence / SEGMENT_ENTRIES
+}
+
+/// Returns the number, within its segment, of the block that contains `sequence`.
+pub fn block_number(sequence: u64) -> u8 {
+    (sequence % SEGMENT_ENTRIES / BLOCK_ENTRIES) as u8
+}
+
+/// Returns the bucket and the fingerprint of a value.
+fn hash(field: Field, value: &str) -> (u8, [u8; 2]) {
+    let mut hasher = crc32fast::Hasher::new_with_initial(field as u32);
+    hasher.update(value.as_bytes());
+    let [bucket, high, low, _] = hasher.finalize().to_be_bytes();
+    (bucket, [high, low])
+}
+
+/// Writes or rewrites the rows of a segment, if it is full.
+pub(super) fn write_if_full(rows: &mut Overlay, shard: &Shard, segment: u64) -> io::Result<()> {
+    if segment >= segment_count(shard) {
+        return Ok(());
+    }
+    let (mut entries, mut buckets) = (EntryReader::new(shard.number), vec![Vec::new(); 256]);
+    let mut sequence = shard.first_sequence.max(segment * SEGMENT_ENTRIES);
+    while sequence / SEGMENT_ENTRIES == segment {
+        entries.load(rows, sequence..shard.next_sequence)?;
+        for field in Field::ALL {
+            for value in entries.distinct_terms(field) {
+                let (bucket, [high, low]) = hash(field, value);
+                buckets[usize::from(bucket)].push([high, low, block_number(sequence)]);
+            }
+        }
+        sequence = block_range(sequence).end;
+    }
+    // Empty buckets have rows too, so that a lost row is detected.
+    for (bucket, mut postings) in (0..=u8::MAX).zip(buckets) {
+        postings.sort_unstable();
+        rows.put(Table::Index, keys::index_key(shard.number, bucket, segment), postings.concat());
+    }
+    Ok(())
+}
+
+/// Deletes the rows of a segment whose entries have all expired.
+pub(super) fn delete(rows: &mut Overlay, shard: u64, segment: u64) {
+    for bucket in 0..=u8::MAX {
+        rows.delete(Table::Index, keys::index_key(shard, bucket, segment));
+    }
+}
+
+/// Returns a bitmap for each of these indexed segments. Bit n is set if block n may contain `value` in `field`.
+///
+/// # Errors
+/// If the state cannot be read, or a row is missing.
+pub fn find_blocks(
+    view: &dyn View,
+    shard: u64,
+    Range { start, end }: Range<u64>,
+    field: Field,
+    value: &str,
+) -> io::Result<Vec<u64>> {
+    let ((bucket, fingerprint), count) = (hash(field, value), (end - start) as usize);
+    let key = |segment| keys::index_key(shard, bucket, segment);
+    let rows = view.scan(Table::Index, &key(start), &key(end), count)?;
+    if rows.len() != count {
+        return Err(incomplete_error());
+    }
+    Ok(rows.iter().map(|(_, row)| to_bitmap(row, fingerprint)).collect())
+}
+
+/// Verifies that the index lists an entry's block under each of its terms, if its segment is indexed.
+///
+/// # Errors
+/// If the state cannot be read; `Corruption` if a posting is missing.
+pub fn verify(view: &dyn View, shard: &Shard, sequence: u64, terms: Terms<&str>) -> io::Result<()> {
+    let segment = sequence / SEGMENT_ENTRIES;
+    for (field, term) in Field::ALL.into_iter().zip(terms) {
+        let Some(value) = term.filter(|_| segment < segment_count(shard)) else { continue };
+        let (bucket, fingerprint) = hash(field, value);
+        let row = view.get(Table::Index, &keys::index_key(shard.number, bucket, segment))?;
+        if to_bitmap(&row.unwrap_or_default(), fingerprint) >> block_number(sequence) & 1 == 0 {
+            return Err(incomplete_error());
+        }
+    }
+    Ok(())
+}
+
+fn to_bitmap(row: &[u8], fingerprint: [u8; 2]) -> u64 {
+    let postings = row.as_chunks::<3>().0.iter().filter(|posting| posting[..2] == fingerprint);
+    postings.fold(0, |bitmap, posting| bitmap | 1 << (posting[2] % 64))
+}
+
+fn incomplete_error() -> io::Error {
+    corrupt("entries are missing from the index, so queries miss them")
+}
