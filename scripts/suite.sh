@@ -33,9 +33,14 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|monitoring|helm|install)$ ]] ||
+[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
+if [ "$suite" = volume ]; then
+  need_program release
+  # Its files do not fit into memory.
+  export TMPDIR=${TMPDIR:-/var/tmp}
+fi
 [ "$suite" = monitoring ] || need_program test
 keep_temporary_files_in_memory
 
@@ -92,6 +97,15 @@ case $suite in
     libraries=$(echo "$tools"/rsyslog/usr/lib/*-linux-gnu)
     RSYSLOGD=$tools/rsyslog/usr/sbin/rsyslogd RSYSLOG_MODDIR=$libraries/rsyslog/ \
       LD_LIBRARY_PATH=$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH} pytest_in shipper "$@"
+    ;;
+  volume)
+    python_install "$target/volume" tests/volume/requirements.txt
+    PATH=$target/volume/bin:$PATH python3 tests/volume/three_days.py "$@"
+    ;;
+  bucket)
+    conda_install bucket minio-server=2025.01.20.14.49.07 duckdb-{cli,extension-httpfs}=1.5.1 ||
+      fail "micromamba is needed, to install MinIO and DuckDB"
+    PATH=$tools/bucket/bin:$PATH pytest_in bucket "$@"
     ;;
   monitoring)
     promtool=$(debian_program prometheus usr/bin/promtool) || { not_checked "alert rules: install promtool" && exit; }

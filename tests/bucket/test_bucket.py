@@ -1,0 +1,184 @@
+"""The archive in MinIO: the SQL of docs/guide/search.md, and erasure where files cannot be destroyed."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import re
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import boto3
+import pytest
+
+from support.cluster import BINARY, ROOT, running_cluster
+from support.http import send
+from support.ports import free_ports
+from support.wait import wait_for
+
+PAGE = (ROOT / "docs/guide/search.md").read_text()
+ENTRIES = [json.loads(line) for line in re.findall(r'(?m)^\{"type":"order".*', PAGE)]
+MAKE_VIEW, ASK, CONVERT = re.findall(r"```sh\n(duckdb .*?)```", PAGE, re.DOTALL)
+ANSWER = re.findall(r"```text\n(.*?)```", PAGE, re.DOTALL)[-1]
+DAY_MS = 24 * 60 * 60 * 1000
+NOW_MS = int(time.time() * 1000)
+ARCHIVE = '[archive]\nurl = "s3://audit-logs/prod"\n'
+
+
+@pytest.fixture
+def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
+    """A bucket that is not created yet. The environment has what nodes need to reach it."""
+    address, secret = f"127.0.0.1:{free_ports(1)[0]}", "a-test-secret"
+    for name in (
+        "AWS_ACCESS_KEY_ID",
+        "AWS_SECRET_ACCESS_KEY",
+        "MINIO_ROOT_USER",
+        "MINIO_ROOT_PASSWORD",
+    ):
+        monkeypatch.setenv(name, secret)
+    monkeypatch.setenv("AWS_ENDPOINT", f"http://{address}")
+    monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
+    monkeypatch.setenv("AWS_REGION", "us-east-1")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("MINIO_BROWSER", "off")
+    monkeypatch.setenv("MINIO_UPDATE", "off")
+    with subprocess.Popen(["minio", "server", "--address", address, tmp_path / "minio"]) as server:
+        try:
+            probe = ["curl", "-fs", f"http://{address}/minio/health/cluster"]
+            wait_for("MinIO is ready", lambda: subprocess.run(probe).returncode == 0)
+            s3 = boto3.resource("s3", endpoint_url=f"http://{address}", region_name="us-east-1")
+            yield s3.Bucket("audit-logs")
+        finally:
+            server.kill()
+
+
+def having(bucket, text: str) -> list[str]:
+    """The keys of the archive's files that contain a text."""
+    files = bucket.objects.filter(Prefix="prod/")
+    return [it.key for it in files if text.encode() in gzip.decompress(it.get()["Body"].read())]
+
+
+def archive(bucket, node: str, days_ago: int, entries: list[dict], batch: int = 10) -> str:
+    """Imports entries, and returns the key of the file that receives the last one."""
+    at_ms = NOW_MS - days_ago * DAY_MS
+    entries = [
+        {"id": f"d{days_ago}-{number:06}", "timestamp": at_ms, "type": "t", "action": "a"} | entry
+        for number, entry in enumerate(entries)
+    ]
+    for first in range(0, len(entries), batch):
+        response = send("POST", f"{node}/admin/import", {"entries": entries[first : first + batch]})
+        assert all(it.get("imported") for it in json.loads(response.content)["results"]), (
+            response.content
+        )
+    return wait_for("the day is archived", lambda: having(bucket, entries[-1]["id"]))[0]
+
+
+def run(node: str, line: str) -> tuple[int, str]:
+    command = [BINARY, *line.split(), "--endpoint", node]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600)
+    return done.returncode, done.stdout + done.stderr
+
+
+def expire(node: str) -> None:
+    assert run(node, "settings set --retention 1d --yes")[0] == 0
+    wait_for(
+        "all entries expire", lambda: b'"total":0' in send("POST", f"{node}/count", {}).content, 300
+    )
+
+
+def shell(commands: str) -> str:
+    # conda-forge builds the extension httpfs itself, so it lacks DuckDB's signature.
+    commands = commands.replace("duckdb ", "duckdb -unsigned -bail -cmd 'LOAD httpfs' ", 1)
+    return subprocess.check_output(["bash", "-ec", commands], text=True, timeout=120)
+
+
+def select(sql: str) -> list[str]:
+    return shell(f"duckdb -csv -noheader ~/audit.duckdb <<'END'\n{sql};\nEND").splitlines()
+
+
+def test_the_view_counts_each_entry_once_and_opens_only_the_requested_days(bucket) -> None:
+    bucket.create()
+    # Values on which a reader that guesses types, or a strict one, would fail.
+    odd = {"order": "none", "n": 2**70, "\ud83d": ["\ud83d"], "long": "x" * 900_000}
+    with running_cluster(1, ARCHIVE) as cluster:
+        node = cluster.endpoints[0]
+        old = archive(bucket, node, 20, [{}])
+        archive(bucket, node, 4, [{"type": "odd", "details": odd, "\udc00": "\udc00"}])
+        key = archive(bucket, node, 3, ENTRIES)
+        counted = json.loads(send("POST", f"{node}/count", {"intervalMs": DAY_MS}).content)
+    # Another incarnation, an overlapping segment, and a named log that resembles a day.
+    _, _, incarnation, log, name = key.split("/")
+    lines = gzip.decompress(bucket.Object(key).get()["Body"].read()).splitlines(keepends=True)
+    for copy, text in [
+        (key.replace(incarnation, "restored"), b"".join(lines)),
+        (key.replace(name, "0-2.00.ndjson.gz"), b"".join(lines[:3])),
+        (key.replace(log, f"{log}.9"), lines[1].replace(b"d3-", b"named")),
+    ]:
+        bucket.put_object(Key=copy, Body=gzip.compress(text))
+
+    address = os.environ["AWS_ENDPOINT"].removeprefix("http://")
+    shell(
+        MAKE_VIEW.replace(
+            "TYPE s3", f"TYPE s3, ENDPOINT '{address}', URL_STYLE 'path', USE_SSL false"
+        )
+    )
+    counts = [f"{it['time']},{it['count']}" for it in counted["counts"]]
+    by_day = "SELECT epoch_ms(day), count(*) FROM {} GROUP BY day ORDER BY day"
+    assert select(by_day.format("entries")) == counts
+
+    # From now on, a query that opens the first file fails.
+    bucket.put_object(Key=old, Body=b"this is not gzip")
+    with pytest.raises(subprocess.CalledProcessError):
+        select(by_day.format("entries"))
+    assert shell(ASK) == ANSWER
+    assert select(f"SELECT count(*) FROM entries WHERE day = '{log[:10]}'") == [str(len(ENTRIES))]
+    for _ in range(2):
+        shell(CONVERT)
+        assert select(by_day.format("'s3://audit-logs/parquet/*/*.parquet'")) == counts[1:]
+
+
+@pytest.mark.parametrize("is_locked", [True, False])
+def test_erasure_names_the_files_whose_versions_remain(bucket, is_locked: bool) -> None:
+    bucket.create(ObjectLockEnabledForBucket=is_locked)
+    client = bucket.meta.client
+    if is_locked:
+        rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 30}}
+        lock = {"ObjectLockEnabled": "Enabled", "Rule": rule}
+        client.put_object_lock_configuration(Bucket=bucket.name, ObjectLockConfiguration=lock)
+    with running_cluster(1, ARCHIVE + '[backups]\nurl = "s3://audit-logs/backups"\n') as cluster:
+        node = cluster.endpoints[0]
+        # So much that the file is uploaded in parts.
+        large = [{"details": {"text": os.urandom(40_000).hex()}} for _ in range(300 * is_locked)]
+        hers = archive(bucket, node, 3, [*large, {"userId": "alice@"}])
+        other = archive(bucket, node, 4, [{"userId": "bob@"}])
+        expire(node)
+        # Without Object Lock, the files are older than the versioning.
+        bucket.Versioning().enable()
+        for count in 1, 0:
+            code, said = run(node, "redact --user alice@ --reason r --yes")
+            assert code == 1 and hers in said and other not in said, said
+            assert f"{count} entries were" in said and "s3://audit-logs/backups/" in said, said
+    assert (having(bucket, "alice@"), having(bucket, "bob@")) == ([], [other])
+    for file in bucket.objects.all():
+        head = client.head_object(Bucket=bucket.name, Key=file.key, ChecksumMode="ENABLED")
+        assert head.get("ChecksumSHA256"), file.key
+
+
+def test_erasure_takes_several_steps_and_ends_if_the_leader_cannot_edit_a_file(bucket) -> None:
+    bucket.create()
+    with running_cluster(3, ARCHIVE) as cluster:
+        node = cluster.endpoints[1]
+        archive(bucket, node, 3, [{"userId": "alice@"}] * 51_000, batch=500)
+        expire(node)
+        key = having(bucket, "d3-000000")[0]
+        broken = bucket.put_object(Key=key.replace(key.split("/")[2], "other"), Body=b"broken")
+        assert "51000 entries would" in run(node, "redact --user alice@ --reason r --dry-run")[1]
+        code, said = run(node, "redact --user alice@ --reason r --yes")
+        assert code == 1 and "51000 entries were" in said and broken.key in said, said
+        broken.delete()
+        assert having(bucket, "alice@") == []
+        code, said = run(node, "redact --user alice@ --reason r --yes")
+        assert code == 0 and said.startswith("0 entries were"), said

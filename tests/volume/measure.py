@@ -1,0 +1,400 @@
+"""Compares two builds, and PostgreSQL, on a large audit log. Exits with 1 if a must is missed.
+
+The data is stored in TMPDIR, which should be on a disk. Nothing else should run meanwhile.
+"""
+
+import argparse
+import itertools
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from statistics import mean, median
+
+from workload import (
+    BATCH_ENTRIES,
+    SHIPPERS,
+    TIMEOUT_S,
+    Entries,
+    create_cluster,
+    encode_request_id,
+    list_backups,
+    log_batch,
+    report,
+    split,
+)
+
+BACKUP_INTERVAL_S = 60
+LOAD_S = 8
+QUERIED_LOGS = 100
+SINGLE_REQUESTS = 1500
+# "No slower" needs a tolerance, because two runs of one build differ too.
+NOISE = 1.1
+CHECK = {"identifier": "a", "config": {"requests": 10**9, "windowMs": 60_000}}
+POINT_QUERIES = ("a user's last 100", "a user without entries", "the proof of an old entry")
+SINGLES = [f"a single {it}, {unit}" for it in ("check", "entry") for unit in ("ms", "CPU µs")]
+
+
+def list_scans(total):
+    """Returns the route, the body and the SQL of each query that reads the whole log."""
+    request = encode_request_id(total // 2)
+    groups = "select sum(n) from (select count(*) n from log group by %s) groups"
+    return {
+        "a search in `details`, ms": (
+            "/query",
+            {"details": {"requestId": request}, "limit": 100},
+            f"select count(*) from log where details->>'requestId' = '{request}'",
+        ),
+        "count by action, ms": ("/count", {"by": "action"}, groups % "action"),
+        "count by status, ms": ("/count", {"by": "details.status"}, groups % "details->>'status'"),
+        "count by user, ms": ("/count", {"by": "userId"}, groups % "user_id"),
+    }
+
+
+class Measurement:
+    """Measures one build. Less is better for every figure."""
+
+    def __init__(self, cluster, entries, options, record):
+        self.cluster, self.entries, self.record = cluster, entries, record
+        self.total = options.entries
+        self.logs = [f"/do/AUDIT_LOGGER/name/log-{log}" for log in range(options.logs)] or [""]
+        # Each log gets at least four turns.
+        self.batch_entries = max(1, min(BATCH_ENTRIES, self.total // len(self.logs) // 4))
+        self.next_number = self.logged = 0
+
+    def log(self, count, is_wanted=lambda _: True):
+        """Logs `count` more entries, or fewer once `is_wanted` is false. Returns their number."""
+        numbers = range(self.next_number, self.next_number + count)
+        self.next_number = numbers.stop
+        paths = itertools.cycle([f"{log}/log/batch" for log in self.logs])
+        ranges = split(numbers, self.batch_entries)
+        batches = zip(paths, ranges, strict=False)
+
+        def run(shipper):
+            logged = 0
+            with self.cluster.connect(shipper % 3 + 1) as client:
+                for path, batch in itertools.takewhile(is_wanted, batches):
+                    # Idempotency keys would add stored responses to the measured size.
+                    log_batch(client, path, self.entries.format(batch))
+                    logged += len(batch)
+            return logged
+
+        with ThreadPoolExecutor(SHIPPERS) as pool:
+            try:
+                logged = sum(pool.map(run, range(SHIPPERS)))
+            finally:
+                # After a failure or a signal, the shippers must not send the rest.
+                ranges.clear()
+        self.logged += logged
+        return logged
+
+    def pick_follower(self):
+        return 3 if self.cluster.leader() == 2 else 2
+
+    def measure_logging(self):
+        read_cpu_s, began = self.cluster.start_cpu_meter(), time.monotonic()
+        self.log(self.total)
+        self.record("time to log an entry, µs", (time.monotonic() - began) / self.total * 1e6)
+        self.cluster.settle()
+        self.record("CPU to log an entry, µs", read_cpu_s() / self.total * 1e6)
+        sizes = [self.cluster.disk_bytes(node) for node in self.cluster.http]
+        self.record("data folder, bytes per entry", mean(sizes) / self.total, f"of {sizes}")
+        self.record("peak memory of logging, MiB", self.cluster.max_memory_bytes("VmHWM") / 2**20)
+
+    def measure_point_queries(self):
+        log = self.logs[0]
+        # Another node finds the entry, so that the measured node has not cached it.
+        page = self.cluster.call(1, f"{log}/query", {"order": "asc", "limit": 100})
+        with self.cluster.connect(self.pick_follower()) as client:
+            queries = (
+                lambda: client.count(f"{log}/query", {"userId": "user-500", "limit": 100}),
+                lambda: client.count(f"{log}/query", {"userId": "user-500x", "limit": 100}),
+                lambda: len(client.call(f"{log}/proof?id={page['entries'][-1]['id']}")) > 0,
+            )
+            for name, query in zip(POINT_QUERIES, queries, strict=True):
+                times_ms = []
+                for _ in range(22):
+                    client.waited_s = 0
+                    found = query()
+                    times_ms.append(client.waited_s * 1000)
+                self.record(f"{name}, first run, ms", times_ms[0], f"({found:d} found)")
+                self.record(f"{name}, ms", median(times_ms[1:]))
+
+    def measure_scans(self):
+        with self.cluster.connect(self.pick_follower()) as client:
+            for name, (path, body, _) in list_scans(self.total).items():
+                times_ms = []
+                # As for PostgreSQL, the median omits a first run that reads from the disk.
+                for _ in range(3):
+                    client.waited_s = 0
+                    found = sum(client.count(log + path, body) for log in self.logs[:QUERIED_LOGS])
+                    times_ms.append(client.waited_s * 1000)
+                if len(self.logs) <= QUERIED_LOGS:
+                    assert found >= (self.total if path == "/count" else 1), (name, found)
+                self.record(name, median(times_ms), f"(first run {times_ms[0]:.1f})")
+
+    def measure_memory(self):
+        queries = [scan[:2] for scan in list_scans(self.total).values()]
+        queries.append(("/query", {"limit": 10_000}))
+        node, deadline = self.pick_follower(), time.monotonic() + LOAD_S
+
+        def run(reader):
+            path, body = queries[reader % len(queries)]
+            with self.cluster.connect(node) as client:
+                for log in itertools.cycle(self.logs[reader::16] or self.logs):
+                    for _ in client.read_pages(log + path, body):
+                        if time.monotonic() > deadline:
+                            return
+
+        with ThreadPoolExecutor(16) as pool:
+            list(pool.map(run, range(16)))
+        self.record("peak memory, MiB", self.cluster.max_memory_bytes("VmHWM") / 2**20)
+
+    def measure_catch_up(self):
+        node = self.pick_follower()
+        self.cluster.kill(node)
+        self.cluster.wipe(node)
+        began = time.monotonic()
+        self.cluster.launch(node)
+        self.cluster.wait_until_caught_up(node)
+        self.record("an empty node catches up, s", time.monotonic() - began)
+        self.cluster.settle()
+
+    def measure_whole_backup(self):
+        with self.cluster.connect(1) as client:
+            response = client.open("/admin/backup")
+            size = sum(map(len, iter(lambda: response.read(1 << 20), b"")))
+        self.record("whole backup, bytes per entry", size / self.total)
+
+    def measure_singles(self):
+        texts = self.entries.format(range(self.next_number, self.next_number + SINGLE_REQUESTS))
+        self.next_number += SINGLE_REQUESTS
+        pairs = zip(itertools.cycle(self.logs), texts)
+        kinds = {
+            "check": [("/check", CHECK)] * SINGLE_REQUESTS,
+            "entry": [(f"{log}/log", text.encode()) for log, text in pairs],
+        }
+        with self.cluster.connect(self.cluster.leader()) as client:
+            for kind, requests in kinds.items():
+                read_cpu_s = self.cluster.start_cpu_meter()
+                self.record(f"a single {kind}, ms", median(time_ms(client, *it) for it in requests))
+                self.record(f"a single {kind}, CPU µs", read_cpu_s() / SINGLE_REQUESTS * 1e6)
+
+    def time_checks_ms(self, is_done):
+        times_ms = []
+        for node in itertools.cycle(self.cluster.http):
+            with self.cluster.connect(node) as client:
+                time.sleep(0.02)
+                times_ms.append(time_ms(client, "/check", CHECK))
+            if is_done():
+                return median(times_ms)
+
+    def measure_checks_beside_bulk(self):
+        began = time.monotonic() + 3
+        self.record("a check alone, ms", self.time_checks_ms(lambda: time.monotonic() > began))
+        with ThreadPoolExecutor(1) as pool:
+            bulk = pool.submit(self.log, self.total, lambda _: time.monotonic() < began + LOAD_S)
+            self.record("a check beside bulk, ms", self.time_checks_ms(bulk.done))
+        elapsed_s = time.monotonic() - began
+        self.record("bulk beside checks, µs per entry", elapsed_s / bulk.result() * 1e6)
+
+    def measure_scheduled_backups(self):
+        """Moves the clock to the next interval whenever a backup is wanted."""
+        cluster, directory = self.cluster, self.cluster.directory / "backups"
+        cluster.settle()
+        cluster.terminate()
+        cluster.install_clock()
+        cluster.start()
+        sizes, written = {}, []
+        for turn in range(11):
+            if turn > 0:
+                self.log(self.logged // 100)
+            known = set(list_backups(directory))
+            interval = cluster.read_clock_s() // BACKUP_INTERVAL_S + 10
+            cluster.move_clock(interval * BACKUP_INTERVAL_S + 2)
+            if turn == 0:
+                settings = {"URL": directory.as_uri(), "INTERVAL": f"{BACKUP_INTERVAL_S}s"}
+                cluster.terminate(3)
+                cluster.launch(3, {f"TALLYKEEP__BACKUPS__{k}": v for k, v in settings.items()})
+            cluster.wait_until(
+                lambda known=known: set(list_backups(directory)) - known, TIMEOUT_S, "a backup"
+            )
+            cluster.wait_until(lambda: add_sizes(directory, sizes), TIMEOUT_S, "rotation ends")
+            written.append(sum(sizes.values()) - sum(written))
+        self.record("first scheduled backup, bytes", written[0])
+        self.record("ten more backups, mean bytes", mean(written[1:]), f"of {written[1:]}")
+
+
+def add_sizes(directory, sizes):
+    """Adds the size of each version of a file to `sizes`, and returns them."""
+    for path in filter(Path.is_file, directory.rglob("*")):
+        found = path.stat()
+        sizes[found.st_ino, found.st_mtime_ns] = found.st_size
+    return sizes
+
+
+def time_ms(client, path, body):
+    client.waited_s = 0
+    client.call(path, body)
+    return client.waited_s * 1000
+
+
+def measure_build(build, entries, options, record):
+    with create_cluster(getattr(options, build)) as cluster:
+        cluster.start()
+        measurement = Measurement(cluster, entries, options, record)
+        measurement.measure_logging()
+        measurement.measure_point_queries()
+        # Only the table for named logs compares these figures with the earlier build.
+        if build == "after" or options.logs:
+            measurement.measure_scans()
+            measurement.measure_memory()
+            measurement.measure_whole_backup()
+        measurement.measure_catch_up()
+        measurement.measure_singles()
+        measurement.measure_checks_beside_bulk()
+        if build == "after" and not options.logs:
+            measurement.measure_scheduled_backups()
+
+
+def measure_postgres(entries, options, record):
+    with tempfile.TemporaryDirectory(prefix="tallykeep-volume-") as directory:
+        how = {"cwd": directory, "text": True}
+        # PostgreSQL does not run as root.
+        if os.getuid() == 0:
+            how["user"] = "nobody"
+            shutil.chown(directory, "nobody")
+        programs = options.postgres.resolve()
+        psql = [programs / "psql", "-h", directory, "-XqAt", "-d", "postgres"]
+        control = [programs / "pg_ctl", "-D", "db", "-l", "log"]
+
+        def run(*command):
+            return subprocess.check_output(command, **how)
+
+        run(programs / "initdb", "-D", "db", "-E", "UTF8", "-A", "trust", "--no-sync")
+        # Loading is not measured, so it skips the write-ahead log and builds the indexes last.
+        settings = "-c shared_buffers=256MB -c wal_level=minimal -c max_wal_senders=0"
+        run(*control, "-o", f"-k {directory} -c listen_addresses= {settings}", "start")
+        try:
+            load = """
+                create table log (id uuid default uuidv7(), at timestamptz default clock_timestamp(),
+                    type text, action text, user_id text, ip text, details jsonb);
+                copy log (type, action, user_id, ip, details) from stdin (freeze);
+                alter table log add primary key (id);"""
+            for column in ("type", "action", "user_id", "ip"):
+                load += f"create index on log ({column}, at);"
+            command = [*psql, "-1", *(f"--command={it.strip()}" for it in load.split(";") if it)]
+            with subprocess.Popen(command, stdin=subprocess.PIPE, **how) as copy:
+                for numbers in split(range(options.entries)):
+                    rows = "".join(
+                        f'{kind}\t{action}\t{user}\t{ip}\t{details},"requestId":"{request}"}}\n'
+                        for (kind, action, details), (user, ip), request in entries.draw(numbers)
+                    )
+                    copy.stdin.write(rows.replace("\\", "\\\\"))
+            run(*psql, "-c", "vacuum analyze log")
+            for name, (path, _, sql) in list_scans(options.entries).items():
+                output = run(*psql, "-c", r"\timing on", *["-c", sql] * 3)
+                assert int(output.split()[0]) == (options.entries if path == "/count" else 1)
+                record(name, median(map(float, re.findall(r"Time: ([\d.]+)", output))))
+        finally:
+            run(*control, "-m", "immediate", "stop")
+
+
+def list_rows(figures, entries, options):
+    """Yields each row's figure, the name and the value of its divisor, its must and its aim."""
+    before, after, postgres = (figures.get(it, {}) for it in ("before", "after", "postgres"))
+
+    def compare(name, must=None, aim=None):
+        return name, "before", before.get(name), must, aim
+
+    # A first run is one sample, which is too noisy for a must.
+    if options.logs:
+        yield from (compare(name, None if "first run" in name else 1.2) for name in after)
+        return
+    blocks = ("\n".join(entries.format(numbers)) for numbers in split(range(20_000), 200))
+    deflated = sum(len(zlib.compress(block.encode(), 9)) for block in blocks) / 20_000
+    yield "whole backup, bytes per entry", "deflated text", deflated, 2.2, 1.5
+    # The Raft log dominates a smaller folder.
+    yield compare("data folder, bytes per entry", *((0.6, 0.4) if options.entries >= 10**7 else ()))
+    for name in list_scans(options.entries):
+        yield name, "PostgreSQL", postgres.get(name), 3, 0.7
+    for name in POINT_QUERIES:
+        yield compare(f"{name}, first run, ms")
+        yield compare(f"{name}, ms", 3, 1)
+    yield compare("CPU to log an entry, µs", 0.75, 0.4)
+    first = after.get("first scheduled backup, bytes")
+    yield "ten more backups, mean bytes", "the first", first, 0.2, 0.05
+    yield compare("an empty node catches up, s", 0.6, 0.3)
+    yield "a check beside bulk, ms", "alone", after.get("a check alone, ms"), 10, 3
+    yield compare("bulk beside checks, µs per entry", 1)
+    yield "peak memory, MiB", "1 GiB", 1024, 1, 0.5
+    yield from (compare(name, NOISE, 1) for name in SINGLES)
+
+
+def print_table(rows, after):
+    """Prints the ratios as Markdown. Returns true if a must is missed."""
+    print("\n| figure | after | divisor | ratio | must | aim | result |")
+    print("|---|--:|--:|--:|--:|--:|---|")
+    missed = False
+    for name, divisor_name, divisor, must, aim in rows:
+        values, result = "| |", "not measured"
+        if name in after and divisor:
+            ratio = after[name] / divisor
+            values = f"{after[name]:,.2f} | {divisor:,.2f} | {ratio:.2f}"
+            result = "aim met" if aim and ratio <= aim else "must met" if must else ""
+            if must and ratio > must:
+                missed, result = True, "**missed**"
+        print(f"| {name} ÷ {divisor_name} | {values} | {must or ''} | {aim or ''} | {result} |")
+    return missed
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--before", metavar="BINARY")
+    parser.add_argument("--after", metavar="BINARY")
+    parser.add_argument("--entries", type=int, default=10**6)
+    parser.add_argument("--logs", type=int, default=0, help="write to this many named logs in turn")
+    parser.add_argument("--postgres", type=Path, metavar="DIR", help="PostgreSQL 18's programs")
+    parser.add_argument("--only", choices=("before", "after"), help="skip the other build")
+    parser.add_argument("--figures", type=Path, help="a JSON file that combines several runs")
+    options = parser.parse_args()
+    systems = [options.only] if options.only else ["before", "after"]
+    for build in systems:
+        if not getattr(options, build):
+            parser.error(f"--{build} is required")
+    if options.postgres and not options.logs:
+        systems.append("postgres")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # A thread that generates entries must not delay one that times a check.
+    sys.setswitchinterval(0.0005)
+    entries, saved = Entries(), {}
+    if options.figures and options.figures.exists():
+        saved = json.loads(options.figures.read_text())
+    figures = saved.setdefault(f"{options.entries} entries, {options.logs} named logs", {})
+    for system in systems:
+        figures[system] = {}
+
+        def record(name, value, note="", system=system):
+            report(f"{system}: {name}: {value:,.2f} {note}")
+            figures[system][name] = value
+            if options.figures:
+                options.figures.write_text(json.dumps(saved, indent=2))
+
+        if system == "postgres":
+            measure_postgres(entries, options, record)
+        else:
+            measure_build(system, entries, options, record)
+    if "after" in figures:
+        sys.exit(print_table(list_rows(figures, entries, options), figures["after"]))
+
+
+if __name__ == "__main__":
+    main()
