@@ -66,3 +66,36 @@ def test_django_under_gunicorn(
     with Client(cluster.url, timeout_s=60) as client:
         logged = sorted(int(entry.action) for entry in client.query(type=type).entries)
     assert counts == logged == list(range(1, 24))
+
+
+FORK_WHILE_SENDING = """
+import gevent.monkey; gevent.monkey.patch_all()
+import os, sys, threading
+from tallykeep import AuditLog, Client
+
+audit = AuditLog(Client(timeout_s=60))
+is_reporting, has_forked = threading.Event(), threading.Event()
+# The callback suspends the sending greenlet while the entry is still in the queue.
+audit.log(sys.argv[1], "parent").add_done_callback(lambda _: is_reporting.set() or has_forked.wait())
+is_reporting.wait()
+child = os.fork()
+has_forked.set()
+if not child:
+    assert audit.log(sys.argv[1], "child").result(60)
+else:
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
+
+
+def test_a_child_does_not_continue_its_parents_batch(cluster: InstalledCluster) -> None:
+    type = some()
+    result = subprocess.run(
+        [sys.executable, "-c", FORK_WHILE_SENDING, type],
+        env=os.environ | {"TALLYKEEP_URL": cluster.url},
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+    assert (result.returncode, result.stderr) == (0, "")
+    with Client(cluster.url, timeout_s=60) as client:
+        assert [entry.action for entry in client.query(type=type).entries] == ["child", "parent"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections import deque
@@ -123,16 +124,17 @@ class AuditLog:
         self.flush()
 
     def _start_thread(self) -> None:
+        pid = os.getpid()
         try:
             # Start the loop here, because the thread could not during interpreter shutdown.
             _loop.start()
             # Not a daemon thread, so that the interpreter waits for the entries before it exits.
-            threading.Thread(target=self._drain, name="tallykeep-audit", daemon=False).start()
+            threading.Thread(None, self._drain, "tallykeep-audit", [pid], daemon=False).start()
         except RuntimeError as error:
             while batch := self._next_batch():
-                self._finish(batch, [error] * len(batch))
+                self._finish(batch, [error] * len(batch), pid)
 
-    def _drain(self) -> None:
+    def _drain(self, pid: int) -> None:
         # Send one batch at a time, to preserve the order.
         while batch := self._next_batch():
             operation = _api.log_batch([one.json for one in batch], None)
@@ -140,20 +142,22 @@ class AuditLog:
                 results = _loop.run(resend(self._execute, operation, batch[0].added_s, self._retry))
             except (RuntimeError, TallykeepError) as error:
                 results = [error] * len(batch)
+            _block_if_forked(pid)
             if self._is_urgent() and isinstance(results[-1], OutageError):
                 # Each further batch would also wait for its full timeout, and an exiting program
                 # may be killed before then.
                 with self._lock:
                     batch = list(self._queue)
                 results += [results[-1]] * (len(batch) - len(results))
-            self._finish(batch, results)
+            self._finish(batch, results, pid)
 
-    def _finish(self, batch: list[_PendingEntry], results: Sequence[str | Exception]) -> None:
+    def _finish(self, batch: list[_PendingEntry], results: Sequence[str | Exception], pid: int) -> None:
         """Reports the result of each entry, and removes it from the queue."""
         if errors := [one for one in results if not isinstance(one, str)]:
             self._log.add(str(errors[0]), len(errors))
         for pending, result in zip(batch, results, strict=True):
             _resolve(pending, result if isinstance(result, str) else None)
+            _block_if_forked(pid)
             with self._lock:
                 self._queue_bytes -= len(self._queue.popleft().json)
 
@@ -174,6 +178,16 @@ class AuditLog:
             self._is_working = bool(first)
         sizes_bytes = accumulate(len(one.json) for one in first)
         return first[: max(1, sum(size_bytes <= BYTES_MAX for size_bytes in sizes_bytes))]
+
+
+def _block_if_forked(pid: int) -> None:
+    """Blocks forever, unless this is still the process ``pid``.
+
+    Under gevent, a thread is a greenlet, which survives a fork wherever it was waiting. In the
+    child it must not touch the new queue, and ``threading`` raises an error if it ends.
+    """
+    if os.getpid() != pid:
+        threading.Event().wait()
 
 
 def _resolve(pending: _PendingEntry, id: str | None) -> None:
