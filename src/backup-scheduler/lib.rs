@@ -17,7 +17,8 @@ mod store;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -53,6 +54,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Backups {
     store: Store,
     schedule: Schedule,
+    /// The node's data directory.
+    data: PathBuf,
     /// Number of bytes that must remain free after a backup is written to a directory.
     free_bytes_min: u64,
     started: Instant,
@@ -72,15 +75,21 @@ struct Status {
 }
 
 impl Backups {
-    /// Creates the scheduler for backups to `url`, without accessing that location. `disk_reserve_bytes` is the disk
-    /// space that the node keeps free.
+    /// Creates the scheduler for backups to `url`, without accessing that location. `data` is the node's data
+    /// directory, and `disk_reserve_bytes` is the disk space that the node keeps free.
     ///
     /// # Errors
     /// If the URL is invalid, see [`tallykeep_archive::Location`].
-    pub fn new(url: &str, schedule: Schedule, disk_reserve_bytes: u64) -> Result<Self, String> {
+    pub fn new(
+        url: &str,
+        schedule: Schedule,
+        data: PathBuf,
+        disk_reserve_bytes: u64,
+    ) -> Result<Self, String> {
         Ok(Self {
             store: Store::from_url(url)?,
             schedule,
+            data,
             // The directory may share its disk with the data. With only the reserve left, the next write would be
             // rejected.
             free_bytes_min: disk_reserve_bytes.saturating_mul(2),
@@ -254,6 +263,13 @@ impl Backups {
         blocking(move || dir.as_deref().map(disk_space).transpose()).await
     }
 
+    /// Returns true if the backup directory is on the same file system as the node's data.
+    async fn shares_disk_with_data(&self) -> io::Result<bool> {
+        let Some(dir) = self.dir().map(Path::to_owned) else { return Ok(false) };
+        let data = self.data.clone();
+        blocking(move || Ok(dir.metadata()?.dev() == data.metadata()?.dev())).await
+    }
+
     /// Removes the oldest backups until the disk has room for `bytes` more. Never removes the newest one, or the copies
     /// of the `pending` files.
     async fn make_room(&self, node: &Node, bytes: u64, pending: &[File]) -> io::Result<()> {
@@ -261,11 +277,17 @@ impl Backups {
         while let Some(DiskSpace { free, size }) = self.measure_space().await? {
             // Compactions can rewrite the state faster than backups are removed, while a snapshot and a backup's
             // checkpoint each keep older files.
-            let headroom = (2 * self.lock_status().state_bytes).min(size / 3);
+            let growth = (2 * self.lock_status().state_bytes).min(size / 3);
+            let headroom = if self.shares_disk_with_data().await? { growth } else { 0 };
             if free >= self.free_bytes_min.saturating_add(bytes + headroom) {
                 break;
             }
-            let [oldest, _, ..] = &self.list(incarnation).await?.verified[..] else { break };
+            let Listing { verified, partial } = self.list(incarnation).await?;
+            let [oldest, _, ..] = &verified[..] else { break };
+            // The copies of a peer that is writing are not collected, so removing its backups would free nothing.
+            if oldest.node != node.id() && partial.iter().any(|it| it.node == oldest.node) {
+                break;
+            }
             self.store.remove(oldest).await?;
             tracing::warn!(file = %oldest, free, "removed the oldest backup to free disk space");
             self.lock_status().deleted_for_space = true;
@@ -394,7 +416,7 @@ mod tests {
     #[test]
     fn a_backup_from_the_future_does_not_count_as_recent() {
         let schedule = Schedule { interval_ms: 1000, keep: 1 };
-        let backups = Backups::new("file:///backups", schedule, 0).unwrap();
+        let backups = Backups::new("file:///backups", schedule, "data".into(), 0).unwrap();
         backups.lock_status().newest_ms = Some(9000);
         assert_eq!((backups.newest_age_ms(9500), backups.newest_age_ms(1000)), (500, 8000));
     }

@@ -38,7 +38,8 @@ impl Settings {
     pub fn backup_scheduler(&self) -> Result<Option<Backups>, String> {
         let Some(BackupSettings { url, interval, keep }) = &self.backups else { return Ok(None) };
         let schedule = Schedule { interval_ms: interval.0, keep: *keep };
-        let backups = Backups::new(url, schedule, self.storage.disk_reserve_bytes)?;
+        let backups =
+            Backups::new(url, schedule, self.data.clone(), self.storage.disk_reserve_bytes)?;
         let is_in_data = |path: &Path| absolute(&self.data).is_ok_and(|it| path.starts_with(it));
         ensure(!backups.dir().is_some_and(is_in_data), || {
             "the directory must not be inside the data directory, which repairs and restores empty"
