@@ -30,8 +30,7 @@ use crate::{Error, exit, time};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PATH: [&str; 2] = ["admin", "redactions"];
 /// The arguments that apply only to redaction by filters.
-const FILTER_ARGS: [&str; 10] =
-    ["kind", "action", "user", "ip", "tenant", "detail", "since", "until", "dry_run", "yes"];
+const FILTER_ARGS: [&str; 3] = ["Conditions", "dry_run", "yes"];
 
 /// Arguments of `tallykeep redact`.
 #[derive(Clone, Debug, clap::Args)]
@@ -102,6 +101,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         is_complete &= wait_for_erasure(&client, erasure).await?;
         println!("No node has the text of a redacted entry any more.");
     }
+    if !is_complete {
+        eprintln!("The erasure is incomplete: some texts remain, as listed above.");
+    }
     Ok(exit::from_success(is_complete))
 }
 
@@ -143,8 +145,8 @@ async fn redact_matching(client: &Client, args: &Args) -> Result<Redactions, Err
             total = add_page(total, page);
             let Some(cursor) = &total.cursor else { return Ok(total) };
             new["cursor"] = json!(cursor);
-            // Resuming at the position of a dry run would skip entries.
-            if !dry_run {
+            // A resumed command does not revisit earlier pages, so none of them may have left a text behind.
+            if !dry_run && total.held == 0 && total.archive_errors.is_empty() {
                 eprintln!("Searching the archive. To continue from here: --resume {cursor}");
             }
         }

@@ -148,4 +148,6 @@ async fn the_redactions_of_a_kept_ledger_are_repeated_after_a_restore() {
     assert_eq!(count(new.api(), TENANT, "bob").await, 1);
     let (code, said) = redact(&new, &format!("--from-ledger {}", file.display())).await;
     assert!(code != Some(0) && said.contains("line 1: not an event"), "{said}");
+    let (code, said) = redact(&new, "--from-ledger ledger --contains bob").await;
+    assert!(code != Some(0) && said.contains("cannot be used with"), "{said}");
 }
