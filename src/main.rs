@@ -1,7 +1,7 @@
 //! The `tallykeep` binary: arguments, settings, logging; everything else is in the library.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -38,8 +38,8 @@ struct Arguments {
 enum Command {
     /// Make this machine the first node of a new cluster, with TLS, tokens and backups.
     ///
-    /// The command writes the configuration, starts the node, and prints the `tallykeep join` commands for the other
-    /// machines. If it is interrupted, run it again. See docs/operations/install.md.
+    /// The command writes the configuration and the recovery file, starts the node, and prints the `tallykeep join`
+    /// commands for the other machines. If it is interrupted, run it again. See docs/operations/install.md.
     Init(setup::Init),
     /// Make this machine a node of a running cluster.
     ///
@@ -90,7 +90,7 @@ enum Command {
         #[command(subcommand)]
         command: certs::Command,
     },
-    /// Check a node's configuration file, or describe all settings.
+    /// Check a node's configuration file, update the recovery file, or describe all settings.
     Config {
         #[command(subcommand)]
         command: check_config::Command,
@@ -167,8 +167,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    if let Some(node) = setup::local_node() {
-        node.set_as_default();
+    if let Some(node) = setup::local_node(Path::new(setup::CONFIG)) {
+        cli::LocalNode::set_default(node);
     }
     let command = Arguments::parse().command;
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {

@@ -32,6 +32,7 @@ use tallykeep_storage::{
     LogStore, RestoreGuard, Snapshots, StateOptions, StateStorage, StateStore, check_format,
     prepare_data_dir,
 };
+use tallykeep_tlog::VerifierKey;
 use tallykeep_tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
 use tallykeep_trace::{Exporter, Tracer};
 
@@ -81,6 +82,9 @@ pub enum ServeError {
     /// A witness cannot be used.
     #[error("[[ledger.witnesses]]: {0}")]
     Witness(String),
+    /// The recovery key is invalid.
+    #[error("[ledger]: {0}")]
+    Ledger(String),
     /// Spans cannot be exported.
     #[error("[telemetry]: {0}")]
     Telemetry(String),
@@ -151,8 +155,16 @@ async fn run_node(
     settings: &Settings,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
-    let LoadedConfig { bindings, file, certificates, backups, witnesses, tracer, exporter } =
-        LoadedConfig::load(settings)?;
+    let LoadedConfig {
+        bindings,
+        file,
+        certificates,
+        backups,
+        witnesses,
+        recovery_key,
+        tracer,
+        exporter,
+    } = LoadedConfig::load(settings)?;
     let connections = connection_limits(settings);
     let names = addresses::load_cache(&settings.data).await;
     // Bind the ports first, because a port in use is the likeliest mistake, and the cheapest to detect.
@@ -169,8 +181,15 @@ async fn run_node(
     let mut background = node.essential_tasks().new_task_set();
     background.spawn("addresses", addresses::persist_changes(names, settings.data.clone()));
     let (proposer, interval_ms) = (proposals.proposer, settings.ledger.interval.0);
-    let cosign =
-        Cosign::start(&node, proposer.clone(), interval_ms, witnesses, &mut background).await;
+    let cosign = Cosign::start(
+        &node,
+        proposer.clone(),
+        interval_ms,
+        witnesses,
+        recovery_key,
+        &mut background,
+    )
+    .await;
     let cosign = cosign.map_err(|source| startup_error(settings, source, None))?;
     let own_url = settings.archive.as_ref().map(|archive| archive.url.clone());
     let open = move |url: &str| Archive::for_node(url, own_url.as_deref());
@@ -349,6 +368,7 @@ struct LoadedConfig {
     certificates: Certificates,
     backups: Option<Arc<Backups>>,
     witnesses: Vec<Witness>,
+    recovery_key: Option<VerifierKey>,
     tracer: Tracer,
     exporter: Option<Exporter>,
 }
@@ -365,12 +385,22 @@ impl LoadedConfig {
         let backups = settings.backup_scheduler().map_err(ServeError::Backups)?.map(Arc::new);
         let witnesses =
             settings.ledger.build_witnesses(&settings.cluster).map_err(ServeError::Witness)?;
+        let recovery_key = settings.ledger.parse_recovery_key().map_err(ServeError::Ledger)?;
         let traces = settings.create_tracer().map_err(ServeError::Telemetry)?;
         let (tracer, exporter) = match traces {
             Some((tracer, exporter)) => (tracer, Some(exporter)),
             None => (Tracer::default(), None),
         };
-        Ok(Self { bindings, file, certificates, backups, witnesses, tracer, exporter })
+        Ok(Self {
+            bindings,
+            file,
+            certificates,
+            backups,
+            witnesses,
+            recovery_key,
+            tracer,
+            exporter,
+        })
     }
 }
 

@@ -259,6 +259,13 @@ groups:
           summary: "A voter has not announced its signing key, so proofs fail."
           runbook_url: docs/operations/alerts.md#tallykeepsigningkeysmissing
 
+      - alert: TallykeepKeysNotEndorsed
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="keys_not_endorsed"}) == 1
+        for: 1h
+        annotations:
+          summary: "The recovery key has not endorsed the new signing keys, so auditors reject new proofs."
+          runbook_url: docs/operations/alerts.md#tallykeepkeysnotendorsed
+
       - alert: TallykeepErasurePending
         expr: tallykeep_health_finding{job="tallykeep", finding="erasure_pending"} == 1
         for: 1h

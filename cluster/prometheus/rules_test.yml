@@ -178,6 +178,7 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="data_quarantined", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="audit_differs", severity="critical"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="signing_keys_missing", severity="warning"}', values: '0x24 1x24' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="keys_not_endorsed", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="erasure_pending", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="witness_silent", severity="warning"}', values: '0x24 1x24' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a:7001", finding="witness_rejects", severity="warning"}', values: '0x24 1x24' }
@@ -212,6 +213,7 @@ tests:
       - { alertname: TallykeepDataQuarantined, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepAuditDiffers, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepSigningKeysMissing, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepKeysNotEndorsed, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepErasurePending, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepWitnessSilent, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepWitnessRejects, eval_time: 2h, exp_alerts: [] }
@@ -358,6 +360,13 @@ tests:
             exp_annotations:
               summary: 'A voter has not announced its signing key, so proofs fail.'
               runbook_url: docs/operations/alerts.md#tallykeepsigningkeysmissing
+      - alertname: TallykeepKeysNotEndorsed
+        eval_time: 4h
+        exp_alerts:
+          - exp_labels: { severity: 'warning', job: 'tallykeep' }
+            exp_annotations:
+              summary: 'The recovery key has not endorsed the new signing keys, so auditors reject new proofs.'
+              runbook_url: docs/operations/alerts.md#tallykeepkeysnotendorsed
       - alertname: TallykeepErasurePending
         eval_time: 4h
         exp_alerts:

@@ -31,7 +31,8 @@ pub use batch::{ChargeBatch, CheckBatch, ImportBatch, Items, LogBatch};
 pub use cluster::clock::{Clock, ConfirmClock};
 pub use cluster::health::{Finding, FindingKind, Severity};
 pub use cluster::join::{
-    Admission, Candidate, JoinToken, JoinTokenResponse, JoinTtlMs, NewJoinToken, NodeAssignment,
+    Admission, Candidate, Endorsement, JoinToken, JoinTokenResponse, JoinTtlMs, NewJoinToken,
+    NodeAssignment,
 };
 pub use cluster::objects::{Binding, Bindings, Object, ObjectDetails, Objects, Row};
 pub use cluster::settings::{

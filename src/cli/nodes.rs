@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use reqwest::Url;
 
-use tallykeep_client::{Builder, Client, ConnectionString, Fallback};
+use tallykeep_api_types::View;
+use tallykeep_client::{Builder, Client, ConnectionString, Fallback, Request};
 
 use super::{Error, read_file};
 use crate::bounds::{CLIENT_TIMEOUT, COMMAND_KEY_MARGIN, COMMAND_TIMEOUT_MAX};
@@ -15,23 +16,24 @@ use crate::bounds::{CLIENT_TIMEOUT, COMMAND_KEY_MARGIN, COMMAND_TIMEOUT_MAX};
 const DEVELOPMENT: [&str; 3] =
     ["http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:7003"];
 
-static LOCAL: OnceLock<LocalNode> = OnceLock::new();
+static LOCAL: OnceLock<Result<LocalNode, String>> = OnceLock::new();
 
-/// The node that `tallykeep init` or `join` has set up on this machine.
+/// The node that is installed on this machine.
 #[derive(Clone, Debug)]
 pub struct LocalNode {
-    /// The node's URL, `https://host:port`.
+    /// The node's URL, such as `https://host:port`.
     pub url: String,
     /// The path of the CA certificate, or `None` to trust the system's CAs.
     pub ca: Option<PathBuf>,
-    /// The path of the operator's token.
-    pub token_file: PathBuf,
+    /// The path of the operator's token, if the node's file names one.
+    pub token_file: Option<PathBuf>,
 }
 
 impl LocalNode {
-    /// Makes this node the default for all [`Endpoints`]. Only the first call has an effect.
-    pub fn set_as_default(self) {
-        LOCAL.get_or_init(|| self);
+    /// Makes `node` the default for all [`Endpoints`]. If it is an error, commands that need the default fail with that
+    /// message. Only the first call has an effect.
+    pub fn set_default(node: Result<Self, String>) {
+        LOCAL.get_or_init(|| node);
     }
 }
 
@@ -45,8 +47,8 @@ pub struct Endpoints {
     url: Option<String>,
     /// URL of a node; separate several with commas, or repeat the option.
     ///
-    /// After `tallykeep init` or `join`, the default is this machine's node, with its CA and the operator's token.
-    /// Otherwise it is the local cluster on 127.0.0.1, at the ports 7001 to 7003.
+    /// The default is the node in /etc/tallykeep/node.toml, with its CA and the operator's token. If there is no such
+    /// file, it is the local cluster on 127.0.0.1, at the ports 7001 to 7003.
     #[arg(
         long = "endpoint",
         global = true,
@@ -85,6 +87,27 @@ impl Endpoints {
         build_client(self.resolve()?, timeout)
     }
 
+    /// Like [`Self::client`], for commands that ask each node. If the arguments name no endpoint, this machine's node
+    /// supplies the addresses of the other members.
+    pub(super) async fn connect_to_each_node(&self, timeout: Duration) -> Result<Client, Error> {
+        let mut connection = self.resolve()?;
+        let is_default = self.urls.is_empty() && self.url.as_ref().is_none_or(String::is_empty);
+        // Without TLS, the token would leave this machine in plain text.
+        if is_default
+            && LOCAL.get().is_some()
+            && (connection.has_tls() || connection.token.is_none())
+        {
+            let own = build_client(connection.clone(), timeout)?;
+            let view: View = own.call(&Request::get(["admin", "cluster"])).await?.json()?;
+            let scheme = if connection.has_tls() { "https" } else { "http" };
+            let others = view.nodes.iter().filter(|node| node.member.id != view.id);
+            connection
+                .endpoints
+                .extend(others.map(|node| format!("{scheme}://{}", node.member.http)));
+        }
+        build_client(connection, timeout)
+    }
+
     /// Returns the endpoints, the token and the CA that the arguments select. Reads their files, which may be pipes.
     ///
     /// # Errors
@@ -103,14 +126,24 @@ impl Endpoints {
         }
         // The token of this machine's node must not be sent to any other endpoint.
         let is_only_endpoint = |url| parse_endpoint(url).is_ok_and(|url| *urls == [url]);
-        let local = LOCAL.get().filter(|local| urls.is_empty() || is_only_endpoint(&local.url));
+        let local = match LOCAL.get() {
+            Some(Ok(local)) if urls.is_empty() || is_only_endpoint(&local.url) => Some(local),
+            Some(Err(why)) if urls.is_empty() => {
+                return Err(Error::Setting(format!(
+                    "cannot find this machine's node: {}\nCorrect that, or give --endpoint or --url.",
+                    why.trim_end()
+                )));
+            }
+            _ => None,
+        };
         let endpoints = match local {
             Some(local) => vec![local.url.clone()],
             None if urls.is_empty() => DEVELOPMENT.map(String::from).to_vec(),
             None => urls.iter().map(Url::to_string).collect(),
         };
         let mut connection = ConnectionString { endpoints, token: secret, ca_pem: None };
-        let own_token = local.filter(|_| token.is_none()).map(|local| &local.token_file);
+        let own_token =
+            local.filter(|_| token.is_none()).and_then(|local| local.token_file.as_ref());
         if let Some(path) = token_file.as_ref().or(own_token) {
             let text = read_file(path)?;
             connection.token = Some(text.lines().next().unwrap_or_default().trim().to_owned());

@@ -28,6 +28,9 @@ pub struct LedgerSettings {
     #[serde(default)]
     #[schemars(length(max = WITNESSES_MAX))]
     pub witnesses: Vec<WitnessSettings>,
+    /// The public half of the key in the recovery file, as `NAME+ID+KEY`. The trust policy names it, so that auditors
+    /// accept the [keys that it endorses](../guide/evidence.md#when-keys-change) after a restore. `tallykeep init` sets it.
+    pub recovery_key: Option<String>,
 }
 
 /// One of `[[ledger.witnesses]]`: a witness that follows c2sp.org/tlog-witness.
@@ -43,6 +46,15 @@ pub struct WitnessSettings {
 }
 
 impl LedgerSettings {
+    /// Parses the public recovery key, if there is one.
+    ///
+    /// # Errors
+    /// If the key is invalid.
+    pub fn parse_recovery_key(&self) -> Result<Option<VerifierKey>, String> {
+        let parse = |text| parse_cosigner_key(text).map_err(|why| format!("recovery_key: {why}"));
+        self.recovery_key.as_deref().map(parse).transpose()
+    }
+
     /// Builds a client for each witness of the named cluster. Does not connect to the witnesses.
     ///
     /// # Errors
@@ -50,14 +62,7 @@ impl LedgerSettings {
     pub fn build_witnesses(&self, cluster: &str) -> Result<Vec<Witness>, String> {
         let (mut names, mut keys) = (BTreeSet::new(), BTreeSet::new());
         let witness = |WitnessSettings { url, key }: &WitnessSettings| {
-            let parsed = VerifierKey::parse(key).filter(|key| {
-                key.kind == KeyKind::Cosigner
-                    && (1..=NAME_BYTES_MAX).contains(&key.name.len())
-                    && key.name.bytes().all(|byte| byte.is_ascii_graphic())
-            });
-            let key = parsed.ok_or_else(|| {
-                format!("key: expected NAME+ID+KEY of the type cosignature/v1, not {key:?}")
-            })?;
+            let key = parse_cosigner_key(key).map_err(|why| format!("key: {why}"))?;
             // Verifiers distinguish nodes from outside witnesses by name.
             let ledger = Origin { cluster, incarnation: "", title: "", shard: 0 };
             ensure(!ledger.is_node(&key.name), || format!("{} is the name of a node", key.name))?;
@@ -69,6 +74,15 @@ impl LedgerSettings {
         };
         self.witnesses.iter().map(witness).collect()
     }
+}
+
+fn parse_cosigner_key(text: &str) -> Result<VerifierKey, String> {
+    let parsed = VerifierKey::parse(text).filter(|key| {
+        key.kind == KeyKind::Cosigner
+            && (1..=NAME_BYTES_MAX).contains(&key.name.len())
+            && key.name.bytes().all(|byte| byte.is_ascii_graphic())
+    });
+    parsed.ok_or_else(|| format!("expected NAME+ID+KEY of the type cosignature/v1, not {text:?}"))
 }
 
 #[cfg(test)]

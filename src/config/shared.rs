@@ -1,4 +1,4 @@
-//! The settings that a joining machine copies from the node that admits it.
+//! The settings that a joining machine copies from the node that admits it, and that the recovery file keeps.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,9 @@ impl Settings {
         if let Some(path) = &mut shared.telemetry.ca {
             rename(path, "telemetry-ca.crt");
         }
-        let defaults = "cluster = ''\nid = 0\ndata = ''\nnodes = []";
+        // The optional tables are present, because their settings have defaults too.
+        let defaults = "cluster = ''\nid = 0\ndata = ''\nnodes = []\n\
+            tls.ca = { certificate = '', key = '' }\nauth.operator_sha256 = []\nbackups.url = ''";
         let defaults: Self = toml::from_str(defaults).expect("it has the required settings");
         let mut table = Table::try_from(shared)?;
         table.retain(|name, _| !LOCAL_SETTINGS.contains(&name));
@@ -89,6 +91,7 @@ mod tests {
             storage.block_cache_bytes = 2000000
             raft.heartbeat_ms = 60
             tls.ca = { certificate = "certs/both.crt", key = "/keys/ca.pem" }
+            backups = { url = "s3://b", keep = 3 }
             tls.peers = { ca = "a", certificate = "b", key = "c" }
         "#;
         let SharedFiles { settings, paths } =
@@ -98,7 +101,8 @@ mod tests {
             bootstrap = false
             wrangler = "wrangler.jsonc"
             raft.heartbeat_ms = 60
-            tls.ca = { certificate = "ca.crt", key = "ca.key", lifetime = "365days" }
+            tls.ca = { certificate = "ca.crt", key = "ca.key" }
+            backups = { url = "s3://b", keep = 3 }
         "#;
         assert_eq!(settings.parse::<Table>().unwrap(), expected.parse::<Table>().unwrap());
         let paths: Vec<_> = paths.values().map(|path| path.to_str().unwrap()).collect();

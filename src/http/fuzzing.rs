@@ -5,6 +5,7 @@ use axum::http::Method;
 
 use tallykeep_machine::ObjectRef;
 use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::scopes::Scopes;
 use tallykeep_query::{Filter, Grouping};
 
 use crate::base::{json, parameters};
@@ -54,10 +55,10 @@ pub fn resolve_object(path: &str, bindings: &Bindings, class: Class) -> Result<O
     is_wanted.then_some(object).ok_or_else(|| Error::not_found("an object of another class"))
 }
 
-/// Returns the method and each path of every route, and whether tenants' tokens may use it.
+/// Returns the method and each path of every route, and whether a tenant's token with the scope `read` may use it.
 pub fn routes() -> impl Iterator<Item = (Method, String, bool)> {
     crate::routes::routes().flat_map(|route| {
-        let is_open = route.allows_tenants || route.access == Access::Open;
+        let is_open = route.tenant_scopes.intersects(Scopes::READ) || route.access == Access::Open;
         let paths = route.paths().into_iter();
         paths.map(move |(path, by)| (route.method.clone(), path, is_open && by.is_none()))
     })

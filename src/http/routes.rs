@@ -162,7 +162,7 @@ fn build_route_table() -> Vec<Entry> {
                 |it| it.text_response("application/x-ndjson", "One event per line; see docs/guide/evidence.md.")),
         get("/ledger/proof", VERIFY, proof::get_ledger_proof)
             .openapi_doc("ledgerProof", "Prove that the ledger has an event", |it| operations::describe_proof(it).error_statuses(&[404])),
-        get("/ledger/tlog/bundle", VERIFY, export::export_bundle.layer(export::gzip_layer()))
+        get("/ledger/tlog/bundle", VERIFY, export::export_bundle.layer(export::gzip_layer())).allow_tenant_tokens_with(Scopes::VERIFY)
             .openapi_doc("ledgerBundle", "Export the ledger, with what is needed to verify it without a node",
                 |it| it.text_response("application/x-ndjson", "One event per line; see docs/guide/evidence.md.")),
         get("/ledger/tlog/checkpoint", VERIFY, proof::get_checkpoint)
@@ -208,6 +208,9 @@ fn build_route_table() -> Vec<Entry> {
         post("/admin/members", ADMIN, status::change_members)
             .openapi_doc("members", "Change the cluster's members, one step at a time",
                 |it| it.request_body::<api::Change>().response_body::<api::MembersResponse>()),
+        post("/admin/endorsements", ADMIN, proof::endorse_keys)
+            .openapi_doc("endorse", "Endorse the nodes' signing keys with the recovery key",
+                |it| it.strict_request_body::<api::Endorsement>().response_body::<api::SuccessResponse>()),
         post("/admin/join-tokens", ADMIN, join::create_token)
             .openapi_doc("createJoinToken", "Create a token with which one machine can become a node; only for the operator",
                 |it| it.request_body::<api::NewJoinToken>().response_body::<api::JoinTokenResponse>()),

@@ -78,9 +78,10 @@ pub(super) async fn send_request(method: Method, path: &str, body: impl Into<Bod
     let bindings = Bindings::default_for("script");
     let hosts = HostNames::default();
     let mut tasks = node.essential_tasks().new_task_set();
-    let cosign = Cosign::start(&node, proposals.proposer.clone(), 60_000, Vec::new(), &mut tasks)
-        .await
-        .unwrap();
+    let cosign =
+        Cosign::start(&node, proposals.proposer.clone(), 60_000, Vec::new(), None, &mut tasks)
+            .await
+            .unwrap();
     let api = Api::new(
         proposals.proposer,
         cosign,

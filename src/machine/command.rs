@@ -176,6 +176,10 @@ pub enum Operation {
     ChangeGrant(ChangeGrant),
     /// Redacts entries that only the archive has, given the shard number of their log.
     RedactArchived(u64, Vec<ArchivedEntry>),
+    /// Records in the ledger that the keys of these nodes, the voters, sign from now on. Proposed by the leader.
+    AnnounceSigners(Vec<u64>),
+    /// Records an endorsement of the announced keys in the ledger.
+    Endorse(Endorsement),
 }
 
 /// A client's idempotency key, with the fingerprint of its request.
@@ -300,6 +304,17 @@ pub struct Enroll {
     pub replaces: Option<[u8; 32]>,
     /// The cluster's incarnation.
     pub incarnation: u128,
+}
+
+/// A checkpoint of the ledger that vouches for new signing keys. The proposer has verified its signatures.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endorsement {
+    /// The checkpoint's size.
+    pub size: u64,
+    /// The checkpoint, as a signed note.
+    pub checkpoint: String,
+    /// Whether the recovery key has cosigned it, instead of a majority of the previous keys.
+    pub is_by_recovery_key: bool,
 }
 
 /// A checkpoint of the ledger that outside witnesses have cosigned.

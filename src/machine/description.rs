@@ -63,6 +63,8 @@ impl Operation {
             Self::Redact(_) | Self::RedactArchived(..) | Self::Erase => (1, Reject, Other),
             // The nodes retry these automatically.
             Self::Enroll(_) | Self::Witnessed(_) => (1, Ration, Other),
+            // The archive needs the announced keys, and the previous nodes may not stay for long.
+            Self::AnnounceSigners(_) | Self::Endorse(_) => (1, Allow, Other),
             // Entries still expire on a low disk, so a new hold cannot wait. Ending a hold frees space.
             Self::SetLegalHold(_) => (1, Allow, Other),
             // Reservations still expire, so the cost of finished work would be missing from the bill.

@@ -56,9 +56,9 @@ pub use cluster::token::{NewToken, StoredToken, Token, TokenId, TokenPurpose};
 pub use cluster::version::{VERSION_MAX, VERSION_MIN, check_state_version, check_version};
 pub use command::{
     ArchivedEntry, Batch, ChangeGrant, Charge, Check, CheckAll, CheckLimits, Command,
-    CosignedNotes, Enroll, Group, IdempotencyKey, Import, ImportedEntry, NO_SESSION, NewEntry,
-    NewGrant, NewPolicy, Operation, RANDOM_BYTES, Redact, Refund, RefundScope, Reserve, Reset,
-    SetException, SetLegalHold, SetPolicy, Settle, Settlement, ShardRef,
+    CosignedNotes, Endorsement, Enroll, Group, IdempotencyKey, Import, ImportedEntry, NO_SESSION,
+    NewEntry, NewGrant, NewPolicy, Operation, RANDOM_BYTES, Redact, Refund, RefundScope, Reserve,
+    Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement, ShardRef,
 };
 pub use description::LowDisk;
 pub use limits::domain::{DomainPolicy, SetDomains};
@@ -267,6 +267,8 @@ impl Operation {
             Self::RecordHead(object) => head::record_log_head(tx, object),
             Self::RecordHeads { until_ms } => head::record_due_heads(tx, *until_ms),
             Self::Enroll(enroll) => signers::register_node_key(tx, enroll),
+            Self::AnnounceSigners(voters) => signers::announce(tx, voters),
+            Self::Endorse(endorsement) => signers::endorse(tx, endorsement),
             Self::Witnessed(witnessed) => witnesses::store_checkpoints(tx, witnessed),
             Self::SetClock { to_ms } => clock::set(tx, *to_ms),
             Self::ConfirmClock { at_ms } => clock::confirm_skipped_time(tx, *at_ms),

@@ -463,7 +463,8 @@ mod tests {
         let hello = tallykeep_primitives::codec::decode(b"\x01\x01\x09black-box\x00\x00\x02\x01");
         let rejection =
             Identity::new("black-box", 1, None).accept_hello(&hello.unwrap()).unwrap_err();
-        assert_eq!(rejection.why, "protocol version mismatch: 4 on this node, 1 on the peer");
+        let expected = format!("protocol version mismatch: {PROTOCOL} on this node, 1 on the peer");
+        assert_eq!(rejection.why, expected);
     }
 
     #[tokio::test(start_paused = true)]

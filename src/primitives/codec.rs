@@ -15,7 +15,7 @@ use crate::bounds::FRAME_BYTES_MAX;
 use crate::corruption::Corruption;
 
 /// The format version of data directories and backups as a whole. tallykeep 0.1.0 used format 1.
-pub const DATA_FORMAT: u32 = 4;
+pub const DATA_FORMAT: u32 = 5;
 /// The version byte of every [`Format`].
 const VERSION: u8 = 1;
 

@@ -21,9 +21,9 @@ use crate::os;
 use crate::server::{configured_members, open_stores_unchecked};
 
 /// The notice that is printed for the operator after a restore.
-pub(crate) const RESTORE_NOTICE: &str = "Texts that were redacted after this backup are back, and later legal holds are gone. \
-    Before clients return, run `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger. See \
-    docs/operations/backup.md.";
+pub(crate) const RESTORE_NOTICE: &str = "Texts that were redacted after this backup are back, tokens that were revoked \
+    after it are valid again, and later legal holds are gone. Before clients return, revoke those tokens, and run \
+    `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger. See docs/operations/backup.md.";
 
 /// Verifies a whole backup and prints a summary of its contents. `source` is a file, a directory or a URL: see
 /// [`find`].

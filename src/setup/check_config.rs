@@ -1,10 +1,11 @@
-//! `tallykeep config`: validates and prints a node's configuration without starting the node.
+//! `tallykeep config`: validates, prints and saves a node's configuration without starting the node.
 
 use std::io;
 use std::path::PathBuf;
 
 use tallykeep_primitives::time;
 
+use super::{CONFIG, recovery_file};
 use crate::config::{self, Overrides, Settings, SettingsError};
 use crate::manual;
 use crate::server::{self, ServeError};
@@ -30,6 +31,20 @@ pub enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Update the recovery file after a change of the CA, the operator's token or the settings.
+    ///
+    /// The file keeps its recovery key. If the cluster has none, the command creates the file with a new key, and prints the
+    /// setting that the nodes then need. See docs/operations/package.md.
+    RecoveryFile {
+        /// The recovery file.
+        file: PathBuf,
+        /// The node's configuration file.
+        #[arg(long, value_name = "FILE", default_value = CONFIG)]
+        config: PathBuf,
+        /// Create the file with a new key although the cluster has one, because its file is lost.
+        #[arg(long)]
+        new_key: bool,
+    },
     /// Print a description of all settings in Markdown, as in docs/reference/settings.md.
     Settings,
 }
@@ -48,6 +63,9 @@ pub enum Error {
         /// The error with which the node would fail.
         source: ServeError,
     },
+    /// The recovery file cannot be updated.
+    #[error("{0}")]
+    RecoveryFile(#[from] tallykeep_cli::Error),
     /// The output cannot be written.
     #[error("{0}")]
     Output(#[from] io::Error),
@@ -60,6 +78,9 @@ pub enum Error {
 pub fn run(command: Command) -> Result<(), Error> {
     let text = match command {
         Command::Settings => config::render_reference(),
+        Command::RecoveryFile { file, config, new_key } => {
+            recovery_file::refresh(&file, &config, new_key)?
+        }
         Command::Check { file, overrides, insecure, json } => {
             let settings = Settings::load(&file, overrides)?.with_insecure(insecure);
             let certificates = server::validate_settings(&settings)

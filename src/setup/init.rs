@@ -2,25 +2,25 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use toml::{Table, toml};
+use toml::toml;
 use url::Url;
 
 use tallykeep_api_types::NewJoinToken;
-use tallykeep_api_types::cluster::secret::{self, OPERATOR, Secret};
 use tallykeep_archive::Location;
 use tallykeep_backup_scheduler::find;
+use tallykeep_cli::cluster::recovery_file::RecoveryFile;
 use tallykeep_cli::{Error, read_file};
 use tallykeep_raft::bounds::NODES_MAX;
-use tallykeep_runtime::clock::{Clock, SystemClock};
 use tallykeep_storage::LogStorage;
-use tallykeep_tls::{Authority, check_cluster_name};
+use tallykeep_tls::check_cluster_name;
 
-use super::machine::{Machine, check_ports_free};
+use super::machine::Machine;
+use super::recovery_file::{self, storage_notice};
 use super::{Options, parse_host, service, setting_error, write_error};
-use crate::config::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, Settings, wrangler_file_name};
+use crate::config::{CA_KEY, OPERATOR_TOKEN, Settings, wrangler_file_name};
 use crate::recovery::restore;
 use crate::server::open_stores;
 
@@ -54,6 +54,18 @@ pub struct Init {
     /// Start with the state of a backup: a file, or the newest backup in a directory or at a URL.
     #[arg(long, value_name = "BACKUP")]
     restore: Option<PathBuf>,
+    /// The recovery file, with the CA, the operator's token, the recovery key and the settings; by default
+    /// `recovery.toml` beside the configuration.
+    ///
+    /// The command writes this file. With `--restore`, it reads the file instead, and other options override the
+    /// settings in it.
+    #[arg(long, value_name = "FILE")]
+    recovery_file: Option<PathBuf>,
+    /// Restore without the old recovery file, and write a new one.
+    ///
+    /// Applications then need the new CA, and auditors a new trust policy.
+    #[arg(long, requires = "restore")]
+    new_keys: bool,
     /// Serve the bindings in this wrangler.toml or wrangler.jsonc, which is copied.
     #[arg(long, value_name = "FILE")]
     wrangler: Option<PathBuf>,
@@ -71,6 +83,32 @@ impl Init {
             .as_ref()
             .map_or("no backup".to_owned(), |source| format!("the backup {source:?}"))
     }
+
+    /// Returns true if the new cluster takes over the secrets of an earlier one.
+    fn restores_keys(&self) -> bool {
+        self.restore.is_some() && !self.new_keys
+    }
+
+    /// Adds the settings that the options specify to those of the recovery file.
+    fn apply_to(&self, recovery: &mut RecoveryFile, machine: &Machine) -> Result<(), Error> {
+        let RecoveryFile { settings, files, .. } = recovery;
+        if !self.dns_names.is_empty() {
+            settings.insert("allowed_hosts".to_owned(), self.dns_names.clone().into());
+        }
+        let local = Url::from_file_path(machine.home_dir().join("backups")).map(String::from);
+        let local = local.unwrap_or_default();
+        let backups = settings.entry("backups").or_insert(toml! { url = local }.into());
+        if let Some((backups, url)) = backups.as_table_mut().zip(self.backups.clone()) {
+            backups.insert("url".to_owned(), url.into());
+        }
+        if let Some(path) = &self.wrangler {
+            files.insert(wrangler_file_name(path), read_file(path)?);
+            settings.insert("wrangler".to_owned(), wrangler_file_name(path).into());
+        }
+        settings
+            .extend(self.environment.clone().map(|name| ("environment".to_owned(), name.into())));
+        Ok(())
+    }
 }
 
 /// Makes this machine the first node of a new cluster.
@@ -79,9 +117,8 @@ impl Init {
 /// If the machine already has a node, or the new one does not start. The command can then be repeated.
 pub async fn init(args: Init) -> Result<ExitCode, Error> {
     let mut machine = Machine::inspect(&args.options, "init")?;
-    if args.restore.is_none() {
-        machine.check_no_ca()?;
-    }
+    machine.check_no_ca()?;
+    let recovery_path = args.recovery_file.clone().unwrap_or(machine.file_path("recovery.toml"));
     if let Some(origin) =
         machine.read_resume_note()?.filter(|noted| *noted != args.describe_initial_state())
     {
@@ -97,7 +134,7 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
             eprintln!("Resuming with the settings of an unfinished init, in {config}.");
             earlier
         }
-        None => prepare_node(&mut machine, &args).await?,
+        None => prepare_node(&mut machine, &args, &recovery_path).await?,
     };
     let token = machine.read_file(OPERATOR_TOKEN)?;
     let cluster = service::start(&machine, &settings, "readyz", token.trim()).await?;
@@ -115,6 +152,15 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
             "Within an hour, run one of these commands on each other machine, as root:\n\n{commands}"
         );
     }
+    if args.restores_keys() {
+        println!(
+            "When all machines have joined, run `tallykeep members endorse --recovery-file {}`, so that auditors can \
+             keep their trust policy. Then remove that file from this machine.\n",
+            recovery_path.display()
+        );
+    } else {
+        println!("{}\n", storage_notice(&recovery_path));
+    }
     println!("To connect an application, see `tallykeep tokens create --help`.");
     if args.restore.is_some() {
         println!("{}", restore::RESTORE_NOTICE);
@@ -123,41 +169,36 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
 }
 
 /// Writes the secrets, the data directory and the configuration.
-async fn prepare_node(machine: &mut Machine, args: &Init) -> Result<Settings, Error> {
+async fn prepare_node(
+    machine: &mut Machine,
+    args: &Init,
+    recovery_path: &Path,
+) -> Result<Settings, Error> {
     let node = args.options.to_node(1, SocketAddr::from(DEFAULT_ROUTE_PROBE))?;
-    check_ports_free(&node)?;
+    let listen = args.options.choose_listen_addresses(&node)?;
+    let kept = read_recovery_file(machine, args, recovery_path)?;
+    let name = args.cluster.as_deref().or(kept.as_ref().and_then(RecoveryFile::cluster));
     let (backup, cluster) = match &args.restore {
-        None => (None, args.cluster.as_deref().unwrap_or("tallykeep").to_owned()),
+        None => (None, name.unwrap_or("tallykeep").to_owned()),
         Some(source) => {
-            let file = find(source, args.cluster.as_deref()).await.map_err(setting_error)?;
+            let file = find(source, name).await.map_err(setting_error)?;
             let cluster = restore::read_cluster_name(&file).await.map_err(setting_error)?;
             (Some(file), args.cluster.clone().unwrap_or(cluster))
         }
     };
-    machine.create_marker()?;
-    let hash = write_secrets(machine, &cluster)?;
-    let default_url = || Url::from_file_path(machine.home_dir().join("backups")).map(String::from);
-    let backups = args.backups.clone().or_else(|| default_url().ok()).unwrap_or_default();
-    let dns_names = args.dns_names.clone();
-    let mut shared: Table = toml! {
-        cluster = cluster
-        allowed_hosts = dns_names
-        bootstrap = false
-        [tls.ca]
-        certificate = CA_CERTIFICATE
-        key = CA_KEY
-        [auth]
-        operator_sha256 = [hash]
-        operator_token_file = OPERATOR_TOKEN
-        [backups]
-        url = backups
-    };
-    if let Some(path) = &args.wrangler {
-        machine.write_file(&wrangler_file_name(path), &read_file(path)?)?;
-        shared.insert("wrangler".to_owned(), wrangler_file_name(path).into());
+    let mut recovery = kept.map_or_else(|| recovery_file::generate(&cluster), Ok)?;
+    if recovery.cluster() != Some(&cluster) {
+        let path = recovery_path.display();
+        return Err(Error::Setting(format!("{path} does not belong to the cluster {cluster}")));
     }
-    shared.extend(args.environment.clone().map(|name| ("environment".to_owned(), name.into())));
-    let (text, settings) = machine.build_config(node.id, &[node], &shared.to_string())?;
+    args.apply_to(&mut recovery, machine)?;
+    machine.create_marker()?;
+    machine.write_files(&recovery.files)?;
+    let (text, settings) =
+        machine.build_config(node.id, listen, &[node], &recovery.settings.to_string())?;
+    if !args.restores_keys() {
+        recovery_file::write(&recovery, recovery_path)?;
+    }
     match backup {
         _ if machine.read_resume_note()?.is_some() => {}
         None => bootstrap(&settings).await.map_err(write_error(&machine.data))?,
@@ -172,25 +213,30 @@ async fn prepare_node(machine: &mut Machine, args: &Init) -> Result<Settings, Er
     Ok(settings)
 }
 
-/// Writes the CA and the operator's token, and returns the token's hash. An existing CA and token are kept, so that the
-/// clients of a restored cluster need no new ones.
-fn write_secrets(machine: &Machine, cluster: &str) -> Result<String, Error> {
-    if !machine.file_path(CA_KEY).exists() {
-        let created = Authority::create(cluster, SystemClock::new().wall_ms());
-        let (_, ca) = created.map_err(Error::Setting)?;
-        machine.write_file(CA_CERTIFICATE, &ca.certificate)?;
-        machine.write_file(CA_KEY, &ca.key)?;
-    }
-    if !machine.file_path(OPERATOR_TOKEN).exists() {
-        let token =
-            Secret::generate(OPERATOR).map_err(write_error(&machine.file_path(OPERATOR_TOKEN)))?;
-        machine.write_file(OPERATOR_TOKEN, &format!("{}\n", token.text()))?;
-    }
-    // Rewrite the files, because existing ones may not be readable by the node's user.
-    for name in [CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN] {
-        machine.write_file(name, &machine.read_file(name)?)?;
-    }
-    Ok(hex::encode(secret::sha256(machine.read_file(OPERATOR_TOKEN)?.trim())))
+/// Returns the recovery file that the new cluster takes its secrets from, or `None` if it needs new ones.
+fn read_recovery_file(
+    machine: &Machine,
+    args: &Init,
+    path: &Path,
+) -> Result<Option<RecoveryFile>, Error> {
+    let has_secrets = |file: &RecoveryFile| {
+        [CA_KEY, OPERATOR_TOKEN].iter().all(|it| file.files.contains_key(*it))
+    };
+    let is_from_interrupted_init = |file: &RecoveryFile| {
+        machine.read_file(CA_KEY).is_ok_and(|key| file.files.get(CA_KEY) == Some(&key))
+    };
+    let problem = match (recovery_file::read_if_exists(path)?, args.restores_keys()) {
+        (None, false) => return Ok(None),
+        (Some(file), false) if is_from_interrupted_init(&file) => return Ok(Some(file)),
+        (Some(file), true) if has_secrets(&file) => return Ok(Some(file)),
+        (Some(_), false) => "already exists: move it away, or give another --recovery-file",
+        (Some(_), true) => "lacks the CA's key or the operator's token: use `tallykeep restore`",
+        (None, true) => {
+            "does not exist: give the cluster's recovery file with --recovery-file. If it is lost, give --new-keys: \
+             applications then need the new CA, and auditors a new trust policy"
+        }
+    };
+    Err(Error::Setting(format!("{} {problem}", path.display())))
 }
 
 /// Initializes the data directory of the cluster's first node. With `bootstrap = false`, the node would not do so

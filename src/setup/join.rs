@@ -14,8 +14,8 @@ use tallykeep_cli::cluster::join::SetupClient;
 use tallykeep_peer::check_address;
 use tallykeep_tls::fetch_pinned_ca;
 
-use super::machine::{Machine, check_ports_free};
-use super::{Options, service};
+use super::machine::Machine;
+use super::{ListenAddresses, Options, service};
 use crate::config::Node;
 
 /// Arguments of `tallykeep join`.
@@ -49,10 +49,14 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     let (ca, towards) = download_ca(&args.cluster, &token).await?;
     let earlier = machine.load_settings()?;
     let mut own = args.options.to_node(0, towards)?;
-    match &earlier {
-        None => check_ports_free(&own)?,
+    let listen = match &earlier {
+        None => args.options.choose_listen_addresses(&own)?,
         Some(earlier)
-            if (&earlier.own_node().http, &earlier.own_node().peer) == (&own.http, &own.peer) => {}
+            if (&earlier.own_node().http, &earlier.own_node().peer) == (&own.http, &own.peer)
+                && args.options.listen.agrees_with(earlier) =>
+        {
+            ListenAddresses::default()
+        }
         Some(earlier) => {
             return Err(Error::Setting(format!(
                 "an unfinished join has set this node up at {}: repeat it with the same options, or stop the node, \
@@ -61,7 +65,7 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
                 machine.config.display()
             )));
         }
-    }
+    };
 
     let cluster = SetupClient::new(&[&args.cluster], &ca, &token.secret)?;
     let place = earlier.as_ref().zip(machine.read_resume_note()?);
@@ -82,15 +86,10 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
         Some(earlier) => earlier,
         None => {
             machine.set_resume_note(&place.incarnation)?;
-            for (name, text) in &files {
-                if name.contains('/') || name.starts_with('.') {
-                    return Err(Error::Cluster(format!("the cluster sent a file named {name:?}")));
-                }
-                machine.write_file(name, text)?;
-            }
+            machine.write_files(&files)?;
             let node = |Member { id, http, peer, .. }: Member| Node { id, http, peer };
             let nodes: Vec<_> = members.iter().cloned().map(node).chain([own]).collect();
-            let (text, settings) = machine.build_config(id, &nodes, &settings)?;
+            let (text, settings) = machine.build_config(id, listen, &nodes, &settings)?;
             machine.write_config(&text)?;
             settings
         }

@@ -1,5 +1,6 @@
 //! The files that `init` and `join` write.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -16,14 +17,14 @@ use tallykeep_api_types::cluster::secret::Secret;
 use tallykeep_cli::Error;
 
 use super::service::has_systemd_unit;
-use super::{Options, setting_error, write_error};
+use super::{ListenAddresses, Options, setting_error, write_error};
 use crate::config::{CA_CERTIFICATE, CA_KEY, Node, Overrides, Settings};
 
 /// File mode of world-readable files.
 const PUBLIC_MODE: u32 = 0o644;
 /// File mode of secrets that the node must read as another user.
 const SHARED_SECRET_MODE: u32 = 0o640;
-const SECRET_MODE: u32 = 0o600;
+pub(super) const SECRET_MODE: u32 = 0o600;
 
 /// The files of a node that `init` or `join` is setting up on this machine.
 pub(super) struct Machine {
@@ -158,13 +159,19 @@ impl Machine {
         tallykeep_cli::read_file(&self.file_path(name))
     }
 
-    /// Writes a file in the configuration directory. Every file except the CA's certificate gets the permissions of a
-    /// secret.
-    pub fn write_file(&self, name: &str, text: &str) -> Result<(), Error> {
+    /// Writes files, given by name, in the configuration directory. Every file except the CA's certificate gets the
+    /// permissions of a secret.
+    pub fn write_files(&self, files: &BTreeMap<String, String>) -> Result<(), Error> {
         let secret =
             if self.owner_if_other_user().is_some() { SHARED_SECRET_MODE } else { SECRET_MODE };
-        let mode = if name == CA_CERTIFICATE { PUBLIC_MODE } else { secret };
-        self.write_atomic(&self.file_path(name), mode, text)
+        for (name, text) in files {
+            if name.contains('/') || name.starts_with('.') {
+                return Err(Error::Setting(format!("refusing to write a file named {name:?}")));
+            }
+            let mode = if name == CA_CERTIFICATE { PUBLIC_MODE } else { secret };
+            self.write_atomic(&self.file_path(name), mode, text)?;
+        }
+        Ok(())
     }
 
     /// Builds and validates the configuration of node `id`. `shared` is the TOML of the settings that all nodes share.
@@ -172,6 +179,7 @@ impl Machine {
     pub fn build_config(
         &self,
         id: u64,
+        listen: ListenAddresses,
         nodes: &[Node],
         shared: &str,
     ) -> Result<(String, Settings), Error> {
@@ -179,17 +187,19 @@ impl Machine {
         struct Own<'a> {
             id: u64,
             data: &'a Path,
+            #[serde(flatten)]
+            listen: ListenAddresses,
         }
         #[derive(Serialize)]
         struct Nodes<'a> {
             nodes: &'a [Node],
         }
-        let own = toml::to_string(&Own { id, data: &self.data }).map_err(setting_error)?;
+        let own = toml::to_string(&Own { id, data: &self.data, listen }).map_err(setting_error)?;
         let nodes = toml::to_string(&Nodes { nodes }).map_err(setting_error)?;
         let text = format!(
             "# This node's settings: `tallykeep config settings` describes all. Restart the node after a change.\n\n\
              {own}{shared}\n\
-             # This node's addresses, and where it first looks for others. `tallykeep members list` shows who is a member.\n\
+             # This node's addresses, and where it first looks for others. The list needs no change when members do.\n\
              {nodes}"
         );
         let settings = Settings::from_text(&self.config, &text).map_err(setting_error)?;
@@ -203,25 +213,35 @@ impl Machine {
         self.write_atomic(&self.config, PUBLIC_MODE, text)
     }
 
-    /// Replaces a file atomically and durably.
+    /// Replaces a file with one that belongs to the group of the node's user.
     fn write_atomic(&self, path: &Path, mode: u32, text: &str) -> Result<(), Error> {
-        let write = || {
-            let dir = self.file_path("");
-            let mut file = tempfile::NamedTempFile::new_in(&dir)?;
-            fchown(file.as_file(), None, self.owner_if_other_user().map(|(_, group)| group))?;
-            file.as_file().set_permissions(Permissions::from_mode(mode))?;
-            file.write_all(text.as_bytes())?;
-            file.as_file().sync_all()?;
-            file.persist(path)?;
-            File::open(dir)?.sync_all()
-        };
-        write().map_err(write_error(path))
+        write_atomic(path, mode, self.owner_if_other_user().map(|(_, group)| group), text)
     }
 
     /// Recursively changes the owner of the data directory to the node's user.
     pub fn chown_data(&self) -> io::Result<()> {
         self.owner_if_other_user().map_or(Ok(()), |owner| change_owner(CWD, &self.data, owner))
     }
+}
+
+/// Replaces a file atomically and durably.
+pub(super) fn write_atomic(
+    path: &Path,
+    mode: u32,
+    group: Option<u32>,
+    text: &str,
+) -> Result<(), Error> {
+    let write = || {
+        let dir = absolute(path)?.with_file_name("");
+        let mut file = tempfile::NamedTempFile::new_in(&dir)?;
+        fchown(file.as_file(), None, group)?;
+        file.as_file().set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        File::open(dir)?.sync_all()
+    };
+    write().map_err(write_error(path))
 }
 
 fn marker_path(config: &Path, command: &str) -> PathBuf {
@@ -254,14 +274,14 @@ fn is_empty_dir(dir: &Path) -> io::Result<bool> {
 }
 
 /// Checks that the node's client and peer addresses can be bound.
-pub(super) fn check_ports_free(node: &Node) -> Result<(), Error> {
-    let bind = |address: &String| {
+pub(super) fn check_ports_free(http: &str, peer: &str) -> Result<(), Error> {
+    let bind = |address: &str| {
         TcpListener::bind(address).map_err(|error| {
             Error::Setting(format!(
                 "cannot listen on {address}: {error}. Check --address, --http-port and --peer-port"
             ))
         })
     };
-    let _both = (bind(&node.http)?, bind(&node.peer)?);
+    let _both = (bind(http)?, bind(peer)?);
     Ok(())
 }

@@ -10,7 +10,7 @@ use tallykeep_cli::Error;
 use tallykeep_cli::cluster::join::SetupClient;
 
 use super::machine::{Machine, check_ports_free};
-use super::{CONFIG, write_error};
+use super::{CONFIG, local_address, write_error};
 use crate::config::{CA_CERTIFICATE, Settings};
 
 /// Starts the node unless it is already running, and waits until `GET /{probe}` succeeds. Returns a client for the node
@@ -25,11 +25,13 @@ pub(super) async fn start(
     let has_unit = has_systemd_unit(&machine.config);
     if has_unit {
         run_systemctl(&["enable", "--now", "--quiet"], Stdio::inherit())?;
-    } else if !machine.is_resumed || check_ports_free(settings.own_node()).is_ok() {
+    } else if !machine.is_resumed
+        || check_ports_free(settings.http_address(), settings.peer_address()).is_ok()
+    {
         spawn_node(machine, &log)?;
     }
     let ca = machine.read_file(CA_CERTIFICATE)?;
-    let own = SetupClient::new(&[&settings.own_node().http], &ca, token)?;
+    let own = SetupClient::new(&[&local_address(settings)], &ca, token)?;
     if own.passes_health_check(probe).await {
         return Ok(own);
     }

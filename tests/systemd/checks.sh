@@ -65,6 +65,7 @@ forget_both_nodes() {
   systemctl disable --quiet --now tallykeep
   kill -KILL "$(cat other/tallykeep.pid)"
   rm -r other /etc/tallykeep/{node.toml,ca.*,operator.token} /var/lib/tallykeep/*
+  rm -f /etc/tallykeep/recovery.toml
 }
 
 init_starts_the_unit() {

@@ -73,6 +73,7 @@ finding_kinds! {
     DataQuarantined = "data_quarantined", Warning, "check the disk, then salvage and remove each copy";
     AuditDiffers = "audit_differs", Problem, "this node's log names the audit log and the node";
     SigningKeysMissing = "signing_keys_missing", Warning, "start all voters";
+    KeysNotEndorsed = "keys_not_endorsed", Warning, "once all machines have joined, run `tallykeep members endorse`";
     ErasurePending = "erasure_pending", Warning, "read the node's log if this lasts";
     WitnessSilent = "witness_silent", Warning, "check that it runs, and that the nodes reach it";
     WitnessRejects = "witness_rejects", Warning, "check its key, and that it knows the ledger";

@@ -41,6 +41,14 @@ pub struct JoinTokenResponse {
     pub expires_time: u64,
 }
 
+/// An endorsement of the nodes' current signing keys, as `tallykeep members endorse` creates it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields, example = json!({"checkpoint": "prod/…/ledger\n7\n…\n\n— prod/recovery …\n"}))]
+pub struct Endorsement {
+    /// The response of `/ledger/tlog/checkpoint`, with a cosignature by the recovery key appended.
+    pub checkpoint: String,
+}
+
 /// A machine that requests to join the cluster.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"secret": "5d1f0c8e6b7a49d2a3c4e5f60718293a",

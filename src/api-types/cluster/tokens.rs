@@ -37,7 +37,7 @@ pub struct NewToken {
     #[schemars(length(max = TOKEN_RESTRICTIONS_MAX), inner(length(min = 1, max = OBJECT_NAME_BYTES_MAX)))]
     pub name_prefixes: Vec<String>,
     /// Binds the token to this tenant: it only writes and reads the audit entries of that tenant. Only for the scopes
-    /// `log` and `read`.
+    /// `log`, `read` and `verify`. With `verify`, it can also download the ledger.
     #[serde(
         default,
         deserialize_with = "deserialize_non_null",

@@ -89,7 +89,10 @@ impl Cosign {
     }
 
     /// Takes a linearizable snapshot, and reads the object's shard from it.
-    async fn read_shard(&self, object: &ObjectRef) -> Result<Option<(Box<dyn Snapshot>, Shard)>> {
+    pub(super) async fn read_shard(
+        &self,
+        object: &ObjectRef,
+    ) -> Result<Option<(Box<dyn Snapshot>, Shard)>> {
         let snapshot = self.node().reads().snapshot().await?;
         let shard = tree::load_shard(&*snapshot, object).map_err(Error::read_failed)?;
         Ok(shard.map(|shard| (snapshot, shard)))

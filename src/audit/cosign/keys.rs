@@ -144,7 +144,7 @@ pub(super) async fn enroll_keys(node: Node, proposer: Proposer, keys: Arc<Keys>)
 /// Performs one step of registering this node's public key with the cluster. Returns true if the key is already
 /// registered, and this node has the shared key that signs the logs.
 async fn try_enroll_keys(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<bool> {
-    let SignersRecord { log, nodes, incarnation: known } = load_signers(node.state())?;
+    let SignersRecord { log, nodes, incarnation: known, .. } = load_signers(node.state())?;
     // Without one, this node has not joined its cluster yet.
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(false) };
     // The keys of another cluster, whose backup was restored here, are of no use.

@@ -16,6 +16,7 @@
 //! - The ledger records the head of each log that has changed (`heads.rs`). Bundles end at such a head, and a receipt
 //!   uses the first head that includes its entry, if one exists yet.
 //! - When an entry was redacted, each node erases its text from its files (`erase.rs`).
+//! - A majority of the nodes' keys endorses each new one (`endorse.rs`).
 //! - Outside witnesses cosign the ledger (`witness/`).
 //! - A node whose tree differs from that of the majority is reported in the logs and as a health finding, and proves nothing.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
@@ -24,6 +25,7 @@ pub mod bounds;
 mod bundle;
 pub mod calls;
 mod cosigner;
+mod endorse;
 mod erase;
 mod heads;
 mod keys;
@@ -55,7 +57,8 @@ use tallykeep_runtime::deadline;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_runtime::task_monitor::Tasks;
 use tallykeep_tlog::{
-    Checkpoint, Hash, KeyKind, NO_SALT, Origin, Proof, SignedCheckpoint, TrustPolicy, VerifierKey,
+    Checkpoint, Hash, KeyKind, NO_SALT, Origin, Proof, SignedCheckpoint, Signers, TrustPolicy,
+    VerifierKey,
 };
 
 pub use bundle::Bundle;
@@ -105,6 +108,8 @@ struct Inner {
     newest: PerShard<Option<CachedCheckpoint>>,
     /// The external witnesses in this node's configuration file.
     witnesses: Vec<Witness>,
+    /// The public recovery key in this node's configuration file.
+    recovery_key: Option<VerifierKey>,
     /// The number of audit log alterations that had been detected when the last complete scrub started. These are
     /// considered resolved, because the scrub counted again any that still exist.
     resolved_differences: AtomicU64,
@@ -112,7 +117,8 @@ struct Inner {
 
 impl Cosign {
     /// Loads or generates this node's keys, and starts the background tasks. While this node is the leader, it records
-    /// a log's head `interval_ms` after the log changes. `witnesses` are asked to cosign the ledger.
+    /// a log's head `interval_ms` after the log changes. `witnesses` are asked to cosign the ledger. The ledger's trust
+    /// policy names `recovery_key`.
     ///
     /// # Errors
     /// If the keys cannot be read or stored.
@@ -121,6 +127,7 @@ impl Cosign {
         proposer: Proposer,
         interval_ms: u64,
         witnesses: Vec<Witness>,
+        recovery_key: Option<VerifierKey>,
         tasks: &mut Tasks,
     ) -> io::Result<Self> {
         let keys = Arc::new(Keys::open(node).await?);
@@ -135,10 +142,12 @@ impl Cosign {
             cosigner,
             newest: PerShard::default(),
             witnesses,
+            recovery_key,
             resolved_differences: AtomicU64::new(0),
         };
         let cosign = Self { inner: Arc::new(inner) };
         tasks.spawn("verification of the audit log", scrub::run(cosign.clone()));
+        tasks.spawn("endorsement of signing keys", endorse::run(cosign.clone()));
         tasks.spawn("heads of the audit logs", heads::run(cosign.clone(), interval_ms));
         if !cosign.inner.witnesses.is_empty() {
             tasks.spawn("external witnesses", witness::run(cosign.clone()));
@@ -159,7 +168,7 @@ impl Cosign {
 
     /// Whether all voters have announced their keys. No log can be signed before that.
     pub fn has_all_keys(&self) -> bool {
-        self.inner.trust_policy("").is_ok()
+        self.inner.current_signers().is_ok()
     }
 
     /// Records the current tree of every audit log as if this node had signed it. Call this before installing a Raft
@@ -263,17 +272,26 @@ impl Cosign {
         retry_until_deadline(|| Box::pin(self.inner.checkpoint(&request, true))).await
     }
 
-    /// Returns the trust policy for this shard's checkpoints. For the ledger, it includes this node's witnesses.
+    /// Returns the trust policy for this shard's checkpoints. For the ledger, it includes this node's witnesses and the
+    /// recovery key.
     ///
     /// # Errors
     /// A 503 if not all nodes have announced their keys in time.
     pub async fn trust_policy(&self, shard: &Shard) -> Result<TrustPolicy> {
         let origin = origin(&self.inner.node, shard);
-        let policy =
-            retry_until_deadline(|| Box::pin(ready(self.inner.trust_policy(&origin)))).await?;
+        // A verifier can follow later endorsements only from keys that the ledger announces.
+        let announced = || {
+            let (signers, record) = (self.inner.current_signers()?, self.inner.signers()?);
+            let found = record.announced.filter(|announced| *announced == signers);
+            found.ok_or_else(|| io::Error::other("the ledger does not have the current keys yet"))
+        };
+        let signers = retry_until_deadline(|| Box::pin(ready(announced()))).await?;
+        let policy = signers.to_policy(&cluster_name(self.node()), &origin);
         let witnesses = self.inner.witnesses.iter().map(|witness| witness.key().clone());
         Ok(match shard.number {
-            ledger::NUMBER => policy.with_witnesses(witnesses.collect()),
+            ledger::NUMBER => policy
+                .with_witnesses(witnesses.collect())
+                .with_recovery_key(self.inner.recovery_key.clone()),
             _ => policy,
         })
     }
@@ -319,7 +337,7 @@ impl Inner {
             return Ok(signed.clone());
         }
         let signed = match self.node.leadership() {
-            Leadership::Local { .. } => self.create_checkpoint(request).await?,
+            Leadership::Local { .. } => self.create_checkpoint(request, STRAGGLER_TIMEOUT).await?,
             Leadership::Remote(leader) if may_forward => {
                 let signed =
                     SignedCheckpoint::parse(&self.node.call(leader, calls::HEAD, request).await?);
@@ -338,14 +356,13 @@ impl Inner {
 
     /// Returns the trust policy for the log `origin`: the log's key and a majority of the voters.
     fn trust_policy(&self, origin: &str) -> io::Result<TrustPolicy> {
-        let (node, record) = (&self.node, self.signers()?);
-        let key = |id| Some(cosigner_key(node, id, *record.nodes.get(&id)?));
-        let nodes = node.voters().into_iter().map(key).collect::<Option<Vec<_>>>();
-        let (Some(log), Some(nodes)) = (record.log, nodes) else {
-            return Err(io::Error::other("not all nodes have announced their keys"));
-        };
-        let log = VerifierKey { name: origin.to_owned(), kind: KeyKind::Log, public: log };
-        Ok(TrustPolicy::requiring_majority(log, nodes))
+        Ok(self.current_signers()?.to_policy(&cluster_name(&self.node), origin))
+    }
+
+    /// Returns the keys of the log and of the current voters.
+    fn current_signers(&self) -> io::Result<Signers> {
+        let signers = self.signers()?.select(self.node.voters());
+        signers.ok_or_else(|| io::Error::other("not all nodes have announced their keys"))
     }
 
     /// Returns the public keys that the nodes have announced.
@@ -359,7 +376,12 @@ impl Inner {
     }
 
     /// Signs the shard's tree, and collects cosignatures from all nodes that reply. Fails without a majority.
-    async fn create_checkpoint(&self, request: &SignRequest) -> io::Result<SignedCheckpoint> {
+    /// Once a majority has signed, waits up to `patience` for the others.
+    async fn create_checkpoint(
+        &self,
+        request: &SignRequest,
+        patience: Duration,
+    ) -> io::Result<SignedCheckpoint> {
         let node = &self.node;
         let (snapshot, shard) = shards::read(node, &request.object, request.shard)?;
         if shard.next_sequence < request.size {
@@ -379,7 +401,8 @@ impl Inner {
         let log =
             log.ok_or_else(|| io::Error::other("this node does not have the log's key yet"))?;
         let mut signatures = vec![log.sign(checkpoint.origin.clone(), &text)];
-        let replies = self.compare_replicas(&request.object, &shard, (size, root)).await.same;
+        let replies =
+            self.compare_replicas(&request.object, &shard, (size, root), patience).await.same;
         // Read again, because a node may have announced its key meanwhile.
         let record = self.signers()?;
         for (id, cosigned) in replies {
@@ -407,6 +430,7 @@ impl Inner {
         object: &ObjectRef,
         shard: &Shard,
         (size, root): (u64, Hash),
+        patience: Duration,
     ) -> Comparison {
         // Read after the shard, so the entries are not newer.
         let since = self.node.state().position().index;
@@ -426,7 +450,7 @@ impl Inner {
             }
             if same.len() >= needed {
                 // A verifier may have outdated keys for some nodes, so wait briefly for the remaining cosignatures.
-                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
+                deadline = deadline.min(Instant::now() + patience);
             }
         }
         let log = &shard.title;

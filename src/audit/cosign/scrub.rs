@@ -167,7 +167,8 @@ async fn is_outvoted_by_peers(
     let began = Instant::now();
     let Ok((_, shard)) = shards::read(cosign.node(), object, number) else { return false };
     let head = (shard.next_sequence, shard.tree.root());
-    let compared = cosign.inner.compare_replicas(object, &shard, head).await;
+    let compared =
+        cosign.inner.compare_replicas(object, &shard, head, super::STRAGGLER_TIMEOUT).await;
     sleep(began.elapsed() * pause_factor).await;
     compared.is_outvoted
 }

@@ -113,6 +113,33 @@ pub enum Event {
         /// checkpoint.
         incarnation: String,
     },
+    /// The voters or their keys have changed. These keys sign from now on.
+    Signers(Signers),
+    /// A majority of the previous keys, or the recovery key, vouches for the last [`Self::Signers`] in a checkpoint.
+    Endorsed {
+        /// A checkpoint of the ledger with their cosignatures, as a signed note.
+        checkpoint: String,
+    },
+}
+
+/// The public Ed25519 keys that sign the cluster's checkpoints at one time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signers {
+    /// The key of the logs.
+    #[serde(with = "base64")]
+    pub log: [u8; 32],
+    /// The keys of the voters, in the order of their ids.
+    pub nodes: Vec<Signer>,
+}
+
+/// A node and its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signer {
+    /// The node's id.
+    pub node: u64,
+    /// The node's public Ed25519 key.
+    #[serde(with = "base64")]
+    pub key: [u8; 32],
 }
 
 /// A tree head: the size, root hash and time range of a log at one moment.

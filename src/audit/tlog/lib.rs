@@ -47,7 +47,7 @@ pub use entry::{
     Entry, Leaf, NO_SALT, REDACTED, SALT_BYTES, Salt, format_leaf, parse_redacted, payload_hash,
     redacted_text,
 };
-pub use event::{Event, Head, LEDGER, RedactedEntry};
+pub use event::{Event, Head, LEDGER, RedactedEntry, Signer, Signers};
 pub use ledger::{LedgerState, OpenLog, Retention};
 pub use note::{KeyKind, SecretKey, Signature, VerifierKey};
 pub use origin::{Origin, USAGE_TITLE, escape_name};
@@ -57,7 +57,7 @@ pub use tiles::{TILE_HEIGHT, TILE_WIDTH, Tile};
 pub use tree::{
     Frontier, Hash, HashReader, MemoryTree, Tree, leaf_hash, verify_consistency, verify_inclusion,
 };
-pub use trust_policy::{Cosignature, TrustPolicy};
+pub use trust_policy::{Cosignature, Endorser, TrustPolicy};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

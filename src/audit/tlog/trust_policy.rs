@@ -3,9 +3,15 @@
 use std::collections::BTreeMap;
 
 use super::checkpoint::SignedCheckpoint;
+use super::event::{Signer, Signers};
 use super::note::{KeyKind, VerifierKey};
 use super::origin::Origin;
 use super::parse_decimal;
+
+/// The name of the group of the cluster's nodes.
+const NODES: &str = "majority";
+/// The name of the recovery key. The format has no line for such a key, so it is a witness that is in no group.
+const RECOVERY: &str = "recovery";
 
 /// The trusted keys of logs and witnesses, and the quorum of witnesses that must cosign a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +21,17 @@ pub struct TrustPolicy {
     rules: Vec<(String, Rule)>,
     /// The name of the witness or group that must cosign a checkpoint; `None` if no cosignature is needed.
     quorum: Option<String>,
+    /// The key that may endorse new keys by itself. It never counts toward the quorum.
+    recovery: Option<VerifierKey>,
+}
+
+/// Who vouches for new signing keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Endorser {
+    /// A majority of the previous nodes.
+    Nodes,
+    /// The operator's recovery key.
+    RecoveryKey,
 }
 
 /// A verified cosignature: which witness signed, and when.
@@ -35,6 +52,19 @@ enum Rule {
     Group(usize, Vec<String>),
 }
 
+impl Signers {
+    /// Returns the trust policy that requires these keys for the log `origin` of the named cluster.
+    pub fn to_policy(&self, cluster: &str, origin: &str) -> TrustPolicy {
+        let log = VerifierKey { name: origin.to_owned(), kind: KeyKind::Log, public: self.log };
+        let nodes = self.nodes.iter().map(|&Signer { node, key }| VerifierKey {
+            name: Origin::node_name(cluster, node),
+            kind: KeyKind::Cosigner,
+            public: key,
+        });
+        TrustPolicy::requiring_majority(log, nodes.collect())
+    }
+}
+
 impl TrustPolicy {
     /// Creates a trust policy that requires the log's signature and cosignatures from a majority of `witnesses`.
     pub fn requiring_majority(log: VerifierKey, witnesses: Vec<VerifierKey>) -> Self {
@@ -42,8 +72,46 @@ impl TrustPolicy {
         let group = Rule::Group(witnesses.len() / 2 + 1, names.clone());
         let mut rules: Vec<_> =
             names.into_iter().zip(witnesses.into_iter().map(Rule::Witness)).collect();
-        rules.push(("majority".to_owned(), group));
-        Self { logs: vec![log], rules, quorum: Some("majority".to_owned()) }
+        rules.push((NODES.to_owned(), group));
+        Self { logs: vec![log], rules, quorum: Some(NODES.to_owned()), recovery: None }
+    }
+
+    /// Names the recovery key, if the cluster has one.
+    #[must_use]
+    pub fn with_recovery_key(self, recovery: Option<VerifierKey>) -> Self {
+        Self { recovery, ..self }
+    }
+
+    /// Replaces the nodes with those of `successor`, which is from [`Self::requiring_majority`], and adds its log.
+    #[must_use]
+    pub fn with_keys_of(mut self, successor: Self) -> Self {
+        let retired = match self.rules.iter().find(|(name, _)| name == NODES) {
+            Some((_, Rule::Group(_, members))) => members.clone(),
+            _ => Vec::new(),
+        };
+        self.rules.retain(|(name, _)| name != NODES && !retired.contains(name));
+        self.rules.splice(..0, successor.rules);
+        self.logs.retain(|log| !successor.logs.contains(log));
+        self.logs.extend(successor.logs);
+        self
+    }
+
+    /// Returns true if this trust policy requires the same nodes as `other`, which is from [`Self::requiring_majority`].
+    pub fn has_same_nodes(&self, other: &Self) -> bool {
+        other.rules.iter().all(|rule| self.rules.contains(rule))
+    }
+
+    /// Returns who of those who may endorse new keys has cosigned the checkpoint, if anybody. The nodes can endorse
+    /// only for their own incarnation.
+    pub fn find_endorser(&self, signed: &SignedCheckpoint) -> Option<Endorser> {
+        let text = signed.checkpoint.text();
+        let has_signed =
+            |key: &VerifierKey| signed.signatures.iter().any(|it| key.verify(&text, it));
+        if self.recovery.as_ref().is_some_and(has_signed) {
+            return Some(Endorser::RecoveryKey);
+        }
+        let is_own = self.log_keys(&signed.checkpoint.origin).next().is_some();
+        (is_own && self.is_satisfied(NODES, has_signed)).then_some(Endorser::Nodes)
     }
 
     /// Extends a trust policy from [`Self::requiring_majority`] to also require a majority of these external witnesses,
@@ -69,7 +137,7 @@ impl TrustPolicy {
     /// # Errors
     /// A message with the number of the invalid line.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let mut policy = Self { logs: Vec::new(), rules: Vec::new(), quorum: None };
+        let mut policy = Self { logs: Vec::new(), rules: Vec::new(), quorum: None, recovery: None };
         let mut has_quorum = false;
         for (number, line) in (1..).zip(text.split('\n')) {
             let words: Vec<_> = line.split([' ', '\t']).filter(|word| !word.is_empty()).collect();
@@ -81,6 +149,9 @@ impl TrustPolicy {
                 [word, ..] if word.starts_with('#') => Ok(()),
                 ["log", key] | ["log", key, _] => {
                     policy.parse_key(key, KeyKind::Log).map(|key| policy.logs.push(key))
+                }
+                ["witness", RECOVERY, key] if policy.recovery.is_none() => {
+                    policy.parse_key(key, KeyKind::Cosigner).map(|key| policy.recovery = Some(key))
                 }
                 ["witness", name, key] | ["witness", name, key, _] => policy
                     .parse_key(key, KeyKind::Cosigner)
@@ -181,7 +252,9 @@ impl TrustPolicy {
             }
         });
         let quorum = self.quorum.as_deref().unwrap_or("none");
-        logs.chain(rules).collect::<String>() + &format!("quorum {quorum}\n")
+        let recovery =
+            self.recovery.iter().map(|key| format!("witness {RECOVERY} {}\n", key.to_text()));
+        logs.chain(rules).chain(recovery).collect::<String>() + &format!("quorum {quorum}\n")
     }
 
     /// Verifies a checkpoint's signatures and the quorum. Returns the cosignatures of the trust policy's witnesses.
@@ -247,18 +320,23 @@ impl TrustPolicy {
 
     /// Returns true if these cosignatures satisfy the quorum.
     pub fn has_quorum(&self, cosigned: &[Cosignature]) -> bool {
-        // Whether each witness has signed, and each group has enough members that did.
+        let has_signed = |key: &VerifierKey| cosigned.iter().any(|one| one.public == key.public);
+        self.quorum.as_ref().is_none_or(|quorum| self.is_satisfied(quorum, has_signed))
+    }
+
+    /// Returns true if the witness named `wanted` has signed, or if the group of that name has enough members that did.
+    fn is_satisfied(&self, wanted: &str, has_signed: impl Fn(&VerifierKey) -> bool) -> bool {
         let mut satisfied = BTreeMap::<&str, bool>::new();
         for (name, rule) in &self.rules {
             let is_met = match rule {
-                Rule::Witness(key) => cosigned.iter().any(|one| one.public == key.public),
+                Rule::Witness(key) => has_signed(key),
                 Rule::Group(needed, members) => {
                     members.iter().filter(|member| satisfied[member.as_str()]).count() >= *needed
                 }
             };
             satisfied.insert(name, is_met);
         }
-        self.quorum.as_ref().is_none_or(|quorum| satisfied[quorum.as_str()])
+        satisfied.get(wanted) == Some(&true)
     }
 }
 

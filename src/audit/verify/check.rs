@@ -7,11 +7,10 @@ use std::path::Path;
 use tallykeep_tlog::bundle::Header;
 use tallykeep_tlog::{
     Checkpoint, Cosignature, Event, Hash, Leaf, Origin, Proof, ReceiptPayload, SignedCheckpoint,
-    TrustPolicy,
 };
 
 use super::input::{Input, Kind};
-use super::ledger::Ledger;
+use super::ledger::{Ledger, Ledgers};
 use super::records::{EventTime, Log, Records};
 use super::{Period, parse_origin, valid_cosignatures};
 
@@ -32,8 +31,7 @@ pub(super) type LogKey = (String, u64);
 pub(super) struct VerifiedFiles<'a> {
     pub receipts: Vec<Receipt<'a>>,
     pub logs: BTreeMap<LogKey, VerifiedLog<'a>>,
-    /// Files that were skipped, because they belong to an incarnation that a restore replaced before the verified
-    /// period began.
+    /// The files of an archive that nobody vouches for, and that do not concern the period.
     pub skipped: Vec<&'a Path>,
 }
 
@@ -76,8 +74,7 @@ struct MissingTexts {
 }
 
 pub(super) struct Checker<'a> {
-    policy: &'a TrustPolicy,
-    ledger: Option<&'a Ledger>,
+    ledgers: &'a Ledgers<'a>,
     period: Period,
     /// The roots that a log has signed in the files, by origin and size.
     roots: BTreeMap<(&'a str, u64), Vec<(Hash, &'a Path)>>,
@@ -89,16 +86,12 @@ pub(super) struct Checker<'a> {
 }
 
 impl<'a> Checker<'a> {
-    pub fn new(
-        policy: &'a TrustPolicy,
-        ledger: Option<&'a Ledger>,
-        inputs: &'a [Input],
-        period: Period,
-    ) -> Self {
+    pub fn new(ledgers: &'a Ledgers<'a>, inputs: &'a [Input], period: Period) -> Self {
+        let is_signed = |signed: &SignedCheckpoint| {
+            valid_cosignatures(ledgers.policy_for(&signed.checkpoint), signed).is_ok()
+        };
         let mut roots = BTreeMap::<_, Vec<_>>::new();
-        for input in
-            inputs.iter().filter(|input| valid_cosignatures(policy, input.checkpoint()).is_ok())
-        {
+        for input in inputs.iter().filter(|input| is_signed(input.checkpoint())) {
             let Checkpoint { origin, size, root } = &input.checkpoint().checkpoint;
             let known = roots.entry((origin.as_str(), *size)).or_default();
             if known.iter().all(|(known, _)| known != root) {
@@ -109,7 +102,7 @@ impl<'a> Checker<'a> {
         let linked = receipts
             .map(|input| ((input.origin().shard, input.checkpoint().checkpoint.size), None))
             .collect();
-        Self { policy, ledger, period, roots, linked, checked: VerifiedFiles::default() }
+        Self { ledgers, period, roots, linked, checked: VerifiedFiles::default() }
     }
 
     pub fn finish(self) -> VerifiedFiles<'a> {
@@ -121,21 +114,21 @@ impl<'a> Checker<'a> {
     /// # Errors
     /// The reason why the file is not proven.
     pub fn check(&mut self, input: &'a Input) -> Result<(), String> {
-        if self.ledger.is_some_and(|ledger| ledger.includes_file(self.policy, input)) {
+        if self.ledgers.includes_file(input) {
             return Ok(());
         }
         if let Kind::Receipt(proof) = &input.kind {
             self.check_receipt_size(input.origin(), proof)?;
         }
         let trust = self.establish_trust(input.checkpoint());
-        if trust.is_err() && input.is_in_dir && self.is_from_before_period(input.origin()) {
+        if trust.is_err() && input.is_in_dir && self.is_outside_period(input) {
             self.checked.skipped.push(&input.path);
             return Ok(());
         }
         let trust = trust?;
         let checkpoint = &input.checkpoint().checkpoint;
         self.check_root(&checkpoint.origin, None, checkpoint.size, || checkpoint.root)?;
-        let ledger = self.ledger_for(input.origin()).filter(|_| input.origin().is_ledger());
+        let ledger = self.ledgers.find(checkpoint).filter(|_| input.origin().is_ledger());
         if self.period.until_ms.is_none()
             && ledger.is_some_and(|ledger| ledger.size < checkpoint.size)
         {
@@ -145,29 +138,35 @@ impl<'a> Checker<'a> {
             );
         }
         match &input.kind {
-            Kind::Receipt(proof) => self.check_receipt(input.origin(), proof, trust),
+            Kind::Receipt(proof) => self.check_receipt(proof, trust),
             Kind::Bundle(header) => self.check_bundle(input, header, trust),
         }
     }
 
-    /// Returns the ledger, if it belongs to the cluster of this log.
-    fn ledger_for(&self, origin: Origin<'_>) -> Option<&'a Ledger> {
-        self.ledger.filter(|ledger| ledger.covers_log(origin))
+    /// Returns the replayed ledger, and its record of this checkpoint's log.
+    fn recorded_log(&self, checkpoint: &Checkpoint) -> Option<(&'a Records, &'a Log)> {
+        let records = &self.ledgers.find(checkpoint)?.records;
+        Some((records, records.logs.get(&Origin::parse(&checkpoint.origin)?.shard)?))
     }
 
-    /// Returns the replayed ledger, and its record of this log.
-    fn recorded_log(&self, origin: Origin<'_>) -> Option<(&'a Records, &'a Log)> {
-        let records = &self.ledger_for(origin)?.records;
-        Some((records, records.logs.get(&origin.shard)?))
-    }
-
-    /// Returns true if the log belongs to an incarnation that a restore replaced before the verified period began.
-    fn is_from_before_period(&self, origin: Origin<'_>) -> bool {
-        let ledger = self.ledger.filter(|ledger| ledger.origin().incarnation != origin.incarnation);
-        let mut all = ledger.map_or(&[][..], |ledger| &ledger.records.incarnations).windows(2);
-        let has_ended =
-            |end_ms: u64| self.period.since_ms.is_some_and(|since_ms| end_ms < since_ms);
-        all.any(|pair| pair[0].1 == origin.incarnation && has_ended(pair[1].0))
+    /// Returns true if the file's incarnation ended before the period or began after it, or if the file is a bundle
+    /// without an entry from the period. Earlier entries count as inside while a trusted ledger covers their log, because
+    /// that ledger then contradicts the file.
+    fn is_outside_period(&self, input: &Input) -> bool {
+        let (origin, until_ms) = (input.origin(), self.period.until_ms.unwrap_or(u64::MAX));
+        let is_abandoned = self.ledgers.find(&input.checkpoint().checkpoint).is_none();
+        let times_ms = self.period.since_ms.filter(|_| is_abandoned).unwrap_or(0)..=until_ms;
+        let has_no_entry_inside = || {
+            let Kind::Bundle(header) = &input.kind else { return None };
+            let mut reader = input.open_bundle(header).ok()?;
+            while let Some(item) = reader.next_entry().ok()? {
+                (!times_ms.contains(&item.leaf.added_ms())).then_some(())?;
+            }
+            Some(())
+        };
+        self.ledgers.has_ended_before(origin, self.period)
+            || self.ledgers.restores.get(origin.incarnation).is_some_and(|ms| *ms > until_ms)
+            || (self.period != Period::default() && has_no_entry_inside().is_some())
     }
 
     /// Checks that the ledger can confirm a receipt's tree. The tree must have the size of the first head in the ledger
@@ -176,7 +175,7 @@ impl<'a> Checker<'a> {
     fn check_receipt_size(&self, origin: Origin<'_>, proof: &Proof) -> Result<(), String> {
         let size = proof.signed.checkpoint.size;
         let first = self
-            .recorded_log(origin)
+            .recorded_log(&proof.signed.checkpoint)
             .and_then(|(_, log)| log.head_covering(proof.index.saturating_add(1)));
         let is_linked =
             self.linked[&(origin.shard, size)].is_some_and(|(_, from)| from <= proof.index);
@@ -190,8 +189,9 @@ impl<'a> Checker<'a> {
 
     fn establish_trust(&self, signed: &SignedCheckpoint) -> Result<Trust, String> {
         let (origin, Checkpoint { size, root, .. }) = (parse_origin(signed)?, &signed.checkpoint);
-        let ledger = self.ledger_for(origin);
-        let is_recorded = match self.recorded_log(origin) {
+        let ledger = self.ledgers.find(&signed.checkpoint);
+        let policy = self.ledgers.policy_for(&signed.checkpoint);
+        let is_recorded = match self.recorded_log(&signed.checkpoint) {
             _ if origin.is_ledger() => {
                 ledger.and_then(|ledger| ledger.has_prefix(&signed.checkpoint))
             }
@@ -208,26 +208,33 @@ impl<'a> Checker<'a> {
         match is_recorded {
             Some(true) => {
                 // The checkpoint's own signatures are not required, but must not be invalid.
-                self.policy.check_signatures(signed)?;
+                policy.check_signatures(signed)?;
                 return Ok(Trust::Ledger);
+            }
+            Some(false) | None
+                if ledger.is_some_and(|it| it.origin() != origin.ledger_origin()) =>
+            {
+                return Err(format!(
+                    "fork: the cluster was restored, and its ledger lacks this checkpoint of {origin}. Give the ledger \
+                     from before the restore too"
+                ));
             }
             Some(false) => {
                 return Err(format!("fork: the ledger has a different history of {origin}"));
             }
-            None if ledger.is_some_and(|ledger| ledger.origin() != origin.ledger_origin()) => {
-                return Err(format!(
-                    "fork: the cluster was restored, and its ledger lacks this checkpoint of {origin}"
-                ));
-            }
             None => {}
         }
-        let cosigned = valid_cosignatures(self.policy, signed)?;
-        if self.policy.has_quorum(&cosigned) {
+        let cosigned = valid_cosignatures(policy, signed)?;
+        if policy.has_quorum(&cosigned) {
             return Ok(Trust::Signed(cosigned));
         }
-        let has_witnesses = self.policy.witnesses().any(|key| !origin.is_node(&key.name));
+        let has_witnesses = policy.witnesses().any(|key| !origin.is_node(&key.name));
         Err(match ledger {
-            _ if !has_witnesses => "too few nodes of the trust policy have signed this checkpoint",
+            None if !has_witnesses => {
+                "too few nodes of the trust policy have signed this checkpoint. If nodes were replaced, give the ledger's \
+                 bundle too, from `tallykeep export --bundle`"
+            }
+            Some(_) if !has_witnesses => "too few nodes of the trust policy have signed this checkpoint",
             None => {
                 "too few nodes and witnesses of the trust policy have signed this checkpoint. Witnesses sign only the ledger: \
                  give its bundle too, from `tallykeep export --bundle`"
@@ -260,15 +267,10 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn check_receipt(
-        &mut self,
-        origin: Origin<'_>,
-        proof: &'a Proof,
-        trust: Trust,
-    ) -> Result<(), String> {
+    fn check_receipt(&mut self, proof: &'a Proof, trust: Trust) -> Result<(), String> {
         let (extra, leaf) = proof.verify_entry()?;
-        let mut recorded = None;
-        if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded_log(origin)) {
+        let (checkpoint, mut recorded) = (&proof.signed.checkpoint, None);
+        if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded_log(checkpoint)) {
             recorded = records.check_entry_time(log, proof.index, &leaf)?;
             records.check_expiry(log, proof.index, leaf.at_ms..=leaf.at_ms)?;
         }
@@ -279,7 +281,7 @@ impl<'a> Checker<'a> {
         extra
             .redaction
             .iter()
-            .try_for_each(|event| self.explain_missing_texts(origin, &mut missing, event))?;
+            .try_for_each(|event| self.explain_missing_texts(&proof.signed, &mut missing, event))?;
         missing.check_empty()?;
         self.checked.receipts.push(Receipt { proof, extra, trust, recorded });
         Ok(())
@@ -292,7 +294,7 @@ impl<'a> Checker<'a> {
         trust: Trust,
     ) -> Result<(), String> {
         let (origin, checkpoint) = (input.origin(), &header.signed.checkpoint);
-        let recorded = self.recorded_log(origin);
+        let recorded = self.recorded_log(checkpoint);
         let log = recorded.map(|(_, log)| log);
         if !origin.is_ledger() && !header.witnessed.is_empty() {
             return Err("only the ledger is witnessed".to_owned());
@@ -301,7 +303,8 @@ impl<'a> Checker<'a> {
         if log.and_then(|log| log.head_covering(size)).is_some_and(|head| head.size > size) {
             return Err(format!("fork: the ledger has no head of {origin} with {size} entries"));
         }
-        let ledger_origin = self.ledger_for(origin).map_or(origin.ledger_origin(), Ledger::origin);
+        let ledger_origin =
+            self.ledgers.find(checkpoint).map_or(origin.ledger_origin(), Ledger::origin);
         let key = (ledger_origin.to_string(), origin.shard);
         let known = self.checked.logs.get(&key);
         // Bundles may overlap.
@@ -348,7 +351,7 @@ impl<'a> Checker<'a> {
         compared?;
         let first_text = missing.expired.unwrap_or(header.from);
         while let Some(event) = reader.next_event().map_err(|error| error.to_string())? {
-            self.explain_missing_texts(origin, &mut missing, &event)?;
+            self.explain_missing_texts(&header.signed, &mut missing, &event)?;
         }
         missing.check_empty()?;
         for (tree, found) in linked {
@@ -372,21 +375,23 @@ impl<'a> Checker<'a> {
     /// from `missing`.
     fn explain_missing_texts(
         &self,
-        log_origin: Origin<'_>,
+        log: &SignedCheckpoint,
         missing: &mut MissingTexts,
         proof: &Proof,
     ) -> Result<(), String> {
         let wrong =
             |why: &str| format!("the receipt of event {} of the ledger: {why}", proof.index);
         let origin = parse_origin(&proof.signed).map_err(|why| wrong(&why))?;
+        let (log_origin, ledger) =
+            (parse_origin(log)?, self.ledgers.find(&proof.signed.checkpoint));
         let is_same_cluster = origin == log_origin.ledger_origin()
-            || (self.ledger_for(origin).is_some() && self.ledger_for(log_origin).is_some());
+            || ledger.is_some_and(|ledger| ledger.covers_log(log_origin));
         if !origin.is_ledger() || !is_same_cluster {
             return Err(wrong("it belongs to another log"));
         }
         self.establish_trust(&proof.signed).map_err(|why| wrong(&why))?;
         // Only the preceding events show whether this event was allowed.
-        if self.ledger_for(origin).is_some_and(|ledger| ledger.size <= proof.index) {
+        if ledger.is_some_and(|ledger| ledger.size <= proof.index) {
             return Err(wrong("the ledger is truncated before it. Give a newer ledger"));
         }
         match proof.verify_event().map_err(wrong)? {
@@ -398,7 +403,9 @@ impl<'a> Checker<'a> {
                     if !named.contains(&(index, &leaf.id)) {
                         return Err(wrong(&format!("it has not redacted entry {}", index + 1)));
                     }
-                    if let Some((records, log)) = self.recorded_log(log_origin) {
+                    if let Some(Ledger { records, .. }) = ledger
+                        && let Some(log) = records.logs.get(&shard)
+                    {
                         records.check_redaction(log, index, leaf.at_ms, proof.index)?;
                     }
                 }

@@ -21,34 +21,67 @@ pub(super) const RECORDED_WITHIN_MS: u64 = LEDGER_INTERVAL_MS_MAX + 60 * 1000;
 const ARCHIVED_WITHIN_MS: u64 = 2 * 24 * 60 * 60 * 1000;
 
 /// Adds a finding for each missing range of entries. An archive must contain all logs, with their texts. Other files
-/// must cover their own logs completely. Returns the number of entries that are too new to be archived.
+/// must cover their own logs completely. `ledgers` are sorted newest first. Adds a note for entries that only the
+/// files have kept through a restore. Returns the number of entries that are too new to be archived.
 pub(super) fn report_gaps(
     logs: &BTreeMap<LogKey, VerifiedLog<'_>>,
-    ledger: Option<&Ledger>,
+    ledgers: &[Ledger],
     is_archive: bool,
     period: Period,
     findings: &mut Vec<String>,
+    notes: &mut Vec<String>,
 ) -> u64 {
-    let own = ledger.map(|ledger| ledger.origin().to_string());
     let has = |entries: &VerifiedLog<'_>| -> Vec<Range<u64>> {
         let ranges = entries.ranges.iter();
         ranges
             .map(|(all, first_text)| if is_archive { *first_text..all.end } else { all.clone() })
             .collect()
     };
-    for ((of, shard), entries) in logs {
-        let recorded = ledger
-            .filter(|_| Some(of) == own.as_ref())
-            .and_then(|ledger| ledger.records.logs.get(shard));
+    let find_log = |(of, shard): &LogKey| {
+        ledgers.iter().find(|ledger| ledger.origin().to_string() == *of)?.records.logs.get(shard)
+    };
+    // The files that another incarnation's ledger records count as far as both ledgers agree.
+    let find_covered = |shard: u64, log: &Log| -> Vec<Range<u64>> {
+        let keys = ledgers.iter().map(|ledger| (ledger.origin().to_string(), shard));
+        let found =
+            keys.filter_map(|key| Some((logs.get(&key)?, find_log(&key)?.common_size(log))));
+        let clip = |(entries, end): (_, u64)| {
+            has(entries).into_iter().map(move |it| it.start..it.end.min(end))
+        };
+        found.flat_map(clip).collect()
+    };
+    for (key, entries) in logs {
         // The ledger may be older than a bundle.
-        let needed =
-            recorded.and_then(Log::last_head).map_or(0, |head| head.size)..entries.checkpoint.size;
-        let gaps = subtract_ranges(vec![needed], has(entries));
+        let log = find_log(key);
+        let recorded = log.and_then(Log::last_head).map_or(0, |head| head.size);
+        let unrecorded = recorded..entries.checkpoint.size;
+        let mut gaps = subtract_ranges(vec![unrecorded], has(entries));
+        // The loop over the newest ledger, below, does not see a log that only a replaced ledger records.
+        if let Some(log) = log.filter(|_| !is_archive && ledgers[0].origin().to_string() != key.0) {
+            gaps.extend(subtract_ranges(ranges_in_period(log, period), find_covered(key.1, log)));
+        }
         findings.extend(
             gaps.iter().map(|gap| describe_gap(&entries.checkpoint.origin, gap, "has a gap")),
         );
     }
-    let (Some(ledger), Some(own)) = (ledger, own) else { return 0 };
+    let Some(ledger) = ledgers.first() else { return 0 };
+    for (position, replaced) in ledgers.iter().enumerate().skip(1) {
+        for (shard, log) in &replaced.records.logs {
+            let later = ledgers[..position].iter().filter_map(|it| it.records.logs.get(shard));
+            let restored = later.map(|later| 0..later.common_size(log)).collect();
+            for lost in subtract_ranges(ranges_in_period(log, period), restored) {
+                let (first, last, title) = (lost.start + 1, lost.end, &log.title);
+                let loss = format!(
+                    "the restore has lost entries {first} to {last} of the log {title}/{shard}, or the later of them"
+                );
+                match subtract_ranges(vec![lost], find_covered(*shard, log)).is_empty() {
+                    true => notes.push(format!("Note: {loss}. These files still contain them.")),
+                    false => findings.push(loss),
+                }
+            }
+        }
+    }
+    let own = ledger.origin().to_string();
     if let Some(until_ms) = period
         .until_ms
         .filter(|until_ms| ledger.size > 0 && ledger.as_of_ms <= until_ms + RECORDED_WITHIN_MS)
@@ -80,7 +113,7 @@ pub(super) fn report_gaps(
             }
             continue;
         }
-        let has = entries.map(has).unwrap_or_default();
+        let has = find_covered(*shard, log);
         let end = has.iter().map(|range| range.end).max();
         let due = if is_archive && period.until_ms.is_none() {
             archive_due_index(log, newest_ms)

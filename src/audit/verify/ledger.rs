@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use tallykeep_tlog::bundle::Header;
 use tallykeep_tlog::{
@@ -12,13 +13,29 @@ use tallykeep_tlog::{
 };
 
 use super::input::{Input, Kind};
+use super::keys::follow_endorsements;
 use super::records::Records;
-use super::times::WitnessTimes;
-use super::{prefix_with_path, valid_cosignatures};
+use super::times::{CLOCK_TOLERANCE_MS, WitnessTimes};
+use super::{Period, prefix_with_path, valid_cosignatures};
 
-/// The prefix of the ledger that the trust policy's quorum has cosigned.
+/// The ledgers of a cluster's incarnations. A restored cluster has a new ledger, which begins with the events in its
+/// backup. The old ledger may continue beyond those, and then records what the restore has lost.
+pub(super) struct Ledgers<'a> {
+    /// The auditor's trust policy.
+    kept: &'a TrustPolicy,
+    /// The trusted ledgers, newest first.
+    pub all: Vec<Ledger>,
+    /// The start of each incarnation except the first, in ms since the Unix epoch, according to any ledger in the files.
+    pub restores: BTreeMap<String, u64>,
+}
+
+/// The prefix of one incarnation's ledger that the trust policy's quorum has cosigned.
 pub(super) struct Ledger {
     origin: String,
+    /// The auditor's trust policy, with the newest keys that this ledger endorses.
+    policy: TrustPolicy,
+    /// A line of the report for each endorsement.
+    pub key_changes: Vec<String>,
     /// The tree of all events in the files. Only the first `size` are trusted.
     tree: MemoryTree,
     pub size: u64,
@@ -31,94 +48,192 @@ pub(super) struct Ledger {
     /// unusually long.
     pub longest_wait: Option<(u64, u64)>,
     pub records: Records,
+    /// The greatest timestamp of a trusted event, in ms since the Unix epoch.
+    latest_ms: u64,
+    /// Forks, gaps and invalid signatures among the ledger's files.
+    file_findings: Vec<String>,
+    /// Events that no honest node would have recorded.
+    event_findings: Vec<String>,
 }
 
-/// The events collected from all bundles of one incarnation's ledger.
+/// The events collected from all bundles of one incarnation's ledger. No signature is verified yet.
 #[derive(Default)]
-struct History {
+struct History<'a> {
     tree: MemoryTree,
     /// The events with their timestamps, in ms since the Unix epoch.
     events: Vec<(u64, Event)>,
-    /// The size of each checkpoint, and who has cosigned it.
-    signed: Vec<(u64, Vec<Cosignature>)>,
+    /// The checkpoints of the tree, and their files.
+    signed: Vec<(&'a Path, &'a SignedCheckpoint)>,
+    findings: Vec<String>,
 }
 
-impl Ledger {
-    /// Assembles the ledger from its bundles. Returns `None` if no input is a bundle of a trusted ledger.
-    /// [`super::check`] reports the bundles that are left out. Problems before `since_ms` (ms since the Unix epoch) are
-    /// not reported.
+impl<'a> Ledgers<'a> {
+    /// Assembles the ledgers from their bundles. [`super::check`] reports the bundles that are left out.
     pub fn assemble(
-        policy: &TrustPolicy,
+        kept: &'a TrustPolicy,
         inputs: &[Input],
-        since_ms: u64,
+        period: Period,
         findings: &mut Vec<String>,
-    ) -> Option<Self> {
-        let mut histories = BTreeMap::<&str, History>::new();
+    ) -> Self {
+        let mut histories = BTreeMap::<&str, History<'_>>::new();
         for input in inputs {
-            let Some(header) = ledger_header(policy, input) else { continue };
+            let Some(header) = ledger_header(input) else { continue };
             let history = histories.entry(&header.signed.checkpoint.origin).or_default();
-            findings.extend(
-                history
-                    .add_bundle(policy, input, header)
-                    .err()
-                    .map(|why| prefix_with_path(&input.path, why)),
-            );
+            let added = history.add_bundle(input, header);
+            history.findings.extend(added.err().map(|why| prefix_with_path(&input.path, why)));
         }
-        // A restored cluster has a new origin, and begins with the events of the old one.
-        let (origin, history) =
-            histories.into_iter().max_by_key(|(_, History { events, .. })| {
-                events.iter().filter(|(_, event)| matches!(event, Event::Cluster { .. })).count()
-            })?;
-        let History { tree, mut events, mut signed } = history;
-        // Receipts of the ledger have cosignatures too.
-        for other in inputs
-            .iter()
-            .filter(|input| ledger_header(policy, input).is_none())
-            .map(Input::checkpoint)
-        {
-            let Checkpoint { origin: of, size, root } = &other.checkpoint;
-            if of == origin && tree.root_at(*size) == Some(*root) {
-                signed.extend(
-                    valid_cosignatures(policy, other).ok().map(|cosigned| (*size, cosigned)),
-                );
-            }
-        }
-        let witnessed = WitnessTimes::new(Origin::parse(origin)?, &signed);
-        let (size, signers) = largest_cosigned_size(policy, signed);
-        match (size, tree.size()) {
-            (0, _) => findings.push(format!("too few nodes and witnesses of the trust policy have signed the ledger {origin}")),
-            (size, all) if size < all => findings.push(format!(
-                "the trust policy's quorum has signed only {size} of the ledger's {all} events. The others are not witnessed \
-                 yet, or a witness has rejected them"
+        let mut histories = Vec::from_iter(histories);
+        histories.sort_by_cached_key(|(_, history)| {
+            let starts_ms: Vec<_> = history.incarnations().map(|(_, at_ms)| at_ms).collect();
+            Reverse((starts_ms.len(), starts_ms))
+        });
+        let restores = histories.iter().flat_map(|(_, history)| history.incarnations().skip(1));
+        let mut restores: BTreeMap<_, _> = restores.collect();
+        let mut all: Vec<_> = histories
+            .into_iter()
+            .filter_map(|(origin, history)| Ledger::new(kept, origin, history, inputs, period))
+            .collect();
+        // A period that has ended needs no later signatures.
+        match all.first().filter(|_| period.until_ms.is_none() || all.iter().all(|it| it.size == 0)) {
+            Some(Ledger { size: 0, origin, .. }) => findings.push(format!(
+                "too few nodes and witnesses of the trust policy have signed the ledger {origin}"
+            )),
+            Some(Ledger { size, tree, .. }) if *size < tree.size() => findings.push(format!(
+                "the trust policy's quorum has signed only {size} of the ledger's {} events. The others are not witnessed \
+                 yet, or a witness has rejected them. To verify an earlier period, give --until",
+                tree.size()
             )),
             _ => {}
         }
+        if all.iter().any(|ledger| ledger.size > 0) {
+            all.retain(|ledger| ledger.size > 0);
+        }
+        // The times in trusted ledgers override those that anybody could have written.
+        let trusted = all.iter().flat_map(|ledger| ledger.records.incarnations.iter().skip(1));
+        restores.extend(trusted.map(|(at_ms, incarnation)| (incarnation.clone(), *at_ms)));
+        let ledgers = Self { kept, all, restores };
+        for ledger in &ledgers.all {
+            findings.extend(ledger.file_findings.iter().cloned());
+            let end_ms = ledgers.find_end_ms(ledger.origin());
+            if !ledgers.has_ended_before(ledger.origin(), period) {
+                findings.extend(ledger.event_findings.iter().cloned());
+            }
+            // Whoever has the replaced machines can still extend their ledger, and a witness may cosign that.
+            if let Some(end_ms) = end_ms.map(|end_ms| end_ms.saturating_add(CLOCK_TOLERANCE_MS))
+                && end_ms.max(period.since_ms.unwrap_or(0)) < ledger.latest_ms
+                && period.until_ms.is_none_or(|until_ms| end_ms < until_ms)
+            {
+                findings.push(format!(
+                    "fork: the ledger {} continues after a restore replaced it",
+                    ledger.origin
+                ));
+            }
+        }
+        ledgers
+    }
+
+    /// Returns the newest ledger that records this checkpoint. Otherwise returns the ledger of the checkpoint's own
+    /// incarnation, or else that of the next one.
+    pub fn find(&self, checkpoint: &Checkpoint) -> Option<&Ledger> {
+        let origin = Origin::parse(&checkpoint.origin)?;
+        let mut covering = self.all.iter().filter(|ledger| ledger.covers_log(origin));
+        let is_recorded = |ledger: &&Ledger| {
+            let log = ledger.records.logs.get(&origin.shard);
+            let head = log.and_then(|log| log.head_covering(checkpoint.size));
+            head.is_some_and(|head| head.root == checkpoint.root)
+                || (origin.is_ledger() && ledger.has_prefix(checkpoint) == Some(true))
+        };
+        covering.clone().find(is_recorded).or(covering.next_back())
+    }
+
+    /// Returns the trust policy with the newest keys that may sign this checkpoint.
+    pub fn policy_for(&self, checkpoint: &Checkpoint) -> &TrustPolicy {
+        self.find(checkpoint).map_or(self.kept, |ledger| &ledger.policy)
+    }
+
+    /// Returns true if [`Self::assemble`] has read this file as a part of a trusted ledger.
+    pub fn includes_file(&self, input: &Input) -> bool {
+        ledger_header(input).is_some() && self.all.iter().any(|it| it.origin() == input.origin())
+    }
+
+    /// Returns true if the log belongs to an incarnation that a restore replaced before the period began.
+    pub fn has_ended_before(&self, origin: Origin<'_>, period: Period) -> bool {
+        self.find_end_ms(origin).is_some_and(|end_ms| Some(end_ms) < period.since_ms)
+    }
+
+    /// Returns when a restore replaced the log's incarnation, in ms since the Unix epoch.
+    fn find_end_ms(&self, origin: Origin<'_>) -> Option<u64> {
+        let newest = self.all.first().filter(|it| it.origin().incarnation != origin.incarnation)?;
+        let mut pairs = newest.records.incarnations.windows(2);
+        pairs.find(|pair| pair[0].1 == origin.incarnation).map(|pair| pair[1].0)
+    }
+}
+
+impl Ledger {
+    /// Verifies the signatures of a history, and replays its events. Returns `None` if no trusted log has signed it.
+    fn new(
+        kept: &TrustPolicy,
+        name: &str,
+        History { tree, mut events, signed, mut findings }: History<'_>,
+        inputs: &[Input],
+        period: Period,
+    ) -> Option<Self> {
+        let origin = Origin::parse(name)?;
+        let (policy, key_changes) = follow_endorsements(kept, origin.cluster, &tree, &events);
+        let mut cosigned = Vec::new();
+        for (path, signed) in signed {
+            match valid_cosignatures(&policy, signed) {
+                Ok(valid) => cosigned.push((signed.checkpoint.size, valid)),
+                Err(why) => findings.push(prefix_with_path(path, why)),
+            }
+        }
+        // A damaged bundle of a trusted ledger is reported, even if it is the only one.
+        let mut own = inputs.iter().filter_map(ledger_header).map(|header| &header.signed);
+        own.find(|it| it.checkpoint.origin == name && valid_cosignatures(&policy, it).is_ok())?;
+        // Receipts of the ledger have cosignatures too. Those of an earlier incarnation only show the times of events.
+        let mut earlier = Vec::new();
+        for other in inputs.iter().filter(|input| input.origin().is_ledger()) {
+            let Checkpoint { origin: of, size, root } = &other.checkpoint().checkpoint;
+            let list = match of == name {
+                true if ledger_header(other).is_some() => continue,
+                true => &mut cosigned,
+                false => &mut earlier,
+            };
+            if tree.root_at(*size) == Some(*root) {
+                let valid = valid_cosignatures(&policy, other.checkpoint());
+                list.extend(valid.ok().map(|valid| (*size, valid)));
+            }
+        }
+        let witnessed = WitnessTimes::new(origin, &[&cosigned[..], &earlier].concat());
+        let (size, signers) = largest_cosigned_size(&policy, cosigned);
         events.truncate(size as usize);
-        let as_of_ms = quorum_time_s(policy, &signers).saturating_mul(1000);
+        let as_of_ms = quorum_time_s(&policy, &signers).saturating_mul(1000);
         // A trust policy without a quorum leaves no signature with a time.
         let signed_ms = if signers.is_empty() { u64::MAX } else { as_of_ms };
-        witnessed.report_false_times(&events, signed_ms, since_ms, findings);
+        let since_ms = period.since_ms.unwrap_or(0);
+        let mut event_findings = Vec::new();
+        witnessed.report_false_times(&events, signed_ms, period, &mut event_findings);
+        let latest_ms = events.iter().map(|(at_ms, _)| *at_ms).max().unwrap_or(0);
         let longest_wait = witnessed.longest_wait(&events, since_ms);
-        let records = Records::replay(events, &witnessed, signed_ms, since_ms, findings);
+        let records = Records::replay(events, &witnessed, signed_ms, since_ms, &mut event_findings);
         Some(Self {
-            origin: origin.to_owned(),
+            origin: name.to_owned(),
+            policy,
+            key_changes,
             tree,
             size,
             signers,
             as_of_ms,
             longest_wait,
             records,
+            latest_ms,
+            file_findings: findings,
+            event_findings,
         })
     }
 
     pub fn origin(&self) -> Origin<'_> {
         Origin::parse(&self.origin).expect("checked when the file was found")
-    }
-
-    /// Returns true if [`Self::assemble`] has read this file as a part of the ledger.
-    pub fn includes_file(&self, policy: &TrustPolicy, input: &Input) -> bool {
-        ledger_header(policy, input)
-            .is_some_and(|header| header.signed.checkpoint.origin == self.origin)
     }
 
     /// Whether a log belongs to this ledger's cluster, in its current incarnation or an earlier one.
@@ -137,21 +252,23 @@ impl Ledger {
     }
 }
 
-/// Returns the file's header, if the file is a bundle of a ledger that the trust policy trusts.
-fn ledger_header<'a>(policy: &TrustPolicy, input: &'a Input) -> Option<&'a Header> {
+/// Returns the file's header, if the file is a bundle of a ledger.
+fn ledger_header(input: &Input) -> Option<&Header> {
     let Kind::Bundle(header) = &input.kind else { return None };
-    (input.origin().is_ledger() && valid_cosignatures(policy, &header.signed).is_ok())
-        .then_some(header)
+    input.origin().is_ledger().then_some(header)
 }
 
-impl History {
+impl<'a> History<'a> {
+    /// Returns the id of each incarnation in the events, and its start in ms since the Unix epoch.
+    fn incarnations(&self) -> impl Iterator<Item = (String, u64)> {
+        self.events.iter().filter_map(|(at_ms, event)| match event {
+            Event::Cluster { incarnation } => Some((incarnation.clone(), *at_ms)),
+            _ => None,
+        })
+    }
+
     /// Adds a bundle, which must overlap or directly follow the events added so far.
-    fn add_bundle(
-        &mut self,
-        policy: &TrustPolicy,
-        input: &Input,
-        header: &Header,
-    ) -> Result<(), String> {
+    fn add_bundle(&mut self, input: &'a Input, header: &'a Header) -> Result<(), String> {
         let fork = |index: u64| {
             format!("fork: another file has a different history of the ledger, by event {index}")
         };
@@ -189,7 +306,7 @@ impl History {
             {
                 return Err("fork: a witnessed checkpoint is not one of this ledger".to_owned());
             }
-            self.signed.push((*size, valid_cosignatures(policy, signed)?));
+            self.signed.push((&input.path, signed));
         }
         Ok(())
     }

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `input.rs` | finds the files, and reads the checkpoint of each |
 //! | `ledger.rs` | joins the ledger's bundles, and finds how far the trust policy's quorum has signed it |
+//! | `keys.rs` | follows the ledger's endorsements from the trust policy's keys to the current ones |
 //! | `times.rs` | compares the timestamps of its events with those of the witnesses' cosignatures |
 //! | `records.rs` | replays the cosigned events: which logs exist, and whether the cluster has followed its own rules |
 //! | `check.rs` | compares each other file with its checkpoint, the ledger, and the checkpoints of the other files |
@@ -18,11 +19,13 @@
 mod check;
 mod coverage;
 mod input;
+mod keys;
 mod ledger;
 mod records;
 mod report;
 mod times;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -35,7 +38,7 @@ use tallykeep_tlog::{Cosignature, Origin, SignedCheckpoint, TrustPolicy};
 
 use check::Checker;
 use input::Inputs;
-use ledger::Ledger;
+use ledger::Ledgers;
 use report::Report;
 
 /// Maximum number of findings that are printed.
@@ -104,7 +107,6 @@ fn verify_args(args: &Args) -> Result<Vec<String>, Vec<String>> {
         read_trust_policy(&args.policy).map_err(|why| vec![prefix_with_path(&args.policy, why)])?;
     let period = Period { since_ms: args.since, until_ms: args.until };
     verify(&policy, &args.files, period)
-        .map_err(|findings| findings.iter().map(|why| format!("NOT PROVEN: {why}")).collect())
 }
 
 fn read_trust_policy(path: &Path) -> Result<TrustPolicy, String> {
@@ -123,7 +125,7 @@ fn now_ms() -> u64 {
 /// The lines and the errors may contain any character, so escape them before they reach a terminal.
 ///
 /// # Errors
-/// One sentence for each reason why the files are not proven.
+/// A line for each restore, and one for each reason why the files are not proven.
 pub fn verify(
     policy: &TrustPolicy,
     paths: &[PathBuf],
@@ -134,29 +136,41 @@ pub fn verify(
     // A period applies to the given logs. If there are none, require all logs, so that the proof is not vacuous.
     inputs.has_archive |=
         period != Period::default() && inputs.files.iter().all(|input| input.origin().is_ledger());
-    let ledger =
-        Ledger::assemble(policy, &inputs.files, period.since_ms.unwrap_or(0), &mut findings);
+    let ledgers = Ledgers::assemble(policy, &inputs.files, period, &mut findings);
+    let ledger = ledgers.all.first();
     if ledger.is_none() && (inputs.has_archive || period != Period::default()) {
         findings.push(
             "no file contains the ledger, so it is unknown which entries must exist".to_owned(),
         );
     }
-    let mut checker = Checker::new(policy, ledger.as_ref(), &inputs.files, period);
+    let mut checker = Checker::new(&ledgers, &inputs.files, period);
     for file in &inputs.files {
         findings.extend(checker.check(file).err().map(|why| prefix_with_path(&file.path, why)));
     }
     let checked = checker.finish();
+    let times = BTreeSet::from_iter(ledgers.restores.values().map(|ms| time::format_millis(*ms)));
+    let note = |at| {
+        format!("Note: the cluster was restored at {at}, and may have lost entries from before.")
+    };
+    let mut restores: Vec<_> = times.into_iter().map(note).collect();
     let unarchived = coverage::report_gaps(
         &checked.logs,
-        ledger.as_ref(),
+        &ledgers.all,
         inputs.has_archive,
         period,
         &mut findings,
+        &mut restores,
     );
     if !findings.is_empty() {
-        return Err(findings);
+        // The ledgers of several incarnations have events in common.
+        let mut seen = BTreeSet::new();
+        let distinct = findings.iter().filter(|why| seen.insert(*why));
+        return Err(restores
+            .into_iter()
+            .chain(distinct.map(|why| format!("NOT PROVEN: {why}")))
+            .collect());
     }
-    Ok(Report { inputs: &inputs, checked, ledger: ledger.as_ref(), period, unarchived }.lines())
+    Ok(Report { inputs: &inputs, checked, ledger, restores, period, unarchived }.lines())
 }
 
 /// Verifies the log's signature on a checkpoint, and returns the cosignatures that count toward the quorum.

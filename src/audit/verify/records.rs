@@ -154,7 +154,9 @@ impl Records {
             | Event::ClockMoved { .. }
             | Event::ClockConfirmed { .. }
             | Event::NodeKey { .. }
-            | Event::LogKey { .. } => {}
+            | Event::LogKey { .. }
+            | Event::Signers(_)
+            | Event::Endorsed { .. } => {}
         }
         Ok(())
     }
@@ -419,6 +421,13 @@ impl Log {
         self.title == other.title
             && self.expired.is_none()
             && other.expired.is_none_or(|event| self.opened.event < event)
+    }
+
+    /// Returns the size of the largest head that both logs have. Up to that size, they have the same entries.
+    pub fn common_size(&self, other: &Self) -> u64 {
+        let is_common =
+            |head: &&Head| other.head_covering(head.size).is_some_and(|it| it.root == head.root);
+        self.heads.iter().map(|(_, head)| head).rfind(is_common).map_or(0, |head| head.size)
     }
 
     pub fn last_head(&self) -> Option<&Head> {

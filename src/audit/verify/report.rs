@@ -17,6 +17,8 @@ pub(super) struct Report<'a> {
     pub inputs: &'a Inputs,
     pub checked: VerifiedFiles<'a>,
     pub ledger: Option<&'a Ledger>,
+    /// A line for each restore.
+    pub restores: Vec<String>,
     pub period: Period,
     /// The number of entries that are too new for the archive.
     pub unarchived: u64,
@@ -34,13 +36,10 @@ impl Report<'_> {
             lines.extend(self.checked.logs.values().flat_map(|entries| self.format_log(entries)));
         }
         lines.extend(self.ledger.into_iter().flat_map(|ledger| self.format_ledger(ledger)));
+        lines.extend(self.restores.iter().cloned());
+        let why = "it is from outside the period, and no trusted ledger records it";
         let unchecked = self.inputs.unfinished.iter().map(|path| (&**path, "it is incomplete"));
-        let unchecked = unchecked.chain(
-            self.checked
-                .skipped
-                .iter()
-                .map(|path| (*path, "it is from before a restore and the period")),
-        );
+        let unchecked = unchecked.chain(self.checked.skipped.iter().map(|path| (*path, why)));
         lines.extend(
             unchecked.map(|(path, why)| format!("Not checked, because {why}: {}", path.display())),
         );
@@ -138,12 +137,7 @@ impl Report<'_> {
             format_millis(ledger.as_of_ms)
         )];
         lines.extend(format_signers(origin, &ledger.signers));
-        for (at_ms, _) in records.incarnations.iter().skip(1) {
-            lines.push(format!(
-                "Note: the cluster was restored at {}, and may have lost entries from before.",
-                format_millis(*at_ms)
-            ));
-        }
+        lines.extend(ledger.key_changes.iter().cloned());
         for (_, from_ms, to_ms) in &records.clock_rollbacks {
             lines.push(format!(
                 "Note: the cluster's clock was set back from {} to {}.",

@@ -3,6 +3,8 @@
 use tallykeep_primitives::time::format_millis;
 use tallykeep_tlog::{Cosignature, Event, Head, Origin};
 
+use super::Period;
+
 /// Maximum tolerated skew between two clocks, in ms.
 pub(super) const CLOCK_TOLERANCE_MS: u64 = 60 * 60 * 1000;
 /// An archive normally has a cosignature for each day. A gap longer than this, in ms, is noted in the report.
@@ -73,15 +75,18 @@ impl WitnessTimes {
     }
 
     /// Adds a finding for each backdated event. An event is backdated if a witness cosigned the ledger without it long
-    /// after the timestamp of the event or its entries. Cosignatures before `since_ms` are ignored. Also adds a finding
-    /// if the last event's timestamp is well after `as_of_ms`.
+    /// after the timestamp of the event or its entries. Cosignatures before the period, and timestamps after it, are
+    /// ignored. Also adds a finding if the last event's timestamp is well after `as_of_ms`, unless a witness shows that the
+    /// event happened after the period.
     pub fn report_false_times(
         &self,
         events: &[(u64, Event)],
         as_of_ms: u64,
-        since_ms: u64,
+        period: Period,
         findings: &mut Vec<String>,
     ) {
+        let (since_ms, until_ms) =
+            (period.since_ms.unwrap_or(0), period.until_ms.unwrap_or(u64::MAX));
         // The nodes record all heads before they contact a witness. So an event that a cosignature does not cover
         // happened later.
         let (mut further, mut earliest) = (events.iter().enumerate().rev().peekable(), None);
@@ -96,7 +101,7 @@ impl WitnessTimes {
                 earliest = earliest.into_iter().chain([(at_ms, index)]).min();
             }
             let Some((at_ms, index)) = earliest else { continue };
-            if at_ms.saturating_add(CLOCK_TOLERANCE_MS) < *signed_ms {
+            if at_ms <= until_ms && at_ms.saturating_add(CLOCK_TOLERANCE_MS) < *signed_ms {
                 let (dated, signed) = (format_millis(at_ms), format_millis(*signed_ms));
                 earliest = None;
                 findings.push(format!(
@@ -104,8 +109,9 @@ impl WitnessTimes {
                 ));
             }
         }
-        if let Some((at_ms, _)) =
-            events.last().filter(|(at_ms, _)| *at_ms > as_of_ms.saturating_add(CLOCK_TOLERANCE_MS))
+        if let Some((at_ms, _)) = events.last()
+            && *at_ms > as_of_ms.saturating_add(CLOCK_TOLERANCE_MS)
+            && self.last_absent_ms(events.len() as u64 - 1).is_none_or(|ms| ms <= until_ms)
         {
             let (dated, signed) = (format_millis(*at_ms), format_millis(as_of_ms));
             findings.push(format!(

@@ -13,6 +13,7 @@ use tallykeep_primitives::error::Code;
 use super::members::format_members;
 use crate::Error;
 use crate::bounds::COMMAND_TIMEOUT;
+use crate::error::format_error;
 use crate::nodes::build_client;
 use crate::terminal::to_json;
 
@@ -66,24 +67,24 @@ impl SetupClient {
     /// If the cluster rejects the request, or does not respond.
     pub async fn promote(&self, candidate: &Candidate, timeout: Duration) -> Result<String, Error> {
         let began = Instant::now();
+        let mut last_reached = began;
         loop {
             let error = match self.post(&["admin", "join", "promote"], candidate).await {
                 Ok(MembersResponse { members }) => return Ok(format_members(&members)),
                 Err(error) => error,
             };
-            let patience = match error.code().and_then(Code::parse) {
-                Some(Code::NotCaughtUp) => timeout,
-                Some(Code::NodeNotReached) => timeout.min(COMMAND_TIMEOUT),
-                _ => Duration::ZERO,
-            };
-            if began.elapsed() >= patience {
-                return Err(match error.code().and_then(Code::parse) {
-                    Some(Code::NodeNotReached) => Error::Cluster(format!(
-                        "the cluster cannot reach this machine at {}: check the firewall and --address",
-                        candidate.peer
-                    )),
-                    _ => to_join_error(&error),
-                });
+            let has_time = began.elapsed() < timeout;
+            match error.code().and_then(Code::parse) {
+                Some(Code::NotCaughtUp) if has_time => last_reached = Instant::now(),
+                Some(Code::NodeNotReached)
+                    if has_time && last_reached.elapsed() < COMMAND_TIMEOUT => {}
+                Some(Code::NodeNotReached) => {
+                    let error = format_error(&error);
+                    return Err(Error::Cluster(format!(
+                        "{error}: check the firewalls and --address"
+                    )));
+                }
+                _ => return Err(to_join_error(&error)),
             }
             sleep(PROMOTE_INTERVAL).await;
         }

@@ -3,6 +3,7 @@
 //! Each command consists of steps, which the leader executes one at a time (`POST /admin/members`). Each step can be
 //! repeated, so a command that was interrupted can simply be run again.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use tallykeep_primitives::duration;
 use tallykeep_primitives::error::Code;
 
 use super::join::SetupClient;
+use super::recovery_file::RecoveryFile;
 use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
 use crate::terminal::{format_table, to_json};
 use crate::{Endpoints, Error};
@@ -74,6 +76,18 @@ enum Command {
         #[command(flatten)]
         new: NewNode,
     },
+    /// Endorse the nodes' signing keys with the recovery key, so that auditors can keep their trust policy.
+    ///
+    /// This is necessary after a restore, and after a majority of the nodes have lost their keys at once. Run it when
+    /// all machines have joined.
+    Endorse {
+        /// The recovery file that `tallykeep init` wrote.
+        #[arg(long, value_name = "FILE")]
+        recovery_file: PathBuf,
+        /// Endorse a cluster of one node. Its key alone can then endorse others, even after more nodes have joined.
+        #[arg(long)]
+        single_node: bool,
+    },
     /// Transfer the leadership to another node.
     TransferLeader {
         /// The id of the new leader.
@@ -110,7 +124,7 @@ fn parse_lifetime(text: &str) -> Result<JoinTtlMs, String> {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let table = match &args.command {
-        Command::List => list_members(&client).await?,
+        Command::List => format_statuses(&fetch_members(&client).await?),
         Command::JoinToken { replace, expires_in } => {
             let request = NewJoinToken { replaces: *replace, ttl_ms: *expires_in };
             SetupClient(client).create_join_command(&request).await? + "\n"
@@ -126,6 +140,18 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Replace { old, new } => {
             add_learner(&client, new).await?;
             promote(&client, new, Some(*old)).await?
+        }
+        Command::Endorse { recovery_file, single_node } => {
+            let file = RecoveryFile::read(recovery_file)?;
+            let nodes = fetch_members(&client).await?;
+            if !single_node && nodes.iter().filter(|node| node.member.voter).count() == 1 {
+                let message =
+                    "the cluster has one node: join the others first, or give --single-node";
+                return Err(Error::Cluster(message.to_owned()));
+            }
+            file.endorse(&client).await?;
+            eprintln!("The signing keys of these nodes are endorsed.");
+            format_statuses(&nodes)
         }
         Command::TransferLeader { id } => {
             let lead = Change::Lead { id: *id };
@@ -193,9 +219,9 @@ fn to_command_error(error: tallykeep_client::Error) -> Error {
     Error::from_client_error(&error, what)
 }
 
-/// Returns a table of the nodes in the newest committed member list. Lists from removed nodes are ignored, because they
+/// Returns the nodes in the newest committed member list. Lists from removed nodes are ignored, because they
 /// may be stale.
-async fn list_members(client: &Client) -> Result<String, Error> {
+async fn fetch_members(client: &Client) -> Result<Vec<tallykeep_api_types::Node>, Error> {
     let views = fetch_cluster_views(client).await?;
     let members = views.iter().filter(|view| !view.removed);
     // A newer list has a greater value.
@@ -211,7 +237,7 @@ async fn list_members(client: &Client) -> Result<String, Error> {
             "a change is not confirmed yet by a majority of the nodes: it may still be undone"
         );
     }
-    Ok(format_statuses(&best.nodes))
+    Ok(best.nodes.clone())
 }
 
 /// Fetches the cluster status from every node that responds promptly, and waits for at least one node.

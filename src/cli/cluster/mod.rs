@@ -5,6 +5,7 @@ pub(crate) mod clock;
 pub mod join;
 pub(crate) mod members;
 pub(crate) mod objects;
+pub mod recovery_file;
 pub(crate) mod settings;
 pub(crate) mod status;
 pub(crate) mod tail;

@@ -126,7 +126,13 @@ struct Pages {
 /// # Errors
 /// If the cluster rejects the request, for example for an unknown object, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let context = Context { client: args.nodes.client()?, as_json: args.json };
+    let client = match args.command {
+        Command::Top { .. } => {
+            args.nodes.endpoints.connect_to_each_node(args.nodes.timeout).await?
+        }
+        _ => args.nodes.client()?,
+    };
+    let context = Context { client, as_json: args.json };
     match args.command {
         Command::Bindings => {
             let response = context.client.call(&Request::get(["admin", "bindings"])).await?;

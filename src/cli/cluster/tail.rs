@@ -73,7 +73,7 @@ enum Update {
 /// # Errors
 /// If a node rejects the filter, or the output cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let client = args.endpoints.client(COMMAND_TIMEOUT)?;
+    let client = args.endpoints.connect_to_each_node(COMMAND_TIMEOUT).await?;
     let call = Call::get(["admin", "tail"]).parameters([
         ("binding", args.binding),
         ("name", args.name),

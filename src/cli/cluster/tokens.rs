@@ -80,7 +80,7 @@ struct Create {
     name_prefixes: Vec<String>,
     /// Bind the token to this tenant: it only writes and reads the audit entries of that tenant.
     ///
-    /// Only for the scopes log and read.
+    /// Only for the scopes log, read and verify. With verify, it can also download the ledger.
     #[arg(long, value_name = "TENANT", conflicts_with = "name_prefixes")]
     tenant: Option<Name>,
     /// How long the token is valid, such as 12h or 90days.

@@ -42,6 +42,7 @@ const FULL: &str = r#"
     archive.url = "file:///archive"
     backups = { url = "file:///backups", interval = "1h", keep = 3 }
     ledger.interval = "7s"
+    ledger.recovery_key = "prod/recovery+01234567+BA"
     ledger.witnesses = [{ url = "https://witness.example", key = "witness.example+01234567+BA" }]
     auth = { operator_sha256 = ["00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff"], operator_token_file = "/t", record_reads = true }
     telemetry = { endpoint = "http://collector:4318", ca = "/c", sampling_ratio = 0.5, slow_request = "5s" }

@@ -202,6 +202,7 @@ async fn the_examples_are_what_the_readers_take() {
             "putPolicy" => parse_strict::<NewPolicy>(body).err(),
             "putException" => parse_strict::<Exception>(body).err(),
             "importPolicies" => parse_strict::<api::Domains>(body).err(),
+            "endorse" => parse_strict::<api::Endorsement>(body).err(),
             "createJoinToken" => parse_strict::<api::NewJoinToken>(body).err(),
             "join" | "promoteJoined" => parse_strict::<api::Candidate>(body).err(),
             "createToken" => parse_strict::<NewToken>(body).err(),

@@ -6,6 +6,8 @@ use axum::extract::Request;
 use axum::handler::Handler;
 use axum::http::Method;
 
+use tallykeep_primitives::scopes::Scopes;
+
 use crate::bindings::Class;
 use crate::context::api::Api;
 use crate::middleware::request::ResponseFuture;
@@ -56,7 +58,7 @@ fn new_route<H: Handler<T, Arc<Api>>, T: 'static>(
         is_idempotent: false,
         is_node_local: false,
         returns_entries: false,
-        allows_tenants: false,
+        tenant_scopes: Scopes(0),
     };
     RouteBuilder(Entry {
         route,
@@ -110,8 +112,13 @@ impl RouteBuilder {
 
     /// Allows tokens that are bound to a tenant to use this route. Each such route needs a test request in
     /// tests/cluster/audit/tenants.rs.
-    pub(super) fn allow_tenant_tokens(mut self) -> Self {
-        self.0.route.allows_tenants = true;
+    pub(super) fn allow_tenant_tokens(self) -> Self {
+        self.allow_tenant_tokens_with(Scopes(!0))
+    }
+
+    /// Like [`Self::allow_tenant_tokens`], but only for tokens that have one of `scopes`.
+    pub(super) fn allow_tenant_tokens_with(mut self, scopes: Scopes) -> Self {
+        self.0.route.tenant_scopes = scopes;
         self
     }
 

@@ -39,9 +39,9 @@ pub(crate) struct Route {
     pub(crate) is_node_local: bool,
     /// Whether the route returns audit entries. With `auth.record_reads`, such requests are recorded too.
     pub(crate) returns_entries: bool,
-    /// Whether a token that is bound to a tenant may use the route, provided that the path names no object. The handler
-    /// restricts the request to that tenant.
-    pub(crate) allows_tenants: bool,
+    /// A token that is bound to a tenant may use the route if it has one of these scopes, and the path names no object.
+    /// The handler restricts the request to that tenant's entries.
+    pub(crate) tenant_scopes: Scopes,
 }
 
 /// How a path names its object.

@@ -29,8 +29,8 @@ pub struct ArchiveRecord {
     pub generation: u64,
     /// Whether the redactions archived by other incarnations have been applied to this incarnation.
     pub is_replayed: bool,
-    /// The ledger's size after the last event that records the archiving of a log. Entries expire only once the ledger
-    /// itself is archived up to this size.
+    /// The ledger's size after the last event that records the archiving of a log or an endorsement. Entries expire only
+    /// once the ledger itself is archived up to this size.
     pub ledger_needed: u64,
     /// When the ledger was last archived, in ms since the Unix epoch.
     pub ledger_ms: u64,
@@ -173,6 +173,12 @@ pub(crate) fn redact(
 pub(crate) fn start_generation(tx: &mut Transaction) -> io::Result<()> {
     let generation = ArchiveRecord::load(&tx.rows)?.generation + 1;
     ArchiveRecord { generation, ..ArchiveRecord::default() }.store(tx);
+    Ok(())
+}
+
+/// Has the leader archive the ledger promptly, up to and including `event`.
+pub(crate) fn require_ledger_event(tx: &mut Transaction, event: u64) -> io::Result<()> {
+    ArchiveRecord { ledger_needed: event + 1, ..ArchiveRecord::load(&tx.rows)? }.store(tx);
     Ok(())
 }
 

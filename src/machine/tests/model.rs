@@ -298,6 +298,9 @@ impl Model {
             Operation::Redact(redact) => self.redact(redact),
             Operation::Erase => unreachable!("no plan asks for an erasure"),
             Operation::CreateToken(new) => self.create_token(new),
+            Operation::AnnounceSigners(_) | Operation::Endorse(_) => {
+                unreachable!("no plan changes the voters")
+            }
             Operation::ClaimToken(_) => unreachable!("no plan has a join token"),
             Operation::RevokeToken(id) => {
                 let existed = self.tokens.remove(id).is_some();
@@ -322,7 +325,9 @@ impl Model {
             Operation::Enroll(Enroll { node, key, log, replaces, incarnation }) => {
                 let known = &mut self.signers;
                 if known.incarnation != *incarnation {
-                    *known = SignersRecord { incarnation: *incarnation, ..Default::default() };
+                    let (incarnation, needs_recovery_key) = (*incarnation, known.log.is_some());
+                    *known =
+                        SignersRecord { incarnation, needs_recovery_key, ..Default::default() };
                     self.ledger += 1;
                 }
                 self.ledger += u64::from(known.nodes.insert(*node, *key) != Some(*key));

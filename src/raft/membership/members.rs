@@ -98,7 +98,8 @@ impl Inner {
     pub(crate) async fn store_members(&self, nodes: BTreeMap<u64, NodeAddress>) {
         let is_listed =
             |id: &u64| *id != self.settings.id && self.settings.members.contains_key(id);
-        if nodes.len() > 1 && !nodes.keys().any(is_listed) {
+        // Without `bootstrap`, an empty node waits until a member calls it.
+        if self.settings.bootstrap && nodes.len() > 1 && !nodes.keys().any(is_listed) {
             tracing::warn!(
                 "this node's file lists no other member: add them to [[nodes]]. After a loss of its disk, it would \
                  not find its cluster, and might start a new one"

@@ -152,6 +152,16 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     let verify = ["verify", "--policy", policy.to_str().unwrap(), receipt.to_str().unwrap()];
     assert_eq!(run(&verify).output().await.0, Some(0));
 
+    // Under a witness it needs the ledger too, for which `read` is not enough.
+    reader.get(1, "/ledger/tlog/bundle").await.problem(403, "tenant_not_allowed");
+    let token = cluster.command_ok(&create.replace("reader", "auditor --scope=verify")).await;
+    let (auditor, ledger) = (operator.with_token(Some(token.trim())), cluster.dir().join("ledger"));
+    fs::write(&ledger, auditor.get(1, "/ledger/tlog/bundle").await.text()).unwrap();
+    let verify = [&verify[..], &[ledger.to_str().unwrap()]].concat();
+    assert_eq!(run(&verify).output().await.0, Some(0));
+    let named = "/do/AUDIT_LOGGER/name/internal/tlog/checkpoint";
+    auditor.get(1, named).await.problem(403, "tenant_not_allowed");
+
     // An export keeps the tenant, also as CSV.
     fs::write(&csv, cluster.command_ok("export --tenant=acme --format=csv").await).unwrap();
     let other = start().await;

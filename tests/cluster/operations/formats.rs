@@ -72,7 +72,7 @@ async fn a_backup_of_0_1_0_is_rejected_untouched() {
     for backup in [file.as_str(), &folder] {
         assert_rejected(&dir, &["restore", backup, "--check"]).await;
         assert_rejected(&dir, &["restore", backup, "--config", &config]).await;
-        assert_rejected(&dir, &[&init[..], &["--restore", backup]].concat()).await;
+        assert_rejected(&dir, &[&init[..], &["--restore", backup, "--new-keys"]].concat()).await;
     }
 }
 

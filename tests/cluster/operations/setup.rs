@@ -4,13 +4,17 @@
 use std::fs;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use clap::{Args, FromArgMatches};
 use reqwest::Method;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use tallykeep::setup::local_node;
+use tallykeep_cli::{Endpoints, LocalNode};
+use tallykeep_tlog::{KeyKind, SecretKey};
 use tallykeep_tls::Trust;
 
 use crate::support::{Api, Ports, Process, Response, check_body, is_free, run, wait_until};
@@ -38,15 +42,23 @@ impl Host {
         self.root.path().join(name)
     }
 
+    fn read_toml(&self, name: &str) -> toml::Table {
+        fs::read_to_string(self.path(name)).unwrap().parse().unwrap()
+    }
+
     fn http(&self) -> String {
         format!("127.0.0.1:{}", self.ports.numbers()[0])
     }
 
     /// Starts `init …` or `join …`.
     fn start(&self, command: &str) -> Process {
+        self.start_at("127.0.0.1", command)
+    }
+
+    fn start_at(&self, address: &str, command: &str) -> Process {
         let (root, ports) = (self.root.path().display(), self.ports.numbers());
         let line = format!(
-            "{command} --address 127.0.0.1 --http-port {} --peer-port {} --config {root}/etc/node.toml --data {root}/lib/data",
+            "{command} --address {address} --http-port {} --peer-port {} --config {root}/etc/node.toml --data {root}/lib/data",
             ports[0], ports[1]
         );
         run(&line.split(' ').collect::<Vec<_>>())
@@ -83,6 +95,32 @@ impl Host {
             let seen: Value = nodes.iter().map(|node| json!([node["id"], node["voter"]])).collect();
             let expected: Value = ids.iter().map(|id| json!([id, true])).collect();
             if seen == expected { Ok(()) } else { Err(seen.to_string()) }
+        })
+        .await;
+    }
+
+    /// Saves the current trust policy, as an auditor would. Returns its path.
+    async fn keep_policy(&self) -> PathBuf {
+        let response = self.api().get(1, "/ledger/tlog/policy").await;
+        fs::write(self.path("policy"), response.text()).unwrap();
+        self.path("policy")
+    }
+
+    /// Verifies this node's ledger under `policy`. Returns the report, or why it is not proven.
+    async fn verify_ledger(&self, policy: &Path) -> Result<String, String> {
+        let response = self.api().try_get(1, "/ledger/tlog/bundle").await;
+        let ledger = self.path("ledger");
+        fs::write(&ledger, response.map_err(|error| error.to_string())?.text()).unwrap();
+        let arguments = ["verify", "--policy", policy.to_str().unwrap(), ledger.to_str().unwrap()];
+        let (code, report, errors) = run(&arguments).output().await;
+        if code == Some(0) { Ok(report) } else { Err(errors) }
+    }
+
+    /// Waits until the ledger is proven under `policy`, with this number of endorsements after those of the policy.
+    async fn has_endorsements(&self, policy: &Path, count: usize) {
+        wait_until("the new keys are endorsed", async || {
+            let report = self.verify_ledger(policy).await?;
+            if report.matches("endorsed the keys").count() == count { Ok(()) } else { Err(report) }
         })
         .await;
     }
@@ -164,6 +202,23 @@ async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine()
         assert_eq!(third.path(secret).metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }
     fails(first.start("init"), "already has a node").await;
+    let [written, copied] = [&first, &third].map(|host| {
+        let mut settings = host.read_toml("etc/node.toml");
+        settings.retain(|name, _| !["id", "data", "nodes"].contains(&name));
+        settings
+    });
+    assert_eq!(written, copied);
+    assert!(!third.path("etc/recovery.toml").exists());
+    let log = fs::read_to_string(first.path("lib/tallykeep.log")).unwrap();
+    assert!(!log.contains("[[nodes]]"), "the file needs no editing: {log}");
+    let policy = second.keep_policy().await;
+    let is_endorsed = async || {
+        let ledger = second.api().get(1, "/ledger").await.text();
+        let mut events =
+            ledger.lines().filter(|it| it.contains("signers") || it.contains("endorsed"));
+        events.next_back().filter(|it| it.contains("endorsed")).map(drop).ok_or(ledger.clone())
+    };
+    wait_until("the keys of the three nodes are endorsed", is_endorsed).await;
 
     first.kill().await;
     let (command, fourth) = (third.join_command("--replace 1").await, Host::new());
@@ -182,6 +237,65 @@ async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine()
     fourth.start(&second.join_command("--replace 4").await).succeeds().await;
     second.has_voters(&[2, 3, 5]).await;
     has_the_entry(&fourth).await;
+
+    second.has_endorsements(&policy, 2).await;
+
+    // The node that joined first lists only node 1, which is gone.
+    let oldest = [&second, &third].map(|host| (host.read_toml("etc/node.toml"), host));
+    let (_, oldest) = oldest.iter().min_by_key(|(file, _)| file["id"].as_integer()).unwrap();
+    oldest.kill().await;
+    fs::remove_dir_all(oldest.path("lib/data")).unwrap();
+    let _node = oldest.serve();
+    has_the_entry(oldest).await;
+    // Only one key of the first day is left.
+    oldest.has_endorsements(&policy, 3).await;
+}
+
+#[tokio::test]
+async fn a_node_behind_nat_listens_at_all_addresses_and_is_reached_locally() {
+    let host = Host::new();
+    // This address is reserved for documentation, so nothing forwards it.
+    let (code, printed, errors) = host.start_at("203.0.113.7", "init").output().await;
+    assert!(code == Some(0) && errors.contains("not an address of this machine"), "{errors}");
+    let (ports, file) = (host.ports.numbers(), host.read_toml("etc/node.toml"));
+    assert!(printed.contains(&format!("tallykeep join 203.0.113.7:{} ", ports[0])), "{printed}");
+    assert_eq!(file["peer"].as_str().unwrap(), format!("0.0.0.0:{}", ports[1]));
+    let LocalNode { url, .. } = local_node(&host.path("etc/node.toml")).unwrap().unwrap();
+    assert_eq!(url, format!("https://localhost:{}", ports[0]));
+}
+
+#[tokio::test]
+async fn a_node_that_the_cluster_cannot_reach_does_not_join() {
+    let (first, commands) = Host::first().await;
+    for (port, option) in ["--http-listen", "--peer-listen"].into_iter().enumerate() {
+        let host = Host::new();
+        let number = host.ports.numbers()[port];
+        let command = format!("{} {option} 127.0.0.9:{number} --timeout 0", commands[port]);
+        fails(host.start(&command), &format!("cannot reach 127.0.0.1:{number}")).await;
+    }
+    first.has_voters(&[1]).await;
+}
+
+#[test]
+fn commands_use_the_node_in_the_file_or_say_why_they_cannot() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("node.toml");
+    assert!(local_node(&path).is_none());
+    let file =
+        "cluster = 'c'\nid = 1\ndata = 'd'\nnodes = [{ id = 1, http = 'a:1', peer = 'a:2' }]\n";
+    fs::write(&path, file).unwrap();
+    assert_eq!(local_node(&path).unwrap().unwrap().url, "http://a:1");
+
+    fs::write(&path, format!("{file}keeep = 3")).unwrap();
+    LocalNode::set_default(local_node(&path).unwrap());
+    let resolve = |line: &str| {
+        let command = Endpoints::augment_args(clap::Command::new("status"));
+        let command = command.mut_args(|argument| argument.env(None));
+        Endpoints::from_arg_matches(&command.get_matches_from(line.split(' '))).unwrap().resolve()
+    };
+    let error = resolve("status").err().unwrap().to_string();
+    assert!(error.contains("node.toml") && error.contains("keeep"), "{error}");
+    assert_eq!(resolve("status --endpoint http://b:1").unwrap().endpoints, ["http://b:1/"]);
 }
 
 /// Its configuration lists only itself.
@@ -271,30 +385,93 @@ async fn an_interrupted_join_is_repeated() {
 }
 
 #[tokio::test]
-async fn init_restores_a_backup_without_its_join_tokens() {
-    let (old, commands) = Host::first().await;
-    old.api().log(1, r#"{"type":"t","action":"kept"}"#).await;
-    let (backup, new) = (old.path("backup.tar").display().to_string(), Host::new());
-    new.is_refused(&format!("init --restore {backup}"), "backup.tar").await;
-    old.operate(&format!("backup {backup}")).succeeds().await;
-    old.kill().await;
+async fn the_recovery_file_keeps_its_key_and_is_never_overwritten_by_another_cluster() {
+    let (host, _) = Host::first().await;
+    let (path, written) = (host.path("etc/recovery.toml"), host.read_toml("etc/recovery.toml"));
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let public_key = |file: &toml::Table| {
+        let seed = hex::FromHex::from_hex(file["recovery_key"].as_str().unwrap()).unwrap();
+        SecretKey::new(&seed).verifier_key("tallykeep/recovery".into(), KeyKind::Cosigner).to_text()
+    };
+    let configured = host.read_toml("etc/node.toml")["ledger"]["recovery_key"].clone();
+    assert_eq!(configured.as_str().unwrap(), public_key(&written));
+    let command = format!("init --recovery-file {}", path.display());
+    Host::new().is_refused(&command, "already exists").await;
 
-    fs::create_dir(new.path("etc")).unwrap();
-    for kept in ["etc/ca.crt", "etc/ca.key"] {
-        fs::copy(old.path(kept), new.path(kept)).unwrap();
-    }
-    fails(new.start("init"), "has the CA of a cluster").await;
+    let refresh = |name: &str, options: &[&str]| {
+        let [file, config] = [name, "etc/node.toml"].map(|it| host.path(it).display().to_string());
+        run(&[&["config", "recovery-file", &file, "--config", &config], options].concat())
+    };
+    fs::write(host.path("etc/operator.token"), "changed").unwrap();
+    refresh("etc/recovery.toml", &[]).succeeds().await;
+    let mut expected = written;
+    expected["files"]["operator.token"] = "changed".into();
+    assert_eq!(host.read_toml("etc/recovery.toml"), expected);
+
+    fails(refresh("new.toml", &[]), "--new-key").await;
+    let printed: toml::Table =
+        refresh("new.toml", &["--new-key"]).succeeds().await.parse().unwrap();
+    let created = public_key(&host.read_toml("new.toml"));
+    assert_eq!(printed["ledger"]["recovery_key"].as_str().unwrap(), created);
+    fails(refresh("new.toml", &[]), "another cluster").await;
+}
+
+#[tokio::test]
+async fn init_restores_a_backup_for_unchanged_applications_but_without_its_join_tokens() {
+    let old = Host::new();
+    old.start("init --dns-name tally.invalid").succeeds().await;
+    let join = old.join_command("").await;
+    old.api().log(1, r#"{"type":"t","action":"kept"}"#).await;
+    let url = old.operate("tokens create shop --scope check --connection-string").succeeds().await;
+    let (backup, new) = (old.path("backup.tar").display().to_string(), Host::new());
+    let recovery_file = old.path("etc/recovery.toml");
+    let restore = format!("init --restore {backup} --recovery-file {}", recovery_file.display());
+    new.is_refused(&restore, "backup.tar").await;
+    old.operate(&format!("backup {backup}")).succeeds().await;
+    let policy = old.keep_policy().await;
+    old.kill().await;
+    new.is_refused(&format!("init --restore {backup}"), "--new-keys").await;
+    new.is_refused(&format!("{restore} --cluster other"), "does not belong").await;
+
     let obstacle = new.path("lib/tallykeep.log");
     fs::create_dir_all(&obstacle).unwrap();
-    fails(new.start(&format!("init --restore {backup}")), "tallykeep.log").await;
+    fails(new.start(&restore), "tallykeep.log").await;
     fs::remove_dir(obstacle).unwrap();
     fails(new.start("init"), "was started with the backup").await;
-    new.start(&format!("init --restore {backup}")).succeeds().await;
+    assert!(new.start(&restore).succeeds().await.contains("members endorse"));
     has_the_entry(&new).await;
+    let url = url.trim().replace(&old.http(), &new.http());
+    run(&["check", "alice", "--limit", "5/1m", "--url", &url]).succeeds().await;
+    for name in ["allowed_hosts", "auth", "backups", "ledger"] {
+        assert_eq!(new.read_toml("etc/node.toml")[name], old.read_toml("etc/node.toml")[name]);
+    }
+    assert!(!new.path("etc/recovery.toml").exists());
     // It has got past the CA.
-    Host::new()
-        .is_refused(&commands[0].replace(&old.http(), &new.http()), "predates a restore")
-        .await;
+    Host::new().is_refused(&join.replace(&old.http(), &new.http()), "predates a restore").await;
+
+    let other = Host::new();
+    other.start(&format!("init --restore {backup} --new-keys")).succeeds().await;
+    has_the_entry(&other).await;
+    assert_ne!(other.read_toml("etc/recovery.toml"), old.read_toml("etc/recovery.toml"));
+
+    // The auditor's file accepts the restored cluster once its own recovery key has endorsed it.
+    let endorse = |owner: &Host, option: &str| {
+        let file = owner.path("etc/recovery.toml");
+        new.operate(format!("members endorse --recovery-file {} {option}", file.display()).trim())
+    };
+    let has_finding =
+        async || new.api().get(1, "/admin/cluster").await.text().contains("keys_not_endorsed");
+    let wait_for_finding = async |expected: bool| {
+        let probe = async || (has_finding().await == expected).then_some(()).ok_or(String::new());
+        wait_until("the finding is as expected", probe).await;
+    };
+    wait_for_finding(true).await;
+    fails(endorse(&old, ""), "join the others first").await;
+    fails(endorse(&other, "--single-node"), "ledger.recovery_key").await;
+    assert!(new.verify_ledger(&policy).await.unwrap_err().contains("was restored"));
+    endorse(&old, "--single-node").succeeds().await;
+    assert!(new.verify_ledger(&policy).await.unwrap().contains("was restored"));
+    wait_for_finding(false).await;
 }
 
 #[tokio::test]

@@ -7,6 +7,8 @@ use std::process::Command;
 
 use serde_json::json;
 
+use tallykeep_primitives::codec::DATA_FORMAT;
+
 use crate::operations::backup::restored;
 use crate::support::{Setup, TestCluster, run, wait_until};
 
@@ -88,11 +90,13 @@ async fn a_directory_of_a_later_format_is_not_treated_as_corrupt() {
     cluster.terminate(2).await;
     let (format, current) = (cluster.data(2).join("FORMAT"), cluster.data(2).join("log/CURRENT"));
     let kept = fs::read(&current).unwrap();
-    fs::write(&format, "5\n").unwrap();
+    fs::write(&format, format!("{}\n", DATA_FORMAT + 1)).unwrap();
     fs::write(&current, "a later format").unwrap();
-    cluster.assert_start_fails(2, "has format 5, but this build supports format 4: upgrade").await;
+    cluster
+        .assert_start_fails(2, &format!("this build supports format {DATA_FORMAT}: upgrade"))
+        .await;
 
-    fs::write(format, "4\n").unwrap();
+    fs::write(format, format!("{DATA_FORMAT}\n")).unwrap();
     fs::write(current, kept).unwrap();
     cluster.start_node(2).await;
     assert!(!cluster.data(2).join("set-aside").exists());

@@ -389,7 +389,8 @@ async fn start_evidence(
     tasks: &mut Tasks,
 ) -> io::Result<Cosign> {
     let witnesses = vec![witness::connect(route.clone())];
-    let cosign = Cosign::start(node, proposer.clone(), HEAD_INTERVAL_MS, witnesses, tasks).await?;
+    let cosign =
+        Cosign::start(node, proposer.clone(), HEAD_INTERVAL_MS, witnesses, None, tasks).await?;
     let store = Arc::new(bucket::Client(route));
     let open = move |_: &str| Ok(Archive::from_store(store.clone()));
     tasks

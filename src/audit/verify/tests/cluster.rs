@@ -8,17 +8,21 @@ use std::rc::Rc;
 use tallykeep_tlog::bundle::{Header, Line};
 use tallykeep_tlog::{
     Checkpoint, Entry, Event, Head, KeyKind, MemoryTree, NO_SALT, Proof, ReceiptPayload,
-    RedactedEntry, SecretKey, SignedCheckpoint, Tree, TrustPolicy,
+    RedactedEntry, SecretKey, SignedCheckpoint, Signer, Signers, Tree,
 };
 
 pub const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const WITNESS: &str = "witness.example";
+const RECOVERY: &str = "c/recovery";
+const RECOVERY_SEED: [u8; 32] = [255; 32];
 
 #[derive(Clone)]
 pub struct Cluster {
     /// Determines all keys and the incarnation.
     pub seed: u8,
     pub now_ms: u64,
+    /// The ids of the nodes that sign.
+    pub nodes: Vec<u8>,
     /// The ledger is the first.
     pub logs: Vec<Log>,
     /// The last checkpoint that the honest witness has cosigned, by origin.
@@ -50,8 +54,13 @@ impl Cluster {
     /// A cluster with a retention of 30 days. Its clones share the witness.
     pub fn new(seed: u8) -> Self {
         let witnessed = Rc::default();
-        let mut cluster =
-            Self { seed, now_ms: 100 * DAY_MS, logs: vec![Log::new("ledger")], witnessed };
+        let mut cluster = Self {
+            seed,
+            now_ms: 100 * DAY_MS,
+            nodes: vec![1, 2, 3],
+            logs: vec![Log::new("ledger")],
+            witnessed,
+        };
         cluster.event(&Event::Cluster { incarnation: format!("{seed:02x}") });
         cluster.event(&Event::Retention {
             retention_ms: 30 * DAY_MS,
@@ -75,13 +84,50 @@ impl Cluster {
         format!("c/{:02x}/{}/{shard}", self.seed, self.logs[shard].title)
     }
 
+    fn signers(&self) -> Signers {
+        let signer = |id: &u8| Signer { node: u64::from(*id), key: self.key(*id).public() };
+        Signers { log: self.key(0).public(), nodes: self.nodes.iter().map(signer).collect() }
+    }
+
+    /// Announces in the ledger that these nodes sign from now on.
+    pub fn announce(&mut self, nodes: &[u8]) {
+        self.nodes = nodes.to_vec();
+        self.event(&Event::Signers(self.signers()));
+    }
+
+    /// Endorses the ledger with the keys of these nodes.
+    pub fn endorse(&mut self, nodes: &[u8]) -> Event {
+        let endorsers = Self { nodes: nodes.to_vec(), ..self.clone() }.with_new_witness();
+        let checkpoint = endorsers.signed(0, self.logs[0].entries.len() as u64).to_text();
+        let event = Event::Endorsed { checkpoint };
+        self.event(&event);
+        event
+    }
+
+    pub fn endorse_by_recovery_key(&mut self) {
+        let mut signed = self.signed(0, self.logs[0].entries.len() as u64);
+        let text = signed.checkpoint.text();
+        signed.signatures.push(SecretKey::new(&RECOVERY_SEED).cosign(
+            RECOVERY.to_owned(),
+            &text,
+            1,
+        ));
+        self.event(&Event::Endorsed { checkpoint: signed.to_text() });
+    }
+
+    /// Restores this state a day later, as a cluster with the keys of `seed`.
+    pub fn restore(mut self, seed: u8) -> Self {
+        (self.seed, self.now_ms) = (seed, self.now_ms + DAY_MS);
+        self.event(&Event::Cluster { incarnation: format!("{seed:02x}") });
+        self.announce(&[1, 2, 3]);
+        self
+    }
+
     pub fn policy(&self, needs_witness: bool) -> String {
-        let nodes =
-            (1..=3).map(|id| self.key(id).verifier_key(format!("c/node{id}"), KeyKind::Cosigner));
-        let policy = TrustPolicy::requiring_majority(
-            self.key(0).verifier_key(self.origin(0), KeyKind::Log),
-            nodes.collect(),
-        );
+        let recovery =
+            SecretKey::new(&RECOVERY_SEED).verifier_key(RECOVERY.to_owned(), KeyKind::Cosigner);
+        let policy =
+            self.signers().to_policy("c", &self.origin(0)).with_recovery_key(Some(recovery));
         let witness =
             SecretKey::new(&[0; 32]).verifier_key(WITNESS.to_owned(), KeyKind::Cosigner).to_text();
         let demand = format!("witness w {witness}\ngroup both all majority w\nquorum both");
@@ -177,7 +223,7 @@ impl Cluster {
             let text = checkpoint.text();
             let mut signatures = vec![self.key(0).sign(checkpoint.origin.clone(), &text)];
             signatures.extend(
-                (1..=3).map(|id| {
+                self.nodes.iter().map(|&id| {
                     self.key(id).cosign(format!("c/node{id}"), &text, self.now_ms / 1000)
                 }),
             );

@@ -1,6 +1,7 @@
 //! Forgeries by an operator who has every key but the witness's. `mutations.rs` tests an attacker without keys.
 
 mod cluster;
+mod keys;
 mod mutations;
 
 use std::fs;

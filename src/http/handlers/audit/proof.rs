@@ -11,16 +11,19 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
 use uuid::Uuid;
 
+use tallykeep_api_types::{Endorsement, SuccessResponse};
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::{ObjectRef, Settings, Shard};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::audit::tree::{self, LocatedEntry};
 use tallykeep_query::{Filter, Scope};
-use tallykeep_tlog::{TILE_WIDTH, Tile};
+use tallykeep_tlog::{SignedCheckpoint, TILE_WIDTH, Tile};
 
+use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{HttpResult, Problem};
 use crate::base::parameters::{invalid_parameter, parse_query, parse_time_ms};
+use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
 use crate::context::scope::ObjectScope;
 use crate::routing::target::Target;
@@ -136,6 +139,15 @@ pub(crate) async fn get_trust_policy(
 ) -> HttpResult {
     let shard = read_shard(&api, object, &client_budget).await?;
     Ok(file_response(TEXT, api.cosign.trust_policy(&shard).await?.to_text().into()))
+}
+
+/// `POST /admin/endorsements`: records in the ledger that the recovery key endorses the current signing keys.
+pub(crate) async fn endorse_keys(State(api): ApiState, body: Payload) -> HttpResult {
+    let Endorsement { checkpoint } = body.parse_strict()?;
+    let signed = SignedCheckpoint::parse(&checkpoint)
+        .ok_or_else(|| Error::invalid_field("checkpoint: expected a signed note"))?;
+    api.cosign.endorse_by_recovery_key(&signed).await?;
+    Ok(json_response(&SuccessResponse { success: true }))
 }
 
 /// `…/tlog/tile/…`: returns a tile of hashes or leaves of a shard's Merkle tree. A complete tile never changes, so it

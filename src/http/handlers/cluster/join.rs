@@ -3,17 +3,19 @@
 //! The machine first receives its id and its files. It then starts its node, and requests promotion until the node has
 //! caught up. Both requests can be repeated, but only by the machine that first used the token.
 
+use std::time::Duration;
+
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use serde_json::json;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use tallykeep_api_types::bounds::{JOIN_SECRET_BYTES_MIN, JOIN_TOKEN_TTL_MS_DEFAULT};
 use tallykeep_api_types::cluster::secret;
-use tallykeep_api_types::{
-    Admission, Candidate, Change, JoinToken, JoinTokenResponse, MembersResponse,
-};
-use tallykeep_api_types::{Member, NewJoinToken, NodeAssignment};
+use tallykeep_api_types::{Admission, Candidate, Change, JoinToken, JoinTokenResponse};
+use tallykeep_api_types::{Disk, Member, NewJoinToken, Node, NodeAssignment, Role};
 use tallykeep_machine::audit::signers::load_signers;
 use tallykeep_machine::cluster::token::{JoinScope, TokenClaim, TokenPurpose};
 use tallykeep_machine::{Operation, Outcome, Token};
@@ -27,6 +29,9 @@ use crate::base::error;
 use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
 use crate::middleware::auth::{SharedFiles, with_audit_details};
+
+/// Timeout for a connection to a joining machine, including the DNS lookup.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `POST /admin/join-tokens`: creates a join token. Requires the operator's token.
 pub(crate) async fn create_token(
@@ -105,20 +110,48 @@ pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payl
         let has_address =
             members.iter().any(|old| Some(old.id) == replaces && shares_address(old, &candidate));
         let Candidate { http, peer, .. } = candidate;
-        let steps = [
-            remove.clone().filter(|_| has_address),
-            Some(Change::Add { id, http, peer }),
-            Some(Change::Promote { id, instead_of: replaces, force: false }),
-            // The replaced node is still a member if it had no vote.
-            remove,
-        ];
-        let mut changed = MembersResponse { members };
-        for step in steps.into_iter().flatten() {
-            changed = api.cluster.change_membership(step).await?;
+        tokio::try_join!(check_port(&http), check_port(&peer))?;
+        if let Some(remove) = remove.clone().filter(|_| has_address) {
+            api.cluster.change_membership(remove).await?;
+        }
+        api.cluster.change_membership(Change::Add { id, http, peer }).await?;
+        check_links(&api.cluster.cluster_report().await.nodes, id, replaces)?;
+        let promote = Change::Promote { id, instead_of: replaces, force: false };
+        let mut changed = api.cluster.change_membership(promote).await?;
+        // The replaced node is still a member if it had no vote.
+        if let Some(remove) = remove {
+            changed = api.cluster.change_membership(remove).await?;
         }
         Ok(json_response(&changed))
     };
     with_audit_details(promoted.await, what)
+}
+
+/// Checks that this node can connect to a joining machine at `address`.
+async fn check_port(address: &str) -> Result<()> {
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    connected.unwrap_or_else(|elapsed| Err(elapsed.into())).map(drop).map_err(|error| {
+        Error::new(Code::NodeNotReached, format!("the cluster cannot reach {address} ({error})"))
+    })
+}
+
+/// Checks that the new node `id` and each ready member reach each other. The link to the leader is enough to catch up,
+/// but the node would be useless under another leader.
+fn check_links(nodes: &[Node], id: u64, replaces: Option<u64>) -> Result<()> {
+    let not_ready = || Error::new(Code::NotCaughtUp, format!("node {id} is not ready yet"));
+    let new = nodes.iter().find(|node| node.member.id == id).ok_or_else(not_ready)?;
+    let stays = |node: &&Node| node.member.id != id && Some(node.member.id) != replaces;
+    let others = nodes.iter().filter(stays).filter(|node| node.ready);
+    for (from, to) in others.flat_map(|other| [(other, new), (new, other)]) {
+        // `reaches` omits the nodes that cannot store entries.
+        let is_expected = to.role != Role::Joining && to.disk != Some(Disk::Full);
+        if is_expected && from.reaches.as_ref().is_some_and(|ids| !ids.contains(&to.member.id)) {
+            let Member { id, peer, .. } = &to.member;
+            let message = format!("node {} cannot reach node {id} at {peer}", from.member.id);
+            return Err(Error::new(Code::NodeNotReached, message));
+        }
+    }
+    if new.ready && new.role != Role::Joining { Ok(()) } else { Err(not_ready()) }
 }
 
 /// The result of redeeming a join token: the new node's id, the node that it replaces, and the current members.
@@ -228,4 +261,48 @@ fn incarnation(api: &Api) -> u128 {
 
 fn shares_address(member: &Member, candidate: &Candidate) -> bool {
     [&member.http, &member.peer].iter().any(|it| **it == candidate.http || **it == candidate.peer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(id: u64, role: Role, reaches: &[u64]) -> Node {
+        let is_up = role != Role::Unreachable;
+        Node {
+            member: Member { id, voter: id != 3, http: format!("h:{id}"), peer: format!("p:{id}") },
+            role,
+            last_log: None,
+            applied: None,
+            ready: is_up && role != Role::Joining,
+            disk: None,
+            disk_hangs: None,
+            reaches: is_up.then(|| reaches.to_vec()),
+            version_max: None,
+            starts: None,
+            committed: None,
+        }
+    }
+
+    #[test]
+    fn a_new_node_needs_links_to_and_from_each_live_member() {
+        use Role::{Follower, Joining, Leader, Learner, Unreachable};
+        let check = |second, new, replaces| {
+            let nodes = [node(1, Leader, &[2, 3]), second, new];
+            check_links(&nodes, 3, replaces).err().map(|error| error.message).unwrap_or_default()
+        };
+        let (linked, cut) = (|| node(2, Follower, &[1, 3]), || node(2, Follower, &[1]));
+        assert_eq!(check(linked(), node(3, Learner, &[1, 2]), None), "");
+        assert_eq!(
+            check(cut(), node(3, Learner, &[1, 2]), None),
+            "node 2 cannot reach node 3 at p:3"
+        );
+        assert_eq!(
+            check(linked(), node(3, Joining, &[1]), None),
+            "node 3 cannot reach node 2 at p:2"
+        );
+        assert_eq!(check(cut(), node(3, Joining, &[1, 2]), None), "node 3 is not ready yet");
+        assert_eq!(check(cut(), node(3, Learner, &[1]), Some(2)), "");
+        assert_eq!(check(node(2, Unreachable, &[]), node(3, Learner, &[1]), None), "");
+    }
 }

@@ -125,10 +125,10 @@ fn build_token(api: &Api, request: api::NewToken, now_ms: u64) -> Result<Token> 
             "a prefix must have 1 to {OBJECT_NAME_BYTES_MAX} bytes"
         )));
     }
-    let others = Scopes(!Scopes::LOG.union(Scopes::READ).0);
+    let others = Scopes(!Scopes::LOG.union(Scopes::READ).union(Scopes::VERIFY).0);
     if tenant.is_some() && (scopes.intersects(others) || !name_prefixes.is_empty()) {
         return Err(invalid_token(
-            "a token with a tenant can only have the scopes log and read, and no namePrefixes",
+            "a token with a tenant can only have the scopes log, read and verify, and no namePrefixes",
         ));
     }
     Ok(Token {

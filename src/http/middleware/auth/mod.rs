@@ -379,7 +379,8 @@ impl Guard {
     /// Checks that a token has the scope for a route, and allows the route, the binding and the object of the request.
     fn check_access(&self, token: &Token, route: &Route, target: &Target) -> Result<()> {
         // A tenant may not name a log: it could discover which logs exist, and exhaust the quota of objects.
-        if token.tenant().is_some() && (!route.allows_tenants || target.has_object()) {
+        let allows_tenant = token.scopes.intersects(route.tenant_scopes) && !target.has_object();
+        if token.tenant().is_some() && !allows_tenant {
             let message = format!(
                 "the token {:?} is bound to a tenant, and cannot use this route",
                 token.name
@@ -396,7 +397,7 @@ impl Guard {
             return Ok(());
         }
         let binding = match (route.object_class(), target.binding_name()) {
-            // The trust policy of the ledger, which verifies the tenant's receipts.
+            // The ledger and its trust policy, which verify the tenant's receipts.
             (None, _) if token.tenant().is_some() => return Ok(()),
             (None, _) => None,
             (Some(_), Ok(Some(name))) => Some(name),

@@ -75,6 +75,7 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
                 quarantined_copies: api.cluster.count_quarantined_copies()?,
                 are_writes_stopped: api.cluster.update_store_gauges()?,
                 has_signing_keys: api.cosign.has_all_keys(),
+                awaits_recovery_key: api.cosign.awaits_recovery_key(),
                 is_erasure_pending: api.cosign.is_erasure_pending()?,
                 tokens: token::list(api.cluster.state())?
                     .into_iter()

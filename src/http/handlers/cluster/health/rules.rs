@@ -57,6 +57,7 @@ pub(super) struct DiskObservations {
     pub(super) quarantined_copies: usize,
     pub(super) are_writes_stopped: bool,
     pub(super) has_signing_keys: bool,
+    pub(super) awaits_recovery_key: bool,
     pub(super) is_erasure_pending: bool,
     pub(super) tokens: Vec<Token>,
     pub(super) descriptors_percent: u64,
@@ -197,6 +198,13 @@ impl Findings {
         }
         if observed.disk.as_ref().is_ok_and(|stored| !stored.has_signing_keys) {
             self.add(SigningKeysMissing, None, "a voter has no signing key yet, so proofs fail");
+        }
+        if observed.disk.as_ref().is_ok_and(|stored| stored.awaits_recovery_key) {
+            self.add(
+                KeysNotEndorsed,
+                None,
+                "auditors do not trust the nodes' new signing keys yet",
+            );
         }
         let soon = observed.clock.time..observed.clock.time + TOKEN_WARNING_DAYS * DAY_MS;
         let tokens = observed.disk.iter().flat_map(|stored| &stored.tokens);

@@ -1,0 +1,200 @@
+//! One trust policy for a cluster's whole life: replaced nodes, restores and silent witnesses.
+
+use tallykeep_tlog::Event;
+use tallykeep_verify::Period;
+
+use crate::cluster::{Cluster, DAY_MS};
+use crate::{Verdict, assert_proven, assert_rejected, verdict};
+
+/// Returns a cluster whose log 1 has an entry, and the trust policy of its first day.
+fn first_day(needs_witness: bool) -> (Cluster, String) {
+    let mut cluster = Cluster::new(10);
+    cluster.announce(&[1, 2, 3]);
+    let day = cluster.open("day", "a");
+    cluster.log(day, &["first"]);
+    let policy = cluster.policy(needs_witness);
+    (cluster, policy)
+}
+
+/// Replaces one node after the other, each endorsed by the two that stay.
+fn replace_all_nodes(cluster: &mut Cluster) {
+    for new in 4..=6 {
+        cluster.announce(&[new - 2, new - 1, new]);
+        cluster.endorse(&[new - 2, new - 1]);
+    }
+}
+
+fn verify_log(policy: &str, cluster: &Cluster) -> Verdict {
+    verdict(policy, &[cluster.bundle(1, 0), cluster.bundle(0, 0)], false, Period::default())
+}
+
+#[test]
+fn a_trust_policy_outlives_all_of_its_keys() {
+    let (mut cluster, policy) = first_day(false);
+    replace_all_nodes(&mut cluster);
+    cluster.log(1, &["second"]);
+    assert_proven(verify_log(&policy, &cluster), "had 2 entries, and these are all");
+    assert_proven(
+        verify_log(&policy, &cluster),
+        "previous nodes endorsed the keys of the nodes 4, 5, 6",
+    );
+    assert_proven(verify_log(&cluster.policy(false), &cluster), "had 2 entries");
+    let alone = verdict(&policy, &[cluster.bundle(1, 0)], false, Period::default());
+    assert_rejected(alone, "give the ledger's bundle too");
+}
+
+#[test]
+fn a_minority_endorses_nothing() {
+    let (mut cluster, policy) = first_day(false);
+    for new in [[3, 4, 5], [4, 5, 6]] {
+        cluster.announce(&new);
+        cluster.endorse(&[3, 4, 5, 6]);
+        assert_rejected(verify_log(&policy, &cluster), "too few nodes");
+    }
+}
+
+#[test]
+fn an_endorsement_is_valid_only_for_its_own_history() {
+    let (mut cluster, policy) = first_day(false);
+    let mut forged = cluster.clone();
+    cluster.log(1, &["theft"]);
+    forged.log(1, &["harmless"]);
+    cluster.announce(&[4, 5, 6]);
+    forged.announce(&[4, 5, 6]);
+    forged.event(&cluster.endorse(&[1, 2]));
+    assert_proven(verify_log(&policy, &cluster), "had 2 entries");
+    assert_rejected(verify_log(&policy, &forged), "too few nodes");
+}
+
+#[test]
+fn retired_keys_neither_sign_nor_endorse_a_later_ledger() {
+    let (mut cluster, old) = first_day(false);
+    replace_all_nodes(&mut cluster);
+    let new = cluster.policy(false);
+    cluster.nodes = vec![1, 2, 3];
+    assert_rejected(verify_log(&old, &cluster), "too few nodes");
+    cluster.announce(&[7, 8, 9]);
+    cluster.endorse(&[1, 2, 3]);
+    assert_rejected(verify_log(&old, &cluster), "too few nodes");
+    assert_rejected(verify_log(&new, &cluster), "too few nodes");
+}
+
+#[test]
+fn only_the_recovery_key_endorses_a_restore() {
+    let (cluster, policy) = first_day(true);
+    let mut restored = cluster.restore(20);
+    restored.endorse(&[1, 2, 3]);
+    restored.witness(0);
+    assert_rejected(verify_log(&policy, &restored), "the cluster was restored at");
+    restored.endorse_by_recovery_key();
+    replace_all_nodes(&mut restored);
+    assert_rejected(verify_log(&policy, &restored.clone().with_new_witness()), "witnesses");
+    restored.witness(0);
+    assert_proven(verify_log(&policy, &restored), "the cluster was restored at");
+    assert_proven(verify_log(&policy, &restored), "the recovery key endorsed");
+}
+
+#[test]
+fn a_restore_is_reported_with_its_loss_and_leaves_other_periods_proven() {
+    let (mut cluster, policy) = first_day(true);
+    cluster.now_ms += 2 * DAY_MS;
+    let (backup, archived) = (cluster.clone(), cluster.bundle(1, 0));
+    let lost = cluster.open("lost", "b");
+    cluster.log(lost, &["a", "b"]);
+    cluster.witness(0);
+    let mut restored = backup.restore(20);
+    restored.endorse_by_recovery_key();
+    restored.witness(0);
+    let files = [archived, cluster.bundle(0, 0), restored.bundle(0, 0)];
+    let verify = |until_ms| verdict(&policy, &files, true, Period { since_ms: None, until_ms });
+    assert_proven(verify(Some(101 * DAY_MS)), "the cluster was restored at");
+    assert_rejected(verify(None), "the cluster was restored at");
+    assert_rejected(verify(None), "the restore has lost entries 1 to 2 of the log lost/2");
+}
+
+#[test]
+fn a_witnessed_period_stays_proven_while_the_witness_is_silent() {
+    let (mut cluster, policy) = first_day(true);
+    cluster.now_ms += 2 * DAY_MS;
+    cluster.witness(0);
+    let later = cluster.open("later", "b");
+    cluster.log(later, &["unwitnessed"]);
+    cluster.now_ms += 2 * DAY_MS;
+    let files = [1, later, 0].map(|shard| cluster.bundle(shard, 0));
+    let verify = |until_ms| verdict(&policy, &files, true, Period { since_ms: None, until_ms });
+    assert_proven(verify(Some(101 * DAY_MS)), "day/1: entries 1 to 1");
+    assert_rejected(verify(Some(103 * DAY_MS)), "the ledger is truncated");
+    assert_rejected(verify(None), "give --until");
+}
+
+#[test]
+fn keys_that_were_announced_and_withdrawn_are_noted() {
+    let (mut cluster, policy) = first_day(false);
+    cluster.announce(&[1, 2, 3, 7, 8, 9, 10]);
+    cluster.announce(&[1, 2, 3]);
+    assert_proven(verify_log(&policy, &cluster), "nodes 1, 2, 3, 7, 8, 9, 10 were replaced");
+}
+
+/// Returns a witnessed restore of `backup` that the recovery key has endorsed.
+fn restore(backup: &Cluster, seed: u8) -> Cluster {
+    let mut restored = backup.clone().restore(seed);
+    restored.endorse_by_recovery_key();
+    restored.witness(0);
+    restored
+}
+
+#[test]
+fn replaced_machines_cannot_continue_their_ledger() {
+    let (mut stolen, policy) = first_day(true);
+    let restored = restore(&stolen, 20);
+    stolen.now_ms += 5 * DAY_MS;
+    stolen.log(1, &["forged"]);
+    stolen.witness(0);
+    let files = [stolen.bundle(1, 0), stolen.bundle(0, 0), restored.bundle(0, 0)];
+    for since_ms in [None, Some(104 * DAY_MS)] {
+        let period = Period { since_ms, until_ms: None };
+        assert_rejected(verdict(&policy, &files, false, period), "continues after a restore");
+    }
+}
+
+#[test]
+fn a_log_of_a_replaced_ledger_must_be_complete_too() {
+    let (mut cluster, policy) = first_day(true);
+    let restored = restore(&cluster, 20);
+    cluster.log(1, &["second"]);
+    cluster.witness(0);
+    let verify = |from| {
+        let files = [cluster.bundle(1, from), cluster.bundle(0, 0), restored.bundle(0, 0)];
+        verdict(&policy, &files, false, Period::default())
+    };
+    assert_proven(verify(0), "the restore has lost entries 2 to 2 of the log day/1");
+    assert_rejected(verify(1), "no valid file has its entries 1 to 1");
+}
+
+#[test]
+fn an_abandoned_restore_leaves_later_periods_proven() {
+    let (cluster, policy) = first_day(true);
+    let (abandoned, mut restored) = (cluster.clone().restore(20), restore(&cluster, 30));
+    restored.now_ms += 5 * DAY_MS;
+    restored.witness(0);
+    let files = [cluster.bundle(1, 0), abandoned.bundle(0, 0), restored.bundle(0, 0)];
+    let verify = |since_ms| verdict(&policy, &files, true, Period { since_ms, until_ms: None });
+    assert_proven(verify(Some(103 * DAY_MS)), "Not checked");
+    assert_rejected(verify(None), "no log of the trust policy has signed");
+}
+
+#[test]
+fn a_clock_that_runs_ahead_later_leaves_a_period_proven() {
+    let (mut cluster, policy) = first_day(true);
+    cluster.now_ms += 2 * DAY_MS;
+    cluster.witness(0);
+    let earlier = cluster.bundle(0, 0);
+    let event = Event::Released { hold: "case".to_owned() };
+    cluster.hold(0);
+    cluster.add(0, 200 * DAY_MS, &event.json_fields(), None);
+    cluster.witness(0);
+    let files = [cluster.bundle(1, 0), earlier, cluster.bundle(0, 0)];
+    let verify = |until_ms| verdict(&policy, &files, true, Period { since_ms: None, until_ms });
+    assert_proven(verify(Some(101 * DAY_MS)), "day/1: entries 1 to 1");
+    assert_rejected(verify(None), "the ledger's last event is dated");
+}
