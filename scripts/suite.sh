@@ -33,7 +33,7 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume)$ ]] ||
+[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|year)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 if [ "$suite" = volume ]; then
@@ -117,6 +117,12 @@ case $suite in
     if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the installation page: the test needs root, on Debian" && exit; fi
     scripts/package.sh deb
     TALLYKEEP_DEB=$(echo "$target"/debian/tallykeep_*.deb) unshare --net python3 -m unittest discover tests/install "$@"
+    ;;
+  year)
+    if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the test of a year: it needs root, on Debian" && exit; fi
+    npm_install clients/js
+    isolated=(unshare --net --mount --pid --kill-child --mount-proc)
+    PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in year -s -o "pythonpath=tests/install tools/compare" "$@"
     ;;
   helm)
     isolated=(unshare --map-root-user --net --mount --pid --kill-child --mount-proc)

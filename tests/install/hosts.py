@@ -1,0 +1,93 @@
+"""Hosts that are namespaces. Each has its own network, processes, /etc, /usr and /var, and no systemd.
+
+The calling process must be root, and have a network of its own.
+"""
+
+import shutil
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+PATIENCE_S = 180
+BOOT = """
+    for part in etc usr var; do
+      mkdir $part $part.work
+      mount -t overlay overlay -o lowerdir=/$part,upperdir=$part,workdir=$part.work /$part
+    done
+    mount -t tmpfs run /run
+    echo && exec sleep infinity"""
+
+
+def sh(script):
+    subprocess.run(["bash", "-euc", script], check=True)
+
+
+def wait_until(what, is_so):
+    deadline = time.monotonic() + PATIENCE_S
+    while not (result := is_so()):
+        assert time.monotonic() < deadline, f"waited in vain until {what}"
+        time.sleep(0.2)
+    return result
+
+
+def create_switch():
+    """Creates the network 10.0.0.0/24, which connects the hosts and this process."""
+    sh("ip link add switch address 02:00:00:00:00:fe type bridge")
+    sh("ip address add 10.0.0.254/24 dev switch; ip link set switch up")
+
+
+class Host:
+    """The host 10.0.0.`number`. Its commands run as root, in `folder`, with `environment`."""
+
+    def __init__(self, number, environment):
+        self.address, self.folder = f"10.0.0.{number}", Path(tempfile.mkdtemp())
+        self.environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", **environment}
+        unshare = "unshare --net --mount --pid --kill-child --mount-proc bash -euc".split()
+        self.process = subprocess.Popen([*unshare, BOOT], cwd=self.folder, stdout=subprocess.PIPE)
+        assert self.process.stdout.readline(), "the host did not start"
+        self.pid = (
+            Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().strip()
+        )
+        self.root = Path(f"/proc/{self.pid}/root")
+        # A host may take over the address of a destroyed one, whose link and ARP entry can still exist.
+        link, mac = f"v{self.pid}", f"02:00:00:00:00:{number:02x}"
+        sh(f"ip link add {link} type veth peer name eth0 address {mac} netns {self.pid}")
+        sh(f"ip link set {link} master switch up")
+        self.run(
+            f"ip link set lo up; ip address add {self.address}/24 dev eth0; ip link set eth0 up"
+        )
+        self.run("ip route add default via 10.0.0.254")
+
+    def attempt(self, script):
+        """Runs a script that may fail, and returns its `CompletedProcess`."""
+        enter = f"nsenter --target {self.pid} --net --mount --pid --wd bash -euc".split()
+        return subprocess.run(
+            [*enter, script],
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+        )
+
+    def run(self, script):
+        """Runs a script that must succeed, and returns its output."""
+        done = self.attempt(script)
+        assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}{self.read_log()}"
+        return done.stdout
+
+    def read_log(self):
+        """Returns the last lines that the host's node has logged, if it has one."""
+        log = self.root / "var/lib/tallykeep/tallykeep.log"
+        return "".join(log.read_text().splitlines(True)[-20:]) if log.exists() else ""
+
+    def destroy(self):
+        """Kills all processes of the host. Its files stay in `folder`."""
+        self.process.kill()
+        self.process.wait()
+        self.process.stdout.close()
+
+    def remove(self):
+        self.destroy()
+        shutil.rmtree(self.folder)

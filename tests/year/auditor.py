@@ -1,0 +1,83 @@
+"""The auditor and the witness, who share a host outside the cluster."""
+
+import json
+import sys
+
+from applications import read_token
+from hosts import wait_until
+from world import ARCHIVE, NAMES, is_listening, start_server
+
+
+class Witness:
+    """aics-witness."""
+
+    PROGRAM = f"{sys.executable} -m aics_witness"
+
+    def __init__(self, host):
+        self.host, self.is_running = host, False
+        address = f"{host.address}:7380"
+        key = host.run(f"{self.PROGRAM} init --name witness.example/w1 --listen {address}").strip()
+        self.setting = f'[[ledger.witnesses]]\nurl = "http://{address}"\nkey = "{key}"'
+        self.start()
+
+    def start(self):
+        self.pid = start_server(self.host, f"{self.PROGRAM} serve", 7380, "witness.log")
+        self.is_running = True
+
+    def stop(self):
+        self.host.run(f"kill -KILL {self.pid}")
+        wait_until("the witness is gone", lambda: not is_listening(self.host, 7380))
+        self.is_running = False
+
+    def switch_to_log(self, key):
+        """Cosigns the ledger with this key from now on, and no earlier one."""
+        config = self.host.folder / "witness.json"
+        config.write_text(json.dumps({**json.loads(config.read_text()), "logs": []}))
+        origin = key.partition("+")[0]
+        self.host.run(
+            f"{self.PROGRAM} add-log --origin {origin} --vkey {key}; kill -HUP {self.pid}"
+        )
+
+
+class Auditor:
+    """Fetches the trust policy once. Afterwards it gets only bundles of the ledger, and reads the archive."""
+
+    def __init__(self, host, url, ca):
+        self.host, self.url, self.bundles = host, url, []
+        (host.folder / "ca.crt").write_text(ca)
+        host.run(
+            f"curl -fsS --cacert ca.crt -H 'Authorization: Bearer {read_token(url)}' "
+            f"https://{NAMES[0]}:7001/ledger/tlog/policy -o policy"
+        )
+        assert "witness.example" in (host.folder / "policy").read_text()
+
+    def keep_ledger(self):
+        """Keeps a bundle of the ledger that the witness has cosigned, and returns its events."""
+        file = self.host.folder / f"ledger-{len(self.bundles)}.bundle"
+
+        def fetch():
+            self.host.run(f"tallykeep export --url '{self.url}' --bundle --force {file.name}")
+            header, *lines = map(json.loads, file.read_text().splitlines())
+            is_cosigned = "— witness.example" in header["checkpoint"]
+            return is_cosigned and [line["entry"] for line in lines if "entry" in line]
+
+        events = wait_until("the witness has cosigned the ledger", fetch)
+        self.bundles.append(file.name)
+        return events
+
+    def verify(self, month):
+        """Returns whether the month is proven, and the report."""
+        done = self.host.attempt(
+            f"tallykeep verify --policy policy --since {month.first_day} --until {month.last_day} "
+            f"{ARCHIVE} {' '.join(self.bundles)}"
+        )
+        assert done.returncode in (0, 1), done.stderr
+        return done.returncode == 0, done.stdout + done.stderr
+
+    def wait_for_proof(self, month):
+        """Verifies a month that has just ended, whose last files the leader may still be writing."""
+        try:
+            wait_until("the month is proven", lambda: self.verify(month)[0])
+        except AssertionError as error:
+            error.add_note(self.verify(month)[1])
+            raise

@@ -1,0 +1,170 @@
+"""The operator, who reads `tallykeep status` and follows docs/operations."""
+
+import json
+import re
+from datetime import timedelta
+
+from hosts import wait_until
+from manual import find_command
+from world import ARCHIVE, BACKUPS, HOME, NAMES
+
+CONFIG = "/etc/tallykeep/node.toml"
+# The only setting for the test's sake. With six hours, the nodes need minutes to notice a new backup.
+BACKUP_INTERVAL = timedelta(minutes=2)
+
+
+class Operator:
+    def __init__(self, world, witness):
+        self.world, self.witness = world, witness
+        # Kept off the machines.
+        self.recovery_file = None
+
+    @property
+    def machine(self):
+        """The machine on which the operator works."""
+        return next(iter(self.world.machines.values()))
+
+    def run(self, command):
+        return self.machine.run(command)
+
+    def read_lines(self, command):
+        """Returns the JSON lines that a command prints."""
+        return [json.loads(line) for line in self.run(command).splitlines()]
+
+    def follow(self, place, words, replacements=None, machine=None):
+        """Runs a command of a runbook, and returns its output."""
+        command = find_command(f"operations/{place}", words, replacements)
+        return (machine or self.machine).run(command)
+
+    def _read_status(self):
+        done = self.machine.attempt("tallykeep status --json")
+        assert done.stdout, done.stderr
+        return json.loads(done.stdout)
+
+    def _wait_for_status(self, what, select):
+        try:
+            return wait_until(what, lambda: select(self._read_status()))
+        except AssertionError as error:
+            error.add_note(self.machine.attempt("tallykeep status").stdout)
+            for name, machine in self.world.machines.items():
+                error.add_note(f"{name}:\n{machine.read_log()}")
+            raise
+
+    def wait_for_clean_status(self):
+        self._wait_for_status(
+            "the status is clean", lambda status: status["canLoseNode"] and not status["findings"]
+        )
+
+    def wait_for_finding(self, kind):
+        """Waits until `status` reports this kind, and returns the first such finding."""
+        finding, *_ = self._wait_for_status(
+            f"the status reports {kind}",
+            lambda status: [one for one in status["findings"] if one["kind"] == kind],
+        )
+        self.world.say(f"status: {finding['message']}")
+        return finding
+
+    def _find_machine(self, finding):
+        (node,) = finding["nodes"]
+        (row,) = (row for row in self._read_status()["nodes"] if row["id"] == node)
+        machines = self.world.machines.values()
+        return next(one for one in machines if f"//{one.address}:" in row["endpoint"])
+
+    def join(self, names, printed):
+        for name, command in zip(
+            names, re.findall(r"tallykeep join \S+ \S+", printed), strict=True
+        ):
+            self.world.add_machine(name).run(command)
+
+    def _use_recovery_file(self, place, words, replacements=None):
+        file = self.machine.folder / "recovery.toml"
+        file.write_text(self.recovery_file)
+        printed = self.follow(place, words, replacements)
+        self.recovery_file = file.read_text()
+        file.unlink()
+        return printed
+
+    def install(self):
+        """Installs three machines, with DNS names, the shared folder and the witness."""
+        self.world.add_machine(NAMES[0])
+        init = find_command("operations/install.md", "tallykeep init").strip()
+        names = find_command("operations/install.md", "--dns-name")
+        self.join(NAMES[1:], self.run(f"{init} {names} --backups file://{BACKUPS}"))
+        self.recovery_file = self.run("cd /etc/tallykeep; cat recovery.toml; rm recovery.toml")
+        for machine in self.world.machines.values():
+            machine.run(f"""
+                sed -i '/^.backups.$/a interval = "{BACKUP_INTERVAL.seconds}s"' {CONFIG}
+                echo '{self.witness.setting}' >>{CONFIG}""")
+            place = "configure.md#change-a-setting"
+            self.follow(place, "config check", {"FILE": CONFIG}, machine)
+            machine.run("systemctl restart tallykeep")
+            self.follow(place, "--wait-ready", machine=machine)
+        self._use_recovery_file("package.md#the-recovery-file", "config recovery-file")
+        self.run(f"tallykeep settings set --archive file://{ARCHIVE}")
+        self.introduce_ledger_to_witness()
+        self.wait_for_clean_status()
+
+    def create_token(self, name, scopes, options=""):
+        """Returns a connection string."""
+        scopes = " ".join(f"--scope {scope}" for scope in scopes)
+        replacements = {"NAME": name, "--scope check --scope log": f"{scopes} {options}"}
+        return self.follow("alerts.md#tallykeeptokenexpires", "tokens create", replacements).strip()
+
+    def revoke_token(self, name):
+        self.follow("alerts.md#tallykeeptokenexpires", "tokens revoke", {"NAME": name})
+
+    def set_clock(self):
+        self.follow("clock.md#set-the-clock", "clock set")
+
+    def confirm_clock(self):
+        now = f"{self.world.clock.now():%FT%TZ}"
+        self.follow("clock.md#confirm-the-clock", "clock confirm", {"2026-03-02T09:30:00Z": now})
+
+    def replace_dead_machine(self):
+        (node,) = self.wait_for_finding("down")["nodes"]
+        printed = self.follow("install.md", "join-token", {"--replace 1": f"--replace {node}"})
+        self.join(set(NAMES) - set(self.world.machines), printed)
+
+    def enlarge_full_disk(self):
+        self.world.enlarge_disk(self._find_machine(self.wait_for_finding("disk_reserve_reached")))
+
+    def clear_quarantine(self):
+        machine = self._find_machine(self.wait_for_finding("data_quarantined"))
+        salvaged = machine.attempt(find_command("operations/recovery.md", "tallykeep salvage /"))
+        self.world.say(f"salvage: {salvaged.stdout}{salvaged.stderr}".strip())
+        assert salvaged.returncode in (0, 1)
+        for command in re.findall(r"(?m)^ +(tallykeep .*)$", salvaged.stdout):
+            machine.run(command)
+        if salvaged.returncode == 0:
+            self.follow("alerts.md#tallykeepdataquarantined", "rm -r", machine=machine)
+        else:
+            machine.run(f"mv {HOME}/data/set-aside/1 quarantined")
+
+    def introduce_ledger_to_witness(self):
+        self.wait_for_finding("witness_rejects")
+        address = {"10.0.0.1": self.machine.address}
+        policy = self.follow("alerts.md#tallykeepwitnessrejects", "curl", address)
+        self.witness.switch_to_log(policy.split()[1])
+
+    def endorse_keys(self):
+        self.wait_for_finding("keys_not_endorsed")
+        self._use_recovery_file("alerts.md#tallykeepkeysnotendorsed", "members endorse")
+
+    def restore(self):
+        """Installs three new machines from the newest backup and the recovery file."""
+        self.world.add_machine(NAMES[0])
+        folder = {"--restore backups": f"--restore {BACKUPS}"}
+        self.join(NAMES[1:], self._use_recovery_file("install.md", "init --restore", folder))
+
+    def place_hold(self, month):
+        days = {"2026-06-01": month.first_day, "2026-06-30": month.last_day}
+        put, _list, _end = find_command("operations/retention.md", "hold put", days).splitlines()
+        self.run(put)
+
+    def end_hold(self):
+        _put, _list, end = find_command("operations/retention.md", "hold end").splitlines()
+        self.run(end)
+
+    def erase(self, user):
+        self.world.say(f"{user} is erased")
+        self.follow("redaction.md#erase-a-user", "redact", {"alice@example.com": f"{user} --yes"})

@@ -1,0 +1,93 @@
+"""The runbooks that the year does not need, as they are written, on a cluster that `init` has made."""
+
+import json
+import shutil
+from datetime import timedelta
+from functools import partial
+
+import pytest
+
+from hosts import wait_until
+from manual import find_command
+from world import NAMES, World
+from year import MONTHS, Year
+
+JANUARY = MONTHS[0]
+
+
+@pytest.fixture
+def year():
+    with World(JANUARY.at(1)) as world:
+        yield Year(world, token_lifetime=timedelta(days=365))
+
+
+def test_a_node_is_rebuilt_and_then_is_the_only_one_left(year):
+    operator = year.operator
+    with year.live_through(JANUARY):
+        operator.follow("recovery.md#rebuild-a-node", "data.old")
+        operator.wait_for_clean_status()
+        year.world.lose(*NAMES[1:])
+        operator.wait_for_finding("quorum")
+        place = "recovery.md#a-majority-is-lost-for-good"
+        operator.follow(place, "data.copy")
+        operator.follow(place, "--unsafe-forget-others")
+        for name in NAMES[1:]:
+            printed = operator.follow("members.md#add-or-replace-a-machine-with-join", "join-token")
+            operator.join([name], printed)
+        operator.endorse_keys()
+        operator.introduce_ledger_to_witness()
+    # `live_through` has verified the month with the auditor's first trust policy.
+    assert "the cluster was restored at" in year.auditor.verify(JANUARY)[1]
+
+
+def test_the_commands_for_inspection_and_backups(year):
+    operator = year.operator
+    year.visitors.wait_for_visits()
+    address = {"10.0.0.1": operator.machine.address}
+    assert json.loads(operator.follow("alerts.md", "/admin/hash", address))["hash"]
+    operator.follow("alerts.md", "objects list", {"--binding B": "--binding AUDIT_LOGGER"})
+    operator.follow("members.md#transfer-leadership", "transfer-leader")
+    operator.follow("backup.md#back-up", "restore --check")
+    operator.follow("backup.md#restore", "--from-ledger")
+    operator.follow("retention.md#place-a-legal-hold", "hold put")
+    for words in ("members list", "clock show", "tokens list", "tallykeep settings"):
+        operator.follow("alerts.md", words)
+
+    operator.run("tallykeep check user-123 --type api --limit minute=100/1h")
+    limiter = json.loads(
+        operator.run("tallykeep objects get api:user-123 --binding RATE_LIMITER --json")
+    )
+    examples = {"97c9927a…": limiter["id"], "2026-01-15": JANUARY.first_day}
+    assert "api:user-123" in operator.follow("inspect.md", "objects bindings", examples)
+    operator.follow(
+        "inspect.md#why-is-a-client-refused", "policy explain", {"TYPE IDENTIFIER": "plan acme"}
+    )
+
+    # The operator's machine is node 1, and node 2 leads and serves the requests.
+    for _ in range(2):
+        year.world.machines[NAMES[1]].attempt("tallykeep check mallory --type login --limit 1/1h")
+    assert "login:mallory" in operator.run("tallykeep objects top")
+    tail = find_command("operations/inspect.md#follow-requests", "--status 5xx").splitlines()[-1]
+    requests = operator.machine.attempt(f"timeout 10 {tail.replace('0.01', '1')}").stdout
+    assert "2" in {line.split()[1] for line in requests.splitlines()}
+
+
+def has_reloaded(machine):
+    return "new certificates are in use" in machine.read_log()
+
+
+def test_the_ca_is_replaced(year):
+    operator, machines = year.operator, list(year.world.machines.values())
+    year.visitors.leave()
+    place = "tls.md#replace-the-ca"
+    operator.follow(place, "certs init")
+    for machine in machines[1:]:
+        shutil.copytree(operator.machine.folder / "new", machine.folder / "new")
+    for file in ("both.crt", "ca.key", "ca.crt"):
+        for machine in machines:
+            machine.run("truncate -s 0 /var/lib/tallykeep/tallykeep.log")
+            operator.follow(place, f"cp new/{file}", machine=machine)
+            wait_until("the node has loaded the file", partial(has_reloaded, machine))
+    # New connections, in which the nodes and the command trust only the new CA.
+    operator.run("systemctl restart tallykeep")
+    operator.wait_for_clean_status()

@@ -1,0 +1,84 @@
+"""A year in production: scripts/suite.sh year
+
+Visitors call the guide's Worker and a shop in Python all year. Each month ends with a clean status, expired entries and
+an audit: see `Year.live_through`.
+"""
+
+from datetime import timedelta
+
+import books
+from world import NAMES, World
+from year import MONTHS, Year
+
+JANUARY, FEBRUARY, MARCH, APRIL, MAY, JUNE = MONTHS[:6]
+JULY, AUGUST, SEPTEMBER, OCTOBER, NOVEMBER, DECEMBER = MONTHS[6:]
+FIRST, SECOND, THIRD = NAMES
+
+
+def test_a_year():
+    with World(JANUARY.at(1)) as world:
+        year = Year(world, token_lifetime=APRIL.at(25) - JANUARY.at(1))
+        operator, auditor, witness = year.operator, year.auditor, year.witness
+
+        with year.live_through(JANUARY):
+            first_certificate = world.read_certificate(THIRD)
+
+        with year.live_through(FEBRUARY):
+            world.fill_disk(FIRST)
+            year.visitors.wait_for_visits()
+            operator.enlarge_full_disk()
+
+        with year.live_through(MARCH):
+            year.place_hold(MARCH)
+
+        with year.live_through(APRIL):
+            year.replace_tokens()
+
+        with year.live_through(MAY):
+            world.corrupt_disk(SECOND)
+            operator.clear_quarantine()
+
+        with year.live_through(JUNE):
+            # This node has run since January.
+            assert world.read_certificate(THIRD) != first_certificate
+            world.lose(FIRST)
+            operator.replace_dead_machine()
+
+        with year.live_through(JULY):
+            witness.stop()
+            operator.wait_for_finding("witness_silent")
+            year.skip_to(JULY.at(20))
+            year.visitors.wait_for_visits()
+            auditor.wait_for_proof(JUNE)
+            witness.start()
+
+        with year.live_through(AUGUST):
+            world.lose(SECOND)
+            operator.replace_dead_machine()
+            # The hold has kept March, while April has expired.
+            assert year.count_entries(MARCH) > 0 and year.count_entries(APRIL) == 0
+            year.end_hold()
+            year.erase("bob")
+
+        with year.live_through(SEPTEMBER):
+            world.lose(THIRD)
+            operator.replace_dead_machine()
+
+        with year.live_through(OCTOBER):
+            year.lose_all_machines(outage=timedelta(hours=6))
+            operator.restore()
+            operator.endorse_keys()
+            operator.introduce_ledger_to_witness()
+            operator.wait_for_finding("deletion_waits")
+            operator.confirm_clock()
+
+        with year.live_through(NOVEMBER):
+            year.erase("carol")
+
+        with year.live_through(DECEMBER):
+            pass
+
+        books.assert_each_entry_is_kept_once(year)
+        books.assert_auditor_proves_the_year(year)
+        books.assert_statements_equal_what_was_served(year)
+        operator.wait_for_clean_status()

@@ -1,0 +1,126 @@
+"""What a cluster runs on: machines, DNS, a shared folder and one wall clock. And what can go wrong with them."""
+
+import contextlib
+import os
+import shutil
+import socket
+import ssl
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+
+from fakeclock import FakeClock, build_shim
+from hosts import Host, create_switch, sh, wait_until
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+# This process has its own mounts, and each host inherits them.
+SHARED = Path("/srv")
+ARCHIVE, BACKUPS = SHARED / "archive", SHARED / "backups"
+NAMES = [f"tally{number}.example.com" for number in (1, 2, 3)]
+HOME = "/var/lib/tallykeep"
+DISK_SIZE = "16g"
+
+
+def is_listening(host, port):
+    with socket.socket() as probe:
+        return probe.connect_ex((host.address, port)) == 0
+
+
+def start_server(host, command, port, log):
+    """Starts a process that ends with its host, waits until it listens, and returns its id there."""
+    pid = host.run(f"PYTHONDONTWRITEBYTECODE=1 {command} &>>{log} & echo $!").strip()
+    wait_until(f"the server of {log} listens", lambda: is_listening(host, port))
+    return pid
+
+
+class Clock(FakeClock):
+    """The wall clock of all hosts. This process keeps the real one."""
+
+    def __init__(self):
+        self.library, self.file, self.shift_ns = build_shim(HERE / "clock.c", SHARED)
+
+    def now(self):
+        return datetime.fromtimestamp((time.time_ns() + self.shift_ns[0]) / 1e9, UTC)
+
+
+class World(contextlib.ExitStack):
+    def __init__(self, start):
+        super().__init__()
+        assert os.getpid() == 1, "run this by scripts/suite.sh, which isolates it"
+        # The nodes' user must be able to run the program and to read the clock.
+        os.umask(0o022)
+        sh(f"mount -t tmpfs -o size={DISK_SIZE},mode=755 shared {SHARED}")
+        shutil.copy(os.environ["TALLYKEEP_BIN"], SHARED / "tallykeep")
+        create_switch()
+        self.callback(sh, f"ip link delete switch; umount --lazy {SHARED}")
+        self.clock, self.began_s = Clock(), time.monotonic()
+        self.clock.set(start.timestamp())
+        self.hosts, self.clients = [], []
+        # The machine to which each DNS name points.
+        self.machines = {}
+
+    def say(self, text):
+        elapsed_s = time.monotonic() - self.began_s
+        print(f"{elapsed_s:4.0f} s  {self.clock.now():%b %d %H:%M}  {text}", flush=True)
+
+    def add_host(self):
+        """Returns a new host with the program. No address is used twice."""
+        host = Host(len(self.hosts) + 1, self.clock.environment())
+        self.hosts.append(host)
+        self.callback(host.remove)
+        host.run(f"ln -sf {SHARED}/tallykeep {HERE}/systemctl /usr/bin")
+        # No name server can be reached, and each query would wait for one.
+        host.run("sed -i 's/^hosts:.*/hosts: files/' /etc/nsswitch.conf")
+        return host
+
+    def add_client(self):
+        """Returns a new host that resolves the cluster's names."""
+        self.clients.append(self.add_host())
+        self._publish_names()
+        return self.clients[-1]
+
+    def add_machine(self, name):
+        """Returns a new machine with what the package sets up, and points the DNS name to it."""
+        machine = self.machines[name] = self.add_host()
+        machine.run(f"""
+            sh {ROOT}/cluster/debian/postinst configure
+            mount -t tmpfs -o size={DISK_SIZE},mode=700 disk {HOME}
+            install -d -m 0700 -o tallykeep -g tallykeep {HOME} {ARCHIVE} {BACKUPS}""")
+        self._publish_names()
+        return machine
+
+    def _publish_names(self):
+        records = "".join(f"{machine.address} {name}\n" for name, machine in self.machines.items())
+        for client in self.clients:
+            client.run(f"echo '{records}' >/etc/hosts.new; mv /etc/hosts.new /etc/hosts")
+
+    def read_certificate(self, name):
+        return ssl.get_server_certificate((self.machines[name].address, 7001), timeout=30)
+
+    def lose(self, *names):
+        self.say(f"lost for good: {', '.join(names)}")
+        for name in names:
+            self.machines.pop(name).destroy()
+
+    def fill_disk(self, name):
+        """Leaves a sixteenth of the node's reserve. Shrinking the disk does that without using memory."""
+        self.say(f"the disk of {name} is full")
+        machine = self.machines[name]
+        used_bytes = shutil.disk_usage(f"{machine.root}{HOME}").used
+        machine.run(f"mount -o remount,size={used_bytes + 2**26} {HOME}")
+
+    def enlarge_disk(self, machine):
+        machine.run(f"mount -o remount,size={DISK_SIZE} {HOME}")
+
+    def corrupt_disk(self, name):
+        """Overwrites a part of each table of the state during a reboot. A running node would take up to an hour to notice."""
+        self.say(f"the disk of {name} is corrupt")
+        machine = self.machines[name]
+        machine.run("systemctl stop tallykeep")
+        tables = list(Path(f"{machine.root}{HOME}/data/state").rglob("*.sst"))
+        assert tables, "there is nothing to corrupt"
+        for table in tables:
+            with table.open("r+b") as file:
+                file.write(b"corrupt!")
+        machine.run("systemctl start tallykeep")
