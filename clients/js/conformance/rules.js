@@ -1,5 +1,5 @@
 /**
- * Which differences there may be: each rule names the row of `docs/reference/compatibility.md` that says why.
+ * Which differences there may be: each rule names the row of `docs/reference/compatibility.md` that documents it.
  *
  * A rule is `{ row, explains(difference, exchange), about, aside }`. `explains` looks at both answers, so that
  * a row excuses no answer but the one that it promises. `aside` are rules of what stands beside the
