@@ -15,7 +15,7 @@
 //! | cell (account) | `"accounts"` ‖ namespace ‖ hash of the type ‖ identifier | 8 + 8 + 8 + n |
 //! | alarm (window) | `0` ‖ due ms ‖ cell key | 1 + 8 + 24 + n |
 //! | alarm (shard) | `1`, or `2` for a usage log, ‖ oldest entry's ms ‖ object key | 1 + 8 + 24 |
-//! | alarm (idempotency key) | `6` ‖ due ms ‖ key ‖ client | 1 + 8 + 16 + 16 |
+//! | alarm (idempotency key) | `6` ‖ due ms ‖ number ‖ client | 1 + 8 + 8 + 16 |
 //! | alarm (reservation, but for its first one) | `3` ‖ due ms ‖ id | 1 + 8 + 16 |
 //! | alarm (head) | `4` ‖ ms of the first change ‖ object key | 1 + 8 + 24 |
 //! | alarm (task) | `5` ‖ due ms ‖ task ‖ key of its row | 1 + 8 + 1 + n |
