@@ -76,7 +76,8 @@ from tallykeep import AuditLog, Client
 audit = AuditLog(Client(timeout_s=60))
 is_reporting, has_forked = threading.Event(), threading.Event()
 # The callback suspends the sending greenlet while the entry is still in the queue.
-audit.log(sys.argv[1], "parent").add_done_callback(lambda _: is_reporting.set() or has_forked.wait())
+logged = audit.log(sys.argv[1], "parent")
+logged.add_done_callback(lambda _: is_reporting.set() or has_forked.wait())
 is_reporting.wait()
 child = os.fork()
 has_forked.set()

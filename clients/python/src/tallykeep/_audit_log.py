@@ -151,7 +151,9 @@ class AuditLog:
                 results += [results[-1]] * (len(batch) - len(results))
             self._finish(batch, results, pid)
 
-    def _finish(self, batch: list[_PendingEntry], results: Sequence[str | Exception], pid: int) -> None:
+    def _finish(
+        self, batch: list[_PendingEntry], results: Sequence[str | Exception], pid: int
+    ) -> None:
         """Reports the result of each entry, and removes it from the queue."""
         if errors := [one for one in results if not isinstance(one, str)]:
             self._log.add(str(errors[0]), len(errors))
