@@ -116,11 +116,16 @@ impl Host {
         if code == Some(0) { Ok(report) } else { Err(errors) }
     }
 
-    /// Waits until the ledger is proven under `policy`, with this number of endorsements after those of the policy.
-    async fn has_endorsements(&self, policy: &Path, count: usize) {
+    /// Waits until the ledger is proven under `policy`, with `count` endorsements of keys for these nodes.
+    async fn has_endorsements(&self, policy: &Path, nodes: &str, count: usize) {
         wait_until("the new keys are endorsed", async || {
             let report = self.verify_ledger(policy).await?;
-            if report.matches("endorsed the keys").count() == count { Ok(()) } else { Err(report) }
+            if report.matches(&format!("endorsed the keys of the nodes {nodes}.")).count() == count
+            {
+                Ok(())
+            } else {
+                Err(report)
+            }
         })
         .await;
     }
@@ -238,7 +243,7 @@ async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine()
     second.has_voters(&[2, 3, 5]).await;
     has_the_entry(&fourth).await;
 
-    second.has_endorsements(&policy, 2).await;
+    second.has_endorsements(&policy, "2, 3, 5", 1).await;
 
     // The node that joined first lists only node 1, which is gone.
     let oldest = [&second, &third].map(|host| (host.read_toml("etc/node.toml"), host));
@@ -248,7 +253,7 @@ async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine()
     let _node = oldest.serve();
     has_the_entry(oldest).await;
     // Only one key of the first day is left.
-    oldest.has_endorsements(&policy, 3).await;
+    oldest.has_endorsements(&policy, "2, 3, 5", 2).await;
 }
 
 #[tokio::test]

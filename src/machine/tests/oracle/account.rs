@@ -194,6 +194,8 @@ impl Account {
                 self.end_grant(grant, "expired", expires_ms - 1);
             }
         }
+        // A change of the allowance may have lifted a denial, which was all that had happened in a period.
+        self.forget_unused();
         for period in
             self.periods.iter_mut().filter(|one| !one.has_ended && one.during.end <= now_ms)
         {

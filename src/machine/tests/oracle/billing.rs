@@ -37,6 +37,17 @@ proptest! {
     }
 }
 
+#[test]
+fn a_period_with_only_a_lifted_denial_does_not_place_late_usage() -> Verdict {
+    let plan = parse_limits("a=0/month,metered b=3/5h,metered u=12/1h");
+    let mut oracle = Oracle::new(1_804_939_200_000, plan);
+    oracle.step(Step::Request(Kind::Envoy(GatewayMode::StatedCost), "5"))?;
+    oracle.step(Step::Except { exception: "unlimited".to_owned(), lasts_ms: Some(HOUR_MS) })?;
+    oracle.step(Step::Wait { ms: 6 * HOUR_MS })?;
+    oracle.step(Step::Request(Kind::Late { ago_ms: 6 * HOUR_MS }, "b=2"))?;
+    oracle.judge_usage_log()
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Kind {
     Check,
