@@ -4,6 +4,7 @@ Other nodes fail before and with the victim, so that it may be the only node of 
 stores the last acknowledged entries."""
 
 import asyncio
+import re
 import shutil
 
 from faults.base import Fault
@@ -212,6 +213,6 @@ class OldCluster(Fault):
     async def _log_position(self, node):
         """Returns the term and the index of the last log entry of a stopped node."""
         output = await self.cluster.command("recover", "--config", self.cluster.config_file(node))
-        # "node 1 has the log up to index 7 of term 3"
-        *_, index, term = (int(word) for word in output.split("\n")[0].split() if word.isdigit())
+        # A line of the node's log may come first.
+        index, term = map(int, re.search(r"up to index (\d+) of term (\d+)", output).groups())
         return term, index

@@ -92,7 +92,7 @@ class RollingRestart(Fault):
                 await self.cluster.stop(node)
             except Failure as failure:
                 self.fail(str(failure))
-                self.cluster.restart(node)
+            self.cluster.restart(node)
             await self.cluster.wait_ready(node)
             await asyncio.sleep(self.random.uniform(0.3, 1.5))
 
