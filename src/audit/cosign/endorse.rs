@@ -1,4 +1,4 @@
-//! Has new signing keys endorsed, so that an auditor's trust policy outlives the keys that it lists.
+//! Endorses new signing keys, so that an auditor's trust policy outlives the keys that it lists.
 //!
 //! When the voters or their keys change, the leader announces the new keys in the ledger. It then appends a checkpoint
 //! that includes the announcement, signed by a majority of the previous keys. If those are gone, as after a restore, the
@@ -75,7 +75,7 @@ impl Cosign {
             && self.inner.signers().is_ok_and(|record| record.needs_recovery_key)
     }
 
-    /// Appends a checkpoint of the ledger that the recovery key has cosigned to the ledger.
+    /// Records an endorsement in the ledger. `signed` is a checkpoint of the ledger that the recovery key has cosigned.
     ///
     /// # Errors
     /// `invalid_field` if the recovery key has not cosigned the checkpoint, or if the checkpoint is not of this ledger

@@ -31,7 +31,7 @@ pub(super) type LogKey = (String, u64);
 pub(super) struct VerifiedFiles<'a> {
     pub receipts: Vec<Receipt<'a>>,
     pub logs: BTreeMap<LogKey, VerifiedLog<'a>>,
-    /// The files of an archive that nobody vouches for, and that do not concern the period.
+    /// The untrusted files of an archive that are outside the period.
     pub skipped: Vec<&'a Path>,
 }
 
