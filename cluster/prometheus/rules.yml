@@ -1,355 +1,165 @@
-# Alerts. Each has a heading in docs/operations/alerts.md, to which `runbook_url` points; put the address of that page in front
-# of it.
+# Alerts. `runbook_url` points to a section of docs/operations/alerts.md; prefix it with the address of your copy of the manual.
+# `scripts/suite.sh monitoring` tests this file.
 #
-#   promtool check rules cluster/prometheus/rules.yml
-#   promtool test rules cluster/prometheus/rules_test.yml
+# critical: something is failing, or will fail within days. warning: investigate today.
 #
-# critical: something fails, or will within days. warning: look at it today.
+# An `unless` clause suppresses a symptom while its cause has an alert. The rules are in one group, because Prometheus evaluates
+# a group in order, and later rules read the alert of the first.
 
 groups:
-  # What a node cannot know: that it is down, and rates over time.
-  - name: tallykeep-outside
+  - name: tallykeep
     rules:
+      # What a node cannot report about itself: that it is down, how it compares with the others, and trends over time.
+
+      - alert: TallykeepQuorumLost
+        expr: >-
+          count by (job) (up{job="tallykeep"} == 0
+          or on (job, instance) tallykeep_health_finding{job="tallykeep", finding="no_leader"} == 1)
+          >= count by (job) (up{job="tallykeep"}) / 2
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The cluster has no majority: {{ $value }} nodes are down or cannot reach a leader."
+          runbook_url: docs/operations/alerts.md#tallykeepquorumlost
+
       - alert: TallykeepNodeDown
-        expr: up{job="tallykeep"} == 0
+        expr: >-
+          up{job="tallykeep"} == 0
+          unless on (job) ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"}
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} does not respond to Prometheus."
           runbook_url: docs/operations/alerts.md#tallykeepnodedown
 
-      - alert: TallykeepQuorumLost
+      - alert: TallykeepUnstable
         expr: >-
-          count by (job) (up{job="tallykeep"} == 0)
-          >= count by (job) (up{job="tallykeep"}) / 2
-        for: 30s
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $value }} nodes do not respond to Prometheus: no majority is left."
-          runbook_url: docs/operations/alerts.md#tallykeepquorumlost
-
-      - alert: TallykeepManyElections
-        expr: >-
-          max by (job) (max_over_time(tallykeep_raft_term{job="tallykeep"}[15m])
+          changes(process_start_time_seconds{job="tallykeep"}[30m]) > 2
+          or on (job) max by (job) (max_over_time(tallykeep_raft_term{job="tallykeep"}[15m])
           - min_over_time(tallykeep_raft_term{job="tallykeep"}[15m])) > 5
+          unless on (job) max_over_time(ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"}[15m])
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} elections in 15 minutes: the leader changes again and again."
-          runbook_url: docs/operations/alerts.md#tallykeepmanyelections
-
-      - alert: TallykeepRestarts
-        expr: changes(process_start_time_seconds{job="tallykeep"}[30m]) > 2
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} has started {{ $value }} times in 30 minutes."
-          runbook_url: docs/operations/alerts.md#tallykeeprestarts
+          summary: "{{ with $labels.instance }}{{ . }} restarts{{ else }}The leader changes{{ end }} repeatedly."
+          runbook_url: docs/operations/alerts.md#tallykeepunstable
 
       - alert: TallykeepErrors
         expr: >-
           sum by (job) (rate(tallykeep_http_requests_total{job="tallykeep", status=~"5.."}[5m]))
           / sum by (job) (rate(tallykeep_http_requests_total{job="tallykeep"}[5m])) > 0.01
+          unless on (job) max_over_time(ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"}[5m])
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of requests get a 5xx."
+          summary: "{{ $value | humanizePercentage }} of requests fail with a 5xx status."
           runbook_url: docs/operations/alerts.md#tallykeeperrors
 
       - alert: TallykeepExportsFail
-        # Backups are among /admin. What breaks off after its head was sent is seen by the command alone.
-        # A series begins with the first such answer, at 1, which `increase` does not count.
+        # Backups are requests to /admin, and are too rare to affect the error rate.
+        # A series begins at 1 with the first such response, which `increase` does not count.
         expr: >-
-          sum by (job, endpoint) (
+          sum by (job) (
           (tallykeep_http_requests_total{job="tallykeep", endpoint=~"/export|/admin", status=~"5.."}
           unless tallykeep_http_requests_total offset 15m)
           or increase(tallykeep_http_requests_total{job="tallykeep", endpoint=~"/export|/admin", status=~"5.."}[15m])
           ) > 0
+          unless on (job) max_over_time(ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"}[15m])
+        for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "Requests for {{ $labels.endpoint }} got a 5xx."
+          summary: "An export, a backup or an admin request has failed with a 5xx status."
           runbook_url: docs/operations/alerts.md#tallykeepexportsfail
 
-      - alert: TallykeepChecksSlow
+      - alert: TallykeepSlow
         expr: >-
+          max by (job) (
           histogram_quantile(0.99, sum by (job, le)
           (rate(tallykeep_http_request_seconds_bucket{job="tallykeep", endpoint="/check"}[5m]))) > 0.25
+          or histogram_quantile(0.99, sum by (job, instance, le)
+          (rate(tallykeep_log_sync_seconds_bucket{job="tallykeep"}[5m]))) > 0.1)
+          unless on (job) ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"}
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "One check in a hundred takes {{ $value | humanizeDuration }} or more."
-          runbook_url: docs/operations/alerts.md#tallykeepchecksslow
+          summary: "1% of checks, or of one node's fsyncs, take {{ $value | humanizeDuration }} or more."
+          runbook_url: docs/operations/alerts.md#tallykeepslow
 
       - alert: TallykeepConnectionsRefused
-        expr: increase(tallykeep_http_connections_refused_total{job="tallykeep"}[5m]) > 0
+        expr: sum by (job) (increase(tallykeep_http_connections_refused_total{job="tallykeep"}[5m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} rejects client connections: it has reached its maximum."
+          summary: "A node has reached its maximum number of client connections."
           runbook_url: docs/operations/alerts.md#tallykeepconnectionsrefused
 
       - alert: TallykeepDiskFillsUp
+        # The first forecast detects a sudden rise, and the second steady growth.
         expr: >-
-          predict_linear(tallykeep_disk_free_bytes{job="tallykeep"}[6h], 86400)
-          < tallykeep_disk_reserve_bytes{job="tallykeep"}
+          count by (job) (
+          (predict_linear(tallykeep_disk_free_bytes{job="tallykeep"}[6h], 86400) < tallykeep_disk_reserve_bytes
+          or predict_linear(tallykeep_disk_free_bytes{job="tallykeep"}[1d], 604800) < tallykeep_disk_reserve_bytes)
+          unless on (job, instance) tallykeep_health_finding{finding="disk_reserve_reached"} == 1)
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "At this rate, the disk of {{ $labels.instance }} reaches its reserve within a day."
+          summary: "At the current rate, a disk will reach its reserve in less than a week."
           runbook_url: docs/operations/alerts.md#tallykeepdiskfillsup
-
-      - alert: TallykeepSyncSlow
-        expr: >-
-          histogram_quantile(0.99, sum by (job, instance, le)
-          (rate(tallykeep_log_sync_seconds_bucket{job="tallykeep"}[5m]))) > 0.1
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: "One fsync in a hundred of {{ $labels.instance }} takes {{ $value | humanizeDuration }} or more."
-          runbook_url: docs/operations/alerts.md#tallykeepsyncslow
-
-  # One alert for each health finding. The node owns the thresholds and the label `severity`, and `tallykeep status` shows the
-  # details. These rules only decide how long a finding may last before somebody is notified.
-  - name: tallykeep-findings
-    rules:
-      - alert: TallykeepNoLeader
-        expr: min by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="no_leader"}) == 1
-        for: 30s
-        annotations:
-          summary: "No node reaches a leader: checks and log entries get a 503."
-          runbook_url: docs/operations/alerts.md#tallykeepnoleader
-
-      - alert: TallykeepNotReady
-        expr: tallykeep_health_finding{job="tallykeep", finding="not_ready"} == 1
-        for: 2m
-        annotations:
-          summary: "{{ $labels.instance }} runs but cannot serve requests."
-          runbook_url: docs/operations/alerts.md#tallykeepnotready
-
-      - alert: TallykeepPeerUnreachable
-        # A node that is down has its own alert.
-        expr: >-
-          tallykeep_health_finding{job="tallykeep", finding="peer_unreachable"} == 1
-          and on (job) (min by (job) (up{job="tallykeep"}) == 1)
-        for: 2m
-        annotations:
-          summary: "All nodes run, but {{ $labels.instance }} cannot reach one of them."
-          runbook_url: docs/operations/alerts.md#tallykeeppeerunreachable
-
-      - alert: TallykeepNonVoter
-        expr: tallykeep_health_finding{job="tallykeep", finding="non_voter"} == 1
-        for: 1h
-        annotations:
-          summary: "{{ $labels.instance }} is a member without a vote."
-          runbook_url: docs/operations/alerts.md#tallykeepnonvoter
-
-      - alert: TallykeepFollowerBehind
-        expr: tallykeep_health_finding{job="tallykeep", finding="follower_behind"} == 1
-        for: 5m
-        annotations:
-          summary: "The log of {{ $labels.instance }} is far behind that of the leader."
-          runbook_url: docs/operations/alerts.md#tallykeepfollowerbehind
-
-      - alert: TallykeepApplyBehind
-        expr: tallykeep_health_finding{job="tallykeep", finding="apply_behind"} == 1
-        for: 5m
-        annotations:
-          summary: "{{ $labels.instance }} has many log entries that it has not applied."
-          runbook_url: docs/operations/alerts.md#tallykeepapplybehind
 
       - alert: TallykeepUpgradeUnfinished
         # Nodes compare their command versions, but not their releases.
         expr: >-
-          max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="upgrade_unfinished"}) == 1
-          or on (job) count by (job) (count by (job, version) (tallykeep_build_info{job="tallykeep"})) > 1
+          max by (job) (tallykeep_health_finding{job="tallykeep", finding="upgrade_unfinished"}) == 1
+          or count by (job) (count by (job, version) (tallykeep_build_info{job="tallykeep"})) > 1
         for: 1d
         labels: { severity: warning }
         annotations:
-          summary: "Nodes have run different versions for a day."
+          summary: "The nodes have run different versions for a day."
           runbook_url: docs/operations/alerts.md#tallykeepupgradeunfinished
 
-      - alert: TallykeepClockOff
-        expr: tallykeep_health_finding{job="tallykeep", finding="clock_off"} == 1
-        for: 1m
-        annotations:
-          summary: "The clock of {{ $labels.instance }} differs from that of the cluster."
-          runbook_url: docs/operations/alerts.md#tallykeepclockoff
+      # Health findings. The node owns the thresholds and the label `severity`. These rules only decide how long a finding may
+      # last before somebody is notified. A finding raises one alert, however many nodes report it.
 
-      - alert: TallykeepDeletionWaits
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="deletion_waits"}) == 1
-        for: 1m
-        annotations:
-          summary: "The clock of the cluster has skipped time. Deletion waits until it is confirmed."
-          runbook_url: docs/operations/alerts.md#tallykeepdeletionwaits
-
-      - alert: TallykeepProposalQueueFull
-        expr: tallykeep_health_finding{job="tallykeep", finding="proposal_queue_full"} == 1
-        for: 1m
-        annotations:
-          summary: "The proposal queue of {{ $labels.instance }} is filling up."
-          runbook_url: docs/operations/alerts.md#tallykeepproposalqueuefull
-
-      - alert: TallykeepAlarmsLate
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="alarms_late"}) == 1
-        for: 5m
-        annotations:
-          summary: "Expired data is removed late."
-          runbook_url: docs/operations/alerts.md#tallykeepalarmslate
-
-      - alert: TallykeepDescriptorsRunOut
-        expr: tallykeep_health_finding{job="tallykeep", finding="descriptors_run_out"} == 1
-        for: 5m
-        annotations:
-          summary: "{{ $labels.instance }} uses most of its file descriptors."
-          runbook_url: docs/operations/alerts.md#tallykeepdescriptorsrunout
-
-      - alert: TallykeepDiskFilling
-        # Also if the reserve will be reached within a week.
+      - alert: TallykeepIntegrity
         expr: >-
-          tallykeep_health_finding{job="tallykeep", finding="disk_filling"} == 1
-          or on (job, instance) predict_linear(tallykeep_disk_free_bytes{job="tallykeep"}[1d], 604800)
-          < tallykeep_disk_reserve_bytes{job="tallykeep"}
-        for: 1h
-        labels: { severity: warning }
-        annotations:
-          summary: "The disk of {{ $labels.instance }} is filling up."
-          runbook_url: docs/operations/alerts.md#tallykeepdiskfilling
+          max by (job, finding, severity) (tallykeep_health_finding{job="tallykeep",
+          finding=~"audit_differs|witness_conflict|data_quarantined"}) == 1
+        annotations: &finding
+          summary: "The cluster reports {{ $labels.finding }}. Run `tallykeep status` for details."
+          runbook_url: docs/operations/alerts.md#{{ reReplaceAll "_" "" $labels.finding | print "tallykeep" }}
 
-      - alert: TallykeepDiskReserveReached
-        expr: tallykeep_health_finding{job="tallykeep", finding="disk_reserve_reached"} == 1
-        for: 30s
-        annotations:
-          summary: "{{ $labels.instance }} has less free disk space than its reserve."
-          runbook_url: docs/operations/alerts.md#tallykeepdiskreservereached
-
-      - alert: TallykeepDiskFails
-        expr: tallykeep_health_finding{job="tallykeep", finding="disk_fails"} == 1
-        for: 1m
-        annotations:
-          summary: "The disk of {{ $labels.instance }} hangs, or cannot be read."
-          runbook_url: docs/operations/alerts.md#tallykeepdiskfails
-
-      - alert: TallykeepWritesStopped
-        expr: tallykeep_health_finding{job="tallykeep", finding="writes_stopped"} == 1
-        for: 1m
-        annotations:
-          summary: "RocksDB of {{ $labels.instance }} has stopped writes: its disk does not keep up."
-          runbook_url: docs/operations/alerts.md#tallykeepwritesstopped
-
-      - alert: TallykeepDataUntrusted
-        expr: tallykeep_health_finding{job="tallykeep", finding="data_untrusted"} == 1
-        for: 1m
-        annotations:
-          summary: "{{ $labels.instance }} does not serve, and cannot rebuild its data."
-          runbook_url: docs/operations/alerts.md#tallykeepdatauntrusted
-
-      - alert: TallykeepDataQuarantined
-        expr: tallykeep_health_finding{job="tallykeep", finding="data_quarantined"} == 1
-        annotations:
-          summary: "{{ $labels.instance }} has quarantined a copy of its data."
-          runbook_url: docs/operations/alerts.md#tallykeepdataquarantined
-
-      - alert: TallykeepAuditDiffers
-        expr: tallykeep_health_finding{job="tallykeep", finding="audit_differs"} == 1
-        annotations:
-          summary: "{{ $labels.instance }} has found an audit log that was altered."
-          runbook_url: docs/operations/alerts.md#tallykeepauditdiffers
-
-      - alert: TallykeepSigningKeysMissing
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="signing_keys_missing"}) == 1
-        for: 10m
-        annotations:
-          summary: "A voter has not announced its signing key, so proofs fail."
-          runbook_url: docs/operations/alerts.md#tallykeepsigningkeysmissing
-
-      - alert: TallykeepKeysNotEndorsed
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="keys_not_endorsed"}) == 1
-        for: 1h
-        annotations:
-          summary: "The recovery key has not endorsed the new signing keys, so auditors reject new proofs."
-          runbook_url: docs/operations/alerts.md#tallykeepkeysnotendorsed
-
-      - alert: TallykeepErasurePending
-        expr: tallykeep_health_finding{job="tallykeep", finding="erasure_pending"} == 1
-        for: 1h
-        annotations:
-          summary: "{{ $labels.instance }} has not erased redacted entries from its disk."
-          runbook_url: docs/operations/alerts.md#tallykeeperasurepending
-
-      - alert: TallykeepWitnessSilent
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="witness_silent"}) == 1
-        for: 4m
-        annotations:
-          summary: "A witness does not cosign the ledger."
-          runbook_url: docs/operations/alerts.md#tallykeepwitnesssilent
-
-      - alert: TallykeepWitnessRejects
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="witness_rejects"}) == 1
-        annotations:
-          summary: "A witness declines to cosign the ledger."
-          runbook_url: docs/operations/alerts.md#tallykeepwitnessrejects
-
-      - alert: TallykeepWitnessConflict
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="witness_conflict"}) == 1
-        annotations:
-          summary: "A witness has cosigned events that the ledger lacks."
-          runbook_url: docs/operations/alerts.md#tallykeepwitnessconflict
-
-      - alert: TallykeepArchiveFails
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="archive_fails"}) == 1
+      - alert: TallykeepStalled
+        # Work that normally finishes, or succeeds on a retry, without an operator.
+        expr: >-
+          max by (job, finding, severity) (tallykeep_health_finding{job="tallykeep",
+          finding=~"archive_fails|backup_old|backup_fails|alarms_late|erasure_pending|non_voter|keys_not_endorsed|settings_differ"}
+          unless (tallykeep_health_finding{finding="backup_fails"}
+          and on (job) ALERTS{finding="backup_old", alertstate="firing"})
+          unless (tallykeep_health_finding{finding=~"backup_fails|alarms_late"}
+          and on (job) ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"})
+          ) == 1
         for: 30m
-        annotations:
-          summary: "The audit log cannot be archived, so it does not expire."
-          runbook_url: docs/operations/alerts.md#tallykeeparchivefails
+        annotations: *finding
 
-      - alert: TallykeepBackupFails
-        expr: tallykeep_health_finding{job="tallykeep", finding="backup_fails"} == 1
-        for: 30m
-        annotations:
-          summary: "The scheduled backups of {{ $labels.instance }} fail."
-          runbook_url: docs/operations/alerts.md#tallykeepbackupfails
+      # The last two rules match all other findings, including those that a later release adds.
 
-      - alert: TallykeepBackupOld
-        expr: tallykeep_health_finding{job="tallykeep", finding="backup_old"} == 1
-        for: 15m
-        annotations:
-          summary: "{{ $labels.instance }} has no recent backup."
-          runbook_url: docs/operations/alerts.md#tallykeepbackupold
+      - alert: TallykeepProblem
+        # A node that reports no_leader also reports not_ready.
+        expr: >-
+          max by (job, finding, severity) (tallykeep_health_finding{job="tallykeep", severity="critical",
+          finding!~"no_leader|audit_differs|witness_conflict|archive_fails|backup_old"}
+          unless (tallykeep_health_finding{finding="not_ready"}
+          and on (job) ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"})
+          unless (tallykeep_health_finding{finding="not_ready"}
+          and on (job, instance) tallykeep_health_finding{finding=~"data_untrusted|disk_fails"} == 1)
+          unless (tallykeep_health_finding{finding="peer_unreachable"}
+          and on (job) (up == 0 or tallykeep_health_finding{finding=~"not_ready|data_untrusted"} == 1))
+          ) == 1
+        for: 2m
+        annotations: *finding
 
-      - alert: TallykeepSettingsDiffer
-        expr: tallykeep_health_finding{job="tallykeep", finding="settings_differ"} == 1
-        for: 30m
-        annotations:
-          summary: "The file of {{ $labels.instance }} differs from the settings of the cluster, or expiry waits for a file."
-          runbook_url: docs/operations/alerts.md#tallykeepsettingsdiffer
-
-      - alert: TallykeepTokenExpires
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="token_expires"}) == 1
+      - alert: TallykeepWarning
+        expr: >-
+          max by (job, finding, severity) (tallykeep_health_finding{job="tallykeep", severity="warning",
+          finding!~"upgrade_unfinished|data_quarantined",
+          finding!~"backup_fails|alarms_late|erasure_pending|non_voter|keys_not_endorsed|settings_differ"}) == 1
         for: 5m
-        annotations:
-          summary: "An API token expires within 14 days."
-          runbook_url: docs/operations/alerts.md#tallykeeptokenexpires
-
-      - alert: TallykeepQuotaNear
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="quota_near"}) == 1
-        for: 5m
-        annotations:
-          summary: "A binding or one of its objects is near a quota."
-          runbook_url: docs/operations/alerts.md#tallykeepquotanear
-
-      - alert: TallykeepQuotaReached
-        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="quota_reached"}) == 1
-        annotations:
-          summary: "Writes are rejected because a quota is used up."
-          runbook_url: docs/operations/alerts.md#tallykeepquotareached
-
-      - alert: TallykeepCertificateExpires
-        expr: tallykeep_health_finding{job="tallykeep", finding="certificate_expires"} == 1
-        for: 1h
-        annotations:
-          summary: "A certificate or the CA of {{ $labels.instance }} expires within weeks."
-          runbook_url: docs/operations/alerts.md#tallykeepcertificateexpires
-
-      - alert: TallykeepCertificateExpiresSoon
-        expr: tallykeep_health_finding{job="tallykeep", finding="certificate_expires_soon"} == 1
-        for: 5m
-        annotations:
-          summary: "A certificate or the CA of {{ $labels.instance }} expires within days, or has expired."
-          runbook_url: docs/operations/alerts.md#tallykeepcertificateexpiressoon
+        annotations: *finding

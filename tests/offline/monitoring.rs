@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use tallykeep_api_types::FindingKind;
+use regex_lite::Regex;
+use tallykeep_api_types::{FindingKind, Severity};
 
 fn read(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
@@ -49,54 +50,52 @@ fn what_is_asked_for_is_there() {
 }
 
 #[test]
-fn every_alert_is_tested_and_has_its_heading() {
+fn every_alert_is_tested_and_documented() {
     let rules = read("cluster/prometheus/rules.yml");
     let tests = read("cluster/prometheus/rules_test.yml");
-    let book = read("docs/operations/alerts.md");
-    let headings: BTreeSet<String> = book
-        .lines()
-        .filter(|line| line.starts_with('#'))
-        .map(|line| line.trim_start_matches('#').trim().to_lowercase())
-        .collect();
-    let blocks: Vec<&str> = rules.split("- alert: ").skip(1).collect();
-    assert!(blocks.len() > 15, "the rules were not found");
-    for block in &blocks {
-        let name = block.lines().next().unwrap();
-        for part in ["summary: ", "runbook_url: docs/operations/alerts.md#"] {
-            assert_eq!(block.matches(part).count(), 1, "{name}: {part}");
-        }
-        let has_severity = block.contains("severity: ") || block.contains("_health_finding{");
-        assert!(has_severity, "{name} has no severity");
-        let anchor = block.split("operations/alerts.md#").nth(1).unwrap().lines().next().unwrap();
-        assert!(
-            headings.contains(anchor),
-            "{name}: docs/operations/alerts.md has no heading {anchor}"
-        );
-        assert!(tests.contains(&format!("- alertname: {name}\n")), "{name} is not tested");
-        let quiet = format!("{{ alertname: {name}, eval_time: 2h, exp_alerts: [] }}");
-        assert!(tests.contains(&quiet), "{name} is not tested where all is well");
+    let page = read("docs/operations/alerts.md");
+    let alerts: Vec<_> =
+        rules.lines().filter_map(|it| it.trim().strip_prefix("- alert: ")).collect();
+    assert!(!alerts.is_empty(), "the rules were not found");
+    for name in &alerts {
+        assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} is not tested");
+        let has_runbook = rules.contains(&format!("alerts.md#{}\n", name.to_lowercase()));
+        // The alerts in the page's table link to the section of their finding instead.
+        assert!(has_runbook || page.contains(&format!("| `{name}` |")), "{name} has no runbook");
     }
-    // The guide has no headings of removed alerts.
-    let alerts: Vec<&str> = blocks.iter().map(|block| block.lines().next().unwrap()).collect();
-    for heading in book.lines().filter_map(|line| line.strip_prefix("## Tallykeep")) {
-        assert!(alerts.contains(&&*format!("Tallykeep{heading}")), "there is no alert {heading}");
+    for heading in page.lines().filter_map(|line| line.strip_prefix("### ")) {
+        let is_finding = FindingKind::ALL.iter().any(|it| heading == format!("Tallykeep{it:?}"));
+        assert!(is_finding || alerts.contains(&heading), "{heading} is no alert or finding");
     }
 }
 
 #[test]
-fn every_finding_has_an_alert_and_a_section() {
-    let rules = read("cluster/prometheus/rules.yml");
+fn every_finding_is_tested_and_has_a_section() {
+    let tests = read("cluster/prometheus/rules_test.yml");
+    let page = read("docs/operations/alerts.md").to_lowercase();
     for kind in FindingKind::ALL {
-        let heading = format!("- alert: Tallykeep{kind:?}\n");
-        let (_, rest) = rules.split_once(&heading).unwrap_or_else(|| panic!("no {heading}"));
-        let rule = rest.split("- alert: ").next().unwrap();
-        assert!(rule.contains(&format!("finding=\"{}\"", kind.code())), "{rule}");
-        // The test above finds the section of this URL.
-        let url = rule.split("runbook_url: ").nth(1).unwrap().lines().next().unwrap();
+        let code = kind.code();
+        let severity = if kind.severity() == Severity::Problem { "critical" } else { "warning" };
+        let labels = format!("finding=\"{code}\", severity=\"{severity}\"");
+        assert!(tests.contains(&labels), "no test has a series with {labels}");
+        // The rules derive `runbook_url` in the same way.
+        let anchor = format!("tallykeep{}", code.replace('_', ""));
+        assert!(page.contains(&format!("### {anchor}\n")), "{code} has no section");
         let advice = kind.to_finding(None, String::new()).advice;
-        assert!(advice.ends_with(&format!("({url})")), "{advice}");
+        assert!(advice.ends_with(&format!("alerts.md#{anchor})")), "{advice}");
     }
-    assert_eq!(rules.matches("finding=").count(), FindingKind::ALL.len(), "an unknown finding");
+}
+
+#[test]
+fn the_rules_name_only_existing_findings() {
+    let rules = read("cluster/prometheus/rules.yml");
+    let matcher = Regex::new(r#"finding[=!~]+"([^"]+)""#).unwrap();
+    assert!(matcher.is_match(&rules), "the rules were not found");
+    for captures in matcher.captures_iter(&rules) {
+        for code in captures[1].split('|') {
+            assert!(FindingKind::ALL.iter().any(|kind| kind.code() == code), "{code}");
+        }
+    }
 }
 
 #[test]

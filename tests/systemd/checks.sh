@@ -275,7 +275,7 @@ the_node_has_every_metric_of_the_rules() {
   eventually finds 'time() - process_start_time_seconds{instance="one.example:7001"} < 3600'
   eventually finds 'process_max_fds{instance="one.example:7001"} == 65536'
   # Those about speed may be right on this machine, and the witness does not exist.
-  eventually finds 'absent(ALERTS{alertname!~".*Slow|.*Elections|.*Errors|.*ExportsFail|.*WitnessSilent"})'
+  eventually finds 'absent(ALERTS{alertname!~".*Slow|.*Unstable|.*Errors|.*ExportsFail", finding!="witness_silent"})'
 }
 
 restarts_raise_their_alert() {
@@ -284,7 +284,7 @@ restarts_raise_their_alert() {
     kill_the_node
     eventually finds "changes(process_start_time_seconds{instance=\"one.example:7001\"}[30m]) >= $count"
   done
-  eventually finds 'ALERTS{alertname="TallykeepRestarts", alertstate="firing", instance="one.example:7001"}'
+  eventually finds 'ALERTS{alertname="TallykeepUnstable", alertstate="firing", instance="one.example:7001"}'
 }
 
 # The node finds this while it runs, and then executes its program anew.
@@ -294,18 +294,18 @@ a_damaged_node_rebuilds_itself() {
     printf damage | dd of="$table" bs=1 seek=10 conv=notrunc status=none
   done
   systemctl start tallykeep
-  eventually finds 'ALERTS{alertname="TallykeepDataQuarantined", alertstate="firing", instance="one.example:7001"}'
+  eventually finds 'ALERTS{alertname="TallykeepIntegrity", alertstate="firing", finding="data_quarantined"}'
   eventually is_ready
   [ "$(unit NRestarts)" = 0 ]
 }
 
-a_lost_majority_raises_its_alerts() {
+a_lost_majority_raises_one_alert() {
   systemctl stop node2 node3
-  # The first such answer of this node, and the only one.
   fails ask /export 2>/dev/null
-  eventually finds 'ALERTS{alertname="TallykeepExportsFail", alertstate="firing", endpoint="/export"}'
+  eventually finds 'tallykeep_http_requests_total{endpoint="/export", status=~"5.."}'
+  eventually finds 'tallykeep_health_finding{finding="not_ready", instance="one.example:7001"} == 1'
   eventually finds 'ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"}'
-  eventually finds 'ALERTS{alertname="TallykeepNotReady", instance="one.example:7001"}'
+  eventually finds 'absent(ALERTS{alertname=~".*NodeDown|.*Errors|.*ExportsFail|.*Problem"})'
 }
 
 purge_keeps_data_and_keys() {
@@ -338,7 +338,7 @@ for check in \
   the_node_has_every_metric_of_the_rules \
   restarts_raise_their_alert \
   a_damaged_node_rebuilds_itself \
-  a_lost_majority_raises_its_alerts \
+  a_lost_majority_raises_one_alert \
   purge_keeps_data_and_keys; do
   echo "$SECONDS s: ${check//_/ }"
   forget_journal
