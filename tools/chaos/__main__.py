@@ -19,7 +19,6 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[1] / "compare"))
 
 import machine
-import report
 import run
 from faults import corruption, data_directory, disk, lasting, partition, process, settings
 from faults.base import Fault
@@ -92,17 +91,12 @@ def arguments():
     add("--list", action="store_true", help="list the faults")
     add("--keep", action="store_true", help="keep the nodes' data and logs, even if all is well")
     add("--loopback", action="store_true", help="all nodes on 127.0.0.1, without network faults")
-    add(
-        "--document", type=Path, metavar="FILE", help="write the table after <!-- chaos --> in FILE"
-    )
     for name in ("--binary", "--output"):
         add(name, type=lambda text: Path(text).resolve(), help=argparse.SUPPRESS)
     options = parser.parse_args()
     for name in options.only or ():
         if name not in FAULTS:
             parser.error(f"there is no fault '{name}'; --list tells them")
-    if options.document and not options.document.is_file():
-        parser.error(f"there is no file {options.document}")
     return options
 
 
@@ -205,9 +199,6 @@ async def _run(options, seed, described, cluster, unavailable):
         raw.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
         say(f"All of it: {raw}")
     is_good = not failed and all(result.is_good for result in done)
-    if options.document is not None:
-        section = results.section(started, minutes, seed, described, text)
-        report.write(options.document, section, results.BEGIN, results.END)
     if not is_good:
         say(f"FAILED. Seed {seed}; again: {repeated}")
     return is_good

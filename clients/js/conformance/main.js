@@ -1,12 +1,12 @@
 /** The command line of `scripts/suite.sh conformance`. README.md lists the options. */
 
-import { readFile, writeFile } from "node:fs/promises";
+import { readFile } from "node:fs/promises";
 import { pathToFileURL } from "node:url";
 import { parseArgs } from "node:util";
 
 import { conformance, PAGE, strayRows } from "./conformance.js";
 import { explain, groups } from "./report.js";
-import { rowsOf, withSummary } from "./rows.js";
+import { rowsOf } from "./rows.js";
 import { summary } from "./summary.js";
 
 const DEFAULT_CALLS = 3_000;
@@ -17,7 +17,6 @@ const { values } = parseArgs({
     calls: { type: "string" },
     episode: { type: "string" },
     objects: { type: "string" },
-    document: { type: "boolean", default: false },
   },
 });
 const integer = (name, fallback) => {
@@ -51,7 +50,6 @@ try {
   }
   const text = summary(report, rowsOf(await readFile(PAGE, "utf8")), seed);
   console.log(`\n${text}\n\n${((performance.now() - began) / 1000).toFixed(1)} s`);
-  if (values.document && !failed) await writeFile(PAGE, withSummary(await readFile(PAGE, "utf8"), text));
 } finally {
   for (const end of ends.reverse()) await end();
 }

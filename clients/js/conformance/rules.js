@@ -133,7 +133,7 @@ export const RULES = [
     "malformed_json",
   ),
   {
-    row: at(ALL, "other method on `/check`, `/reset`"),
+    row: at(ALL, "wrong HTTP method for `/check`, `/reset`"),
     explains: (_, { call, original, ours }) =>
       call.tag === OTHER_METHOD &&
       call.object.binding === "RATE_LIMITER" &&
@@ -142,7 +142,7 @@ export const RULES = [
       isProblem(ours, 405, "method_not_allowed", call.method),
   },
   {
-    row: at(ALL, "other method on `/log`, `/query`, `/export`"),
+    row: at(ALL, "wrong HTTP method for `/log`, `/query`, `/export`"),
     explains: (_, { call, original, ours }) =>
       call.tag === OTHER_METHOD &&
       call.object.binding === "AUDIT_LOGGER" &&
@@ -151,7 +151,7 @@ export const RULES = [
       isProblem(ours, 405, "method_not_allowed", call.method),
   },
   odd(
-    at(ALL, "other method on `/log`, `/query`, `/export`"),
+    at(ALL, "wrong HTTP method for `/log`, `/query`, `/export`"),
     "head",
     /./,
     (_, { original, ours }) => original.status === 404 && ours.status === 200 && ours.body === "",
@@ -164,7 +164,7 @@ export const RULES = [
       original.body === "Not Found" &&
       isProblem(ours, 404, "not_found", call.method),
   },
-  refused(at(ALL, "path of the other class"), "other class", [404], 404, "not_found"),
+  refused(at(ALL, "a log's path on a limiter, or the reverse"), "other class", [404], 404, "not_found"),
   // The original has counted once more for each time that the call came.
   odd(
     at(ALL, "`Idempotency-Key` of a request"),
@@ -201,7 +201,13 @@ export const RULES = [
 
   // /check and /reset.
   refused(at(CHECK, "`requests` missing"), "requests missing", [200], 400, "invalid_field"),
-  refused(at(CHECK, "`requests` negative, or no integer"), "requests no integer", [200, 429], 400, "invalid_field"),
+  refused(
+    at(CHECK, "`requests` is negative or not an integer"),
+    "requests no integer",
+    [200, 429],
+    400,
+    "invalid_field",
+  ),
   refused(at(CHECK, "`windowMs` missing, or a string"), "windowMs missing", [400], 400, "invalid_field"),
   // The original has counted a check that it refused: one less is left, in a window that began then.
   odd(
@@ -226,10 +232,10 @@ export const RULES = [
   refused(at(CHECK, "`identifier` missing, `null`, a number"), "identifier", [200], 400, "invalid_field"),
   refused(at(CHECK, "`identifier` missing, `null`, a number"), "reset of another type", [200], 400, "malformed_json"),
   refused(at(CHECK, "lone surrogates"), "identifier lone surrogate", [200], 400, "lone_surrogate"),
-  refused(at(CHECK, "a known member twice"), "twice", [200], 400, "duplicate_key"),
+  refused(at(CHECK, "a known field appears twice"), "twice", [200], 400, "duplicate_key"),
   {
     // The original goes on with the old count; we begin a window.
-    row: at(CHECK, "`windowMs` that grows after the old window has ended, within that hour"),
+    row: at(CHECK, "`windowMs` is raised after the window has ended, but before the count is deleted"),
     explains: ({ where }, { call, original, ours, window, sentMs }) =>
       window !== undefined &&
       sentMs > window.endMs &&
@@ -263,10 +269,10 @@ export const RULES = [
   ),
   refused(at(LOG, "`{}`, no `type` or no `action`"), "type or action missing", [200], 400, "invalid_field"),
   refused(at(LOG, "`{}`, no `type` or no `action`"), "entry of another type", [200], 400, "malformed_json"),
-  refused(at(LOG, "`type`, `action` that is empty or no string"), "type or action", [200], 400, "invalid_field"),
+  refused(at(LOG, "`type` or `action` is empty or not a string"), "type or action", [200], 400, "invalid_field"),
   changed(at(LOG, "long names, and control characters in them"), "control character", "escaped"),
   changed(at(LOG, "long names, and control characters in them"), "long name", "cut"),
-  changed(at(LOG, "`userId`, `ip` that are no text"), "name no text", "quoted"),
+  changed(at(LOG, "`userId` or `ip` is not a string"), "name no text", "quoted"),
   refused(
     at(LOG, "an entry for the object `tallykeep.system` of the audit binding"),
     "reserved object",
@@ -275,7 +281,7 @@ export const RULES = [
     "reserved_object",
   ),
   odd(
-    at(LOG, "`userId`, `ip` that are no text"),
+    at(LOG, "`userId` or `ip` is not a string"),
     "null member",
     /\.entries\[0\]\.(userId|ip)$/,
     ({ original, ours }) => original === "null" && ours === undefined,
@@ -286,31 +292,31 @@ export const RULES = [
     /\.entries\[0\]\.details$/,
     ({ original, ours }) => original === undefined && ours === "{}",
   ),
-  changed(at(LOG, "`details` that is no object"), "details no object", "wrapped"),
+  changed(at(LOG, "`details` is not an object"), "details no object", "wrapped"),
   odd(
-    at(LOG, "`details` that is no object"),
+    at(LOG, "`details` is not an object"),
     "details null",
     /\.entries\[0\]\.details$/,
     ({ original, ours }) => original === "null" && ours === "{}",
   ),
   changed(at(LOG, "`details` over 256 KiB"), "long details", "cut"),
   odd(
-    at(LOG, "numbers, order of members, escapes"),
+    at(LOG, "number notation, field order and escapes"),
     ["numbers", "escapes"],
     /\.entries\[0\]\.details\./,
     ({ original, ours }, { call }) => JSON.stringify(JSON.parse(ours)) === original && call.logged.includes(ours),
   ),
   odd(
-    at(LOG, "numbers, order of members, escapes"),
+    at(LOG, "number notation, field order and escapes"),
     "number order",
     /\.entries\[0\]\.details order$/,
     ({ ours }) => ours === "b,2,1",
   ),
-  changed(at(LOG, "a member twice, at any depth"), "entry twice", "renamed"),
+  changed(at(LOG, "a field appears twice, at any depth"), "entry twice", "renamed"),
   changed(at(LOG, "lone surrogates"), "lone surrogate", "escaped"),
-  changed(at(LOG, "nesting over 64"), "nesting", "quoted"),
+  changed(at(LOG, "nesting deeper than 64 levels"), "nesting", "quoted"),
   odd(
-    at(LOG, "order of an entry's members"),
+    at(LOG, "order of an entry's fields"),
     "member order",
     /\.entries\[0\] order$/,
     ({ ours }) => ours === "id,timestamp,type,action,ip,details,more",
@@ -354,15 +360,15 @@ export const RULES = [
     /^body/,
     (_, { ours }) => ours.status === 200 && ours.body.get("count").text === "0",
   ),
-  refused(at(QUERY, "a member twice"), "query twice", [200], 400, "duplicate_key"),
-  refused(at(QUERY, "unknown member, `startTime` after `endTime`"), "unknown member", [200], 400, "unknown_member"),
-  refused(at(QUERY, "unknown member, `startTime` after `endTime`"), "range", [200], 400, "invalid_range"),
-  refused(at(QUERY, "body that is no object"), "query of another type", [200, 500], 400, "malformed_json"),
+  refused(at(QUERY, "a field appears twice"), "query twice", [200], 400, "duplicate_key"),
+  refused(at(QUERY, "unknown field, or `startTime` after `endTime`"), "unknown member", [200], 400, "unknown_member"),
+  refused(at(QUERY, "unknown field, or `startTime` after `endTime`"), "range", [200], 400, "invalid_range"),
+  refused(at(QUERY, "the body is not an object"), "query of another type", [200, 500], 400, "malformed_json"),
   refused(at(QUERY, "empty body"), "empty query", [500], 400, "malformed_json"),
 
   // /export.
   refused(at(EXPORT, "unknown `format`"), "unknown format", [200], 400, "invalid_parameter"),
-  refused(at(EXPORT, "unknown or doubled parameter"), "unknown parameter", [200], 400, "invalid_parameter"),
+  refused(at(EXPORT, "unknown or repeated parameter"), "unknown parameter", [200], 400, "invalid_parameter"),
   odd(
     at(EXPORT, "`format=ndjson`, filters, `order`"),
     "ndjson",
@@ -401,10 +407,10 @@ export const RULES = [
 export const UNTESTED = {
   [at(ALL, "storage not available")]: "the nodes are well here; cluster.test.js breaks them",
   [at(ALL, "`Content-Type` of the request")]: "no difference; asked",
-  [at(ALL, "an object that holds too much")]: "takes 128 MiB; cluster_quotas.rs fills smaller ones",
+  [at(ALL, "an object grows too large")]: "takes 128 MiB; cluster_quotas.rs fills smaller ones",
   [at(ALL, "`Authorization` of a request")]: "cluster_tokens.rs asks it; the nodes here take requests without a token",
   [at(CHECK, "`retryAfter`")]: "the original's is 0 only for windows that we refuse",
-  [at(CHECK, "further members")]: "no difference; asked",
+  [at(CHECK, "additional fields")]: "no difference; asked",
   [at(CHECK, "`config` missing, with a `type`")]: "cluster_policies.rs asks it; the original takes no type",
   [at(CHECK, "`type` in the body at the root")]: "the root is no object",
   [at(CHECK, "window with an unchanged config")]: "no difference; asked",
@@ -414,13 +420,13 @@ export const UNTESTED = {
   [at(LOG, "shard at the root")]: "the root is no object",
   [at(QUERY, "`startTime: 0`")]: "no difference; asked",
   [at(QUERY, "`limit` left out, 0")]: "no difference; asked",
-  [at(QUERY, "a page of 16 MiB, or a million rows looked at")]: "takes too long",
+  [at(QUERY, "a page reaches 16 MiB, or scans a million rows")]: "takes too long",
   [at(QUERY, "at the root")]: "the root is no object",
   [at(EXPORT, "size")]: "not seen in an answer that is whole",
   [at(EXPORT, "CSV times")]: "no difference; asked",
-  [at("Retention", "when entries go")]: "takes 30 days",
+  [at("Retention", "when entries expire")]: "takes 30 days",
   [at("Retention", "length")]: "takes 30 days",
-  [at("Retention", "an entry past its retention, before its tick")]: "takes 30 days",
+  [at("Retention", "an expired entry that is not yet removed")]: "takes 30 days",
   [at(BINDINGS, "ids")]: "no difference; asked",
   [at(BINDINGS, "reaching an object")]: "what the client is for",
   [at(BINDINGS, "a class that no migration creates")]: "nothing starts then",

@@ -4,8 +4,6 @@ import re
 
 import report
 
-BEGIN = "<!-- chaos -->"
-END = "<!-- /chaos -->"
 # Maximum number of violations shown per round. The JSON file contains all.
 REPORTED_MAX = 3
 HEADER = [
@@ -76,9 +74,3 @@ def _row(name, rounds):
 
 def _first_line(text):
     return text.splitlines()[0][:400]
-
-
-def section(started, minutes, seed, described, text):
-    """Returns the section for the manual."""
-    machine = "\n".join(f"- {what}: {which}" for what, which in described.items())
-    return f"Run on {started:%-d %B %Y}, {minutes:.0f} minutes, seed {seed}:\n\n{machine}\n\n{text}"
