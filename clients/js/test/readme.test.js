@@ -7,7 +7,6 @@ import { join } from "node:path";
 import test from "node:test";
 import { fileURLToPath, pathToFileURL } from "node:url";
 
-import { deadEndpoint } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { freePorts } from "./support/ports.js";
 import { start, stop } from "./support/processes.js";
@@ -23,7 +22,7 @@ const samples = [...readme.matchAll(/```js\n(.*?)```\n(?:```text\n(.*?)```\n)?/g
 const PLACEHOLDERS = { number: "\\d+", time: "\\d{4}-\\d\\d-\\d\\dT[\\d:.]{12}Z", id: "[0-9a-f-]{36}" };
 
 test("there are samples, and no code of other languages", () => {
-  assert.equal(samples.length, 15);
+  assert.equal(samples.length, 11);
   const fences = readme.match(/^```\w*$/gm).filter((fence) => fence !== "```");
   assert.deepEqual(new Set(fences), new Set(["```js", "```text", "```sh"]));
 });
@@ -38,11 +37,8 @@ test("the samples", async (t) => {
     await t.test(`sample ${index + 1}`, async (t) => {
       const [port] = await freePorts(1);
       const file = join(folder, `${index}.js`);
-      // The samples of failures are the only ones with this address.
-      const isDead = code.includes("10.0.0.9");
-      const connection = isDead ? `endpoints: ["${await deadEndpoint()}"]` : `url: "${cluster.url}"`;
       const real = code
-        .replace(/endpoints: \[[^\]]*\]/, connection)
+        .replace(/endpoints: \[[^\]]*\]/, `url: "${cluster.url}"`)
         .replace("listen(3000)", `listen(${port}, "127.0.0.1")`);
       await writeFile(file, real);
 
@@ -65,15 +61,7 @@ test("the samples", async (t) => {
         return assertHello(answer);
       }
       const [status] = await once(child, "close");
-      assert.deepEqual(
-        [
-          status,
-          stderr.replace(/^tallykeep: a (?:check got no decision|call to an object failed).*\n/, (line) =>
-            isDead ? "" : line,
-          ),
-        ],
-        [0, ""],
-      );
+      assert.deepEqual([status, stderr], [0, ""]);
       assert.ok(output, "a sample that is run has an output");
       const pattern = output
         .replace(/[.*+?^${}()|[\]\\]/g, "\\$&")

@@ -24,7 +24,7 @@ PLACEHOLDERS = {
 # For the text in a sample: the command that ends its section, and a pattern for what that prints.
 COUNTED = {
     '"signup"': ("objects limiter", "5/1h +1 "),
-    "flask_limiter": ("--prefix limits:", "2001:db8:0:0::/64"),
+    "flask_limiter": ("--name-prefix limits:", "2001:db8:0:0::/64"),
 }
 
 
@@ -35,7 +35,7 @@ def url(cluster: InstalledCluster) -> str:
 
 def test_every_program_is_a_sample() -> None:
     # tests/litellm runs the module for the proxy.
-    assert len(SAMPLES) == README.count("```python") - 1 == 13
+    assert len(SAMPLES) == README.count("```python") - 1 == 11
     assert all(any(text in code for code, _ in SAMPLES) for text in COUNTED)
 
 
@@ -80,6 +80,5 @@ def run(code: str, folder: Path) -> str:
         text=True,
         timeout=60,
     )
-    errors = re.sub("checks without a decision: .*\n", "", ran.stderr)
-    assert (ran.returncode, errors) == (0, "")
+    assert (ran.returncode, ran.stderr) == (0, "")
     return ran.stdout
