@@ -133,7 +133,7 @@ spawn_wanted() {
 # Whether the wanted nodes listen and, with a quorum, are ready. Exits if one has ended.
 are_up() {
   local code=0
-  [ "$voters" -lt "$quorum" ] || ask_status "$(urls "${wanted[@]}")" --wait-ready 1 >/dev/null 2>&1 || code=1
+  [ "$voters" -lt "$quorum" ] || ask_status "$(urls "${wanted[@]}")" --wait-ready 1s >/dev/null 2>&1 || code=1
   for node in "${wanted[@]}"; do
     listens "$(setting "$node" http)" || code=1
     runs "$node" || fail "node $node ended while starting. The end of $data/node$node.log:" "$(tail -n 20 "$data/node$node.log")"

@@ -126,7 +126,7 @@ run=("${emulate[@]}" "$program")
 version=$("${run[@]}" --version | cut -d' ' -f2)
 rm -rf "$out/man" "$out/completions"
 mkdir "$out/completions"
-"${run[@]}" man --to "$out/man"
+"${run[@]}" man --dir "$out/man"
 "${run[@]}" completions bash >"$out/completions/tallykeep.bash"
 "${run[@]}" completions zsh >"$out/completions/_tallykeep"
 for kind; do "make_$kind"; done

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use tokio::signal::unix::{SignalKind, signal};
 
 use tallykeep::config::{Overrides, Settings};
-use tallykeep::manual;
+use tallykeep::manual::{self, help};
 use tallykeep::os;
 use tallykeep::os::telemetry::{self, LogFormat};
 use tallykeep::recovery::{recover, restore, salvage};
@@ -36,12 +36,12 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make this machine the first node of a new cluster, with TLS, tokens and backups.
+    /// Create a cluster on this machine, with TLS, tokens and backups.
     ///
     /// The command writes the configuration and the recovery file, starts the node, and prints the `tallykeep join`
     /// commands for the other machines. If it is interrupted, run it again. See docs/operations/install.md.
     Init(setup::Init),
-    /// Make this machine a node of a running cluster.
+    /// Add this machine to a running cluster.
     ///
     /// The command writes the configuration, starts the node, and waits until the node is a voter. If the command is
     /// interrupted, run it again. See docs/operations/install.md.
@@ -60,7 +60,7 @@ enum Command {
         #[arg(long)]
         insecure: bool,
         /// Format of the log on standard error.
-        #[arg(long, value_enum, default_value = "text")]
+        #[arg(long, value_enum, value_name = "FORMAT", default_value = "text")]
         log_format: LogFormat,
     },
     /// Run a single node for development, without a configuration file.
@@ -69,7 +69,7 @@ enum Command {
         #[arg(long, value_name = "DIR", default_value = ".tallykeep")]
         data: PathBuf,
         /// The address to listen on for clients.
-        #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7001")]
+        #[arg(long = "http-listen", value_name = "IP:PORT", default_value = "127.0.0.1:7001")]
         listen: SocketAddr,
         /// Allow other machines to connect without TLS or tokens.
         #[arg(long)]
@@ -90,7 +90,7 @@ enum Command {
         #[command(subcommand)]
         command: certs::Command,
     },
-    /// Check a node's configuration file, update the recovery file, or describe all settings.
+    /// Check a node's configuration, or update the recovery file.
     Config {
         #[command(subcommand)]
         command: check_config::Command,
@@ -108,7 +108,7 @@ enum Command {
     /// Run this command for each node of the new cluster, with the same backup, before you start any of them. The data
     /// directory must be empty, or must not exist. See docs/operations/backup.md.
     Restore {
-        /// The backup file; or the directory or the URL of scheduled backups, of which the newest intact one is used.
+        /// A backup file, or the directory or URL of scheduled backups to restore the newest intact one.
         backup: PathBuf,
         /// The new node's configuration file, which lists all nodes of the new cluster.
         #[arg(long, value_name = "FILE", required_unless_present = "check")]
@@ -140,12 +140,13 @@ enum Command {
         #[arg(long)]
         unsafe_forget_others: bool,
     },
-    /// Export the audit entries that exist in a copy of a node's data, but are missing from the running cluster.
+    /// Export missing audit entries from a copy of a node's data.
     ///
+    /// The command exports the entries that exist in the copy, but not in the running cluster.
     /// The copy is not changed, and may be corrupt. If data is unreadable, it is reported and skipped, and the command
     /// exits with code 1. Redacted and expired entries are left out. See docs/operations/recovery.md.
     Salvage(Box<salvage::Args>),
-    /// Verify receipts, bundles or a whole archive of the audit log, without a node.
+    /// Verify receipts, bundles or an archive of the audit log offline.
     ///
     /// See docs/guide/evidence.md.
     Verify(tallykeep_verify::Args),
@@ -162,15 +163,20 @@ enum Command {
     Man {
         /// Write a page for each command to a directory, such as `/usr/local/share/man/man1`.
         #[arg(long, value_name = "DIR")]
-        to: Option<PathBuf>,
+        dir: Option<PathBuf>,
     },
+}
+
+fn build_parser() -> clap::Command {
+    help::extend(Arguments::command())
 }
 
 fn main() -> ExitCode {
     if let Some(node) = setup::local_node(Path::new(setup::CONFIG)) {
         cli::LocalNode::set_default(node);
     }
-    let command = Arguments::parse().command;
+    let arguments = Arguments::from_arg_matches(&build_parser().get_matches());
+    let command = arguments.unwrap_or_else(|error| error.exit()).command;
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return report_failure(&error),
@@ -231,12 +237,10 @@ async fn run(command: Command) -> ExitCode {
         Command::Salvage(args) => cli::report_result(salvage::run(*args).await),
         Command::Verify(args) => tallykeep_verify::run(&args),
         Command::Completions { shell } => {
-            exit_code(manual::print_completions(Arguments::command(), shell))
+            exit_code(manual::print_completions(build_parser(), shell))
         }
-        Command::Man { to: Some(dir) } => {
-            exit_code(manual::write_pages(Arguments::command(), &dir))
-        }
-        Command::Man { to: None } => exit_code(manual::print_page(Arguments::command())),
+        Command::Man { dir: Some(dir) } => exit_code(manual::write_pages(build_parser(), &dir)),
+        Command::Man { dir: None } => exit_code(manual::print_page(build_parser())),
     }
 }
 
@@ -278,21 +282,69 @@ fn report_failure(error: &dyn std::fmt::Display) -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
 
-    /// clap detects duplicate arguments only in builds with debug assertions. Other builds silently use the first one.
+    /// Returns all commands below `parent`, with their paths, such as `tallykeep policy put`.
+    fn list_commands(parent: &clap::Command, path: &str) -> Vec<(String, clap::Command)> {
+        let mut commands = Vec::new();
+        for command in parent.get_subcommands() {
+            let path = format!("{path} {}", command.get_name());
+            commands.extend(list_commands(command, &path));
+            commands.push((path, command.clone()));
+        }
+        commands
+    }
+
     #[test]
-    fn no_command_has_two_arguments_of_one_name() {
-        let mut commands = vec![Arguments::command()];
-        while let Some(command) = commands.pop() {
+    fn every_command_is_in_exactly_one_group() {
+        let parser = build_parser();
+        let mut commands: Vec<_> = parser.get_subcommands().map(clap::Command::get_name).collect();
+        let mut grouped = help::GROUPS.map(|(_, names)| names).concat();
+        commands.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, commands);
+        // clap does not wrap the lines of a template.
+        for line in build_parser().term_width(80).render_help().to_string().lines() {
+            assert!(line.len() <= 80, "{line}");
+        }
+    }
+
+    #[test]
+    fn every_command_has_examples_that_parse_as_that_command() {
+        for (path, command) in list_commands(&build_parser(), "tallykeep") {
+            let help = command.term_width(0).render_help().to_string();
+            let examples = help.split_once("Examples:").expect(&path).1.trim();
+            assert!(!examples.is_empty(), "{path} has no example");
+            for example in examples.lines() {
+                let words = example.split_whitespace().map(|word| word.trim_matches(['\'', '"']));
+                let mut matches = &build_parser().try_get_matches_from(words).expect(example);
+                Arguments::from_arg_matches(matches).expect(example);
+                for name in path.split(' ').skip(1) {
+                    matches = matches.subcommand_matches(name).expect(example);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn an_option_is_unique_in_its_command_and_has_one_value_name_everywhere() {
+        let mut value_names = BTreeMap::new();
+        for (path, command) in list_commands(&build_parser(), "tallykeep") {
             let mut names = BTreeSet::new();
             for argument in command.get_arguments() {
+                // clap detects duplicates only with debug assertions. Other builds silently use the first one.
                 let name = argument.get_long().unwrap_or(argument.get_id().as_str());
-                assert!(names.insert(name.to_owned()), "{} --{name}", command.get_name());
+                assert!(names.insert(name), "{path} --{name}");
+                if !argument.is_positional() {
+                    let value =
+                        argument.get_value_names().filter(|_| argument.get_action().takes_values());
+                    let first =
+                        value_names.entry(name.to_owned()).or_insert(value.map(<[_]>::to_vec));
+                    assert_eq!(value, first.as_deref(), "{path} --{name}");
+                }
             }
-            commands.extend(command.get_subcommands().cloned());
         }
     }
 }

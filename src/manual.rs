@@ -1,5 +1,7 @@
 //! Generates shell completions and manual pages from the definition of the command line.
 
+pub mod help;
+
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 

@@ -52,7 +52,7 @@ create() {
   while read -r _ _ address token; do
     install_machine $((++id)) join "$address" "$token" >/dev/null
   done < <(grep '^ *tallykeep join ' "$dir/printed")
-  run status --wait-ready 60 >/dev/null
+  run status --wait-ready 60s >/dev/null
 }
 
 replace() {
@@ -103,7 +103,7 @@ start() {
     "$program" serve --config "$dir/$id/etc/node.toml" </dev/null &>>"$dir/$id/lib/tallykeep.log" &
     echo $! >"$dir/$id/lib/tallykeep.pid"
   done
-  "$program" status --wait-ready 60 --endpoint "$(list_endpoints "$@")" >/dev/null
+  "$program" status --wait-ready 60s --endpoint "$(list_endpoints "$@")" >/dev/null
 }
 
 destroy() {

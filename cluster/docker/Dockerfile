@@ -24,6 +24,6 @@ EXPOSE 7001 7101
 STOPSIGNAL SIGTERM
 # Exits 0 once the node can serve. TALLYKEEP_ENDPOINT is https://… where clients speak TLS, with TALLYKEEP_CA.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
-    CMD tallykeep status --wait-ready 2 --endpoint "${TALLYKEEP_ENDPOINT:-http://127.0.0.1:7001}"
+    CMD tallykeep status --wait-ready 2s --endpoint "${TALLYKEEP_ENDPOINT:-http://127.0.0.1:7001}"
 ENTRYPOINT ["tallykeep"]
 CMD ["serve", "--config", "/etc/tallykeep/node.toml", "--log-format", "json"]

@@ -32,10 +32,8 @@ use clap::builder::RangedU64ValueParser;
 use futures_util::future::BoxFuture;
 
 use tallykeep_cli::{Endpoints, Error, exit, print_summary};
-use tallykeep_primitives::bounds::{
-    DETAILS_BYTES_MAX, NAME_BYTES_MAX, REQUESTS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN,
-};
-use tallykeep_primitives::duration::parse_ms;
+use tallykeep_primitives::bounds::{DETAILS_BYTES_MAX, NAME_BYTES_MAX};
+use tallykeep_primitives::limit::Limit;
 
 use self::bounds::{
     BENCH_CONNECTIONS_MAX, BENCH_DURATION_MAX, BENCH_KEYS_MAX, BENCH_RATE_MAX, BENCH_REQUESTS_MAX,
@@ -75,7 +73,7 @@ pub struct Args {
     #[arg(long, value_name = "PER_SECOND", value_parser = parse_rate, help_heading = "Load")]
     rate: Option<NonZeroU64>,
     /// Duration after the warm-up, such as `30s` or `5m` [default: 10s]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Load")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = "Load")]
     duration: Option<Duration>,
     /// Stop after this many requests, without a warm-up, instead of after a duration.
     #[arg(
@@ -87,7 +85,7 @@ pub struct Args {
     )]
     requests_total: Option<u64>,
     /// Duration of the warm-up, whose responses are validated but not measured [default: 1s]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Load")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = "Load")]
     warm_up: Option<Duration>,
 
     /// Number of identifiers.
@@ -100,37 +98,16 @@ pub struct Args {
     )]
     keys: u64,
     /// How often each identifier is used.
-    #[arg(
-        long,
-        value_enum,
-        value_name = "NAME",
-        default_value = "uniform",
-        help_heading = "Checks"
-    )]
+    #[arg(long, value_enum, default_value = "uniform", help_heading = "Checks")]
     distribution: Distribution,
     /// Prefix of the identifiers, which is followed by a number.
     ///
-    /// By default, each run uses a new prefix. So the counts of earlier runs do not matter.
+    /// By default, each run uses a new prefix, so the counts of earlier runs do not matter.
     #[arg(long, value_name = "TEXT", value_parser = parse_prefix, help_heading = "Checks")]
     prefix: Option<String>,
-    /// Number of requests allowed per window for each identifier.
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 1_000_000,
-        value_parser = clap::value_parser!(u64).range(..=REQUESTS_MAX),
-        help_heading = "Checks"
-    )]
-    limit: u64,
-    /// Length of the window, such as `60s` or `24h`.
-    #[arg(
-        long = "window",
-        value_name = "TIME",
-        default_value = "60s",
-        value_parser = parse_window_ms,
-        help_heading = "Checks"
-    )]
-    window_ms: u64,
+    /// The limit of each identifier, as REQUESTS/WINDOW.
+    #[arg(long, default_value = "1000000/60s", value_parser = parse_limit, help_heading = "Checks")]
+    limit: Limit,
 
     /// Size of a log entry's details, in bytes.
     #[arg(
@@ -173,7 +150,7 @@ fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
 
 /// Parses the duration of a run.
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let duration = tallykeep_cli::parse_duration(text)?;
     if duration <= BENCH_DURATION_MAX {
         Ok(duration)
     } else {
@@ -181,11 +158,11 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses the length of a window, and checks the bounds of `windowMs`.
-fn parse_window_ms(text: &str) -> Result<u64, String> {
-    Some(parse_ms(text)?)
-        .filter(|window_ms| (WINDOW_MS_MIN..=WINDOW_MS_MAX).contains(window_ms))
-        .ok_or_else(|| "a window must be from 1 ms to 400 days".to_owned())
+/// Parses a limit, and rejects the options that the generated checks would not send.
+fn parse_limit(text: &str) -> Result<Limit, String> {
+    Some(text.parse::<Limit>()?)
+        .filter(|limit| *limit == Limit::new(limit.requests, limit.window_ms))
+        .ok_or_else(|| "expected a fixed window without a name, such as 100/60s".to_owned())
 }
 
 /// Parses the prefix of identifiers, which must need no escapes in JSON.
@@ -267,8 +244,9 @@ mod tests {
             "--duration 30days",
             "--keys 0",
             "--prefix a\"b",
-            "--window 0s",
-            "--limit 9007199254740992",
+            "--limit 1/0s",
+            "--limit 1/day",
+            "--limit 9007199254740992/1s",
             "--details-bytes 10",
             "--mix chek=1",
         ] {

@@ -71,7 +71,8 @@ impl<'a> RequestGenerator<'a> {
 
     fn write_check(&mut self) {
         let Self { args, keys, prefix, rng, body, .. } = self;
-        let (number, requests, window_ms) = (keys.next_key(rng), args.limit, args.window_ms);
+        let number = keys.next_key(rng);
+        let (requests, window_ms) = (args.limit.requests, args.limit.window_ms);
         append(
             body,
             format_args!(

@@ -19,9 +19,8 @@ pub const HELP: &str = "Exit codes:
   1  a check was denied, a summary contains errors, or a file or a
      setting on this machine cannot be used
   2  the arguments are invalid
-  3  no node responded, or none completed its response; the outcome may be unknown
-  4  the cluster rejects the request, or another process runs as this node; the message says
-     why";
+  3  no node responded in full, so the outcome may be unknown
+  4  the cluster rejects the request, or another process runs as this node";
 
 /// Returns [`DONE`] if `success` is true, and [`FAILED`] otherwise.
 pub fn from_success(success: bool) -> ExitCode {

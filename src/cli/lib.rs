@@ -10,6 +10,7 @@ mod error;
 pub mod exit;
 mod limits;
 mod nodes;
+mod pages;
 mod target;
 mod terminal;
 mod time;
@@ -26,6 +27,7 @@ pub use cluster::backup::transfer_progress_bar;
 pub use error::{Error, read_file, write_error};
 pub use nodes::{Endpoints, LocalNode};
 pub use terminal::{print_summary, progress_bar, sanitize};
+pub use time::parse_duration;
 
 /// The commands that talk to a cluster.
 #[derive(Debug, clap::Subcommand)]
@@ -34,11 +36,13 @@ pub enum Command {
     ///
     /// The exit code is 0 if the request is allowed, and 1 if it is denied.
     Check(limiter::Check),
-    /// Count a request whose cost is known only afterwards, even if it exceeds the limit.
+    /// Count usage that has already happened, even above the limit.
     Charge(limiter::Charge),
-    /// Refund requests that were counted. With the scope `billing`, this also lowers the bill.
+    /// Refund requests that were counted.
+    ///
+    /// With the scope `billing`, this also lowers the bill.
     Refund(limiter::Refund),
-    /// Reserve requests for a limited time, and commit their actual cost later.
+    /// Reserve requests now, and commit their actual cost later.
     ///
     /// The exit code is 0 if the requests are allowed, and 1 if they are denied.
     Reserve(limiter::Reserve),
@@ -46,7 +50,7 @@ pub enum Command {
     Reservation(reservation::Args),
     /// Reset the counts of an identifier.
     Reset(limiter::Reset),
-    /// Show the usage of metered limits per identifier, in the current and past periods.
+    /// Show metered usage by identifier and billing period.
     ///
     /// See docs/guide/usage.md.
     Usage(usage::Args),
@@ -65,7 +69,7 @@ pub enum Command {
     /// The export shows the log at one moment. The file appears only when the export is complete. If the export goes to
     /// standard output, the exit code shows whether it is complete.
     Export(export::Args),
-    /// Show the nodes, what is wrong and what to do, and whether the cluster can lose a node.
+    /// Show the health of the cluster, and how to fix any problems.
     ///
     /// One endpoint is enough, because the other members are queried too. The exit code is 1 if there is a problem, and
     /// 0 if there are only warnings. See docs/operations/inspect.md.
@@ -74,17 +78,21 @@ pub enum Command {
     Members(members::Args),
     /// Show, set or confirm the cluster's clock.
     Clock(clock::Args),
-    /// Inspect the objects of the cluster: limiters and the days of the audit log.
+    /// Inspect stored limiters and audit logs.
     Objects(objects::Args),
-    /// Show or change policies, which set the limits of checks that do not specify any.
-    Policy(policy::Args),
-    /// Show or change the cluster's settings: retention, archive, idempotency keys and quotas.
-    Settings(settings::Args),
-    /// Show, place or end legal holds, which keep audit entries beyond their retention.
-    Hold(legal_hold::Args),
-    /// Remove the text of one audit entry, or of all that match a filter. The proofs of all entries stay valid.
+    /// Show or change the limits that are stored in the cluster.
     ///
-    /// The command waits until no node has the text in its files any more. See docs/operations/redaction.md.
+    /// A policy applies to checks of its type that do not specify their own limits.
+    Policy(policy::Args),
+    /// Show or change cluster settings, such as retention and quotas.
+    Settings(settings::Args),
+    /// Show, place or end legal holds.
+    ///
+    /// A legal hold keeps audit entries beyond their retention.
+    Hold(legal_hold::Args),
+    /// Remove the text of audit entries, and keep their proofs valid.
+    ///
+    /// The command waits until every node has removed the text from its files. See docs/operations/redaction.md.
     Redact(redact::Args),
     /// Create, list and revoke API tokens.
     Tokens(tokens::Args),
@@ -92,7 +100,7 @@ pub enum Command {
     ///
     /// The command runs until you stop it, or until its output is closed. See docs/operations/inspect.md.
     Tail(tail::Args),
-    /// Import exported entries into the audit log, with their ids and times.
+    /// Import exported audit entries with their original ids and times.
     ///
     /// Each entry is added to the log of its own day. Entries that were already imported are not added again, so you
     /// can repeat the command. See docs/guide/moving-in.md.

@@ -44,6 +44,7 @@ pub struct Endpoints {
     ///
     /// Other users of this machine can see arguments: use the environment variable instead.
     #[arg(long, global = true, value_name = "URL", env = "TALLYKEEP_URL", hide_env_values = true)]
+    #[arg(help_heading = "Connection")]
     url: Option<String>,
     /// URL of a node; separate several with commas, or repeat the option.
     ///
@@ -57,12 +58,15 @@ pub struct Endpoints {
         value_delimiter = ',',
         value_parser = parse_endpoint
     )]
+    #[arg(help_heading = "Connection")]
     urls: Vec<Url>,
     /// PEM file with the CA to trust for https://, instead of the system's CAs.
     #[arg(long, global = true, value_name = "FILE", env = "TALLYKEEP_CA")]
+    #[arg(help_heading = "Connection")]
     ca: Option<PathBuf>,
     /// File with the API token in its first line.
     #[arg(long, global = true, value_name = "FILE", env = "TALLYKEEP_TOKEN_FILE")]
+    #[arg(help_heading = "Connection")]
     token_file: Option<PathBuf>,
     /// The API token, if there is no `--token-file`.
     ///
@@ -74,6 +78,7 @@ pub struct Endpoints {
         env = "TALLYKEEP_TOKEN",
         hide_env_values = true
     )]
+    #[arg(help_heading = "Connection")]
     token: Option<String>,
 }
 
@@ -185,7 +190,8 @@ fn parse_endpoint(text: &str) -> Result<Url, String> {
 #[derive(Clone, Debug, clap::Args)]
 pub struct Nodes {
     /// How long to wait for a response; nodes are tried one after the other.
-    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_timeout)]
+    #[arg(long, global = true, value_name = "DURATION", default_value = "20s", value_parser = parse_timeout)]
+    #[arg(help_heading = "Connection")]
     pub(super) timeout: Duration,
     #[command(flatten)]
     pub(super) endpoints: Endpoints,
@@ -212,7 +218,7 @@ impl Nodes {
 
 /// Parses a timeout.
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let timeout = crate::parse_duration(text)?;
     if (Duration::from_millis(1)..=COMMAND_TIMEOUT_MAX).contains(&timeout) {
         Ok(timeout)
     } else {

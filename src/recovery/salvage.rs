@@ -22,6 +22,7 @@ const NAME_CHARS_MAX: usize = 100;
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     /// A quarantined copy, such as DATA/set-aside/1, or the data directory of a stopped node.
+    #[arg(value_name = "DIR")]
     folder: PathBuf,
     /// The directory to create. It receives one file for each log with missing entries.
     output: PathBuf,

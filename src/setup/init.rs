@@ -31,7 +31,7 @@ const DEFAULT_ROUTE_PROBE: (Ipv4Addr, u16) = (Ipv4Addr::new(203, 0, 113, 1), 1);
 /// Arguments of `tallykeep init`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Init {
-    /// The cluster's name, which is part of the names of its audit logs; by default `tallykeep`, or the name in the
+    /// The cluster's name, which is part of the names of its audit logs. The default is `tallykeep`, or the name in the
     /// restored backup.
     #[arg(long, value_name = "NAME")]
     #[arg(value_parser = |text: &str| check_cluster_name(text).map(|()| text.to_owned()))]
@@ -43,7 +43,7 @@ pub struct Init {
     #[arg(long = "dns-name", value_name = "NAME", value_parser = parse_host)]
     dns_names: Vec<String>,
     /// The planned number of nodes. The command prints a join token for each additional node.
-    #[arg(long, value_name = "COUNT", default_value_t = 3)]
+    #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=NODES_MAX as u64))]
     nodes: u64,
     /// Where all nodes keep their scheduled backups: `file:///folder` or `s3://bucket/prefix`.

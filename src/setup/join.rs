@@ -30,9 +30,9 @@ pub struct Join {
     /// environment variable.
     #[arg(env = "TALLYKEEP_JOIN_TOKEN", hide_env_values = true)]
     token: String,
-    /// How many seconds to wait until the node has caught up.
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
-    timeout: u64,
+    /// How long to wait until the node has caught up.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = tallykeep_cli::parse_duration)]
+    timeout: Duration,
     #[command(flatten)]
     options: Options,
 }
@@ -100,7 +100,7 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     let others = members.iter().map(|member| &*member.http).filter(|http| *http != args.cluster);
     let addresses: Vec<_> = [&*args.cluster].into_iter().chain(others).collect();
     let cluster = SetupClient::new(&addresses, &ca, &token.secret)?;
-    let table = cluster.promote(&candidate, Duration::from_secs(args.timeout)).await.inspect_err(|_| {
+    let table = cluster.promote(&candidate, args.timeout).await.inspect_err(|_| {
         eprintln!("The join is not finished. You can run this command again, with this token or a new one.");
     })?;
     machine.finish()?;

@@ -34,7 +34,7 @@ pub struct Options {
     /// The host name or IP address at which clients and other nodes reach this machine.
     ///
     /// By default, it is the address from which this machine reaches the cluster, or that of its default route.
-    /// Behind NAT or in a container, give the outer address.
+    /// Behind NAT or in a container, specify the external address.
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     address: Option<String>,
     /// The port for clients.

@@ -34,7 +34,7 @@ async fn each_mix_is_accounted_for() {
 
     // Few identifiers with a low limit, so the number of admitted requests is known.
     let arguments = ["--requests-total", "2000", "--connections", "32", "--keys", "10"];
-    let limit = ["--limit", "50", "--window", "24h", "--distribution", "sequential"];
+    let limit = ["--limit", "50/24h", "--distribution", "sequential"];
     let checks = bench(&cluster, &[&arguments[..], &limit].concat()).await;
     assert_eq!(number(&checks, "/requests"), 2000);
     let check = &checks["operations"]["check"];

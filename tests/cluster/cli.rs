@@ -107,7 +107,7 @@ async fn nodes_that_are_down_are_skipped_and_reported() {
     }
     let (code, _, _) = tallykeep(&cluster, &nodes, &["status"]).await;
     assert_eq!(code, Some(1), "a node answers, and has a problem");
-    let (code, _, _) = tallykeep(&cluster, &nodes, &["status", "--wait-ready", "0"]).await;
+    let (code, _, _) = tallykeep(&cluster, &nodes, &["status", "--wait-ready", "0s"]).await;
     assert_eq!(code, Some(1), "not all are ready");
     cluster.kill(others[1]);
     let (code, told, _) = tallykeep(&cluster, &nodes, &["status"]).await;
@@ -129,7 +129,7 @@ async fn shells_and_man_know_the_commands() {
     }
     let folder = TempDir::new().expect("a directory");
     let to = folder.path().join("man/man1");
-    let arguments = ["man".as_ref(), "--to".as_ref(), to.as_path()];
+    let arguments = ["man".as_ref(), "--dir".as_ref(), to.as_path()];
     let (code, told, complaint) = run(&arguments).output().await;
     assert_eq!((code, told.as_str()), (Some(0), ""), "{complaint}");
     for command in ["check", "query", "members-add", "man"] {

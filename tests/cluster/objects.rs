@@ -319,11 +319,11 @@ async fn the_command_lists_and_shows() {
             .await
             .assert_allowed(5, 4);
     }
-    let list = "objects list --binding RATE_LIMITER --prefix wix:";
+    let list = "objects list --binding RATE_LIMITER --name-prefix wix:";
     let (code, out, err) = cluster.command(&format!("{list} --all")).await;
     assert_eq!((code, out.lines().count()), (Some(0), 6), "{out}{err}");
     assert!(out.lines().skip(1).all(|line| line.starts_with("wix:u")), "{out}");
-    let (_, out, err) = cluster.command(&format!("{list} --limit 2 --json")).await;
+    let (_, out, err) = cluster.command(&format!("{list} --max 2 --json")).await;
     let page: Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(page["objects"].as_array().expect("objects").len(), 2, "{err}");
     let cursor = page["cursor"].as_str().expect("there are more");
@@ -336,7 +336,7 @@ async fn the_command_lists_and_shows() {
     assert!(logs.contains("\n20"), "{out}");
     let id = page["objects"][0]["id"].as_str().expect("an id");
     let (_, _, err) = cluster.command(&format!("objects get {id} --binding RATE_LIMITER")).await;
-    assert!(err.contains("use --id"), "{err}");
+    assert!(err.contains("use --object-id"), "{err}");
 
     let out = cluster.command_ok("objects get wix:u1 --binding RATE_LIMITER").await;
     assert!(out.contains("ratelimit:u1  {\"count\":1,\"windowStart\":"), "{out}");

@@ -53,7 +53,7 @@ def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> Non
             "AUDIT_LOGGER",
             "--entry",
             "e007",
-            "--at",
+            "--time",
             str(at_ms),
             "--reason",
             "r",

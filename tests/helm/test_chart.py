@@ -114,7 +114,7 @@ def test_token_and_data_outlive_upgrade_and_uninstall(release: Release) -> None:
         client(release, token, "policy put login 5/1m")
         with pytest.raises(CommandError, match="401"):
             client(release, "tk_operator_" + "0" * 64, "policy list")
-        pods[0].exec("tallykeep status --wait-ready 60 --token-file /dev/stdin", token.encode())
+        pods[0].exec("tallykeep status --wait-ready 60s --token-file /dev/stdin", token.encode())
 
     more = {"storage": {"block_cache_bytes": 1 << 29}, "telemetry": {"sampling_ratio": 0.5}}
     release.helm("upgrade", REQUIRED | {"settings": more | {"allowed_hosts": ["tally.example"]}})

@@ -124,7 +124,7 @@ def caller(proxy: str, node: InstalledCluster, provider: Provider) -> Iterator[C
 def test_the_command_in_the_readme_shows_a_call(caller: Caller, node: InstalledCluster) -> None:
     assert caller.post(*request("chat gpt")) == 200
     # The table shortens long names.
-    assert f"llm:{caller.identifier[:32]}" in run_command(node, "--prefix llm:")
+    assert f"llm:{caller.identifier[:32]}" in run_command(node, "--name-prefix llm:")
 
 
 @each_route

@@ -20,7 +20,7 @@ answers() {
   local port answer
   # The peers' port is 100 above. Both are below the ports of outgoing connections.
   for ((port = 10000 + RANDOM % 9000; ; port++)); do listens "127.0.0.1:$port" || listens "127.0.0.1:$((port + 100))" || break; done
-  "${@:2}" --listen "127.0.0.1:$port" >"$folder/log" 2>&1 &
+  "${@:2}" --http-listen "127.0.0.1:$port" >"$folder/log" 2>&1 &
   pid=$!
   answer=$(curl -sf --retry 30 --retry-delay 1 --retry-all-errors -H 'Idempotency-Key: k' "http://127.0.0.1:$port/check" \
     -d '{"identifier":"u","config":{"requests":2,"windowMs":60000},"type":"t"}') || true

@@ -158,7 +158,7 @@ def test_limits_are_exact_while_one_node_fails(
             installed.start(node)
         else:
             installed.signal(node, SIGCONT)
-            installed.run("status", "--wait-ready", 60)
+            installed.run("status", "--wait-ready", "60s")
 
 
 def test_the_fallback_applies_until_the_nodes_return(

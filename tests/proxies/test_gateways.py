@@ -164,7 +164,7 @@ def test_a_refusal_tells_when_the_whole_request_is_admitted(domain: Domain) -> N
     assert 3000 < wait(short, bucket) <= 3600
     # These two are counted, and two more have to fit.
     assert 3 * 3600 < wait(costing(2, ("bucket", "a"))) <= 4 * 3600
-    domain.policy("except", "D/short", "b", "--blocked", "--for", "2h")
+    domain.policy("except", "D/short", "b", "--blocked", "--expires-in", "2h")
     assert 6000 < wait(descriptor(("short", "b"))) <= 7210
     domain.policy("put", "D/second", "1/1500ms")
     second = descriptor(("second", "a"))
@@ -235,7 +235,7 @@ def test_an_import_makes_the_domain_equal_to_the_file_or_changes_nothing(domain:
     assert domain.load(new) == difference
     assert admitted() == [2, 2, 1, 3]
     assert domain.load(new) == difference[:1]
-    domain.load(lossy, "--force")
+    domain.load(lossy, "--allow-unsupported")
     assert domain.admitted(descriptor(("model", "a"))) == 2
 
 

@@ -229,7 +229,7 @@ the_cluster_forms() {
 }
 
 reload_takes_new_certificates() {
-  tallykeep certs renew certs --node 1 >/dev/null
+  tallykeep certs renew certs --id 1 >/dev/null
   install_certificates
   reload_keeps_the_process
   eventually journal_has 'new certificates are in use'

@@ -56,7 +56,7 @@ class Generator:
     def _run(self, seconds, arguments, targets):
         command = [self.nodes.binary, "bench", "--json", "--mix", "check=1", *arguments]
         command += ["--duration", f"{seconds}s", "--connections", CONNECTIONS, "--keys", self.keys]
-        command += ["--prefix", PREFIX, "--window", f"{WINDOW_MS}ms"]
+        command += ["--prefix", PREFIX, "--limit", f"1000000/{WINDOW_MS}ms"]
         command += [f"--endpoint=http://{NODES[node]}" for node in targets]
         # Only the targets are measured, because another node may be restarting.
         meter, began = CpuMeter(self.nodes.pids(*targets)), time.monotonic()

@@ -24,12 +24,12 @@ pub struct Args {
     #[arg(long, value_name = "FIELD")]
     by: Option<String>,
     /// Group the counts by intervals of this length, such as `1h` or `1d`. Days start at midnight UTC.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::parse_duration)]
     interval: Option<Duration>,
     /// Print the counts as JSON.
     #[arg(long)]
     json: bool,
-    /// Restricts the command to one shard; by default all shards are read.
+    /// Restricts the command to one shard. By default, all shards are read.
     #[command(flatten)]
     target: Target,
     /// The nodes to query.

@@ -16,6 +16,7 @@ use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
 use tallykeep_runtime::partial::{PartialFile, check_overwrite};
 
 use super::filters::Filters;
+use super::import::{CsvEscape, Format};
 use super::query::warn_if_archived;
 use crate::Error;
 use crate::nodes::Nodes;
@@ -30,24 +31,22 @@ pub struct Args {
     /// It is called FILE.partial until the export is complete.
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Format of the export; by default it is inferred from the file extension, or else JSON.
+    /// Format of the export. By default, it is inferred from the file extension, with JSON as the fallback.
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// Do not escape CSV cells that a spreadsheet could execute as formulas.
-    ///
-    /// By default, such cells are prefixed with an apostrophe.
-    #[arg(long)]
-    csv_unescaped: bool,
+    /// How to escape CSV cells that a spreadsheet could execute as formulas.
+    #[arg(long, value_enum, default_value = "apostrophe-v1")]
+    csv_escape: CsvEscape,
     /// Export a whole log (by default the ledger) with everything that `tallykeep verify` needs to check it offline.
     #[arg(
         long,
-        conflicts_with_all = ["format", "csv_unescaped", "kind", "action", "user", "ip", "tenant", "detail", "since", "until"]
+        conflicts_with_all = ["format", "csv_escape", "kind", "action", "user", "ip", "tenant", "detail", "since", "until"]
     )]
     bundle: bool,
     /// Replace the file if it exists.
     #[arg(long)]
     force: bool,
-    /// Restricts the command to one shard; by default all shards are read.
+    /// Restricts the command to one shard. By default, all shards are read.
     #[command(flatten)]
     target: Target,
     /// The nodes to query. The first available node sends the export.
@@ -56,17 +55,6 @@ pub struct Args {
     /// The filters that entries must match.
     #[command(flatten)]
     filters: Filters,
-}
-
-/// The file format of an export.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Format {
-    /// `{"entries":[…],"count":n}`.
-    Json,
-    /// RFC 4180, with a header line.
-    Csv,
-    /// One entry per line.
-    Ndjson,
 }
 
 impl Format {
@@ -100,7 +88,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         true => Format::Ndjson,
         false => args.format.or_else(|| Format::from_extension(&args.file)).unwrap_or(Format::Json),
     };
-    let client_format = format.to_client_format(!args.csv_unescaped);
+    let client_format = format.to_client_format(args.csv_escape != CsvEscape::None);
     let request = match (args.bundle, args.target.is_specified()) {
         (true, false) => Request::get(["ledger", "tlog", "bundle"]),
         (true, true) => args.target.route(Request::get(["tlog", "bundle"])),

@@ -6,44 +6,44 @@ use serde_json::{Value, json};
 
 use tallykeep_client::Filter;
 
-use crate::time::{parse_range_end, parse_range_start};
+use crate::time::{parse_instant, parse_range_end};
 
 /// Filter conditions. An entry must meet all of them.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Filters")]
 pub(crate) struct Conditions {
-    /// Only entries of this type. Repeat a filter to allow several values.
+    /// Match only entries of this type. Repeat a filter to allow several values.
     #[arg(long = "type", value_name = "TYPE", allow_hyphen_values = true)]
     kind: Vec<String>,
-    /// Only entries with this action.
+    /// Match only entries with this action.
     #[arg(long, value_name = "ACTION", allow_hyphen_values = true)]
     action: Vec<String>,
-    /// Only entries of this user.
+    /// Match only entries of this user.
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     user: Vec<String>,
-    /// Only entries with this IP address.
+    /// Match only entries with this IP address.
     #[arg(long, value_name = "ADDRESS", allow_hyphen_values = true)]
     ip: Vec<String>,
-    /// Only entries of this tenant.
+    /// Match only entries of this tenant.
     #[arg(long, value_name = "TENANT", allow_hyphen_values = true)]
     tenant: Vec<String>,
-    /// Only entries that were logged with the token that has this id.
+    /// Match only entries that were logged with the token that has this id.
     #[arg(long, value_name = "TOKEN_ID")]
     written_by: Vec<String>,
-    /// Only entries with a string value that contains this text. Case matters.
+    /// Match only entries with a string value that contains this text. The match is case-sensitive.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     contains: Option<String>,
-    /// Only entries with this value in their details or further fields, such as `order.status=paid`.
+    /// Match only entries with this value in their details or additional fields, such as `order.status=paid`.
     ///
     /// `17` and `true` match the number or the boolean, and also the string.
     #[arg(long, value_name = "PATH=VALUE", value_parser = parse_detail, allow_hyphen_values = true)]
     detail: Vec<(String, String)>,
-    /// Only entries from this time on.
+    /// Match only entries from this time on.
     ///
-    /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-    #[arg(long, value_name = "TIME", value_parser = parse_range_start)]
+    /// The time is a duration before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
+    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
     since: Option<u64>,
-    /// Only entries up to this time, in the same formats as `--since`. A date includes that whole day.
+    /// Match only entries up to this time, in the same formats as `--since`. A date includes that whole day.
     #[arg(long, value_name = "TIME", value_parser = parse_range_end)]
     until: Option<u64>,
 }

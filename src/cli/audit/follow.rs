@@ -33,12 +33,12 @@ pub(crate) struct FollowArgs {
     /// Print the entries of all logs of the binding in commit order, and wait for new ones.
     ///
     /// With `--json`, each line is `{"log":NAME,"entry":ENTRY}`. While no node responds, the command keeps retrying.
-    #[arg(long, group = "which object", conflicts_with_all = ["limit", "all", "cursor", "order"])]
+    #[arg(long, group = "which object", conflicts_with_all = ["max", "all", "cursor", "order"])]
     pub(crate) follow: bool,
     /// Resume at the position in this file, and keep the file up to date.
     #[arg(long, value_name = "FILE", requires = "follow")]
     position: Option<PathBuf>,
-    /// Where to start if there is no position yet; by default at the oldest entry.
+    /// Where to start if there is no position yet. The default is the oldest entry.
     #[arg(long, value_enum, requires = "follow")]
     start: Option<Start>,
 }

@@ -34,12 +34,12 @@ enum Command {
         /// A human-readable reason for the hold.
         #[arg(long, value_name = "TEXT")]
         reason: Name,
-        /// Keep entries from this time on; by default all of them.
+        /// Keep entries from this time on. By default, the range has no start.
         ///
-        /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-        #[arg(long, value_name = "TIME", value_parser = time::parse_range_start)]
+        /// The time is a duration before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
+        #[arg(long, value_name = "TIME", value_parser = time::parse_instant)]
         since: Option<u64>,
-        /// Keep entries up to this time, in the same formats; by default also all later ones.
+        /// Keep entries up to this time, in the same formats. By default, the range has no end.
         ///
         /// A date includes that whole day.
         #[arg(long, value_name = "TIME", value_parser = time::parse_range_end)]

@@ -7,12 +7,12 @@ use serde_json::value::RawValue;
 
 use tallykeep_api_types::{FeedItem, Page};
 use tallykeep_client::{Query, Request};
-use tallykeep_primitives::bounds::QUERY_LIMIT_DEFAULT;
 
 use super::filters::Filters;
 use super::follow::{self, FollowArgs};
 use crate::bounds::{COMMAND_CELL_COLUMNS, COMMAND_PAGE_ENTRIES};
 use crate::nodes::Nodes;
+use crate::pages::Pages;
 use crate::target::Target;
 use crate::terminal::{self, Table, sanitize, to_json, truncate};
 use crate::{Error, time};
@@ -20,27 +20,15 @@ use crate::{Error, time};
 /// Arguments of `tallykeep query`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Maximum number of entries to show.
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = QUERY_LIMIT_DEFAULT as u64,
-        value_parser = clap::value_parser!(u64).range(1..)
-    )]
-    limit: u64,
-    /// Fetch all pages.
-    #[arg(long, conflicts_with = "limit")]
-    all: bool,
-    /// Continue at the cursor that an earlier run with the same filters printed.
-    #[arg(long, value_name = "CURSOR")]
-    cursor: Option<String>,
+    #[command(flatten)]
+    pages: Pages,
     /// Print the entries as they are stored, one JSON object per line.
     #[arg(long)]
     json: bool,
-    /// Show all table cells in full; by default, long cells are truncated.
+    /// Show all table cells in full. By default, long cells are truncated.
     #[arg(long, conflicts_with = "json")]
     wide: bool,
-    /// Restricts the command to one shard; by default all shards are read.
+    /// Restricts the command to one shard. By default, all shards are read.
     #[command(flatten)]
     target: Target,
     /// The nodes to query.
@@ -64,8 +52,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         return follow::run(args.following, &args.nodes, binding, filter, printer).await;
     }
     let client = args.nodes.client()?;
-    let mut left = if args.all { u64::MAX } else { args.limit };
-    let mut query = Query { filter: args.filters.to_filter(), limit: None, cursor: args.cursor };
+    let mut left = if args.pages.all { u64::MAX } else { args.pages.max };
+    let mut query =
+        Query { filter: args.filters.to_filter(), limit: None, cursor: args.pages.cursor };
     let mut archived_ms = None;
     loop {
         query.limit = Some(left.min(COMMAND_PAGE_ENTRIES) as u32);

@@ -14,13 +14,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use tallykeep_api_types::{Change, JoinTtlMs, Member, MembersResponse, NewJoinToken, View};
 use tallykeep_client::{Client, Request};
-use tallykeep_primitives::duration;
 use tallykeep_primitives::error::Code;
 
 use super::join::SetupClient;
 use super::recovery_file::RecoveryFile;
 use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
 use crate::terminal::{format_table, to_json};
+use crate::time::{DurationMs, parse_duration};
 use crate::{Endpoints, Error};
 
 /// How long to wait for the other nodes after the first node has responded. This timeout is longer than the time that a
@@ -49,16 +49,16 @@ enum Command {
         /// The id of a node that the new one replaces, for example after its machine was lost.
         #[arg(long, value_name = "ID")]
         replace: Option<u64>,
-        /// How long the token is valid, at most a week; by default an hour.
-        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
-        expires_in: Option<JoinTtlMs>,
+        /// How long the token is valid, at most a week. The default is an hour.
+        #[arg(long, value_name = "DURATION")]
+        expires_in: Option<DurationMs<JoinTtlMs>>,
     },
     /// Add a manually configured node, which becomes a voter once it has caught up.
     ///
     /// Start the new node first, with an empty data directory. Its configuration must list the new node and at least
     /// one node of the cluster.
     Add(NewNode),
-    /// Remove a node; stop it afterwards, and delete its data.
+    /// Remove a node. Afterwards, stop it and delete its data.
     Remove {
         /// The id of the node to remove.
         id: u64,
@@ -106,13 +106,9 @@ struct NewNode {
     /// The address at which other nodes reach the new node.
     #[arg(long, value_name = "HOST:PORT")]
     peer: String,
-    /// How many seconds to wait until the new node has caught up.
-    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
-    timeout: u64,
-}
-
-fn parse_lifetime(text: &str) -> Result<JoinTtlMs, String> {
-    JoinTtlMs::new(duration::parse_ms(text)?).map_err(|_| "must be from 1ms to 7days".to_owned())
+    /// How long to wait until the new node has caught up.
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 /// Runs the command and prints the resulting members of the cluster.
@@ -126,7 +122,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let table = match &args.command {
         Command::List => format_statuses(&fetch_members(&client).await?),
         Command::JoinToken { replace, expires_in } => {
-            let request = NewJoinToken { replaces: *replace, ttl_ms: *expires_in };
+            let request =
+                NewJoinToken { replaces: *replace, ttl_ms: expires_in.map(|duration| duration.0) };
             SetupClient(client).create_join_command(&request).await? + "\n"
         }
         Command::Add(new) => {
@@ -174,7 +171,7 @@ async fn add_learner(client: &Client, new: &NewNode) -> Result<(), Error> {
 /// Promotes a node to voter as soon as it has caught up, in place of node `old` if one is given.
 async fn promote(client: &Client, new: &NewNode, old: Option<u64>) -> Result<String, Error> {
     let promote = Change::Promote { id: new.id, instead_of: old, force: false };
-    apply_with_retry(client, &promote, Code::NotCaughtUp, Duration::from_secs(new.timeout)).await
+    apply_with_retry(client, &promote, Code::NotCaughtUp, new.timeout).await
 }
 
 /// Applies a membership change, and retries for up to `timeout` while it fails with the error `retry_on`.

@@ -17,6 +17,7 @@ use tallykeep_primitives::bounds::{OBJECTS_LIMIT_MAX, TOP_LIMIT_DEFAULT, TOP_LIM
 use crate::bounds::COMMAND_CELL_COLUMNS;
 use crate::error::format_error;
 use crate::nodes::Nodes;
+use crate::pages::Pages;
 use crate::target::parse_segment;
 use crate::terminal::{self, Table, format_table, sanitize, to_json, truncate};
 use crate::{Error, time};
@@ -40,11 +41,11 @@ enum Command {
     Bindings,
     /// List objects, in the order of their ids.
     List {
-        /// The binding; by default each of them, with `--limit` objects for each.
+        /// The binding to list. By default, up to `--max` objects of each binding are listed.
         #[arg(long, value_name = "BINDING")]
         binding: Option<String>,
         /// Only list objects whose names begin with this text.
-        #[arg(long, value_name = "TEXT", default_value = "")]
+        #[arg(long = "name-prefix", value_name = "TEXT", default_value = "")]
         prefix: String,
         #[command(flatten)]
         pages: Pages,
@@ -79,7 +80,7 @@ enum Command {
         binding: Option<String>,
         /// Maximum number of limiters to list.
         #[arg(
-            long,
+            long = "max",
             value_name = "N",
             default_value_t = TOP_LIMIT_DEFAULT as u64,
             value_parser = clap::value_parser!(u64).range(1..=TOP_LIMIT_MAX as u64)
@@ -95,30 +96,11 @@ struct Object {
     #[arg(value_parser = parse_segment, required_unless_present = "id", conflicts_with = "id")]
     name: Option<String>,
     /// The object's id (64 hexadecimal digits), instead of its name.
-    #[arg(long, value_name = "ID", value_parser = parse_segment)]
+    #[arg(long = "object-id", value_name = "ID", value_parser = parse_segment)]
     id: Option<String>,
     /// The object's binding.
     #[arg(long, value_name = "BINDING", value_parser = parse_segment)]
     binding: String,
-}
-
-/// Pagination options.
-#[derive(Clone, Debug, clap::Args)]
-struct Pages {
-    /// Maximum number of objects, or of an object's keys, to show.
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 100,
-        value_parser = clap::value_parser!(u64).range(1..)
-    )]
-    limit: u64,
-    /// Fetch all pages.
-    #[arg(long, conflicts_with = "limit")]
-    all: bool,
-    /// Continue at the cursor that an earlier run printed.
-    #[arg(long, value_name = "CURSOR")]
-    cursor: Option<String>,
 }
 
 /// Sends the request and prints the response.
@@ -220,7 +202,7 @@ impl Context {
         pages: Pages,
         mut format_page: impl FnMut(&Response) -> Result<(String, usize, Option<String>), Error>,
     ) -> Result<(), Error> {
-        let mut left = if pages.all { u64::MAX } else { pages.limit };
+        let mut left = if pages.all { u64::MAX } else { pages.max };
         let mut cursor = pages.cursor;
         loop {
             let page = list.clone().parameter("limit", left.min(OBJECTS_LIMIT_MAX as u64));

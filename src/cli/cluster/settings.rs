@@ -8,13 +8,14 @@ use tallykeep_api_types::{
     RetentionMs, Settings, SettingsChange,
 };
 use tallykeep_client::{Client, Request, Response};
-use tallykeep_primitives::bounded::{Integer, Name};
-use tallykeep_primitives::duration::{format_ms, parse_ms};
+use tallykeep_primitives::bounded::Name;
+use tallykeep_primitives::duration::format_ms;
 use tallykeep_primitives::error::Code;
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::status;
 use crate::terminal::{self, ask_confirmation, format_table, sanitize, to_json};
+use crate::time::DurationMs;
 use crate::{Endpoints, Error};
 
 const PATH: [&str; 2] = ["admin", "settings"];
@@ -33,7 +34,7 @@ pub struct Args {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Command {
-    /// Show the settings, and warn of nodes whose files differ from them. This is the default.
+    /// Show the settings, and warn about nodes whose files differ from them. This is the default.
     Show,
     /// Change the given settings, and leave the others unchanged.
     ///
@@ -47,10 +48,10 @@ enum Command {
 #[command(group = clap::ArgGroup::new("quota").multiple(true).requires("binding"))]
 struct Set {
     /// How long audit entries are kept, such as `90d` or `7years`.
-    #[arg(long, value_name = "SPAN", group = "change")]
+    #[arg(long, value_name = "DURATION", group = "change")]
     retention: Option<DurationMs<RetentionMs>>,
     /// How long usage statements are kept.
-    #[arg(long, value_name = "SPAN", group = "change")]
+    #[arg(long, value_name = "DURATION", group = "change")]
     usage_retention: Option<DurationMs<RetentionMs>>,
     /// Lock the retention periods of audit entries and usage statements, so that they can only be lengthened. This
     /// cannot be undone.
@@ -60,10 +61,10 @@ struct Set {
     #[arg(long, value_name = "URL", group = "change")]
     archive: Option<OrNone<Name>>,
     /// How long responses are stored for new idempotency keys.
-    #[arg(long, value_name = "SPAN", group = "change")]
+    #[arg(long, value_name = "DURATION", group = "change")]
     idempotency_retention: Option<DurationMs<KeyRetentionMs>>,
     /// The maximum number of responses stored for idempotency keys.
-    #[arg(long, value_name = "NUMBER", group = "change")]
+    #[arg(long, value_name = "N", group = "change")]
     idempotency_answers_max: Option<ResponsesMax>,
     /// The binding whose quota is changed.
     #[arg(long, value_name = "BINDING", requires = "quota")]
@@ -72,7 +73,7 @@ struct Set {
     #[arg(long, value_name = "BYTES", groups = ["change", "quota"])]
     object_bytes_max: Option<OrNone<ObjectBytesMax>>,
     /// The maximum number of the binding's objects, or `none`.
-    #[arg(long, value_name = "NUMBER", groups = ["change", "quota"])]
+    #[arg(long, value_name = "N", groups = ["change", "quota"])]
     objects_max: Option<OrNone<ObjectsMax>>,
     /// Change the settings only if they have this revision.
     #[arg(long, value_name = "REVISION")]
@@ -80,19 +81,6 @@ struct Set {
     /// Confirm irreversible changes without a prompt.
     #[arg(long)]
     yes: bool,
-}
-
-/// A duration argument, parsed into a bounded number of ms.
-#[derive(Clone, Debug)]
-struct DurationMs<T>(T);
-
-impl<const MIN: u64, const MAX: u64> FromStr for DurationMs<Integer<MIN, MAX>> {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let bounds = |_| format!("expected {} to {}", format_ms(MIN), format_ms(MAX));
-        Integer::new(parse_ms(text)?).map(Self).map_err(bounds)
-    }
 }
 
 /// A value, or the word `none`.

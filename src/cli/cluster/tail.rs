@@ -25,25 +25,25 @@ const QUEUE: usize = 256;
 /// Arguments of `tallykeep tail`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Only requests for objects of this binding.
+    /// Show only requests for objects of this binding.
     #[arg(long, value_name = "BINDING")]
     binding: Option<String>,
-    /// Only requests for objects whose names match this pattern, such as `wix:*`.
+    /// Show only requests for objects whose names match this pattern, such as `wix:*`.
     ///
     /// `*` matches any characters.
     #[arg(long, value_name = "PATTERN")]
     name: Option<String>,
-    /// Only requests at this endpoint, such as `/check`, and its batches.
+    /// Show only requests to this path, such as `/check`, including batch requests.
     #[arg(long, value_name = "PATH")]
     path: Option<String>,
-    /// Only requests with these response statuses, such as `429` or `4xx,5xx`.
-    #[arg(long, value_name = "STATUSES")]
+    /// Show only requests with these response statuses, such as `429` or `4xx,5xx`.
+    #[arg(long, value_name = "STATUS")]
     status: Option<String>,
-    /// Only this fraction of the requests, such as 0.01.
-    #[arg(long, value_name = "PART")]
+    /// Show only this fraction of the requests, such as 0.01.
+    #[arg(long, value_name = "FRACTION")]
     sample: Option<f64>,
     /// Stop after this many requests.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long = "max", value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Print one JSON object per request.
     #[arg(long)]

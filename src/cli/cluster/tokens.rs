@@ -19,6 +19,7 @@ use tallykeep_primitives::scopes::Scopes;
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::nodes::build_client;
 use crate::terminal::{format_table, print_value, sanitize, to_json};
+use crate::time::DurationMs;
 use crate::{Endpoints, Error, time, write_error};
 
 const PATH: [&str; 2] = ["admin", "tokens"];
@@ -71,7 +72,7 @@ struct Create {
     ///
     /// By default, the token is valid for all bindings. A token with the scope admin, metrics or backup is for the
     /// whole cluster, and cannot be restricted to bindings or name prefixes.
-    #[arg(long = "binding", value_name = "NAME")]
+    #[arg(long = "binding", value_name = "BINDING")]
     bindings: Vec<String>,
     /// Restrict the token to objects whose names begin with this text.
     ///
@@ -86,12 +87,12 @@ struct Create {
     /// How long the token is valid, such as 12h or 90days.
     ///
     /// By default, it is valid until it is revoked.
-    #[arg(long, value_name = "SPAN", value_parser = parse_ttl)]
-    expires_in: Option<TtlMs>,
-    /// Maximum number of requests per second on each node; by default no limit.
+    #[arg(long, value_name = "DURATION")]
+    expires_in: Option<DurationMs<TtlMs>>,
+    /// Maximum number of requests per second on each node. The default is no limit.
     #[arg(long, value_name = "N")]
     requests_per_second: Option<RequestsPerSecond>,
-    /// Output a connection string instead of the bare secret: the one setting that an application needs.
+    /// Print a connection string instead of only the secret.
     ///
     /// It contains the cluster's names and addresses, the CA that this command trusts, and the token. The clients and
     /// this program read it from TALLYKEEP_URL.
@@ -142,7 +143,7 @@ async fn create(
         bindings: args.bindings,
         name_prefixes: args.name_prefixes,
         tenant: args.tenant,
-        ttl_ms: args.expires_in,
+        ttl_ms: args.expires_in.map(|duration| duration.0),
         requests_per_second: args.requests_per_second,
     };
     let to = args.to.as_deref();
@@ -249,13 +250,6 @@ fn format_tokens(tokens: &[Token]) -> String {
     format_table(&rows)
 }
 
-/// Parses a token's lifetime.
-fn parse_ttl(text: &str) -> Result<TtlMs, String> {
-    let span = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    TtlMs::new(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
-        .map_err(|_| "a token's lifetime must be from 1ms to ten years".to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -303,7 +297,8 @@ mod tests {
     }
 
     #[test]
-    fn tokens_last_for_a_span() {
+    fn a_lifetime_is_bounded() {
+        let parse_ttl = |text: &str| text.parse::<DurationMs<TtlMs>>().map(|duration| duration.0);
         assert_eq!(parse_ttl("90days").map(TtlMs::get), Ok(7_776_000_000));
         assert_eq!(parse_ttl("1ms").map(TtlMs::get), Ok(1));
         for wrong in ["0s", "11years", "soon", "5"] {

@@ -16,8 +16,8 @@ use crate::{Endpoints, Error, time};
 pub struct Args {
     #[command(subcommand)]
     command: Command,
-    /// The binding of the policy; by default that of `/check`.
-    #[arg(long, global = true, value_name = "NAME")]
+    /// The binding of the policy. The default is the binding that `/check` uses.
+    #[arg(long, global = true, value_name = "BINDING")]
     binding: Option<String>,
     /// Print the node's response as JSON.
     #[arg(long, global = true)]
@@ -35,6 +35,7 @@ enum Command {
         /// The identifier that gets the credits.
         identifier: String,
         /// The name of a metered limit with a calendar period.
+        #[arg(value_name = "LIMIT_NAME")]
         limit: String,
         /// The number of credits.
         amount: u64,
@@ -42,10 +43,10 @@ enum Command {
         #[arg(long)]
         id: String,
         /// When unused credits expire: the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
-        #[arg(long, value_name = "TIME", value_parser = time::parse_instant)]
+        #[arg(long = "expires-at", value_name = "TIME", value_parser = time::parse_instant)]
         expires: Option<u64>,
     },
-    /// List an identifier's grants that have credits left, in the order of their use.
+    /// List an identifier's grants that have credits left, in the order in which they are spent.
     List {
         /// The policy's type.
         r#type: String,

@@ -20,13 +20,13 @@ use crate::{Error, exit, terminal, time};
 pub struct Check {
     #[command(flatten)]
     limiter: Limiter,
-    /// A limit, such as `100/60s` or `day=1000/24h`; repeat it for several.
+    /// A limit, such as `100/60s` or `day=1000/24h`; repeat the option for several limits.
     ///
     /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW can also be `day`, `week`, `month` or `year`, with
-    /// `,timezone=ZONE`. By default, the limits are the policy of the type.
+    /// `,timezone=ZONE`. By default, the type's policy sets the limits.
     #[arg(long = "limit", value_name = "LIMIT")]
     limits: Vec<Limit>,
-    /// The number of requests to count; by default 1.
+    /// The number of requests to count. The default is 1.
     ///
     /// With several limits, the cost can differ: `tokens=1800,requests=1`. With 0, nothing is counted, and the command
     /// only shows whether a request would be allowed.
@@ -41,7 +41,7 @@ pub struct Charge {
     check: Check,
     /// When the usage happened, up to 35 days ago. It then counts only in metered limits.
     ///
-    /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
+    /// The time is a duration before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
     #[arg(long, value_parser = time::parse_instant)]
     time: Option<u64>,
 }
@@ -51,8 +51,8 @@ pub struct Charge {
 pub struct Reserve {
     #[command(flatten)]
     check: Check,
-    /// How long the requests are reserved; by default 1m.
-    #[arg(long, value_name = "TIME", value_parser = duration::parse_ms)]
+    /// How long the requests are reserved. The default is 1m.
+    #[arg(long = "expires-in", value_name = "DURATION", value_parser = duration::parse_ms)]
     ttl: Option<u64>,
     /// Keep the requests counted if the reservation expires, instead of releasing them.
     #[arg(long)]
@@ -75,7 +75,7 @@ pub struct Reset {
     #[command(flatten)]
     limiter: Limiter,
     /// Reset only the limit with this name.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long = "limit-name", value_name = "NAME")]
     limit: Option<String>,
 }
 

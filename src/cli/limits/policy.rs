@@ -32,7 +32,7 @@ pub struct Args {
     /// The binding whose limiters the policy applies to.
     ///
     /// By default, it is the binding that /check uses.
-    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(long, global = true, value_name = "BINDING")]
     binding: Option<String>,
     /// Print the result as JSON.
     #[arg(long, global = true)]
@@ -44,11 +44,11 @@ pub struct Args {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Command {
-    /// List all policies; with `--binding`, those of one binding.
+    /// List all policies, or only those of `--binding`.
     List,
     /// Show the policy of a type.
     Get {
-        /// The type, as in /check.
+        /// The policy's type, such as `login`.
         #[arg(value_parser = parse_segment)]
         r#type: String,
     },
@@ -56,7 +56,7 @@ enum Command {
     ///
     /// On every node, it applies at once to checks that do not specify a limit.
     Put {
-        /// The type, as in /check.
+        /// The policy's type, such as `login`.
         #[arg(value_parser = parse_segment)]
         r#type: String,
         /// The limits, such as `100/60s day=1000/24h`.
@@ -70,16 +70,16 @@ enum Command {
         /// Allow all checks, and only report which ones the limits would deny.
         #[arg(long)]
         shadow: bool,
-        /// Change the policy only if it has this revision; 0 if there must be none.
-        #[arg(long, value_name = "N")]
+        /// Change the policy only if it has this revision. Use 0 to require that it does not exist yet.
+        #[arg(long, value_name = "REVISION")]
         revision: Option<u64>,
         #[command(flatten)]
         flags: ChangeFlags,
     },
     /// Create or delete an identifier's exception to the policy of its type.
     ///
-    /// An identifier has one permanent exception, and one with `--for`. A new exception replaces the one of its kind, but
-    /// keeps the billing period, which `--anchor` and `--timezone` set.
+    /// An identifier can have one permanent exception and one timed exception (`--expires-in`). A new exception replaces
+    /// the existing one of the same kind, but keeps the billing period that `--anchor` and `--timezone` set.
     Except {
         #[command(flatten)]
         which: IdentifierArgs,
@@ -89,7 +89,7 @@ enum Command {
         /// Do not limit the identifier.
         #[arg(long, group = "rule")]
         unlimited: bool,
-        /// Deny all checks of the identifier; requires `--for`.
+        /// Deny all checks of the identifier; requires `--expires-in`.
         #[arg(long, group = "rule", requires = "ttl")]
         blocked: bool,
         /// A time at which one of the identifier's calendar periods begins, such as 2027-01-15T10:30:00Z.
@@ -98,18 +98,18 @@ enum Command {
         /// The time zone of the identifier's calendar periods, such as Europe/Berlin.
         #[arg(long = "timezone", value_name = "ZONE")]
         zone: Option<TimeZone>,
-        /// Delete the timed exception, or else the permanent one, or else the billing period.
+        /// Delete the first of these that exists: the timed exception, the permanent exception, the billing period.
         #[arg(long, group = "rule", conflicts_with_all = ["ttl", "dry_run", "anchor", "zone"])]
         delete: bool,
-        /// How long the exception applies, such as `24h`; by default until it is deleted.
-        #[arg(long = "for", id = "ttl", value_name = "TIME", value_parser = duration::parse_ms)]
+        /// How long the exception applies, such as `24h`. By default, it applies until it is deleted.
+        #[arg(long = "expires-in", value_name = "DURATION", value_parser = duration::parse_ms)]
         ttl: Option<u64>,
         #[command(flatten)]
         flags: ChangeFlags,
     },
     /// List the identifiers that have exceptions.
     Exceptions {
-        /// The type, as in /check.
+        /// The policy's type, such as `login`.
         #[arg(value_parser = parse_segment)]
         r#type: String,
     },
@@ -127,12 +127,12 @@ enum Command {
         #[arg(long)]
         dry_run: bool,
         /// Import even if the files use features that policies cannot express.
-        #[arg(long)]
+        #[arg(long = "allow-unsupported")]
         force: bool,
     },
     /// Delete the policy of a type.
     Delete {
-        /// The type, as in /check.
+        /// The policy's type, such as `login`.
         #[arg(value_parser = parse_segment)]
         r#type: String,
     },
@@ -143,17 +143,17 @@ struct ChangeFlags {
     /// Only show which limits would start counting from zero.
     #[arg(long)]
     dry_run: bool,
-    /// Continue even if the count of a limit would no longer apply.
+    /// Confirm a change that discards the existing count of a limit.
     #[arg(long)]
-    confirm: bool,
+    yes: bool,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 struct IdentifierArgs {
-    /// The type, as in /check.
+    /// The policy's type, such as `login`.
     #[arg(value_parser = parse_segment)]
     r#type: String,
-    /// The identifier, as in /check.
+    /// The identifier, such as a user's id.
     #[arg(value_parser = parse_segment)]
     identifier: String,
 }
@@ -189,7 +189,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             // Without the revision, a retry would also delete the exception that this one overrides.
             let Rule { revision, .. } = context.call(Request::get(which.path_segments())).await?;
             let delete = Request::delete(which.path_segments()).if_revision(revision);
-            context.call::<DeleteResponse>(delete.parameter("confirm", flags.confirm)).await?;
+            context.call::<DeleteResponse>(delete.parameter("confirm", flags.yes)).await?;
             context.print_explanation(which).await?;
         }
         Command::Except { which, limits, unlimited, blocked, anchor, zone, ttl, flags, .. } => {
@@ -268,7 +268,7 @@ impl Context {
             (false, _, false) => eprintln!("counts from zero: {from_zero}"),
         }
         if !flags.dry_run {
-            self.call::<StoreResponse>(with("confirm", flags.confirm)).await?;
+            self.call::<StoreResponse>(with("confirm", flags.yes)).await?;
         }
         Ok(!flags.dry_run)
     }
@@ -314,7 +314,9 @@ impl Context {
             eprintln!("differs from the file: {line}");
         }
         if !may_change {
-            eprintln!("nothing was changed; --force imports the policies as they are shown");
+            eprintln!(
+                "nothing was changed; --allow-unsupported imports the policies as they are shown"
+            );
         } else if dry_run {
             eprintln!("dry run: nothing was changed");
         }

@@ -35,7 +35,7 @@ enum Command {
     Commit {
         #[command(flatten)]
         which: ReservationArgs,
-        /// The actual cost, `1800` or `tokens=1800,requests=1`; by default the reserved amount.
+        /// The actual cost, `1800` or `tokens=1800,requests=1`. The default is the reserved amount.
         #[arg(long)]
         cost: Option<Cost>,
     },
@@ -46,7 +46,7 @@ enum Command {
         #[command(flatten)]
         which: ReservationArgs,
         /// The new lifetime, counted from now, such as `30s`.
-        #[arg(value_name = "TIME", value_parser = duration::parse_ms)]
+        #[arg(value_name = "DURATION", value_parser = duration::parse_ms)]
         ttl: u64,
     },
 }

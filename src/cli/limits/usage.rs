@@ -16,29 +16,29 @@ use crate::{Endpoints, Error, time};
 /// Arguments of `tallykeep usage`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Only this identifier.
+    /// Show only this identifier.
     identifier: Option<String>,
-    /// Only the policy of this type.
+    /// Show only the policy of this type.
     #[arg(long = "type", value_name = "TYPE")]
     type_: Option<String>,
-    /// The binding of the limiters; by default that of `/check`.
+    /// The binding of the limiters. The default is the binding that `/check` uses.
     #[arg(long, value_name = "BINDING")]
     binding: Option<String>,
-    /// Only open periods, which are still being counted, or closed ones, which have a statement.
+    /// Show only open periods, which are still being counted, or closed ones, which have a statement.
     #[arg(long, value_parser = ["open", "closed"])]
     status: Option<String>,
-    /// Only open periods that have reached this percentage of their limit.
+    /// Show only open periods that have reached this percentage of their limit.
     #[arg(long, value_name = "PERCENT")]
     min_percent: Option<u64>,
-    /// Only periods whose last moment is at this time or later.
+    /// Show only periods whose last moment is at this time or later.
     ///
-    /// The time is a span before now (`1h`, `7d`), a date in each period's own time zone, RFC 3339, or ms since the Unix epoch.
+    /// The time is a duration before now (`1h`, `7d`), a date in each period's own time zone, RFC 3339, or ms since the Unix epoch.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_bound(text, true))]
     since: Option<Parameter>,
-    /// Only periods whose last moment is at this time or earlier. A date includes that whole day.
+    /// Show only periods whose last moment is at this time or earlier. A date includes that whole day.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_bound(text, false))]
     until: Option<Parameter>,
-    /// Print one row for each day with usage. The JSON format always contains the days.
+    /// Print one row for each day with usage. The NDJSON format always contains the days.
     #[arg(long)]
     by_day: bool,
     /// The output format.
@@ -56,7 +56,7 @@ enum Format {
     /// A human-readable table.
     Table,
     /// One JSON object per line.
-    Json,
+    Ndjson,
     /// CSV with a header line.
     Csv,
 }
@@ -69,7 +69,7 @@ fn parse_bound(text: &str, is_start: bool) -> Result<Parameter, String> {
     Ok(match (text.parse::<NaiveDate>(), is_start) {
         (Ok(date), true) => ("startDate", date.to_string()),
         (Ok(date), false) => ("endDate", date.to_string()),
-        (Err(_), true) => ("startTime", time::parse_range_start(text)?.to_string()),
+        (Err(_), true) => ("startTime", time::parse_instant(text)?.to_string()),
         (Err(_), false) => ("endTime", time::parse_range_end(text)?.to_string()),
     })
 }
@@ -116,7 +116,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 let rows = rows.map(|row| row.iter().map(|cell| sanitize(cell).into()).collect());
                 table.format_rows(&rows.collect::<Vec<Vec<_>>>()).into_bytes()
             }
-            Format::Json => {
+            Format::Ndjson => {
                 periods.iter().map(|period| to_json(period) + "\n").collect::<String>().into_bytes()
             }
             Format::Csv => {

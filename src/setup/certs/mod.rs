@@ -22,12 +22,13 @@ use directory::CaDirectory;
 pub enum Command {
     /// Create a CA, and a certificate for each node that is named.
     ///
-    /// The command writes ca.crt and ca.key to FOLDER, and `node<ID>.crt` and `node<ID>.key` for each node. A node
+    /// The command writes ca.crt and ca.key to DIR, and `node<ID>.crt` and `node<ID>.key` for each node. A node
     /// needs ca.crt and its own two files, or else ca.crt and ca.key in `[tls.ca]`. See docs/operations/tls.md.
     Init {
         /// The directory for the files, which is created if it does not exist.
         ///
         /// Existing files are not overwritten.
+        #[arg(value_name = "DIR")]
         folder: PathBuf,
         /// The cluster's name, as in the nodes' configurations.
         #[arg(long, value_name = "NAME")]
@@ -36,10 +37,11 @@ pub enum Command {
         #[command(flatten)]
         nodes: Nodes,
     },
-    /// Create certificates for more nodes, with the CA in FOLDER.
+    /// Create certificates for more nodes, with the CA in DIR.
     #[command(mut_arg("nodes", |nodes| nodes.required(true)))]
     Issue {
         /// The directory that `init` created.
+        #[arg(value_name = "DIR")]
         folder: PathBuf,
         /// The nodes to issue certificates for.
         #[command(flatten)]
@@ -48,9 +50,10 @@ pub enum Command {
     /// Renew certificates of nodes, with new keys and the same names.
     Renew {
         /// The directory that `init` created.
+        #[arg(value_name = "DIR")]
         folder: PathBuf,
-        /// Id of a node whose certificate is renewed; by default all nodes in the directory.
-        #[arg(long = "node", value_name = "ID")]
+        /// The id of a node whose certificate is renewed. The default is all nodes in the directory.
+        #[arg(long = "id", value_name = "ID")]
         nodes: Vec<u64>,
         /// How many days the new certificates are valid.
         #[arg(long, value_name = "DAYS", default_value_t = CERTIFICATE_DAYS_DEFAULT, value_parser = days_parser())]

@@ -74,7 +74,8 @@ async fn import(api: &Api, id: &str, at_ms: u64, bytes: usize) {
 /// Redacts an imported entry. The command returns when the text is gone.
 async fn redact(api: &Api, id: &str, at_ms: u64) {
     let day = &iso(at_ms)[..10];
-    let line = format!("redact {day} --binding AUDIT_LOGGER --entry {id} --at {at_ms} --reason r");
+    let line =
+        format!("redact {day} --binding AUDIT_LOGGER --entry {id} --time {at_ms} --reason r");
     command(api, &line).await;
 }
 
@@ -186,7 +187,7 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
         ("--type t", 8),
         ("acme --type t", 2),
         ("--type t --until 1d", 0),
-        ("--type t --resume 99-0", 0),
+        ("--type t --cursor 99-0", 0),
         ("--type admin", 0),
     ] {
         erase(&cluster, &format!("{filters} --dry-run"), 0, &[&format!("{count} entries would")])

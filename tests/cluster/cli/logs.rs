@@ -175,7 +175,7 @@ pub async fn pages_are_followed(cluster: &TestCluster) {
     let (code, first, complaint) = tallykeep(cluster, &[2], &query).await;
     assert_eq!((code, first.lines().count()), (Some(0), 100));
     let cursor = complaint.split_once("--cursor ").expect("a cursor").1.trim_end();
-    let more = [&query[..], &["--cursor", cursor, "--limit", "2000"]].concat();
+    let more = [&query[..], &["--cursor", cursor, "--max", "2000"]].concat();
     let (code, second, complaint) = tallykeep(cluster, &[3], &more).await;
     assert_eq!((code, second.lines().count()), (Some(0), 2000), "{complaint}");
     let all = run_ok(cluster, &[&query[..], &["--all"]].concat()).await;
@@ -231,7 +231,8 @@ pub async fn an_export_is_what_a_node_sends(cluster: &TestCluster, dir: &TempDir
         assert!(fs::read(file).expect("the export").len() < 100, "it has no entries");
     }
     assert_eq!(names(&folder), ["log.csv", "log.json", "log.ndjson"]);
-    let plain = ["export", "--format", "csv", "--csv-unescaped", "--type", "one", "--user", "u-1"];
+    let plain =
+        ["export", "--format", "csv", "--csv-escape=none", "--type", "one", "--user", "u-1"];
     let plain = run_ok(cluster, &[&plain[..], &["--action", "made", "--ip", "::1"]].concat()).await;
     assert_eq!(plain.lines().count(), 2);
     assert!(plain.contains(",one,made,u-1,::1,"), "{plain}");

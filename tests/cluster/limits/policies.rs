@@ -282,7 +282,7 @@ async fn a_policy_has_exceptions_and_a_revision() {
         cluster.command_ok("policy explain wix u").await,
         "the policy of the type applies: 1/10m\n"
     );
-    let out = cluster.command_ok("policy except wix u --unlimited --for 1h").await;
+    let out = cluster.command_ok("policy except wix u --unlimited --expires-in 1h").await;
     assert!(out.ends_with("it has no limit; afterwards: 1/10m\n"), "{out}");
     cluster.assert_equal_state().await;
 }
@@ -333,18 +333,18 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
         (json!(46_000), json!(100))
     );
 
-    let printed = succeeds("policy except api paid --blocked --for 1h").await;
+    let printed = succeeds("policy except api paid --blocked --expires-in 1h").await;
     assert!(printed.contains("afterwards: plan=50000"), "{printed}");
     assert_eq!(remaining(api, "paid", 1).await, 0);
     succeeds("policy except api paid --delete").await;
     assert_eq!(remaining(api, "paid", 0).await, 46_000);
 
-    let printed = succeeds("policy except api slowed 5/1s --for 1h").await;
+    let printed = succeeds("policy except api slowed 5/1s --expires-in 1h").await;
     assert!(printed.contains("counts from zero: 5/1s"), "{printed}");
     succeeds("policy except api slowed --delete").await;
     assert_eq!(remaining(api, "slowed", 1).await, 99);
 
-    succeeds("policy except api paid plan=50000/200days --confirm").await;
+    succeeds("policy except api paid plan=50000/200days --yes").await;
     for line in [
         "policy except api paid plan=50001/300days",
         "policy except api slowed plan=2000/200days",
@@ -356,7 +356,7 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
         assert!(code == 0 && printed.contains("would count from zero"), "{line}: {printed}");
         assert_eq!(remaining(api, "slowed", 0).await, 99, "{line}");
     }
-    succeeds("policy put api 1000/300days 2000/1m --confirm").await;
+    succeeds("policy put api 1000/300days 2000/1m --yes").await;
     assert_eq!(remaining(api, "slowed", 0).await, 1000);
     api.delete(1, &format!("{PATH}/api?dryRun=true")).await.problem(400, "invalid_parameter");
 

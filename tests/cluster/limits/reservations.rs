@@ -76,7 +76,7 @@ async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
         assert_eq!(response.status, 400);
     }
 
-    let out = cluster.command_ok("reserve cli --limit 10/1h --cost 4 --ttl 30s").await;
+    let out = cluster.command_ok("reserve cli --limit 10/1h --cost 4 --expires-in 30s").await;
     let id = out.lines().last().and_then(|line| line.split_whitespace().last()).expect("an id");
     for _ in 0..2 {
         let out = cluster.command_ok(&format!("reservation commit {id} --cost 1")).await;

@@ -225,7 +225,7 @@ async fn the_command_follows_all_nodes() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let endpoints: Vec<_> = api.ids().flat_map(|id| ["--endpoint", api.url(id)]).collect();
-    let words = ["tail", "--json", "--name", "followed:*", "--limit", "60"];
+    let words = ["tail", "--json", "--name", "followed:*", "--max", "60"];
     let mut command = run(&[&words[..], &endpoints].concat());
     wait_until("it follows all nodes", async || {
         for node in api.ids() {

@@ -60,7 +60,7 @@ async fn a_token_is_good_for_what_it_was_made_for() {
         assert_eq!(nobody.get(1, path).await.status, 200);
     }
     // Readiness probes, such as a container's health check, need no token either.
-    let wait = ["status", "--wait-ready", "5", "--endpoint", operator.url(1)];
+    let wait = ["status", "--wait-ready", "5s", "--endpoint", operator.url(1)];
     let (code, _, complaint) = run(&wait).output().await;
     assert_eq!(code, Some(0), "{complaint}");
     let missing = nobody.get(1, "/metrics").await;

@@ -39,16 +39,16 @@ pub struct Args {
     /// The exported files, in any order, or - for standard input.
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// Format of the files; by default it is detected from the content.
+    /// Format of the files. By default, it is detected from the content.
     #[arg(long, value_enum)]
     pub format: Option<Format>,
     /// How CSV cells are escaped, as in the X-Csv-Escape header of the export.
     #[arg(long, value_enum, default_value = "apostrophe-v1")]
     pub csv_escape: CsvEscape,
-    /// Skip invalid rows; by default, one invalid row stops the whole import.
+    /// Skip invalid rows. By default, one invalid row stops the whole import.
     #[arg(long)]
     pub skip_bad: bool,
-    /// Accept that entries older than the retention are skipped.
+    /// Skip entries that are older than the retention period without failing.
     ///
     /// Without this option, the exit code is 1 if there are any.
     #[arg(long, conflicts_with = "keep_expired")]

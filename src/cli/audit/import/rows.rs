@@ -30,9 +30,9 @@ pub enum Format {
 /// The escaping of CSV cells that a spreadsheet could execute as formulas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum CsvEscape {
-    /// The default of exports: an apostrophe before cells that a spreadsheet could execute.
+    /// Cells that a spreadsheet could execute are prefixed with an apostrophe.
     ApostropheV1,
-    /// No escaping: exports with `csvEscape=none`, or of the original Durable Objects.
+    /// Cells are not escaped, as in exports from Durable Objects.
     None,
 }
 

@@ -44,7 +44,7 @@ pub struct Args {
     /// The IP address of the user.
     #[arg(long, value_name = "ADDRESS", allow_hyphen_values = true)]
     ip: Option<OsString>,
-    /// The tenant that owns the entry; by default the token's tenant, if it is bound to one.
+    /// The tenant that owns the entry. The default is the token's tenant, if it is bound to one.
     #[arg(long, value_name = "TENANT", allow_hyphen_values = true)]
     tenant: Option<OsString>,
     /// Additional details as a JSON object, which is stored verbatim.

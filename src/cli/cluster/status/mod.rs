@@ -30,11 +30,11 @@ pub struct Args {
     /// The nodes to query.
     #[command(flatten)]
     pub endpoints: Endpoints,
-    /// Wait up to this many seconds until the nodes at the endpoints are ready. Other members are not queried.
+    /// Wait up to this long, such as `60s`, until the nodes at the endpoints are ready. Other members are not queried.
     ///
-    /// The exit code is then 0 if they are ready, whatever else is wrong. This needs no token.
-    #[arg(long, value_name = "SECONDS")]
-    pub wait_ready: Option<u64>,
+    /// The exit code is then 0 if they are ready, regardless of other problems. No token is required.
+    #[arg(long, value_name = "DURATION", value_parser = time::parse_duration)]
+    pub wait_ready: Option<Duration>,
     /// Print the report as JSON.
     #[arg(long)]
     pub json: bool,
@@ -48,7 +48,7 @@ pub struct Args {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let connection = args.endpoints.resolve()?;
     let client = build_client(connection.clone(), STATUS_TIMEOUT)?;
-    let deadline = Instant::now() + Duration::from_secs(args.wait_ready.unwrap_or(0));
+    let deadline = Instant::now() + args.wait_ready.unwrap_or_default();
     let mut probes = loop {
         let probes = probe::probe_all_nodes(&client).await;
         if probes.iter().all(Probe::is_ready) || Instant::now() >= deadline {

@@ -106,7 +106,7 @@ pub(crate) async fn show_object(
     let ObjectContents { name, sizes, storage, cursor } = shown.ok_or_else(|| {
         let is_id =
             asked.as_ref().is_some_and(|name| name.len() == 64 && hex::decode(name).is_ok());
-        let hint = if is_id { "; for an id, use --id, or /id/ in the path" } else { "" };
+        let hint = if is_id { "; for an id, use --object-id, or /id/ in the path" } else { "" };
         let key = if asked.is_some() { "name" } else { "id" };
         Error::not_found(format!("{} has no object of this {key}{hint}", binding.name))
     })?;
