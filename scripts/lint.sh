@@ -32,6 +32,7 @@ run biome ci --error-on-warnings
 run shfmt --indent 2 --case-indent --diff "${shell[@]}"
 run shellcheck --external-sources "${shell[@]}"
 run actionlint .github/workflows/*.yml
+run git apply --check tests/upgrade/next.patch
 run mdbook build
 run cargo-deny --locked check bans licenses sources
 # Fetched apart from the check, to tell an unreachable network from an advisory.

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -91,6 +92,35 @@ fn every_request_and_reply_with_content_has_a_valid_seed() {
             };
             assert!(decode(&encoded(&())).is_ok() || seeds.iter().any(is_seed), "kind {kind}");
         }
+    }
+}
+
+/// The samples of all releases. See `tests/formats/README.md`.
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats");
+/// Each line contains a seed's target, its name, and its bytes in hexadecimal.
+const SAMPLES: &str = "messages.txt";
+
+#[test]
+#[ignore = "writes tests/formats"]
+fn write_samples() {
+    let path = format!("{RELEASES}/{}/{SAMPLES}", env!("CARGO_PKG_VERSION"));
+    let mut file = fs::File::create_new(path).unwrap();
+    for (target, name, bytes) in [messages(), values()].concat() {
+        if is_accepted(target, &bytes) {
+            writeln!(file, "{target} {name} {}", hex::encode(bytes)).unwrap();
+        }
+    }
+}
+
+#[test]
+fn the_messages_and_stored_values_of_a_release_are_decoded() {
+    let paths = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path().join(SAMPLES));
+    let text: String =
+        paths.filter(|path| path.exists()).map(|path| fs::read_to_string(path).unwrap()).collect();
+    assert!(!text.is_empty());
+    for line in text.lines() {
+        let words: Vec<_> = line.split(' ').collect();
+        assert!(is_accepted(words[0], &hex::decode(words[2]).unwrap()), "{line}");
     }
 }
 

@@ -90,15 +90,22 @@ use crate::*;
 
 #[test]
 fn scripts() {
+    run_scripts().for_each(drop);
+}
+
+/// Runs each script, and returns its path and the batches that it has applied.
+pub(super) fn run_scripts() -> impl Iterator<Item = (String, Vec<Batch>)> {
     let list = |dir| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut paths: Vec<_> =
         list(std::path::PathBuf::from("tests/scripts")).flat_map(list).collect();
     paths.sort();
     assert!(!paths.is_empty());
-    for path in paths {
+    paths.into_iter().map(|path| {
         println!("{}", path.display());
-        goldenscript::run(&mut Runner::new(), &path).unwrap();
-    }
+        let mut runner = Runner::new();
+        goldenscript::run(&mut runner, &path).unwrap();
+        (path.display().to_string(), runner.applied)
+    })
 }
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -112,6 +119,7 @@ struct Runner {
     session: u64,
     /// The last sequence number of each session.
     sequences: BTreeMap<u64, u64>,
+    applied: Vec<Batch>,
     /// The batch that `begin` has started.
     batch: Option<Batch>,
     /// The texts behind the hashes in keys, so that people can read a dump.
@@ -173,6 +181,7 @@ impl Runner {
             at_ms: 0,
             session: 0,
             sequences: BTreeMap::new(),
+            applied: Vec::new(),
             batch: None,
             names: BTreeMap::from([([0; 16], "ledger".to_owned())]),
             reservations: Vec::new(),
@@ -649,6 +658,7 @@ impl Runner {
     fn apply(&mut self, batch: Batch, context: &Context) -> Result<String> {
         let (outcomes, effects) = self.machine.apply(&self.rows, &batch)?;
         self.rows.apply(&effects);
+        self.applied.push(batch.clone());
         assert_sound(&self.machine, &self.rows);
         let mut output = String::new();
         for outcome in &outcomes {

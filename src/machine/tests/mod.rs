@@ -10,3 +10,4 @@ mod model;
 mod oracle;
 mod plans;
 mod properties;
+mod releases;

@@ -1,5 +1,4 @@
-//! The data directory and the backup of 0.1.0 are rejected untouched, and its receipts still verify. See
-//! `tests/formats/README.md`.
+//! What this build does with the files that releases have written. See `tests/formats/README.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,9 +6,53 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-use crate::support::{Ports, Setup, TestCluster, run};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-const SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/0.1.0");
+use super::backup::restored;
+use super::exchanges::{Exchange, store_samples};
+use crate::audit::archive::wait_having;
+use crate::support::{Ports, Setup, Shim, TestCluster, now_ms, run, wait_until};
+
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats");
+
+/// The contents of `responses.json`.
+#[derive(Serialize, Deserialize)]
+struct Responses {
+    /// The time after the last sample was written, in ms since the Unix epoch.
+    at_ms: u64,
+    exchanges: Vec<Exchange>,
+}
+
+/// Returns the directories of the releases that have the sample `file`. There must be at least one.
+pub(super) fn find_releases(file: &str) -> Vec<PathBuf> {
+    let dirs = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path());
+    let dirs: Vec<_> = dirs.filter(|dir| dir.join(file).exists()).collect();
+    assert!(!dirs.is_empty(), "no release has {file}");
+    dirs
+}
+
+/// Returns the path for a new sample of this version.
+pub(super) fn new_sample_path(file: &str) -> PathBuf {
+    let path = Path::new(RELEASES).join(env!("CARGO_PKG_VERSION")).join(file);
+    assert!(!path.exists(), "samples are never replaced");
+    path
+}
+
+/// Writes `dir/NAME` to the sample `NAME.tar.gz`, without RocksDB's logs, which describe this machine.
+pub(super) fn pack(dir: &Path, name: &str) {
+    let mut tar = Command::new("tar");
+    tar.current_dir(dir).args(["--sparse", "--owner=0", "--group=0", "--exclude=LOG*", "-czf"]);
+    tar.arg(new_sample_path(&format!("{name}.tar.gz"))).arg(name);
+    assert!(tar.status().unwrap().success());
+}
+
+/// Extracts a sample into `dir`.
+pub(super) fn unpack(sample: &Path, dir: &Path) {
+    let mut tar = Command::new("tar");
+    tar.current_dir(dir).args(["--no-same-owner", "-xzf"]).arg(sample);
+    assert!(tar.status().unwrap().success());
+}
 
 /// Returns the modification time and the contents of `path` and of everything below it. The time of a directory also
 /// reveals a file that was created and removed again.
@@ -34,10 +77,7 @@ async fn assert_rejected(dir: &Path, arguments: &[&str]) {
 #[tokio::test]
 async fn a_data_directory_of_0_1_0_is_rejected_untouched() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
-    let archive = format!("{SAMPLES}/data.tar.gz");
-    let mut tar = Command::new("tar");
-    tar.current_dir(cluster.dir()).args(["-xzf", &archive, "--no-same-owner"]);
-    assert!(tar.status().unwrap().success());
+    unpack(&Path::new(RELEASES).join("0.1.0/data.tar.gz"), cluster.dir());
     let (data, config) = (cluster.data(1), cluster.config(1).display().to_string());
     let serve = ["serve", "--config", &config];
     assert_rejected(&data, &serve).await;
@@ -58,7 +98,7 @@ async fn a_backup_of_0_1_0_is_rejected_untouched() {
     let folder = path("backups");
     let file = format!("{folder}/black-box_20261226T193730.267Z_{:032x}_56_node1.tar", 1);
     fs::create_dir(&folder).unwrap();
-    fs::copy(format!("{SAMPLES}/backup.tar"), &file).unwrap();
+    fs::copy(format!("{RELEASES}/0.1.0/backup.tar"), &file).unwrap();
     let ports = Ports::reserve(2);
     let init = [
         "init".to_owned(),
@@ -76,12 +116,118 @@ async fn a_backup_of_0_1_0_is_rejected_untouched() {
     }
 }
 
+/// Verifies `files` with a release's trust policy.
+async fn verify(release: &Path, files: &[PathBuf]) -> Result<(), String> {
+    let arguments = ["verify".into(), "--policy".into(), release.join("policy")];
+    let (code, output, error) = run(&[&arguments, files].concat()).output().await;
+    if code == Some(0) { Ok(()) } else { Err(format!("{files:?}: {output}{error}")) }
+}
+
 #[tokio::test]
-async fn the_receipt_and_the_bundles_of_0_1_0_still_verify() {
-    for files in [&["receipt"][..], &["log.bundle", "ledger.bundle"]] {
-        let mut arguments = vec!["verify".to_owned(), format!("--policy={SAMPLES}/policy")];
-        arguments.extend(files.iter().map(|file| format!("{SAMPLES}/{file}")));
-        let (code, output, error) = run(&arguments).output().await;
-        assert_eq!(code, Some(0), "{files:?}: {output}{error}");
+async fn the_receipts_bundles_and_archives_of_every_release_still_verify() {
+    for release in find_releases("policy") {
+        verify(&release, &[release.join("receipt")]).await.unwrap();
+        let bundles = ["log.bundle", "ledger.bundle"].map(|file| release.join(file));
+        verify(&release, &bundles).await.unwrap();
     }
+    for release in find_releases("archive.tar.gz") {
+        let dir = tempfile::tempdir().unwrap();
+        unpack(&release.join("archive.tar.gz"), dir.path());
+        verify(&release, &[dir.path().join("archive")]).await.unwrap();
+    }
+}
+
+fn single_node() -> Setup {
+    Setup { nodes: 1, tokens: true, ..Setup::default() }
+}
+
+/// Starts the node with the wall clock of the samples, so that nothing has expired, and repeats their requests.
+async fn assert_same_responses(cluster: &mut TestCluster, release: &Path) {
+    let responses = fs::read(release.join("responses.json")).unwrap();
+    let Responses { at_ms, exchanges } = serde_json::from_slice(&responses).unwrap();
+    let shim = Shim::compile("../../tools/compare/wallclock.c");
+    let (shift, shift_ms) = (cluster.dir().join("clock"), at_ms.wrapping_sub(now_ms()));
+    fs::write(&shift, shift_ms.wrapping_mul(1_000_000).to_ne_bytes()).unwrap();
+    let environment = [("LD_PRELOAD", shim.path().as_os_str()), ("BENCH_CLOCK", shift.as_os_str())];
+    cluster.restart_with(1, &environment);
+    cluster.wait_ready().await;
+    for exchange in &exchanges {
+        exchange.assert_repeats(cluster.api(), 1).await;
+    }
+    store_samples(cluster.api(), 1, "later").await;
+}
+
+#[tokio::test]
+async fn a_node_starts_on_the_data_directory_of_a_release() {
+    for release in find_releases("responses.json") {
+        let mut cluster = TestCluster::prepare(single_node());
+        unpack(&release.join("data1.tar.gz"), cluster.dir());
+        assert_same_responses(&mut cluster, &release).await;
+
+        // The ledger continues the one that an auditor has kept.
+        let bundle = cluster.dir().join("ledger.bundle");
+        fs::write(&bundle, cluster.api().get(1, "/ledger/tlog/bundle").await.body).unwrap();
+        verify(&release, &[release.join("ledger.bundle"), bundle]).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_scheduled_backup_of_a_release_is_restored() {
+    for release in find_releases("responses.json") {
+        let mut cluster = TestCluster::prepare(single_node());
+        unpack(&release.join("backups.tar.gz"), cluster.dir());
+        let backups = cluster.dir().join("backups");
+        restored(&mut cluster, &[1], &backups).await;
+        assert_same_responses(&mut cluster, &release).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "writes tests/formats"]
+async fn write_samples() {
+    let responses_path = new_sample_path("responses.json");
+    let mut cluster = TestCluster::start_as(single_node()).await;
+    let (api, dir) = (cluster.api().clone(), cluster.dir().to_owned());
+    // The first samples end up in table files, and most of the second only in the Raft log.
+    let mut exchanges = store_samples(&api, 1, "first").await;
+    exchanges.extend(store_samples(&api, 1, "second").await);
+    exchanges.push(Exchange::get("/admin/holds").record(&api, 1).await);
+
+    let log = "/do/AUDIT_LOGGER/name/proven";
+    let id =
+        api.log_at(1, &format!("{log}/log"), json!({"type": "t", "action": "a"}).to_string()).await;
+    for (file, path) in [
+        ("receipt", format!("{log}/proof?id={id}")),
+        ("log.bundle", format!("{log}/tlog/bundle")),
+        ("ledger.bundle", "/ledger/tlog/bundle".to_owned()),
+        ("policy", "/ledger/tlog/policy".to_owned()),
+    ] {
+        fs::write(new_sample_path(file), api.get(1, &path).await.body).unwrap();
+    }
+    cluster.kill(1);
+    pack(&dir, "data1");
+
+    let backups = format!("backups.url = \"file://{}/backups\"\n[[nodes]]", dir.display());
+    cluster.reconfigure(1, "[[nodes]]", &backups);
+    cluster.start_node(1).await;
+    wait_until("a backup is complete", async || {
+        let entries = api.admin_log(1, &json!({"action": "backup.scheduled"})).await;
+        if entries.is_empty() { Err("there is none".to_owned()) } else { Ok(()) }
+    })
+    .await;
+    pack(&dir, "backups");
+    let responses = Responses { at_ms: now_ms(), exchanges };
+    fs::write(&responses_path, serde_json::to_string_pretty(&responses).unwrap() + "\n").unwrap();
+
+    let archive = dir.join("archive");
+    fs::create_dir(&archive).unwrap();
+    let options = "--retention 1s --usage-retention 1s --yes";
+    cluster
+        .command_ok(&format!("settings set --archive file://{} {options}", archive.display()))
+        .await;
+    wait_having(&archive, "user-199", 2).await;
+    let (release, files) = (responses_path.parent().unwrap(), [archive]);
+    wait_until("the archive is complete", async || verify(release, &files).await).await;
+    cluster.terminate(1).await;
+    pack(&dir, "archive");
 }

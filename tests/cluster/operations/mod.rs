@@ -1,6 +1,7 @@
 //! What operators do: installation, membership, backups, security and monitoring.
 
 pub mod backup;
+mod exchanges;
 mod formats;
 mod lifecycle;
 mod members;

@@ -17,6 +17,7 @@ use tallykeep_cli::{Endpoints, LocalNode};
 use tallykeep_tlog::{KeyKind, SecretKey};
 use tallykeep_tls::Trust;
 
+use super::formats::{find_releases, pack, unpack};
 use crate::support::{Api, Ports, Process, Response, check_body, is_free, run, wait_until};
 
 /// A machine. Dropping it kills its node.
@@ -275,7 +276,7 @@ async fn a_node_that_the_cluster_cannot_reach_does_not_join() {
     for (port, option) in ["--http-listen", "--peer-listen"].into_iter().enumerate() {
         let host = Host::new();
         let number = host.ports.numbers()[port];
-        let command = format!("{} {option} 127.0.0.9:{number} --timeout 0", commands[port]);
+        let command = format!("{} {option} 127.0.0.9:{number} --timeout 0s", commands[port]);
         fails(host.start(&command), &format!("cannot reach 127.0.0.1:{number}")).await;
     }
     first.has_voters(&[1]).await;
@@ -477,6 +478,40 @@ async fn init_restores_a_backup_for_unchanged_applications_but_without_its_join_
     endorse(&old, "--single-node").succeeds().await;
     assert!(new.verify_ledger(&policy).await.unwrap().contains("was restored"));
     wait_for_finding(false).await;
+}
+
+#[tokio::test]
+async fn init_restores_the_backup_and_the_recovery_file_of_a_release() {
+    for release in find_releases("recovery.tar.gz") {
+        let host = Host::new();
+        unpack(&release.join("recovery.tar.gz"), host.root.path());
+        let dir = host.path("recovery").display().to_string();
+        let key = format!("--recovery-file {dir}/recovery.toml");
+        host.start(&format!("init --restore {dir}/backup.tar {key}")).succeeds().await;
+        let token = fs::read_to_string(host.path("recovery/token")).unwrap();
+        let application = host.api().with_token(Some(&token));
+        application.check(1, "alice", 5, 60_000).await.assert_allowed(5, 4);
+        host.operate(&format!("members endorse {key} --single-node")).succeeds().await;
+        host.verify_ledger(&host.path("recovery/policy")).await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "writes tests/formats"]
+async fn write_samples() {
+    let (host, _) = Host::first().await;
+    let (api, dir) = (host.api(), host.path("recovery"));
+    fs::create_dir(&dir).unwrap();
+    let token = api.post(1, "/admin/tokens", r#"{"name":"shop","scopes":["check"]}"#).await.json();
+    fs::write(dir.join("token"), token["token"].as_str().unwrap()).unwrap();
+    api.wait_status(1, "/ledger/tlog/policy", 200).await;
+    fs::copy(host.keep_policy().await, dir.join("policy")).unwrap();
+    host.operate(&format!("backup {}/backup.tar", dir.display())).succeeds().await;
+    let mut file = host.read_toml("etc/recovery.toml");
+    // A restored node would otherwise write its backups outside its own test's directory.
+    file["settings"].as_table_mut().unwrap().remove("backups");
+    fs::write(dir.join("recovery.toml"), file.to_string()).unwrap();
+    pack(host.root.path(), "recovery");
 }
 
 #[tokio::test]

@@ -1,11 +1,12 @@
 //! Builds of different versions in one cluster. With `version_max`, a node accepts the commands of an earlier build and
 //! rejects all others, as that build would.
 
+use std::env;
 use std::sync::Arc;
 
 use serde_json::Value;
 
-use tallykeep_machine::{Command, Outcome, Rejection};
+use tallykeep_machine::{Command, Outcome, Rejection, VERSION_MAX};
 use tallykeep_peer::Tcp;
 use tallykeep_primitives::error::{Code, Result};
 use tallykeep_propose::NodeFile;
@@ -13,7 +14,8 @@ use tallykeep_raft::{Node, NodeAddress, RaftSettings};
 use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::{LogStore, Snapshots, StateOptions, StateStore};
 
-use crate::support::{Load, Setup, TestCluster, run, wait_until};
+use super::exchanges::store_samples;
+use crate::support::{Cause, Load, Setup, TestCluster, run, wait_until};
 
 /// Workers of a load.
 const WORKERS: usize = 8;
@@ -106,6 +108,75 @@ async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
     let (code, _, complaint) = run(&arguments).output().await;
     assert_eq!(code, Some(4), "{complaint}");
     assert!(complaint.contains("node_too_old"), "{complaint}");
+}
+
+/// Upgrades to the build with `tests/upgrade/next.patch`, rolls back, and upgrades again, all under load.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the second build that tests/upgrade/run.sh makes"]
+async fn a_rolling_upgrade_to_a_build_with_one_more_command() {
+    let old = env::var_os("TALLYKEEP_OLD_BIN").unwrap_or(env!("CARGO_BIN_EXE_tallykeep").into());
+    let new = env::var_os("TALLYKEEP_NEXT_BIN").expect("TALLYKEEP_NEXT_BIN");
+    let mut cluster = TestCluster::prepare(Setup { tokens: true, tls: true, ..Setup::default() });
+    for id in cluster.ids() {
+        cluster.install(id, &old);
+    }
+    cluster.start_all().await;
+    let version = cluster.report(1).await.unwrap()["nodes"][0]["versionMax"].as_u64().unwrap();
+    all_are_at(&cluster, version).await;
+    let version_max = version.to_string();
+    let pinned = [("TALLYKEEP__VERSION_MAX", version_max.as_ref())];
+
+    let api = cluster.api().clone();
+    let mut exchanges = store_samples(&api, 1, "before").await;
+    let load = Load::start(&api, &cluster.ids(), WORKERS);
+    for (round, program, environment) in
+        [("trial", &new, &pinned[..]), ("rollback", &old, &[]), ("upgrade", &new, &[])]
+    {
+        for id in cluster.ids() {
+            println!("{round}: node {id}");
+            load.progress(SOME).await;
+            cluster.terminate(id).await;
+            cluster.install(id, program);
+            // The other two nodes run the other build, so a snapshot passes between the builds.
+            let needs_snapshot = id == 1 && round != "upgrade";
+            if needs_snapshot {
+                cluster.wipe(id);
+            }
+            let log_start = cluster.log(id).len();
+            cluster.restart_with(id, environment);
+            cluster.wait_ready().await;
+            assert!(
+                !needs_snapshot || cluster.log(id)[log_start..].contains("installed a snapshot")
+            );
+            exchanges.extend(store_samples(&api, id, &format!("{round}-{id}")).await);
+            for exchange in &exchanges {
+                exchange.assert_repeats(&api, id).await;
+            }
+            if *program == new && (round, id) != ("upgrade", 3) {
+                api.post(id, "/admin/next", "").await.problem(503, "not_yet_supported");
+            }
+        }
+    }
+    all_are_at(&cluster, u64::from(VERSION_MAX) + 1).await;
+    for id in cluster.ids() {
+        // The command counts its calls, so this also shows that no rejected call was applied.
+        assert_eq!(api.post(id, "/admin/next", "").await.json(), id);
+    }
+    load.progress(SOME).await;
+    let record = load.stop().await;
+    for failure in &record.failures {
+        // A client that finds its node stopped uses the next one.
+        assert!(matches!(failure.why, Cause::NotConnected | Cause::Closed), "{failure:?}");
+    }
+    record.verify(&api, 1, true).await;
+    cluster.assert_equal_state().await;
+
+    // The old build now rejects the data, and must not mistake it for corruption.
+    cluster.terminate(3).await;
+    cluster.assert_start_fails(3, "upgrade this node").await;
+    cluster.start_node(3).await;
+    assert!(!cluster.log(3).contains("quarantin"));
+    cluster.assert_equal_state().await;
 }
 
 /// Proposes a command of version 2 to a new single-node cluster that supports versions up to `version_max`. No HTTP

@@ -262,6 +262,11 @@ impl TestCluster {
         self.node(id).start(environment);
     }
 
+    /// Makes a node run `program` from its next start on.
+    pub fn install(&mut self, id: u64, program: &OsStr) {
+        self.node(id).program = program.into();
+    }
+
     /// Starts all nodes except the spares, and waits until they are ready. None may be running.
     pub async fn start_all(&mut self) {
         for id in self.ids() {

@@ -18,6 +18,7 @@ const TAIL_LINES: usize = 60;
 pub(super) struct Node {
     pub(super) id: u64,
     pub(super) config: PathBuf,
+    pub(super) program: PathBuf,
     data: PathBuf,
     log: PathBuf,
     child: Option<Child>,
@@ -30,7 +31,7 @@ impl Node {
         let path = dir.join(format!("node{id}.toml"));
         fs::write(&path, config).expect("a file in a temporary directory");
         let (data, log) = (dir.join(format!("data{id}")), dir.join(format!("node{id}.log")));
-        Self { id, config: path, data, log, child: None, is_paused: false }
+        Self { id, config: path, program: PROGRAM.into(), data, log, child: None, is_paused: false }
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -41,7 +42,7 @@ impl Node {
     pub(super) fn start(&mut self, environment: &[(&str, &OsStr)]) {
         assert!(self.child.is_none(), "node {} runs already", self.id);
         let log = File::options().create(true).append(true).open(&self.log).expect("a log");
-        let child = tallykeep()
+        let child = prepare_command(&self.program)
             .args(["serve", "--config"])
             .arg(&self.config)
             .envs(environment.iter().copied())
@@ -145,9 +146,13 @@ fn signal(process: u32, name: &str) {
     assert!(sent.expect("a shell").success(), "SIG{name} was not sent");
 }
 
-/// The binary, without the developer's environment variables that would affect it.
 fn tallykeep() -> Command {
-    let mut command = Command::new(PROGRAM);
+    prepare_command(Path::new(PROGRAM))
+}
+
+/// Returns a command for `program`, without the developer's environment variables that would affect it.
+fn prepare_command(program: &Path) -> Command {
+    let mut command = Command::new(program);
     command
         .env_remove("TALLYKEEP_CA")
         .env_remove("TALLYKEEP_DATA")

@@ -1,0 +1,68 @@
+//! A Raft log that a release has written still produces the same state, so both builds can run in one cluster. See
+//! `tests/formats/README.md` at the repository's root.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use serde::{Deserialize, Serialize};
+
+use super::golden::run_scripts;
+use super::memory::Memory;
+use crate::{Batch, Machine, VERSION_MAX};
+
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats");
+const FILE: &str = "raft-logs.json.gz";
+
+/// The batches that one golden script has applied, and the resulting state hash, in hexadecimal.
+#[derive(Serialize, Deserialize)]
+struct Log {
+    script: String,
+    batches: Vec<String>,
+    state_hash: String,
+}
+
+/// Applies encoded batches to an empty machine, and returns its state hash.
+fn replay(batches: &[String]) -> String {
+    let mut rows = Memory::default();
+    let mut machine = Machine::load(&rows).unwrap();
+    for bytes in batches.iter().map(|batch| hex::decode(batch).unwrap()) {
+        let batch = Batch::decode(&bytes, VERSION_MAX).unwrap();
+        assert!(batch.encode() == bytes, "the encoding of {batch:?} has changed");
+        let (_, effects) = machine.apply(&rows, &batch).unwrap();
+        rows.apply(&effects);
+    }
+    hex::encode(machine.hash())
+}
+
+#[test]
+fn the_raft_logs_of_a_release_produce_the_same_state_hashes() {
+    let paths = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path().join(FILE));
+    let paths: Vec<_> = paths.filter(|path| path.exists()).collect();
+    assert!(!paths.is_empty());
+    for path in paths {
+        let text = io::read_to_string(GzDecoder::new(File::open(&path).unwrap())).unwrap();
+        for log in serde_json::from_str::<Vec<Log>>(&text).unwrap() {
+            assert_eq!(replay(&log.batches), log.state_hash, "{} in {path:?}", log.script);
+        }
+    }
+}
+
+#[test]
+#[ignore = "writes tests/formats"]
+fn write_samples() {
+    // A script may use a version that no release has defined yet.
+    let is_released = |batch: &Batch| Batch::decode(&batch.encode(), VERSION_MAX).is_ok();
+    let scripts = run_scripts().filter(|(_, batches)| batches.iter().all(is_released));
+    let logs = scripts.map(|(script, batches)| {
+        let batches: Vec<_> = batches.iter().map(|batch| hex::encode(batch.encode())).collect();
+        Log { script, state_hash: replay(&batches), batches }
+    });
+    let path = Path::new(RELEASES).join(env!("CARGO_PKG_VERSION")).join(FILE);
+    let mut file = GzEncoder::new(File::create_new(path).unwrap(), Compression::best());
+    serde_json::to_writer(&mut file, &logs.collect::<Vec<_>>()).unwrap();
+    file.finish().unwrap();
+}

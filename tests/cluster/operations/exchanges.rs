@@ -1,0 +1,156 @@
+//! Recorded requests and responses, which show that another build reads the same data in the same way.
+
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::support::{Api, Response, wait_until};
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// Fields whose values depend on the time of the request, or change in a restore.
+const VOLATILE: [&str; 5] = ["retryAfter", "resetTime", "requestId", "cursor", "incomplete"];
+
+/// A request that changes nothing when it is repeated, and its response.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Exchange {
+    /// The method and the path, such as `GET /ledger`.
+    request: String,
+    body: Value,
+    /// Replaces the operator's token.
+    token: Option<String>,
+    idempotency_key: Option<String>,
+    response: Value,
+}
+
+impl Exchange {
+    fn new(request: &str, body: Value) -> Self {
+        Self { request: request.to_owned(), body, ..Self::default() }
+    }
+
+    /// Creates a GET request for `path`.
+    pub fn get(path: &str) -> Self {
+        Self::new(&format!("GET {path}"), Value::Null)
+    }
+
+    async fn send(&self, api: &Api, node: u64) -> Value {
+        let (method, path) = self.request.split_once(' ').expect("a method and a path");
+        let api = api.with_token(self.token.as_deref().or(api.token()));
+        let mut request = api.request(Method::from_bytes(method.as_bytes()).unwrap(), node, path);
+        if let Some(key) = &self.idempotency_key {
+            request = request.header("Idempotency-Key", key);
+        }
+        if !self.body.is_null() {
+            request = request.body(self.body.to_string());
+        }
+        let response = Response::fetch(request).await.expect("a response");
+        assert!([200, 429].contains(&response.status), "{}: {}", self.request, response.text());
+        response.json()
+    }
+
+    /// Sends the request, and stores the response.
+    pub async fn record(self, api: &Api, node: u64) -> Self {
+        Self { response: self.send(api, node).await, ..self }
+    }
+
+    /// Asserts that a node returns the recorded response, possibly with additional fields.
+    pub async fn assert_repeats(&self, api: &Api, node: u64) {
+        let (request, now, then) = (&self.request, self.send(api, node).await, &self.response);
+        assert!(includes(&now, then), "{request} at node {node}\nnow:  {now}\nthen: {then}");
+    }
+}
+
+fn includes(now: &Value, then: &Value) -> bool {
+    match (now, then) {
+        (Value::Object(now), Value::Object(then)) => then.iter().all(|(name, then)| {
+            now.get(name).is_some_and(|now| VOLATILE.contains(&&**name) || includes(now, then))
+        }),
+        (Value::Array(now), Value::Array(then)) => {
+            now.len() == then.len() && now.iter().zip(then).all(|(now, then)| includes(now, then))
+        }
+        _ => now == then,
+    }
+}
+
+/// Stores a token, counts, credits and audit entries under `name`, and returns exchanges that read them.
+pub async fn store_samples(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
+    // An erasure truncates the Raft log. It comes first, so that the other writes remain in that log.
+    let mut requests = store_entries(api, node, name).await;
+    requests.extend(store_counts(api, node, name).await);
+    let token = json!({"name": name, "scopes": ["check"]});
+    let token = Exchange::new("POST /admin/tokens", token).send(api, node).await;
+    requests.push(Exchange {
+        token: Some(token["token"].as_str().unwrap().to_owned()),
+        idempotency_key: Some("once".to_owned()),
+        ..Exchange::new("POST /check", json!({"type": name, "identifier": "dave"}))
+    });
+    let mut exchanges = Vec::new();
+    for request in requests {
+        exchanges.push(request.record(api, node).await);
+    }
+    exchanges
+}
+
+async fn store_counts(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
+    let send = async |request: &str, body| Exchange::new(request, body).send(api, node).await;
+    let now_ms = api.get_json(node, "/admin/clock").await["time"].as_u64().unwrap() / 1000 * 1000;
+    let limits = json!([
+        {"name": "fixed", "requests": 50, "windowMs": DAY_MS},
+        {"name": "sliding", "requests": 60, "windowMs": 400 * DAY_MS, "algorithm": "sliding-window"},
+        {"name": "bucket", "requests": 1, "burst": 70, "windowMs": DAY_MS, "algorithm": "token-bucket"},
+        {"name": "tokens", "requests": 10, "period": "month", "anchorTime": now_ms - DAY_MS, "metered": true},
+    ]);
+    let policy = format!("/admin/policies/{name}");
+    api.put(node, &policy, &json!({"limits": limits})).await;
+    let block = json!({"blocked": true, "until": now_ms + DAY_MS});
+    api.put(node, &format!("{policy}/identifiers/mallory"), &block).await;
+    let grant =
+        json!({"type": name, "identifier": "alice", "id": "p", "limit": "tokens", "amount": 30});
+    send("POST /grants", grant).await;
+
+    let check = |who: &str, cost: u64| json!({"type": name, "identifier": who, "cost": cost});
+    assert_eq!(send("POST /check", check("alice", 17)).await["balance"], 23);
+    send("POST /charge", check("bob", 100)).await;
+    let mut reserve = check("carol", 9);
+    reserve["ttlMs"] = DAY_MS.into();
+    let reservation = send("POST /reserve", reserve).await["reservation"].take();
+    vec![
+        Exchange::get(&policy),
+        Exchange::new("POST /check", check("alice", 0)),
+        Exchange::new("POST /check", check("bob", 1)),
+        Exchange::new("POST /check", check("carol", 0)),
+        Exchange::new("POST /check", check("mallory", 1)),
+        Exchange::get(&format!("/reservations/{}", reservation.as_str().unwrap())),
+        Exchange::get(&format!("/grants?type={name}&identifier=alice")),
+        Exchange::get(&format!("/usage?type={name}&identifier=alice")),
+    ]
+}
+
+async fn store_entries(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
+    let send = async |request: &str, body| Exchange::new(request, body).send(api, node).await;
+    let log = format!("/do/AUDIT_LOGGER/name/{name}");
+    let entry = |n: u32| {
+        let user = format!("user-{}", n % 200);
+        json!({"type": name, "action": "a", "userId": user, "tenant": "t", "details": {"n": n}})
+    };
+    // These entries fill at least one block.
+    let entries: Vec<_> = (0..300).map(entry).collect();
+    send(&format!("POST {log}/log/batch"), json!({"entries": entries})).await;
+    let id = send(&format!("POST {log}/log"), entry(300)).await["id"].take();
+    let redact = format!("POST /admin/redactions/AUDIT_LOGGER/name/{name}");
+    send(&redact, json!({"id": id, "reason": "requested"})).await;
+    wait_until("the redacted entry is erased", async || {
+        let erasure = api.get(node, "/admin/redactions").await.json();
+        if erasure["pendingNodes"] == json!([]) { Ok(()) } else { Err(erasure.to_string()) }
+    })
+    .await;
+    let hold = json!({"reason": "a case", "startTime": 0, "endTime": 1});
+    api.put(node, &format!("/admin/holds/{name}"), &hold).await;
+    send("POST /log", entry(0)).await;
+    vec![
+        Exchange::new("POST /query", json!({"type": name})),
+        Exchange::new(&format!("POST {log}/query"), json!({"limit": 2})),
+        Exchange::new(&format!("POST {log}/query"), json!({"userId": "user-7"})),
+        Exchange::new(&format!("POST {log}/query"), json!({"details": {"n": 42}})),
+        Exchange::new(&format!("POST {log}/count"), json!({"by": "action"})),
+    ]
+}
