@@ -113,7 +113,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The nodes have run different versions for a day."
-          runbook_url: docs/operations/alerts.md#tallykeepupgradeunfinished
+          runbook_url: docs/operations/alerts.md#upgrade_unfinished
 
       # Health findings. The node owns the thresholds and the label `severity`. These rules only decide how long a finding may
       # last before somebody is notified. A finding raises one alert, however many nodes report it.
@@ -124,7 +124,7 @@ groups:
           finding=~"audit_differs|witness_conflict|data_quarantined"}) == 1
         annotations: &finding
           summary: "The cluster reports {{ $labels.finding }}. Run `tallykeep status` for details."
-          runbook_url: docs/operations/alerts.md#{{ reReplaceAll "_" "" $labels.finding | print "tallykeep" }}
+          runbook_url: docs/operations/alerts.md#{{ $labels.finding }}
 
       - alert: TallykeepStalled
         # Work that normally finishes, or succeeds on a retry, without an operator.

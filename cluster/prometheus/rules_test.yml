@@ -145,7 +145,7 @@ tests:
           - exp_labels: { job: tallykeep, severity: critical, finding: peer_unreachable }
             exp_annotations:
               summary: "The cluster reports peer_unreachable. Run `tallykeep status` for details."
-              runbook_url: docs/operations/alerts.md#tallykeeppeerunreachable
+              runbook_url: docs/operations/alerts.md#peer_unreachable
 
   - name: a node has corrupt data
     interval: 1m

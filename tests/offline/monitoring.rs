@@ -60,11 +60,11 @@ fn every_alert_is_tested_and_documented() {
     for name in &alerts {
         assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} is not tested");
         let has_runbook = rules.contains(&format!("alerts.md#{}\n", name.to_lowercase()));
-        // The alerts in the page's table link to the section of their finding instead.
-        assert!(has_runbook || page.contains(&format!("| `{name}` |")), "{name} has no runbook");
+        // An alert for a finding links to that finding's section instead.
+        assert!(has_runbook || page.contains(&format!("`{name}`")), "{name} has no runbook");
     }
     for heading in page.lines().filter_map(|line| line.strip_prefix("### ")) {
-        let is_finding = FindingKind::ALL.iter().any(|it| heading == format!("Tallykeep{it:?}"));
+        let is_finding = FindingKind::ALL.iter().any(|it| heading == format!("`{}`", it.code()));
         assert!(is_finding || alerts.contains(&heading), "{heading} is no alert or finding");
     }
 }
@@ -78,11 +78,9 @@ fn every_finding_is_tested_and_has_a_section() {
         let severity = if kind.severity() == Severity::Problem { "critical" } else { "warning" };
         let labels = format!("finding=\"{code}\", severity=\"{severity}\"");
         assert!(tests.contains(&labels), "no test has a series with {labels}");
-        // The rules derive `runbook_url` in the same way.
-        let anchor = format!("tallykeep{}", code.replace('_', ""));
-        assert!(page.contains(&format!("### {anchor}\n")), "{code} has no section");
+        assert!(page.contains(&format!("### `{code}`\n")), "{code} has no section");
         let advice = kind.to_finding(None, String::new()).advice;
-        assert!(advice.ends_with(&format!("alerts.md#{anchor})")), "{advice}");
+        assert!(advice.ends_with(&format!("alerts.md#{code})")), "{advice}");
     }
 }
 

@@ -108,10 +108,10 @@ class Operator:
         """Returns a connection string."""
         scopes = " ".join(f"--scope {scope}" for scope in scopes)
         replacements = {"NAME": name, "--scope check --scope log": f"{scopes} {options}"}
-        return self.follow("alerts.md#tallykeeptokenexpires", "tokens create", replacements).strip()
+        return self.follow("alerts.md#token_expires", "tokens create", replacements).strip()
 
     def revoke_token(self, name):
-        self.follow("alerts.md#tallykeeptokenexpires", "tokens revoke", {"NAME": name})
+        self.follow("alerts.md#token_expires", "tokens revoke", {"NAME": name})
 
     def set_clock(self):
         self.follow("clock.md#set-the-clock", "clock set")
@@ -136,19 +136,19 @@ class Operator:
         for command in re.findall(r"(?m)^ +(tallykeep .*)$", salvaged.stdout):
             machine.run(command)
         if salvaged.returncode == 0:
-            self.follow("alerts.md#tallykeepdataquarantined", "rm -r", machine=machine)
+            self.follow("alerts.md#data_quarantined", "rm -r", machine=machine)
         else:
             machine.run(f"mv {HOME}/data/set-aside/1 quarantined")
 
     def introduce_ledger_to_witness(self):
         self.wait_for_finding("witness_rejects")
         address = {"10.0.0.1": self.machine.address}
-        policy = self.follow("alerts.md#tallykeepwitnessrejects", "curl", address)
+        policy = self.follow("alerts.md#witness_rejects", "curl", address)
         self.witness.switch_to_log(policy.split()[1])
 
     def endorse_keys(self):
         self.wait_for_finding("keys_not_endorsed")
-        self._use_recovery_file("alerts.md#tallykeepkeysnotendorsed", "members endorse")
+        self._use_recovery_file("alerts.md#keys_not_endorsed", "members endorse")
 
     def restore(self):
         """Installs three new machines from the newest backup and the recovery file."""

@@ -1,8 +1,8 @@
 //! Health findings: the conditions that a node detects and that need an operator's attention.
 //!
 //! The table in this module is the only list of findings. `/admin/cluster`, `tallykeep status`, `/ui` and the metric
-//! `tallykeep_health_finding` show the same findings. Each kind has an alert and a section in
-//! docs/operations/alerts.md, both named after it. `http/handlers/cluster/health/rules.rs` decides when a kind applies.
+//! `tallykeep_health_finding` show the same findings. Each kind has a section in docs/operations/alerts.md, whose
+//! heading is its code. `http/handlers/cluster/health/rules.rs` decides when a kind applies.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -103,8 +103,7 @@ impl FindingKind {
     /// Creates a finding of this kind about `node`, or about the whole cluster if `node` is `None`.
     pub fn to_finding(self, node: Option<u64>, message: String) -> Finding {
         let (code, severity, advice) = KINDS[self as usize];
-        let anchor = format!("tallykeep{}", code.replace('_', ""));
-        let advice = format!("{advice} (docs/operations/alerts.md#{anchor})");
+        let advice = format!("{advice} (docs/operations/alerts.md#{code})");
         Finding { kind: code.to_owned(), severity, node, message, advice }
     }
 }

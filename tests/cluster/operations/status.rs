@@ -197,7 +197,7 @@ async fn an_archive_that_cannot_be_written_is_a_problem_until_it_can() {
     let settings = format!("{NO_RESERVE}\narchive = {{ url = \"{url}\" }}");
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
     let (api, arguments) = (cluster.api(), ["--endpoint", cluster.api().url(1)]);
-    says(&arguments, 1, &["problem: node 1: the archive fails (", "#tallykeeparchivefails"]).await;
+    says(&arguments, 1, &["problem: node 1: the archive fails (", "#archive_fails"]).await;
     assert!(api.has_finding(1, "archive_fails").await);
 
     fs::remove_file(&mount).unwrap();

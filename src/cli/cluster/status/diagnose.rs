@@ -363,7 +363,7 @@ fn describe_tls_error(rejection: TlsRejection, reason: &str) -> String {
              one to the certificate (docs/operations/tls.md)"
         ),
         TlsRejection::Expired => "the certificate has expired: check this machine's clock, and renew it \
-            (docs/operations/alerts.md#tallykeepcertificateexpires)"
+            (docs/operations/alerts.md#certificate_expires)"
             .to_owned(),
         TlsRejection::NotYetValid => {
             "the certificate is not valid yet: correct the clock of this machine, or of the one that \

@@ -34,7 +34,7 @@ pub(crate) async fn serve_metrics(State(api): ApiState, client_budget: ClientBud
 async fn collect_metrics(api: &Arc<Api>) -> Result<Vec<u8>> {
     // This also sets the gauges of the stores and of overdue alarms.
     let mut findings = health::cluster_status(api).await.findings;
-    // Each node exports its own findings, so that an alert names the right instance.
+    // Each node exports its own findings, so that the label `instance` names the affected node.
     findings.retain(|finding| finding.node.is_none_or(|id| id == api.cluster.id()));
     let _guard = SCRAPE_LOCK.lock().await;
     health::set_gauges(|kind| findings.iter().any(|finding| finding.kind == kind.code()));
