@@ -319,12 +319,6 @@ impl Settings {
         Self { insecure: insecure || self.insecure, ..self }
     }
 
-    /// Replaces the `wrangler` file and its environment.
-    #[must_use]
-    pub fn with_wrangler(self, wrangler: Option<PathBuf>, environment: Option<String>) -> Self {
-        Self { wrangler, environment, ..self }
-    }
-
     /// Resolves all relative paths against `dir`.
     fn resolve_paths(&mut self, dir: &Path) {
         let token = self.auth.as_mut().and_then(|auth| auth.operator_token_file.as_mut());

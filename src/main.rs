@@ -207,8 +207,9 @@ async fn run(command: Command) -> ExitCode {
         }
         Command::Dev { data, listen, insecure, wrangler, environment } => {
             telemetry::init(LogFormat::Text);
-            let settings = Settings::for_development(data, listen).with_insecure(insecure);
-            serve(settings.with_wrangler(wrangler, environment)).await
+            let mut settings = Settings::for_development(data, listen).with_insecure(insecure);
+            (settings.wrangler, settings.environment) = (wrangler, environment);
+            serve(settings).await
         }
         Command::Certs { command } => exit_code(certs::run(command)),
         Command::Config { command } => {

@@ -155,16 +155,8 @@ async fn run_node(
     settings: &Settings,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
-    let LoadedConfig {
-        bindings,
-        file,
-        certificates,
-        backups,
-        witnesses,
-        recovery_key,
-        tracer,
-        exporter,
-    } = LoadedConfig::load(settings)?;
+    let LoadedConfig { bindings, file, certificates, backups, witnesses, recovery_key, traces } =
+        LoadedConfig::load(settings)?;
     let connections = connection_limits(settings);
     let names = addresses::load_cache(&settings.data).await;
     // Bind the ports first, because a port in use is the likeliest mistake, and the cheapest to detect.
@@ -254,6 +246,8 @@ async fn run_node(
     }
     let guard = api.guard.clone();
     background.spawn("tokens", async move { guard.run().await });
+    let (tracer, exporter) = traces.unzip();
+    let tracer = tracer.unwrap_or_default();
     let telemetry = Telemetry { tracer, slow_request: settings.telemetry.slow_request_threshold() };
     // Not essential: a node works without exporting spans.
     let mut exporting = tokio::task::JoinSet::new();
@@ -369,8 +363,7 @@ struct LoadedConfig {
     backups: Option<Arc<Backups>>,
     witnesses: Vec<Witness>,
     recovery_key: Option<VerifierKey>,
-    tracer: Tracer,
-    exporter: Option<Exporter>,
+    traces: Option<(Tracer, Exporter)>,
 }
 
 impl LoadedConfig {
@@ -387,20 +380,7 @@ impl LoadedConfig {
             settings.ledger.build_witnesses(&settings.cluster).map_err(ServeError::Witness)?;
         let recovery_key = settings.ledger.parse_recovery_key().map_err(ServeError::Ledger)?;
         let traces = settings.create_tracer().map_err(ServeError::Telemetry)?;
-        let (tracer, exporter) = match traces {
-            Some((tracer, exporter)) => (tracer, Some(exporter)),
-            None => (Tracer::default(), None),
-        };
-        Ok(Self {
-            bindings,
-            file,
-            certificates,
-            backups,
-            witnesses,
-            recovery_key,
-            tracer,
-            exporter,
-        })
+        Ok(Self { bindings, file, certificates, backups, witnesses, recovery_key, traces })
     }
 }
 

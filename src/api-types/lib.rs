@@ -15,44 +15,23 @@ pub mod cluster;
 mod limits;
 mod read;
 
-pub use audit::entries::{Alteration, Entry, ImportedEntry, LogEntry};
-pub use audit::feed::{Feed, FeedItem, FeedPage, FeedStart};
+pub use audit::entries::*;
+pub use audit::feed::*;
 pub use audit::filter::RawFilter;
-pub use audit::legal_holds::{LegalHold, LegalHolds, NewLegalHold};
-pub use audit::log::{
-    Count, Counts, GroupCount, ImportResult, ImportResults, LogResponse, LogResult, LogResults,
-    Order, Page, Query, TailedRequest,
-};
-pub use audit::redactions::{
-    Erasure, FilteredRedaction, NewRedaction, RedactedEntry, RedactedLog, Redaction, Redactions,
-    RepeatedRedactions,
-};
-pub use batch::{ChargeBatch, CheckBatch, ImportBatch, Items, LogBatch};
-pub use cluster::clock::{Clock, ConfirmClock};
-pub use cluster::health::{Finding, FindingKind, Severity};
-pub use cluster::join::{
-    Admission, Candidate, Endorsement, JoinToken, JoinTokenResponse, JoinTtlMs, NewJoinToken,
-    NodeAssignment,
-};
-pub use cluster::objects::{Binding, Bindings, Object, ObjectDetails, Objects, Row};
-pub use cluster::settings::{
-    HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, Quota, QuotaChange, ResponsesMax,
-    RetentionMs, Settings, SettingsChange,
-};
-pub use cluster::status::{
-    Backups, Certificate, Change, Cluster, Disk, Member, MembersResponse, Membership, Node, Role,
-    StateHash, View,
-};
-pub use cluster::tokens::{NewToken, RequestsPerSecond, Token, TokenResponse, Tokens, TtlMs};
-pub use limits::domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
-pub use limits::limiters::{
-    AppliedLimits, AtomicDecision, Charge, Check, CheckResult, CheckResults, Commit, Decision,
-    EXAMPLE_RESERVATION, ExceptedIdentifier, Exception, Exceptions, Extend, LimitCount,
-    LimitDecision, Limiter, NamedLimitDecision, NewPolicy, Policies, Policy, Refund,
-    RefundResponse, Reservation, ReservationState, Reserve, Reset, Rule, RuleSource, StoreResponse,
-    TopLimiter, TopLimiters,
-};
-pub use limits::usage::{Grants, NewGrant, Revocation, UsagePage, UsagePeriod, UsageStatus};
+pub use audit::legal_holds::*;
+pub use audit::log::*;
+pub use audit::redactions::*;
+pub use batch::*;
+pub use cluster::clock::*;
+pub use cluster::health::*;
+pub use cluster::join::*;
+pub use cluster::objects::*;
+pub use cluster::settings::*;
+pub use cluster::status::*;
+pub use cluster::tokens::*;
+pub use limits::domains::*;
+pub use limits::limiters::*;
+pub use limits::usage::*;
 pub use read::{json_syntax_error, parse_object, parse_strict, parse_value};
 
 use schemars::JsonSchema;

@@ -1,6 +1,5 @@
 //! Reads a backup and its shared copies, from this machine or from a bucket.
 
-use std::fmt;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::path::PathBuf;
@@ -23,11 +22,13 @@ pub(crate) const SHARED_DIR: &str = "files";
 
 /// A backup's tar file or one of its shared copies. It is displayed as its path or its URL. Reading blocks, so it must
 /// not happen on a thread of the async runtime.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Display)]
 pub enum BackupFile {
     /// A file on this machine.
+    #[display("{}", _0.display())]
     Path(PathBuf),
     /// A file in a bucket.
+    #[display("{}", _0.url)]
     Object(Object),
 }
 
@@ -130,13 +131,4 @@ pub(crate) fn hash(
         reader.consume(chunk.len());
     }
     Ok(hex::encode(hash.finalize()))
-}
-
-impl fmt::Display for BackupFile {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Path(path) => path.display().fmt(to),
-            Self::Object(object) => object.url.fmt(to),
-        }
-    }
 }

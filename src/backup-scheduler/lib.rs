@@ -20,9 +20,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -105,7 +106,7 @@ impl Backups {
 
     /// Returns the backup status that is shown to operators.
     pub fn status_report(&self) -> tallykeep_api_types::Backups {
-        let Status { newest_ms, error, deleted_for_space, .. } = self.lock_status().clone();
+        let Status { newest_ms, error, deleted_for_space, .. } = self.status.lock().clone();
         let (url, interval_ms) = (self.store.url().to_owned(), self.schedule.interval_ms);
         tallykeep_api_types::Backups {
             url,
@@ -121,7 +122,7 @@ impl Backups {
     pub fn newest_age_ms(&self, now_ms: u64) -> u64 {
         let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         // A backup from the future must not hide that later ones fail.
-        self.lock_status().newest_ms.map_or(uptime_ms, |ms| ms.abs_diff(now_ms))
+        self.status.lock().newest_ms.map_or(uptime_ms, |ms| ms.abs_diff(now_ms))
     }
 
     /// Returns the URL of each backup of the cluster, with the time at which its rotation is due, in ms since the Unix
@@ -169,7 +170,7 @@ impl Backups {
                 Err(error) => {
                     metrics().backup_failures.inc();
                     tracing::warn!(url = self.store.url(), %error, "a scheduled backup failed");
-                    self.lock_status().error = Some(error.to_string());
+                    self.status.lock().error = Some(error.to_string());
                     self.pause(node, turn * RETRY_TURNS).await;
                 }
             }
@@ -196,7 +197,7 @@ impl Backups {
         let Some(incarnation) = incarnation(node) else { return Ok(None) };
         self.store.create_dir().await?;
         let own = self.list(incarnation).await?;
-        self.lock_status().newest_ms = own.verified.last().map(|newest| newest.time_ms);
+        self.status.lock().newest_ms = own.verified.last().map(|newest| newest.time_ms);
         if !can_back_up(node) {
             *due_since = None;
             return Ok(None);
@@ -216,7 +217,7 @@ impl Backups {
             return Ok(None);
         }
         removed?;
-        self.lock_status().error.take_if(|_| self.schedule.has_current_backup(&own, node.now_ms()));
+        self.status.lock().error.take_if(|_| self.schedule.has_current_backup(&own, node.now_ms()));
         Ok(None)
     }
 
@@ -239,7 +240,7 @@ impl Backups {
 
     async fn remove_obsolete(&self, node: &Node, incarnation: u128) -> io::Result<()> {
         let listing = self.list(incarnation).await?;
-        self.lock_status().deleted_for_space &= listing.verified.len() < self.schedule.keep;
+        self.status.lock().deleted_for_space &= listing.verified.len() < self.schedule.keep;
         let mut result = Ok(());
         for name in self.schedule.obsolete_files(&listing, node.id(), node.now_ms()) {
             match self.store.remove(name).await {
@@ -249,10 +250,10 @@ impl Backups {
                 }
             }
         }
-        if self.lock_status().collected.as_ref() != Some(&listing) {
+        if self.status.lock().collected.as_ref() != Some(&listing) {
             let collected = self.store.collect_garbage(incarnation, node.id(), &[]).await;
             collected.map_err(|error| store::with_context("cannot remove unused files", &error))?;
-            self.lock_status().collected = Some(listing);
+            self.status.lock().collected = Some(listing);
         }
         result
     }
@@ -277,7 +278,7 @@ impl Backups {
         while let Some(DiskSpace { free, size }) = self.measure_space().await? {
             // Compactions can rewrite the state faster than backups are removed, while a snapshot and a backup's
             // checkpoint each keep older files.
-            let growth = (2 * self.lock_status().state_bytes).min(size / 3);
+            let growth = (2 * self.status.lock().state_bytes).min(size / 3);
             let headroom = if self.shares_disk_with_data().await? { growth } else { 0 };
             if free >= self.free_bytes_min.saturating_add(bytes + headroom) {
                 break;
@@ -290,7 +291,7 @@ impl Backups {
             }
             self.store.remove(oldest).await?;
             tracing::warn!(file = %oldest, free, "removed the oldest backup to free disk space");
-            self.lock_status().deleted_for_space = true;
+            self.status.lock().deleted_for_space = true;
             self.store.collect_garbage(incarnation, node.id(), pending).await?;
         }
         Ok(())
@@ -320,8 +321,8 @@ impl Backups {
         mut contents: BackupManifest,
         source: Source,
     ) -> io::Result<(String, u64)> {
-        self.lock_status().collected = None;
-        self.lock_status().state_bytes = contents.state_size();
+        self.status.lock().collected = None;
+        self.status.lock().state_bytes = contents.state_size();
         let new_bytes = self.store.begin(name, &mut contents, &source).await?;
         let mut written = 0;
         for (file, copy) in contents.shared_files() {
@@ -378,22 +379,18 @@ impl Backups {
             Ok(written) => written?,
             Err(_) => {
                 let limit = humantime::format_duration(limit);
-                self.lock_status().error = Some(format!("{name} is not written after {limit}"));
+                self.status.lock().error = Some(format!("{name} is not written after {limit}"));
                 // A thread cannot be cancelled, and each new attempt would hang in another one.
                 written.await?
             }
         };
         metrics().backups.inc();
-        self.lock_status().newest_ms = Some(time_ms);
-        self.lock_status().error = None;
+        self.status.lock().newest_ms = Some(time_ms);
+        self.status.lock().error = None;
         let file = self.store.url_of(&name);
         tracing::info!(file, bytes, written, "created a scheduled backup");
         let details = json!({"node": node.id(), "file": file, "id": id, "bytes": bytes, "bytesWritten": written});
         Ok(Some(json!({"type": "admin", "action": "backup.scheduled", "details": details})))
-    }
-
-    fn lock_status(&self) -> MutexGuard<'_, Status> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -417,7 +414,7 @@ mod tests {
     fn a_backup_from_the_future_does_not_count_as_recent() {
         let schedule = Schedule { interval_ms: 1000, keep: 1 };
         let backups = Backups::new("file:///backups", schedule, "data".into(), 0).unwrap();
-        backups.lock_status().newest_ms = Some(9000);
+        backups.status.lock().newest_ms = Some(9000);
         assert_eq!((backups.newest_age_ms(9500), backups.newest_age_ms(1000)), (500, 8000));
     }
 }

@@ -3,31 +3,20 @@
 use std::str::FromStr;
 
 use rand::Rng;
+use rand::seq::IndexedRandom;
 use serde::Serialize;
 
-/// A kind of request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Operation {
-    /// `POST /check`.
-    Check,
-    /// `POST /log`.
-    Log,
-    /// `POST /query`.
-    Query,
-}
-
-impl Operation {
-    /// All operations, in the order of their discriminants.
-    pub(super) const ALL: [Self; 3] = [Self::Check, Self::Log, Self::Query];
-
-    /// Returns the operation's name, as used on the command line, in the summary and in the route.
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Check => "check",
-            Self::Log => "log",
-            Self::Query => "query",
-        }
+tallykeep_primitives::named_enum! {
+    /// A kind of request.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+    #[serde(rename_all = "lowercase")]
+    pub(super) enum Operation {
+        /// `POST /check`.
+        Check = "check",
+        /// `POST /log`.
+        Log = "log",
+        /// `POST /query`.
+        Query = "query",
     }
 }
 
@@ -41,14 +30,8 @@ pub(super) struct Mix {
 impl Mix {
     /// Chooses a random operation according to the weights.
     pub(super) fn choose(&self, rng: &mut impl Rng) -> Operation {
-        let mut point = rng.random_range(0..self.weights.iter().sum());
-        for (operation, weight) in Operation::ALL.into_iter().zip(self.weights) {
-            match point.checked_sub(weight) {
-                None => return operation,
-                Some(rest) => point = rest,
-            }
-        }
-        unreachable!("the point lies below the sum of the weights")
+        let chosen = Operation::ALL.choose_weighted(rng, |it| self.weights[*it as usize]);
+        *chosen.expect("a mix has a weight above zero")
     }
 }
 

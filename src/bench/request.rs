@@ -1,7 +1,6 @@
 //! Generates the bytes of HTTP requests.
 
-use std::fmt::Arguments;
-use std::io::Write;
+use std::io::{self, Write};
 
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
@@ -56,33 +55,31 @@ impl<'a> RequestGenerator<'a> {
             Operation::Log => self.write_entry(),
             Operation::Query => self.write_query(),
         }
+        .expect("writing to a Vec cannot fail");
         request.clear();
         let (route, length) = (operation.name(), self.body.len());
-        append(
+        write!(
             request,
-            format_args!(
-                "POST /{route} HTTP/1.1\r\n{headers}\
+            "POST /{route} HTTP/1.1\r\n{headers}\
                  content-type: application/json\r\ncontent-length: {length}\r\n\r\n"
-            ),
-        );
+        )
+        .expect("writing to a Vec cannot fail");
         request.extend_from_slice(&self.body);
         operation
     }
 
-    fn write_check(&mut self) {
+    fn write_check(&mut self) -> io::Result<()> {
         let Self { args, keys, prefix, rng, body, .. } = self;
         let number = keys.next_key(rng);
         let (requests, window_ms) = (args.limit.requests, args.limit.window_ms);
-        append(
+        write!(
             body,
-            format_args!(
-                "{{\"identifier\":\"{prefix}{number}\",\"type\":\"bench\",\
+            "{{\"identifier\":\"{prefix}{number}\",\"type\":\"bench\",\
                  \"config\":{{\"requests\":{requests},\"windowMs\":{window_ms}}}}}"
-            ),
-        );
+        )
     }
 
-    fn write_entry(&mut self) {
+    fn write_entry(&mut self) -> io::Result<()> {
         let Self { args, keys, prefix, rng, text, body } = self;
         let type_number = rng.random_range(0..ENTRY_TYPES);
         let action = ACTIONS[rng.random_range(0..ACTIONS.len())];
@@ -90,25 +87,16 @@ impl<'a> RequestGenerator<'a> {
         let [_, a, b, c] = (user as u32).to_be_bytes();
         let start = rng.random_range(0..TEXT_BYTES);
         let text = &text[start..][..args.details_bytes - DETAILS_BYTES_MIN];
-        append(
+        write!(
             body,
-            format_args!(
-                "{{\"type\":\"bench-{type_number}\",\"action\":\"{action}\",\
+            "{{\"type\":\"bench-{type_number}\",\"action\":\"{action}\",\
                  \"userId\":\"{prefix}{user}\",\"ip\":\"10.{a}.{b}.{c}\",\
                  \"details\":{{\"text\":\"{text}\"}}}}"
-            ),
-        );
+        )
     }
 
-    fn write_query(&mut self) {
+    fn write_query(&mut self) -> io::Result<()> {
         let type_number = self.rng.random_range(0..ENTRY_TYPES);
-        append(
-            &mut self.body,
-            format_args!("{{\"type\":\"bench-{type_number}\",\"limit\":{QUERY_ENTRIES}}}"),
-        );
+        write!(self.body, "{{\"type\":\"bench-{type_number}\",\"limit\":{QUERY_ENTRIES}}}")
     }
-}
-
-fn append(bytes: &mut Vec<u8>, text: Arguments<'_>) {
-    bytes.write_fmt(text).expect("writing to a Vec cannot fail");
 }

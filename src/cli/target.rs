@@ -40,11 +40,6 @@ pub(super) fn parse_segment(text: &str) -> Result<String, String> {
 }
 
 impl Target {
-    /// Returns true if the arguments select an object.
-    pub(super) fn is_specified(&self) -> bool {
-        self.binding.is_some()
-    }
-
     /// Routes a request to the selected object. Returns it unchanged if no object is selected.
     pub(super) fn route(&self, request: Request) -> Request {
         let binding = self.binding.as_deref().unwrap_or_default();

@@ -36,15 +36,12 @@ pub(super) fn truncate(text: &str, width: usize) -> Cow<'_, str> {
 }
 
 /// A table that may be printed in parts. A column is as wide as its widest cell so far.
+#[derive(Default)]
 pub(super) struct Table {
     widths: Vec<usize>,
 }
 
 impl Table {
-    pub(super) fn new() -> Self {
-        Self { widths: Vec::new() }
-    }
-
     /// Formats the next rows. Control characters in the cells must already be escaped with [`sanitize`].
     pub(super) fn format_rows(&mut self, rows: &[impl AsRef<[String]>]) -> String {
         for row in rows.iter().map(AsRef::as_ref) {
@@ -70,7 +67,7 @@ impl Table {
 
 /// Formats rows as a table.
 pub(super) fn format_table<const N: usize>(rows: &[[String; N]]) -> String {
-    Table::new().format_rows(rows)
+    Table::default().format_rows(rows)
 }
 
 /// Writes to standard output. Returns false if the reader has closed the pipe, as `| head` does.
@@ -165,7 +162,7 @@ mod tests {
     #[test]
     fn columns_stand_under_each_other_in_every_script() {
         let row = |cells: [&str; 3]| cells.map(str::to_owned);
-        let mut table = Table::new();
+        let mut table = Table::default();
         assert_eq!(
             table.format_rows(&[row(["A", "B", "C"]), row(["日本", "é", "x"])]),
             "A     B  C\n日本  é  x\n"

@@ -1,6 +1,7 @@
 //! `[auth]`: requires API tokens from clients, and lists the operators' tokens, which a node accepts without consulting
 //! the cluster.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use schemars::JsonSchema;
@@ -29,9 +30,7 @@ pub struct AuthSettings {
 impl AuthSettings {
     pub(super) fn validate(&self) -> Result<(), String> {
         let hashes = &self.operator_sha256;
-        let mut distinct = hashes.clone();
-        distinct.sort_unstable();
-        distinct.dedup();
+        let distinct = BTreeSet::from_iter(hashes);
         ensure(distinct.len() == hashes.len(), || {
             "auth.operator_sha256: a hash appears twice".into()
         })
@@ -46,12 +45,7 @@ fn deserialize_hashes<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<[u8; 32]>, D::Error> {
     let texts = Vec::<String>::deserialize(deserializer)?;
-    let read = |text: &String| -> Result<[u8; 32], D::Error> {
-        hex::decode(text).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| {
-            serde::de::Error::custom(
-                "expected a hash of 64 hexadecimal digits, not the token itself",
-            )
-        })
-    };
-    texts.iter().map(read).collect()
+    let hashes: Result<_, _> = texts.iter().map(hex::FromHex::from_hex).collect();
+    let expected = "expected a hash of 64 hexadecimal digits, not the token itself";
+    hashes.map_err(|_| serde::de::Error::custom(expected))
 }

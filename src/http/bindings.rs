@@ -6,30 +6,24 @@ use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{BindingKeys, Namespace, ObjectRef};
 use tallykeep_primitives::error::{Code, Error, Result};
 
-/// The class of a namespace's objects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
-    /// Rate limiters. See "Rate Limiter" in the Durable Objects guide.
-    RateLimiter,
-    /// Audit logs. See "Audit Logger" in the Durable Objects guide.
-    AuditLogger,
+tallykeep_primitives::named_enum! {
+    /// The class of a namespace's objects.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Class {
+        /// Rate limiters. See "Rate Limiter" in the Durable Objects guide.
+        RateLimiter = "RateLimiter",
+        /// Audit logs. See "Audit Logger" in the Durable Objects guide.
+        AuditLogger = "AuditLogger",
+    }
 }
 
 impl Class {
-    /// Returns the class's name, as used in the Durable Objects guide and in `class_name`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Class::RateLimiter => "RateLimiter",
-            Class::AuditLogger => "AuditLogger",
-        }
-    }
-
     /// The names of all classes, for errors.
     pub const ALL_NAMES: &str = "RateLimiter and AuditLogger";
 
     /// Returns the class with this name, if any.
     pub fn from_name(name: &str) -> Option<Self> {
-        [Class::RateLimiter, Class::AuditLogger].into_iter().find(|class| class.name() == name)
+        Self::ALL.into_iter().find(|class| class.name() == name)
     }
 }
 
@@ -148,21 +142,22 @@ impl Bindings {
     /// Returns the binding for the root routes `/check` and `/reset`: `RATE_LIMITER` if it binds limiters, otherwise
     /// the first binding that does.
     pub fn default_limiter(&self) -> Option<&Binding> {
-        self.preferred_or_first("RATE_LIMITER", Class::RateLimiter)
+        self.default_binding(Class::RateLimiter)
     }
 
     /// Returns the binding for the root routes `/log`, `/query` and `/export`: `AUDIT_LOGGER` if it binds audit logs,
     /// otherwise the first binding that does.
     pub fn default_audit(&self) -> Option<&Binding> {
-        self.preferred_or_first("AUDIT_LOGGER", Class::AuditLogger)
+        self.default_binding(Class::AuditLogger)
     }
 
     /// Returns the default binding of `class`, which routes without a binding in their path (such as `/check`) use.
     pub(crate) fn default_binding(&self, class: Class) -> Option<&Binding> {
-        match class {
-            Class::RateLimiter => self.default_limiter(),
-            Class::AuditLogger => self.default_audit(),
-        }
+        let preferred = match class {
+            Class::RateLimiter => "RATE_LIMITER",
+            Class::AuditLogger => "AUDIT_LOGGER",
+        };
+        self.get(preferred).into_iter().chain(&self.list).find(|binding| binding.class == class)
     }
 
     /// Returns each binding's `unique_key` (its script and class) by binding name. The default bindings are also listed
@@ -177,11 +172,5 @@ impl Bindings {
     /// Returns the object that stores the admin audit log, if there is a binding for audit logs.
     pub fn admin_log(&self) -> Option<ObjectRef> {
         self.default_audit().map(|binding| binding.namespace.object(ADMIN_LOG))
-    }
-
-    fn preferred_or_first(&self, preferred: &str, class: Class) -> Option<&Binding> {
-        self.get(preferred)
-            .filter(|binding| binding.class == class)
-            .or_else(|| self.list.iter().find(|binding| binding.class == class))
     }
 }

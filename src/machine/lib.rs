@@ -48,32 +48,16 @@ pub use audit::legal_hold::{LegalHold, LegalHolds};
 pub use audit::terms::{Field, Terms};
 pub use cluster::clock::Clock;
 pub use cluster::quota::{NamespaceSize, Quota, Quotas};
-pub use cluster::settings::{
-    BindingKeys, Cutoffs, ExplicitQuota, ExplicitSettings, FileSettings, KeySettings, Seed,
-    Settings, SettingsRecord,
-};
+pub use cluster::settings::*;
 pub use cluster::token::{NewToken, StoredToken, Token, TokenId, TokenPurpose};
 pub use cluster::version::{VERSION_MAX, VERSION_MIN, check_state_version, check_version};
-pub use command::{
-    ArchivedEntry, Batch, ChangeGrant, Charge, Check, CheckAll, CheckLimits, Command,
-    CosignedNotes, Endorsement, Enroll, Group, IdempotencyKey, Import, ImportedEntry, NO_SESSION,
-    NewEntry, NewGrant, NewPolicy, Operation, RANDOM_BYTES, Redact, Refund, RefundScope, Reserve,
-    Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement, ShardRef,
-};
+pub use command::*;
 pub use description::LowDisk;
 pub use limits::domain::{DomainPolicy, SetDomains};
 pub use limits::gateway::{GatewayChecks, GatewayMode};
-pub use object::{
-    LimiterSize, Namespace, NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Run,
-    Shard, TimeRegression,
-};
-pub use outcome::{
-    Decision, Effects, Event, GroupOutcome, ImportStatus, LimitDecision, NearQuota, NewReservation,
-    OperationResult, Outcome, RedactStatus, Rejection, Reservation, ReservationState, TickStats,
-};
-pub use table::{
-    CellSnapshot, Overlay, Row, Snapshot, SnapshotSource, Table, View, Write, read, read_as,
-};
+pub use object::*;
+pub use outcome::*;
+pub use table::*;
 
 use tallykeep_primitives::codec;
 use tallykeep_tlog::Salt;

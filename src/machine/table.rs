@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Deref;
 
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
@@ -16,82 +15,42 @@ use serde::de::DeserializeOwned;
 use tallykeep_primitives::codec::{self, Format, Record};
 use tallykeep_primitives::corruption::Corruption;
 
-/// A table of the machine's state: an ordered map from bytes to bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Table {
-    /// Global values such as counters, settings, policies and tokens; see [`super::Machine`].
-    Register,
-    /// Objects: `namespace ‖ id` → [`super::object::ObjectRecord`].
-    Object,
-    /// Limiter cells: `namespace ‖ id ‖ identifier` → [`super::limits::limiter::Cell`]. Also contains
-    /// [`super::limits::billing::Account`]s, so that they share the cells' cache.
-    Cell,
-    /// Rows that schedule work for a given time, such as an expiry: see [`super::keys::alarm`].
-    Alarm,
-    /// Idempotency keys: `key` → [`super::cluster::idempotency::KeyRecord`].
-    Key,
-    /// Reservations: `id` → [`super::limits::reservation::ReservationRecord`].
-    Reservation,
-    /// Audit entries that are not packed: `shard ‖ sequence` → [`super::audit::EntryRecord`].
-    Entry,
-    /// The Merkle trees of audit shards: `shard ‖ level ‖ number` → the root of a complete subtree with `256^level`
-    /// entries. At level 0, the leaf of an entry that has expired.
-    Tree,
-    /// The rows of [`super::audit::index`] and of [`super::audit::feed`].
-    Index,
-    /// Audit shards by date: `namespace ‖ day` → the object's id.
-    Day,
-    /// Sessions: `session` → [`super::cluster::session::SessionRecord`].
-    Session,
-    /// Outcomes that a session has not acknowledged: `session ‖ sequence` → outcomes. Named `answer` on disk.
-    Outcome,
-    /// Closed periods and finished grants, while late usage or a replay may refer to them: see [`super::limits::billing`].
-    Billing,
-    /// The times and the indexed fields of each block of audit entries: see [`super::audit::store`].
-    Summary,
-    /// The bodies and the salts of each block of audit entries, and the entries that are too large for a block.
-    Text,
-}
-
-impl Table {
-    /// Every table.
-    pub const ALL: [Table; 15] = [
-        Table::Register,
-        Table::Object,
-        Table::Cell,
-        Table::Alarm,
-        Table::Key,
-        Table::Reservation,
-        Table::Entry,
-        Table::Tree,
-        Table::Index,
-        Table::Day,
-        Table::Session,
-        Table::Outcome,
-        Table::Billing,
-        Table::Summary,
-        Table::Text,
-    ];
-
-    /// Returns the table's stable name on disk.
-    pub fn name(self) -> &'static str {
-        match self {
-            Table::Register => "register",
-            Table::Object => "object",
-            Table::Cell => "cell",
-            Table::Alarm => "alarm",
-            Table::Key => "key",
-            Table::Reservation => "reservation",
-            Table::Entry => "entry",
-            Table::Tree => "tree",
-            Table::Index => "index",
-            Table::Day => "day",
-            Table::Session => "session",
-            Table::Outcome => "answer",
-            Table::Billing => "billing",
-            Table::Summary => "summary",
-            Table::Text => "text",
-        }
+tallykeep_primitives::named_enum! {
+    /// A table of the machine's state: an ordered map from bytes to bytes. Its name is stored on disk.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum Table {
+        /// Global values such as counters, settings, policies and tokens; see [`super::Machine`].
+        Register = "register",
+        /// Objects: `namespace ‖ id` → [`super::object::ObjectRecord`].
+        Object = "object",
+        /// Limiter cells: `namespace ‖ id ‖ identifier` → [`super::limits::limiter::Cell`]. Also contains
+        /// [`super::limits::billing::Account`]s, so that they share the cells' cache.
+        Cell = "cell",
+        /// Rows that schedule work for a given time, such as an expiry: see [`super::keys::alarm`].
+        Alarm = "alarm",
+        /// Idempotency keys: `key` → [`super::cluster::idempotency::KeyRecord`].
+        Key = "key",
+        /// Reservations: `id` → [`super::limits::reservation::ReservationRecord`].
+        Reservation = "reservation",
+        /// Audit entries that are not packed: `shard ‖ sequence` → [`super::audit::EntryRecord`].
+        Entry = "entry",
+        /// The Merkle trees of audit shards: `shard ‖ level ‖ number` → the root of a complete subtree with `256^level`
+        /// entries. At level 0, the leaf of an entry that has expired.
+        Tree = "tree",
+        /// The rows of [`super::audit::index`] and of [`super::audit::feed`].
+        Index = "index",
+        /// Audit shards by date: `namespace ‖ day` → the object's id.
+        Day = "day",
+        /// Sessions: `session` → [`super::cluster::session::SessionRecord`].
+        Session = "session",
+        /// Outcomes that a session has not acknowledged: `session ‖ sequence` → outcomes.
+        Outcome = "answer",
+        /// Closed periods and finished grants, while late usage or a replay may refer to them: see [`super::limits::billing`].
+        Billing = "billing",
+        /// The times and the indexed fields of each block of audit entries: see [`super::audit::store`].
+        Summary = "summary",
+        /// The bodies and the salts of each block of audit entries, and the entries that are too large for a block.
+        Text = "text",
     }
 }
 
@@ -158,55 +117,13 @@ pub trait Snapshot: View + Send + Sync {
     /// If the store cannot be read.
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize)
     -> io::Result<Vec<Row>>;
-
-    /// Calls `visit` with the rows from `from` (inclusive) to `to` (exclusive), in key order, until it returns `false`.
-    /// `_read_ahead` hints that many rows will be read.
-    ///
-    /// # Errors
-    /// If the store cannot be read.
-    fn visit_range(
-        &self,
-        table: Table,
-        (from, to): (&[u8], &[u8]),
-        _read_ahead: bool,
-        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> io::Result<()> {
-        let rows = self.scan(table, from, to, usize::MAX)?;
-        let _ = rows.iter().all(|(key, value)| visit(key, value));
-        Ok(())
-    }
-
-    /// Calls `visit` with the value of each key, or `None` for a missing row, until it returns `false`. `keys` must be
-    /// in ascending order.
-    ///
-    /// # Errors
-    /// If the store cannot be read.
-    fn visit_keys(
-        &self,
-        table: Table,
-        keys: &[Vec<u8>],
-        visit: &mut dyn FnMut(Option<&[u8]>) -> bool,
-    ) -> io::Result<()> {
-        for key in keys {
-            if !visit(self.get(table, key)?.as_deref()) {
-                break;
-            }
-        }
-        Ok(())
-    }
 }
 
 /// A snapshot that includes selected limiter cells. Functions that read a cell take this type, so they cannot be given
 /// a snapshot [without cells](SnapshotSource::snapshot_without_cells).
+#[derive(derive_more::Deref)]
+#[deref(forward)]
 pub struct CellSnapshot(pub Box<dyn Snapshot>);
-
-impl Deref for CellSnapshot {
-    type Target = dyn Snapshot;
-
-    fn deref(&self) -> &Self::Target {
-        &*self.0
-    }
-}
 
 /// Creates snapshots of the state.
 pub trait SnapshotSource: Send + Sync + 'static {

@@ -1,10 +1,10 @@
 //! How a node identifies itself to its peers, and which nodes it accepts as peers.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use derive_more::{Display, From};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -18,7 +18,8 @@ const CALL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// A cluster's random id. A cluster that is restored from a backup, or continues with one survivor, gets a new id, so
 /// that nodes with the old data are rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, Display, From)]
+#[display("{_0:032x}")]
 pub struct Incarnation(u128);
 
 impl Incarnation {
@@ -28,21 +29,9 @@ impl Incarnation {
     }
 }
 
-impl From<u128> for Incarnation {
-    fn from(id: u128) -> Self {
-        Self(id)
-    }
-}
-
 impl From<Incarnation> for u128 {
     fn from(Incarnation(id): Incarnation) -> Self {
         id
-    }
-}
-
-impl fmt::Display for Incarnation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::{SinkExt, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
@@ -242,7 +243,7 @@ async fn run_connection(
             }
             next_id += 1;
             {
-                let mut pending = lock(&pending);
+                let mut pending = pending.lock();
                 pending.silent_since.get_or_insert_with(Instant::now);
                 pending.replies.insert(next_id, reply);
             }
@@ -262,7 +263,7 @@ async fn run_connection(
                 REPLY_DONE => Ok(frame.freeze()),
                 _ => Err(CallError::Failed(String::from_utf8_lossy(&frame).into_owned())),
             };
-            let mut pending = lock(&pending);
+            let mut pending = pending.lock();
             if let Some(reply) = pending.replies.remove(&id) {
                 // The caller may have given up.
                 let _ = reply.send(result);
@@ -276,7 +277,7 @@ async fn run_connection(
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let mut pending = lock(&pending);
+            let mut pending = pending.lock();
             pending.replies.retain(|_, reply| !reply.is_closed());
             let silent = pending.silent_since.map_or(Duration::ZERO, |since| since.elapsed());
             if silent > reply_timeout {
@@ -291,13 +292,9 @@ async fn run_connection(
         ended = watch => ended,
     };
     let why = ended.err().map_or_else(String::new, |error| error.to_string());
-    for (_, reply) in std::mem::take(&mut lock(&pending).replies) {
+    for (_, reply) in std::mem::take(&mut pending.lock().replies) {
         let _ = reply.send(Err(CallError::Failed(why.clone())));
     }
-}
-
-fn lock(pending: &Mutex<PendingReplies>) -> MutexGuard<'_, PendingReplies> {
-    pending.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

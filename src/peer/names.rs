@@ -8,11 +8,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -122,7 +123,7 @@ impl DnsCache {
 
     /// Starts a lookup of `name`, or returns the previous lookup if it is in progress or very recent.
     fn start_lookup(&self, name: &str) -> io::Result<SharedLookup> {
-        let mut lookups = self.lock_lookups();
+        let mut lookups = self.0.lookups.lock();
         match lookups.get(name) {
             Some((at, pending)) if pending.peek().is_none() || at.elapsed() < LOOKUP_INTERVAL => {
                 return Ok(pending.clone());
@@ -167,7 +168,7 @@ impl DnsCache {
     }
 
     fn cache_addresses(&self, name: String, addresses: &[SocketAddr]) {
-        let lookups = self.lock_lookups();
+        let lookups = self.0.lookups.lock();
         self.0.resolved.send_if_modified(|resolved| {
             let before = resolved.insert(name, addresses.to_vec());
             if resolved.len() > HOST_NAMES_MAX {
@@ -175,10 +176,6 @@ impl DnsCache {
             }
             before.as_deref() != Some(addresses)
         });
-    }
-
-    fn lock_lookups(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, SharedLookup)>> {
-        self.0.lookups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::ops::Deref;
 use std::str::FromStr;
 
+use derive_more::Deref;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
-use serde::de::{Deserialize, Deserializer, Error, Unexpected, Visitor};
-use serde::{Deserialize as DeriveDeserialize, Serialize};
+use serde::de::{Deserializer, Error, Unexpected, Visitor};
+use serde::{Deserialize, Serialize};
 
 use crate::bounds::{
     NAME_BYTES_MAX, REQUESTS_MAX, RESERVATION_TTL_MS_MAX, TIME_MS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN,
@@ -23,7 +23,9 @@ pub type TtlMs = Integer<1, RESERVATION_TTL_MS_MAX>;
 pub type TimeMs = Integer<0, TIME_MS_MAX>;
 
 /// An integer from `MIN` to `MAX`. It must be written as an integer: `1.0` is rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(inline, description = "", with = "serde_json::Value")]
+#[schemars(extend("type" = "integer", "minimum" = MIN, "maximum" = MAX))]
 pub struct Integer<const MIN: u64, const MAX: u64>(u64);
 
 impl<const MIN: u64, const MAX: u64> Integer<MIN, MAX> {
@@ -109,23 +111,13 @@ impl<const MIN: u64, const MAX: u64> Visitor<'_> for RangeVisitor<MIN, MAX> {
     }
 }
 
-impl<const MIN: u64, const MAX: u64> JsonSchema for Integer<MIN, MAX> {
-    fn inline_schema() -> bool {
-        true
-    }
-
-    fn schema_name() -> Cow<'static, str> {
-        format!("Integer_{MIN}_{MAX}").into()
-    }
-
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({"type": "integer", "minimum": MIN, "maximum": MAX})
-    }
-}
-
 /// A name that a client chooses: 1 to [`NAME_BYTES_MAX`] bytes of UTF-8 without control characters.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, DeriveDeserialize)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Deref,
+)]
 #[serde(try_from = "Cow<'_, str>")]
+#[schemars(inline, description = "", schema_with = "name_schema")]
+#[deref(forward)]
 pub struct Name(String);
 
 impl Name {
@@ -180,30 +172,12 @@ impl From<Name> for String {
     }
 }
 
-impl Deref for Name {
-    type Target = str;
-
-    fn deref(&self) -> &str {
-        &self.0
-    }
-}
-
-impl JsonSchema for Name {
-    fn inline_schema() -> bool {
-        true
-    }
-
-    fn schema_name() -> Cow<'static, str> {
-        "Name".into()
-    }
-
-    /// The schema allows some strings that [`Name::check`] rejects. It limits characters rather than bytes, and it
-    /// allows non-ASCII control characters, because the regular expressions of PHP, Ruby and Go have no common syntax
-    /// for them.
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({
-            "type": "string", "minLength": 1, "maxLength": NAME_BYTES_MAX,
-            "pattern": r"^[^\x00-\x1f\x7f]*$",
-        })
-    }
+/// The schema allows some strings that [`Name::check`] rejects. It limits characters rather than bytes, and it
+/// allows non-ASCII control characters, because the regular expressions of PHP, Ruby and Go have no common syntax
+/// for them.
+fn name_schema(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "type": "string", "minLength": 1, "maxLength": NAME_BYTES_MAX,
+        "pattern": r"^[^\x00-\x1f\x7f]*$",
+    })
 }

@@ -60,7 +60,8 @@ impl fmt::Display for Period {
 ///
 /// The node that parses a zone's name adds the zone's rules. The rules are stored in the Raft log, so all replicas
 /// compute the same periods, even if their builds contain different versions of the database.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{}", _0.name)]
 pub struct TimeZone(Arc<Zone>);
 
 #[derive(Debug, PartialEq, Eq, Serialize, DeriveDeserialize)]
@@ -117,12 +118,6 @@ impl TimeZone {
     /// Returns the intervals in which the zone does not follow [`Self::rule`]. Few zones have any.
     pub fn deviations(&self) -> &[Deviation] {
         &self.0.deviations
-    }
-}
-
-impl fmt::Display for TimeZone {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.0.name)
     }
 }
 

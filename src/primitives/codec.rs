@@ -227,7 +227,8 @@ fn decode_large<T: DeserializeOwned>(body: &[u8]) -> Decoded<T> {
     }
 }
 
-fn invalid_data(message: impl Into<String>) -> io::Error {
+/// Returns an error of the kind `InvalidData`. Unlike [`Corruption`], it does not make a node distrust its data.
+pub fn invalid_data(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 

@@ -15,7 +15,8 @@ use crate::limit::{Algorithm, Limit, LimitName};
 /// The amount that a check consumes from each of its limits.
 ///
 /// In JSON, it is a number, or an object with a number for each limit name.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, description = "", schema_with = "cost_schema")]
 pub struct Cost {
     /// The cost for the limits that are not listed in `by_name`; see [`Self::for_limit`].
     pub requests: u64,
@@ -141,24 +142,13 @@ impl<'de> Visitor<'de> for NumberOrObject {
     }
 }
 
-impl JsonSchema for Cost {
-    fn inline_schema() -> bool {
-        true
-    }
-
-    fn schema_name() -> std::borrow::Cow<'static, str> {
-        "Cost".into()
-    }
-
-    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        let (requests, name) =
-            (Requests::json_schema(generator), LimitName::json_schema(generator));
-        json_schema!({"anyOf": [
-            requests,
-            {"type": "object", "minProperties": 1, "maxProperties": CHECK_LIMITS_MAX, "propertyNames": name,
-                "additionalProperties": requests},
-        ]})
-    }
+fn cost_schema(generator: &mut SchemaGenerator) -> Schema {
+    let (requests, name) = (Requests::json_schema(generator), LimitName::json_schema(generator));
+    json_schema!({"anyOf": [
+        requests,
+        {"type": "object", "minProperties": 1, "maxProperties": CHECK_LIMITS_MAX, "propertyNames": name,
+            "additionalProperties": requests},
+    ]})
 }
 
 #[cfg(test)]

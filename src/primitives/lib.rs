@@ -16,6 +16,7 @@ pub mod duration;
 pub mod error;
 pub mod integrity;
 pub mod limit;
+mod named_enum;
 pub mod scopes;
 pub mod spreadsheet;
 pub mod terminal;

@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::ops::Deref;
 use std::str::FromStr;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -152,22 +151,14 @@ mod or_zero {
 }
 
 /// The schema of a limit's name.
+#[derive(JsonSchema)]
+#[schemars(inline, description = "", schema_with = "limit_name_schema")]
 pub(crate) struct LimitName;
 
-impl JsonSchema for LimitName {
-    fn inline_schema() -> bool {
-        true
-    }
-
-    fn schema_name() -> std::borrow::Cow<'static, str> {
-        "LimitName".into()
-    }
-
-    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        let mut name = Name::json_schema(generator);
-        name.insert("maxLength".to_owned(), LIMIT_NAME_BYTES_MAX.into());
-        name
-    }
+fn limit_name_schema(generator: &mut SchemaGenerator) -> Schema {
+    let mut name = Name::json_schema(generator);
+    name.insert("maxLength".to_owned(), LIMIT_NAME_BYTES_MAX.into());
+    name
 }
 
 /// How requests are counted.
@@ -397,7 +388,9 @@ impl FromStr for Limit {
 }
 
 /// The limits of one check: 1 to [`CHECK_LIMITS_MAX`] limits, whose names, if any, are unique.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, JsonSchema, derive_more::Deref)]
+#[schemars(inline, description = "", schema_with = "limits_schema")]
+#[deref(forward)]
 pub struct Limits(Vec<Limit>);
 
 /// The binary encoding of limits. It is optimized for the most common case: a single fixed-window limit without a name
@@ -496,14 +489,6 @@ impl From<Limit> for Limits {
 impl From<Limits> for Vec<Limit> {
     fn from(limits: Limits) -> Self {
         limits.0
-    }
-}
-
-impl Deref for Limits {
-    type Target = [Limit];
-
-    fn deref(&self) -> &[Limit] {
-        &self.0
     }
 }
 
@@ -663,25 +648,15 @@ impl<'de> Deserialize<'de> for LimitObject {
     }
 }
 
-impl JsonSchema for Limits {
-    fn inline_schema() -> bool {
-        true
+fn limits_schema(generator: &mut SchemaGenerator) -> Schema {
+    let limit = generator.subschema_for::<Limit>();
+    if generator.contract().is_serialize() {
+        return json_schema!({"type": "array", "items": limit});
     }
-
-    fn schema_name() -> std::borrow::Cow<'static, str> {
-        "Limits".into()
-    }
-
-    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        let limit = generator.subschema_for::<Limit>();
-        if generator.contract().is_serialize() {
-            return json_schema!({"type": "array", "items": limit});
-        }
-        json_schema!({"anyOf": [
-            limit,
-            {"type": "array", "minItems": 1, "maxItems": CHECK_LIMITS_MAX, "items": limit},
-        ]})
-    }
+    json_schema!({"anyOf": [
+        limit,
+        {"type": "array", "minItems": 1, "maxItems": CHECK_LIMITS_MAX, "items": limit},
+    ]})
 }
 
 /// What happens to the counted requests of a reservation that expires before it is committed or released.

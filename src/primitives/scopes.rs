@@ -7,7 +7,8 @@ use serde::de::{Deserialize, Deserializer, Error};
 use serde::ser::{Serialize, Serializer};
 
 /// A set of token scopes (permissions), with one bit for each. In JSON, it is a list of names.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, description = "", schema_with = "scopes_schema")]
 pub struct Scopes(pub u16);
 
 impl Scopes {
@@ -84,19 +85,9 @@ impl<'de> Deserialize<'de> for Scopes {
     }
 }
 
-impl JsonSchema for Scopes {
-    fn inline_schema() -> bool {
-        true
-    }
-
-    fn schema_name() -> Cow<'static, str> {
-        "Scopes".into()
-    }
-
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({
-            "type": "array", "minItems": 1,
-            "items": {"type": "string", "enum": Self::NAMES},
-        })
-    }
+fn scopes_schema(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "type": "array", "minItems": 1,
+        "items": {"type": "string", "enum": Scopes::NAMES},
+    })
 }

@@ -7,9 +7,10 @@
 //! Nelson, "Implementing Remote Procedure Calls", 1984.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
@@ -212,12 +213,8 @@ impl Forwarder {
 }
 
 impl Session {
-    fn lock_sequences(&self) -> MutexGuard<'_, Sequences> {
-        self.sequences.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn next_group_id(self: &Arc<Self>) -> GroupId {
-        let mut sequences = self.lock_sequences();
+        let mut sequences = self.sequences.lock();
         sequences.last += 1;
         let sequence = sequences.last;
         sequences.in_flight.insert(sequence);
@@ -229,14 +226,14 @@ impl GroupId {
     fn to_group(&self, commands: Arc<Vec<Command>>) -> Group {
         let Self { session, sequence } = self;
         // Earlier groups have their outcomes, or are not sent again.
-        let acked_below = *session.lock_sequences().in_flight.first().unwrap_or(sequence);
+        let acked_below = *session.sequences.lock().in_flight.first().unwrap_or(sequence);
         Group { session: session.number, sequence: *sequence, acked_below, commands }
     }
 }
 
 impl Drop for GroupId {
     fn drop(&mut self) {
-        self.session.lock_sequences().in_flight.remove(&self.sequence);
+        self.session.sequences.lock().in_flight.remove(&self.sequence);
     }
 }
 

@@ -3,7 +3,8 @@
 //! Warnings are kept in memory, and only for objects that were written recently.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use tallykeep_machine::{Event, NamespaceId, NearQuota, ObjectId};
 
@@ -28,9 +29,7 @@ impl QuotaWarnings {
         for event in events {
             match event {
                 // The quotas may have changed. Warnings come back with the next writes.
-                Event::Configured => {
-                    self.warnings.lock().unwrap_or_else(PoisonError::into_inner).clear();
-                }
+                Event::Configured => self.warnings.lock().clear(),
                 Event::NearQuota(near) => self.record_warning(now_ms, near),
                 Event::Ticked(_) => {}
             }
@@ -38,7 +37,7 @@ impl QuotaWarnings {
     }
 
     fn record_warning(&self, now_ms: u64, near: &NearQuota) {
-        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warnings = self.warnings.lock();
         let key = (near.namespace, near.object);
         if warnings.len() >= QUOTA_WARNINGS_MAX && !warnings.contains_key(&key) {
             warnings.retain(|_, warning| warning.is_recent(now_ms));
@@ -57,7 +56,7 @@ impl QuotaWarnings {
 
     /// Returns the namespaces that are near a quota. The value is true if a quota has recently rejected a write.
     pub(super) fn namespaces_near_quota(&self, now_ms: u64) -> BTreeMap<NamespaceId, bool> {
-        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warnings = self.warnings.lock();
         warnings.retain(|_, warning| warning.is_recent(now_ms));
         let mut namespaces = BTreeMap::<_, bool>::new();
         for ((namespace, _), warning) in &*warnings {
@@ -120,7 +119,7 @@ mod tests {
             |now_ms| warnings.namespaces_near_quota(now_ms).get(&NamespaceId([1; 8])).copied();
         let count = |now_ms| {
             warnings.namespaces_near_quota(now_ms);
-            warnings.warnings.lock().unwrap().len() as u64
+            warnings.warnings.lock().len() as u64
         };
         let note = |now_ms, near: Vec<NearQuota>| {
             let events: Vec<_> = near.into_iter().map(Event::NearQuota).collect();

@@ -9,9 +9,9 @@
 
 use std::hash::BuildHasher;
 use std::slice::from_ref;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use foldhash::fast::RandomState;
+use parking_lot::Mutex;
 
 use tallykeep_machine::{NamespaceId, ObjectRef, Operation, Outcome};
 
@@ -98,7 +98,7 @@ impl TopK {
     /// Counts one denial at the cluster time `now_ms`.
     fn record_denial(&self, object: &ObjectRef, identifier: &str, now_ms: u64) {
         let hash = self.hashes.hash_one((object.id, identifier));
-        let mut set = lock(&self.sets[hash as usize % self.sets.len()]);
+        let mut set = self.sets[hash as usize % self.sets.len()].lock();
         set.start_period(now_ms / TOP_PERIOD_MS);
         if let Some(slot) = set.slots.iter_mut().find(|slot| slot.hash == hash) {
             slot.now.count += 1;
@@ -134,7 +134,7 @@ impl TopK {
         let is_included = |slot: &&Slot| namespace.is_none_or(|id| id == slot.object.namespace);
         let mut all = Vec::new();
         for set in &self.sets {
-            let mut set = lock(set);
+            let mut set = set.lock();
             set.start_period(period);
             all.extend(set.slots.iter().filter(is_included).map(|slot| LimiterDenials {
                 object: slot.object.clone(),
@@ -174,11 +174,6 @@ impl Slot {
     fn denials(&self) -> u64 {
         self.now.count + self.before.count
     }
-}
-
-/// Locks a set, ignoring poisoning, because the counts are usable even after a panic.
-fn lock(set: &Mutex<Set>) -> MutexGuard<'_, Set> {
-    set.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -24,12 +24,10 @@ mod tests;
 
 use std::io;
 
-use tallykeep_machine::{Row, Table};
 use tallykeep_primitives::corruption::Corruption;
 
 pub use audit::archive::{ArchiveTask, archive_tasks, archived_until, has_pending_archive_erasure};
 pub use audit::count::{Counts, Group, GroupBy, Grouping, count};
-pub use audit::csv::Csv;
 pub use audit::cursor::Cursor;
 pub use audit::details::{DetailsPath, Scalar};
 pub use audit::expiry::{ExpiryPreview, preview_expiry};
@@ -43,20 +41,6 @@ pub use audit::reader::Match;
 pub use audit::selection::{SelectedEntries, Selection};
 pub use audit::walk::Walk;
 pub use tallykeep_machine::{Snapshot, SnapshotSource};
-
-/// Returns the first `limit` rows in `order` between `from` (inclusive) and `to` (exclusive).
-fn scan(
-    snapshot: &dyn Snapshot,
-    order: Order,
-    table: Table,
-    (from, to): (&[u8], &[u8]),
-    limit: usize,
-) -> io::Result<Vec<Row>> {
-    match order {
-        Order::Asc => snapshot.scan(table, from, to, limit),
-        Order::Desc => snapshot.scan_back(table, from, to, limit),
-    }
-}
 
 /// Returns the smallest key that is greater than `key`.
 fn key_after(key: &[u8]) -> Vec<u8> {

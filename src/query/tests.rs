@@ -53,7 +53,7 @@ fn pages(
         assert!(page.entries.len() <= limit);
         all.extend(page.entries.iter().map(|body| body.to_vec()));
         let Some(text) = page.cursor else { return all };
-        cursor = Some(Cursor::parse(&text, scope, filter).unwrap());
+        cursor = Some(Cursor::parse(&text, scope, filter, None).unwrap());
         between(log);
     }
 }
@@ -177,7 +177,7 @@ proptest! {
             prop_assert!(page.groups.len() <= groups);
             page.groups.into_iter().for_each(|(group, n)| *all.entry(group).or_insert(0) += n);
             let Some(text) = page.cursor else { break };
-            cursor = Some(Cursor::parse_count(&text, &scope, &filter, &grouping).unwrap());
+            cursor = Some(Cursor::parse(&text, &scope, &filter, Some(&grouping)).unwrap());
         }
         prop_assert_eq!(all, expected);
     }
@@ -228,7 +228,7 @@ fn first_page(log: &Log, filter: &Filter, limit: usize) -> Page {
 }
 
 fn next_page(log: &Log, filter: &Filter, limit: usize, cursor: &Option<String>) -> Page {
-    let cursor = Cursor::parse(cursor.as_ref().unwrap(), &namespace(), filter).unwrap();
+    let cursor = Cursor::parse(cursor.as_ref().unwrap(), &namespace(), filter, None).unwrap();
     page(&log.rows, &namespace(), filter, limit, Some(&cursor), &mut |_| true).unwrap()
 }
 

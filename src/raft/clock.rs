@@ -9,9 +9,9 @@
 //!   clock time.
 //! - The leader slews: it runs the time slightly faster or slower to close a small gap to the agreed wall clock time.
 
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -238,7 +238,7 @@ impl Inner {
     /// Locks the timekeeper, updates its steady time, and returns it together with the state machine's progress at that
     /// moment.
     fn lock_timekeeper(&self) -> (MutexGuard<'_, Timekeeper>, Progress) {
-        let mut keeper = self.timekeeper.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keeper = self.timekeeper.lock();
         let progress = *self.progress.borrow();
         keeper.advance(self.clock.monotonic(), &progress);
         if !keeper.is_known {

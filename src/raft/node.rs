@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -147,9 +148,9 @@ impl Node {
             let version_max = settings.version_max;
             let (mut machine, progress) =
                 StateMachine::open(state.clone(), snapshots.clone(), version_max)?;
-            let (token_changes, listener) = (machine.token_changes(), machine.listener());
-            let history = machine.history();
-            let mut raft_log = Log::new(log.clone()).with_read_ahead(machine.read_ahead());
+            let (token_changes, listener) = (machine.token_changes(), machine.listener.clone());
+            let history = machine.history.clone();
+            let mut raft_log = Log::new(log.clone()).with_read_ahead(machine.read_ahead.clone());
             reconcile_stores(&mut raft_log, &mut machine).await?;
             let found = startup_watermark(&metadata, &*log, &*state).await?;
             let gate = Gate::new(metadata, found, log.clone(), identity.clone());
@@ -177,7 +178,7 @@ impl Node {
                 corruption.clone(),
             );
             let config = Arc::new(openraft_config(&settings)?);
-            let synced = raft_log.sync_tracker();
+            let synced = raft_log.synced.clone();
             synced.set_synced_at_startup(found.term, found.committed);
             let raft = Raft::new(id, config, network, raft_log, machine)
                 .await

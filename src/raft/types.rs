@@ -1,7 +1,5 @@
 //! The type configuration for openraft, and aliases for its generic types.
 
-use std::fmt;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -18,32 +16,22 @@ openraft::declare_raft_types!(
 );
 
 /// A [`tallykeep_machine::Batch`] as the leader encoded it. It stays encoded until it is applied.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display("batch of {} bytes", _0.len())]
 pub struct EncodedBatch(pub Bytes);
-
-impl fmt::Display for EncodedBatch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "batch of {} bytes", self.0.len())
-    }
-}
 
 /// The result of applying an entry: an outcome per group of its batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied(pub Vec<GroupOutcome>);
 
 /// The addresses on which a node listens.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display("{peer}")]
 pub struct NodeAddress {
     /// The address for clients, as `host:port`.
     pub http: String,
     /// The address for peers, as `host:port`.
     pub peer: String,
-}
-
-impl fmt::Display for NodeAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.peer)
-    }
 }
 
 pub(super) type Raft = openraft::Raft<TypeConfig, super::consensus::apply::StateMachine>;

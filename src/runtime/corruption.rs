@@ -5,7 +5,7 @@
 use std::io;
 use std::sync::Arc;
 
-use tokio::sync::watch;
+use tokio::sync::SetOnce;
 
 use tallykeep_primitives::corruption::Corruption;
 use tallykeep_primitives::integrity::IntegrityFault;
@@ -14,17 +14,13 @@ use tallykeep_primitives::integrity::IntegrityFault;
 /// and is shared by all clones.
 #[derive(Clone, Debug, Default)]
 pub struct CorruptionMonitor {
-    first: Arc<watch::Sender<Option<IntegrityFault>>>,
+    first: Arc<SetOnce<IntegrityFault>>,
 }
 
 impl CorruptionMonitor {
     /// Reports corrupt or diverged data. From then on, the node serves no clients and sends no snapshots.
     pub fn report(&self, fault: IntegrityFault) {
-        self.first.send_if_modified(|first| {
-            let is_first = first.is_none();
-            first.get_or_insert(fault);
-            is_first
-        });
+        let _ = self.first.set(fault);
     }
 
     /// Reports `error` if it is a [`Corruption`]. Always returns `error` unchanged.
@@ -37,14 +33,12 @@ impl CorruptionMonitor {
 
     /// Returns the first corruption or divergence that was reported, if any.
     pub fn fault(&self) -> Option<IntegrityFault> {
-        self.first.borrow().clone()
+        self.first.get().cloned()
     }
 
     /// Waits until corruption or divergence is reported, and returns the first report.
     pub async fn wait_for_fault(&self) -> IntegrityFault {
-        let mut first = self.first.subscribe();
-        let found = first.wait_for(Option::is_some).await.map(|found| found.clone());
-        found.ok().flatten().expect("the sender is alive, and the fault is set")
+        self.first.wait().await.clone()
     }
 }
 

@@ -1,8 +1,8 @@
 //! Rate limiting for log lines that clients, peers or a collector can cause.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Limits the rate of one kind of log line, and counts the suppressed lines.
@@ -31,7 +31,7 @@ impl LogThrottle {
     /// If a line may be logged now, returns the number of lines suppressed since the previous one. Otherwise returns
     /// `None`.
     pub fn try_acquire(&self) -> Option<u64> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.since.is_none_or(|since| since.elapsed() >= self.interval) {
             (state.since, state.lines) = (Some(Instant::now()), 0);
         }

@@ -7,13 +7,13 @@ use std::future::Future;
 use std::sync::Arc;
 use std::thread;
 
-use tokio::sync::watch;
+use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 
 /// Supervises the tasks that a node cannot run without, and records which one exited first. Clones share the record.
 #[derive(Clone, Debug, Default)]
 pub struct TaskMonitor {
-    ended: Arc<watch::Sender<Option<String>>>,
+    ended: Arc<SetOnce<String>>,
 }
 
 impl TaskMonitor {
@@ -33,9 +33,7 @@ impl TaskMonitor {
 
     /// Waits until an essential task exits or panics, and returns a message that names the task.
     pub async fn wait_for_exit(&self) -> String {
-        let mut ended = self.ended.subscribe();
-        let reason = ended.wait_for(Option::is_some).await.map(|reason| reason.clone());
-        reason.ok().flatten().expect("the sender is alive, and the reason is set")
+        self.ended.wait().await.clone()
     }
 
     fn supervise<F: Future>(
@@ -91,11 +89,7 @@ impl Drop for ExitGuard {
             (false, true) => return,
         };
         // Only the first exit is recorded, because it is the cause of any others.
-        self.essential.ended.send_if_modified(|reason| {
-            let is_first = reason.is_none();
-            reason.get_or_insert_with(|| format!("its task \"{}\" has {how}", self.name));
-            is_first
-        });
+        let _ = self.essential.ended.set(format!("its task \"{}\" has {how}", self.name));
     }
 }
 

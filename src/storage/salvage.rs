@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::{DB, DBRecoveryMode, Options, ReadOptions};
 use tempfile::TempDir;
 
-use tallykeep_machine::{Row, Table, View};
+use tallykeep_machine::{Table, View};
 
 use super::format::check_format;
 use super::log::synced::SyncMarker;
@@ -147,6 +147,11 @@ impl SalvagedState {
         Ok(Self { next, state })
     }
 
+    /// Returns the rows of the state.
+    pub fn rows(&self) -> &dyn View {
+        &self.state
+    }
+
     /// Returns true if all tables exist and all of their rows are readable. Reads the entire state.
     pub fn is_readable(&self) -> bool {
         let read = |table| {
@@ -154,16 +159,6 @@ impl SalvagedState {
             self.state.for_each_row(table, (&[], None), Direction::Ascending, options, |_, _| true)
         };
         Table::ALL.into_iter().all(|table| self.state.has_table(table) && read(table).is_ok())
-    }
-}
-
-impl View for SalvagedState {
-    fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        View::get(&self.state, table, key)
-    }
-
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-        View::scan(&self.state, table, from, to, limit)
     }
 }
 

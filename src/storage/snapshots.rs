@@ -58,19 +58,15 @@ struct StoredSnapshot {
 /// A snapshot that is being received. If it is dropped before it is finished, its files are removed.
 pub struct Incoming {
     snapshots: Snapshots,
-    draft: DraftDir,
+    draft: TempCheckpoint,
     manifest: Manifest,
     /// The most recently written file. It is kept open because consecutive chunks usually belong to the same file.
     open: Option<(String, File)>,
 }
 
-/// A temporary checkpoint, which is not a snapshot of the node. Its files are removed when it is dropped.
+/// A directory in `incoming/` with a checkpoint that is not a snapshot of the node. It is removed when this is dropped,
+/// unless it was renamed.
 pub struct TempCheckpoint {
-    draft: DraftDir,
-}
-
-/// A temporary directory in `incoming/` for an unfinished snapshot. It is removed on drop, unless it has been renamed.
-struct DraftDir {
     path: PathBuf,
 }
 
@@ -181,8 +177,8 @@ impl Snapshots {
         &self,
         write: impl FnOnce(&Path) -> io::Result<T>,
     ) -> io::Result<(TempCheckpoint, T)> {
-        let checkpoint = TempCheckpoint { draft: self.new_staging_dir() };
-        let written = write(&checkpoint.draft.path)?;
+        let checkpoint = self.new_staging_dir();
+        let written = write(&checkpoint.path)?;
         Ok((checkpoint, written))
     }
 
@@ -203,14 +199,14 @@ impl Snapshots {
         Ok(Incoming { snapshots: self.clone(), draft, manifest, open: None })
     }
 
-    fn new_staging_dir(&self) -> DraftDir {
+    fn new_staging_dir(&self) -> TempCheckpoint {
         let number = self.shared.next_draft.fetch_add(1, Ordering::Relaxed);
-        DraftDir { path: self.shared.incoming.join(number.to_string()) }
+        TempCheckpoint { path: self.shared.incoming.join(number.to_string()) }
     }
 
     /// Publishes the temporary directory `draft` as the newest snapshot. The directory and its files must already be
     /// synced.
-    fn publish(&self, draft: DraftDir, manifest: Manifest) -> io::Result<SnapshotDir> {
+    fn publish(&self, draft: TempCheckpoint, manifest: Manifest) -> io::Result<SnapshotDir> {
         let mut newest = self.lock_newest();
         let path = self.shared.complete.join(newest.next.to_string());
         files::rename_synced(&draft.path, &path, &self.shared.complete)?;
@@ -283,7 +279,7 @@ impl SnapshotDir {
 impl TempCheckpoint {
     /// Returns the checkpoint's directory.
     pub fn path(&self) -> &Path {
-        &self.draft.path
+        &self.path
     }
 
     /// Returns the checkpoint's files, sorted by name.
@@ -291,7 +287,7 @@ impl TempCheckpoint {
     /// # Errors
     /// If the files cannot be read. `Corruption` if RocksDB's `MANIFEST` is corrupt.
     pub fn files(&self) -> io::Result<Vec<FileEntry>> {
-        checkpoint::list_files(&self.draft.path)
+        checkpoint::list_files(&self.path)
     }
 }
 
@@ -351,7 +347,7 @@ impl Incoming {
     }
 }
 
-impl Drop for DraftDir {
+impl Drop for TempCheckpoint {
     fn drop(&mut self) {
         if let Err(error) = files::remove_dir(&self.path) {
             tracing::warn!(%error, "cannot remove an incomplete snapshot: it stays until the next start");

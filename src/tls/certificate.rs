@@ -9,7 +9,7 @@ use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, SubjectAltName};
 use x509_cert::time::Time;
 
-use super::files::{Error, load_certificates};
+use super::files::{Error, parse_certificates, read};
 
 /// The fields of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl Certificate {
     /// # Errors
     /// If the file cannot be read, or something in it is not a certificate.
     pub fn load(path: &Path) -> Result<Vec<Self>, Error> {
-        let read = load_certificates(path)?;
+        let read = parse_certificates(path, &read(path)?)?;
         read.iter().map(|der| Self::from_der(der).map_err(|why| Error::new(path, why))).collect()
     }
 

@@ -1,8 +1,9 @@
 //! TLS with clients: the node has a certificate, and clients need none.
 
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, server};
@@ -40,7 +41,7 @@ impl ClientTls {
         &self,
         stream: S,
     ) -> io::Result<ClientStream<S>> {
-        let config = self.current.read().unwrap_or_else(PoisonError::into_inner).0.clone();
+        let config = self.current.read().0.clone();
         TlsAcceptor::from(config).accept(stream).await
     }
 }
@@ -72,11 +73,11 @@ impl Reloadable for ClientTls {
 
     fn reload(&self, contents: &FileContents) -> Result<(), Error> {
         let made = build_config(&self.files, contents)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = made;
+        *self.current.write() = made;
         Ok(())
     }
 
     fn expiry(&self) -> Expiry {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).1.clone()
+        self.current.read().1.clone()
     }
 }

@@ -142,11 +142,6 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, Error> {
     Ok(bytes)
 }
 
-/// Reads the certificates in a PEM file. Fails if there are none.
-pub(super) fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    parse_certificates(path, &read(path)?)
-}
-
 pub(super) fn parse_certificates(
     path: &Path,
     pem: &[u8],

@@ -1,8 +1,8 @@
 //! TLS between nodes, with a certificate on both sides.
 
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -28,7 +28,7 @@ pub struct PeerTls {
 }
 
 struct Current {
-    configs: Arc<PeerConfigs>,
+    configs: PeerConfigs,
     expiry: Expiry,
 }
 
@@ -46,10 +46,6 @@ impl PeerTls {
         Ok((Self { cluster, name, files, current: RwLock::new(current) }, contents))
     }
 
-    fn configs(&self) -> Arc<PeerConfigs> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).configs.clone()
-    }
-
     /// Performs the handshake with a connecting peer, whose certificate must be signed by a CA of this cluster. The
     /// caller must then verify the peer's node id with [`PeerCertificate::verify_node`].
     ///
@@ -59,7 +55,8 @@ impl PeerTls {
         &self,
         stream: S,
     ) -> io::Result<(InboundStream<S>, PeerCertificate)> {
-        let stream = TlsAcceptor::from(self.configs().server.clone()).accept(stream).await?;
+        let config = self.current.read().configs.server.clone();
+        let stream = TlsAcceptor::from(config).accept(stream).await?;
         let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let certificate =
             shown.ok_or_else(|| io::Error::other("the peer presented no certificate"))?.clone();
@@ -77,7 +74,8 @@ impl PeerTls {
         stream: S,
     ) -> io::Result<OutboundStream<S>> {
         let name = server_name(&self.cluster, peer_id).map_err(io::Error::other)?;
-        TlsConnector::from(self.configs().client.clone()).connect(name, stream).await
+        let config = self.current.read().configs.client.clone();
+        TlsConnector::from(config).connect(name, stream).await
     }
 }
 
@@ -92,7 +90,7 @@ fn build_configs(
     let expiry = Expiry::from_files(&parsed, files)?;
     let configs =
         PeerConfigs::new(parsed, name).map_err(|why| Error::new(&files.certificate, why))?;
-    Ok(Current { configs: Arc::new(configs), expiry })
+    Ok(Current { configs, expiry })
 }
 
 impl Reloadable for PeerTls {
@@ -106,12 +104,12 @@ impl Reloadable for PeerTls {
 
     fn reload(&self, contents: &FileContents) -> Result<(), Error> {
         let made = build_configs(&self.files, contents, &self.name)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = made;
+        *self.current.write() = made;
         Ok(())
     }
 
     fn expiry(&self) -> Expiry {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).expiry.clone()
+        self.current.read().expiry.clone()
     }
 }
 

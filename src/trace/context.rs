@@ -1,7 +1,6 @@
 //! Ids of traces and spans, and the header `traceparent` that carries them between processes (W3C Trace Context,
 //! <https://www.w3.org/TR/trace-context/>).
 
-use std::fmt;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,11 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const FIELDS_BYTES: usize = 55;
 
 /// The id of a trace: 16 bytes, not all of them zero.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{_0:032x}")]
 pub struct TraceId(u128);
 
 /// The id of a span: 8 bytes, not all of them zero.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{_0:016x}")]
 pub struct SpanId(u64);
 
 /// The parent span of a request, in the client's process.
@@ -78,18 +79,6 @@ impl SpanId {
     /// A new id, unique in this process.
     pub fn generate() -> Self {
         Self(IDS.next_id().max(1))
-    }
-}
-
-impl fmt::Display for TraceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Display for SpanId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
     }
 }
 

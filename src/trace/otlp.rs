@@ -44,7 +44,7 @@ pub(super) fn encode_batch(resource: &Value, batch: &[FinishedSpan]) -> Vec<u8> 
 /// Encodes a request's span and its child spans.
 fn encode_spans(finished: &FinishedSpan) -> Vec<Value> {
     let FinishedSpan { traced, children, ended, ended_at, request } = finished;
-    let span = traced.data();
+    let span = &traced.0;
     let at =
         |moment: Instant| unix_nanos_before(*ended_at, ended.saturating_duration_since(moment));
     let trace = span.trace.to_string();

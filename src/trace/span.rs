@@ -1,8 +1,10 @@
 //! The span of a request, and its child spans.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use super::context::{SpanId, TraceId};
 use crate::bounds::SPAN_CHILDREN_MAX;
@@ -14,7 +16,7 @@ tokio::task_local! {
 
 /// A cheap handle to the span of a request.
 #[derive(Clone, Debug)]
-pub struct RequestSpan(Arc<SpanData>);
+pub struct RequestSpan(pub(super) Arc<SpanData>);
 
 /// The span of a sampled request.
 #[derive(Debug)]
@@ -24,7 +26,7 @@ pub(super) struct SpanData {
     /// The client's span.
     pub(super) parent: Option<SpanId>,
     pub(super) began: Instant,
-    children: Mutex<Vec<ChildSpan>>,
+    pub(super) children: Mutex<Vec<ChildSpan>>,
 }
 
 /// A step of a request.
@@ -62,25 +64,10 @@ impl RequestSpan {
         ended: Instant,
         leader: Option<u64>,
     ) {
-        let mut children = self.0.lock_children();
+        let mut children = self.0.children.lock();
         if children.len() < SPAN_CHILDREN_MAX {
             children.push(ChildSpan { name, began, ended, leader });
         }
-    }
-
-    pub(super) fn data(&self) -> &SpanData {
-        &self.0
-    }
-}
-
-impl SpanData {
-    fn lock_children(&self) -> MutexGuard<'_, Vec<ChildSpan>> {
-        self.children.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Removes and returns the child spans that were added so far.
-    pub(super) fn take_children(&self) -> Vec<ChildSpan> {
-        std::mem::take(&mut self.lock_children())
     }
 }
 

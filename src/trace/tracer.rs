@@ -111,7 +111,8 @@ impl Tracer {
     pub fn end_span(&self, traced: RequestSpan, request: RequestInfo) {
         let Some(shared) = &self.0 else { return };
         let ended = Instant::now();
-        let (children, ended_at) = (traced.data().take_children(), clock::to_unix_time(ended));
+        let children = std::mem::take(&mut *traced.0.children.lock());
+        let ended_at = clock::to_unix_time(ended);
         let finished = FinishedSpan { traced, children, ended, ended_at, request };
         let spans = finished.span_count();
         if shared.queue.try_send(finished).is_err() {

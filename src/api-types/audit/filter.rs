@@ -30,47 +30,47 @@ macro_rules! with_filter {
         $(#[$attribute])*
         pub struct $name<$a> {
             /// Only entries from this time on, in ms since the Unix epoch.
-            #[serde(default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[serde(default, deserialize_with = "crate::audit::filter::deserialize_present")]
             #[schemars(with = "tallykeep_primitives::bounded::TimeMs")]
             pub start_time: Option<tallykeep_primitives::bounded::TimeMs>,
             /// Only entries up to and including this time, in ms since the Unix epoch. It must not be before `startTime`.
-            #[serde(default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[serde(default, deserialize_with = "crate::audit::filter::deserialize_present")]
             #[schemars(with = "tallykeep_primitives::bounded::TimeMs")]
             pub end_time: Option<tallykeep_primitives::bounded::TimeMs>,
             /// Only entries with this `type`, or with one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
             #[schemars(schema_with = "crate::audit::filter::strings_schema")]
             pub r#type: Option<&$a serde_json::value::RawValue>,
             /// Only entries with this `action`, or with one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
             #[schemars(schema_with = "crate::audit::filter::strings_schema")]
             pub action: Option<&$a serde_json::value::RawValue>,
             /// Only entries with this `userId`, or with any `userId` in this list. Both the original value and the
             /// altered, stored value match.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
             #[schemars(schema_with = "crate::audit::filter::scalars_schema")]
             pub user_id: Option<&$a serde_json::value::RawValue>,
             /// Only entries with this `ip`, or with any `ip` in this list. Both the original value and the altered,
             /// stored value match.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
             #[schemars(schema_with = "crate::audit::filter::scalars_schema")]
             pub ip: Option<&$a serde_json::value::RawValue>,
             /// Only entries of this tenant, or of one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
             #[schemars(schema_with = "crate::audit::filter::names_schema")]
             pub tenant: Option<&$a serde_json::value::RawValue>,
             /// Only entries that were logged with the token that has this id, or with one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
             #[schemars(schema_with = "crate::audit::filter::strings_schema")]
             pub written_by: Option<&$a serde_json::value::RawValue>,
             /// Only entries with a string value that contains this text, of 1 to 512 bytes. Case matters.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
             #[schemars(with = "String", length(min = 1, max = 512))]
             pub contains: Option<&$a serde_json::value::RawValue>,
             /// Only entries that have, at each of these paths, this value or one of these values. A path starts in `details`
             /// or in a further field of the entry, and leads through every element of an array. For example:
             /// `{"order.id":17,"status":["paid","sent"]}`.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_non_null")]
+            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
             #[schemars(schema_with = "crate::audit::filter::details_schema")]
             pub details: Option<&$a serde_json::value::RawValue>,
             $($fields)*
@@ -92,8 +92,9 @@ macro_rules! with_filter {
 }
 pub(crate) use with_filter;
 
-/// Deserializes an optional field, rejecting null: treating null as absent would make the request match more entries.
-pub(crate) fn deserialize_non_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+/// Deserializes a field that is present, and rejects `null` unless `T` accepts it. Treating `null` as a missing field
+/// would make a filter match more entries.
+pub(crate) fn deserialize_present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)

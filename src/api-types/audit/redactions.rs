@@ -9,7 +9,7 @@ use serde_json::json;
 use tallykeep_primitives::bounded::{Integer, Name, TimeMs};
 use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
 
-use super::filter::{deserialize_non_null, with_filter};
+use super::filter::{deserialize_present, with_filter};
 
 /// An audit entry whose text is to be removed. Its id and its time stay, and all proofs remain valid.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -51,11 +51,11 @@ with_filter! {
     #[schemars(deny_unknown_fields, example = json!({"userId": "alice@example.com", "reason": "erasure request 17", "dryRun": true}))]
     pub struct FilteredRedaction<'a> {
         /// The binding whose logs are searched; by default the one that `/log` writes to.
-        #[serde(default, deserialize_with = "deserialize_non_null")]
+        #[serde(default, deserialize_with = "deserialize_present")]
         #[schemars(with = "Name")]
         pub binding: Option<Name>,
         /// Only entries of the log with this name; by default, entries of all daily and named logs.
-        #[serde(default, deserialize_with = "deserialize_non_null")]
+        #[serde(default, deserialize_with = "deserialize_present")]
         #[schemars(with = "Name")]
         pub log: Option<Name>,
         /// A human-readable reason. It is stored in the admin audit log, so it must not name the person whose data is

@@ -1,7 +1,6 @@
 //! Bodies of `/admin/join-tokens` and `/admin/join`, with which `tallykeep join` adds a machine to the cluster.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::str::FromStr;
 
 use schemars::JsonSchema;
@@ -90,18 +89,13 @@ pub struct Admission {
 }
 
 /// A parsed join token. It does not implement `Debug`, because it is a secret.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{secret}.{}", hex::encode(ca_sha256))]
 pub struct JoinToken {
     /// An API token with the scope `join`.
     pub secret: String,
     /// The SHA-256 of the certificate of the cluster's CA, in DER.
     pub ca_sha256: [u8; 32],
-}
-
-impl fmt::Display for JoinToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.secret, hex::encode(self.ca_sha256))
-    }
 }
 
 impl FromStr for JoinToken {

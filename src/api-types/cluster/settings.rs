@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use tallykeep_primitives::bounded::{Integer, Name};
@@ -11,6 +11,8 @@ use tallykeep_primitives::bounds::{
     KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, OBJECT_BYTES_MAX_MIN, RETENTION_MS_MAX,
     RETENTION_MS_MIN,
 };
+
+use crate::audit::filter::deserialize_present;
 
 /// The largest integer that all JSON parsers represent exactly.
 const COUNT_MAX: u64 = (1 << 53) - 1;
@@ -83,7 +85,7 @@ pub struct SettingsChange {
     pub retention_locked: Option<bool>,
     /// The location of the archive: `file:///directory` or `s3://bucket/prefix`. Null disables the archive, which needs
     /// `confirm`.
-    #[serde(deserialize_with = "deserialize_nullable", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
     pub archive_url: Option<Option<Name>>,
     /// How long responses are stored for new idempotency keys, in ms.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -104,16 +106,9 @@ pub struct SettingsChange {
 #[schemars(deny_unknown_fields)]
 pub struct QuotaChange {
     /// The maximum size of an object, in bytes; null for no limit.
-    #[serde(deserialize_with = "deserialize_nullable", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
     pub object_bytes_max: Option<Option<ObjectBytesMax>>,
     /// The maximum number of objects; null for no limit.
-    #[serde(deserialize_with = "deserialize_nullable", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
     pub objects_max: Option<Option<ObjectsMax>>,
-}
-
-/// Reads null as `Some(None)`, so that it differs from a missing field.
-fn deserialize_nullable<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<Option<T>>, D::Error> {
-    Option::deserialize(deserializer).map(Some)
 }

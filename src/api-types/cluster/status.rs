@@ -127,71 +127,50 @@ pub struct Node {
     pub committed: Option<u64>,
 }
 
-/// The role of a node in Raft.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// The node accepts writes and replicates the log.
-    Leader,
-    /// The node stores and applies the log.
-    Follower,
-    /// The node stands for election.
-    Candidate,
-    /// The node replicates the log, but has no vote.
-    Learner,
-    /// The node has no vote: it has no data yet, or has lost its data and is catching up.
-    Joining,
-    /// The node has not responded.
-    Unreachable,
-}
-
-impl Role {
-    /// Returns the role as it is spelled in JSON.
-    pub fn name(self) -> &'static str {
-        match self {
-            Role::Leader => "leader",
-            Role::Follower => "follower",
-            Role::Candidate => "candidate",
-            Role::Learner => "learner",
-            Role::Joining => "joining",
-            Role::Unreachable => "unreachable",
-        }
+tallykeep_primitives::named_enum! {
+    /// The role of a node in Raft.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "lowercase")]
+    pub enum Role {
+        /// The node accepts writes and replicates the log.
+        Leader = "leader",
+        /// The node stores and applies the log.
+        Follower = "follower",
+        /// The node stands for election.
+        Candidate = "candidate",
+        /// The node replicates the log, but has no vote.
+        Learner = "learner",
+        /// The node has no vote: it has no data yet, or has lost its data and is catching up.
+        Joining = "joining",
+        /// The node has not responded.
+        Unreachable = "unreachable",
     }
 }
 
-/// The level of free space on a node's disk, relative to the configured reserve (`storage.disk_reserve_bytes`).
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum Disk {
-    /// There is enough free space.
-    Ample,
-    /// Less than a fifth of the disk is free, or less than four times the reserve. It is time to add or free space.
-    Filling,
-    /// Less than the reserve is free, which is too little for logging.
-    Low,
-    /// Less than half of the reserve is free, which is too little for checks as well.
-    Critical,
-    /// Less than a quarter of the reserve is free.
-    Full,
+tallykeep_primitives::named_enum! {
+    /// The level of free space on a node's disk, relative to the configured reserve (`storage.disk_reserve_bytes`).
+    #[derive(
+        Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+    )]
+    #[serde(rename_all = "lowercase")]
+    pub enum Disk {
+        /// There is enough free space.
+        Ample = "ample",
+        /// Less than a fifth of the disk is free, or less than four times the reserve. It is time to add or free space.
+        Filling = "filling",
+        /// Less than the reserve is free, which is too little for logging.
+        Low = "low",
+        /// Less than half of the reserve is free, which is too little for checks as well.
+        Critical = "critical",
+        /// Less than a quarter of the reserve is free.
+        Full = "full",
+    }
 }
 
 impl Disk {
     /// Returns true if the free disk space is at least `storage.disk_reserve_bytes`.
     pub fn has_enough_space(self) -> bool {
         self < Disk::Low
-    }
-
-    /// Returns the name of this free-space level, as it is spelled in JSON.
-    pub fn name(self) -> &'static str {
-        match self {
-            Disk::Ample => "ample",
-            Disk::Filling => "filling",
-            Disk::Low => "low",
-            Disk::Critical => "critical",
-            Disk::Full => "full",
-        }
     }
 }
 

@@ -8,7 +8,7 @@ use tallykeep_primitives::bounded::{Integer, Name};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::scopes::Scopes;
 
-use crate::audit::filter::deserialize_non_null;
+use crate::audit::filter::deserialize_present;
 use crate::bounds::{TOKEN_REQUESTS_PER_SECOND_MAX, TOKEN_RESTRICTIONS_MAX, TOKEN_TTL_MS_MAX};
 
 /// How long a token is valid, in ms.
@@ -40,7 +40,7 @@ pub struct NewToken {
     /// `log`, `read` and `verify`. With `verify`, it can also download the ledger.
     #[serde(
         default,
-        deserialize_with = "deserialize_non_null",
+        deserialize_with = "deserialize_present",
         skip_serializing_if = "Option::is_none"
     )]
     #[schemars(with = "Name")]

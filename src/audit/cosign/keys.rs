@@ -6,10 +6,11 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use rand::TryRngCore;
 use rand::rngs::OsRng;
 use serde::{Deserialize, Serialize};
@@ -74,7 +75,7 @@ impl Keys {
 
     /// Returns the log's secret key for this public key, if this node has it.
     pub(super) fn find_signing_key(&self, public: [u8; 32]) -> Option<SecretKey> {
-        self.seeds().log.iter().map(SecretKey::new).find(|key| key.public() == public)
+        self.seeds.lock().log.iter().map(SecretKey::new).find(|key| key.public() == public)
     }
 
     /// Returns this node's public key.
@@ -97,7 +98,7 @@ impl Keys {
         peer_seeds: BTreeSet<Seed>,
     ) -> io::Result<BTreeSet<Seed>> {
         self.update_log_keys(node, |log| log.extend(peer_seeds)).await?;
-        Ok(self.seeds().log.clone())
+        Ok(self.seeds.lock().log.clone())
     }
 
     async fn update_log_keys(
@@ -106,7 +107,7 @@ impl Keys {
         change: impl FnOnce(&mut BTreeSet<Seed>),
     ) -> io::Result<()> {
         let _storing = self.storing.lock().await;
-        let before = self.seeds().clone();
+        let before = self.seeds.lock().clone();
         let mut seeds = before.clone();
         change(&mut seeds.log);
         if seeds.log.len() > LOG_KEYS_MAX {
@@ -114,13 +115,9 @@ impl Keys {
         }
         if seeds.log != before.log {
             node.write_local(Meta::SigningKeys, &seeds).await?;
-            *self.seeds() = seeds;
+            *self.seeds.lock() = seeds;
         }
         Ok(())
-    }
-
-    fn seeds(&self) -> MutexGuard<'_, Seeds> {
-        self.seeds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -165,7 +162,7 @@ async fn try_enroll_keys(node: &Node, proposer: &Proposer, keys: &Keys) -> io::R
         return propose_enrollment(proposer, enroll).await;
     }
     let peers: Vec<_> = node.voters().into_iter().filter(|peer| *peer != id).collect();
-    let own = keys.seeds().log.clone();
+    let own = keys.seeds.lock().log.clone();
     let replies =
         peers.iter().map(|peer| timeout(EXCHANGE_TIMEOUT, node.call(*peer, LOG_KEY, &own)));
     let replies = join_all(replies).await.into_iter().filter_map(|reply| reply.ok()?.ok());
@@ -184,7 +181,7 @@ async fn try_enroll_keys(node: &Node, proposer: &Proposer, keys: &Keys) -> io::R
     if log.is_some() {
         tracing::warn!("no node has the audit log's key any more: generating a new one");
     }
-    let first = keys.seeds().log.first().map(SecretKey::new);
+    let first = keys.seeds.lock().log.first().map(SecretKey::new);
     let first = first.ok_or_else(|| io::Error::other("this node has no key for the log"))?;
     propose_enrollment(
         proposer,

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use tallykeep_machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, keys};
 use tallykeep_primitives::codec;
@@ -81,7 +83,7 @@ pub(super) struct PerShard<T>(Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<T>>>>);
 impl<T: Default> PerShard<T> {
     /// Returns a shard's value, creating it if necessary. Evicts unused values when the map is full.
     pub(super) fn get(&self, shard: u64) -> Arc<tokio::sync::Mutex<T>> {
-        let mut shards = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shards = self.0.lock();
         if shards.len() >= SIGNED_SHARDS_CACHED_MAX && !shards.contains_key(&shard) {
             shards.retain(|_, value| Arc::strong_count(value) > 1);
         }

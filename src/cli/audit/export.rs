@@ -89,7 +89,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         false => args.format.or_else(|| Format::from_extension(&args.file)).unwrap_or(Format::Json),
     };
     let client_format = format.to_client_format(args.csv_escape != CsvEscape::None);
-    let request = match (args.bundle, args.target.is_specified()) {
+    let request = match (args.bundle, args.target.binding.is_some()) {
         (true, false) => Request::get(["ledger", "tlog", "bundle"]),
         (true, true) => args.target.route(Request::get(["tlog", "bundle"])),
         (false, _) => args.target.route(Request::export(client_format, &args.filters.to_filter())?),

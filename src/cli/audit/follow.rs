@@ -25,6 +25,7 @@ use crate::Error;
 use crate::bounds::{COMMAND_PAGE_ENTRIES, FOLLOW_RETRY_INTERVAL, FOLLOW_WAIT_MAX};
 use crate::nodes::Nodes;
 use crate::terminal::{self, sanitize, to_json};
+use crate::write_error;
 
 /// Arguments of `tallykeep query --follow`.
 #[derive(Clone, Debug, clap::Args)]
@@ -185,15 +186,13 @@ struct PositionFile<'a> {
 
 impl<'a> PositionFile<'a> {
     fn create(path: &'a Path) -> Result<Self, Error> {
-        let failed = |source| Error::Write { path: path.to_owned(), source };
-        Ok(Self { path, partial: PartialFile::create(path).map_err(failed)? })
+        Ok(Self { path, partial: PartialFile::create(path).map_err(write_error(path))? })
     }
 
     /// Writes `cursor` and atomically replaces the position file.
     fn save(self, cursor: &str) -> Result<(), Error> {
         let Self { path, mut partial } = self;
         let written = writeln!(partial.file, "{cursor}").and_then(|()| partial.file.sync_all());
-        let finished = written.and_then(|()| partial.finish());
-        finished.map_err(|source| Error::Write { path: path.to_owned(), source })
+        written.and_then(|()| partial.finish()).map_err(write_error(path))
     }
 }

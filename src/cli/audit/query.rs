@@ -105,7 +105,7 @@ impl Printer {
     fn new_table(wide: bool) -> Self {
         let head = ["TIME", "ID", "TYPE", "ACTION", "USER", "IP", "DETAILS"];
         let cell = if wide { usize::MAX } else { COMMAND_CELL_COLUMNS };
-        Self::Table { table: Table::new(), head: Some(head), cell }
+        Self::Table { table: Table::default(), head: Some(head), cell }
     }
 
     /// Formats the next page of a feed.

@@ -96,8 +96,11 @@ async fn download(client: &Client, file: File) -> Result<io::Result<BackupInfo>,
     let bar = transfer_progress_bar(stream.length().unwrap_or_default());
     let chunks = to_byte_stream(stream.stall_timeout(STREAM_STALL_TIMEOUT));
     let from = SyncIoBridge::new(StreamReader::new(chunks));
-    let received =
-        tokio::task::spawn_blocking(move || verify_and_save(TeeReader { from, to: file, bar }));
+    let received = tokio::task::spawn_blocking(move || {
+        let (contents, id) = verify(BufReader::new(bar.wrap_read(TeeReader { from, to: &file })))?;
+        file.sync_all()?;
+        Ok((contents, id, bar.position()))
+    });
     Ok(received.await.map_err(io::Error::other).flatten())
 }
 
@@ -113,26 +116,16 @@ fn to_byte_stream(
     }))
 }
 
-/// Reads and verifies the whole backup, while the reader copies it into the output file. Then syncs the file.
-fn verify_and_save(tee: TeeReader<impl Read>) -> io::Result<BackupInfo> {
-    let (file, bar) = (tee.to.try_clone()?, tee.bar.clone());
-    let (contents, id) = verify(BufReader::new(tee))?;
-    file.sync_all()?;
-    Ok((contents, id, bar.position()))
-}
-
 /// A reader that copies all bytes that it reads to a file.
-struct TeeReader<R> {
+struct TeeReader<'a, R> {
     from: R,
-    to: File,
-    bar: ProgressBar,
+    to: &'a File,
 }
 
-impl<R: Read> Read for TeeReader<R> {
+impl<R: Read> Read for TeeReader<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(bytes)?;
         self.to.write_all(&bytes[..read])?;
-        self.bar.inc(read as u64);
         Ok(read)
     }
 }

@@ -183,7 +183,7 @@ impl Context {
         let list = Request::get(["admin", "objects"])
             .parameter("binding", binding)
             .parameter("prefix", prefix);
-        let mut table = Table::new();
+        let mut table = Table::default();
         let mut rows = vec![["NAME", "ID", "KEYS", "BYTES", "USED", "ALARM"].map(str::to_owned)];
         self.print_pages(&list, pages, |response| {
             let Objects { objects, cursor } = response.json()?;

@@ -1,6 +1,5 @@
 //! `tallykeep policy`: manages the stored limits that apply to checks that specify none.
 
-use std::fs;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -20,6 +19,7 @@ use tallykeep_primitives::limit::{Limit, Limits};
 use super::envoy::{EnvoyImport, format_change};
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::clock;
+use crate::read_file;
 use crate::target::parse_segment;
 use crate::terminal::{format_table, print_value, sanitize, to_json};
 use crate::{Endpoints, Error, exit, time};
@@ -294,10 +294,8 @@ impl Context {
     ) -> Result<ExitCode, Error> {
         let mut imported = EnvoyImport::default();
         for file in files {
-            let text = fs::read_to_string(file)
-                .map_err(|source| Error::File { path: file.clone(), source })?;
             let unreadable = |why| Error::Setting(format!("{}: {why}", file.display()));
-            imported.add_file(&text).map_err(unreadable)?;
+            imported.add_file(&read_file(file)?).map_err(unreadable)?;
         }
         let EnvoyImport { mut domains, unsupported, .. } = imported;
         let may_change = unsupported.is_empty() || force;

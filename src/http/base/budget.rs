@@ -8,11 +8,11 @@
 //! has disconnected: until the task finishes ([`Permit::run`]), or until the last byte of the memory is freed.
 
 use std::collections::{HashMap, VecDeque};
-use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +24,7 @@ use tallykeep_runtime::deadline;
 use crate::bounds::WAITERS_MAX;
 
 /// A client: all requests with the same API token or, without tokens, from the same address.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Client([u8; 16]);
 
 impl Client {
@@ -46,12 +46,6 @@ impl Client {
     /// Returns the client's id, which is identical on every node.
     pub(crate) fn to_bytes(self) -> [u8; 16] {
         self.0
-    }
-}
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Client({})", hex::encode(self.0))
     }
 }
 
@@ -138,7 +132,7 @@ impl Budget {
 
     /// Returns the number of units that `client` currently uses.
     pub(crate) fn used_by(&self, client: Client) -> usize {
-        self.lock().used_by(client)
+        self.held.lock().used_by(client)
     }
 
     /// Allocates `units` to a client, without waiting.
@@ -172,7 +166,7 @@ impl Budget {
     pub(crate) async fn acquire(self: &Arc<Self>, client: Client) -> Result<Arc<Permit>> {
         let (reply, turn) = oneshot::channel();
         {
-            let mut held = self.lock();
+            let mut held = self.held.lock();
             if held.can_allocate(self.units, client, 1) {
                 held.allocate(client, 1);
                 return Ok(self.new_permit(client, 1));
@@ -197,7 +191,7 @@ impl Budget {
     /// Allocates free units to waiting requests, oldest first. Skips clients that have used up their share.
     fn wake_waiters(self: &Arc<Self>) {
         loop {
-            let mut held = self.lock();
+            let mut held = self.held.lock();
             let next = held.waiting.iter().position(|waiting| {
                 !waiting.reply.is_closed() && held.can_allocate(self.units, waiting.client, 1)
             });
@@ -209,11 +203,6 @@ impl Budget {
             // must have been released.
             let _ = reply.send(self.new_permit(client, 1));
         }
-    }
-
-    /// Locks the allocations. No code panics while updating them, so they are consistent even if the lock is poisoned.
-    fn lock(&self) -> MutexGuard<'_, Allocations> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -228,7 +217,7 @@ impl Permit {
     /// # Errors
     /// `Overloaded` if the units would exceed the client's share. The permit is then unchanged.
     pub(crate) fn grow(&self, units: usize) -> Result<()> {
-        let mut held = self.budget.lock();
+        let mut held = self.budget.held.lock();
         if !held.can_allocate(self.budget.units, self.client, units) {
             return Err(self.budget.overloaded());
         }
@@ -240,7 +229,7 @@ impl Permit {
     /// Adds `units` to the permit even if they exceed the client's share. Used for memory that is already allocated.
     /// The client's later requests may then be rejected.
     pub(super) fn force_grow(&self, units: usize) {
-        self.budget.lock().allocate(self.client, units);
+        self.budget.held.lock().allocate(self.client, units);
         self.units.fetch_add(units, Ordering::Relaxed);
     }
 
@@ -277,7 +266,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let units = *self.units.get_mut();
         if units > 0 {
-            self.budget.lock().release(self.client, units);
+            self.budget.held.lock().release(self.client, units);
             self.budget.wake_waiters();
         }
     }
@@ -323,7 +312,7 @@ mod tests {
         drop(others);
         assert_eq!(budget.try_acquire(client(1), 1).err().unwrap().code.as_str(), "overloaded");
         drop(first);
-        assert!(budget.lock().by_client.is_empty(), "whoever holds none is forgotten");
+        assert!(budget.held.lock().by_client.is_empty(), "whoever holds none is forgotten");
         for units in 1..4 {
             let few = Budget::new("tests", units);
             assert_eq!(greedy(&few, client(1)).len(), units.div_ceil(2));
@@ -341,7 +330,7 @@ mod tests {
         assert!(budget.try_acquire(client(2), 11).is_err());
         let other = budget.try_acquire(client(2), 10).unwrap();
         drop((claim, other));
-        assert_eq!(budget.lock().units, 0);
+        assert_eq!(budget.held.lock().units, 0);
     }
 
     #[tokio::test]
@@ -359,7 +348,7 @@ mod tests {
         drop(first);
         let third = third.await.unwrap();
         drop((third, other));
-        assert_eq!(budget.lock().units, 0);
+        assert_eq!(budget.held.lock().units, 0);
     }
 
     #[tokio::test(start_paused = true)]

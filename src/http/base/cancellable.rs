@@ -55,27 +55,6 @@ impl Snapshot for Cancellable<Box<dyn Snapshot>> {
         self.check_cancelled()?;
         self.read.scan_back(table, from, to, limit)
     }
-
-    fn visit_range(
-        &self,
-        table: Table,
-        range: (&[u8], &[u8]),
-        many: bool,
-        show: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> io::Result<()> {
-        self.check_cancelled()?;
-        self.read.visit_range(table, range, many, show)
-    }
-
-    fn visit_keys(
-        &self,
-        table: Table,
-        keys: &[Vec<u8>],
-        show: &mut dyn FnMut(Option<&[u8]>) -> bool,
-    ) -> io::Result<()> {
-        self.check_cancelled()?;
-        self.read.visit_keys(table, keys, show)
-    }
 }
 
 impl SnapshotSource for Cancellable<Arc<dyn SnapshotSource>> {

@@ -72,17 +72,11 @@ fn to_problem(error: &Error, request_id: Option<&RequestId>) -> api::Problem {
 }
 
 /// An [`Error`] that converts into an HTTP response with problem details.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(crate) struct Problem(pub(crate) Error);
 
 /// The result of a handler: a response, or an error to send as problem details.
 pub(crate) type HttpResult = Result<Response, Problem>;
-
-impl From<Error> for Problem {
-    fn from(error: Error) -> Self {
-        Self(error)
-    }
-}
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
@@ -130,9 +124,7 @@ pub(crate) fn no_route_error(uri: &Uri) -> Problem {
 /// Returns the 405 response for a method that the path does not support. `allow` lists the supported methods.
 pub(crate) fn method_not_allowed(method: &Method, uri: &Uri, allow: &HeaderValue) -> Response {
     let detail = format!("{} does not support {method}", uri.path());
-    let mut response = Problem(Error::new(Code::MethodNotAllowed, detail)).into_response();
-    response.headers_mut().insert(ALLOW, allow.clone());
-    response
+    ([(ALLOW, allow)], Problem(Error::new(Code::MethodNotAllowed, detail))).into_response()
 }
 
 /// Encodes the response to a connection that exceeds the total or the per-address limit. The response is raw bytes,

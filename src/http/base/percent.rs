@@ -16,17 +16,12 @@ pub(crate) fn percent_decode(text: &str, label: &str) -> Result<String> {
 /// [`Code::InvalidEncoding`] if an escape is malformed.
 pub(super) fn percent_decode_bytes(text: &str, label: &str) -> Result<Vec<u8>> {
     let broken = || encoding_error(label);
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, behind)) = rest.split_first() {
-        rest = behind;
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let (digits, behind) = rest.split_at_checked(2).ok_or_else(broken)?;
+    let mut parts = text.split('%').map(str::as_bytes);
+    let mut bytes = parts.next().unwrap_or_default().to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2).ok_or_else(broken)?;
         bytes.extend(hex::decode(digits).map_err(|_| broken())?);
-        rest = behind;
+        bytes.extend_from_slice(rest);
     }
     Ok(bytes)
 }

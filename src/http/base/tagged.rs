@@ -1,9 +1,8 @@
 //! Responses that are constant while the node runs, with entity tags for caches.
 
-use axum::body::Body;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
@@ -25,17 +24,12 @@ impl StaticBody {
 
     /// Returns the body, or 304 if the client has cached it. Clients must revalidate their copy on each use.
     pub(crate) fn respond(&self, headers: &HeaderMap) -> Response {
-        let mut response = Response::new(Body::empty());
+        let caching =
+            [(ETAG, self.etag.clone()), (CACHE_CONTROL, HeaderValue::from_static("no-cache"))];
         if headers.get_all(IF_NONE_MATCH).iter().any(|value| self.matches_etag(value)) {
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
-        } else {
-            *response.body_mut() = Body::from(self.body.clone());
-            let content_type = HeaderValue::from_static(self.content_type);
-            response.headers_mut().insert(CONTENT_TYPE, content_type);
+            return (StatusCode::NOT_MODIFIED, caching).into_response();
         }
-        response.headers_mut().insert(ETAG, self.etag.clone());
-        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        response
+        ([(CONTENT_TYPE, self.content_type)], caching, self.body.clone()).into_response()
     }
 
     /// Returns true if an `If-None-Match` value matches this body's tag (RFC 9110, section 13.1.2). The tag contains no

@@ -88,7 +88,7 @@ async fn serve_with_options(
     acceptor.drain_backlog(listener);
     // Otherwise `/admin/tail` responses and waiting feed requests would keep their connections open until they are
     // aborted.
-    server.requests.traffic.close_tail_streams();
+    server.requests.traffic.tail.close();
     server.draining.store(true, Ordering::Relaxed);
     // Returns earlier if all connections have ended.
     let _ = timeout(DRAIN_BUSY, join_connections(&mut acceptor.connections)).await;

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use tallykeep_machine::limits::policy::{self, PolicyRecord};
 use tallykeep_machine::{NamespaceId, View};
@@ -24,7 +26,7 @@ impl TreeCache {
     ) -> io::Result<Arc<Tree>> {
         // The revision is read first, so that a tree is never older than its revision.
         let revision = policy::revision(view)?;
-        let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trees = self.0.lock();
         if let Some((_, tree)) = trees.get(&namespace).filter(|(known, _)| *known == revision) {
             return Ok(Arc::clone(tree));
         }

@@ -1,8 +1,8 @@
 //! The revisions of policies and settings as entity tags, for conditional requests.
 
+use axum::http::HeaderMap;
 use axum::http::header::{ETAG, IF_MATCH};
-use axum::http::{HeaderMap, HeaderValue};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 
 use tallykeep_primitives::error::{Code, Error, Result};
 
@@ -17,8 +17,6 @@ pub(crate) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
 }
 
 /// Sets the `ETag` header of a response to the revision.
-pub(crate) fn with_revision(revision: u64, mut response: Response) -> Response {
-    let etag = HeaderValue::try_from(format!("\"{revision}\"")).expect("digits in quotes");
-    response.headers_mut().insert(ETAG, etag);
-    response
+pub(crate) fn with_revision(revision: u64, response: Response) -> Response {
+    ([(ETAG, format!("\"{revision}\""))], response).into_response()
 }

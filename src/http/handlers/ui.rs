@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use axum::http::header::{
     CONTENT_SECURITY_POLICY, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderName, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
 use crate::base::error;
@@ -113,11 +113,7 @@ pub(crate) async fn serve_file(headers: HeaderMap, uri: Uri) -> Response {
 
 fn file_response(name: &str, headers: &HeaderMap) -> Option<Response> {
     let (_, file) = SERVED.iter().find(|(served, _)| *served == name)?;
-    let mut response = file.respond(headers);
-    for (header, value) in HEADERS {
-        response.headers_mut().insert(header, HeaderValue::from_static(value));
-    }
-    Some(response)
+    Some((HEADERS, file.respond(headers)).into_response())
 }
 
 fn content_type(name: &str) -> &'static str {

@@ -53,14 +53,15 @@ impl RequestPipeline {
         let target = self.router.target(&request);
 
         let mut in_flight = self.traffic.begin(&request, &target);
-        let id = in_flight.id().clone();
+        let id = in_flight.id.clone();
 
         let admitted = match &self.guard {
             Some(guard) => guard.authorize(&request, &target, from, &id),
             None => Ok(Admitted::default()),
         };
         if matches!(&admitted, Err(error) if error.code == Code::Unauthenticated) {
-            in_flight.discard_span();
+            // An unauthenticated client must not decide which spans are stored.
+            in_flight.traced = None;
         }
         let (action, bearer) = match admitted {
             Ok(Admitted { action, bearer }) => (Ok(action), bearer),
@@ -77,14 +78,14 @@ impl RequestPipeline {
         };
         let action = action.and_then(|action| held.map(|()| action));
         request.extensions_mut().insert(client_budget.clone());
-        if let Some(restrictions) = bearer.as_ref().map(Restrictions::from_bearer) {
-            request.extensions_mut().insert(restrictions);
+        if bearer.is_some() {
+            request.extensions_mut().insert(Restrictions(bearer.clone()));
         }
 
         let is_safe = request.method().is_safe();
         // The handler does not run until this is polled.
         let mut handling = (self.dispatch)(target, request);
-        let traced = in_flight.span();
+        let traced = in_flight.traced.clone();
         let responding = async move {
             let response = match action {
                 Ok(action) => {

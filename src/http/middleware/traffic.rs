@@ -39,7 +39,7 @@ pub(crate) struct Traffic {
     routes: Vec<Vec<Endpoint>>,
     /// The metrics of requests that match no route.
     other: Endpoint,
-    tail: Tail,
+    pub(crate) tail: Tail,
     tracer: Tracer,
     request_log: RequestLog,
 }
@@ -59,30 +59,13 @@ pub(crate) struct InFlight {
     /// The indexes of the route and its endpoint in [`Traffic::routes`]. `None` for [`Traffic::other`].
     endpoint: Option<(usize, usize)>,
     method: Method,
-    id: RequestId,
+    pub(super) id: RequestId,
     began: Instant,
     /// The client's trace, if it sent one.
     trace: Option<TraceId>,
     /// The request's span, if it is sampled.
-    traced: Option<RequestSpan>,
+    pub(super) traced: Option<RequestSpan>,
     seen: Option<tail::CapturedRequest>,
-}
-
-impl InFlight {
-    /// Returns the request's id.
-    pub(crate) fn id(&self) -> &RequestId {
-        &self.id
-    }
-
-    /// Returns the request's span, if it is sampled.
-    pub(super) fn span(&self) -> Option<RequestSpan> {
-        self.traced.clone()
-    }
-
-    /// Discards the request's span. An unauthenticated client must not decide which spans are stored.
-    pub(super) fn discard_span(&mut self) {
-        self.traced = None;
-    }
 }
 
 impl Traffic {
@@ -171,11 +154,6 @@ impl Traffic {
             status => endpoint.status_counter(status).inc(),
         }
         response.headers_mut().insert(request_id::HEADER, id.into_header());
-    }
-
-    /// Ends the streamed responses of all `/admin/tail` clients.
-    pub(crate) fn close_tail_streams(&self) {
-        self.tail.close();
     }
 
     fn endpoint_index(&self, target: &Target) -> Option<(usize, usize)> {

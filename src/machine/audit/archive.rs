@@ -260,8 +260,8 @@ fn expire_archived(
     else {
         return Ok(None);
     };
-    let Some(shard) = audit::find_shard(&tx.rows, object)? else { return Ok(None) };
-    let Some(ledger) = audit::find_shard(&tx.rows, &ledger::object_ref())? else { return Ok(None) };
+    let Some(shard) = audit::load_shard(&tx.rows, object)? else { return Ok(None) };
+    let Some(ledger) = audit::load_shard(&tx.rows, &ledger::object_ref())? else { return Ok(None) };
     let alarm = keys::shard_alarm(alarm_ms, &keys::object(object));
     let is_due = alarm_ms <= cutoff_ms && tx.rows.get(Table::Alarm, &alarm)?.is_some();
     let is_archived = shard.number == shard_number

@@ -57,7 +57,7 @@ pub fn simulate_import(
     let last =
         import.entries.iter().zip(&placed).rfind(|(_, placed)| **placed == ImportStatus::Added);
     let Some((last, _)) = last else { return Ok((placed, cursor)) };
-    let shard_bytes = audit::find_shard(&tx.rows, &last.object)?.map_or(0, |it| it.quota_bytes());
+    let shard_bytes = audit::load_shard(&tx.rows, &last.object)?.map_or(0, |it| it.quota_bytes());
     let opened = tx.usage.object_count(namespace.id()) - objects;
     let progress = DryRunCursor {
         opened: opened.saturating_add(cursor.map_or(0, |cursor| cursor.opened)),

@@ -44,16 +44,6 @@ pub(crate) fn log(tx: &mut Transaction, event: &Event) -> io::Result<u64> {
     Ok(sequence)
 }
 
-/// Records the creation of a shard in the ledger.
-pub(crate) fn log_shard_created(
-    tx: &mut Transaction,
-    shard: u64,
-    object: &ObjectRef,
-) -> io::Result<()> {
-    log(tx, &Event::Opened { shard, log: object.title(), object: encode_object_id(object) })
-        .map(drop)
-}
-
 /// Formats an object's key (namespace and id) as hexadecimal digits, as ledger events store it.
 pub fn encode_object_id(object: &ObjectRef) -> String {
     hex::encode(keys::object(object))

@@ -107,12 +107,18 @@ pub(super) fn check_append(
 }
 
 /// Reads an object's record, if the object exists.
-pub(super) fn find_object(view: &dyn View, object: &ObjectRef) -> io::Result<Option<ObjectRecord>> {
+///
+/// # Errors
+/// If the record cannot be read.
+pub fn find_object(view: &dyn View, object: &ObjectRef) -> io::Result<Option<ObjectRecord>> {
     read(view, Table::Object, &keys::object(object))
 }
 
 /// Reads an object's shard. Returns `None` if the object does not exist or is a limiter.
-pub(super) fn find_shard(view: &dyn View, object: &ObjectRef) -> io::Result<Option<Shard>> {
+///
+/// # Errors
+/// If the record cannot be read.
+pub fn load_shard(view: &dyn View, object: &ObjectRef) -> io::Result<Option<Shard>> {
     Ok(match find_object(view, object)?.map(|record| record.state) {
         Some(ObjectState::Shard(shard)) => Some(shard),
         _ => None,
@@ -129,7 +135,8 @@ pub(super) fn create_shard(
     let number = tx.registers.shards;
     let alarm = keys::shard_alarm(first_ms, &keys::object(object));
     tx.rows.put(Table::Alarm, alarm, Vec::new());
-    ledger::log_shard_created(tx, number, object)?;
+    let id = ledger::encode_object_id(object);
+    ledger::log(tx, &Event::Opened { shard: number, log: object.title(), object: id })?;
     Ok(new_shard_record(tx.now_ms(), number, object, first_ms))
 }
 

@@ -167,7 +167,7 @@ pub(crate) fn erase_if_redacted(
         ShardRef::Object { object, .. } => object.clone(),
     };
     let id = Uuid::from_bytes(id).to_string();
-    if let Some(shard) = audit::find_shard(&tx.rows, &object)?
+    if let Some(shard) = audit::load_shard(&tx.rows, &object)?
         && shard.redacted > 0
         && let mut entries = EntryReader::new(shard.number)
         && let Some(sequence) = entries.find(&tx.rows, &shard, (at_ms, id.as_bytes()))?

@@ -9,7 +9,7 @@
 
 mod tree;
 
-use std::fmt::{self, Write};
+use std::fmt::Write;
 
 use sha2::{Digest, Sha256};
 
@@ -23,7 +23,7 @@ pub use tree::{Entry, PolicyMatch, Tree};
 pub const SHARED_IDENTIFIER: &str = "all";
 
 /// The `type` of a policy for Envoy descriptors: a domain, followed by keys with optional values.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub struct DescriptorType(String);
 
 impl DescriptorType {
@@ -49,12 +49,6 @@ impl DescriptorType {
     /// Returns the prefix of all types that extend this one.
     pub fn prefix(&self) -> String {
         format!("{self}/")
-    }
-}
-
-impl fmt::Display for DescriptorType {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.0)
     }
 }
 
@@ -189,15 +183,7 @@ fn escape(bytes: &[u8]) -> String {
 
 /// Undoes [`escape`]. A `%` without two digits stands for itself.
 fn unescape(text: &str) -> Vec<u8> {
-    let mut pieces = text.split('%');
-    let mut bytes = pieces.next().unwrap_or_default().as_bytes().to_vec();
-    for piece in pieces.map(str::as_bytes) {
-        match piece.get(..2).and_then(|digits| hex::decode(digits).ok()) {
-            Some(byte) => bytes.extend(byte.iter().chain(&piece[2..])),
-            None => bytes.extend(b"%".iter().chain(piece)),
-        }
-    }
-    bytes
+    percent_encoding::percent_decode_str(text).collect()
 }
 
 #[cfg(test)]

@@ -4,12 +4,12 @@ use std::io;
 
 use tallykeep_machine::audit::archive::{ArchiveRecord, Watermark};
 use tallykeep_machine::audit::legal_hold;
+use tallykeep_machine::audit::load_shard;
 use tallykeep_machine::audit::{self, EntryReader};
 use tallykeep_machine::keys;
 use tallykeep_machine::{Cutoffs, ObjectRef, Settings, Shard, Table, View, parse_day, utc_day};
 
 use super::ledger::ledger_events;
-use super::shards::load_shard;
 use super::span::find_time;
 use crate::bounds::DAY_OVER_MS;
 use crate::{Filter, Scope, Snapshot, inconsistent};

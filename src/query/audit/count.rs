@@ -97,7 +97,7 @@ pub(crate) struct Budget {
     pub rows: usize,
 }
 
-/// Counts the entries that match a filter, oldest first, from the start or from a cursor of [`Cursor::parse_count`].
+/// Counts the entries that match a filter, oldest first, from the start or from a cursor of [`Cursor::parse`].
 ///
 /// The page ends at [`COUNT_GROUPS_MAX`], [`COUNT_BYTES_MAX`] or [`QUERY_ROWS_MAX`].
 ///

@@ -16,17 +16,11 @@ use tallykeep_primitives::spreadsheet;
 
 use super::details::Text;
 
-/// The header row and the row terminator.
-const HEADER: &[u8] = b"id,timestamp,type,action,userId,ip,details,other\r\n";
+/// The header line of an export.
+pub const HEADER: &[u8] = b"id,timestamp,type,action,userId,ip,details,other\r\n";
 const ROW_END: &[u8] = b"\r\n";
 /// The fields that have their own column.
 const COLUMNS: [&str; 7] = ["id", "timestamp", "type", "action", "userId", "ip", "details"];
-
-/// Converts entries to CSV.
-#[derive(Clone, Copy, Debug)]
-pub struct Csv {
-    escape: bool,
-}
 
 /// The fields of an entry that have their own column.
 #[derive(Deserialize)]
@@ -46,62 +40,47 @@ struct Columns<'a> {
     details: Option<&'a RawValue>,
 }
 
-impl Csv {
-    /// Creates a converter. If `escape` is true, cells that a spreadsheet would run as a formula get a leading
-    /// apostrophe.
-    pub fn new(escape: bool) -> Self {
-        Self { escape }
-    }
-
-    /// Returns the header row.
-    pub fn header(self) -> &'static [u8] {
-        HEADER
-    }
-
-    /// Converts the JSON bodies of entries to CSV rows.
-    ///
-    /// # Errors
-    /// If a body is not an entry's JSON object.
-    pub fn format_rows<B: AsRef<[u8]>>(self, bodies: &[B]) -> io::Result<Vec<u8>> {
-        let mut cells = WriterBuilder::new()
-            .quote_style(QuoteStyle::Necessary)
-            .terminator(Terminator::CRLF)
-            .from_writer(Vec::new());
-        let mut rows = Vec::new();
-        let mut written = 0;
-        for body in bodies {
-            let entry: Columns<'_> = serde_json::from_slice(body.as_ref()).map_err(|error| {
-                io::Error::other(format!("cannot convert an entry to CSV: {error}"))
-            })?;
-            let time = DateTime::from_timestamp_millis(entry.timestamp)
-                .ok_or_else(|| io::Error::other("an entry's timestamp is out of range"))?
-                .to_rfc3339_opts(SecondsFormat::Millis, true);
-            let texts = [&entry.type_, &entry.action, &entry.user_id, &entry.ip]
-                .map(|text| self.escape_cell(text.as_ref().map_or("", |text| &text.0)));
-            let texts = texts.iter().map(|text| text.as_bytes());
-            cells.write_record([entry.id.as_bytes(), time.as_bytes()].into_iter().chain(texts))?;
-            cells.flush()?;
-            let row = &cells.get_ref()[written..];
-            rows.extend_from_slice(row.strip_suffix(ROW_END).unwrap_or(row));
-            written = cells.get_ref().len();
-            // `details` is always in quotes, as in the guide; the writer has one style for all.
-            let other = extra_fields_json(body.as_ref())?;
-            for json in [entry.details.map(RawValue::get), other.as_deref()] {
-                rows.push(b',');
-                if let Some(json) = json {
-                    rows.push(b'"');
-                    rows.extend_from_slice(json.replace('"', "\"\"").as_bytes());
-                    rows.push(b'"');
-                }
+/// Converts the JSON bodies of entries to CSV rows. With `escape`, a cell that a spreadsheet would run as a formula
+/// gets a leading apostrophe.
+///
+/// # Errors
+/// If a body is not an entry's JSON object.
+pub fn format_rows<B: AsRef<[u8]>>(bodies: &[B], escape: bool) -> io::Result<Vec<u8>> {
+    let mut cells = WriterBuilder::new()
+        .quote_style(QuoteStyle::Necessary)
+        .terminator(Terminator::CRLF)
+        .from_writer(Vec::new());
+    let mut rows = Vec::new();
+    let mut written = 0;
+    for body in bodies {
+        let entry: Columns<'_> = serde_json::from_slice(body.as_ref()).map_err(|error| {
+            io::Error::other(format!("cannot convert an entry to CSV: {error}"))
+        })?;
+        let time = DateTime::from_timestamp_millis(entry.timestamp)
+            .ok_or_else(|| io::Error::other("an entry's timestamp is out of range"))?
+            .to_rfc3339_opts(SecondsFormat::Millis, true);
+        let texts = [&entry.type_, &entry.action, &entry.user_id, &entry.ip]
+            .map(|text| text.as_ref().map_or("", |text| &text.0))
+            .map(|text| if escape { spreadsheet::escape(text) } else { text.into() });
+        let texts = texts.iter().map(|text| text.as_bytes());
+        cells.write_record([entry.id.as_bytes(), time.as_bytes()].into_iter().chain(texts))?;
+        cells.flush()?;
+        let row = &cells.get_ref()[written..];
+        rows.extend_from_slice(row.strip_suffix(ROW_END).unwrap_or(row));
+        written = cells.get_ref().len();
+        // `details` is always in quotes, as in the guide; the writer has one style for all.
+        let other = extra_fields_json(body.as_ref())?;
+        for json in [entry.details.map(RawValue::get), other.as_deref()] {
+            rows.push(b',');
+            if let Some(json) = json {
+                rows.push(b'"');
+                rows.extend_from_slice(json.replace('"', "\"\"").as_bytes());
+                rows.push(b'"');
             }
-            rows.extend_from_slice(ROW_END);
         }
-        Ok(rows)
+        rows.extend_from_slice(ROW_END);
     }
-
-    fn escape_cell(self, text: &str) -> Cow<'_, str> {
-        if self.escape { spreadsheet::escape(text) } else { Cow::Borrowed(text) }
-    }
+    Ok(rows)
 }
 
 /// Returns a JSON object of the fields that have no column, or whose empty cell would look like a missing field.
@@ -136,13 +115,12 @@ mod tests {
 
     #[test]
     fn rows_are_as_the_guide_shows_them() {
-        let csv = Csv::new(true);
         let bodies = [
             r#"{"id":"abc","timestamp":1634558400000,"type":"wix_request","action":"api_call","userId":"user-123","ip":"192.168.1.1","details":{"endpoint":"/api/wix","n":9007199254740993}}"#,
             r#"{"id":"abd","timestamp":1634558400007,"type":"a,b","action":"say \"hi\"","ip":"","details":{},"more":1.0}"#,
             r#"{"id":"abe","timestamp":0,"type":"=1+1","action":"'@x","userId":"'fine","details":{}}"#,
         ];
-        let rows = String::from_utf8(csv.format_rows(&bodies).unwrap()).unwrap();
+        let rows = String::from_utf8(format_rows(&bodies, true).unwrap()).unwrap();
         assert_eq!(
             rows,
             "abc,2021-10-18T12:00:00.000Z,wix_request,api_call,user-123,192.168.1.1,\
@@ -150,14 +128,14 @@ mod tests {
              abd,2021-10-18T12:00:00.007Z,\"a,b\",\"say \"\"hi\"\"\",,,\"{}\",\"{\"\"ip\"\":\"\"\"\",\"\"more\"\":1.0}\"\r\n\
              abe,1970-01-01T00:00:00.000Z,'=1+1,''@x,'fine,,\"{}\",\r\n"
         );
-        assert_eq!(csv.header(), b"id,timestamp,type,action,userId,ip,details,other\r\n");
-        let plain = String::from_utf8(Csv::new(false).format_rows(&bodies[2..]).unwrap()).unwrap();
+        assert_eq!(HEADER, b"id,timestamp,type,action,userId,ip,details,other\r\n");
+        let plain = String::from_utf8(format_rows(&bodies[2..], false).unwrap()).unwrap();
         assert_eq!(plain, "abe,1970-01-01T00:00:00.000Z,=1+1,'@x,'fine,,\"{}\",\r\n");
     }
 
     #[test]
     fn a_body_that_is_no_entry_is_an_error() {
-        assert!(Csv::new(true).format_rows(&["{}"]).is_err());
+        assert!(format_rows(&["{}"], true).is_err());
     }
 
     proptest! {
@@ -170,7 +148,7 @@ mod tests {
                 "id": "i", "timestamp": 1, "type": texts[0], "action": texts[1],
                 "userId": texts[2], "ip": texts[3], "details": {"a": texts[0]},
             });
-            let rows = Csv::new(escape).format_rows(&[body.to_string()]).unwrap();
+            let rows = format_rows(&[body.to_string()], escape).unwrap();
             let read = cells(&rows);
             prop_assert_eq!(read.len(), 1);
             for (cell, text) in read[0][2..6].iter().zip(&texts) {

@@ -46,28 +46,17 @@ impl Cursor {
         Self { query: fingerprint(scope, filter, grouping), position }
     }
 
-    /// Parses a cursor from a page of the same query. Only `limit` may differ.
+    /// Parses a cursor from a page of the same query, or of a count with the same `grouping`. Only `limit` may differ.
     ///
     /// # Errors
     /// `bad_cursor` if the text is not a cursor, or belongs to another query.
-    pub fn parse(text: &str, scope: &Scope, filter: &Filter) -> Result<Self> {
-        Self::parse_matching(text, scope, fingerprint(scope, filter, None))
-    }
-
-    /// Parses a cursor from a page of the same count.
-    ///
-    /// # Errors
-    /// As [`Self::parse`].
-    pub fn parse_count(
+    pub fn parse(
         text: &str,
         scope: &Scope,
         filter: &Filter,
-        grouping: &Grouping,
+        grouping: Option<&Grouping>,
     ) -> Result<Self> {
-        Self::parse_matching(text, scope, fingerprint(scope, filter, Some(grouping)))
-    }
-
-    fn parse_matching(text: &str, scope: &Scope, query: [u8; 8]) -> Result<Self> {
+        let query = fingerprint(scope, filter, grouping);
         let cursor = opaque::from_text::<Self>(text, CURSOR_CHARS_MAX)
             .ok_or_else(|| bad_cursor("invalid cursor: use one that this query returned"))?;
         let of_a_day = matches!(scope, Scope::Namespace(_));
@@ -129,7 +118,7 @@ mod tests {
         let position = Position { day: None, shard: 7, boundary: u64::MAX };
         let text = Cursor::new(&object(None), &filter, None, position).to_text();
         // By name or by id, it is the same shard.
-        let cursor = Cursor::parse(&text, &object(Some("2024-01-15")), &filter).unwrap();
+        let cursor = Cursor::parse(&text, &object(Some("2024-01-15")), &filter, None).unwrap();
         assert_eq!(cursor.position, position);
 
         let others = [
@@ -140,7 +129,10 @@ mod tests {
             (Scope::Namespace(NamespaceId([1; 8])), filter.clone()),
         ];
         for (scope, filter) in others {
-            assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, Code::BadCursor);
+            assert_eq!(
+                Cursor::parse(&text, &scope, &filter, None).unwrap_err().code,
+                Code::BadCursor
+            );
         }
     }
 
@@ -153,10 +145,10 @@ mod tests {
             let mut changed = text.clone();
             let digit = if changed.as_bytes()[at] == b'0' { "1" } else { "0" };
             changed.replace_range(at..=at, digit);
-            assert!(Cursor::parse(&changed, &object(None), &filter).is_err(), "{changed}");
+            assert!(Cursor::parse(&changed, &object(None), &filter, None).is_err(), "{changed}");
         }
         for text in ["", "é", "zz", &text[2..], &text[..text.len() - 2], &"0".repeat(10_000)] {
-            assert!(Cursor::parse(text, &object(None), &filter).is_err(), "{text}");
+            assert!(Cursor::parse(text, &object(None), &filter, None).is_err(), "{text}");
         }
     }
 
@@ -166,6 +158,6 @@ mod tests {
         let (scope, filter) = (Scope::Namespace(NamespaceId([1; 8])), Filter::default());
         let position = Position { day: None, shard: 1, boundary: 2 };
         let text = Cursor::new(&scope, &filter, None, position).to_text();
-        assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, Code::BadCursor);
+        assert_eq!(Cursor::parse(&text, &scope, &filter, None).unwrap_err().code, Code::BadCursor);
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 
 use tallykeep_machine::audit::EntryReader;
+use tallykeep_machine::audit::load_shard;
 use tallykeep_machine::audit::{ledger, store};
 use tallykeep_machine::keys;
 use tallykeep_machine::limits::usage_log;
@@ -11,7 +12,7 @@ use tallykeep_primitives::corruption::Corruption;
 use tallykeep_tlog::{Event, Leaf, LedgerState, NO_SALT, REDACTED, RedactedEntry};
 
 use super::reader::Reader;
-use super::tree::{load_shard, read_leaves};
+use super::tree::read_leaves;
 use crate::{Filter, Order, Snapshot, inconsistent};
 
 /// An entry whose text was removed.
@@ -171,13 +172,9 @@ pub fn find_alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<
     let mut found: Vec<_> = wrong.into_iter().map(|what| ("ledger".to_owned(), what)).collect();
     // Each shard has an alarm.
     let (from, to) = keys::shard_alarm_range();
-    let mut objects = Vec::new();
-    snapshot.visit_range(Table::Alarm, (&from, &to), true, &mut |alarm, _| {
-        let object = keys::split_alarm(alarm).and_then(|(_, object)| keys::split_object(object));
-        objects.extend(object);
-        true
-    })?;
-    for object in objects {
+    let alarms = snapshot.scan(Table::Alarm, &from, &to, usize::MAX)?;
+    for object in alarms.iter().filter_map(|(key, _)| keys::split_object(keys::split_alarm(key)?.1))
+    {
         let shard = match load_shard(snapshot, &object) {
             Err(error) if Corruption::from_io(&error).is_some() => {
                 found.push((object.title(), error.to_string()));

@@ -2,7 +2,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod count;
-pub(crate) mod csv;
+pub mod csv;
 pub(crate) mod cursor;
 pub(crate) mod details;
 pub(crate) mod expiry;

@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 use std::io;
 
-use tallykeep_machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, keys, read};
+use tallykeep_machine::audit::load_shard;
+use tallykeep_machine::{ObjectRef, Shard, Table, keys};
 use tallykeep_primitives::bounds::READ_ROWS_FIRST;
 
 use super::filter::{Filter, Order, Scope};
-use crate::{Snapshot, inconsistent, key_after, scan};
+use crate::{Snapshot, inconsistent, key_after};
 
 /// The shards of a scope that overlap a time range, in the order of the query.
 ///
@@ -61,8 +62,10 @@ impl Shards {
 
     /// Reads the next rows of the day index into `ahead`.
     fn read_days(&mut self, snapshot: &dyn Snapshot, order: Order) -> io::Result<()> {
-        let range = (&self.from[..], &self.to[..]);
-        let rows = scan(snapshot, order, Table::Day, range, READ_ROWS_FIRST)?;
+        let rows = match order {
+            Order::Asc => snapshot.scan(Table::Day, &self.from, &self.to, READ_ROWS_FIRST)?,
+            Order::Desc => snapshot.scan_back(Table::Day, &self.from, &self.to, READ_ROWS_FIRST)?,
+        };
         for (key, id) in rows {
             let day = keys::parse_day_row(&key, &id);
             let (day, object) = day.ok_or_else(|| inconsistent("invalid day index key"))?;
@@ -73,16 +76,5 @@ impl Shards {
             }
         }
         Ok(())
-    }
-}
-
-/// Returns the shard of an object. The object is removed with its last entry, so there may be none.
-///
-/// # Errors
-/// If the state cannot be read.
-pub fn load_shard(view: &dyn View, object: &ObjectRef) -> io::Result<Option<Shard>> {
-    match read(view, Table::Object, &keys::object(object))? {
-        Some(ObjectRecord { state: ObjectState::Shard(shard), .. }) => Ok(Some(shard)),
-        _ => Ok(None),
     }
 }

@@ -14,9 +14,9 @@ use tallykeep_tlog::{
 use super::details::parse_terms;
 use super::ledger::Redaction;
 use super::shards::Shards;
-pub use super::shards::load_shard;
 use crate::audit::ledger;
 use crate::{Filter, Order, Scope, Snapshot, inconsistent};
+pub use tallykeep_machine::audit::load_shard;
 
 /// An entry that [`find`] has located, with its shard.
 pub struct LocatedEntry {

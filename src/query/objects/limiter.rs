@@ -1,11 +1,12 @@
 //! Reads the state of a limiter, without a check.
 
 use tallykeep_machine::ObjectRef;
+use tallykeep_machine::audit::find_object;
 use tallykeep_machine::limits::limiter::Cell;
 use tallykeep_primitives::error::{Error, Result};
 
 use super::super::SnapshotSource;
-use super::{cells, record};
+use super::cells;
 
 /// The state of an identifier in a limiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,7 +31,9 @@ pub fn status(
     let read = || -> std::io::Result<_> {
         let name = match &object.name {
             Some(name) => Some(name.clone()),
-            None => record(&*source.snapshot_without_cells(), object)?.and_then(|found| found.name),
+            None => {
+                find_object(&*source.snapshot_without_cells(), object)?.and_then(|found| found.name)
+            }
         };
         let candidates: Vec<&str> = match (identifier, &name) {
             (Some(identifier), _) => vec![identifier],

@@ -114,15 +114,9 @@ fn read_summaries(
     let cell_keys =
         cell_keys.flat_map(|(object, name)| cells::candidate_keys(&object, name)).collect();
     let snapshot = source.snapshot_with_cells(cell_keys);
-    let rows: Vec<_> = found.iter().map(|found| found.key.clone()).collect();
-    let mut records = Vec::with_capacity(rows.len());
-    snapshot.visit_keys(Table::Object, &rows, &mut |value| {
-        records.push(value.map(<[u8]>::to_vec));
-        true
-    })?;
     let mut listed = Vec::with_capacity(found.len());
-    for (found, value) in found.into_iter().zip(records) {
-        let Some(value) = value else { continue };
+    for found in found {
+        let Some(value) = snapshot.get(Table::Object, &found.key)? else { continue };
         let record: ObjectRecord = codec::decode_stored(&value)?;
         let object =
             keys::split_object(&found.key).ok_or_else(|| inconsistent("invalid object key"))?;

@@ -19,11 +19,7 @@ mod show;
 #[cfg(test)]
 mod tests;
 
-use std::io;
-
-use tallykeep_machine::{LimiterSize, ObjectRecord, ObjectRef, ObjectState, Table, keys, read};
-
-use super::Snapshot;
+use tallykeep_machine::{LimiterSize, ObjectRecord, ObjectState};
 
 pub use cursor::Cursor;
 pub use limiter::{LimiterStatus, status};
@@ -39,11 +35,6 @@ pub struct Sizes {
     pub bytes: u64,
     /// The time of the object's alarm, in ms since the Unix epoch; `None` if it is not known.
     pub alarm_ms: Option<u64>,
-}
-
-/// Reads the row of an object.
-fn record(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<ObjectRecord>> {
-    read(snapshot, Table::Object, &keys::object(object))
 }
 
 /// Returns an object's sizes and alarm time from its record, without reading cells. A shard's alarm time is when its

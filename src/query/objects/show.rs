@@ -4,6 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 
+use tallykeep_machine::audit::find_object;
 use tallykeep_machine::{
     LimiterSize, ObjectRecord, ObjectRef, ObjectState, Shard, Table, entry_id, keys,
 };
@@ -14,7 +15,7 @@ use super::super::audit::reader::Reader;
 use super::super::{Filter, Order, Snapshot, SnapshotSource, inconsistent};
 use super::cells::{self, Cells};
 use super::cursor::{Cursor, ListScope};
-use super::{Sizes, record, sizes};
+use super::{Sizes, sizes};
 use crate::bounds::{OBJECT_BYTES_SHOWN_MAX, OBJECT_CELLS_MAX};
 
 /// Keys and their values.
@@ -69,10 +70,12 @@ fn read_page(
     last: Option<&[u8]>,
     retention_ms: u64,
 ) -> io::Result<Option<(ObjectRecord, Page)>> {
-    let Some(before) = record(&*source.snapshot_without_cells(), object)? else { return Ok(None) };
+    let Some(before) = find_object(&*source.snapshot_without_cells(), object)? else {
+        return Ok(None);
+    };
     let name = before.name.or_else(|| object.name.clone()).unwrap_or_default();
     let snapshot = source.snapshot_with_cells(cells::candidate_keys(object, &name));
-    let Some(record) = record(&*snapshot, object)? else { return Ok(None) };
+    let Some(record) = find_object(&*snapshot, object)? else { return Ok(None) };
     let page = match &record.state {
         ObjectState::Shard(shard) => {
             let sizes = sizes(&record, retention_ms);
@@ -100,7 +103,7 @@ fn scan_page(
     last: Option<&[u8]>,
 ) -> io::Result<Option<(ObjectRecord, Page)>> {
     let snapshot = source.full_snapshot()?;
-    let Some(record) = record(&*snapshot, object)? else { return Ok(None) };
+    let Some(record) = find_object(&*snapshot, object)? else { return Ok(None) };
     let sizes = sizes(&record, 0);
     let is_small = sizes.keys <= OBJECT_CELLS_MAX;
     let first = last.filter(|_| !is_small).map_or_else(Vec::new, |last| [last, &[0]].concat());

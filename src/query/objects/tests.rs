@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 
 use tallykeep_machine::limits::limiter::{Cell, Counter, Counters, LimitCounter, Window};
-use tallykeep_machine::{CellSnapshot, Namespace, Row, View};
+use tallykeep_machine::{CellSnapshot, Namespace, ObjectRef, Row, Table, View, keys};
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
 

@@ -68,14 +68,14 @@ impl EventListener {
 pub struct StateMachine {
     machine: Machine,
     store: Arc<dyn StateStorage>,
-    read_ahead: Arc<ReadAhead>,
-    history: Arc<History>,
+    pub(crate) read_ahead: Arc<ReadAhead>,
+    pub(crate) history: Arc<History>,
     snapshots: Snapshots,
     progress: watch::Sender<Progress>,
     /// Publishes the number of API token changes ([`Machine::token_changes`]). It is separate from the progress
     /// channel, which would wake its receivers for every entry.
     tokens: watch::Sender<u64>,
-    listener: EventListener,
+    pub(crate) listener: EventListener,
     version_max: u8,
 }
 
@@ -115,21 +115,6 @@ impl StateMachine {
     /// Returns a receiver that tracks the number of token creations and revocations that this node has applied.
     pub fn token_changes(&self) -> watch::Receiver<u64> {
         self.tokens.subscribe()
-    }
-
-    /// Returns the handle for registering a callback for the events of applied batches.
-    pub(crate) fn listener(&self) -> EventListener {
-        self.listener.clone()
-    }
-
-    /// Returns the prefetcher that loads cells for this state machine.
-    pub(crate) fn read_ahead(&self) -> Arc<ReadAhead> {
-        self.read_ahead.clone()
-    }
-
-    /// Returns the record of applied entries and their hashes, which nodes compare to detect divergence.
-    pub(crate) fn history(&self) -> Arc<History> {
-        self.history.clone()
     }
 
     fn publish_progress(&self, applied: Option<LogId>) {

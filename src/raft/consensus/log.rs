@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt, stream};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot};
@@ -66,7 +67,7 @@ pub(crate) async fn write_meta<T: Serialize + DeserializeOwned>(
 pub struct Log {
     store: Arc<dyn LogStorage>,
     recent: Arc<Mutex<EntryCache>>,
-    synced: Arc<SyncTracker>,
+    pub(crate) synced: Arc<SyncTracker>,
     /// The prefetcher that is notified of new entries. `None` if no state machine applies the entries.
     read_ahead: Option<Arc<ReadAhead>>,
 }
@@ -94,21 +95,18 @@ struct SyncPositions {
 impl SyncTracker {
     /// Returns the term of the synced vote, and the index of the last synced entry.
     pub(crate) fn term_and_index(&self) -> (u64, u64) {
-        let marks = self.lock_positions();
+        let marks = self.marks.lock();
         (marks.term, marks.last)
     }
 
     /// Returns true if an append has waited so long for its fsync that requests that need this disk would fail.
     pub(crate) fn is_fsync_hanging(&self) -> bool {
-        self.lock_positions()
-            .unsynced
-            .front()
-            .is_some_and(|began| began.elapsed() >= SYNC_HANGS_AFTER)
+        self.marks.lock().unsynced.front().is_some_and(|began| began.elapsed() >= SYNC_HANGS_AFTER)
     }
 
     /// Records the term and last index that were in the log at startup, once they are synced.
     pub(crate) fn set_synced_at_startup(&self, term: u64, last: u64) {
-        let mut marks = self.lock_positions();
+        let mut marks = self.marks.lock();
         marks.term = marks.term.max(term);
         marks.last = marks.last.max(last);
     }
@@ -121,7 +119,7 @@ impl SyncTracker {
     pub(crate) async fn persist_committed(&self, log: &dyn LogStorage) {
         loop {
             self.committed.notified().await;
-            let (mut seen, newest) = (None, || self.lock_positions().committed);
+            let (mut seen, newest) = (None, || self.marks.lock().committed);
             while std::mem::replace(&mut seen, newest()) != seen {
                 sleep(COMMITTED_SAVE_DELAY).await;
             }
@@ -134,14 +132,10 @@ impl SyncTracker {
 
     /// Returns the commit index and marks it as written. Returns `None` if it was already written.
     fn take_unsaved_commit(&self) -> Option<LogId> {
-        let mut marks = self.lock_positions();
+        let mut marks = self.marks.lock();
         let committed = marks.committed;
         committed
             .filter(|_| std::mem::replace(&mut marks.committed_written, committed) != committed)
-    }
-
-    fn lock_positions(&self) -> MutexGuard<'_, SyncPositions> {
-        self.marks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -207,11 +201,6 @@ impl Log {
         Self { read_ahead: Some(read_ahead), ..self }
     }
 
-    /// Returns the tracker of what this log has synced to disk.
-    pub(crate) fn sync_tracker(&self) -> Arc<SyncTracker> {
-        self.synced.clone()
-    }
-
     /// Returns the id of the log's last entry, if the log contains the entry `applied` or was purged up to that entry.
     /// Otherwise the log does not continue the state machine's entries, and `applied` is returned.
     ///
@@ -250,16 +239,11 @@ impl Log {
         Ok(())
     }
 
-    fn lock_cache(&self) -> MutexGuard<'_, EntryCache> {
-        // At worst, a panic has left an entry out of the cache. It is then read from the store.
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         if from >= to {
             return Ok(Vec::new());
         }
-        if let Some(entries) = self.lock_cache().read(from, to, max_bytes) {
+        if let Some(entries) = self.recent.lock().read(from, to, max_bytes) {
             return Ok(entries);
         }
         let rows = self.store.read(from..to, max_bytes)?;
@@ -348,19 +332,19 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         write_meta(&*self.store, Meta::Vote, VOTE, vote).await?;
-        self.synced.lock_positions().term = vote.leader_id.term;
+        self.synced.marks.lock().term = vote.leader_id.term;
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // An older commit index is valid too: see `SyncTracker::persist_committed`.
-        self.synced.lock_positions().committed = committed;
+        self.synced.marks.lock().committed = committed;
         self.synced.committed.notify_one();
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        let newest = self.synced.lock_positions().committed;
+        let newest = self.synced.marks.lock().committed;
         let stored = || read_meta(&*self.store, Meta::Committed, LOG_ID);
         newest.map_or_else(stored, |newest| Ok(Some(newest)))
     }
@@ -374,10 +358,10 @@ impl RaftLogStorage<TypeConfig> for Log {
         let rows: Vec<(u64, Vec<u8>)> =
             entries.iter().map(|entry| (entry.index(), ENTRY.encode(entry))).collect();
         let sizes: Vec<usize> = rows.iter().map(|(_, bytes)| bytes.len()).collect();
-        let (synced, truncations) = (self.synced.clone(), self.synced.lock_positions().truncations);
+        let (synced, truncations) = (self.synced.clone(), self.synced.marks.lock().truncations);
         let last = entries.last().map_or(0, |last| last.index());
         let done = move |result: io::Result<()>| {
-            let mut marks = synced.lock_positions();
+            let mut marks = synced.marks.lock();
             marks.unsynced.pop_front();
             // Entries that were truncated meanwhile do not count.
             if result.is_ok() && marks.truncations == truncations {
@@ -389,12 +373,12 @@ impl RaftLogStorage<TypeConfig> for Log {
         if let Some(committed) = self.synced.take_unsaved_commit() {
             self.store.put_meta(Meta::Committed, &LOG_ID.encode(&committed))?;
         }
-        self.synced.lock_positions().unsynced.push_back(Instant::now());
+        self.synced.marks.lock().unsynced.push_back(Instant::now());
         self.store.append(rows, Box::new(done))?;
         if let Some(read_ahead) = &self.read_ahead {
             read_ahead.start_prefetch(&entries);
         }
-        let mut recent = self.lock_cache();
+        let mut recent = self.recent.lock();
         for (entry, bytes) in entries.into_iter().zip(sizes) {
             recent.push(entry, bytes);
         }
@@ -402,10 +386,10 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        self.lock_cache().clear();
+        self.recent.lock().clear();
         let last = last.map(|last| last.index);
         {
-            let mut marks = self.synced.lock_positions();
+            let mut marks = self.synced.marks.lock();
             marks.truncations += 1;
             marks.last = marks.last.min(last.unwrap_or(0));
         }
@@ -413,7 +397,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        self.lock_cache().clear();
+        self.recent.lock().clear();
         self.store.purge_to(log_id.index, &LOG_ID.encode(&log_id))
     }
 }

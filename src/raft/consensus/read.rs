@@ -5,7 +5,7 @@
 //! read started. Waiting readers share one round, and read this node's local state.
 
 use std::io;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::raft::ReadPolicy;
@@ -158,7 +158,7 @@ impl Reads {
             let deadline = began + self.inner.readiness_age_max() - self.inner.election_timeout();
             let read = self.barrier(deadline).await;
             let next = if read.is_ok() { next } else { Instant::now() + PROBE_RETRY_INTERVAL };
-            self.inner.lock_last_read().record(began, read.map_err(|error| error.message).err());
+            self.inner.last_read.lock().record(began, read.map_err(|error| error.message).err());
             sleep_until(next).await;
         }
     }
@@ -259,16 +259,12 @@ impl Inner {
     /// # Errors
     /// The reason why no recent probe has succeeded.
     pub(crate) fn check_last_read(&self) -> std::result::Result<(), String> {
-        let last = self.lock_last_read();
+        let last = self.last_read.lock();
         if last.began.is_some_and(|began| began.elapsed() <= self.readiness_age_max()) {
             return Ok(());
         }
         let error = last.error.clone();
         Err(error.unwrap_or_else(|| "this node has not heard from a majority recently".to_owned()))
-    }
-
-    fn lock_last_read(&self) -> MutexGuard<'_, LastRead> {
-        self.last_read.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn election_timeout(&self) -> Duration {

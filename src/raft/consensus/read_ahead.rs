@@ -5,10 +5,11 @@
 //! identifiers are already in memory, and nothing is read ahead while entries need only those.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use openraft::EntryPayload;
+use parking_lot::RwLock;
 use tokio::task::spawn_blocking;
 
 use tallykeep_machine::Batch;
@@ -65,7 +66,7 @@ impl ReadAhead {
                 for cells in cells.chunks(share) {
                     let (all, cells) = (all.clone(), cells.to_vec());
                     spawn_blocking(move || {
-                        let _reading = all.reading.read().unwrap_or_else(PoisonError::into_inner);
+                        let _reading = all.reading.read();
                         // A read error occurs again, and is reported, when the entry is applied.
                         let _ = all.prefetch_cells(cells);
                     });
@@ -80,7 +81,7 @@ impl ReadAhead {
     /// If the state cannot be read.
     pub(crate) fn finish_prefetch(&self, batch: &Batch) -> io::Result<()> {
         // Waits for the threads that are reading them.
-        drop(self.reading.write().unwrap_or_else(PoisonError::into_inner));
+        drop(self.reading.write());
         // Only one thread applies entries.
         let trusted = self.trusted.load(Ordering::Relaxed);
         if trusted > 0 {

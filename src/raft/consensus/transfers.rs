@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_runtime::background::blocking;
@@ -38,7 +39,7 @@ impl IncomingSnapshots {
         let incoming = blocking(move || snapshots.receive(manifest)).await?;
         let transfer =
             IncomingSnapshot { incoming: Arc::new(Mutex::new(incoming)), changed: Instant::now() };
-        self.lock_transfers().insert(from, transfer);
+        self.by_peer.lock().insert(from, transfer);
         Ok(())
     }
 
@@ -49,16 +50,12 @@ impl IncomingSnapshots {
     /// cannot be written.
     pub(crate) async fn write(&self, from: u64, chunk: Chunk) -> io::Result<()> {
         let incoming = {
-            let mut by_peer = self.lock_transfers();
+            let mut by_peer = self.by_peer.lock();
             let transfer = by_peer.get_mut(&from).ok_or_else(no_transfer_error)?;
             transfer.changed = Instant::now();
             transfer.incoming.clone()
         };
-        blocking(move || {
-            let mut incoming = incoming.lock().unwrap_or_else(PoisonError::into_inner);
-            incoming.write(&chunk.file, chunk.offset, &chunk.bytes)
-        })
-        .await
+        blocking(move || incoming.lock().write(&chunk.file, chunk.offset, &chunk.bytes)).await
     }
 
     /// Awaits `before_install`, and then makes the transferred files this node's newest snapshot. The transfer does not
@@ -71,11 +68,11 @@ impl IncomingSnapshots {
         from: u64,
         before_install: impl Future<Output = io::Result<()>>,
     ) -> io::Result<SnapshotDir> {
-        let transfer = self.lock_transfers().remove(&from).ok_or_else(no_transfer_error)?;
+        let transfer = self.by_peer.lock().remove(&from).ok_or_else(no_transfer_error)?;
         before_install.await?;
         blocking(move || {
             let incoming = Arc::into_inner(transfer.incoming).ok_or_else(no_transfer_error)?;
-            incoming.into_inner().unwrap_or_else(PoisonError::into_inner).finish()
+            incoming.into_inner().finish()
         })
         .await
     }
@@ -86,7 +83,7 @@ impl IncomingSnapshots {
             sleep(IDLE_MAX).await;
             let is_idle =
                 |_: &u64, transfer: &mut IncomingSnapshot| transfer.changed.elapsed() >= IDLE_MAX;
-            let idle: Vec<_> = self.lock_transfers().extract_if(.., is_idle).collect();
+            let idle: Vec<_> = self.by_peer.lock().extract_if(.., is_idle).collect();
             for (from, transfer) in idle {
                 tracing::info!(from, "a snapshot transfer stalled: removing its files");
                 // Removing large files blocks for a while. The call fails only if the node is stopping.
@@ -97,10 +94,6 @@ impl IncomingSnapshots {
                 let _ = blocking(remove).await;
             }
         }
-    }
-
-    fn lock_transfers(&self) -> MutexGuard<'_, BTreeMap<u64, IncomingSnapshot>> {
-        self.by_peer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

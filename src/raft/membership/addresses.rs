@@ -5,7 +5,9 @@
 //! because the handshake identifies the node that listens there. The leader writes reported addresses to the log.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use tallykeep_peer::{Addresses, check_address};
 
@@ -38,7 +40,7 @@ impl AddressBook {
     /// Sets the addresses of the members according to the Raft log. Removes the self-reported addresses of nodes that
     /// are neither in the log nor in the configuration.
     pub(crate) fn set_from_raft_log(&self, logged: &BTreeMap<u64, NodeAddress>) {
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         let AddressSources { reported, configured, forwarded, logged: before, .. } = &mut *known;
         if before != logged {
             before.clone_from(logged);
@@ -53,7 +55,7 @@ impl AddressBook {
         if check_address(&reported.http).and(check_address(&reported.peer)).is_err() {
             return;
         }
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         if known.logged.contains_key(&id) || known.configured.contains_key(&id) {
             known.reported.insert(id, reported);
         } else if known.strangers.len() < NODES_MAX {
@@ -63,17 +65,17 @@ impl AddressBook {
 
     /// Removes and returns the unknown nodes that have called this node.
     pub(crate) fn take_unknown_callers(&self) -> BTreeMap<u64, NodeAddress> {
-        std::mem::take(&mut self.lock().strangers)
+        std::mem::take(&mut self.0.lock().strangers)
     }
 
     /// Returns the addresses that nodes have reported directly to this node, for forwarding to other nodes.
     pub(crate) fn all_self_reported(&self) -> BTreeMap<u64, NodeAddress> {
-        self.lock().reported.clone()
+        self.0.lock().reported.clone()
     }
 
     /// Adds addresses that another node has forwarded.
     pub(crate) fn add_forwarded(&self, reported: &BTreeMap<u64, NodeAddress>) {
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         let AddressSources { configured, forwarded, logged, .. } = &mut *known;
         let members = |id: &u64| logged.contains_key(id) || configured.contains_key(id);
         forwarded.extend(reported.clone().into_iter().filter(|(id, _)| members(id)));
@@ -81,14 +83,14 @@ impl AddressBook {
 
     /// Returns the addresses that node `id` has reported for itself.
     pub(crate) fn self_reported(&self, id: u64) -> Option<NodeAddress> {
-        self.lock().reported.get(&id).cloned()
+        self.0.lock().reported.get(&id).cloned()
     }
 
     /// Returns a function that lists the peer addresses of node `id`, most likely first. `fallback` comes last.
     pub(crate) fn dial_addresses(&self, id: u64, fallback: &NodeAddress) -> Addresses {
         let (book, fallback) = (self.clone(), fallback.peer.clone());
         Arc::new(move || {
-            let known = book.lock();
+            let known = book.0.lock();
             let nodes = [&known.reported, &known.configured, &known.forwarded, &known.logged];
             let mut addresses: Vec<String> = Vec::new();
             let all = nodes.into_iter().filter_map(|nodes| Some(&nodes.get(&id)?.peer));
@@ -99,10 +101,6 @@ impl AddressBook {
             }
             addresses
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, AddressSources> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -16,7 +16,7 @@ use tallykeep_runtime::background::blocking;
 use super::join::JoinState;
 use super::peers::Status;
 use crate::node::Inner;
-use crate::types::{NodeAddress, StoredMembership};
+use crate::types::NodeAddress;
 
 /// The file in the data directory that lists the log's members, if they differ from the configured members.
 const LAST_MEMBERS: &str = "MEMBERS";
@@ -40,13 +40,6 @@ impl Members {
     /// Creates a membership in which all `nodes` are voters.
     pub(crate) fn all_voters(nodes: &BTreeMap<u64, NodeAddress>) -> Self {
         Self { nodes: nodes.clone(), voters: vec![nodes.keys().copied().collect()] }
-    }
-
-    fn from_stored(membership: &StoredMembership) -> Option<Self> {
-        let nodes: BTreeMap<u64, NodeAddress> =
-            membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
-        let voters = membership.get_joint_config().clone();
-        (!nodes.is_empty()).then_some(Self { nodes, voters })
     }
 
     pub(crate) fn is_voter(&self, id: u64) -> bool {
@@ -123,7 +116,9 @@ impl Inner {
 
     fn members_in_log(&self) -> Option<Members> {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
-        Members::from_stored(&membership)
+        let nodes = BTreeMap::from_iter(membership.nodes().map(|(id, node)| (*id, node.clone())));
+        let voters = membership.get_joint_config().clone();
+        (!nodes.is_empty()).then_some(Members { nodes, voters })
     }
 }
 

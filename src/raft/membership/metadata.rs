@@ -8,6 +8,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::codec::invalid_data;
 use tallykeep_primitives::corruption::Corruption;
 use tallykeep_storage::{LogStorage, Meta, REBUILD, Snapshots, StateStorage};
 
@@ -166,10 +167,6 @@ fn has_entries_or_vote(log: &dyn LogStorage) -> io::Result<bool> {
     Ok(log.last()?.is_some()
         || log.last_purged_index().is_some()
         || log.get_meta(Meta::Vote)?.is_some())
-}
-
-fn invalid_data(message: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
 fn missing_store_error(parts_are: &str) -> io::Error {

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -196,7 +197,7 @@ impl Peers {
     /// Keeps a link to each of `members`, and to no other node.
     pub(crate) fn set_members(&self, members: &Members) {
         self.addresses.set_from_raft_log(&members.nodes);
-        let mut peers = self.lock_peers();
+        let mut peers = self.peers.lock();
         peers.retain(|id, _| members.nodes.contains_key(id));
         for (id, node) in members.nodes.iter().filter(|(id, _)| **id != self.identity.id()) {
             peers.entry(*id).or_insert_with(|| Peer {
@@ -208,7 +209,7 @@ impl Peers {
                 round_trip: None,
             });
         }
-        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members.clone();
+        *self.members.lock() = members.clone();
     }
 
     /// Polls all peers for their status every [`STATUS_INTERVAL`], until dropped. `members` returns the current
@@ -233,7 +234,7 @@ impl Peers {
         let replies = join_all(self.links().into_keys().map(|peer| self.refresh(peer))).await;
         let said = replies.iter().flatten().map(|status| (status.id, status.watermark)).collect();
         self.remembered.merge(&said);
-        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let members = self.members.lock().clone();
         let lost = !members.has_quorum(|id| !self.is_unreachable(id));
         self.quorum_lost.store(lost, Ordering::Relaxed);
         replies
@@ -254,7 +255,7 @@ impl Peers {
 
     fn record_round_trip(&self, peer: u64, sent: Duration) {
         let took = self.clock.monotonic().saturating_sub(sent);
-        if let Some(Peer { round_trip, .. }) = self.lock_peers().get_mut(&peer) {
+        if let Some(Peer { round_trip, .. }) = self.peers.lock().get_mut(&peer) {
             let risen = |old: Duration| old + (old / 8).max(ROUND_TRIP_STEP_MIN);
             *round_trip = Some(round_trip.map_or(took, risen).min(took));
         }
@@ -262,7 +263,7 @@ impl Peers {
 
     /// Returns the estimated round-trip time to the farthest reachable peer.
     pub(crate) fn round_trip(&self) -> Duration {
-        let peers = self.lock_peers();
+        let peers = self.peers.lock();
         let responsive = peers.values().filter(|peer| !peer.is_lost);
         responsive.filter_map(|peer| peer.round_trip).max().unwrap_or_default()
     }
@@ -270,7 +271,7 @@ impl Peers {
     /// Records the result of a status request that was sent at the monotonic time `sent`.
     fn record_status(&self, peer: u64, result: &io::Result<Status>, sent: Duration) {
         let now = self.clock.monotonic();
-        let mut peers = self.lock_peers();
+        let mut peers = self.peers.lock();
         // The peer may have been removed meanwhile.
         let Some(known) = peers.get_mut(&peer) else { return };
         match result {
@@ -329,12 +330,12 @@ impl Peers {
 
     /// Returns the term in the last status of `peer`, regardless of its age.
     pub(crate) fn last_term_of(&self, peer: u64) -> Option<u64> {
-        Some(self.lock_peers().get(&peer)?.status.as_ref()?.term)
+        Some(self.peers.lock().get(&peer)?.status.as_ref()?.term)
     }
 
     /// Whether the peer's machine refuses connections at all of the peer's addresses, because no process listens there.
     pub(crate) async fn refuses_connections(&self, peer: u64) -> bool {
-        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let members = self.members.lock().clone();
         let node = members.nodes.get(&peer).cloned().unwrap_or_default();
         for address in (self.addresses.dial_addresses(peer, &node))() {
             let dialled = timeout(STATUS_TIMEOUT, self.dial.dial(peer, &address)).await;
@@ -347,16 +348,17 @@ impl Peers {
     }
 
     pub(crate) fn link(&self, peer: u64) -> Option<Link> {
-        self.lock_peers().get(&peer).map(|peer| peer.link.clone())
+        self.peers.lock().get(&peer).map(|peer| peer.link.clone())
     }
 
     fn links(&self) -> BTreeMap<u64, Link> {
-        self.lock_peers().iter().map(|(id, peer)| (*id, peer.link.clone())).collect()
+        self.peers.lock().iter().map(|(id, peer)| (*id, peer.link.clone())).collect()
     }
 
     /// Returns the last status of each peer whose latest status request succeeded.
     pub(crate) fn reachable_statuses(&self) -> BTreeMap<u64, Status> {
-        self.lock_peers()
+        self.peers
+            .lock()
             .iter()
             .filter(|(_, known)| known.failing_since.is_none())
             .filter_map(|(peer, known)| Some((*peer, known.status.clone()?)))
@@ -377,12 +379,12 @@ impl Peers {
     /// Returns the ids of the responsive peers whose last status satisfies `condition`.
     fn responsive_ids(&self, condition: impl Fn(&Status) -> bool) -> BTreeSet<u64> {
         let matches = |peer: &Peer| !peer.is_lost && peer.status.as_ref().is_some_and(&condition);
-        self.lock_peers().iter().filter(|(_, peer)| matches(peer)).map(|(id, _)| *id).collect()
+        self.peers.lock().iter().filter(|(_, peer)| matches(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Returns true if the last status of `peer` reports that it is stalled.
     pub(crate) fn is_stalled(&self, peer: u64) -> bool {
-        let peers = self.lock_peers();
+        let peers = self.peers.lock();
         peers.get(&peer).and_then(|peer| peer.status.as_ref()).is_some_and(|it| it.is_stalled)
     }
 
@@ -393,7 +395,7 @@ impl Peers {
 
     /// Returns true if node `id` has stopped replying to status requests.
     pub(crate) fn is_unreachable(&self, id: u64) -> bool {
-        self.lock_peers().get(&id).is_some_and(|peer| peer.is_lost)
+        self.peers.lock().get(&id).is_some_and(|peer| peer.is_lost)
     }
 
     /// Whether a leader of `term` or a later term does not list this node as a member. A removed node often does not
@@ -417,7 +419,7 @@ impl Peers {
             let steady = SteadyTime { ms: steady.ms.saturating_add(age_ms), ..*steady };
             Some(PeerClock { id: *id, wall_ms: wall_ms.saturating_add(age_ms), steady })
         };
-        self.lock_peers().iter().filter_map(of).collect()
+        self.peers.lock().iter().filter_map(of).collect()
     }
 
     async fn request_status(&self, link: &Link) -> io::Result<Status> {
@@ -426,10 +428,6 @@ impl Peers {
 
     async fn status_with_timeout(&self, limit: Duration, link: &Link) -> io::Result<Status> {
         Ok(timeout(limit, link.call(STATUS, &self.own)).await??.0)
-    }
-
-    fn lock_peers(&self) -> MutexGuard<'_, BTreeMap<u64, Peer>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -15,9 +15,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -115,7 +115,7 @@ impl History {
         let epochs = tallykeep_machine::read_as(&EPOCHS, state, Table::Register, keys::EPOCHS)?
             .unwrap_or_default();
         let hashes = applied.map(|_| truncate_hash(hash)).into_iter().collect();
-        *self.lock_local() =
+        *self.applied.lock() =
             LocalHistory { epochs, hashes, last: applied.map_or(0, |id| id.index) };
         Ok(())
     }
@@ -124,7 +124,7 @@ impl History {
     /// that must be committed with the entry's effects.
     pub(crate) fn record_entry(&self, id: LogId, is_batch: bool, hash: [u8; 32]) -> Option<Write> {
         let (term, index, hash) = (id.leader_id.term, id.index, truncate_hash(hash));
-        let mut applied = self.lock_local();
+        let mut applied = self.applied.lock();
         if applied.hashes.len() == HASHES_MAX {
             applied.hashes.pop_front();
         }
@@ -144,18 +144,18 @@ impl History {
 
     /// Returns the hash and epoch of entry `index`, if it is among the recently applied entries.
     pub(crate) fn position_at(&self, index: u64) -> Option<Position> {
-        self.lock_local().position_at(index)
+        self.applied.lock().position_at(index)
     }
 
     fn last_position(&self) -> Option<Position> {
-        let applied = self.lock_local();
+        let applied = self.applied.lock();
         applied.position_at(applied.last)
     }
 
     /// Returns true if this node applied a different entry, or got a different result, at the index of `other`. Returns
     /// false if this node has not reached that index yet.
     pub(crate) fn contradicts(&self, other: Option<Position>) -> bool {
-        let applied = self.lock_local();
+        let applied = self.applied.lock();
         other.filter(|other| other.index <= applied.last).is_some_and(|other| {
             applied.hash_at(other.index).is_some_and(|hash| hash != other.hash)
                 || applied.epoch_at(other.index).is_some_and(|epoch| epoch != other.epoch)
@@ -176,7 +176,7 @@ impl History {
         let asked = Instant::now();
         let CompareReply { position, differs } = link.call(COMPARE, &self.last_position()).await?;
         let differs = differs || self.contradicts(position);
-        let before = self.lock_comparisons().insert(peer, (asked, differs));
+        let before = self.peers.lock().insert(peer, (asked, differs));
         if differs && before.is_none_or(|(_, differed)| !differed) {
             let (own, other) =
                 (self.last_position().map(|it| it.index), position.map(|it| it.index));
@@ -187,13 +187,13 @@ impl History {
 
     /// Returns whether `peer` has diverged from this node, or `None` if there was no recent check.
     pub(crate) fn differs_from(&self, peer: u64) -> Option<bool> {
-        let (at, differs) = *self.lock_comparisons().get(&peer)?;
+        let (at, differs) = *self.peers.lock().get(&peer)?;
         (at.elapsed() <= COMPARISON_AGE_MAX).then_some(differs)
     }
 
     /// Returns the peers whose applied entries were recently found to diverge from this node's.
     pub(crate) fn differing_peers(&self) -> BTreeSet<u64> {
-        let compared: Vec<u64> = self.lock_comparisons().keys().copied().collect();
+        let compared: Vec<u64> = self.peers.lock().keys().copied().collect();
         compared.into_iter().filter(|peer| self.differs_from(*peer) == Some(true)).collect()
     }
 
@@ -211,14 +211,6 @@ impl History {
             Some(true) => Err(io::Error::other("the peer has a different history")),
             None => Err(io::ErrorKind::TimedOut.into()),
         }
-    }
-
-    fn lock_local(&self) -> MutexGuard<'_, LocalHistory> {
-        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_comparisons(&self) -> MutexGuard<'_, BTreeMap<u64, (Instant, bool)>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -245,7 +237,7 @@ mod tests {
     /// Builds the history of these entries as it is after a restart, with only the last hash.
     fn restarted(entries: &[(u64, u8)]) -> History {
         let history = history(entries);
-        history.lock_local().hashes.drain(..entries.len() - 1);
+        history.applied.lock().hashes.drain(..entries.len() - 1);
         history
     }
 
@@ -294,8 +286,8 @@ mod tests {
     fn a_history_is_bounded_and_what_it_has_forgotten_does_not_differ() {
         let entries: Vec<_> = (0..HASHES_MAX as u64 + 9).map(|index| (index / 99, 1)).collect();
         let long = history(&[entries, (9999..11_111).map(|term| (term, 0)).collect()].concat());
-        assert_eq!(long.lock_local().hashes.len(), HASHES_MAX);
-        assert_eq!(long.lock_local().epochs.len(), EPOCHS_MAX);
+        assert_eq!(long.applied.lock().hashes.len(), HASHES_MAX);
+        assert_eq!(long.applied.lock().epochs.len(), EPOCHS_MAX);
         assert!(!differ(&long, &history(&[(0, 1)])));
     }
 }

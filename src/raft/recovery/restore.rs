@@ -20,6 +20,7 @@ use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder};
 
 use tallykeep_api_types::cluster::backup::BackupManifest;
 use tallykeep_machine::{Effects, Machine};
+use tallykeep_primitives::codec::invalid_data;
 use tallykeep_storage::{LogStore, Snapshots, StateStorage, StateStore};
 
 use crate::consensus::apply::read_last_applied;
@@ -78,8 +79,4 @@ fn check_matches_manifest(state: &StateStore, contents: &BackupManifest) -> io::
         return Err(invalid_data("the state in the backup does not match its description"));
     }
     Ok(())
-}
-
-fn invalid_data(message: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message)
 }

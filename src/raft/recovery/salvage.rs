@@ -109,7 +109,11 @@ impl<'a> Salvage<'a> {
         let mut reader = EntryReader::new(log.shard);
         // Read one by one, so that a corrupt block loses only its own entries.
         for sequence in sequences {
-            match self.read_entry(&mut reader, sequence) {
+            let read = reader.get(self, sequence).and_then(|entry| {
+                let is_redacted = redaction::find_redaction_event(&entry)?.is_some();
+                Ok((!is_redacted).then(|| (entry.at_ms, entry.body.to_vec())))
+            });
+            match read {
                 Ok(entry) => entries.extend(entry),
                 Err(error) => {
                     missing += 1;
@@ -215,18 +219,6 @@ impl<'a> Salvage<'a> {
         (start < end).then_some(start..end)
     }
 
-    /// Returns an entry's time and JSON, or `None` if it was redacted.
-    fn read_entry(
-        &self,
-        reader: &mut EntryReader,
-        sequence: u64,
-    ) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let entry = reader.get(self, sequence)?;
-        Ok(redaction::find_redaction_event(&entry)?
-            .is_none()
-            .then(|| (entry.at_ms, entry.body.to_vec())))
-    }
-
     fn for_each_row(
         &self,
         table: Table,
@@ -245,7 +237,7 @@ impl<'a> Salvage<'a> {
 
 impl View for Salvage<'_> {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        let stored = || self.base.map_or(Ok(None), |base| base.get(table, key));
+        let stored = || self.base.map_or(Ok(None), |base| base.rows().get(table, key));
         match self.changes.get(&(table, key.to_vec())) {
             Some(changed) => Ok(changed.clone()),
             // No audit entry depends on a count, but statements do on accounts.
@@ -260,7 +252,8 @@ impl View for Salvage<'_> {
         let changes = self.changes.range((table, from.to_vec())..(table, to.max(from).to_vec()));
         // Each change may remove one of the rows.
         let most = limit.saturating_add(changes.clone().count());
-        let stored = self.base.map_or(Ok(Vec::new()), |base| base.scan(table, from, to, most))?;
+        let stored =
+            self.base.map_or(Ok(Vec::new()), |base| base.rows().scan(table, from, to, most))?;
         let mut rows: BTreeMap<_, _> = stored.into_iter().collect();
         for ((_, key), value) in changes {
             match value {

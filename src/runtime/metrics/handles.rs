@@ -90,10 +90,10 @@ metrics! {
             &["outcome"]);
         queue_seconds: Histogram = timer("tallykeep_proposal_queue_seconds",
             "Seconds that a write waited on this node before it was sent to the leader.");
-        group_requests: Histogram = size_histogram("tallykeep_group_requests",
-            "Requests in a group that this node sent to the leader.");
-        batch_groups: Histogram = size_histogram("tallykeep_batch_groups",
-            "Groups in a batch that this node proposed as leader.");
+        group_requests: Histogram = histogram("tallykeep_group_requests",
+            "Requests in a group that this node sent to the leader.", REQUESTS);
+        batch_groups: Histogram = histogram("tallykeep_batch_groups",
+            "Groups in a batch that this node proposed as leader.", REQUESTS);
         batch_bytes: IntCounter = counter("tallykeep_batch_bytes_total",
             "Bytes of the batches that this node proposed as leader.");
         batches: IntCounterVec = counter_vec("tallykeep_batches_total",
@@ -125,8 +125,8 @@ metrics! {
             "Requests of Envoy with a cost that was not counted, or may not have been.");
         scrubbed_bytes: IntCounter = counter("tallykeep_scrubbed_bytes_total",
             "Bytes of table files that were compared with their checksums in the background.");
-        snapshot_seconds: Histogram = long_timer("tallykeep_snapshot_build_seconds",
-            "Seconds to build a snapshot.");
+        snapshot_seconds: Histogram = histogram("tallykeep_snapshot_build_seconds",
+            "Seconds to build a snapshot.", LONG_SECONDS);
         snapshots: IntCounterVec = counter_vec("tallykeep_snapshots_total",
             "Snapshots that this node built, or installed from another node.",
             &["what"]);
@@ -224,14 +224,6 @@ fn histogram(name: &str, help: &str, buckets: &[f64]) -> Histogram {
 
 fn timer(name: &str, help: &str) -> Histogram {
     histogram(name, help, SECONDS)
-}
-
-fn long_timer(name: &str, help: &str) -> Histogram {
-    histogram(name, help, LONG_SECONDS)
-}
-
-fn size_histogram(name: &str, help: &str) -> Histogram {
-    histogram(name, help, REQUESTS)
 }
 
 fn timer_vec(name: &str, help: &str, labels: &[&str]) -> HistogramVec {

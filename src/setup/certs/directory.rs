@@ -30,13 +30,10 @@ impl CaDirectory {
         Self { path: path.to_owned() }
     }
 
-    fn pair_files(&self, stem: &str, content: tallykeep_tls::PemPair) -> PairFiles {
+    /// Names the files for `content`: `STEM.crt` and `STEM.key`.
+    pub(super) fn pair_files(&self, stem: &str, content: tallykeep_tls::PemPair) -> PairFiles {
         let file = |extension: &str| self.path.join(format!("{stem}.{extension}"));
         PairFiles { certificate: file("crt"), key: file("key"), content }
-    }
-
-    pub(super) fn ca_files(&self, content: tallykeep_tls::PemPair) -> PairFiles {
-        self.pair_files("ca", content)
     }
 
     pub(super) fn node_files(&self, id: u64, content: tallykeep_tls::PemPair) -> PairFiles {

@@ -156,7 +156,7 @@ fn init(path: &Path, cluster: &str, nodes: &Nodes, now_ms: u64) -> Result<(), Er
     check_cluster_name(cluster).map_err(Error::Arguments)?;
     let (authority, pair) = Authority::create(cluster, now_ms).map_err(Error::Generate)?;
     let dir = CaDirectory::new(path);
-    let mut files = vec![dir.ca_files(pair)];
+    let mut files = vec![dir.pair_files("ca", pair)];
     files.extend(issue_certificates(&dir, &authority, nodes, now_ms)?);
     dir.create_files(&files)
 }

@@ -260,10 +260,14 @@ impl StateDb {
         keys: &[Vec<u8>],
     ) -> io::Result<Vec<Option<Vec<u8>>>> {
         let mut rows = Vec::with_capacity(keys.len());
-        self.for_each_value(table, keys, &self.latest, &mut |row| {
-            rows.push(row.map(<[u8]>::to_vec));
-            true
-        })?;
+        for some in keys.chunks(READ_KEYS_MAX) {
+            for row in
+                self.db.batched_multi_get_cf_opt(self.table_cf(table), some, true, &self.latest)
+            {
+                let row = row.map_err(|error| self.db_error("read the state in", &error))?;
+                rows.push(row.map(|row| row.to_vec()));
+            }
+        }
         Ok(rows)
     }
 
@@ -330,27 +334,6 @@ impl StateDb {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         self.scan(table, (from, None), limit, Direction::Ascending, options)
-    }
-
-    /// Calls `visit` with the value of each key, as of the snapshot in `options`, until it returns false. The keys must
-    /// be sorted. They are read in batches, so that RocksDB accesses each file and each block once.
-    pub(crate) fn for_each_value(
-        &self,
-        table: Table,
-        keys: &[Vec<u8>],
-        options: &ReadOptions,
-        visit: &mut dyn FnMut(Option<&[u8]>) -> bool,
-    ) -> io::Result<()> {
-        for some in keys.chunks(READ_KEYS_MAX) {
-            let rows = self.db.batched_multi_get_cf_opt(self.table_cf(table), some, true, options);
-            for row in rows {
-                let row = row.map_err(|error| self.db_error("read the state in", &error))?;
-                if !visit(row.as_deref()) {
-                    return Ok(());
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Returns the last applied Raft log entry and the cluster membership, as of the RocksDB snapshot in `options`.

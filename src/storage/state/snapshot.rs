@@ -97,15 +97,6 @@ impl StateSnapshot {
         options.set_snapshot(&self.snapshot);
         options
     }
-
-    /// Returns read options for this snapshot. `read_ahead` speeds up scans of many adjacent rows.
-    fn scan_options(&self, read_ahead: bool) -> ReadOptions {
-        let mut options = self.read_options();
-        if read_ahead {
-            options.set_readahead_size(READ_AHEAD_BYTES);
-        }
-        options
-    }
 }
 
 impl View for StateSnapshot {
@@ -123,7 +114,10 @@ impl View for StateSnapshot {
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
         self.check_readable(table)?;
-        let options = self.scan_options(limit >= READ_ROWS_FIRST);
+        let mut options = self.read_options();
+        if limit >= READ_ROWS_FIRST {
+            options.set_readahead_size(READ_AHEAD_BYTES);
+        }
         self.state.scan(table, (from, Some(to)), limit, Direction::Ascending, options)
     }
 
@@ -142,31 +136,6 @@ impl Snapshot for StateSnapshot {
     ) -> io::Result<Vec<Row>> {
         self.check_readable(table)?;
         self.state.scan(table, (from, Some(to)), limit, Direction::Descending, self.read_options())
-    }
-
-    fn visit_range(
-        &self,
-        table: Table,
-        range: (&[u8], &[u8]),
-        many: bool,
-        show: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> io::Result<()> {
-        self.check_readable(table)?;
-        let (from, to) = range;
-        let mut options = self.scan_options(many);
-        // A long scan would evict frequently read blocks.
-        options.fill_cache(!many);
-        self.state.for_each_row(table, (from, Some(to)), Direction::Ascending, options, show)
-    }
-
-    fn visit_keys(
-        &self,
-        table: Table,
-        keys: &[Vec<u8>],
-        show: &mut dyn FnMut(Option<&[u8]>) -> bool,
-    ) -> io::Result<()> {
-        self.check_readable(table)?;
-        self.state.for_each_value(table, keys, &self.read_options(), show)
     }
 }
 

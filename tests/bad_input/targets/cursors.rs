@@ -104,7 +104,7 @@ impl Log {
             assert!(read.entries.len() <= limit);
             entries.extend(read.entries);
             let Some(text) = read.cursor else { return entries };
-            cursor = Some(Cursor::parse(&text, scope, filter).expect("a page's own cursor"));
+            cursor = Some(Cursor::parse(&text, scope, filter, None).expect("a page's own cursor"));
         }
         panic!("a query of {PAGES_MAX} pages over {} entries", self.entries.len());
     }
@@ -113,7 +113,7 @@ impl Log {
 /// Asserts that a valid query succeeds, or that its cursor is rejected.
 pub fn assert_pages(filter: &Filter, limit: usize, cursor: Option<&str>) {
     let scope = Scope::Namespace(LOG.namespace.id());
-    let cursor = match cursor.map(|text| Cursor::parse(text, &scope, filter)).transpose() {
+    let cursor = match cursor.map(|text| Cursor::parse(text, &scope, filter, None)).transpose() {
         Ok(cursor) => cursor,
         Err(error) => return assert_eq!(error.code.as_str(), "bad_cursor"),
     };
@@ -126,7 +126,7 @@ pub fn assert_pages(filter: &Filter, limit: usize, cursor: Option<&str>) {
 /// Asserts that the cursor of a count is parsed, or rejected with `bad_cursor`.
 pub fn assert_count(filter: &Filter, grouping: &Grouping, text: &str) {
     let scope = Scope::Namespace(LOG.namespace.id());
-    let parse = || Cursor::parse_count(text, &scope, filter, grouping);
+    let parse = || Cursor::parse(text, &scope, filter, Some(grouping));
     if let Err(error) = with_memory_limit(text.as_bytes(), TEXT, parse) {
         assert_eq!(error.code.as_str(), "bad_cursor");
     }
@@ -166,7 +166,8 @@ pub fn cursor(input: &[u8]) -> Verdict {
         0 => String::from_utf8_lossy(rest).into_owned(),
         _ => forge_cursor(&scope, &filter, rest),
     };
-    let parsed = with_memory_limit(text.as_bytes(), TEXT, || Cursor::parse(&text, &scope, &filter));
+    let parsed =
+        with_memory_limit(text.as_bytes(), TEXT, || Cursor::parse(&text, &scope, &filter, None));
     let cursor = match parsed {
         Ok(cursor) => cursor,
         Err(error) => {

@@ -13,10 +13,10 @@ mod protocol;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use tallykeep_machine::audit::ledger;
@@ -80,17 +80,13 @@ impl Witness {
         &self.key
     }
 
-    fn status(&self) -> MutexGuard<'_, Status> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Updates and returns how long this witness's next cosignature has been overdue, or `None` if none is needed.
     /// `last` is the checkpoint that it cosigned last, `size` is the ledger's size, and `now_ms` is the time on the
     /// cluster's clock.
     fn update_lag(&self, last: Option<&WitnessedNote>, size: u64, now_ms: u64) -> Option<Duration> {
         let fresh = last.filter(|last| last.at_ms.abs_diff(now_ms) < RENEWAL_MS);
         let covers = |size| fresh.is_some_and(|last| last.size >= size);
-        let mut status = self.status();
+        let mut status = self.status.lock();
         // A busy ledger is always ahead. What counts is how long its oldest event has waited.
         let due = status.due.filter(|(_, size)| !covers(*size));
         status.due = due.or_else(|| (!covers(size)).then(|| (Instant::now(), size)));
@@ -99,7 +95,7 @@ impl Witness {
 
     /// Records the result of a request in the status, the metrics and the log.
     fn record_result(&self, failure: Option<&Failure>) {
-        let (witness, mut status) = (&self.key.name, self.status());
+        let (witness, mut status) = (&self.key.name, self.status.lock());
         let outcome = failure.map_or("cosigned", Failure::metric_label);
         metrics().witness_requests.with_label_values(&[witness, outcome]).inc();
         status.is_confirmed = failure.is_none();
@@ -157,7 +153,7 @@ async fn run_round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     for witness in &cosign.inner.witnesses {
         let last = notes.get(&witness.key.name);
         let lag = witness.update_lag(last, size, node.now_ms());
-        let status = witness.status();
+        let status = witness.status.lock();
         let waited = lag.max((!status.is_confirmed).then(|| started.elapsed()));
         if let Some(waited) = waited
             && status.backoff.is_none_or(|(_, until)| until <= Instant::now())
@@ -249,7 +245,7 @@ impl Cosign {
     /// if any.
     pub fn witness_reports(&self) -> Vec<(String, Duration, Option<Failure>)> {
         let report = |witness: &Witness| {
-            let status = witness.status();
+            let status = witness.status.lock();
             let lag = status.due.map(|(since, _)| since.elapsed()).unwrap_or_default();
             (witness.key.name.clone(), lag, status.failure.clone())
         };
@@ -300,7 +296,7 @@ impl Cosign {
         let signed = self.checkpoint(&ledger::object_ref(), ledger::NUMBER, size).await?;
         let mut progress = self.node().progress();
         let is_awaited = |witness: &Witness, notes: &BTreeMap<String, WitnessedNote>| {
-            witness.status().backoff.is_none()
+            witness.status.lock().backoff.is_none()
                 && notes.get(&witness.key.name).is_none_or(|last| last.size < size)
         };
         let cosigned = async {

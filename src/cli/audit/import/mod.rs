@@ -110,7 +110,7 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
 
     let mut sender = Sender::new(&client, &args, Pass::Load);
     let template = "{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}";
-    sender.bar = progress_bar(template, Some(checked.parsed_rows()));
+    sender.bar = progress_bar(template, Some(checked.read - checked.malformed));
     let (batches, merging) = spawn_merger(sorter);
     send_all(&mut sender, batches).await?;
     let loaded = sender.counts;

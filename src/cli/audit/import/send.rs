@@ -35,13 +35,6 @@ pub(super) struct ImportCounts {
     pub(super) over_quota: u64,
 }
 
-impl ImportCounts {
-    /// Returns the number of rows that this command could parse.
-    pub(super) fn parsed_rows(&self) -> u64 {
-        self.read - self.malformed
-    }
-}
-
 /// The cluster's result for one imported entry.
 #[derive(Deserialize)]
 struct EntryResult {

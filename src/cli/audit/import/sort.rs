@@ -4,19 +4,23 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 use std::iter;
+
+use bincode::config::standard;
+use bincode::serde::{decode_from_std_read, encode_to_vec};
 
 use super::rows::Entry;
 use crate::bounds::IMPORT_RUNS_MAX;
 
 /// An entry with its file index and row number. The field order defines the sort order.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub(super) struct SortEntry {
     pub(super) at_ms: u64,
     pub(super) id: String,
     pub(super) file: usize,
     pub(super) number: u64,
+    #[serde(with = "serde_bytes")]
     pub(super) text: Vec<u8>,
 }
 
@@ -29,33 +33,17 @@ impl SortEntry {
         size_of::<Self>() + self.id.len() + self.text.len()
     }
 
-    /// Serializes the entry for a temporary file. The file index, row number, timestamp, id length and text length come
-    /// first, each as a little-endian `u64`, followed by the id and the text.
+    /// Appends the entry to a temporary file.
     fn write(&self, writer: &mut impl Write) -> io::Result<()> {
-        let Self { at_ms, id, file, number, text } = self;
-        for number in [*file as u64, *number, *at_ms, id.len() as u64, text.len() as u64] {
-            writer.write_all(&number.to_le_bytes())?;
-        }
-        writer.write_all(id.as_bytes())?;
-        writer.write_all(text)
+        writer.write_all(&encode_to_vec(self, standard()).map_err(io::Error::other)?)
     }
 
     /// Reads the next entry that [`SortEntry::write`] has written. Returns `None` at the end of the file.
-    fn read(reader: &mut impl Read) -> io::Result<Option<Self>> {
-        let mut head = [[0; 8]; 5];
-        match reader.read_exact(head.as_flattened_mut()) {
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
-            read => read?,
+    fn read(reader: &mut impl BufRead) -> io::Result<Option<Self>> {
+        if reader.fill_buf()?.is_empty() {
+            return Ok(None);
         }
-        let [file, number, at_ms, id, text] = head.map(u64::from_le_bytes);
-        let file = usize::try_from(file).map_err(io::Error::other)?;
-        let mut take = |length: u64| {
-            let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-            reader.read_exact(&mut bytes)?;
-            io::Result::Ok(bytes)
-        };
-        let id = String::from_utf8(take(id)?).map_err(io::Error::other)?;
-        Ok(Some(Self { file, number, at_ms, id, text: take(text)? }))
+        decode_from_std_read(reader, standard()).map(Some).map_err(io::Error::other)
     }
 }
 

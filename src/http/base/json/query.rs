@@ -45,7 +45,7 @@ pub(crate) struct CountBody {
     /// The validated filter.
     pub filter: Filter,
     pub grouping: Grouping,
-    /// The position to resume from, for [`tallykeep_query::Cursor::parse_count`].
+    /// The position to resume from, for [`tallykeep_query::Cursor::parse`].
     pub cursor: Option<String>,
 }
 

@@ -44,7 +44,7 @@ async fn count_entries(
     scope: Scope,
     CountBody { filter, grouping, cursor }: CountBody,
 ) -> Result<Response> {
-    let cursor = cursor.map(|text| Cursor::parse_count(&text, &scope, &filter, &grouping));
+    let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter, Some(&grouping)));
     let cursor = cursor.transpose()?;
     let node = api.cluster.clone();
     let count = move |snapshot: &dyn Snapshot| {

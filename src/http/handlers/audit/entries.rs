@@ -86,7 +86,7 @@ async fn read_page(
     body: json::QueryBody,
 ) -> Result<Response> {
     let json::QueryBody { filter, limit, cursor } = body;
-    let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter)).transpose()?;
+    let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter, None)).transpose()?;
     let (node, mut budget) = (api.cluster.clone(), PageBudget::new(memory));
     let read = move |snapshot: &dyn Snapshot| {
         let mut reserve = |bytes| budget.try_reserve(bytes);

@@ -11,14 +11,15 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::http::{HeaderName, HeaderValue, Uri};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
 
 use tallykeep_machine::audit::ledger;
 use tallykeep_primitives::error::Error;
-use tallykeep_query::{Csv, Filter, Order, Scope, Walk};
+use tallykeep_query::audit::csv;
+use tallykeep_query::{Filter, Order, Scope, Walk};
 use tallykeep_runtime::background;
 
 use super::proof::{self, TargetLog};
@@ -150,13 +151,11 @@ fn export_response(format: Format, body: Body) -> Response {
             ("text/csv; charset=utf-8; header=present", "attachment; filename=\"audit-log.csv\"")
         }
     };
-    let mut response = Response::new(body);
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    headers.insert(CONTENT_DISPOSITION, HeaderValue::from_static(disposition));
+    let headers = [(CONTENT_TYPE, content_type), (CONTENT_DISPOSITION, disposition)];
+    let mut response = (headers, body).into_response();
     if let Format::Csv { escape, .. } = format {
         let rule = if escape { "apostrophe-v1" } else { "none" };
-        headers.insert(CSV_ESCAPE, HeaderValue::from_static(rule));
+        response.headers_mut().insert(CSV_ESCAPE, HeaderValue::from_static(rule));
     }
     response
 }
@@ -181,9 +180,9 @@ fn try_write_export(
     let mut out = match format {
         Format::Json => br#"{"entries":["#.to_vec(),
         Format::Ndjson => Vec::new(),
-        Format::Csv { escape, bom } => {
+        Format::Csv { bom, .. } => {
             let bom = if bom { "\u{feff}" } else { "" };
-            [bom.as_bytes(), Csv::new(escape).header()].concat()
+            [bom.as_bytes(), csv::HEADER].concat()
         }
     };
     let mut count = 0;
@@ -207,7 +206,7 @@ fn try_write_export(
                     out.push(b'\n');
                 }
             }
-            Format::Csv { escape, .. } => out.extend(Csv::new(escape).format_rows(&entries)?),
+            Format::Csv { escape, .. } => out.extend(csv::format_rows(&entries, escape)?),
         }
         count += entries.len();
         if out.len() >= EXPORT_CHUNK_BYTES {

@@ -8,7 +8,7 @@ use axum::extract::{FromRequestParts, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Uri};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use uuid::Uuid;
 
 use tallykeep_api_types::{Endorsement, SuccessResponse};
@@ -215,10 +215,7 @@ pub(super) fn shard_not_found() -> Error {
 
 /// Builds a response that caches must revalidate: after a log has expired, another log may reuse its URL.
 fn file_response(content_type: &'static str, bytes: Vec<u8>) -> Response {
-    let mut response = Response::new(bytes.into());
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    response
+    ([(CONTENT_TYPE, content_type), (CACHE_CONTROL, "no-cache")], bytes).into_response()
 }
 
 #[cfg(test)]

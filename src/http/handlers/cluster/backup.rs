@@ -3,9 +3,8 @@
 use std::io::{self, Write};
 
 use axum::extract::State;
-use axum::http::HeaderValue;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_TYPE};
-use axum::response::Response;
+use axum::response::IntoResponse;
 
 use tallykeep_api_types::bounds::BACKUP_CHUNK_BYTES;
 use tallykeep_api_types::cluster::backup;
@@ -24,17 +23,13 @@ pub(crate) async fn get_backup(State(api): ApiState, client_budget: ClientBudget
     let backup = claim.run(|_| async move { cluster.backup().await }).await?;
     let contents = backup.manifest();
     let name = format!("attachment; filename=\"tallykeep-{}.tar\"", contents.applied);
-    let (bytes, name) = (contents.tar_size(), HeaderValue::try_from(name));
+    let length = [(CONTENT_LENGTH, contents.tar_size())];
     let body = stream::spawn_body(move |pieces| {
         let _claim = claim;
         send_backup(&backup, pieces);
     });
-    let mut response = Response::new(body);
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
-    headers.insert(CONTENT_LENGTH, bytes.into());
-    headers.insert(CONTENT_DISPOSITION, name.expect("letters and digits"));
-    Ok(response)
+    let headers = [(CONTENT_TYPE, "application/x-tar"), (CONTENT_DISPOSITION, &name)];
+    Ok((headers, length, body).into_response())
 }
 
 /// Streams the backup until it is complete or the client disconnects. Blocks the calling thread.

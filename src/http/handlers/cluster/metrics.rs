@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
-use axum::response::Response;
+use axum::response::IntoResponse;
 use tokio::sync::Mutex;
 
 use tallykeep_machine::cluster::quota;
@@ -26,9 +24,7 @@ static SCRAPE_LOCK: Mutex<()> = Mutex::const_new(());
 pub(crate) async fn serve_metrics(State(api): ApiState, client_budget: ClientBudget) -> HttpResult {
     let turn = api.work.metrics.acquire(client_budget.client).await?;
     let text = turn.run(|_| async move { collect_metrics(&api).await }).await?;
-    let mut response = Response::new(Body::from(text));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(metrics::CONTENT_TYPE));
-    Ok(response)
+    Ok(([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response())
 }
 
 async fn collect_metrics(api: &Arc<Api>) -> Result<Vec<u8>> {

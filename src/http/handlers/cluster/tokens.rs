@@ -6,9 +6,9 @@
 use std::io;
 
 use axum::extract::State;
+use axum::http::Uri;
 use axum::http::header::CACHE_CONTROL;
-use axum::http::{HeaderValue, Uri};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -76,9 +76,7 @@ pub(super) async fn store(api: &Api, id: TokenId, token: Token) -> Result<(u64, 
 
 /// Builds a JSON response that contains a secret, and so must not be cached.
 pub(super) fn secret_response(body: &impl Serialize) -> Response {
-    let mut response = json_response(body);
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response
+    ([(CACHE_CONTROL, "no-store")], json_response(body)).into_response()
 }
 
 /// `DELETE /admin/tokens/{id}`: revokes a token. This node rejects the token once it has responded. Other nodes reject

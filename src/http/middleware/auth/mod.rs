@@ -71,14 +71,9 @@ pub(crate) struct Admitted {
 /// The restrictions of a request's token that handlers enforce: name prefixes, a tenant, and the right to lower
 /// bills. The default has none.
 #[derive(Clone, Default)]
-pub(crate) struct Restrictions(Option<Arc<Bearer>>);
+pub(crate) struct Restrictions(pub(super) Option<Arc<Bearer>>);
 
 impl Restrictions {
-    /// Returns the restrictions of a token.
-    pub(crate) fn from_bearer(bearer: &Arc<Bearer>) -> Self {
-        Self(Some(bearer.clone()))
-    }
-
     /// Returns true if the request may lower bills.
     pub(crate) fn allows_billing(&self) -> bool {
         self.0.as_ref().is_none_or(|bearer| bearer.token.scopes.intersects(Scopes::BILLING))

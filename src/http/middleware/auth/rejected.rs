@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -108,12 +108,8 @@ impl RejectedLogins {
     }
 
     fn add_counts(&self, source: Option<IpAddr>, counts: Counts) {
-        self.lock().add(source, counts);
+        self.pending.lock().add(source, counts);
         self.added.notify_one();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, PendingCounts> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Periodically writes the counts to the admin audit log. Never returns.
@@ -121,7 +117,7 @@ impl RejectedLogins {
         loop {
             self.added.notified().await;
             sleep(REJECTED_LOGINS_LINGER).await;
-            let seen = self.lock().take();
+            let seen = self.pending.lock().take();
             for (source, counts) in seen {
                 let written = record.write(&counts.to_entry(source)).await;
                 if let Err(error) = written {
@@ -149,19 +145,19 @@ mod tests {
             logins.count_unauthenticated(ip(number % 100), AuthFailure::Invalid);
             logins.count_unauthenticated(ip(0), AuthFailure::Missing);
         }
-        let seen = logins.lock().take();
+        let seen = logins.pending.lock().take();
         assert_eq!(seen.len(), REJECTED_LOGINS_SOURCES_MAX + 1);
         let sum = |of: fn(&Counts) -> u64| seen.iter().map(|(_, counts)| of(counts)).sum::<u64>();
         assert_eq!((sum(|one| one.missing), sum(|one| one.invalid)), (1000, 1000));
         let first = seen.iter().find(|(source, _)| *source == Some(ip(0))).unwrap();
         assert_eq!((first.1.missing, first.1.invalid), (1000, 10));
-        assert!(logins.lock().take().is_empty());
+        assert!(logins.pending.lock().take().is_empty());
         // Counts that are put back are added to the new ones.
         logins.count_unauthenticated(ip(0), AuthFailure::Expired);
         for (source, counts) in seen {
             logins.add_counts(source, counts);
         }
-        let again = logins.lock().take();
+        let again = logins.pending.lock().take();
         let first = again.iter().find(|(source, _)| *source == Some(ip(0))).unwrap();
         assert_eq!((first.1.missing, first.1.expired), (1000, 1));
     }

@@ -1,16 +1,17 @@
 //! The tokens in memory, against which requests are checked.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
+use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use tallykeep_api_types::bounds::TOKEN_BYTES_MAX;
 use tallykeep_api_types::cluster::secret;
-use tallykeep_machine::{StoredToken, Token, TokenId, TokenPurpose};
+use tallykeep_machine::{StoredToken, Token, TokenId};
 use tallykeep_primitives::scopes::Scopes;
 
 use super::pace::TokenLimiter;
@@ -90,15 +91,11 @@ impl TokenTable {
     pub(super) fn new(operators: &[[u8; 32]]) -> Self {
         let bearer = |sha256: &[u8; 32]| {
             let token = Token {
-                purpose: TokenPurpose::General,
                 // The beginning of the hash in the configuration, to tell several operators' tokens apart.
                 name: format!("{}-{}", secret::OPERATOR, hex::encode(&sha256[..4])),
                 scopes: Scopes::ALL,
-                bindings: Vec::new(),
-                name_prefixes: Vec::new(),
-                expires_ms: None,
-                requests_per_second: None,
                 sha256: *sha256,
+                ..Token::default()
             };
             Arc::new(Bearer::new(secret::OPERATOR.to_owned(), token))
         };
@@ -115,15 +112,15 @@ impl TokenTable {
         &self,
         read: impl FnOnce() -> Result<Vec<StoredToken>, E>,
     ) -> Result<(), E> {
-        let _one_at_a_time = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = self.stored.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let _one_at_a_time = self.replacing.lock();
+        let before = self.stored.read().clone();
         let bearers = read()?.into_iter().map(|StoredToken { id, record }| {
             let same = before.get(&id).filter(|known| known.token == record.token).cloned();
             let new = || Arc::new(Bearer::new(hex::encode(id.0), record.token));
             (id, same.unwrap_or_else(new))
         });
         let bearers: HashMap<_, _> = bearers.collect();
-        *self.stored.write().unwrap_or_else(PoisonError::into_inner) = bearers.clone();
+        *self.stored.write() = bearers.clone();
         for (id, bearer) in before {
             if !bearers.get(&id).is_some_and(|kept| Arc::ptr_eq(kept, &bearer)) {
                 bearer.revoke();
@@ -152,7 +149,7 @@ impl TokenTable {
             return found.cloned().map(TokenMatch::Operator).ok_or(AuthFailure::Invalid);
         }
         let bytes = hex::FromHex::from_hex(id).map_err(|_| AuthFailure::Invalid)?;
-        let stored = self.stored.read().unwrap_or_else(PoisonError::into_inner);
+        let stored = self.stored.read();
         let bearer = stored.get(&TokenId(bytes)).cloned().ok_or(AuthFailure::Invalid)?;
         drop(stored);
         if !secret::hashes_equal(&bearer.token.sha256, &sha256) {
@@ -188,6 +185,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use tallykeep_api_types::cluster::secret::Secret;
+    use tallykeep_machine::TokenPurpose;
     use tallykeep_machine::cluster::token::TokenRecord;
 
     use super::*;

@@ -105,16 +105,4 @@ impl Snapshot for Memory {
     ) -> io::Result<Vec<Row>> {
         Ok(self.range(table, from, to).rev().take(limit).collect())
     }
-
-    fn visit_keys(
-        &self,
-        table: Table,
-        keys: &[Vec<u8>],
-        show: &mut dyn FnMut(Option<&[u8]>) -> bool,
-    ) -> io::Result<()> {
-        assert!(keys.is_sorted(), "keys ascend");
-        let rows = &self.tables[table as usize];
-        let _ = keys.iter().all(|key| show(rows.get(key).map(Vec::as_slice)));
-        Ok(())
-    }
 }

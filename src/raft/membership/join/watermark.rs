@@ -9,8 +9,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -100,7 +101,7 @@ impl PeerWatermarks {
 
     /// Returns the last stored watermark of `node`, if any.
     pub(crate) fn get(&self, node: u64) -> Option<DurableWatermark> {
-        self.lock_stored().get(&node).copied()
+        self.stored.lock().get(&node).copied()
     }
 
     /// Merges newly reported watermarks. Does not wait for the disk, because a node whose disk hangs must still monitor
@@ -118,19 +119,15 @@ impl PeerWatermarks {
         let mut reported = self.reported.subscribe();
         while reported.changed().await.is_ok() {
             let next = reported.borrow_and_update().clone();
-            if *self.lock_stored() == next {
+            if *self.stored.lock() == next {
                 continue;
             }
             match write_meta(&*self.log, Meta::Peers, PEERS, &next).await {
-                Ok(()) => *self.lock_stored() = next,
+                Ok(()) => *self.stored.lock() = next,
                 // The log cannot be written, so the node stops by itself.
                 Err(error) => tracing::warn!(%error, "cannot store the peers' watermarks"),
             }
         }
-    }
-
-    fn lock_stored(&self) -> MutexGuard<'_, BTreeMap<u64, DurableWatermark>> {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

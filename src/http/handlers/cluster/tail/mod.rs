@@ -9,9 +9,9 @@ use std::convert::Infallible;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
+use axum::http::Uri;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
-use axum::http::{HeaderValue, Uri};
-use axum::response::Response;
+use axum::response::IntoResponse;
 use futures_util::stream;
 use tokio::select;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
@@ -49,13 +49,9 @@ pub(crate) async fn tail_requests(
     let pieces = stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async move {
         Some((Ok::<_, Infallible>(receiver.recv().await?), receiver))
     });
-    let mut response = Response::new(Body::from_stream(pieces));
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    let headers = [(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-store")];
     // nginx would otherwise buffer the events until it has a few KiB.
-    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
-    Ok(response)
+    Ok((headers, [("x-accel-buffering", "no")], Body::from_stream(pieces)).into_response())
 }
 
 /// Sends the events that pass `filter`, until the client disconnects or reads nothing for too long, or the node stops.
@@ -142,7 +138,7 @@ mod tests {
                 let seen =
                     tail.capture(&request, &ROUTER.find(request.method(), "/check")).unwrap();
                 let labels = ["", "", "/check"];
-                let mut response = Response::new(Body::empty());
+                let mut response = axum::response::Response::new(Body::empty());
                 tail.publish(seen, labels, Duration::ZERO, &RequestId::new(), &mut response);
             }
         };
